@@ -3,15 +3,15 @@
 //! Without the cargo feature `mutations` nothing of this is in the program: [`active`] is a constant `false`.
 
 macro_rules! mutations {
-    ($($variant:ident $name:literal $about:literal)*) => {
-        /// One fault that can be put in.
+    ($(#[$attribute:meta])* $kind:ident: $($variant:ident $name:literal $about:literal)*) => {
+        $(#[$attribute])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         #[repr(u8)]
-        pub enum Mutation {
+        pub enum $kind {
             $(#[doc = $about] $variant,)*
         }
 
-        impl Mutation {
+        impl $kind {
             /// All of them.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
@@ -26,11 +26,19 @@ macro_rules! mutations {
             pub const fn about(self) -> &'static str {
                 match self { $(Self::$variant => $about,)* }
             }
+
+            /// Looks up a variant by its command-line name.
+            #[must_use]
+            pub fn named(name: &str) -> Option<Self> {
+                Self::ALL.iter().copied().find(|one| one.name() == name)
+            }
         }
     };
 }
 
 mutations! {
+    /// An injectable bug. This enum is exhaustive and cannot grow: add new bugs to [`Defect`].
+    Mutation:
     MergeBeforeParents "merge-before-parents" "A block is merged although a parent is not."
     MergeBeforeSuperseded "merge-before-superseded" "A block is merged although a dot that it supersedes is not."
     MergeOutOfSeq "merge-out-of-seq" "A block is merged although its writer's block before it is not."
@@ -105,11 +113,26 @@ mutations! {
     FleetLeastRaised "fleet-least-raised" "The least number of holders is raised while one may still confirm with fewer."
 }
 
-impl Mutation {
-    /// The one of this name.
+mutations! {
+    /// An injectable bug, like a [`Mutation`], in an enum that can grow.
+    #[non_exhaustive]
+    Defect:
+    ReadSkipsQuorum "fleet-read-skips-quorum" "A default read is served without the quorum check."
+    WriteSkipsQuorum "fleet-write-skips-quorum" "A write is committed without the quorum check."
+    QuorumFromHolders "fleet-quorum-from-holders" "The read quorum intersects the number of holders, not the write quorum."
+    LeaseNeverExpires "fleet-lease-never-expires" "A holder trusts its view of the holder set after its lease has expired."
+    CheckWaitsForAll "fleet-check-waits-for-all" "The quorum check waits for every holder."
+    NoFastFailover "fleet-no-fast-failover" "Forwarding waits for the full timeout before it tries the next holder."
+    ReplacesAtOnce "fleet-replaces-at-once" "An absent holder is replaced at once although a write quorum remains."
+}
+
+#[cfg(not(feature = "mutations"))]
+impl Defect {
+    /// Whether this defect is switched on.
+    #[inline]
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|one| one.name() == name)
+    pub const fn is_active(self) -> bool {
+        false
     }
 }
 
@@ -128,10 +151,24 @@ pub use switch::{active, switch};
 mod switch {
     use std::sync::atomic::{AtomicU8, Ordering};
 
-    use super::Mutation;
+    use super::{Defect, Mutation};
 
     const NONE: u8 = u8::MAX;
     static ACTIVE: AtomicU8 = AtomicU8::new(NONE);
+    static ACTIVE_DEFECT: AtomicU8 = AtomicU8::new(NONE);
+
+    impl Defect {
+        /// Whether this defect is switched on.
+        #[must_use]
+        pub fn is_active(self) -> bool {
+            ACTIVE_DEFECT.load(Ordering::Relaxed) == self as u8
+        }
+
+        /// Switches on one defect for the whole process, or none.
+        pub fn switch(defect: Option<Self>) {
+            ACTIVE_DEFECT.store(defect.map_or(NONE, |defect| defect as u8), Ordering::SeqCst);
+        }
+    }
 
     /// Whether this fault is in force.
     #[must_use]
@@ -147,12 +184,15 @@ mod switch {
 
 #[cfg(test)]
 mod tests {
-    use super::Mutation;
+    use super::{Defect, Mutation};
 
     #[test]
     fn names_are_unique() {
         for one in Mutation::ALL {
             assert_eq!(Mutation::named(one.name()), Some(*one));
+        }
+        for one in Defect::ALL {
+            assert_eq!((Defect::named(one.name()), Mutation::named(one.name())), (Some(*one), None));
         }
     }
 }
