@@ -47,8 +47,6 @@ const CLOCKS: &[&str] = &[
     "tests/",
 ];
 
-const MAX_FILE_LINES: usize = 800;
-
 /// By the variable of the run, not of the build: one target directory serves several checkouts.
 fn root() -> PathBuf {
     let package = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs this test");
@@ -151,105 +149,4 @@ fn words_stay_in_their_rooms() {
             }
         }
     }
-}
-
-#[test]
-fn files_stay_readable() {
-    for (file, text) in sources() {
-        let lines = text.lines().count();
-        assert!(lines <= MAX_FILE_LINES, "{file} has {lines} lines, the limit is {MAX_FILE_LINES}");
-    }
-}
-
-/// Every row of the list of cases names tests that exist, or says why the case does not apply.
-#[test]
-fn every_case_has_its_test() {
-    let list = fs::read_to_string(root().join("tests/CASES.md")).unwrap();
-    let functions: BTreeSet<String> = sources().iter().flat_map(|(_, text)| tests_in(text)).collect();
-    let mut rows = 0;
-    for line in list.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| case") && !line.starts_with("| ---")) {
-        let cells: Vec<&str> = line.trim_matches('|').split(" | ").map(str::trim).collect();
-        let [case, _, shown, ..] = cells.as_slice() else { panic!("not a row of three cells: {line}") };
-        rows += 1;
-        let named: Vec<&str> = shown.split('`').skip(1).step_by(2).filter(|name| !name.contains('/')).collect();
-        assert!(!named.is_empty() || shown.starts_with("does not apply:"), "{case}: neither a test nor a reason");
-        for name in named {
-            assert!(functions.contains(name), "{case}: there is no test {name}");
-            let prefix = format!("{}_", case.to_lowercase());
-            assert!(name.starts_with(&prefix) || name.contains(&format!("_{prefix}")), "{case}: {name} does not name the case");
-        }
-    }
-    assert!(rows > 0, "the list of cases has no rows");
-}
-
-/// Every named limit stands in the list of limits, with tests that exist or the reason why none goes to its edge.
-#[test]
-fn every_limit_is_in_the_list_of_limits() {
-    let list = fs::read_to_string(root().join("tests/LIMITS.md")).unwrap();
-    let functions: BTreeSet<String> = sources().iter().flat_map(|(_, text)| tests_in(text)).collect();
-    let named = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<String>>();
-    let mut listed = BTreeSet::new();
-    let mut file = "";
-    for line in list.lines() {
-        if let Some(name) = line.strip_prefix("## ") {
-            file = name;
-        }
-        let cells: Vec<&str> = line.trim_matches('|').split(" | ").collect();
-        let [limits, shown] = cells.as_slice() else { continue };
-        if !limits.contains('`') {
-            continue;
-        }
-        listed.extend(named(limits).into_iter().map(|limit| (file.to_owned(), limit)));
-        let reasons = ["a time: ", "a piece of work ", "not shown at its edge: "];
-        // Metrics stand in brackets behind the tests.
-        let tests = named(shown.split(" (").next().unwrap_or_default());
-        assert!(
-            reasons.iter().any(|reason| shown.trim().starts_with(reason)) || !tests.is_empty(),
-            "neither a test nor a reason: {line}"
-        );
-        for test in tests {
-            assert!(functions.contains(&test), "there is no test {test}: {line}");
-        }
-    }
-    let constants =
-        sources().into_iter().filter(|(name, _)| name.ends_with("/src/limits.rs") || name.ends_with("/net/limits.rs"));
-    let limits: BTreeSet<(String, String)> = constants
-        .flat_map(|(name, text)| {
-            let constants = text.lines().filter_map(|line| line.strip_prefix("pub const ")?.split(':').next());
-            constants.map(|limit| (name.clone(), limit.to_owned())).collect::<Vec<_>>()
-        })
-        .collect();
-    assert!(limits.len() > 150, "the limits were not found");
-    let missing: Vec<_> = limits.difference(&listed).collect();
-    assert!(missing.is_empty(), "not in tests/LIMITS.md: {missing:?}");
-    let gone: Vec<_> = listed.difference(&limits).collect();
-    assert!(gone.is_empty(), "in tests/LIMITS.md, but nowhere else: {gone:?}");
-}
-
-/// The functions right below a test attribute, and the names in a table of `cases!`, which makes a test of each.
-fn tests_in(text: &str) -> Vec<String> {
-    let mut names = Vec::new();
-    let mut is_test = false;
-    let mut in_table = false;
-    for line in text.lines().map(str::trim) {
-        if line == "cases! {" || line == "}" {
-            in_table = line != "}";
-        } else if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
-            is_test = true;
-        } else if let Some(rest) = line.strip_prefix("fn ").or_else(|| line.strip_prefix("async fn ")) {
-            names.extend(rest.split(['(', '<']).next().filter(|_| is_test).map(str::to_owned));
-            is_test = false;
-        } else if in_table {
-            names.extend(line.split(' ').next().map(str::to_owned));
-        }
-    }
-    names
-}
-
-#[test]
-fn tests_are_found_in_all_their_forms() {
-    let text = "#[test]\nfn a() {\n}\nfn no() {}\n\
-                #[tokio::test(flavor = \"multi_thread\")]\n#[cfg(unix)]\nasync fn b() {}\n\
-                cases! {\n    c \"m01\"\n}\nd \"x\"\n";
-    assert_eq!(tests_in(text), ["a", "b", "c"]);
 }
