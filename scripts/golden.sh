@@ -1,0 +1,142 @@
+#!/usr/bin/env bash
+# Writes the fixtures of a release with that release's binary: `golden.sh BINARY tests/golden/COMMIT`.
+# Run it once per release. The fixtures never change afterwards; tests/tests/released.rs opens them.
+#
+#   standalone/{data,backup}     a node that was backed up, written to once more, and killed
+#   standalone/expected          `kvdb export --siblings` of each database in the backup
+#   standalone/after-backup      the same for the database that is only in the write-ahead log of `data`
+#   fleet/node-N/{data,backup}   three members that were backed up and then stopped together
+#   fleet/expected               `kvdb export --siblings` of each database
+#   fleet/members                the peer ids of nodes 1 to 3, one per line
+#
+# The fixtures contain the nodes' private keys. Never use these identities outside tests.
+# KVDB_GOLDEN_PORT is the first of the eight loopback ports used (7300).
+set -euo pipefail
+
+die() { printf 'golden: %s\n' "$*" >&2; exit 1; }
+
+[ $# -eq 2 ] || die 'usage: golden.sh BINARY OUTPUT_DIRECTORY'
+[ -x "$1" ] || die "$1 is not an executable; pass the release's kvdb binary"
+[ ! -e "$2" ] || die "$2 exists, and released fixtures must not change; choose a new directory"
+BINARY=$(realpath "$1") OUTPUT=$(realpath -m "$2") WORK=$(mktemp -d)
+readonly BINARY OUTPUT WORK PORT="${KVDB_GOLDEN_PORT:-7300}" TIMEOUT_SECONDS=120
+unset "${!KVDB_@}"
+PIDS=()
+
+stop_nodes() {
+  [ "${#PIDS[@]}" -gt 0 ] || return 0
+  kill "-$1" "${PIDS[@]}" || true
+  wait "${PIDS[@]}" 2>/dev/null || true
+  PIDS=()
+}
+trap 'stop_nodes KILL; rm -rf "$WORK"' EXIT
+
+# Node 0 is the standalone node; nodes 1 to 3 are the fleet.
+at() { KVDB_SERVER="http://127.0.0.1:$((PORT + $1))" "$BINARY" "${@:2}"; }
+peer_address() { echo "/ip4/127.0.0.1/tcp/$((PORT + 4 + $1))"; }
+
+retry() {
+  local end=$((SECONDS + TIMEOUT_SECONDS))
+  until "$@" >"$WORK/retry.log" 2>&1; do
+    [ "$SECONDS" -lt "$end" ] || die "'$*' still fails after $TIMEOUT_SECONDS s: $(tail -n 5 "$WORK"/*.log)"
+    sleep 0.2
+  done
+}
+
+# The data directory is relative because backups record it as it was configured.
+start_node() {
+  local node=$1 home=$2
+  (cd "$home" && exec "$BINARY" run --data-dir data --databases '' --http-listen "127.0.0.1:$((PORT + node))" \
+    --p2p-listen "$(peer_address "$node")" "${@:3}") >"$WORK/node-$node.log" 2>&1 &
+  PIDS+=($!)
+  retry grep -q '^ready ' "$WORK/node-$node.log"
+}
+
+fill() {
+  local node=$1 n
+  local -x KVDB_DB=$2
+  for n in {10..29}; do at "$node" put "/hosts/$n" "$KVDB_DB host $n"; done
+  for n in {10..14}; do at "$node" rm "/hosts/$n"; done
+  at "$node" put /hosts/10 'deleted and written again'
+  at "$node" put /hosts/15 overwritten
+  at "$node" put /empty ''
+  at "$node" put '/città/東京 1' unicode
+  at "$node" put /expires 'in 99 years' --ttl 36135d
+  at "$node" put /lock taken --if-absent
+  printf '\0\1\376\377' | at "$node" put /binary -
+  printf '%s\n' '{"put":"/batch/a","value":"1"}' '{"put":"/batch/b","value":"2"}' '{"delete":"/hosts/29"}' | at "$node" batch
+  for n in 1 2; do printf '{"put":"/siblings","value":"%s","seen":[]}\n' "$n" | at "$node" batch; done
+  # 40 kB: stored in a blob file, and too large for gossip.
+  printf '0123456789%.0s' {1..4000} | at "$node" put /large -
+} >/dev/null
+
+export_databases() {
+  local node=$1 to=$2 database
+  mkdir "$to"
+  for database in "${@:3}"; do at "$node" export --siblings --db "$database" >"$to/$database.ndjson"; done
+}
+
+standalone() {
+  local database
+  "$BINARY" init --data-dir standalone/data
+  start_node 0 standalone
+  for database in demo empty recreated dropped; do at 0 database create "$database"; done
+  fill 0 demo
+  for database in recreated dropped; do
+    at 0 put /old dropped --db "$database"
+    at 0 drop "$database" --yes
+  done
+  at 0 database create recreated
+  at 0 put /new 'second generation' --db recreated
+  export_databases 0 standalone/expected demo empty recreated
+  at 0 backup standalone/backup
+  at 0 database create recent
+  at 0 put /recent 'only in the write-ahead log' --db recent
+  export_databases 0 standalone/after-backup recent
+  stop_nodes KILL
+}
+
+has_ready_holders() { [ "$(at "$1" placement "$2" | sed -n 's/^  ready //p' | tr ',' ' ' | wc -w)" -eq "$3" ]; }
+has_expected_contents() { at "$1" export --siblings --db "$2" | cmp - "fleet/expected/$2.ndjson"; }
+
+fleet() {
+  local node database
+  mkdir fleet
+  for node in 1 2 3; do "$BINARY" init --data-dir "fleet/node-$node/data" | sed -n 's/^peer //p'; done >fleet/members
+  for node in 1 2 3; do
+    start_node "$node" "fleet/node-$node" --fleet-members "$(paste -sd, fleet/members)" \
+      --p2p-bootstrap "$(peer_address 1),$(peer_address 2),$(peer_address 3)"
+  done
+  for database in demo empty dropped; do retry at 1 database create "$database"; done
+  retry at 1 database create quorum --holders 3 --durability 'require(2)'
+  for node in 1 2 3; do
+    for database in demo empty dropped; do retry has_ready_holders "$node" "$database" 2; done
+    retry has_ready_holders "$node" quorum 3
+  done
+  at 1 put /old dropped --db dropped
+  at 1 drop dropped --yes
+  fill 1 demo
+  fill 2 quorum
+  for node in 1 2 3; do
+    at "$node" put "/via/$node" "node $node" --db demo
+    at "$node" put "/via/$node" "node $node" --db quorum --require 3
+  done
+  export_databases 1 fleet/expected demo empty quorum
+  for node in 1 2 3; do
+    for database in demo empty quorum; do retry has_expected_contents "$node" "$database"; done
+  done
+  for node in 1 2 3; do at "$node" backup "fleet/node-$node/backup"; done
+  at 1 placement
+  stop_nodes TERM
+}
+
+mkdir "$WORK/fixtures"
+cd "$WORK/fixtures"
+standalone
+fleet
+# These files describe the machine, not the data. `peers` would make tests dial the ports of this run.
+find standalone/data fleet/node-*/data \
+  \( -name 'LOG*' -o -name 'OPTIONS-*' -o -name LOCK -o -name kvdb.lock -o -name kvdb.toml -o -name peers \) -delete
+if grep -rlF "$WORK" .; then die 'the files above contain a path of this machine'; fi
+cp -R . "$OUTPUT"
+echo "golden: wrote $OUTPUT"
