@@ -29,6 +29,7 @@ use crate::{Moment, StoreId};
 pub use burial::Burial;
 use joining::Joining;
 pub use joining::is_enough;
+pub(crate) use joining::read_quorum;
 use leaving::Leaving;
 
 /// Times of the protocol.
@@ -244,6 +245,23 @@ impl Holding {
     #[must_use]
     pub fn awaits_claim(&self) -> bool {
         matches!(self.phase, Phase::Joining(Joining::Claiming | Joining::Announcing))
+    }
+
+    /// What a joining or leaving holder is waiting for.
+    pub(crate) fn waiting_for(&self) -> Option<&'static str> {
+        match self.phase {
+            Phase::Joining(Joining::Claiming) => Some("a majority of the members to store this node's claim"),
+            Phase::Joining(Joining::Comparing(_)) => Some("this node to sync the registry with half of the members"),
+            Phase::Joining(Joining::Gathering) => Some("this node to catch up with the other holders"),
+            Phase::Joining(Joining::Announcing) => Some("the other members to learn that this node is a holder"),
+            Phase::Leaving(_) => Some("the other holders to confirm this node's hand-off"),
+            _ => None,
+        }
+    }
+
+    /// Repeats outstanding requests at the next step.
+    pub(crate) fn retry(&mut self) {
+        self.asked = None;
     }
 
     /// Whether it can go on once this comparison of the registry is done.

@@ -2,16 +2,25 @@
 
 mod calls;
 mod compare;
-mod confirm;
+mod database;
+mod decider;
+mod diagnosis;
+mod eviction;
+mod failover;
 mod holdings;
+mod lease;
 mod newcomers;
 mod options;
+mod quorum;
 mod records;
+mod rollback;
 mod room;
 mod talk;
+mod topology;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,23 +29,27 @@ use crdt::{DatabaseId, DatabaseName, Dot, Key, RequestId, Signer, Verifier, Vers
 use kvdb::PeerId;
 
 use crate::barrier::{Barrier, Durability, Refused};
-use crate::claims::{Burial, Holding, Readiness};
+use crate::claims::{Holding, Readiness};
+use crate::limits::{FAILOVER_TICK, HOUSEKEEPING_INTERVAL, MIN_LINK_TIMEOUT};
+use crate::links::{Cuts, Links};
 use crate::membership::Membership;
 use crate::placement;
 use crate::reconcile::Reconcile;
-use crate::registry::{Claim, ClaimState, Registry, majority, registry_id};
+use crate::registry::{ClaimState, Registry, half, majority, registry_id};
 use crate::routing::Calls;
 use crate::wire::{Answer, Beat, Code, Cover, Frame, Operation};
 use crate::{Epoch, Moment, StoreId};
 
 use compare::Comparisons;
-use confirm::Confirming;
-use holdings::Deciding;
+use database::{ClaimWrite, Databases, Merging};
+use lease::Leases;
 use newcomers::Newcomers;
 use records::{Change, RecordError};
-use room::Declined;
+use rollback::Replicas;
 use talk::Ask;
+use topology::Topology;
 
+pub use diagnosis::Waiting;
 pub use options::{Options, OptionsError};
 pub use records::{RecordDone, RecordError as RegistryError};
 pub use view::{DatabaseView, Figures, MemberView};
@@ -227,8 +240,7 @@ pub struct Controller {
     newcomers: Newcomers,
     registry: Registry,
     registry_id: DatabaseId,
-    holdings: BTreeMap<DatabaseId, Holding>,
-    all: BTreeSet<DatabaseId>,
+    databases: Databases,
     barrier: Barrier,
     calls: Calls,
     reconcile: Reconcile,
@@ -236,44 +248,26 @@ pub struct Controller {
     asks: BTreeMap<u64, Ask>,
     /// What the store said of writes that wait for their confirmation.
     payloads: BTreeMap<u64, Bytes>,
-    questions: BTreeMap<DatabaseId, Vec<(PeerId, Cover)>>,
     /// Conditional writes that wait for the others' agreement, and when those were last asked.
     agreeing: BTreeMap<u64, (Moment, Cover)>,
-    burials: BTreeMap<DatabaseId, Burial>,
-    deciding: BTreeMap<DatabaseId, Deciding>,
-    confirming: BTreeMap<DatabaseId, Confirming>,
     dead_since: BTreeMap<PeerId, Moment>,
-    /// Databases that stand still, or are to: the number of the last `Freeze`, and whether it was answered. An answer that
-    /// comes after the database went on says nothing.
-    frozen: BTreeMap<DatabaseId, (u64, bool)>,
-    joining: BTreeSet<DatabaseId>,
-    letting_go: BTreeSet<DatabaseId>,
-    undesired: BTreeSet<DatabaseId>,
-    /// Those that this node is to join, or to let go of, once it may begin with one more.
-    to_join: BTreeSet<DatabaseId>,
-    to_leave: BTreeSet<DatabaseId>,
-    /// The dots of this node's claims, and claims on their way to the registry.
-    marks: BTreeMap<DatabaseId, VersionVector>,
-    writing: BTreeMap<DatabaseId, (u64, Option<Claim>)>,
-    /// Databases that this node has declined, or is about to.
-    declined: BTreeMap<DatabaseId, Declined>,
-    /// When claims that could not be written may be tried again.
-    refused: BTreeMap<DatabaseId, Moment>,
+    links: Links,
+    cuts: Cuts,
+    leases: Leases,
+    replicas: Replicas,
     registry_merged: VersionVector,
-    /// Numbers of holders that this node acts on, and lower ones that are not yet known to enough members.
-    holders: BTreeMap<DatabaseId, (u8, Option<(u8, VersionVector)>)>,
-    /// The store on which a member was when it acknowledged.
-    ack_stores: BTreeMap<(DatabaseId, PeerId), StoreId>,
-    /// What a member acknowledged that seems to have less by now, with the number of the last question about that.
-    falls: BTreeMap<(DatabaseId, PeerId), (u64, VersionVector)>,
-    /// Members that have started anew, to be asked whether they still have what they acknowledged.
-    restarted: BTreeSet<(DatabaseId, PeerId)>,
+    /// The databases of claim writes in progress, by token.
+    claim_writes: BTreeMap<u64, DatabaseId>,
     changes: BTreeMap<u64, Change>,
     next: u64,
     last: Moment,
     next_beat: Moment,
     beats: u64,
-    candidates: BTreeMap<PeerId, u64>,
+    last_tick: Moment,
+    next_housekeeping: Moment,
+    /// The latest signed heartbeat.
+    heartbeat: Option<Bytes>,
+    topology: Topology,
     epoch: Epoch,
     signer: Box<dyn Signer + Send>,
     verifier: Box<dyn Verifier + Send>,
@@ -283,7 +277,7 @@ pub struct Controller {
 
 impl std::fmt::Debug for Controller {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Controller").field("me", &self.me).field("holdings", &self.holdings).finish_non_exhaustive()
+        f.debug_struct("Controller").field("me", &self.me).field("databases", &self.databases).finish_non_exhaustive()
     }
 }
 
@@ -298,7 +292,11 @@ impl Controller {
         random: Box<dyn FnMut() -> u64 + Send>,
         now: Moment,
     ) -> Self {
-        let Start { me, boot, store, opening, databases } = start;
+        let Start { me, boot, store, opening, databases: found } = start;
+        let mut databases = Databases::default();
+        for database in found {
+            databases.found(database);
+        }
         let membership = Membership::new(me, boot, &options.members, options.membership, now);
         let epoch = membership.epoch();
         // No question or call has the number of one of an earlier start, whose answer may still come.
@@ -316,41 +314,30 @@ impl Controller {
             newcomers: Newcomers::default(),
             registry: Registry::default(),
             registry_id: registry_id(),
-            holdings: databases.iter().map(|id| (*id, Holding::new(*id, true))).collect(),
-            all: databases.iter().copied().collect(),
+            databases,
             barrier: Barrier::new(me),
             calls: Calls::after(first),
             reconcile: Reconcile::default(),
             comparisons: Comparisons::default(),
             asks: BTreeMap::new(),
             payloads: BTreeMap::new(),
-            questions: BTreeMap::new(),
             agreeing: BTreeMap::new(),
-            burials: BTreeMap::new(),
-            deciding: BTreeMap::new(),
-            confirming: BTreeMap::new(),
             dead_since: BTreeMap::new(),
-            frozen: BTreeMap::new(),
-            joining: BTreeSet::new(),
-            letting_go: BTreeSet::new(),
-            undesired: BTreeSet::new(),
-            to_join: BTreeSet::new(),
-            to_leave: BTreeSet::new(),
-            marks: BTreeMap::new(),
-            writing: BTreeMap::new(),
-            declined: BTreeMap::new(),
-            refused: BTreeMap::new(),
+            links: Links::default(),
+            cuts: Cuts::default(),
+            leases: Leases::default(),
+            replicas: Replicas::default(),
             registry_merged: VersionVector::default(),
-            holders: BTreeMap::new(),
-            ack_stores: BTreeMap::new(),
-            falls: BTreeMap::new(),
-            restarted: BTreeSet::new(),
+            claim_writes: BTreeMap::new(),
             changes: BTreeMap::new(),
             next: first,
             last: now,
             next_beat: now,
             beats: 0,
-            candidates: BTreeMap::new(),
+            last_tick: now,
+            next_housekeeping: now,
+            heartbeat: None,
+            topology: Topology::default(),
             epoch,
             options,
             signer,
@@ -362,8 +349,7 @@ impl Controller {
 
     /// A database was found on disk at the start, open now.
     pub fn found(&mut self, database: DatabaseId) {
-        self.holdings.entry(database).or_insert_with(|| Holding::new(database, true));
-        self.all.insert(database);
+        self.databases.found(database);
     }
 
     /// The one door.
@@ -372,11 +358,16 @@ impl Controller {
         // Calls and acknowledgements come by thousands, and change nothing of who is there.
         let plain = matches!(
             input,
-            Input::Call { .. } | Input::Committed(..) | Input::Needless(..) | Input::Answered(..) | Input::Durable(..)
+            Input::Call { .. }
+                | Input::Committed(..)
+                | Input::Needless(..)
+                | Input::Answered(..)
+                | Input::Durable(..)
+                | Input::Frame(_, Frame::State { .. } | Frame::StateIs { .. } | Frame::Call { .. } | Frame::Reply { .. })
         );
         self.take(input, now);
         if !plain {
-            self.seen(now);
+            self.update_topology(now);
         }
         self.reconcile(now);
         std::mem::take(&mut self.out)
@@ -386,9 +377,19 @@ impl Controller {
     /// earlier.
     pub fn notice_pause(&mut self, now: Moment) {
         if now >= self.last + self.options.membership.dead_after && !active(Mutation::FleetPauseUnnoticed) {
+            tracing::warn!(pause = ?now.saturating_sub(self.last), "this node was paused; it must catch up before it serves");
             self.lost();
             self.membership.unsettle(now);
             self.want_all();
+        }
+        if now >= self.last + MIN_LINK_TIMEOUT {
+            self.links.stalled(now);
+            // A forwarded write may have moved to another holder meanwhile. A new round finds its request id.
+            for database in self.calls.databases() {
+                if let Some(check) = self.databases.get_mut(&database).and_then(|state| state.check.as_mut()) {
+                    check.restart();
+                }
+            }
         }
         self.last = self.last.max(now);
     }
@@ -399,17 +400,14 @@ impl Controller {
                 self.membership.beat(data, self.verifier.as_mut(), now);
             }
             Input::Frame(from, frame) => self.frame(from, frame, now),
-            Input::Down(peer) => {
-                for call in self.calls.lost(&peer) {
-                    self.route(call, now);
-                }
-            }
+            Input::Down(peer) => self.disconnected(peer, now),
             Input::RegistryMerged(vv) => self.registry_merged = vv,
             Input::Registry(entries) => self.entries(&entries, now),
             Input::Durable(database, peer, vv) => self.durable(database, peer, &vv, now),
             Input::Frozen(database, number) => {
-                if let Some((_, done)) = self.frozen.get_mut(&database).filter(|(asked, _)| *asked == number) {
-                    *done = true;
+                if let Some(state) = self.databases.get_mut(&database).filter(|state| state.merging == Merging::Freezing(number))
+                {
+                    state.merging = Merging::Frozen;
                 }
                 self.reconcile.want(database);
             }
@@ -455,31 +453,29 @@ impl Controller {
         }
         let random = (self.random)();
         for action in self.membership.tick(random, now) {
-            self.probe(action);
+            self.probe(action, now);
         }
-        for peer in self.membership.others().collect::<Vec<_>>() {
-            if self.membership.live().contains(&peer) {
-                self.dead_since.remove(&peer);
-            } else {
-                self.dead_since.entry(peer).or_insert(now);
-            }
-        }
+        self.last_tick = now;
+        self.update_topology(now);
+        self.fail_over(now);
         self.compare_on(now);
+        self.expire(now);
+        if now >= self.next_housekeeping {
+            self.next_housekeeping = now + HOUSEKEEPING_INTERVAL;
+            self.housekeeping(now);
+        }
+    }
+
+    fn housekeeping(&mut self, now: Moment) {
         self.settle_newcomers();
         self.tell_rivals(now);
         self.ask_restarted();
         self.ask_again_to_agree(now);
-        self.expire(now);
-        for database in self.joining.iter().chain(&self.letting_go).chain(&self.undesired).chain(self.confirming.keys()) {
+        for database in &self.databases.unsettled {
             self.reconcile.want(*database);
         }
-        let again: Vec<DatabaseId> = self.refused.iter().filter(|(_, at)| now >= **at).map(|(database, _)| *database).collect();
-        for database in again {
-            self.refused.remove(&database);
-            self.reconcile.want(database);
-        }
-        self.declined.retain(|database, _| self.registry.live(database).is_some());
-        self.reconcile.round(&self.all, now);
+        let all = &self.databases.all;
+        self.reconcile.round_over(all.len(), |start| all.range((start, Bound::Unbounded)).map(|(id, _)| *id), now);
     }
 
     fn beat(&mut self, wall_ms: u64, now: Moment) {
@@ -497,25 +493,17 @@ impl Controller {
             clock_ms: wall_ms,
             signature: [0; 64],
         };
-        self.out.push(Output::Publish(beat.signed(self.signer.as_ref()).encode()));
-    }
-
-    /// Looks whether the view of the fleet has changed, which concerns every database.
-    fn seen(&mut self, now: Moment) {
-        let epoch = self.membership.epoch();
-        let candidates = self.membership.candidates(self.options.capacity, self.is_draining(), now);
-        if epoch != self.epoch || candidates != self.candidates {
-            self.epoch = epoch;
-            self.candidates = candidates;
-            self.want_all();
-        }
+        let beat = beat.signed(self.signer.as_ref()).encode();
+        self.heartbeat = Some(beat.clone());
+        self.out.push(Output::Publish(beat));
     }
 
     /// Those that have waited for the comparison of the registry that is done now.
     fn want_compared(&mut self) {
         let done = self.comparisons.done;
-        let waits = |database: &&DatabaseId| self.holdings.get(database).is_some_and(|holding| holding.awaits_comparison(done));
-        for database in self.joining.iter().filter(waits).chain(self.confirming.keys()) {
+        let waits =
+            |database: &&DatabaseId| self.databases.holding(database).is_some_and(|holding| holding.awaits_comparison(done));
+        for database in self.databases.joining.iter().filter(waits) {
             self.reconcile.want(*database);
         }
     }
@@ -523,9 +511,15 @@ impl Controller {
     /// Those that have waited until more than half of the members know of their claim. The others are left alone: this is asked with
     /// every change of the registry, and many may join at once.
     fn want_claimed(&mut self) {
-        let known = |database: &DatabaseId| self.marks.get(database).is_none_or(|mark| self.is_durable(mark));
-        let waits = |database: &&DatabaseId| self.holdings.get(database).is_some_and(Holding::awaits_claim) && known(database);
-        let claimed: Vec<DatabaseId> = self.joining.iter().filter(waits).copied().collect();
+        let known = |database: &DatabaseId| match self.databases.get(database).map(|state| &state.claim) {
+            Some(ClaimWrite::Written(mark)) => self.is_durable(mark),
+            _ => true,
+        };
+        let waits = |database: &&DatabaseId| {
+            self.databases.get(database).is_some_and(|state| state.holding.awaits_claim() && state.admission.is_none())
+                && known(database)
+        };
+        let claimed: Vec<DatabaseId> = self.databases.joining.iter().filter(waits).copied().collect();
         for database in claimed {
             self.reconcile.want(database);
         }
@@ -533,14 +527,14 @@ impl Controller {
 
     /// What this node was sure of is void.
     fn lost(&mut self) {
-        for holding in self.holdings.values_mut() {
-            holding.lost();
+        for state in self.databases.all.values_mut() {
+            state.holding.lost();
+            state.decider = None;
         }
-        self.deciding.clear();
     }
 
     fn want_all(&mut self) {
-        for database in &self.all {
+        for database in self.databases.all.keys() {
             self.reconcile.want(*database);
         }
     }
@@ -588,7 +582,7 @@ impl Controller {
         let live = self.membership.live();
         let ready = self.ready_holders(database).into_iter().filter(|peer| live.contains(peer)).map(|peer| (peer, 1));
         let mut order = placement::order(database, &ready.collect());
-        order.sort_by_key(|peer| !self.candidates.contains_key(peer));
+        order.sort_by_key(|peer| !self.topology.candidates.contains_key(peer));
         order
     }
 
@@ -598,31 +592,24 @@ impl Controller {
         let mut order = self.calls.order(database, self.serving(database), self.last);
         let silent = self.ready_holders(database).into_iter().filter(|peer| !order.contains(peer)).collect::<Vec<_>>();
         order.extend(silent);
+        order.sort_by_key(|peer| !self.links.is_responsive(peer));
         order
     }
 
     /// How this node stands to a database.
     #[must_use]
     pub fn readiness(&self, database: &DatabaseId) -> Readiness {
-        self.holdings.get(database).map_or(Readiness::None, Holding::readiness)
+        self.databases.holding(database).map_or(Readiness::None, Holding::readiness)
     }
 
     /// While this node is a ready holder: all that was confirmed before this time is here.
     #[must_use]
     pub fn caught_up(&self, database: &DatabaseId) -> Option<Moment> {
-        self.holdings.get(database).and_then(Holding::caught_up)
+        self.databases.holding(database).and_then(Holding::caught_up)
     }
 
-    /// The members that should hold a database: of those that have room for it.
-    #[must_use]
-    pub fn desired(&self, database: &DatabaseId) -> Vec<PeerId> {
-        let (declined, holders) = (self.registry.declined(database), self.holders_of(database));
-        if declined.is_empty() {
-            return placement::desired(database, &self.candidates, holders);
-        }
-        let mut able = self.candidates.clone();
-        able.retain(|peer, _| !declined.contains(peer));
-        placement::desired(database, &able, holders)
+    fn reachable_holders(&self, database: &DatabaseId) -> usize {
+        self.ready_holders(database).iter().filter(|peer| self.is_reachable(peer)).count()
     }
 
     /// The fleet as this node sees it.
@@ -647,15 +634,15 @@ impl Controller {
     #[must_use]
     pub fn wake(&self) -> Moment {
         let next = self.next_beat.min(self.last + Duration::from_millis(500));
-        let next = self.barrier.wake().map_or(next, |at| at.min(next));
+        let next = self.deadline().map_or(next, |at| at.min(next));
         if self.reconcile.is_empty() { next } else { self.last }
     }
 
-    /// When the next write that waits for its confirmation comes to its deadline: a tick is due then, since the caller may wait at
-    /// another member, and not for long after it.
+    /// When an extra tick is due: at the deadline of a waiting write, and frequently while a failover may be needed.
     #[must_use]
     pub fn deadline(&self) -> Option<Moment> {
-        self.barrier.wake()
+        let busy = !self.calls.is_empty() || self.links.awaited().next().is_some() || self.membership.awaits_verdict();
+        self.barrier.wake().into_iter().chain(busy.then(|| self.last_tick + FAILOVER_TICK)).min()
     }
 
     /// Whether this node has compared its registry with the others since its start: before that a database that it does not
@@ -667,8 +654,9 @@ impl Controller {
 
     fn may_move(&self, now: Moment) -> bool {
         let sure = self.membership.is_settled(now) && !self.membership.is_frozen() && self.is_healthy(now);
-        sure && self.store_checked && !self.leaving
+        sure && !self.membership.is_cut_off(now) && self.store_checked && !self.leaving
     }
+
     /// Whether this node belongs to the fleet: it may have been declared gone while it was away, and then claims, confirms and
     /// serves nothing any more.
     #[must_use]
@@ -687,8 +675,13 @@ impl Controller {
         self.refuses.is_some_and(|(since, last)| last >= since + self.options.membership.dead_after)
     }
 
+    /// Whether the other members could move databases without this node. One of two members never is isolated.
+    fn is_isolated(&self, now: Moment) -> bool {
+        self.membership.is_cut_off(now) && !self.membership.is_share(half, |peer| *peer == self.me)
+    }
+
     fn is_healthy(&self, now: Moment) -> bool {
-        self.is_member() && !self.membership.is_cut_off(now) && !self.membership.is_twice(now)
+        self.is_member() && !self.is_isolated(now) && !self.membership.is_twice(now)
     }
 }
 

@@ -5,6 +5,7 @@
 mod commits;
 mod links;
 mod opened;
+mod readers;
 mod records;
 mod rooms;
 mod state;
@@ -26,9 +27,8 @@ use tokio::task::JoinHandle;
 
 use crate::Moment;
 use crate::barrier::Durability;
-use crate::claims::Readiness;
 use crate::controller::{Controller, Input, Options, Output, RecordDone, RegistryError, Start};
-use crate::fleet::{FleetError, Placement, Serving};
+use crate::fleet::{FleetError, Placement, ReadOptions, Serving};
 use crate::limits::READERS_PATIENCE;
 use crate::registry::{REGISTRY_NAME, Registry, registry_id};
 use crate::wire::{Answer, Code, Frame, Operation};
@@ -55,6 +55,8 @@ pub(crate) const AGAIN: Duration = Duration::from_millis(100);
 pub(crate) enum Command {
     Call(DatabaseName, RequestId, Operation, Duration, oneshot::Sender<(Code, Answer)>),
     Serving(DatabaseName, oneshot::Sender<Result<Serving, FleetError>>),
+    Readable(DatabaseName, ReadOptions, oneshot::Sender<Result<Serving, FleetError>>),
+    Monitor(PeerId, oneshot::Sender<bool>),
     Create(DatabaseName, u8, Durability, oneshot::Sender<Result<RecordDone, RegistryError>>),
     Holders(DatabaseName, u8, oneshot::Sender<Result<RecordDone, RegistryError>>),
     Durability(DatabaseName, Durability, oneshot::Sender<Result<RecordDone, RegistryError>>),
@@ -203,6 +205,8 @@ struct Driver {
     /// Where the looking at all of them stands.
     cursor: Option<DatabaseId>,
     callers: BTreeMap<u64, oneshot::Sender<(Code, Answer)>>,
+    /// Local readers that wait for their quorum check.
+    readers: BTreeMap<u64, (DatabaseName, oneshot::Sender<Result<Serving, FleetError>>)>,
     changes: BTreeMap<u64, oneshot::Sender<Result<RecordDone, RegistryError>>>,
     token: u64,
     /// Asks how much room there is. One that hangs with its disk is waited for.
@@ -247,6 +251,7 @@ impl Driver {
             durable: BTreeMap::new(),
             cursor: None,
             callers: BTreeMap::new(),
+            readers: BTreeMap::new(),
             changes: BTreeMap::new(),
             token: 0,
             measuring: None,
@@ -410,13 +415,12 @@ impl Driver {
                 self.callers.insert(token, reply);
                 self.input(Input::Call { token, request, database, operation, patience }).await;
             }
-            Command::Serving(name, reply) => {
-                self.controller.notice_pause(self.started.elapsed());
-                let ready = |id: &DatabaseId| self.controller.readiness(id) == Readiness::Ready;
-                match self.controller.registry().current(&name).map(|(id, _)| id).filter(ready) {
-                    Some(id) => self.use_open(id, Deferred::Serving(name, reply)),
-                    None => drop(reply.send(self.serving(&name))),
-                }
+            Command::Serving(name, reply) => self.locate(name, reply),
+            Command::Readable(name, options, reply) => self.readable(token, name, options, reply).await,
+            Command::Monitor(peer, reply) => {
+                let (responds, outputs) = self.controller.monitor(peer, self.started.elapsed());
+                self.outputs(outputs).await;
+                let _ = reply.send(responds);
             }
             Command::Drop(name, reply) => {
                 self.changes.insert(token, reply);
@@ -468,18 +472,11 @@ impl Driver {
         }
     }
 
-    /// Where a database can be read just now.
-    fn serving(&self, name: &DatabaseName) -> Result<Serving, FleetError> {
-        let (id, _) = self.controller.registry().current(name).ok_or(FleetError::NoDatabase)?;
-        let (me, open, readiness) = (self.node.peer_id(), self.opened.get(&id), self.controller.readiness(&id));
-        if let Some(open) = open.filter(|_| readiness == Readiness::Ready) {
-            return Ok(Serving::Here(open.clone()));
-        }
-        let others: Vec<PeerId> = self.controller.asked(&id).into_iter().filter(|peer| *peer != me).collect();
-        match open.filter(|_| readiness == Readiness::Stale && self.controller.is_member()) {
-            Some(open) if self.controller.serving(&id).is_empty() => Ok(Serving::Stale(open.clone(), others)),
-            _ if !others.is_empty() => Ok(Serving::There(others)),
-            _ => Err(FleetError::NotReady),
+    async fn outputs(&mut self, outputs: Vec<Output>) {
+        for output in outputs {
+            for input in self.output(output).await {
+                self.input(input).await;
+            }
         }
     }
 
@@ -616,6 +613,8 @@ impl Driver {
                 if let Some(caller) = self.callers.remove(&token) {
                     // Whoever does not wait any more has given up.
                     let _ = caller.send((code, answer));
+                } else {
+                    self.checked(token, code);
                 }
             }
             Output::Record(token, outcome) => {

@@ -19,7 +19,10 @@ use crate::Moment;
 use crate::barrier::{Durability, UnconfirmedReason};
 use crate::controller::{Controller, Options, OptionsError, RecordDone, RegistryError};
 use crate::driver::{self, AGAIN, Command, Look, Lost, Room, new_request};
-use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, DEFAULT_HOLDERS, DOT_PATIENCE, MAX_CALL_BYTES, MAX_DEADLINE, MAX_HOLDERS};
+use crate::limits::{
+    ANSWER_GRACE, DEFAULT_DEADLINE, DEFAULT_HOLDERS, DEFAULT_WRITE_QUORUM, DOT_PATIENCE, FAULT_TOLERANT_HOLDERS,
+    LINK_PROBE_INTERVAL, MAX_CALL_BYTES, MAX_DEADLINE, MAX_HOLDERS,
+};
 use crate::wire::{Answer, Code, Get, Operation, Refusal, decode_entry, decode_outcomes, encode_ops};
 
 /// A member of a fleet. Cloning is cheap; when the last handle is dropped, or [`Fleet::close`] is called, the node stops being
@@ -165,10 +168,10 @@ impl From<Durability> for WriteOptions {
 /// How a read is to be done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// A holder that was ready on its store and is not just now may answer; the answer says so.
+    /// Read the nearest copy without a quorum check; it may lack confirmed writes. Without this, a read observes every write that
+    /// was confirmed by the database's write quorum before the read began.
     pub stale: bool,
-    /// The holder first compares with so many others that nothing that was confirmed before is missed. Costs a round trip to
-    /// the other members.
+    /// Check the set of holders with the other members instead of relying on a lease. Costs a round trip, and overrides `stale`.
     pub confirmed: bool,
     /// Once the holder has merged this: the dot of a write gives read-your-writes. The value may be a later one.
     pub at: Option<Dot>,
@@ -228,7 +231,7 @@ pub enum Serving {
     Stale(Database, Vec<PeerId>),
 }
 
-/// What a new database is to be like.
+/// Settings of a new database. [`Fleet::default_settings`] gives the ones that suit the fleet; `default()` is two holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatabaseSettings {
     /// How many holders it should have, from 1 to 5.
@@ -276,6 +279,22 @@ impl Fleet {
         let fleet = Self { commands, lost, room, me, readings: Arc::new(Readings::new(streams)) };
         fleet.answer_readers(ended)?;
         Ok(fleet)
+    }
+
+    /// The settings for a database whose creator has no preference: three holders and `require(2)`, which keeps serving when one
+    /// fails. A smaller fleet, or one with members that predate quorum checks, gets up to two holders that must all acknowledge.
+    ///
+    /// # Errors
+    /// [`RegistryError::NotReady`] if this node cannot sync with the fleet.
+    pub async fn default_settings(&self) -> Result<DatabaseSettings, FleetError> {
+        self.compare(DEFAULT_DEADLINE).await?;
+        let (members, upgraded) = self.look(|fleet, _| (fleet.membership().voters().count(), fleet.is_upgraded())).await?;
+        let members = u8::try_from(members).unwrap_or(u8::MAX);
+        Ok(if upgraded && members >= FAULT_TOLERANT_HOLDERS {
+            DatabaseSettings { holders: FAULT_TOLERANT_HOLDERS, durability: Some(Durability::Require(DEFAULT_WRITE_QUORUM)) }
+        } else {
+            DatabaseSettings { holders: DEFAULT_HOLDERS.min(members), durability: None }
+        })
     }
 
     /// Makes a database. Returns once more than half of the members know of it.
@@ -440,6 +459,24 @@ impl Fleet {
     pub async fn serving(&self, database: &DatabaseName) -> Result<Serving, FleetError> {
         let asked = self.ask_surely(|reply| Command::Serving(database.clone(), reply));
         tokio::time::timeout(DEFAULT_DEADLINE + ANSWER_GRACE, asked).await.map_err(|_| FleetError::NotReady)?
+    }
+
+    /// As [`Fleet::serving`], but [`Serving::Here`] also means that the replica has every write confirmed before this call. With
+    /// [`ReadOptions::stale`] there is no such check, and any local copy is preferred. [`ReadOptions::at`] is not considered.
+    ///
+    /// # Errors
+    /// As [`Fleet::serving`].
+    pub async fn readable(&self, database: &DatabaseName, options: ReadOptions) -> Result<Serving, FleetError> {
+        let options = ReadOptions { deadline: options.deadline.min(MAX_DEADLINE), ..options };
+        let asked = self.ask_surely(|reply| Command::Readable(database.clone(), options, reply));
+        tokio::time::timeout(options.deadline + ANSWER_GRACE, asked).await.map_err(|_| FleetError::NotReady)?
+    }
+
+    /// Probes a member while polled, and resolves once it stops responding or the fleet is closed.
+    pub async fn unresponsive(&self, peer: PeerId) {
+        while self.ask(|reply| Command::Monitor(peer, reply)).await == Ok(true) {
+            tokio::time::sleep(LINK_PROBE_INTERVAL).await;
+        }
     }
 
     /// The database, if this node is a ready holder of it just now.

@@ -13,6 +13,7 @@ mod driver;
 pub mod fleet;
 mod ids;
 pub mod limits;
+mod links;
 pub mod membership;
 pub mod placement;
 pub mod reconcile;

@@ -7,7 +7,11 @@ use std::time::Duration;
 pub const MAX_MEMBERS: usize = 256;
 /// Most holders that a database may ask for.
 pub const MAX_HOLDERS: u8 = 5;
-/// Holders that a database asks for unless it says otherwise.
+/// Holders of a database created without settings, in a fleet of at least this many members.
+pub const FAULT_TOLERANT_HOLDERS: u8 = 3;
+/// The write quorum of such a database.
+pub const DEFAULT_WRITE_QUORUM: u8 = 2;
+/// The default number of holders otherwise.
 pub const DEFAULT_HOLDERS: u8 = 2;
 /// Most bytes of one frame between members, without its length: a batch of the largest size and its wrapping.
 pub const MAX_FRAME_BYTES: usize = (4 << 20) + (64 << 10);
@@ -43,6 +47,25 @@ pub const PROBE_HELPERS: usize = 3;
 pub const SETTLE_WINDOW: Duration = Duration::from_secs(8);
 /// Starts of one member that are remembered with their counters.
 pub const MAX_BOOTS_PER_MEMBER: usize = 32;
+
+/// Time between ticks while calls or probes are outstanding.
+pub const FAILOVER_TICK: Duration = Duration::from_millis(50);
+/// Shortest time between two passes over the databases that are joining or leaving.
+pub const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between probes of a member that calls depend on.
+pub const LINK_PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Shortest probe timeout; on slow links it is four round trips, up to [`FORWARD_PATIENCE`].
+pub const MIN_LINK_TIMEOUT: Duration = Duration::from_millis(400);
+/// Largest forwarded write that moves to another holder after one probe timeout.
+pub const MAX_REROUTED_BYTES: usize = 256 << 10;
+/// How long a holder relies on its knowledge of the other holders. Part of the protocol: the same on every member.
+pub const REGISTRY_LEASE: Duration = Duration::from_secs(1);
+/// How long to wait for another member's lease to expire, allowing for clock rates that differ by 20 %.
+pub const LEASE_EXPIRY: Duration = Duration::from_millis(1_200);
+/// Time after which a quorum check repeats its unanswered requests.
+pub const CHECK_RETRY: Duration = Duration::from_millis(200);
+/// Longest time that a `prefer` or `attempt` write waits for its quorum check.
+pub const BEST_EFFORT_CHECK: Duration = Duration::from_secs(1);
 
 /// Time that a holder that is no longer desired goes on serving, unused, before it lets go.
 pub const QUIET_TIME: Duration = Duration::from_secs(30);

@@ -15,11 +15,15 @@ use kvdb::PeerId;
 use sha2::{Digest as _, Sha256};
 
 use crate::limits::{
-    DEAD_AFTER, INDIRECT_AFTER, MAX_BOOTS_PER_MEMBER, PROBE_HELPERS, PROBE_INTERVAL, SETTLE_WINDOW, SUSPECT_AFTER,
+    DEAD_AFTER, INDIRECT_AFTER, LINK_PROBE_INTERVAL, MAX_BOOTS_PER_MEMBER, PROBE_HELPERS, PROBE_INTERVAL, SETTLE_WINDOW,
+    SUSPECT_AFTER,
 };
 use crate::registry::half;
 use crate::wire::Beat;
 use crate::{Epoch, Moment};
+
+/// A member whose connection has closed is dead after this fraction of the usual silence.
+const DISCONNECTED_DIVISOR: u32 = 8;
 
 /// Times of the failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,6 +103,8 @@ struct Boot {
     since: Moment,
     last_beat: Moment,
     beat: Option<Beat>,
+    /// The connection closed and nothing was heard since: when the process counts as dead.
+    expires: Option<Moment>,
 }
 
 #[derive(Debug, Default)]
@@ -115,11 +121,14 @@ pub struct Membership {
     boot: u64,
     options: MembershipOptions,
     /// When this node started, stood still, or last had fewer than half of the members in view.
-    partial: Moment,
+    /// `None` once every member has been seen since.
+    partial: Option<Moment>,
     known: BTreeMap<[u8; 32], PeerId>,
     members: BTreeMap<PeerId, Member>,
     /// Members of whom others may not know yet.
     newcomers: BTreeSet<PeerId>,
+    /// Newcomers that have never started, and count in no majority.
+    learners: BTreeSet<PeerId>,
     live: BTreeSet<PeerId>,
     /// The digest of the live members.
     epoch: Epoch,
@@ -170,10 +179,11 @@ impl Membership {
             me,
             boot,
             options,
-            partial: now,
+            partial: Some(now),
             known,
             members,
             newcomers: BTreeSet::new(),
+            learners: BTreeSet::new(),
             epoch: epoch_of(&live),
             live,
             leaving: false,
@@ -209,7 +219,7 @@ impl Membership {
 
     /// This node's loop stood still: beats that waited meanwhile say little of who is there now.
     pub fn unsettle(&mut self, now: Moment) {
-        self.partial = now;
+        self.partial = Some(now);
     }
 
     /// This node says good-bye.
@@ -262,6 +272,7 @@ impl Membership {
             return Heard::Unconfirmed;
         }
         boot.heard = now;
+        boot.expires = None;
         self.heard_any = now;
         Heard::Counted
     }
@@ -272,9 +283,57 @@ impl Membership {
         let boot = member.boot(boot, now);
         let news = !std::mem::replace(&mut boot.confirmed, true);
         boot.heard = now;
+        boot.expires = None;
+        // A new process after a closed connection is a restart, not a duplicate identity.
+        for expires in member.boots.iter_mut().filter_map(|boot| boot.expires.as_mut()) {
+            *expires = now.min(*expires);
+        }
         self.heard_any = now;
         self.refresh(now);
         news
+    }
+
+    /// The connection to a member closed. Unless it answers a direct or relayed probe soon, its process has ended.
+    pub(crate) fn disconnected(&mut self, peer: &PeerId, link_timeout: Duration, now: Moment) {
+        let Some(member) = self.members.get_mut(peer) else { return };
+        member.probed = None;
+        for boot in &mut member.boots {
+            boot.expires.get_or_insert(now + link_timeout.max(self.options.dead_after / DISCONNECTED_DIVISOR));
+        }
+    }
+
+    /// Whether a live member is disconnected and about to be declared dead.
+    pub(crate) fn awaits_verdict(&self) -> bool {
+        self.members.iter().any(|(peer, member)| member.is_disconnected() && self.live.contains(peer))
+    }
+
+    pub(crate) fn set_learners(&mut self, learners: BTreeSet<PeerId>) {
+        self.learners = learners;
+    }
+
+    /// The members that count in majorities.
+    pub(crate) fn voters(&self) -> impl Iterator<Item = &PeerId> {
+        self.members.keys().chain([&self.me]).filter(|peer| !self.learners.contains(*peer))
+    }
+
+    fn is_alone(&self) -> bool {
+        self.voters().all(|peer| *peer == self.me)
+    }
+
+    /// When a member was last heard, live or not, and its last heartbeat.
+    pub(crate) fn last_heard(&self, peer: &PeerId) -> (Moment, Option<&Beat>) {
+        let boot = self.members.get(peer).and_then(Member::latest);
+        boot.map_or((Moment::ZERO, None), |boot| (boot.heard, boot.beat.as_ref()))
+    }
+
+    pub(crate) fn why_down(&self, peer: &PeerId, now: Moment) -> &'static str {
+        match self.members.get(peer) {
+            None => "it was forgotten",
+            Some(_) if self.standing(peer, now) == Some(Standing::Twice) => "two processes use its identity",
+            Some(_) if self.last_heard(peer).1.is_some_and(|beat| beat.leaving) => "it shut down",
+            Some(member) if member.is_disconnected() => "its connection closed and probes went unanswered",
+            Some(_) => "its heartbeats timed out",
+        }
     }
 
     /// Judges everybody anew and says whom to probe. `random` picks through whom.
@@ -283,12 +342,13 @@ impl Membership {
         let helpers: Vec<PeerId> = self.live.iter().copied().filter(|peer| *peer != self.me).collect();
         let mut actions = Vec::new();
         for (peer, member) in &mut self.members {
-            let silence = member.silence(now);
+            let silence = member.silence(now).filter(|_| !member.is_disconnected());
             // Of two that start at the same moment each has to answer, or only one of them would be seen.
             let beats = |boot: &Boot| now < boot.last_beat + self.options.suspect_after;
             let unconfirmed = member.boots.iter().any(|boot| !boot.confirmed && beats(boot));
             let quiet = silence.is_none_or(|silence| silence >= self.options.suspect_after);
-            let due = member.probed.is_none_or(|at| now >= at + PROBE_INTERVAL);
+            let urgent = member.is_disconnected() && self.live.contains(peer);
+            let due = member.probed.is_none_or(|at| now >= at + if urgent { LINK_PROBE_INTERVAL } else { PROBE_INTERVAL });
             if !(quiet || unconfirmed) || !due {
                 continue;
             }
@@ -316,7 +376,9 @@ impl Membership {
             self.live = live;
         }
         if self.is_frozen() {
-            self.partial = now;
+            self.partial = Some(now);
+        } else if self.partial.is_some() && self.voters().all(|peer| *peer == self.me || self.last_beat(peer, now).is_some()) {
+            self.partial = None;
         }
     }
 
@@ -406,8 +468,7 @@ impl Membership {
     /// Whether at least `share` of the members, given their number, are such: of all, and also of those of whom everybody knows.
     #[must_use]
     pub fn is_share(&self, share: fn(usize) -> usize, is_such: impl Fn(&PeerId) -> bool) -> bool {
-        let all = self.members.keys().chain([&self.me]);
-        has_share(share, all.map(&is_such)) && (self.newcomers.is_empty() || self.is_share_of_old(share, is_such))
+        has_share(share, self.voters().map(&is_such)) && (self.newcomers.is_empty() || self.is_share_of_old(share, is_such))
     }
 
     /// The same of those of whom everybody knows.
@@ -428,13 +489,12 @@ impl Membership {
         self.members.keys().copied()
     }
 
-    /// Whether enough time has passed to take the view for complete: since the start, since a pause, and since fewer than half of
-    /// the members were live. Whoever comes back into reach hears of one member after the other, too. One that is alone has nobody to
-    /// wait for.
+    /// Whether the view is complete enough for placement: every member has been seen, or the settle window has passed, since the
+    /// start, the last pause, and the last time that fewer than half of the members were live.
     #[must_use]
     pub fn is_settled(&self, now: Moment) -> bool {
-        let waited = now >= self.partial + self.options.settle_window;
-        waited || self.members.is_empty() || active(Mutation::FleetSettlesAtOnce)
+        let waited = self.partial.is_none_or(|since| now >= since + self.options.settle_window);
+        waited || self.is_alone() || active(Mutation::FleetSettlesAtOnce)
     }
 
     /// Whether fewer than half of the known members are live: then nothing is moved.
@@ -446,7 +506,7 @@ impl Membership {
     /// Whether no other member has been heard for as long as it takes to call one dead. A fleet of one is never cut off.
     #[must_use]
     pub fn is_cut_off(&self, now: Moment) -> bool {
-        !self.members.is_empty() && now >= self.heard_any + self.options.dead_after
+        !self.is_alone() && now >= self.heard_any + self.options.dead_after
     }
 
     /// How many beats were worth what.
@@ -468,7 +528,16 @@ impl Member {
                 self.boots.remove(0);
             }
             let heard = Duration::ZERO;
-            self.boots.push(Boot { id, counter: 0, heard, confirmed: false, since: now, last_beat: now, beat: None });
+            self.boots.push(Boot {
+                id,
+                counter: 0,
+                heard,
+                confirmed: false,
+                since: now,
+                last_beat: now,
+                beat: None,
+                expires: None,
+            });
             self.boots.len() - 1
         });
         // Found or made just now.
@@ -478,7 +547,8 @@ impl Member {
 
     fn present(&self, dead_after: Duration, now: Moment) -> impl Iterator<Item = &Boot> {
         let left = |boot: &Boot| boot.beat.as_ref().is_some_and(|beat| beat.leaving);
-        self.boots.iter().filter(move |boot| boot.confirmed && !left(boot) && now < boot.heard + dead_after)
+        let expired = move |boot: &Boot| boot.expires.is_some_and(|at| now >= at);
+        self.boots.iter().filter(move |boot| boot.confirmed && !left(boot) && !expired(boot) && now < boot.heard + dead_after)
     }
 
     /// The one start that is there; `None` when there is none, or more than one.
@@ -487,9 +557,16 @@ impl Member {
         present.next().filter(|_| present.next().is_none())
     }
 
+    fn latest(&self) -> Option<&Boot> {
+        self.boots.iter().filter(|boot| boot.confirmed).max_by_key(|boot| boot.heard)
+    }
+
+    fn is_disconnected(&self) -> bool {
+        self.latest().is_some_and(|boot| boot.expires.is_some())
+    }
+
     fn silence(&self, now: Moment) -> Option<Duration> {
-        let heard = self.boots.iter().filter(|boot| boot.confirmed).map(|boot| boot.heard).max()?;
-        Some(now.saturating_sub(heard))
+        Some(now.saturating_sub(self.latest()?.heard))
     }
 }
 

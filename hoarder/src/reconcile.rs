@@ -1,6 +1,7 @@
 //! What is to be looked at next: a queue in which each database stands once, however often it is asked for.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound;
 
 use crdt::DatabaseId;
 
@@ -44,13 +45,23 @@ impl Reconcile {
     /// The slow round: some of all databases, so that each is looked at once in [`RECONCILE_INTERVAL`] without any cause.
     /// Called about once a second.
     pub fn round(&mut self, all: &BTreeSet<DatabaseId>, now: Moment) {
-        if now < self.next_round || all.is_empty() {
+        self.round_over(all.len(), |start| all.range((start, Bound::Unbounded)).copied(), now);
+    }
+
+    /// [`Self::round`] over any ordered collection of `count` databases.
+    pub(crate) fn round_over<I: Iterator<Item = DatabaseId>>(
+        &mut self,
+        count: usize,
+        from: impl FnOnce(Bound<DatabaseId>) -> I,
+        now: Moment,
+    ) {
+        if now < self.next_round || count == 0 {
             return;
         }
         let calls = usize::try_from(RECONCILE_INTERVAL.as_secs()).unwrap_or(1).max(1);
-        let share = all.len().div_ceil(calls);
-        let start = self.cursor.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
-        let some: Vec<DatabaseId> = all.range((start, std::ops::Bound::Unbounded)).copied().take(share).collect();
+        let share = count.div_ceil(calls);
+        let start = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
+        let some: Vec<DatabaseId> = from(start).take(share).collect();
         self.cursor = if some.len() < share { None } else { some.last().copied() };
         for database in some {
             self.want(database);

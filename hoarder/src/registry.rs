@@ -8,6 +8,7 @@
 //! | `/claim/<database id>/<peer>` | that member's claim to hold the database |
 //! | `/declined/<database id>/<peer>` | that member has no room for the database |
 //! | `/store/<peer>` | that member's store and how often it was opened |
+//! | `/protocol/<peer>` | the protocol level that member supports; 1 if absent |
 //! | `/member/<peer>` | added by an operator: 0, and 1 once all the others know of it |
 //! | `/forgotten/<peer>` | declared gone for good by an operator |
 
@@ -17,6 +18,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
+use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb::PeerId;
 
@@ -27,6 +29,8 @@ use crate::wire::{WireError, flag, optional_peer, store, write_optional_peer};
 
 /// The registry's name as a database.
 pub const REGISTRY_NAME: &str = "_fleet";
+/// The protocol level of this release. Level 2 adds quorum checks, registry leases and non-voting new members.
+pub const PROTOCOL_LEVEL: u64 = 2;
 const VERSION: u64 = 1;
 
 /// The registry's id as a database.
@@ -56,7 +60,7 @@ pub fn half(known: usize) -> usize {
 pub struct Settings {
     /// How many holders it should have, from 1 to [`MAX_HOLDERS`].
     pub holders: u8,
-    /// The least number that `holders` had been when this was written. What counts is [`Live::least`].
+    /// The lowest write quorum used so far; protocol level 1 stored the lowest `holders`. What counts is [`Live::least`].
     pub least: u8,
     /// Durability of writes that name none.
     pub durability: Durability,
@@ -124,6 +128,7 @@ pub struct Registry {
     claims: BTreeMap<DatabaseId, BTreeMap<PeerId, Claim>>,
     declined: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
     stores: BTreeMap<PeerId, StoreRecord>,
+    protocols: BTreeMap<PeerId, u64>,
     added: BTreeMap<PeerId, bool>,
     forgotten: BTreeSet<PeerId>,
     /// Databases that are there.
@@ -210,6 +215,12 @@ impl Registry {
                 set(&mut self.stores, peer, store);
                 Some(Touched::Store(peer))
             }
+            ("protocol", None) => {
+                let peer = first.parse().ok()?;
+                let level = self.read(value, decode_number);
+                set(&mut self.protocols, peer, level);
+                Some(Touched::Store(peer))
+            }
             ("member", None) => {
                 let (peer, number) = (first.parse().ok()?, self.read(value, decode_number));
                 set(&mut self.added, peer, number.map(|number| number > 0));
@@ -276,7 +287,9 @@ impl Registry {
         settings: &'a Settings,
     ) -> Option<Live<'a>> {
         let raised = self.raised.get(id) == Some(&settings.change);
-        let least = if raised { settings.holders } else { settings.least };
+        let quorum = settings.write_quorum();
+        let least = if raised { quorum } else { settings.least.min(quorum) };
+        let least = if Defect::QuorumFromHolders.is_active() { settings.holders } else { least };
         (generation >= self.dropped_below(name)).then_some(Live { name, generation, settings, least })
     }
 
@@ -329,6 +342,12 @@ impl Registry {
     #[must_use]
     pub fn store(&self, peer: &PeerId) -> Option<&StoreRecord> {
         self.stores.get(peer)
+    }
+
+    /// The protocol level that a member has announced; `None` if it has never started.
+    #[must_use]
+    pub fn protocol(&self, peer: &PeerId) -> Option<u64> {
+        self.protocols.get(peer).copied().or_else(|| self.store(peer).map(|_| 1))
     }
 
     /// Members that an operator added, and whether all the others know of each.
@@ -423,6 +442,12 @@ pub fn store_key(peer: &PeerId) -> Option<Key> {
     key(&format!("/store/{peer}"))
 }
 
+/// The key of a member's protocol level.
+#[must_use]
+pub fn protocol_key(peer: &PeerId) -> Option<Key> {
+    key(&format!("/protocol/{peer}"))
+}
+
 /// The key under which a member is added.
 #[must_use]
 pub fn member_key(peer: &PeerId) -> Option<Key> {
@@ -460,6 +485,17 @@ fn decode_number(bytes: &Bytes) -> Result<u64, WireError> {
 }
 
 impl Settings {
+    /// The write quorum W: default reads observe every write that was confirmed by this many holders.
+    ///
+    /// `local` writes ask for no quorum, so a `local` database makes that promise only for writes that require all holders.
+    #[must_use]
+    pub fn write_quorum(&self) -> u8 {
+        match self.durability {
+            Durability::Require(needed) | Durability::Prefer(needed) => needed.min(self.holders),
+            Durability::Local => self.holders,
+        }
+    }
+
     /// The value's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -645,6 +681,8 @@ mod tests {
             registry.apply(key, Some(&value));
             registry.live(&id).map(|live| live.least)
         };
+        assert_eq!(least(&key, Settings { least: 3, ..settings() }.encode()), Some(2), "a level 1 record is corrected");
+        let settings = || Settings { durability: Durability::Require(3), ..settings() };
         assert_eq!(least(&key, settings().encode()), Some(2));
         assert_eq!(least(&raised_key(&id).unwrap(), encode_number(7)), Some(3));
         let lowered = Settings { holders: 1, least: 1, change: 8, ..settings() };

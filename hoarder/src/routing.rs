@@ -58,8 +58,19 @@ pub struct Call {
     pub here: bool,
     /// It could not be carried out here.
     unable: bool,
-    /// It is committed here and waits for others; when those who passed it on are told so.
+    /// It waits here for other holders: when to report that to the members that forwarded it.
     waits: Option<Moment>,
+    stage: Stage,
+}
+
+/// How far a call has come at this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Routed,
+    /// Waits here, and has not reached the store.
+    Held,
+    /// Only a quorum check for a local reader: never forwarded, and never reaches the store.
+    CheckOnly,
 }
 
 /// All calls of one node.
@@ -131,6 +142,7 @@ impl Calls {
             here: false,
             unable: false,
             waits: None,
+            stage: Stage::Routed,
         };
         self.open.insert(self.next, call);
         self.by_request.entry((database, request)).or_insert(self.next);
@@ -147,8 +159,7 @@ impl Calls {
     /// Whether any ready holder may carry the call out, as far as the call goes: then nobody else need be looked for.
     #[must_use]
     pub fn is_plain(&self, number: u64) -> bool {
-        let conditional = |call: &Call| matches!(call.operation, Operation::Write { conditional: true, .. });
-        self.open.get(&number).is_some_and(|call| !call.unable && !conditional(call))
+        self.open.get(&number).is_some_and(|call| !call.unable && !call.is_conditional())
     }
 
     /// Where the call goes now. `holders` are the ready ones in the order in which they are asked; `decider` is the one to whom conditional
@@ -172,7 +183,7 @@ impl Calls {
         };
         let may = decider == Some(me) || active(Mutation::FleetAllDecide);
         let mine = readiness == Readiness::Ready && (!conditional || may) && !call.unable;
-        let forwarded = call.origins.iter().any(|origin| matches!(origin, Origin::Member(..)));
+        let forwarded = !call.may_forward();
         let next = if conditional { decider.as_slice() } else { holders };
         let next = next.iter().find(|peer| **peer != me && !call.tried.contains(peer));
         let route = match next {
@@ -218,6 +229,52 @@ impl Calls {
         if let Some(call) = self.open.get_mut(&number) {
             call.waits = Some(now + UNDERWAY_INTERVAL);
         }
+    }
+
+    /// The call waits here before it reaches the store.
+    pub(crate) fn hold(&mut self, number: u64, now: Moment) {
+        let Some(call) = self.open.get_mut(&number).filter(|call| !call.is_check_only()) else { return };
+        call.stage = Stage::Held;
+        // A read may as well be retried at another holder; a write would be applied twice.
+        if matches!(call.operation, Operation::Write { .. }) {
+            call.waits.get_or_insert(now + UNDERWAY_INTERVAL);
+        }
+    }
+
+    /// The call goes to the store.
+    pub(crate) fn release(&mut self, number: u64) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.stage = Stage::Routed;
+            call.waits = None;
+        }
+    }
+
+    pub(crate) fn check_only(&mut self, number: u64) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.stage = Stage::CheckOnly;
+        }
+    }
+
+    /// The databases with open calls.
+    pub(crate) fn databases(&self) -> impl Iterator<Item = DatabaseId> {
+        self.in_use.keys().copied()
+    }
+
+    /// The calls that wait for another member's response.
+    pub(crate) fn forwarded(&self) -> impl Iterator<Item = (u64, PeerId)> {
+        self.open.iter().filter_map(|(number, call)| Some((*number, call.sent?.0)))
+    }
+
+    /// Stops waiting for the member that a call was forwarded to.
+    pub(crate) fn abandon(&mut self, number: u64) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.broken(number, &mut self.choice);
+        }
+    }
+
+    /// Whether a conditional write that this node judged is still open.
+    pub(crate) fn is_deciding(&self, database: &DatabaseId) -> bool {
+        self.open.values().any(|call| call.database == *database && call.is_executing() && call.is_conditional())
     }
 
     /// Who has passed on calls that still wait, and is to be told so now, with their numbers there.
@@ -288,7 +345,7 @@ impl Calls {
     /// Whether one of the attempts, the one under way included, may have been carried out.
     #[must_use]
     pub fn is_unknown(&self, number: u64) -> bool {
-        let writes_here = |call: &Call| call.here && matches!(call.operation, Operation::Write { .. });
+        let writes_here = |call: &Call| call.is_executing() && matches!(call.operation, Operation::Write { .. });
         self.open.get(&number).is_some_and(|call| call.unknown || call.sent.is_some() || writes_here(call))
     }
 
@@ -318,6 +375,22 @@ impl Calls {
 }
 
 impl Call {
+    pub(crate) fn is_check_only(&self) -> bool {
+        self.stage == Stage::CheckOnly
+    }
+
+    pub(crate) fn is_conditional(&self) -> bool {
+        matches!(self.operation, Operation::Write { conditional: true, .. })
+    }
+
+    pub(crate) fn may_forward(&self) -> bool {
+        !self.is_check_only() && self.origins.iter().all(|origin| matches!(origin, Origin::Here(_)))
+    }
+
+    fn is_executing(&self) -> bool {
+        self.here && self.stage == Stage::Routed
+    }
+
     fn broken(&mut self, number: u64, choice: &mut Choice) -> u64 {
         if let Some((peer, until)) = self.sent.take() {
             choice.failed.insert(peer, until + FORWARD_PATIENCE);

@@ -117,7 +117,7 @@ impl Burial {
     /// it may have had fewer in between.
     #[must_use]
     pub fn may_raise(&self, claims: &BTreeMap<PeerId, Claim>, settings: &Settings) -> bool {
-        let acts = |peer: &PeerId| self.reports.get(peer).is_some_and(|(_, acts_on)| *acts_on >= settings.holders);
+        let acts = |peer: &PeerId| self.reports.get(peer).is_some_and(|(_, acts_on)| *acts_on >= settings.write_quorum());
         let all = self.change == settings.change && claims.keys().all(|peer| *peer == self.me || acts(peer));
         all || active(Mutation::FleetLeastRaised)
     }

@@ -166,11 +166,14 @@ pub fn is_enough(
     reports: &BTreeMap<PeerId, Option<Report>>,
     durable: &VersionVector,
 ) -> bool {
-    let ever = claims.values().filter(|claim| claim.ever_ready).count();
     let others = claims.iter().filter(|(peer, claim)| *peer != me && claim.was_ready && covers(reports, peer, claim, durable));
-    // At least one in any case: under a lower durability than the least there may be writes that only one has.
-    let needed = (ever + 1).saturating_sub(usize::from(least)).max(1);
-    others.count() + usize::from(counts_itself) >= needed
+    others.count() + usize::from(counts_itself) >= read_quorum(claims, least)
+}
+
+/// The smallest number of holders that intersects every set of `least` holders, and at least one.
+pub(crate) fn read_quorum(claims: &BTreeMap<PeerId, Claim>, least: u8) -> usize {
+    let ever = claims.values().filter(|claim| claim.ever_ready).count();
+    (ever + 1).saturating_sub(usize::from(least)).max(1)
 }
 
 /// Whether this member still has the store on which it was ready, and all that it has there is here.

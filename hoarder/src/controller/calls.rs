@@ -1,17 +1,18 @@
 //! Calls: where they go, what they wait for, what they come to.
 
 use bytes::Bytes;
-use crdt::mutation::{Mutation, active};
+use crdt::mutation::{Defect, Mutation, active};
 use crdt::{DatabaseId, Dot, RequestId, VersionVector};
 use kvdb::PeerId;
 
+use super::quorum::Need;
 use super::{Controller, Output};
 use crate::Moment;
-use crate::barrier::{Agreement, Durability, Outcome, UnconfirmedReason, admit, left};
+use crate::barrier::{Agreement, Durability, Outcome, Refused, UnconfirmedReason, admit, left};
 use crate::claims::{Holding, Readiness};
 use crate::limits::{MAX_CALLS, WAY_BACK};
 use crate::registry::{Claim, ClaimState};
-use crate::routing::{Begun, NOTHING, Origin, Route};
+use crate::routing::{Begun, Call, NOTHING, Origin, Route};
 use crate::wire::{Answer, Code, Cover, Frame, Operation, Purpose, Refusal};
 
 impl Controller {
@@ -24,18 +25,57 @@ impl Controller {
         deadline: Moment,
         now: Moment,
     ) {
+        if let Some(call) = self.begin_call(origin, request, database, operation, deadline) {
+            self.route(call, now);
+        }
+    }
+
+    /// Runs the quorum check for a reader of the local replica. The reply is `Done` if the replica may be read.
+    pub(crate) fn check_read(
+        &mut self,
+        token: u64,
+        database: DatabaseId,
+        confirmed: bool,
+        deadline: Moment,
+        now: Moment,
+    ) -> Vec<Output> {
+        self.notice_pause(now);
+        let request = RequestId(u128::from(self.id()).to_be_bytes());
+        let operation = Operation::Read { stale: false, confirmed, payload: NOTHING };
+        if let Some(call) = self.begin_call(Origin::Here(token), request, database, operation, deadline) {
+            self.calls.check_only(call);
+            self.route(call, now);
+        }
+        std::mem::take(&mut self.out)
+    }
+
+    /// Registers a call, unless it is refused or joins an earlier attempt.
+    fn begin_call(
+        &mut self,
+        origin: Origin,
+        request: RequestId,
+        database: DatabaseId,
+        mut operation: Operation,
+        deadline: Moment,
+    ) -> Option<u64> {
+        if let Operation::Write { durability: asked @ None, .. } = &mut operation {
+            // Routing must know that the database's default needs no quorum.
+            *asked = Some(self.durability(&database, None)).filter(|durability| *durability == Durability::Local);
+        }
         if self.registry.live(&database).is_none() {
             // Unknown here may only mean that the registry has not brought it yet; dropped is dropped.
             let code = if self.registry.is_dropped(&database) || self.store_checked { Code::NoDatabase } else { Code::NotReady };
-            return self.reply(origin, code, Answer::plain(self.me, NOTHING));
+            self.reply(origin, code, Answer::plain(self.me, NOTHING));
+            return None;
         }
         match self.calls.begin(origin, request, database, operation, deadline) {
-            Begun::New(call) => self.route(call, now),
-            Begun::Joined => {}
+            Begun::New(call) => Some(call),
+            Begun::Joined => None,
             Begun::Full => {
                 let cause = format!("{MAX_CALLS} calls are under way, which is the limit");
                 let refusal = Refusal::Busy { cause }.encode();
                 self.reply(origin, Code::Refused, Answer::plain(self.me, refusal));
+                None
             }
         }
     }
@@ -47,26 +87,30 @@ impl Controller {
         }
         let Some(call) = self.calls.get(number) else { return };
         let (database, request) = (call.database, call.request);
-        let going = self.holdings.get(&database).is_some_and(Holding::is_going);
+        let going = self.databases.holding(&database).is_some_and(Holding::is_going);
         let readiness = if going { Readiness::Leaving } else { self.readiness(&database) };
-        // Who else could serve it costs more to find out than all the rest.
-        let (holders, decider) = if readiness == Readiness::Ready && self.calls.is_plain(number) {
+        // A read that accepts a stale copy, and a write that asks for one disk, never wait for the network if they can help it.
+        let local = match call.operation {
+            Operation::Read { stale, confirmed, .. } => stale && !confirmed,
+            Operation::Write { stale, durability, .. } => stale && durability == Some(Durability::Local) && self.is_isolated(now),
+        };
+        let here = readiness == Readiness::Ready || (readiness == Readiness::Stale && local);
+        // Finding the other holders costs more than all the rest.
+        let (holders, decider) = if here && self.calls.is_plain(number) {
             (Vec::new(), None)
         } else {
-            (self.asked(&database), self.decider(&database))
+            // A write sent into silence could never be reported as not written.
+            let holders = self.asked(&database).into_iter().filter(|peer| self.is_reachable(peer)).collect();
+            (holders, self.decider(&database).filter(|peer| self.is_reachable(peer)))
         };
         match self.calls.route(number, self.me, readiness, &holders, decider, now) {
-            Route::End(code) => self.finish(number, code, Answer::plain(self.me, NOTHING)),
+            Route::End(code) => match self.is_deserted(now).then(|| self.admit(number, now)) {
+                Some(Err(refused)) => self.refuse_write(number, refused),
+                _ => self.finish(number, code, Answer::plain(self.me, NOTHING)),
+            },
             Route::Forward(peer) => self.forward(number, peer, request, now),
-            Route::Here { .. } => self.serve(number, now),
+            Route::Here { stale } => self.serve(number, stale, now),
         }
-    }
-
-    /// Who decides conditional writes. One that has just become the first does not before it has caught up with the one before it.
-    fn decider(&self, database: &DatabaseId) -> Option<PeerId> {
-        let first = self.serving(database).first().copied();
-        let sure = first != Some(self.me) || self.deciding.get(database).is_some_and(|deciding| deciding.caught_up);
-        first.filter(|_| sure)
     }
 
     fn forward(&mut self, number: u64, peer: PeerId, request: RequestId, now: Moment) {
@@ -83,34 +127,97 @@ impl Controller {
         self.out.push(Output::Send(peer, frame));
     }
 
-    fn serve(&mut self, number: u64, now: Moment) {
-        let Some(call) = self.calls.get(number) else { return };
-        let (database, request) = (call.database, call.request);
-        match call.operation.clone() {
-            Operation::Read { confirmed: true, .. } => self.confirm(number, database, now),
-            Operation::Read { payload, .. } => self.out.push(Output::Read(number, database, payload)),
-            Operation::Write { durability, attempt, payload, .. } => {
-                let durability = self.durability(&database, durability);
-                let ready = self.able(&database, now);
-                // A caller who wants it tried in any case is not told that it cannot be confirmed now.
-                let enough = attempt || ready >= usize::from(durability.needed());
-                let joining = if enough { usize::from(attempt) } else { self.prospects(&database, now) };
-                let holders = self.holders_of(&database);
-                match admit(durability, holders, ready, joining, self.barrier.waiting(&database)) {
-                    Ok(()) => self.out.push(Output::Commit(number, database, request, payload)),
-                    Err(refused) => {
-                        let answer = Answer::plain(self.me, Refusal::from(refused).encode());
-                        self.finish(number, refused.into(), answer);
-                    }
-                }
-            }
+    /// Takes a call through admission, takeover and quorum check, as far as it needs them.
+    fn serve(&mut self, number: u64, stale_copy: bool, now: Moment) {
+        if let Err(refused) = self.admit(number, now) {
+            return self.refuse_write(number, refused);
         }
+        let Some(call) = self.calls.get(number) else { return };
+        let database = call.database;
+        let need = match call.operation {
+            _ if stale_copy => None,
+            Operation::Read { confirmed: true, .. } => Some(Need::Unleased),
+            Operation::Read { stale, .. } => (!stale && !Defect::ReadSkipsQuorum.is_active()).then_some(Need::Required),
+            Operation::Write { durability, attempt, conditional, .. } => {
+                let durability = self.durability(&database, durability);
+                let strict = matches!(durability, Durability::Require(_)) && !attempt;
+                let reachable = self.reachable_holders(&database);
+                if strict && reachable < usize::from(durability.needed()) {
+                    // If only one of this node's links is cut, another holder can confirm the write.
+                    let detour = reachable > 1 && self.serving(&database).len() >= usize::from(durability.needed());
+                    if detour && !conditional && call.may_forward() && self.calls.unable(number) {
+                        return self.route(number, now);
+                    }
+                    return self.hold(number, database, now);
+                }
+                if conditional && !active(Mutation::FleetAllDecide) && !self.take_over(database, now) {
+                    return self.hold(number, database, now);
+                }
+                let quorum = self.registry.live(&database).map_or(1, |live| live.settings.write_quorum());
+                let promised = durability != Durability::Local && durability.needed() >= quorum;
+                (promised && !Defect::WriteSkipsQuorum.is_active()).then_some(if strict {
+                    Need::Required
+                } else {
+                    Need::BestEffort
+                })
+            }
+        };
+        match need {
+            Some(need) => self.check(number, database, need, now),
+            None => self.execute(number, now),
+        }
+    }
+
+    /// Keeps a write uncommitted until the database is next reconciled. If it times out, the caller knows it was not written.
+    fn hold(&mut self, number: u64, database: DatabaseId, now: Moment) {
+        self.calls.hold(number, now);
+        self.databases.entry(database).held.push(number);
+    }
+
+    /// Hands a call to the store.
+    pub(super) fn execute(&mut self, number: u64, now: Moment) {
+        let Some(call) = self.calls.get(number) else { return };
+        let database = call.database;
+        let output = match &call.operation {
+            _ if call.is_check_only() => return self.finish(number, Code::Done, Answer::plain(self.me, NOTHING)),
+            _ if now > call.deadline => return self.finish(number, Code::NotReady, Answer::plain(self.me, NOTHING)),
+            // The view changed during the quorum check.
+            _ if call.is_conditional() && !self.decides(&database) && !active(Mutation::FleetAllDecide) => {
+                return self.hold(number, database, now);
+            }
+            Operation::Read { payload, .. } => Output::Read(number, database, payload.clone()),
+            Operation::Write { payload, .. } => Output::Commit(number, database, call.request, payload.clone()),
+        };
+        self.calls.release(number);
+        self.out.push(output);
+    }
+
+    /// Refuses a write that has no prospect of being confirmed.
+    fn admit(&self, number: u64, now: Moment) -> Result<(), Refused> {
+        let Some(Call { database, operation: Operation::Write { durability, attempt, .. }, .. }) = self.calls.get(number) else {
+            return Ok(());
+        };
+        let durability = self.durability(database, *durability);
+        let ready = self.able(database, now);
+        let enough = *attempt || ready >= usize::from(durability.needed());
+        let joining = if enough { usize::from(*attempt) } else { self.prospects(database, now) };
+        admit(durability, self.holders_of(database), ready, joining, self.barrier.waiting(database))
+    }
+
+    fn refuse_write(&mut self, number: u64, refused: Refused) {
+        self.finish(number, refused.into(), Answer::plain(self.me, Refusal::from(refused).encode()));
     }
 
     /// Whether a member with a claim is gone: its claims stand for a while, and it confirms nothing. But who was there a moment ago
     /// may be back in time.
     fn is_gone(&self, peer: &PeerId, now: Moment) -> bool {
-        self.dead_since.get(peer).is_some_and(|since| now >= *since + self.options.membership.dead_after)
+        let grace = self.options.membership.suspect_after + self.options.beat_interval;
+        self.dead_since.get(peer).is_some_and(|since| now >= *since + grace)
+    }
+
+    /// Whether this node is isolated, and not merely resuming from a pause.
+    fn is_deserted(&self, now: Moment) -> bool {
+        self.is_isolated(now) && self.membership.others().all(|peer| self.is_gone(&peer, now))
     }
 
     /// How many holders may confirm a write.
@@ -123,24 +230,23 @@ impl Controller {
         if self.membership.is_frozen() {
             return 0;
         }
+        // A lower quorum that is about to take effect is as good as another holder.
+        if self.databases.get(database).is_some_and(|state| state.lowering.is_some()) {
+            return 1;
+        }
         let claims = self.registry.claims(database);
         let joins = |claim: &Claim| claim.state == ClaimState::Joining;
         let joining = claims.iter().filter(|(peer, claim)| joins(claim) && !self.is_gone(peer, now)).count();
         joining + self.desired(database).iter().filter(|peer| !claims.contains_key(peer)).count()
     }
 
-    /// The durability of a write: its own, or the database's, which never asks for more holders than there are to be. One that
-    /// asks for all asks for as many as this node acts on: a lower number does not count before more than half know of it.
+    /// The durability of a write: its own, or else the database's with the write quorum in force.
     #[must_use]
     pub fn durability(&self, database: &DatabaseId, asked: Option<Durability>) -> Durability {
-        let holders = self.holders_of(database);
-        let settings = self.registry.live(database).map(|live| live.settings);
-        let all = settings.map_or(holders, |settings| settings.holders);
-        let most = |k: u8| if k == all { holders } else { k.min(holders) };
-        asked.unwrap_or(match settings.map_or(Durability::Require(holders), |settings| settings.durability) {
-            Durability::Require(k) => Durability::Require(most(k)),
-            Durability::Prefer(k) => Durability::Prefer(most(k)),
-            Durability::Local => Durability::Local,
+        asked.unwrap_or_else(|| match self.registry.live(database).map(|live| live.settings.durability) {
+            Some(Durability::Require(_)) | None => Durability::Require(self.write_quorum(database)),
+            Some(Durability::Prefer(_)) => Durability::Prefer(self.write_quorum(database)),
+            Some(Durability::Local) => Durability::Local,
         })
     }
 
@@ -248,7 +354,6 @@ impl Controller {
         for (_, call, outcome) in self.barrier.expire(now, ready) {
             self.outcome(call, outcome);
         }
-        self.end_confirming(now);
         let (late, ended) = self.calls.late(now);
         for call in late {
             self.route(call, now);

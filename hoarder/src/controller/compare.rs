@@ -10,7 +10,7 @@ use super::talk::Ask;
 use super::{Controller, Output};
 use crate::Moment;
 use crate::limits::DEAD_AFTER;
-use crate::registry::{StoreRecord, half, store_key};
+use crate::registry::{PROTOCOL_LEVEL, StoreRecord, encode_number, half, protocol_key, store_key};
 use crate::wire::{Frame, Report};
 
 /// Comparisons have numbers, so that whoever needs one can say from which on it counts.
@@ -40,6 +40,13 @@ impl Comparisons {
         self.running.as_ref().map_or(self.done, |running| running.number) + 1
     }
 
+    /// Repeats the outstanding requests at the next opportunity.
+    pub(super) fn retry(&mut self) {
+        if let Some(running) = &mut self.running {
+            running.asked = None;
+        }
+    }
+
     pub(super) fn want(&mut self, number: u64) {
         self.wanted = self.wanted.max(number);
     }
@@ -62,6 +69,7 @@ impl Controller {
             let number = running.number;
             let missing: Vec<PeerId> = self.membership.others().filter(|peer| !running.answers.contains_key(peer)).collect();
             for peer in missing {
+                self.probe_link(peer, now);
                 let id = self.ask(Ask::Comparison(number));
                 self.out.push(Output::Send(peer, Frame::State { id, database: self.registry_id }));
             }
@@ -94,10 +102,11 @@ impl Controller {
             if *peer == self.me { self.is_seasoned() } else { covered.get(peer).is_some_and(seasoned) }
         };
         let seasoned = self.membership.is_share(half, counts);
-        let all = covered.len() + 1 == self.membership.known();
+        let others = || self.membership.voters().copied().filter(|peer| *peer != self.me);
+        let all = others().all(|peer| covered.contains_key(&peer));
         // The first one after a start waits for everybody, whoever is live: others may know that this store is an old one.
         let first = !self.store_checked;
-        let awaited = self.membership.others().filter(|peer| first || self.membership.live().contains(peer));
+        let awaited = others().filter(|peer| first || self.is_reachable(peer));
         let live = awaited.into_iter().all(|peer| covered.contains_key(&peer));
         // Whoever is silent is not waited for as long as a fleet may take to call a member dead.
         let patience = self.options.membership.dead_after;
@@ -137,6 +146,7 @@ impl Controller {
 
     /// What is on disk cannot be relied on: the store gets another name, so that all holdings catch up from nothing.
     pub(super) fn renew_store(&mut self) {
+        tracing::warn!("this store is older than the fleet remembers it; every database must catch up before it serves");
         let (high, low) = ((self.random)(), (self.random)());
         let mut id = [0; 16];
         id.split_at_mut(8).0.copy_from_slice(&high.to_be_bytes());
@@ -152,8 +162,8 @@ impl Controller {
     fn record_store(&mut self) {
         let record = StoreRecord { store: self.store, opening: self.opening };
         let token = self.id();
-        if let Some(key) = store_key(&self.me) {
-            self.out.push(Output::WriteRegistry(token, vec![(key, Some(record.encode()))]));
-        }
+        let entries = [(store_key(&self.me), record.encode()), (protocol_key(&self.me), encode_number(PROTOCOL_LEVEL))];
+        let entries = entries.into_iter().filter_map(|(key, value)| Some((key?, Some(value))));
+        self.out.push(Output::WriteRegistry(token, entries.collect()));
     }
 }

@@ -3,8 +3,10 @@
 //! The others hear of a new member one after the other, and until then they take other numbers of members for more than half. So
 //! whatever needs so many needs them among those who were there before, too, until all of these know the new one: then
 //! whatever two members take for enough has a member in common, however many are added at once.
+//!
+//! That transition begins when the new member first starts. Until then it is a learner, so adding it cannot cost the majority.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::VersionVector;
 use kvdb::PeerId;
@@ -14,7 +16,7 @@ use super::{Controller, Output};
 use crate::Moment;
 use crate::limits::MAX_MEMBERS;
 use crate::membership::public_key;
-use crate::registry::{encode_number, majority, member_key};
+use crate::registry::{PROTOCOL_LEVEL, encode_number, majority, member_key};
 
 /// Members of which not everybody may know yet.
 #[derive(Debug, Default)]
@@ -28,10 +30,6 @@ pub(super) struct Newcomers {
 impl Newcomers {
     pub(super) fn written(&mut self, token: u64) {
         self.writing.take_if(|writing| *writing == token);
-    }
-
-    pub(super) fn forget(&mut self, peer: &PeerId) {
-        self.marks.remove(peer);
     }
 }
 
@@ -59,17 +57,35 @@ impl Controller {
             return;
         }
         let known_to_all = self.registry.added().get(&peer) == Some(&true);
-        if known_to_all {
-            self.newcomers.marks.remove(&peer);
-        } else {
-            let mark = self.registry_mark();
-            self.newcomers.marks.entry(peer).or_insert(mark);
+        if !self.membership.is_member(&peer) {
+            tracing::info!(%peer, "member added by an operator");
         }
+        self.update_learners();
         self.membership.add(peer, known_to_all, now);
         if peer != self.me {
             self.out.push(Output::LetIn(peer));
         }
         self.want_all();
+    }
+
+    /// Whether every member that has ever started supports this release's protocol level.
+    #[must_use]
+    pub fn is_upgraded(&self) -> bool {
+        self.membership.others().all(|peer| self.registry.protocol(&peer).is_none_or(|level| level >= PROTOCOL_LEVEL))
+    }
+
+    /// Sorts the newcomers into learners and members in transition.
+    pub(super) fn update_learners(&mut self) {
+        let upgraded = self.is_upgraded();
+        let new = self.registry.added().iter().filter(|(peer, known)| !**known && !self.registry.forgotten().contains(peer));
+        let (learners, started): (BTreeSet<PeerId>, BTreeSet<PeerId>) =
+            new.map(|(peer, _)| *peer).partition(|peer| upgraded && self.registry.store(peer).is_none());
+        self.newcomers.marks.retain(|peer, _| started.contains(peer));
+        for peer in started {
+            let mark = self.registry_mark();
+            self.newcomers.marks.entry(peer).or_insert(mark);
+        }
+        self.membership.set_learners(learners);
     }
 
     /// Says of whom all the others know by now; the first live member does it.

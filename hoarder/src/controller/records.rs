@@ -6,9 +6,12 @@ use crdt::{DatabaseId, DatabaseName, Dot, Key, VersionVector};
 use kvdb::PeerId;
 use thiserror::Error;
 
+use super::database::{ClaimWrite, Merging, Sizes};
+use super::lease::Fence;
 use super::{Controller, Output};
 use crate::barrier::Durability;
-use crate::limits::{MAX_DATABASES, MAX_HOLDERS, MAX_MEMBERS};
+use crate::claims::read_quorum;
+use crate::limits::{DEFAULT_HOLDERS, MAX_DATABASES, MAX_HOLDERS, MAX_MEMBERS};
 use crate::registry::{Claim, Settings, Touched, claim_key, database_key, dropped_key, encode_number, forgotten_key};
 use crate::{Moment, StoreId};
 
@@ -63,7 +66,9 @@ pub enum RecordError {
         holders: u8,
     },
     /// One of the holders may have lost something, or be the only one that has it; nothing was written.
-    #[error("fewer may hold it once all its holders are there and have caught up, or are forgotten; nothing was written")]
+    #[error(
+        "cannot lower the holders or the write quorum while a holder is offline or behind; start or forget it, or run `kvdb fleet recover`; nothing was written"
+    )]
     Away,
     /// The member was declared gone for good; nothing was written.
     #[error("it was declared gone for good, and can come back under another identity only; nothing was written")]
@@ -118,7 +123,8 @@ impl Controller {
                 Touched::Added(peer) => self.member_added(peer, now),
                 Touched::Forgotten(peer) => {
                     self.membership.forget(&peer, now);
-                    self.newcomers.forget(&peer);
+                    tracing::info!(%peer, "member forgotten by an operator");
+                    self.update_learners();
                     self.want_all();
                 }
                 Touched::Nothing => {}
@@ -129,68 +135,84 @@ impl Controller {
     /// A member that speaks of another store has lost what it acknowledged of the registry on the one before.
     fn store_of(&mut self, peer: PeerId) {
         let store = self.registry.store(&peer).map(|record| record.store);
-        let before = self.ack_stores.get(&(self.registry_id, peer)).copied();
+        let before = self.replicas.store(self.registry_id, peer);
         if peer != self.me && before.is_some() && before != store {
             self.barrier.forget(&self.registry_id, &peer);
         }
-        self.ack_stores.extend(store.map(|store| ((self.registry_id, peer), store)));
+        self.replicas.acknowledged(self.registry_id, peer, store);
+        self.update_learners();
+        // The member's reports count from now on.
+        for database in &self.databases.joining {
+            if let Some(state) = self.databases.all.get_mut(database) {
+                state.holding.retry();
+                self.reconcile.want(*database);
+            }
+        }
     }
 
     fn touched(&mut self, database: DatabaseId) {
-        self.all.insert(database);
         self.reconcile.want(database);
         self.ask_anew(&database);
-        self.note_holders(&database);
+        self.update_sizes(database);
         // A member that speaks of another store, or whose claim went, does not have what it acknowledged before.
         let claims = self.registry.claims(&database);
         let stands =
             |peer: &PeerId, store: &StoreId| claims.get(peer).is_some_and(|claim| claim.store == *store && claim.was_ready);
-        let acked = |peer: &PeerId| self.ack_stores.get(&(database, *peer)).is_some_and(|store| !stands(peer, store));
+        let acked = |peer: &PeerId| self.replicas.store(database, *peer).is_some_and(|store| !stands(peer, &store));
         let moved: Vec<PeerId> = self.membership.others().filter(acked).collect();
         for peer in moved {
             self.barrier.forget(&database, &peer);
-            self.ack_stores.remove(&(database, peer));
-            self.falls.remove(&(database, peer));
+            self.replicas.remove(database, peer);
         }
     }
 
-    /// A lower number of holders is acted on only once more than half of the members know of it: whoever then compares the
-    /// registry knows how few may have a confirmed write.
-    fn note_holders(&mut self, database: &DatabaseId) {
-        let Some(wanted) = self.registry.live(database).map(|live| live.settings.holders) else { return };
+    /// A higher N or W takes effect at once. A lower one waits behind a fence, so that readers know how few may have a write.
+    fn update_sizes(&mut self, database: DatabaseId) {
+        let Some(wanted) = self.registry.live(&database).map(|live| Sizes::of(live.settings)) else { return };
         let mark = self.registry_mark();
-        let (current, lower) = self.holders.entry(*database).or_insert((wanted, None));
-        if wanted >= *current {
-            (*current, *lower) = (wanted, None);
-        } else if lower.as_ref().is_none_or(|(to, _)| *to != wanted) {
-            *lower = Some((wanted, mark));
+        let state = self.databases.entry(database);
+        let sizes = state.sizes.get_or_insert(wanted);
+        *sizes = Sizes { holders: sizes.holders.max(wanted.holders), quorum: sizes.quorum.max(wanted.quorum) };
+        if *sizes == wanted {
+            state.lowering = None;
+        } else if state.lowering.as_deref().is_none_or(|(to, _)| *to != wanted) {
+            state.lowering = Some(Box::new((wanted, Fence::new(mark))));
         }
     }
 
-    pub(super) fn lower_holders(&mut self, database: &DatabaseId) {
-        let due = self.holders.get(database).and_then(|(_, lower)| lower.as_ref());
-        if let Some((to, _)) = due.filter(|(_, mark)| self.is_durable(mark) || active(Mutation::FleetLoweredAtOnce)) {
-            self.holders.insert(*database, (*to, None));
+    pub(super) fn lower_sizes(&mut self, database: DatabaseId, now: Moment) {
+        let Some(mut lowering) = self.databases.entry(database).lowering.take() else { return };
+        let (to, fence) = &mut *lowering;
+        if self.pass_fence(&database, fence, now) || active(Mutation::FleetLoweredAtOnce) {
+            self.databases.entry(database).sizes = Some(*to);
+        } else {
+            self.databases.entry(database).lowering = Some(lowering);
         }
     }
 
-    /// The number of holders that this node acts on.
+    /// The number of holders N in force at this node.
     #[must_use]
     pub fn holders_of(&self, database: &DatabaseId) -> u8 {
-        self.holders.get(database).map_or(crate::limits::DEFAULT_HOLDERS, |(holders, _)| *holders)
+        self.databases.get(database).and_then(|state| state.sizes).map_or(DEFAULT_HOLDERS, |sizes| sizes.holders)
+    }
+
+    /// The write quorum W in force at this node.
+    #[must_use]
+    pub fn write_quorum(&self, database: &DatabaseId) -> u8 {
+        self.databases.get(database).and_then(|state| state.sizes).map_or(DEFAULT_HOLDERS, |sizes| sizes.quorum)
     }
 
     pub(super) fn write_claim(&mut self, database: DatabaseId, claim: Option<Claim>) {
-        if self.writing.get(&database).is_some_and(|(_, writing)| *writing == claim) {
-            return;
-        }
-        if self.refused.contains_key(&database) {
-            return;
-        }
         let Some(key) = claim_key(&database, &self.me) else { return };
         let token = self.id();
-        self.writing.insert(database, (token, claim));
-        self.marks.remove(&database);
+        let state = self.databases.entry(database);
+        if state.claim_retry.is_some() || matches!(state.claim, ClaimWrite::Writing(_, writing) if writing == claim) {
+            return;
+        }
+        state.claim = ClaimWrite::Writing(token, claim);
+        state.admission = None;
+        self.claim_writes.insert(token, database);
+        self.log_claim(&database, claim);
         self.out.push(Output::WriteRegistry(token, vec![(key, claim.map(|claim| claim.encode()))]));
     }
 
@@ -198,14 +220,13 @@ impl Controller {
     pub(super) fn written(&mut self, token: u64, dot: Option<Dot>, now: Moment) {
         let mark: Option<VersionVector> = dot.map(|dot| [(dot.replica, dot.seq)].into_iter().collect());
         self.newcomers.written(token);
-        let claim = self.writing.iter().find(|(_, (writing, _))| *writing == token).map(|(database, _)| *database);
-        if let Some(database) = claim {
-            self.writing.remove(&database);
-            if mark.is_none() {
-                // The store refuses, or its disk is full: not at once again, which would be for ever.
-                self.refused.insert(database, now + self.options.claims.ask_again);
-            }
-            self.marks.extend(mark.clone().map(|mark| (database, mark)));
+        if let Some(database) = self.claim_writes.remove(&token)
+            && let Some(state) = self.databases.get_mut(&database)
+            && matches!(state.claim, ClaimWrite::Writing(latest, _) if latest == token)
+        {
+            // An immediate retry on a full disk would spin.
+            state.claim_retry = mark.is_none().then(|| now + self.options.claims.ask_again);
+            state.claim = mark.clone().map_or(ClaimWrite::Unknown, ClaimWrite::Written);
             self.reconcile.want(database);
         }
         match (self.changes.get_mut(&token), mark) {
@@ -316,6 +337,7 @@ impl Controller {
         let generation = self.registry.dropped_below(name);
         let change = (self.random)() >> 1;
         let settings = Settings { holders, least: holders, durability, creator: self.me, change };
+        let settings = Settings { least: settings.write_quorum(), ..settings };
         let entry = database_key(name, generation).map(|key| (key, settings.encode()));
         self.change(token, RecordDone::Created(DatabaseId::of(name, generation)), deadline, entry);
     }
@@ -362,12 +384,20 @@ impl Controller {
 
     pub(super) fn set_durability(&mut self, token: u64, name: &DatabaseName, durability: Durability, deadline: Moment) {
         let change = (self.random)() >> 1;
-        let Some((_, live)) = self.registry.current(name) else { return self.refuse_absent(token, name, deadline) };
+        let Some((id, live)) = self.registry.current(name) else { return self.refuse_absent(token, name, deadline) };
         let (needed, holders) = (durability.needed(), live.settings.holders);
         if !(1..=holders).contains(&needed) {
             return self.refuse(token, RecordError::Durability { needed, holders });
         }
         let settings = Settings { holders, least: live.least, durability, creator: live.settings.creator, change };
+        let settings = Settings { least: live.least.min(settings.write_quorum()), ..settings };
+        // A lower write quorum means a higher read quorum; without it the database would stop serving.
+        if settings.least < live.least
+            && self.copies(&id) < read_quorum(self.registry.claims(&id), settings.least)
+            && self.copies(&id) > 0
+        {
+            return self.refuse(token, RecordError::Away);
+        }
         let entry = database_key(name, live.generation).map(|key| (key, settings.encode()));
         self.change(token, RecordDone::Changed, deadline, entry);
     }
@@ -384,11 +414,10 @@ impl Controller {
     }
 
     pub(super) fn destroyed(&mut self, database: DatabaseId) {
-        if let Some(holding) = self.holdings.get_mut(&database) {
-            holding.destroyed();
-        }
+        let state = self.databases.entry(database);
+        state.holding.destroyed();
+        state.merging = Merging::Running;
         self.barrier.forget(&database, &self.me);
-        self.frozen.remove(&database);
         self.reconcile.want(database);
     }
 }

@@ -7,6 +7,7 @@
 
 use crdt::DatabaseId;
 
+use super::database::Merging;
 use super::{Controller, Output};
 use crate::Moment;
 use crate::claims::{Holding, Readiness, Want};
@@ -26,14 +27,15 @@ impl Controller {
     /// The databases of which [`super::Input::Room`] is to be told now and then.
     #[must_use]
     pub fn cramped(&self) -> Vec<DatabaseId> {
-        let newcomers = self.joining.iter().copied().filter(|database| self.is_newcomer(database) || self.is_paused(database));
+        let newcomers =
+            self.databases.joining.iter().copied().filter(|database| self.is_newcomer(database) || self.is_paused(database));
         newcomers.chain(self.registry.declined_by(&self.me)).collect()
     }
 
     /// Whether nothing of a database is to be merged just now.
     #[must_use]
     pub fn stands_still(&self, database: &DatabaseId) -> bool {
-        self.frozen.contains_key(database)
+        self.databases.get(database).is_some_and(|state| state.merging != Merging::Running)
     }
 
     /// Whether this node has said that it has no room for a database.
@@ -44,13 +46,13 @@ impl Controller {
     /// Whether this node joins a database that it never held, and that another one serves.
     fn is_newcomer(&self, database: &DatabaseId) -> bool {
         let claim = self.registry.claims(database).get(&self.me);
-        let joins = self.holdings.get(database).is_some_and(Holding::is_joining);
+        let joins = self.databases.holding(database).is_some_and(Holding::is_joining);
         joins && claim.is_some_and(|claim| !claim.ever_ready) && self.serving(database).iter().any(|peer| *peer != self.me)
     }
 
     /// Whether it is joined, and stands still until there is room.
     pub(super) fn is_paused(&self, database: &DatabaseId) -> bool {
-        self.stands_still(database) && self.holdings.get(database).is_some_and(Holding::is_joining)
+        self.stands_still(database) && self.databases.holding(database).is_some_and(Holding::is_joining)
     }
 
     /// So many bytes are free on the disk on which a database is, or would be.
@@ -82,10 +84,11 @@ impl Controller {
             }
             return;
         }
-        let (wanted, until) = self.declined.get_mut(&database).map_or((self.options.reserve, Moment::MAX), |declined| {
-            let (left, since) = *declined.left.get_or_insert((free, now));
-            (left.saturating_add((left / 4).max(self.options.reserve)), since + DECLINE_TIME)
-        });
+        let (wanted, until) =
+            self.databases.entry(database).declined.as_mut().map_or((self.options.reserve, Moment::MAX), |declined| {
+                let (left, since) = *declined.left.get_or_insert((free, now));
+                (left.saturating_add((left / 4).max(self.options.reserve)), since + DECLINE_TIME)
+            });
         if dropped || free >= wanted || now >= until {
             self.decline(database, false, now);
         }
@@ -93,7 +96,7 @@ impl Controller {
 
     fn decline(&mut self, database: DatabaseId, declined: bool, now: Moment) {
         let again = self.options.claims.ask_again;
-        let entry = self.declined.entry(database).or_default();
+        let entry = self.databases.entry(database).declined.get_or_insert_default();
         if entry.written.is_some_and(|at| now < at + again) {
             return;
         }

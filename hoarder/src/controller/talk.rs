@@ -5,7 +5,7 @@ use kvdb::PeerId;
 
 use super::{Controller, Output};
 use crate::Moment;
-use crate::limits::{MAX_WAITING_QUESTIONS, RECONCILE_BATCH};
+use crate::limits::MAX_WAITING_QUESTIONS;
 use crate::membership::Action;
 use crate::routing::Origin;
 use crate::wire::{Answer, Beat, Code, Cover, CoverAnswer, Frame, Operation, Purpose, Refusal, Report, Verdict};
@@ -24,14 +24,14 @@ pub(super) enum Ask {
     Burial(DatabaseId, u64),
     /// The one that begins to decide.
     Deciding(DatabaseId, u64),
-    /// Reads that are to miss nothing that was confirmed.
-    Confirming(DatabaseId, u64),
-    /// Whether a member that has started anew has less than it acknowledged.
-    Restarted(DatabaseId),
-    /// Whether a member has really less than it acknowledged.
-    Fall(DatabaseId),
-    /// A probe.
-    Probe,
+    /// A registry lease, requested at this time.
+    Lease(Moment),
+    /// Whether a restarted member still has what it acknowledged.
+    Rollback,
+    /// The second request, after a report that fell short.
+    ConfirmRollback,
+    /// A probe, sent at this time.
+    Probe(Moment),
     /// A probe for another member: who asked, and under which number.
     ProbeFor(PeerId, u64),
 }
@@ -46,10 +46,13 @@ impl Controller {
         id
     }
 
-    pub(super) fn probe(&mut self, action: Action) {
+    pub(super) fn probe(&mut self, action: Action, now: Moment) {
+        if let Action::Probe(peer) = action {
+            self.links.probed(peer, now);
+        }
         let (to, frame) = match action {
-            Action::Probe(peer) => (peer, Frame::Probe { id: self.ask(Ask::Probe) }),
-            Action::ProbeFor { via, target } => (via, Frame::ProbeFor { id: self.ask(Ask::Probe), target }),
+            Action::Probe(peer) => (peer, Frame::Probe { id: self.ask(Ask::Probe(now)) }),
+            Action::ProbeFor { via, target } => (via, Frame::ProbeFor { id: self.ask(Ask::Probe(now)), target }),
         };
         self.out.push(Output::Send(to, frame));
     }
@@ -62,6 +65,15 @@ impl Controller {
         // The transport lets members in only; a member that was forgotten may still be connected.
         if !self.membership.is_member(&from) || from == self.me {
             return;
+        }
+        if matches!(frame, Frame::Alive { .. } | Frame::StateIs { .. } | Frame::Covered(_) | Frame::Reply { .. }) {
+            if self.links.responded(from) {
+                tracing::info!(peer = %from, "member responds");
+                // This response was delayed, and says nothing about the round-trip time.
+                self.probe(Action::Probe(from), now);
+            }
+        } else if !self.is_reachable(&from) {
+            self.probe_link(from, now);
         }
         match frame {
             Frame::Beat(beat) => {
@@ -88,7 +100,7 @@ impl Controller {
             Frame::Covered(answer) => self.covered(from, &answer),
             Frame::Fallen { database, store } => {
                 // Somebody remembers more than is here: whatever else is lost, nobody knows.
-                if store == self.store && (database == self.registry_id || self.holdings.contains_key(&database)) {
+                if store == self.store && (database == self.registry_id || self.databases.get(&database).is_some()) {
                     self.renew_store();
                 }
             }
@@ -128,9 +140,15 @@ impl Controller {
 
     fn alive(&mut self, from: PeerId, id: u64, member: PeerId, boot: u64, now: Moment) {
         match self.asks.remove(&id) {
-            Some(Ask::Probe) => self.is_there(member, boot, now),
+            Some(Ask::Probe(sent)) => {
+                if member == from {
+                    self.links.measured(from, now.saturating_sub(sent));
+                }
+                self.is_there(member, boot, now);
+            }
             Some(Ask::ProbeFor(asker, theirs)) if member == from => {
                 self.is_there(member, boot, now);
+                self.cuts.relayed(asker, member, now);
                 self.send(asker, Frame::Alive { id: theirs, member, boot });
                 // What it says of itself goes along, signed as it is: who hears of it through others only would else know that
                 // it is there, and give to others what it is to hold.
@@ -145,18 +163,12 @@ impl Controller {
     /// A member is there; in a new start it may have come back with less than it had.
     fn is_there(&mut self, member: PeerId, boot: u64, now: Moment) {
         if self.membership.alive(&member, boot, now) {
-            let acked = self.ack_stores.keys().filter(|(_, peer)| *peer == member);
-            self.restarted.extend(acked.copied());
+            self.replicas.restarted(member);
             self.ask_restarted();
-        }
-    }
-
-    /// Asks members that have started anew, some at a time.
-    pub(super) fn ask_restarted(&mut self) {
-        for _ in 0..RECONCILE_BATCH {
-            let Some((database, peer)) = self.restarted.pop_first() else { return };
-            let id = self.ask(Ask::Restarted(database));
-            self.out.push(Output::Send(peer, Frame::State { id, database }));
+            // It missed what was sent before it started.
+            self.out.extend(self.heartbeat.clone().map(|beat| Output::Send(member, Frame::Beat(beat))));
+            self.comparisons.retry();
+            self.compare_on(now);
         }
     }
 
@@ -173,72 +185,63 @@ impl Controller {
                 vv,
             });
         }
-        let holding = self.holdings.get(database).filter(|holding| holding.has_data())?;
+        let holding = self.databases.holding(database).filter(|holding| holding.has_data())?;
         let claim = self.registry.claims(database).get(&self.me);
         // Right after a start an older image of the store would still take itself for it.
         let same = self.store_checked;
         let was_ready = same && claim.is_some_and(|claim| claim.was_ready && claim.store == self.store);
         let ready = holding.readiness() == crate::claims::Readiness::Ready;
         let creator = self.registry.live(database).map(|live| live.settings.creator);
-        Some(Report { store: self.store, was_ready, ready, holders: self.holders_of(database), creator, vv })
+        Some(Report { store: self.store, was_ready, ready, holders: self.write_quorum(database), creator, vv })
     }
 
     fn state_is(&mut self, from: PeerId, id: u64, database: DatabaseId, report: Option<Report>, now: Moment) {
+        let check = self.databases.get_mut(&database).and_then(|state| state.check.as_mut());
+        if check.is_some_and(|check| check.report(id, from, report.as_ref())) {
+            return self.advance_check(database, now);
+        }
         let Some(ask) = self.asks.remove(&id) else { return };
-        self.look_for_a_fall(from, id, database, ask, report.as_ref());
+        if let Some(report) = &report {
+            self.detect_rollback(from, id, database, ask, report);
+        }
         match ask {
+            Ask::Lease(asked) if database == self.registry_id => {
+                if let Some(report) = report {
+                    self.leases.report(from, asked, report);
+                    self.advance_leases(now);
+                }
+            }
             Ask::Comparison(number) if database == self.registry_id => self.comparison_answer(number, from, report, now),
             Ask::Holding(asked, generation) if asked == database => {
-                let holding = self.holdings.get_mut(&database).filter(|holding| holding.generation() == generation);
+                let holding = self
+                    .databases
+                    .get_mut(&database)
+                    .map(|state| &mut state.holding)
+                    .filter(|holding| holding.generation() == generation);
                 if let Some(holding) = holding {
                     holding.report(from, report);
                 }
                 self.reconcile.want(database);
             }
             Ask::Burial(asked, _) if asked == database => {
-                if let Some(burial) = self.burials.get_mut(&database) {
+                if let Some(burial) = self.databases.get_mut(&database).and_then(|state| state.eviction.as_mut()) {
                     burial.report(from, report.as_ref());
                 }
                 self.reconcile.want(database);
             }
             Ask::Deciding(asked, attempt) if asked == database => self.decider_report(database, attempt, from, report),
-            Ask::Confirming(asked, attempt) if asked == database => self.confirm_report(database, attempt, from, report),
             _ => {}
-        }
-    }
-
-    /// A member that has less on disk than it acknowledged on the same store is told so; but not before it has been asked again,
-    /// since acknowledgements may overtake an answer. Only the answer to the last such question counts: an earlier one may be
-    /// older than what was acknowledged since.
-    fn look_for_a_fall(&mut self, from: PeerId, id: u64, database: DatabaseId, ask: Ask, report: Option<&Report>) {
-        let Some(report) = report else { return };
-        let place = (database, from);
-        if self.ack_stores.get(&place) != Some(&report.store) {
-            self.falls.remove(&place);
-            return;
-        }
-        match ask {
-            Ask::Fall(_) if self.falls.get(&place).is_none_or(|(last, _)| *last != id) => {}
-            Ask::Fall(_) => {
-                if self.falls.remove(&place).is_some_and(|(_, acked)| !report.vv.dominates(&acked)) {
-                    self.barrier.forget(&database, &from);
-                    self.send(from, Frame::Fallen { database, store: report.store });
-                }
-            }
-            _ => {
-                let acked = self.barrier.acked(&database, &from).filter(|acked| !report.vv.dominates(acked)).cloned();
-                if let Some(acked) = acked {
-                    let id = self.ask(Ask::Fall(database));
-                    self.falls.insert(place, (id, acked));
-                    self.send(from, Frame::State { id, database });
-                }
-            }
         }
     }
 
     fn asked_to_cover(&mut self, from: PeerId, cover: Cover) {
         let database = cover.database;
-        let waiting = self.questions.entry(database).or_default();
+        if self.databases.get(&database).is_none() {
+            let answer =
+                CoverAnswer { attempt: cover.attempt, database, verdict: Verdict::Unknown, epoch: self.epoch, decider: None };
+            return self.send(from, Frame::Covered(answer));
+        }
+        let waiting = &mut self.databases.entry(database).questions;
         // A question that is asked again replaces the one before it.
         waiting.retain(|(peer, waiting)| (*peer, waiting.purpose) != (from, cover.purpose) || cover.purpose == Purpose::Confirm);
         if waiting.iter().filter(|(peer, _)| *peer == from).count() < MAX_WAITING_QUESTIONS {
@@ -249,12 +252,13 @@ impl Controller {
 
     fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
         let database = answer.database;
-        if let Some(holding) = self.holdings.get_mut(&database) {
+        if let Some(holding) = self.databases.get_mut(&database).map(|state| &mut state.holding) {
             holding.covered(from, answer);
         }
-        if let Some(burial) = self.burials.get_mut(&database) {
+        if let Some(burial) = self.databases.get_mut(&database).and_then(|state| state.eviction.as_mut()) {
             burial.covered(from, answer);
         }
+        self.endorsement(from, answer);
         if answer.verdict == Verdict::Yes {
             self.barrier.agreed(&database, from, answer.attempt, answer.epoch, answer.decider);
             self.settle(database);
@@ -272,14 +276,18 @@ impl Controller {
         } else {
             self.registry.claims(&database).get(&from).filter(|claim| claim.was_ready).map(|claim| claim.store)
         };
-        self.ack_stores.extend(store.map(|store| ((database, from), store)));
+        self.replicas.acknowledged(database, from, store);
         self.barrier.ack(database, from, vv);
         if database == self.registry_id {
             self.compared(now);
             self.changes_on(now);
+            self.advance_leases(now);
             self.want_claimed();
         } else {
             self.settle(database);
+            if from == self.me {
+                self.advance_check(database, now);
+            }
             // With each write two come: only who waits for something is looked at.
             if self.awaits_durable(&database) {
                 self.reconcile.want(database);
@@ -289,10 +297,7 @@ impl Controller {
 
     /// Whether what is on somebody's disk may lead to more than confirmations.
     fn awaits_durable(&self, database: &DatabaseId) -> bool {
-        let moves = [&self.joining, &self.letting_go, &self.undesired].into_iter().any(|set| set.contains(database));
-        let decides = self.deciding.get(database).is_some_and(|deciding| !deciding.caught_up);
-        let lowers = self.holders.get(database).is_some_and(|(_, lower)| lower.is_some());
-        let asked = self.questions.contains_key(database) || self.confirming.contains_key(database);
-        moves || decides || lowers || asked || self.burials.contains_key(database)
+        let asked = self.databases.get(database).is_some_and(|state| !state.questions.is_empty() || !state.held.is_empty());
+        asked || self.databases.unsettled.contains(database)
     }
 }

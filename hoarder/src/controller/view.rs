@@ -6,6 +6,7 @@ use crdt::{DatabaseId, DatabaseName};
 use kvdb::PeerId;
 
 use super::Controller;
+use super::database::Database;
 use crate::barrier::Durability;
 use crate::claims::{Holding, Readiness};
 use crate::membership::{Heard, Standing};
@@ -108,21 +109,20 @@ impl Controller {
     /// Whether the data of a database are at this node, open or not.
     #[must_use]
     pub fn has_data(&self, database: &DatabaseId) -> bool {
-        self.holdings.get(database).is_some_and(Holding::has_data)
+        self.databases.holding(database).is_some_and(Holding::has_data)
     }
 
     /// Whether no call and no question at this node waits for a database.
     #[must_use]
     pub fn is_unused(&self, database: &DatabaseId) -> bool {
-        let asked =
-            self.questions.contains_key(database) || self.deciding.get(database).is_some_and(|deciding| !deciding.caught_up);
+        let asked = self.databases.get(database).is_some_and(|state| !state.questions.is_empty());
         !asked && !self.calls.uses(database) && self.barrier.waiting(database) == 0
     }
 
     /// Whether this node is a ready holder that has nothing to catch up in.
     #[must_use]
     pub fn is_settled(&self, database: &DatabaseId) -> bool {
-        self.readiness(database) == Readiness::Ready && !self.confirming.contains_key(database)
+        self.readiness(database) == Readiness::Ready && !self.databases.get(database).is_some_and(Database::blocks_calls)
     }
 
     /// The other members with a claim that are not known to have on disk all that this node has, and whether they are live.
@@ -138,7 +138,8 @@ impl Controller {
 
     /// The databases in which this node is to catch up.
     pub fn unready(&self) -> impl Iterator<Item = DatabaseId> {
-        self.joining.iter().chain(self.confirming.keys()).copied()
+        let blocked = self.calls.databases().filter(|id| self.databases.get(id).is_some_and(Database::blocks_calls));
+        self.databases.joining.iter().copied().chain(blocked)
     }
 
     /// A database by its name.
@@ -169,7 +170,7 @@ impl Controller {
     #[must_use]
     pub fn figures(&self, now: Moment) -> Figures {
         let mut claims = BTreeMap::new();
-        for claim in self.all.iter().filter_map(|database| self.registry.claims(database).get(&self.me)) {
+        for claim in self.databases.all.keys().filter_map(|database| self.registry.claims(database).get(&self.me)) {
             *claims.entry(claim.state).or_insert(0) += 1;
         }
         let ready = |database: &&DatabaseId| self.readiness(database) == Readiness::Ready;
@@ -184,9 +185,9 @@ impl Controller {
             checked: self.store_checked,
             draining: self.is_draining(),
             databases: self.registry.count(),
-            serving: self.holdings.keys().filter(ready).count(),
+            serving: self.databases.all.keys().filter(ready).count(),
             claims,
-            waiting: self.holdings.keys().map(|database| self.barrier.waiting(database)).sum(),
+            waiting: self.databases.all.keys().map(|database| self.barrier.waiting(database)).sum(),
             calls: self.calls.len(),
             heard: self.membership.counts().clone(),
             refused: self.registry.refused(),

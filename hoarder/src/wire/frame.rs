@@ -20,7 +20,7 @@ pub struct Report {
     pub was_ready: bool,
     /// It is one now.
     pub ready: bool,
-    /// The number of holders that it acts on: what it confirmed with fewer, it did before.
+    /// The write quorum in force at the member; at protocol level 1, its number of holders.
     pub holders: u8,
     /// The creator of the database as the member sees the registry.
     pub creator: Option<PeerId>,

@@ -12,7 +12,7 @@ use crate::situations::{confirm, placed, with_database};
 use crate::world::{SECOND, World, key};
 
 #[test]
-fn a_confirmed_read_waits_for_what_others_have_and_a_plain_one_does_not() {
+fn reads_wait_for_a_quorum_unless_they_are_stale() {
     let (mut world, database) = with_database(1, 3, 2);
     // While a holder goes on that is not wanted any more, there are three, and two confirm a write without the third.
     world.options.claims.quiet_time = Duration::from_secs(3_600);
@@ -26,17 +26,19 @@ fn a_confirmed_read_waits_for_what_others_have_and_a_plain_one_does_not() {
     world.until("three holders", 60, |world| world.ready(&database).len() == 3);
     world.deaf.insert(slow);
     confirm(&mut world, (slow + 1) % 3, 10, database, 2);
-    let plain = Operation::Read { stale: false, confirmed: false, payload: Bytes::new() };
-    world.call(slow, 11, 11, database, plain);
+    let read = |stale| Operation::Read { stale, confirmed: false, payload: Bytes::new() };
+    world.call(slow, 11, 11, database, read(true));
+    world.call(slow, 13, 13, database, read(false));
     world.run(SECOND);
     assert_eq!(world.readiness(slow, &database), Readiness::Ready);
-    assert!(!world.replies[&11].1.payload.is_empty(), "a plain one reads what is there");
+    assert!(!world.replies[&11].1.payload.is_empty(), "a stale one reads what is there");
     world.read_confirmed(slow, 12, database);
     world.run(3 * SECOND);
-    assert!(!world.replies.contains_key(&12), "answered without what was confirmed");
+    assert!(!world.replies.contains_key(&12) && !world.replies.contains_key(&13), "answered without what was confirmed");
     world.deaf.clear();
     world.until("answered", 10, |world| world.replies.contains_key(&12));
     assert_eq!(world.replies[&12].0, Code::Done);
+    assert_eq!((world.replies[&13].0, world.replies[&13].1.payload.len()), (Code::Done, 0));
 }
 
 /// A confirmed put or delete of the one key, at a node.
@@ -83,10 +85,12 @@ fn an_answer_to_a_call_of_an_earlier_start_is_not_taken_for_one_to_a_later_call(
         // Each is the first call of its start, and goes to the same holder.
         world.crash(caller);
         world.start(caller);
+        world.run(25);
         world.write(caller, before, before, database, Durability::Require(2));
         world.run(round);
         world.crash(caller);
         world.start(caller);
+        world.run(25);
         world.write(caller, after, after, database, Durability::Require(2));
         world.until("answered", 15, |world| world.replies.contains_key(&after));
         // The store says what was written.

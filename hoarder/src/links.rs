@@ -1,0 +1,194 @@
+//! Failure detection for direct links, with timeouts that follow the round-trip time.
+//!
+//! Membership decides slowly whether a member is alive, because that moves data. This decides quickly whether a member is worth
+//! sending a request to; a wrong verdict costs a detour. Links are probed only while calls depend on them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use crdt::mutation::Defect;
+use kvdb::PeerId;
+
+use crate::Moment;
+use crate::limits::{FORWARD_PATIENCE, LINK_PROBE_INTERVAL, MIN_LINK_TIMEOUT, PROBE_INTERVAL};
+use crate::membership::MembershipOptions;
+
+/// Round trips remembered per link. The shortest counts, so a stall does not slow the next failover.
+const SAMPLES: usize = 8;
+/// The timeout, in round trips.
+const ROUND_TRIPS: u32 = 4;
+/// Relayed probes after which a link between two other members counts as cut.
+const CUT_SIGHTINGS: u32 = 3;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Responsive,
+    /// A probe has been outstanding since then.
+    Awaited(Moment),
+    Unresponsive,
+}
+
+#[derive(Debug, Default)]
+struct Link {
+    state: State,
+    probed: Option<Moment>,
+    relayed: Option<Moment>,
+    round_trips: VecDeque<Duration>,
+}
+
+impl Link {
+    fn timeout(&self) -> Duration {
+        let measured = self.round_trips.iter().min().map(|time| time.saturating_mul(ROUND_TRIPS));
+        measured.map_or(PROBE_INTERVAL, |time| time.clamp(MIN_LINK_TIMEOUT, FORWARD_PATIENCE))
+    }
+}
+
+/// This node's links to the other members.
+#[derive(Debug, Default)]
+pub(crate) struct Links(BTreeMap<PeerId, Link>);
+
+impl Links {
+    pub(crate) fn is_responsive(&self, peer: &PeerId) -> bool {
+        self.0.get(peer).is_none_or(|link| link.state != State::Unresponsive) || Defect::NoFastFailover.is_active()
+    }
+
+    pub(crate) fn timeout(&self, peer: &PeerId) -> Duration {
+        self.0.get(peer).map_or(PROBE_INTERVAL, Link::timeout)
+    }
+
+    /// The members whose timeout is running.
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = PeerId> {
+        self.0.iter().filter(|(_, link)| matches!(link.state, State::Awaited(_))).map(|(peer, _)| *peer)
+    }
+
+    pub(crate) fn is_probe_due(&self, peer: &PeerId, now: Moment) -> bool {
+        self.0.get(peer).and_then(|link| link.probed).is_none_or(|at| now >= at + LINK_PROBE_INTERVAL)
+    }
+
+    pub(crate) fn probed(&mut self, peer: PeerId, now: Moment) {
+        let link = self.0.entry(peer).or_default();
+        link.probed = Some(now);
+        if link.state == State::Responsive {
+            link.state = State::Awaited(now);
+        }
+    }
+
+    /// Whether to probe the member through others now.
+    pub(crate) fn take_relay(&mut self, peer: PeerId, now: Moment) -> bool {
+        let link = self.0.entry(peer).or_default();
+        let due = link.state == State::Unresponsive && link.relayed.is_none_or(|at| now >= at + PROBE_INTERVAL);
+        if due {
+            link.relayed = Some(now);
+        }
+        due
+    }
+
+    /// Records a response, which proves both directions; whether the member was unresponsive.
+    pub(crate) fn responded(&mut self, peer: PeerId) -> bool {
+        std::mem::take(&mut self.0.entry(peer).or_default().state) == State::Unresponsive
+    }
+
+    pub(crate) fn measured(&mut self, peer: PeerId, round_trip: Duration) {
+        let round_trips = &mut self.0.entry(peer).or_default().round_trips;
+        round_trips.truncate(SAMPLES - 1);
+        round_trips.push_front(round_trip);
+    }
+
+    pub(crate) fn closed(&mut self, peer: PeerId) {
+        self.0.entry(peer).or_default().state = State::Unresponsive;
+    }
+
+    /// Restarts the timeouts after this node stalled: the responses may be in its queue.
+    pub(crate) fn stalled(&mut self, now: Moment) {
+        for link in self.0.values_mut() {
+            if let State::Awaited(since) = &mut link.state {
+                *since = now;
+            }
+        }
+    }
+
+    /// Marks and returns the members that have just timed out.
+    pub(crate) fn expire(&mut self, now: Moment) -> Vec<PeerId> {
+        let late = |link: &Link| matches!(link.state, State::Awaited(since) if now >= since + link.timeout());
+        let late: Vec<PeerId> = self.0.iter().filter(|(_, link)| late(link)).map(|(peer, _)| *peer).collect();
+        for peer in &late {
+            self.closed(*peer);
+        }
+        late
+    }
+}
+
+/// Links between two other members that are cut, inferred from the probes this node keeps relaying between them.
+#[derive(Debug, Default)]
+pub(crate) struct Cuts(BTreeMap<(PeerId, PeerId), Sightings>);
+
+#[derive(Debug)]
+struct Sightings {
+    first: Moment,
+    last: Moment,
+    count: u32,
+}
+
+impl Cuts {
+    pub(crate) fn relayed(&mut self, from: PeerId, to: PeerId, now: Moment) {
+        let seen = self.0.entry((from.min(to), from.max(to))).or_insert(Sightings { first: now, last: now, count: 1 });
+        // A member that resumes after a pause answers many probes at once.
+        if now >= seen.last + PROBE_INTERVAL / 2 {
+            seen.last = now;
+            seen.count = seen.count.saturating_add(1);
+        }
+    }
+
+    /// Drops the links that have healed and returns those that count as cut.
+    pub(crate) fn current(&mut self, options: &MembershipOptions, now: Moment) -> BTreeSet<(PeerId, PeerId)> {
+        self.0.retain(|_, seen| now < seen.last + options.dead_after + PROBE_INTERVAL);
+        let lasts = |seen: &Sightings| seen.count >= CUT_SIGHTINGS && seen.last >= seen.first + options.suspect_after;
+        self.0.iter().filter(|(_, seen)| lasts(seen)).map(|(pair, _)| *pair).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::member;
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn timeout_follows_the_round_trip_and_ignores_one_stall() {
+        for (round_trip, timeout) in [(1, 400), (300, 1_200), (2_000, 3_000)] {
+            let mut links = Links::default();
+            links.measured(member(1), ms(round_trip));
+            links.measured(member(1), ms(9_000));
+            links.probed(member(1), ms(0));
+            links.probed(member(1), ms(100));
+            assert_eq!(links.expire(ms(timeout - 1)), []);
+            assert_eq!(links.expire(ms(timeout)), [member(1)]);
+            assert!(links.responded(member(1)) && links.is_responsive(&member(1)));
+        }
+    }
+
+    #[test]
+    fn local_stall_does_not_time_out_a_peer() {
+        let mut links = Links::default();
+        links.probed(member(1), ms(0));
+        links.stalled(ms(5_000));
+        assert_eq!(links.expire(ms(5_000)), []);
+    }
+
+    #[test]
+    fn link_counts_as_cut_only_while_probes_keep_being_relayed() {
+        let mut cuts = Cuts::default();
+        let options = MembershipOptions::default();
+        for at in [0, 1, 2, 3_000, 3_001] {
+            cuts.relayed(member(1), member(2), ms(at));
+        }
+        assert!(cuts.current(&options, ms(3_001)).is_empty(), "two bursts are two pauses");
+        cuts.relayed(member(2), member(1), ms(4_000));
+        assert_eq!(cuts.current(&options, ms(4_000)).len(), 1);
+        assert!(cuts.current(&options, ms(11_000)).is_empty());
+    }
+}
