@@ -34,6 +34,10 @@ pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {
     if let Some(fleet) = status.get("fleet") {
         let fields = ["members", "live", "databases", "serving", "waiting_writes", "frozen", "draining"];
         lines.push(format!("fleet {}", fields.map(|field| format!("{field}={}", word(fleet, field))).join(" ")));
+        lines.extend(fleet.get("not_ready").and_then(Value::as_str).map(|cause| format!("NOT READY: {cause}")));
+        lines.extend(
+            items(fleet, "waiting").map(|waiting| format!("waiting {} for {}", word(waiting, "name"), word(waiting, "cause"))),
+        );
     }
     lines.extend(items(&status, "databases").map(database_line));
     lines.extend(items(&status, "peers").map(peer_line));

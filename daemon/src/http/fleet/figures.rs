@@ -122,28 +122,13 @@ impl Member {
         self.fleet().look(hoarder::Controller::figures).await
     }
 
-    /// Whether this node knows the fleet: which databases there are, and who holds them.
+    /// Whether this member can serve.
     ///
     /// # Errors
-    /// When it does not.
+    /// With the cause, when it cannot.
     pub(in super::super) async fn check_ready(&self) -> Result<(), Problem> {
-        let look = self.fleet().look(|fleet, now| {
-            let membership = fleet.membership();
-            (fleet.is_member(), membership.is_twice(now), membership.is_cut_off(now), fleet.is_compared())
-        });
-        let (member, twice, cut_off, compared) = look.await?;
-        let lacks = if !member {
-            "this node was declared gone for good, and is no member of the fleet any more"
-        } else if twice {
-            "another process runs under this node's identity"
-        } else if cut_off {
-            "no other member of the fleet is heard"
-        } else if !compared {
-            "the fleet's registry has not been compared with enough members yet"
-        } else {
-            return Ok(());
-        };
-        Err(Problem::new(Code::NotCaughtUp, lacks))
+        let cause = self.fleet().look(hoarder::Controller::unready_cause).await?;
+        cause.map_or(Ok(()), |cause| Err(Problem::new(Code::NotCaughtUp, cause)))
     }
 
     /// The fleet's part of `/metrics`.
@@ -196,7 +181,33 @@ impl Member {
 
 /// The fleet's part of `/v1/status`.
 pub(in super::super) async fn status(member: &Member) -> Result<Value, Problem> {
-    Ok(describe(&member.figures().await?))
+    let status = member.fleet().look(|fleet, now| {
+        let waiting = fleet.waiting(MAX_WAITING_SHOWN, now).into_iter();
+        FleetStatus {
+            stats: describe(&fleet.figures(now)),
+            not_ready: fleet.unready_cause(now),
+            waiting: waiting.map(|waiting| WaitingDatabase { name: waiting.name.to_string(), cause: waiting.cause }).collect(),
+        }
+    });
+    Ok(json!(status.await?))
+}
+
+/// Most waiting databases listed in `/v1/status`.
+const MAX_WAITING_SHOWN: usize = 1_000;
+
+#[derive(serde::Serialize)]
+struct FleetStatus {
+    #[serde(flatten)]
+    stats: Value,
+    /// Why `/readyz` fails.
+    not_ready: Option<String>,
+    waiting: Vec<WaitingDatabase>,
+}
+
+#[derive(serde::Serialize)]
+struct WaitingDatabase {
+    name: String,
+    cause: String,
 }
 
 /// Figures as JSON.
