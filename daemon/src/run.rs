@@ -12,7 +12,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 use tokio::net::TcpListener;
 
-use crate::config::{self, Config, FleetConfig, default_file};
+use crate::config::{self, Config, DatabaseDefaults, FleetConfig, default_file};
 use crate::http::{App, Server};
 use crate::limits::{FLEET_GOOD_BYE, WANTED_FILES};
 
@@ -79,6 +79,10 @@ impl Daemon {
     /// # Errors
     /// See [`StartError`]; what was opened is closed again.
     pub async fn start(config: Config) -> Result<Self, StartError> {
+        Self::start_with(config, DatabaseDefaults::Configured).await
+    }
+
+    pub(crate) async fn start_with(config: Config, defaults: DatabaseDefaults) -> Result<Self, StartError> {
         want_files();
         // First what others may have taken, so that nothing is made in vain.
         let address = config.http.listen;
@@ -98,7 +102,7 @@ impl Daemon {
                 return Err(error);
             }
         };
-        let app = App::new(node.clone(), &config.http, fleet.clone().zip(config.fleet.as_ref()));
+        let app = App::with_defaults(node.clone(), &config.http, fleet.clone().zip(config.fleet.as_ref()), defaults);
         app.create_databases(config.databases);
         let server = Server::start(listener, app).map_err(no_http)?;
         Ok(Self { node, fleet, server })

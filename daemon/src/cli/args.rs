@@ -655,7 +655,7 @@ pub(super) enum DbCommand {
     /// Make a database, unless it is there
     Create {
         name: DatabaseName,
-        /// In a fleet: how many members hold it, 1 to 5 [default: as the node is configured]
+        /// In a fleet: how many members hold it, 1 to 5 [default: fleet.holders; with no settings at all, 3 with require(2)]
         #[arg(long, value_name = "K", value_parser = clap::value_parser!(u8).range(1..))]
         holders: Option<u8>,
         /// In a fleet: when writes that do not say it are answered: require(k), prefer(k) or local [default: require of all holders]

@@ -12,7 +12,7 @@ use tracing_subscriber::EnvFilter;
 
 use super::args::{Cli, InitArgs, RunArgs};
 use super::failure::{Exit, Failure};
-use crate::config::{Config, Raw, default_file};
+use crate::config::{Config, DatabaseDefaults, Raw, default_file};
 use crate::run::{self, Daemon, StartError};
 
 /// How much nicer the threads are that work for peers; more would make no difference. What it is for is measured by the row
@@ -31,7 +31,9 @@ pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
 
 /// `kvdb run`
 pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
-    let mut config = configuration(args)?;
+    let raw = layers(args)?;
+    let defaults = if raw.fleet.holders.is_some() { DatabaseDefaults::Configured } else { DatabaseDefaults::Automatic };
+    let mut config = resolve(raw)?;
     start_log(&config.log);
     for name in unknown_variables() {
         tracing::warn!(name, "kvdb knows no such environment variable");
@@ -40,7 +42,7 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
     if let Some(network) = &mut config.node.network {
         network.runtime = Some(for_peers.handle().clone());
     }
-    let served = runtime.block_on(serve(config));
+    let served = runtime.block_on(serve(config, defaults));
     // What still runs after a graceful stop was given its time already.
     runtime.shutdown_timeout(Duration::from_secs(1));
     for_peers.shutdown_timeout(Duration::from_secs(1));
@@ -61,12 +63,19 @@ fn unknown_variables() -> Vec<String> {
 }
 
 pub(super) fn configuration(args: RunArgs) -> Result<Config, Failure> {
+    resolve(layers(args)?)
+}
+
+fn layers(args: RunArgs) -> Result<Raw, Failure> {
     let beside: Option<PathBuf> = args.flags.data_dir().map(default_file).filter(|file| file.exists());
     let file = match args.config.or(beside) {
         Some(path) => Raw::read(&path).map_err(Failure::bad_input)?,
         None => Raw::default(),
     };
-    let raw = args.flags.into_raw().over(file);
+    Ok(args.flags.into_raw().over(file))
+}
+
+fn resolve(raw: Raw) -> Result<Config, Failure> {
     Config::resolve(raw).map_err(|error| Failure::bad_input(format!("configuration: {error}")))
 }
 
@@ -106,12 +115,12 @@ fn runtime_for_peers() -> Result<tokio::runtime::Runtime, Failure> {
         .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))
 }
 
-async fn serve(config: Config) -> Result<(), Failure> {
+async fn serve(config: Config, defaults: DatabaseDefaults) -> Result<(), Failure> {
     // Before anything is open, so that no signal meets the default action half way.
     let no_signals = |error| Failure::retry(format!("cannot wait for signals: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(no_signals)?;
-    let daemon = Daemon::start(config).await.map_err(|error| not_started(&error))?;
+    let daemon = Daemon::start_with(config, defaults).await.map_err(|error| not_started(&error))?;
     let (url, peer) = (daemon.url(), daemon.node().peer_id());
     tracing::info!(%url, %peer, listen = ?daemon.node().listen_addresses(), "started");
     // For scripts that wait for it; nobody may be reading.

@@ -26,6 +26,15 @@ pub struct FleetConfig {
     pub deadline: Duration,
 }
 
+/// Where a database that is created without any settings gets them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DatabaseDefaults {
+    /// [`FleetConfig::holders`], all of which must acknowledge a write.
+    Configured,
+    /// The size of the fleet at that time.
+    Automatic,
+}
+
 impl FleetConfig {
     /// What is asked for; `None` without members and without `single`.
     pub(super) fn resolve(raw: &RawFleet, faults: &mut Faults) -> Option<Self> {

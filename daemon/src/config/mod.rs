@@ -4,6 +4,7 @@ mod fleet;
 mod raw;
 mod resolve;
 
+pub(crate) use fleet::DatabaseDefaults;
 pub use fleet::FleetConfig;
 pub use raw::{Raw, RawFleet, RawHistory, RawHttp, RawP2p, RawStore, RawToken, RunFlags};
 pub(crate) use resolve::default_file;

@@ -18,7 +18,7 @@ use super::metrics::Metrics;
 use super::route::{KeyMethod, Query, Route};
 use super::stall::Place;
 use super::{backup, batch, compact, database, keys, list, metrics, node, quarantine, repair, watch};
-use crate::config::{FleetConfig, HttpConfig};
+use crate::config::{DatabaseDefaults, FleetConfig, HttpConfig};
 use crate::limits::PLACE_WAIT;
 use crate::problem::{Code, Problem};
 
@@ -55,10 +55,19 @@ pub(super) struct Call {
 impl App {
     /// Serves this node, and with a fleet what its other members hold.
     pub fn new(node: Node, http: &HttpConfig, fleet: Option<(hoarder::Fleet, &FleetConfig)>) -> Self {
+        Self::with_defaults(node, http, fleet, DatabaseDefaults::Configured)
+    }
+
+    pub(crate) fn with_defaults(
+        node: Node,
+        http: &HttpConfig,
+        fleet: Option<(hoarder::Fleet, &FleetConfig)>,
+        defaults: DatabaseDefaults,
+    ) -> Self {
         let guard = Guard::new(http);
         let (metrics, open) = (Metrics::default(), Mutex::default());
         let (stopping, places_wanted) = (signal::Sender::new(false), signal::Sender::new(None));
-        let member = fleet.and_then(|(fleet, config)| Member::new(fleet, &node, config));
+        let member = fleet.and_then(|(fleet, config)| Member::new(fleet, &node, config, defaults));
         let app = Self(Arc::new(Inner { node, member, guard, metrics, started: Instant::now(), stopping, places_wanted, open }));
         if let Some(member) = app.member() {
             member.accept(&app);

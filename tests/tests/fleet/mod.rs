@@ -5,6 +5,7 @@ mod forward;
 mod growth;
 mod opening;
 mod operator;
+mod quorums;
 mod reach;
 mod releases;
 mod restarts;

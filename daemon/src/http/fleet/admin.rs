@@ -19,6 +19,7 @@ use super::forward::Passed;
 use super::read::no_database;
 use super::write::{Asked, durability, durability_word};
 use super::{Asker, Member};
+use crate::config::DatabaseDefaults;
 use crate::limits::{CREATE_AGAIN, MAX_DATABASES_PAGE, MAX_JSON_BODY_BYTES};
 use crate::problem::{Code, Problem};
 
@@ -165,9 +166,9 @@ async fn settings(call: Call) -> Result<SettingsDocument, Problem> {
 pub(super) async fn create(member: &Member, name: &DatabaseName, call: Call) -> Result<Response, Problem> {
     let SettingsDocument { holders: asked, durability: word } = settings(call).await?;
     let durability = word.as_deref().map(usual_durability).transpose()?;
-    let wanted = asked.unwrap_or(member.0.holders);
-    enough_members(member, wanted).await?;
-    let status = match member.fleet().create(name, DatabaseSettings { holders: wanted, durability }).await {
+    let wanted = member.settings_for(asked, durability).await?;
+    enough_members(member, wanted.holders).await?;
+    let status = match member.fleet().create(name, wanted).await {
         Ok(_) => StatusCode::CREATED,
         Err(FleetError::Registry(hoarder::controller::RegistryError::Exists)) => StatusCode::OK,
         Err(error) => return Err(error.into()),
@@ -282,7 +283,8 @@ pub(in super::super) async fn create_configured(member: Member, databases: Vec<D
             match looked.await {
                 Ok((true, _)) => break,
                 Ok((false, true)) => {
-                    match member.fleet().create(&name, DatabaseSettings { holders: member.0.holders, durability: None }).await {
+                    let create = async { member.fleet().create(&name, member.settings_for(None, None).await?).await };
+                    match create.await {
                         Ok(_) => break,
                         Err(FleetError::Closed) => return,
                         Err(error) => tracing::debug!(%name, %error, "a database that is configured is not made yet"),
@@ -297,6 +299,18 @@ pub(in super::super) async fn create_configured(member: Member, databases: Vec<D
 }
 
 impl Member {
+    /// Completes the settings of a new database.
+    async fn settings_for(
+        &self,
+        holders: Option<u8>,
+        durability: Option<hoarder::Durability>,
+    ) -> Result<DatabaseSettings, FleetError> {
+        match (holders, durability, self.0.defaults) {
+            (None, None, DatabaseDefaults::Automatic) => self.fleet().default_settings().await,
+            _ => Ok(DatabaseSettings { holders: holders.unwrap_or(self.0.holders), durability }),
+        }
+    }
+
     /// A database of the fleet.
     ///
     /// # Errors

@@ -22,7 +22,7 @@ use super::app::{App, Call};
 use super::keys::text_header;
 use super::repair;
 use super::route::{KeyMethod, Route};
-use crate::config::FleetConfig;
+use crate::config::{DatabaseDefaults, FleetConfig};
 use crate::problem::{Code, Problem};
 
 pub(super) use admin::create_configured;
@@ -39,6 +39,7 @@ struct Inner {
     me: PeerId,
     /// Holders of a database that names no number.
     holders: u8,
+    defaults: DatabaseDefaults,
     deadline: Duration,
     /// After so long a pause of this process others may have taken over.
     dead_after: Duration,
@@ -57,12 +58,12 @@ pub(super) enum Asker {
 
 impl Member {
     /// Serves this member; `None` without a network.
-    pub(super) fn new(fleet: Fleet, node: &Node, config: &FleetConfig) -> Option<Self> {
+    pub(super) fn new(fleet: Fleet, node: &Node, config: &FleetConfig, defaults: DatabaseDefaults) -> Option<Self> {
         let forwarder = forward::Forwarder::new(node.streams()?);
         let (me, holders, deadline) = (node.peer_id(), config.holders, config.deadline);
         let dead_after = config.options.membership.dead_after;
         let counters = figures::Counters::default();
-        Some(Self(Arc::new(Inner { fleet, me, holders, deadline, dead_after, forwarder, counters })))
+        Some(Self(Arc::new(Inner { fleet, me, holders, defaults, deadline, dead_after, forwarder, counters })))
     }
 
     pub(super) fn fleet(&self) -> &Fleet {

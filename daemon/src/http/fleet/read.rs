@@ -220,7 +220,7 @@ mod tests {
         let options = Options { members: BTreeSet::from([node.peer_id()]), ..Options::default() };
         let fleet = Fleet::start(node.clone(), dir.path().to_owned(), options.clone()).await.unwrap();
         let config = FleetConfig { options, holders: 1, deadline: Duration::from_secs(1) };
-        let member = Member::new(fleet, &node, &config).unwrap();
+        let member = Member::new(fleet, &node, &config, crate::config::DatabaseDefaults::Configured).unwrap();
         let (method, target, query) = (Method::GET, "/".parse().unwrap(), Query::parse(None).unwrap());
         let call = Call { method, target, query, headers: HeaderMap::new(), body: Upload::new(Body::empty()) };
         // None of them is there.
