@@ -19,6 +19,7 @@ mod library;
 mod moves;
 mod networks;
 mod node;
+mod released;
 mod repair;
 mod replication;
 mod shards;
