@@ -206,6 +206,7 @@ pub(crate) fn confirmed1_http(scale: &Scale, report: &mut Report) {
     let ports = members.each_ref().map(|member| member.peer);
     for member in &mut members {
         member.env.push(("KVDB_FLEET_MEMBERS", ids.clone().into()));
+        member.env.push(("KVDB_FLEET_HOLDERS", "2".into()));
         member.spawn(&ports);
     }
     alone.start(&[]);
@@ -290,8 +291,9 @@ pub(crate) fn routed(scale: &Scale, report: &mut Report) {
 async fn make_idle(fleet: &Fleet, number: usize, began: Instant) -> bool {
     let name = named(&format!("idle-{number}"));
     let late = || began.elapsed() > MAKING;
+    let settings = DatabaseSettings { holders: 2, ..DatabaseSettings::default() };
     // A creation whose answer was lost is found by its holders.
-    while !late() && fleet.create(&name, DatabaseSettings::default()).await.is_err() && fleet.placement(&name).await.is_err() {
+    while !late() && fleet.create(&name, settings).await.is_err() && fleet.placement(&name).await.is_err() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     loop {

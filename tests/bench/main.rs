@@ -8,10 +8,13 @@
 mod bare;
 mod busy;
 mod child;
+mod daemons;
+mod failover;
 mod fleet;
 mod memory;
 mod ours;
 mod probe;
+mod quorum;
 mod report;
 mod rows;
 

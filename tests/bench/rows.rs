@@ -9,7 +9,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
 
 use crate::report::{Bound, Report, median, quantile};
-use crate::{bare, busy, fleet, memory, ours, probe};
+use crate::{bare, busy, failover, fleet, memory, ours, probe, quorum};
 
 pub(crate) struct Row {
     pub name: &'static str,
@@ -40,6 +40,10 @@ pub(crate) const ROWS: &[Row] = &[
     Row { name: "confirmed1-http", measure: fleet::confirmed1_http },
     Row { name: "confirmed-1ms", measure: fleet::confirmed_1ms },
     Row { name: "routed", measure: fleet::routed },
+    Row { name: "quorum", measure: quorum::cost },
+    Row { name: "first-write", measure: failover::first_write },
+    Row { name: "failover", measure: failover::empty },
+    Row { name: "failover-2m", measure: failover::large },
     Row { name: "idle-databases", measure: fleet::idle_databases },
     Row { name: "health-busy", measure: busy::health },
     Row { name: "attack-p99", measure: busy::attack },
@@ -61,6 +65,9 @@ pub(crate) struct Scale {
     pub seconds: u64,
     /// Keys that are listed while a disk is slow.
     pub listed: usize,
+    pub failover_keys: usize,
+    /// How long clients are observed after a fault. A full run outlasts `dead_ms`, when the placement changes.
+    pub failover_window: Duration,
     pub quick: bool,
 }
 
@@ -78,6 +85,8 @@ impl Scale {
             settled: Duration::from_secs(300),
             seconds: 10,
             listed: 1_000_000,
+            failover_keys: 2_000_000,
+            failover_window: Duration::from_secs(8),
             quick: false,
         }
     }
@@ -95,6 +104,8 @@ impl Scale {
             settled: Duration::ZERO,
             seconds: 1,
             listed: 2_000,
+            failover_keys: 5_000,
+            failover_window: Duration::from_secs(1),
             quick: true,
         }
     }
