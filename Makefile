@@ -8,7 +8,7 @@ BIN = $(shell scripts/cargo target-dir)/release
 # Rows of `make bench`, separated by commas; empty for all.
 ROWS ?=
 
-.PHONY: help setup demo demo-stop test sim check check-quick bench
+.PHONY: help setup demo demo-stop test sim check check-quick compat bench
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-12s %s\n", $$1, $$2}' Makefile
@@ -16,7 +16,7 @@ help: ## show this list
 setup: ## install what the build needs besides Rust (Debian, Ubuntu); does nothing when all is there
 	@scripts/setup.sh
 
-demo: setup ## build, run three nodes on this machine, fill them with data, kill one, show that they are equal
+demo: setup ## build, run three nodes on this machine, fill them with data, kill one, print the longest write pause
 	@scripts/demo.sh start
 
 demo-stop: ## stop the three nodes of the demonstration
@@ -49,6 +49,10 @@ check-quick: setup ## the gates that run no test: format, lints, documentation, 
 	@if command -v shellcheck >/dev/null; then shellcheck scripts/* .ci/run; \
 	else echo 'skipped: shellcheck is not installed'; fi
 
-bench: setup ## measure against bare RocksDB (make bench ROWS=get,list for some); writes bench-report.json
+compat: setup ## check the public API and a rolling upgrade against the last release (needs cargo-semver-checks)
+	scripts/compat.sh api
+	scripts/compat.sh upgrade
+
+bench: setup ## measure speed against bare RocksDB, and failover (make bench ROWS=get,list for some); writes bench-report.json
 	$(BUILD) --bin bench --bin kvdb
 	$(BIN)/bench $(if $(ROWS),--rows $(ROWS)) --out bench-report.json
