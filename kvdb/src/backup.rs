@@ -26,7 +26,7 @@ use crate::store::STORE_FORMAT;
 pub use manifest::BACKUP_FORMAT;
 use manifest::{Hash, Manifest, StoredFile, StoredShard};
 pub(crate) use restore::finish_restore;
-pub use restore::{BackupVerified, RestoreOptions, restore, verify};
+pub use restore::{BackupVerified, RestoreOptions, clear_restored, restore, restored_from, verify};
 use target::{Target, failed, tail};
 
 /// Where the files of the moment are linked, in each data directory.

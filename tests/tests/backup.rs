@@ -32,6 +32,20 @@ async fn contents(node: &Node) -> Vec<(String, kvdb::Digest, Vec<kvdb::ListItem>
     all
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_and_restore_accept_a_new_volume_with_lost_and_found() {
+    let [dir, backup, restored] = [(); 3].map(|()| TempDir::new().unwrap());
+    for volume in [&backup, &restored] {
+        std::fs::create_dir(volume.path().join("lost+found")).unwrap();
+    }
+    let node = Node::open(NodeOptions::new(dir.path())).await.unwrap();
+    node.database(&name("one")).await.unwrap().put(&kvdb::Key::parse("/a").unwrap(), "1").await.unwrap();
+    back_up(&node, backup.path(), 1).await;
+    restore_to(backup.path(), &[restored.path().to_owned()], None).unwrap();
+    assert!(restored.path().join("lost+found").is_dir());
+    assert_eq!(contents(&Node::open(NodeOptions::new(restored.path())).await.unwrap()).await, contents(&node).await);
+}
+
 /// A file system of 4 MiB, as long as this lives.
 struct Small(PathBuf);
 

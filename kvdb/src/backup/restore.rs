@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use libp2p::PeerId;
+
 use super::manifest::{Hash, Manifest};
-use super::target::{Target, copy, failed, hash_of};
+use super::target::{Target, copy, failed, hash_of, is_empty};
 use super::{BackupError, BackupInfo, BackupProgress};
 use crate::identity;
 use crate::shards::store_path;
@@ -15,6 +17,9 @@ use crate::store::{RocksStore, STORE_FORMAT};
 const RESTORING: &str = "kvdb.restoring";
 /// What it says in a directory that has everything, while the home's mark is taken away.
 const WHOLE: &[u8] = b"whole\n";
+
+/// In the home directory of a restored node: the peer id of the node that was backed up.
+const RESTORED: &str = "kvdb.restored";
 
 /// How to restore.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -84,8 +89,38 @@ pub fn restore(
     if let (true, Some(home)) = (options.keep_identity, directories.first()) {
         put_back(&target, manifest.identity, &identity::path(home), &mut |_| Ok(()))?;
     }
+    if let Some(home) = directories.first() {
+        let path = home.join(RESTORED);
+        fs::write(&path, format!("{}\n", manifest.peer)).and_then(|()| File::open(&path)?.sync_all()).map_err(failed(&path))?;
+    }
     end(directories)?;
     Ok(super::info(number, &manifest))
+}
+
+/// The node from whose backup a home directory was restored; `None` if it was not, or after [`clear_restored`]. A fleet uses
+/// this to tell a restored disk from a wiped one.
+///
+/// # Errors
+/// When the record cannot be read or is corrupt.
+pub fn restored_from(home: &Path) -> Result<Option<PeerId>, BackupError> {
+    let path = home.join(RESTORED);
+    let corrupt = |_| std::io::Error::other("the file holds no peer id; restore the backup again, or delete the file");
+    match fs::read_to_string(&path).and_then(|text| text.trim().parse().map_err(corrupt)) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(failed(&path)),
+    }
+}
+
+/// Durably removes the record that [`restored_from`] reads, if there is one.
+///
+/// # Errors
+/// When the directory cannot be written.
+pub fn clear_restored(home: &Path) -> Result<(), BackupError> {
+    let path = home.join(RESTORED);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| File::open(home)?.sync_all()).map_err(failed(&path)),
+    }
 }
 
 /// Checks every file that a backup in a directory needs. Blocks the thread for as long as reading them takes.
@@ -135,7 +170,7 @@ fn begin(directory: &Path) -> Result<(), BackupError> {
     let (marker, io) = (directory.join(RESTORING), failed(directory));
     let begin = || {
         fs::create_dir_all(directory)?;
-        if !marker.exists() && fs::read_dir(directory)?.next().is_some() {
+        if !marker.exists() && !is_empty(directory, &[])? {
             return Ok(false);
         }
         File::create(&marker)?.sync_all()?;

@@ -39,16 +39,27 @@ pub(super) fn failed(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     move |source| BackupError::Io { path, source }
 }
 
+/// Whether a directory holds nothing but `ignored` entries and the `lost+found` directory of a new file system.
+pub(super) fn is_empty(directory: &Path, ignored: &[&str]) -> io::Result<bool> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let lost_and_found = name == "lost+found" && entry.file_type()?.is_dir();
+        if !lost_and_found && !ignored.iter().any(|ignored| name == *ignored) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 impl Target {
     /// Opens a directory to be written to; one that is empty, or not there, becomes one of backups.
     pub(super) fn create(path: &Path) -> Result<Self, BackupError> {
         make_private(path).map_err(failed(path))?;
         let format = path.join(FORMAT_FILE);
         if !format.exists() {
-            let mut entries = fs::read_dir(path).map_err(failed(path))?;
             // A draft of the format file is what a kill at the first moment leaves.
-            let foreign = entries.any(|entry| entry.map_or(true, |entry| entry.file_name() != "kvdb-backup.new"));
-            if foreign {
+            if !is_empty(path, &["kvdb-backup.new"]).map_err(failed(path))? {
                 return Err(BackupError::NotABackup { path: path.to_owned() });
             }
             write_synced(path, &format, format!("{HEAD}\n").as_bytes()).map_err(failed(&format))?;
