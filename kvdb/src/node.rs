@@ -416,6 +416,19 @@ impl Node {
         self.take_out(name, generation, Leaves::Nothing).await
     }
 
+    /// Forgets which databases this node has dropped, so that [`Node::database_at`] accepts any generation of their names. For
+    /// a node that joins a fleet, which counts generations itself. Dropped data stay deleted here, but a peer that still has a
+    /// dropped generation replicates it again once it is opened.
+    ///
+    /// # Errors
+    /// When a store cannot be written.
+    pub async fn forget_drops(&self) -> Result<(), ReadError> {
+        let _one = self.0.lifecycle.lock().await;
+        let shards = Arc::clone(&self.0.shards);
+        let forget = move || shards.all().iter().try_for_each(|shard| shard.read(RocksStore::forget_drops));
+        tokio::task::spawn_blocking(forget).await.map_err(|error| ReadError::Store { cause: error.to_string() })?
+    }
+
     async fn take_out(&self, name: &DatabaseName, generation: u64, leaves: Leaves) -> Result<(), DropError> {
         let task = tokio::spawn(drop_database(Arc::clone(&self.0), name.clone(), Some(generation), leaves));
         task.await.unwrap_or_else(|error| Err(DropError::Store { cause: error.to_string() }))

@@ -121,6 +121,15 @@ pub(super) fn generations(inner: &Inner) -> impl Iterator<Item = Result<(Databas
     inner.scan(Family::Catalog, vec![GENERATION]..vec![GENERATION + 1], read_generation)
 }
 
+/// Removes the generation counters of all dropped names.
+pub(super) fn forget_generations(inner: &Inner) -> Result<(), StoreError> {
+    let mut batch = WriteBatch::default();
+    for entry in generations(inner) {
+        batch.delete_cf(inner.family(Family::Catalog), generation_key(&entry?.0));
+    }
+    if batch.is_empty() { Ok(()) } else { inner.write_synced(batch) }
+}
+
 /// The store's own record.
 pub(super) fn store_id(inner: &Inner) -> Result<Option<StoreId>, StoreError> {
     inner.get(Family::Catalog, &[STORE], read_store)

@@ -155,6 +155,12 @@ impl RocksStore {
         catalog::generations(&self.0.inner).collect()
     }
 
+    /// Forgets which names were dropped, so that any generation of them can be created again.
+    pub(crate) fn forget_drops(&self) -> Result<(), StoreError> {
+        let _creating = self.0.creating.lock().unwrap_or_else(PoisonError::into_inner);
+        catalog::forget_generations(&self.0.inner)
+    }
+
     /// The ids of dropped generations that peers may still offer: the last ones of each name.
     ///
     /// # Errors

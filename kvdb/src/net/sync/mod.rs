@@ -421,10 +421,12 @@ impl SyncMachine {
 
     fn opened(&mut self, database: DatabaseId, progress: &Progress) {
         self.locals.insert(database, Local::opened(progress));
+        // A dropped generation can be opened again after `Node::forget_drops`. Peers must then repeat the offers that were refused.
+        let was_dropped = self.dropped.remove(&database);
         self.staged_at_opening(database, progress.staged.as_ref());
         let peers: Vec<PeerId> = self.peers.iter().filter(|(_, peer)| peer.hello.is_some()).map(|(id, _)| *id).collect();
         for peer in peers {
-            self.offer_new(peer, database);
+            if was_dropped { self.begin_anew(peer, database) } else { self.offer_new(peer, database) }
         }
     }
 
