@@ -13,6 +13,7 @@ mod newcomers;
 mod options;
 mod quorum;
 mod records;
+mod recovery;
 mod rollback;
 mod room;
 mod talk;
@@ -45,6 +46,7 @@ use database::{ClaimWrite, Databases, Merging};
 use lease::Leases;
 use newcomers::Newcomers;
 use records::{Change, RecordError};
+use recovery::Recovery;
 use rollback::Replicas;
 use talk::Ask;
 use topology::Topology;
@@ -238,6 +240,7 @@ pub struct Controller {
     leaving: bool,
     membership: Membership,
     newcomers: Newcomers,
+    recovery: Recovery,
     registry: Registry,
     registry_id: DatabaseId,
     databases: Databases,
@@ -312,6 +315,7 @@ impl Controller {
             leaving: false,
             membership,
             newcomers: Newcomers::default(),
+            recovery: Recovery::default(),
             registry: Registry::default(),
             registry_id: registry_id(),
             databases,
@@ -468,6 +472,7 @@ impl Controller {
 
     fn housekeeping(&mut self, now: Moment) {
         self.settle_newcomers();
+        self.advance_recovery(now);
         self.tell_rivals(now);
         self.ask_restarted();
         self.ask_again_to_agree(now);

@@ -2,11 +2,14 @@
 //!
 //! Members talk over one stream in each direction, `/kvdb/fleet/1`; heartbeats go the same way, to every member.
 
+mod arrival;
 mod commits;
 mod links;
+mod migration;
 mod opened;
 mod readers;
 mod records;
+mod recovery;
 mod rooms;
 mod state;
 mod store;
@@ -30,9 +33,10 @@ use crate::barrier::Durability;
 use crate::controller::{Controller, Input, Options, Output, RecordDone, RegistryError, Start};
 use crate::fleet::{FleetError, Placement, ReadOptions, Serving};
 use crate::limits::READERS_PATIENCE;
-use crate::registry::{REGISTRY_NAME, Registry, registry_id};
+use crate::registry::{Registry, registry_id};
 use crate::wire::{Answer, Code, Frame, Operation};
 
+pub(crate) use arrival::Imports;
 use commits::Commits;
 use links::Links;
 pub(crate) use links::{Lost, put, receive, send};
@@ -67,6 +71,7 @@ pub(crate) enum Command {
     Add(PeerId, oneshot::Sender<Result<RecordDone, RegistryError>>),
     Forget(PeerId, oneshot::Sender<Result<RecordDone, RegistryError>>),
     Compare(Duration, oneshot::Sender<Result<RecordDone, RegistryError>>),
+    Recover(Option<BTreeSet<PeerId>>, recovery::Reply),
     Look(Look),
     Close(oneshot::Sender<()>),
 }
@@ -121,13 +126,15 @@ pub(crate) async fn start(
     node: Node,
     directory: PathBuf,
     options: Options,
+    imports: Imports,
     lost: Arc<Lost>,
     room: Arc<Room>,
 ) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), String> {
-    let state = tokio::task::spawn_blocking(move || State::open(&directory)).await;
+    let home = directory.clone();
+    let state = tokio::task::spawn_blocking(move || State::open(&home)).await;
     let state = state.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    let name = DatabaseName::parse(REGISTRY_NAME).map_err(|error| error.to_string())?;
-    let registry = node.database(&name).await.map_err(|error| error.to_string())?;
+    let registry =
+        arrival::open_registry(&node, &directory, state.store, imports.exclusive).await.map_err(|error| error.to_string())?;
     let (commands, asked) = mpsc::channel(256);
     let (events, happened) = mpsc::channel(1_024);
     let streams = node.streams().ok_or("the node has no network")?;
@@ -136,6 +143,7 @@ pub(crate) async fn start(
     let told = node.durable_changes().ok_or("the node has no network")?;
     let ended = events.clone();
     let mut driver = Driver::new((node, registry, state), options, links, told, events, room);
+    driver.controller.import_with(imports.settings);
     driver.begin().await?;
     tokio::spawn(driver.run(asked, happened));
     Ok((commands, async move { ended.closed().await }.boxed()))
@@ -200,6 +208,7 @@ struct Driver {
     /// When a member was last asked to open a database.
     woken: BTreeMap<(DatabaseId, PeerId), Moment>,
     records: Records,
+    recovery: recovery::Tasks,
     /// What was last said to be on disk.
     durable: BTreeMap<DatabaseId, BTreeMap<PeerId, VersionVector>>,
     /// Where the looking at all of them stands.
@@ -255,6 +264,7 @@ impl Driver {
             changes: BTreeMap::new(),
             token: 0,
             measuring: None,
+            recovery: recovery::Tasks::default(),
         }
     }
 
@@ -272,9 +282,11 @@ impl Driver {
         // One that was dropped while this node was away is not opened, and deleted as soon as the controller sees that.
         let mut stored = Vec::new();
         for info in self.node.databases().map_err(|error| error.to_string())? {
-            let unreadable = if registry.live(&info.id).is_none() {
+            let live = registry.live(&info.id).is_some();
+            let offered = registry.offers(&info.name).contains_key(&self.node.peer_id());
+            let unreadable = if !live && !offered {
                 None
-            } else if self.opened.room() > 0 {
+            } else if !offered && self.opened.room() > 0 {
                 let open = self.node.database_at(&info.name, info.generation).await;
                 open.map(|open| self.opened.opened(info.id, open, Moment::ZERO)).err().map(|error| error.to_string())
             } else {
@@ -286,7 +298,7 @@ impl Driver {
                 tracing::error!(name = %info.name, error, "a database cannot be read");
                 continue;
             }
-            if registry.name_of(&info.id).is_some() {
+            if offered || registry.name_of(&info.id).is_some() {
                 self.controller.found(info.id);
             }
         }
@@ -340,6 +352,7 @@ impl Driver {
                     self.look(wanted).await;
                     self.want_again();
                     self.freeze_on().await;
+                    self.poll_recovery().await;
                     self.input(Input::Refuses(self.node.refuses_writes().is_some())).await;
                     self.measure();
                     self.input(Input::Tick(wall_ms())).await;
@@ -407,6 +420,12 @@ impl Driver {
         let token = self.token;
         let patience = crate::limits::DEFAULT_DEADLINE;
         match command {
+            Command::Call(name, .., reply) if self.controller.is_importing(&name) => {
+                let _ = reply.send((Code::NotReady, Answer::plain(self.node.peer_id(), Bytes::new())));
+            }
+            Command::Serving(name, reply) | Command::Readable(name, _, reply) if self.controller.is_importing(&name) => {
+                let _ = reply.send(Err(FleetError::NotReady));
+            }
             Command::Call(name, request, operation, patience, reply) => {
                 let Some((database, _)) = self.controller.registry().current(&name) else {
                     let _ = reply.send((Code::NoDatabase, Answer::plain(self.node.peer_id(), Bytes::new())));
@@ -467,6 +486,7 @@ impl Driver {
                 self.changes.insert(token, reply);
                 self.input(Input::Compare { token, patience }).await;
             }
+            Command::Recover(forget, reply) => self.begin_recovery(forget, reply),
             Command::Look(Look(look)) => look(&self.controller, self.now()),
             Command::Close(_) => {}
         }

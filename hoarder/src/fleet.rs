@@ -1,6 +1,7 @@
 //! The library API: a node as a member of a fleet.
 
 mod reading;
+mod recovery;
 
 pub use reading::Reading;
 use reading::Readings;
@@ -18,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::Moment;
 use crate::barrier::{Durability, UnconfirmedReason};
 use crate::controller::{Controller, Options, OptionsError, RecordDone, RegistryError};
-use crate::driver::{self, AGAIN, Command, Look, Lost, Room, new_request};
+use crate::driver::{self, AGAIN, Command, Imports, Look, Lost, Room, new_request};
 use crate::limits::{
     ANSWER_GRACE, DEFAULT_DEADLINE, DEFAULT_HOLDERS, DEFAULT_WRITE_QUORUM, DOT_PATIENCE, FAULT_TOLERANT_HOLDERS,
     LINK_PROBE_INTERVAL, MAX_CALL_BYTES, MAX_DEADLINE, MAX_HOLDERS,
@@ -240,6 +241,18 @@ pub struct DatabaseSettings {
     pub durability: Option<Durability>,
 }
 
+impl DatabaseSettings {
+    /// See [`Fleet::default_settings`].
+    pub(crate) fn suited_to(fleet: &Controller) -> Self {
+        let members = u8::try_from(fleet.membership().voters().count()).unwrap_or(u8::MAX);
+        if fleet.is_upgraded() && members >= FAULT_TOLERANT_HOLDERS {
+            Self { holders: FAULT_TOLERANT_HOLDERS, durability: Some(Durability::Require(DEFAULT_WRITE_QUORUM)) }
+        } else {
+            Self { holders: DEFAULT_HOLDERS.min(members), durability: None }
+        }
+    }
+}
+
 impl Default for DatabaseSettings {
     fn default() -> Self {
         Self { holders: DEFAULT_HOLDERS, durability: None }
@@ -262,9 +275,38 @@ impl Fleet {
     /// should let in nobody else ([`kvdb::NetworkOptions::allow`]): whoever is let in can write the fleet's own records.
     /// The file `fleet.state` in the directory names the store; it belongs to the node's own data.
     ///
+    /// At its first start as a member, the node brings all its databases into the fleet, which may then move them to other members.
+    /// Databases that are later created directly on the node stay private.
+    ///
     /// # Errors
     /// [`FleetError::Options`] with the first option that makes no sense; [`FleetError::Start`].
     pub async fn start(node: Node, directory: PathBuf, options: Options) -> Result<Self, FleetError> {
+        Self::start_with(node, directory, options, Imports::default()).await
+    }
+
+    /// As [`Fleet::start`], for a node without private databases: every start imports the local databases that the fleet does not
+    /// know. They get `settings`, or else [`Fleet::default_settings`].
+    ///
+    /// # Errors
+    /// As [`Fleet::start`]; [`FleetError::Registry`] if the settings are invalid.
+    pub async fn start_exclusive(
+        node: Node,
+        directory: PathBuf,
+        options: Options,
+        settings: Option<DatabaseSettings>,
+    ) -> Result<Self, FleetError> {
+        if let Some(DatabaseSettings { holders, durability }) = settings {
+            if !(1..=MAX_HOLDERS).contains(&holders) {
+                return Err(RegistryError::Holders { holders }.into());
+            }
+            if let Some(needed) = durability.map(Durability::needed).filter(|needed| !(1..=holders).contains(needed)) {
+                return Err(RegistryError::Durability { needed, holders }.into());
+            }
+        }
+        Self::start_with(node, directory, options, Imports { exclusive: true, settings }).await
+    }
+
+    async fn start_with(node: Node, directory: PathBuf, options: Options, imports: Imports) -> Result<Self, FleetError> {
         options.check(node.peer_id())?;
         if node.is_open_to_all() {
             tracing::warn!(
@@ -274,7 +316,7 @@ impl Fleet {
         let lost = Arc::new(Lost::default());
         let room = Arc::new(Room::default());
         let (me, streams) = (node.peer_id(), node.streams());
-        let started = driver::start(node, directory, options, Arc::clone(&lost), Arc::clone(&room)).await;
+        let started = driver::start(node, directory, options, imports, Arc::clone(&lost), Arc::clone(&room)).await;
         let (commands, ended) = started.map_err(|cause| FleetError::Start { cause })?;
         let fleet = Self { commands, lost, room, me, readings: Arc::new(Readings::new(streams)) };
         fleet.answer_readers(ended)?;
@@ -288,13 +330,7 @@ impl Fleet {
     /// [`RegistryError::NotReady`] if this node cannot sync with the fleet.
     pub async fn default_settings(&self) -> Result<DatabaseSettings, FleetError> {
         self.compare(DEFAULT_DEADLINE).await?;
-        let (members, upgraded) = self.look(|fleet, _| (fleet.membership().voters().count(), fleet.is_upgraded())).await?;
-        let members = u8::try_from(members).unwrap_or(u8::MAX);
-        Ok(if upgraded && members >= FAULT_TOLERANT_HOLDERS {
-            DatabaseSettings { holders: FAULT_TOLERANT_HOLDERS, durability: Some(Durability::Require(DEFAULT_WRITE_QUORUM)) }
-        } else {
-            DatabaseSettings { holders: DEFAULT_HOLDERS.min(members), durability: None }
-        })
+        self.look(|fleet, _| DatabaseSettings::suited_to(fleet)).await
     }
 
     /// Makes a database. Returns once more than half of the members know of it.

@@ -17,6 +17,7 @@ mod links;
 pub mod membership;
 pub mod placement;
 pub mod reconcile;
+pub mod recovery;
 pub mod registry;
 pub mod routing;
 pub mod wire;

@@ -7,6 +7,7 @@
 //! | `/dropped/<name>/<peer>` | generations below this one are dropped; the greatest of all peers counts |
 //! | `/claim/<database id>/<peer>` | that member's claim to hold the database |
 //! | `/declined/<database id>/<peer>` | that member has no room for the database |
+//! | `/offer/<name>/<peer>` | that member has a restored or standalone copy; see [`crate::recovery`] |
 //! | `/store/<peer>` | that member's store and how often it was opened |
 //! | `/protocol/<peer>` | the protocol level that member supports; 1 if absent |
 //! | `/member/<peer>` | added by an operator: 0, and 1 once all the others know of it |
@@ -25,13 +26,14 @@ use kvdb::PeerId;
 use crate::StoreId;
 use crate::barrier::Durability;
 use crate::limits::{MAX_HOLDERS, MAX_RECORD_BYTES};
+use crate::recovery::Offer;
 use crate::wire::{WireError, flag, optional_peer, store, write_optional_peer};
 
 /// The registry's name as a database.
 pub const REGISTRY_NAME: &str = "_fleet";
 /// The protocol level of this release. Level 2 adds quorum checks, registry leases and non-voting new members.
 pub const PROTOCOL_LEVEL: u64 = 2;
-const VERSION: u64 = 1;
+pub(crate) const VERSION: u64 = 1;
 
 /// The registry's id as a database.
 ///
@@ -127,6 +129,7 @@ pub struct Registry {
     raised: BTreeMap<DatabaseId, u64>,
     claims: BTreeMap<DatabaseId, BTreeMap<PeerId, Claim>>,
     declined: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
+    offers: BTreeMap<DatabaseName, BTreeMap<PeerId, Offer>>,
     stores: BTreeMap<PeerId, StoreRecord>,
     protocols: BTreeMap<PeerId, u64>,
     added: BTreeMap<PeerId, bool>,
@@ -150,6 +153,7 @@ pub struct Live<'a> {
 }
 
 static NO_CLAIMS: BTreeMap<PeerId, Claim> = BTreeMap::new();
+static NO_OFFERS: BTreeMap<PeerId, Offer> = BTreeMap::new();
 static NOBODY: BTreeSet<PeerId> = BTreeSet::new();
 
 impl Registry {
@@ -182,8 +186,7 @@ impl Registry {
                 let (name, peer) = (DatabaseName::parse(first).ok()?, peer.parse().ok()?);
                 let below = self.read(value, decode_number);
                 self.counted(&name, |this| set_below(&mut this.dropped, name.clone(), peer, below));
-                let generations = self.databases.get(&name).into_iter().flat_map(BTreeMap::keys);
-                Some(Touched::Databases(generations.map(|generation| DatabaseId::of(&name, *generation)).collect()))
+                Some(self.all_generations(&name))
             }
             ("raised", None) => {
                 let (database, change) = (parse_id(first)?, self.read(value, decode_number));
@@ -209,6 +212,12 @@ impl Registry {
                     self.declined.remove(&database);
                 }
                 Some(Touched::Databases(vec![database]))
+            }
+            ("offer", Some(peer)) => {
+                let (name, peer) = (DatabaseName::parse(first).ok()?, peer.parse().ok()?);
+                let offer = self.read(value, Offer::decode);
+                set_below(&mut self.offers, name.clone(), peer, offer);
+                Some(self.all_generations(&name))
             }
             ("store", None) => {
                 let (peer, store) = (first.parse().ok()?, self.read(value, StoreRecord::decode));
@@ -236,6 +245,11 @@ impl Registry {
             }
             _ => None,
         }
+    }
+
+    fn all_generations(&self, name: &DatabaseName) -> Touched {
+        let generations = self.databases.get(name).into_iter().flat_map(BTreeMap::keys);
+        Touched::Databases(generations.map(|generation| DatabaseId::of(name, *generation)).collect())
     }
 
     fn read<T>(&mut self, value: Option<&Bytes>, decode: fn(&Bytes) -> Result<T, WireError>) -> Option<T> {
@@ -336,6 +350,17 @@ impl Registry {
     /// The databases for which a member has no room.
     pub fn declined_by(&self, peer: &PeerId) -> impl Iterator<Item = DatabaseId> {
         self.declined.iter().filter(move |(_, members)| members.contains(peer)).map(|(database, _)| *database)
+    }
+
+    /// The restored and standalone copies offered under a name.
+    #[must_use]
+    pub fn offers(&self, name: &DatabaseName) -> &BTreeMap<PeerId, Offer> {
+        self.offers.get(name).unwrap_or(&NO_OFFERS)
+    }
+
+    /// The offers of one member, by name.
+    pub fn offers_by(&self, peer: PeerId) -> impl Iterator<Item = (&DatabaseName, &Offer)> {
+        self.offers.iter().filter_map(move |(name, offers)| Some((name, offers.get(&peer)?)))
     }
 
     /// A member's store, by its own word.
@@ -460,7 +485,7 @@ pub fn forgotten_key(peer: &PeerId) -> Option<Key> {
     key(&format!("/forgotten/{peer}"))
 }
 
-fn open(bytes: &Bytes, items: usize) -> Result<Reader, WireError> {
+pub(crate) fn open(bytes: &Bytes, items: usize) -> Result<Reader, WireError> {
     if bytes.len() > MAX_RECORD_BYTES {
         return Err(WireError::FrameLength { bytes: bytes.len() as u64 });
     }

@@ -26,6 +26,9 @@ impl Controller {
         if let Some(problem) = self.member_problem(now) {
             return Some(problem.to_owned());
         }
+        if let Some(name) = self.imports().next() {
+            return Some(format!("database {name} is waiting for the fleet's holders to merge this node's standalone copy"));
+        }
         // A rolling restart must not continue while this holder is catching up.
         let behind = |id: &DatabaseId| self.readiness(id) == Readiness::Stale && self.is_readable(id);
         let database = self.databases.joining.iter().copied().find(behind).or_else(|| {
@@ -52,7 +55,9 @@ impl Controller {
         } else if self.is_isolated(now) {
             Some("no other member of the fleet is reachable; start them, or run `kvdb fleet recover` if they are lost")
         } else if !self.store_checked {
-            Some("the fleet's registry has not been synced with enough members yet; start the other members")
+            Some(
+                "the fleet's registry has not been synced with enough members yet; start the other members, or run `kvdb fleet recover` if they are lost",
+            )
         } else {
             None
         }

@@ -29,7 +29,7 @@ impl Controller {
         self.databases.entry(database).claim_retry.take_if(|at| now >= *at);
         self.lower_sizes(database, now);
         let before = self.readiness(&database);
-        let wants = self.step(database, now);
+        let wants = if self.is_reserved(&database) { Vec::new() } else { self.step(database, now) };
         for want in wants {
             self.carry_out(database, want, now);
         }

@@ -154,6 +154,7 @@ impl Controller {
         self.reconcile.want(database);
         self.ask_anew(&database);
         self.update_sizes(database);
+        self.note_trusted_claim(database);
         // A member that speaks of another store, or whose claim went, does not have what it acknowledged before.
         let claims = self.registry.claims(&database);
         let stands =
@@ -220,6 +221,7 @@ impl Controller {
     pub(super) fn written(&mut self, token: u64, dot: Option<Dot>, now: Moment) {
         let mark: Option<VersionVector> = dot.map(|dot| [(dot.replica, dot.seq)].into_iter().collect());
         self.newcomers.written(token);
+        self.recovery_written(token, dot.is_some(), now);
         if let Some(database) = self.claim_writes.remove(&token)
             && let Some(state) = self.databases.get_mut(&database)
             && matches!(state.claim, ClaimWrite::Writing(latest, _) if latest == token)
@@ -330,6 +332,9 @@ impl Controller {
         }
         if self.registry.current(name).is_some() {
             return self.refuse_done(token, RecordError::Exists, deadline);
+        }
+        if self.is_importing(name) {
+            return self.refuse(token, RecordError::NotReady);
         }
         if self.registry.count() >= MAX_DATABASES {
             return self.refuse(token, RecordError::TooMany);

@@ -18,6 +18,8 @@ const MAX_ASKS: usize = 16_384;
 pub(super) enum Ask {
     /// A comparison of the registry.
     Comparison(u64),
+    /// The survey of an operator's recovery.
+    Survey,
     /// A joiner, at this generation of its catch-up.
     Holding(DatabaseId, u64),
     /// The removal of dead claims.
@@ -211,6 +213,7 @@ impl Controller {
                     self.advance_leases(now);
                 }
             }
+            Ask::Survey => self.survey_report(from, database, report, now),
             Ask::Comparison(number) if database == self.registry_id => self.comparison_answer(number, from, report, now),
             Ask::Holding(asked, generation) if asked == database => {
                 let holding = self

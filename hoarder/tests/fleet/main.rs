@@ -11,6 +11,7 @@ mod names;
 mod picture;
 mod readings;
 mod reads;
+mod recovery;
 mod room;
 mod runs;
 mod situations;

@@ -1,0 +1,87 @@
+//! Start-up: offers the databases of a restored or formerly standalone node to the fleet.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use crdt::DatabaseName;
+use kvdb::{Batch, Database, DatabaseInfo, Node};
+
+use super::migration::{self, Failure};
+use super::store::list_all;
+use crate::recovery::{MAX_BLOCK_CHANGES, Offer, Origin, offer_key};
+use crate::registry::{REGISTRY_NAME, Registry};
+use crate::{DatabaseSettings, StoreId};
+
+/// Exists from before a standalone node creates its registry until its offers are in it, so that a crash loses no offer.
+const JOINING: &str = "fleet.joining";
+
+/// Which local databases a node brings into the fleet, and how.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Imports {
+    /// The node has no private databases, so it imports unknown ones at every start and not only at the first.
+    pub(crate) exclusive: bool,
+    /// Overrides the fleet's default settings.
+    pub(crate) settings: Option<DatabaseSettings>,
+}
+
+/// Opens the registry and writes this node's offers to it.
+pub(super) async fn open_registry(node: &Node, directory: &Path, store: StoreId, exclusive: bool) -> Result<Database, Failure> {
+    let (name, marker, me) = (DatabaseName::parse(REGISTRY_NAME)?, directory.join(JOINING), node.peer_id());
+    if !node.has_database(&name)? {
+        File::create(&marker)?;
+        File::open(directory)?.sync_all()?;
+    }
+    let (joining, source) = (marker.try_exists()?, kvdb::backup::restored_from(node.data_dir())?);
+    let database = node.database(&name).await?;
+    let mut registry = Registry::default();
+    for (key, value) in &list_all(&database)? {
+        registry.apply(key, Some(value));
+    }
+    // A node restored under a new identity takes over the unfinished imports of the node that was backed up.
+    let owner = source.unwrap_or(me);
+    for (name, offer) in registry.offers_by(owner) {
+        migration::resume(node, name, offer.generation, owner).await?;
+    }
+    let origin = |info: &DatabaseInfo| {
+        let (claims, earlier) = (registry.claims(&info.id), registry.offers(&info.name).get(&owner).map(|offer| offer.origin));
+        // A registry without the node's store record is incomplete, and may lack databases of the fleet.
+        let unknown = registry.store(&owner).is_some() && registry.name_of(&info.id).is_none() && claims.is_empty();
+        if joining || (exclusive && unknown && info.unavailable.is_none()) || earlier == Some(Origin::Standalone) {
+            return Some(Origin::Standalone);
+        }
+        source.filter(|source| claims.get(source).is_some_and(|claim| claim.was_ready)).map(Origin::Backup)
+    };
+    let (mut offers, mut imports) = (Vec::new(), joining);
+    for info in node.databases()?.iter().filter(|info| info.name != name) {
+        let Some(origin) = origin(info) else { continue };
+        if origin == Origin::Standalone {
+            // Without a readable copy the offer would be withdrawn, and the fleet could serve the name empty.
+            if let Some(cause) = &info.unavailable {
+                let next = "start the node standalone, and repair or drop the database";
+                return Err(format!("database {} cannot be brought into the fleet: {cause}; {next}", info.name).into());
+            }
+            imports = true;
+        }
+        tracing::info!(database = %info.name, keys = info.keys, ?origin, "offering the local copy to the fleet");
+        offers.extend(offer_key(&info.name, &me).map(|key| (key, Offer { generation: info.generation, store, origin })));
+    }
+    if imports {
+        node.forget_drops().await?;
+    }
+    for block in offers.chunks(MAX_BLOCK_CHANGES) {
+        let batch = block.iter().fold(Batch::new(), |batch, (key, offer)| batch.put(key.clone(), offer.encode()));
+        database.batch(batch.durability(crdt::Durability::Sync)).await?;
+    }
+    if joining {
+        fs::remove_file(&marker)?;
+        File::open(directory)?.sync_all()?;
+    } else if let Some(source) = source {
+        tracing::warn!(
+            %source,
+            "this member was restored from a backup; its copies serve once they have caught up, or once all members are present \
+             and every holder is restored; if neither can happen, run `kvdb fleet recover`"
+        );
+    }
+    kvdb::backup::clear_restored(node.data_dir())?;
+    Ok(database)
+}

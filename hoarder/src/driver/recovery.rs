@@ -1,0 +1,64 @@
+//! The driver's part in recovery: answers the operator's request and runs migrations.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crdt::{DatabaseId, DatabaseName, VersionVector};
+use kvdb::{Node, PeerId};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use super::{Driver, migration};
+use crate::recovery::{Plan, RecoveryError};
+
+/// Pause after a failed migration.
+const RETRY: Duration = Duration::from_secs(10);
+
+pub(crate) type Reply = oneshot::Sender<Result<Plan, RecoveryError>>;
+
+/// The recovery work in flight.
+#[derive(Debug, Default)]
+pub(super) struct Tasks {
+    caller: Option<Reply>,
+    /// At most one; it is aborted when the driver ends.
+    migration: JoinSet<(DatabaseName, u64, VersionVector)>,
+}
+
+impl Driver {
+    pub(super) fn begin_recovery(&mut self, forget: Option<BTreeSet<PeerId>>, reply: Reply) {
+        match self.controller.begin_recovery(forget, self.now()) {
+            Ok(()) => self.recovery.caller = Some(reply),
+            Err(error) => drop(reply.send(Err(error))),
+        }
+    }
+
+    pub(super) async fn poll_recovery(&mut self) {
+        if let Some(outcome) = self.controller.take_recovery()
+            && let Some(caller) = self.recovery.caller.take()
+        {
+            drop(caller.send(outcome));
+        }
+        if let Some(Ok((name, generation, vv))) = self.recovery.migration.try_join_next() {
+            let database = DatabaseId::of(&name, generation);
+            self.controller.migrated(name, generation);
+            self.stored(database, vv).await;
+        }
+        if self.recovery.migration.is_empty()
+            && let Some((name, generation)) = self.controller.migration()
+        {
+            self.recovery.migration.spawn(migrate(self.node.clone(), name, generation));
+        }
+    }
+}
+
+async fn migrate(node: Node, name: DatabaseName, generation: u64) -> (DatabaseName, u64, VersionVector) {
+    loop {
+        match migration::migrate(&node, &name, generation).await {
+            Ok(vv) => return (name, generation, vv),
+            Err(error) => {
+                tracing::error!(database = %name, %error, "cannot import a standalone database; keeping it and retrying")
+            }
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}

@@ -1,0 +1,36 @@
+//! The library API of disaster recovery.
+
+use std::collections::BTreeSet;
+
+use kvdb::PeerId;
+
+use super::Fleet;
+use crate::driver::Command;
+use crate::recovery::{Plan, RecoveryError};
+
+impl Fleet {
+    /// Shows what [`Fleet::recover`] would do, and changes nothing. Needs no quorum. If a member is unreachable, this takes as
+    /// long as declaring a member dead.
+    ///
+    /// # Errors
+    /// See [`RecoveryError`].
+    pub async fn recovery_plan(&self) -> Result<Plan, RecoveryError> {
+        self.ask(|reply| Command::Recover(None, reply)).await.unwrap_or(Err(RecoveryError::Closed))
+    }
+
+    /// Makes the fleet serve again after the loss of a majority or of holders, **possibly losing confirmed writes**. Plans anew,
+    /// applies that plan, and returns it once a majority of the remaining members has stored the changes. Each database serves as
+    /// soon as its trusted copies are merged.
+    ///
+    /// `forget` names the members that may be forgotten for good, normally [`Plan::forget`] of a reviewed plan. They must be
+    /// stopped: members that are only partitioned from this one would go on as a second fleet.
+    ///
+    /// # Errors
+    /// See [`RecoveryError`]. Repeating the call is safe.
+    ///
+    /// # Cancel safety
+    /// Once polled, the recovery continues when the future is dropped.
+    pub async fn recover(&self, forget: &BTreeSet<PeerId>) -> Result<Plan, RecoveryError> {
+        self.ask(|reply| Command::Recover(Some(forget.clone()), reply)).await.unwrap_or(Err(RecoveryError::Closed))
+    }
+}

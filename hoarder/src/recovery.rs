@@ -1,0 +1,58 @@
+//! Disaster recovery: how a fleet comes to trust copies that no read quorum vouches for.
+//!
+//! A holder normally becomes ready by syncing with a read quorum. Three situations have no such quorum:
+//!
+//! | situation | copies are trusted |
+//! | --- | --- |
+//! | every holder was restored from a backup | automatically, once all of them are present |
+//! | a standalone node brings a database that the fleet lacks | automatically |
+//! | holders, their disks, or a majority of the members are lost | when an operator applies a [`Plan`] |
+//!
+//! All three end in the same registry change. Each trusted copy gets a joining claim that counts as once ready, all other such
+//! claims are removed, and the database's `least` drops to 1. The read quorum is then *every* trusted copy, so each holder merges
+//! all of them before it serves. `least` rises again by the usual protocol.
+//!
+//! A restored or standalone copy announces itself with an [`Offer`]. While the database has ready holders, an offer gives the copy
+//! no standing: it only keeps the copy from being deleted until those holders have merged it.
+
+mod adoption;
+mod offer;
+mod plan;
+mod survey;
+mod trust;
+
+use crdt::{DatabaseId, VersionVector};
+use kvdb::PeerId;
+
+use crate::membership::Membership;
+use crate::registry::Registry;
+use crate::{Durability, StoreId};
+
+pub(crate) use adoption::Adoption;
+pub use offer::{Offer, Origin, offer_key};
+pub use plan::{CopyKind, DatabasePlan, Plan, RecoveryError, Risk, TrustedCopy};
+pub(crate) use survey::Survey;
+
+/// Registry entries to put or delete in one block.
+pub(crate) type Changes = Vec<(crdt::Key, Option<bytes::Bytes>)>;
+
+/// A registry block takes no further database once it has this many changes.
+pub const MAX_BLOCK_CHANGES: usize = 2_048;
+/// Most unanswered requests of a survey. Well below [`crate::limits::MAX_WAITING_FRAMES`].
+pub const MAX_SURVEY_REQUESTS: usize = 256;
+/// A recovery fails after this long without progress, in addition to the time it takes to declare a member dead.
+pub const STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+
+/// The controller's view of the fleet, as far as recovery needs it.
+pub(crate) trait FleetView {
+    fn me(&self) -> PeerId;
+    fn store(&self) -> StoreId;
+    fn registry(&self) -> &Registry;
+    fn membership(&self) -> &Membership;
+    /// This node's durable version vector of a database; `None` if it has no copy.
+    fn copy(&self, database: &DatabaseId) -> Option<VersionVector>;
+    /// Whether every quorum read of the database includes these writes.
+    fn is_replicated(&self, database: &DatabaseId, writes: &VersionVector) -> bool;
+    /// Holders and durability of an imported database; `None` while the fleet's default may still change.
+    fn import_settings(&self) -> Option<(u8, Durability)>;
+}

@@ -1,0 +1,239 @@
+//! What an operator's recovery would do, derived from the registry and the reports of the reachable members.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crdt::{DatabaseId, DatabaseName};
+use kvdb::PeerId;
+use thiserror::Error;
+
+use super::trust::{Trust, fit};
+use super::{Changes, MAX_BLOCK_CHANGES, Origin};
+use crate::claims::read_quorum;
+use crate::registry::{Claim, Live, Registry, encode_number, forgotten_key};
+use crate::{Durability, StoreId};
+
+/// The changes that make a fleet serve again with the members that are reachable.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Plan {
+    /// The reachable members, this one included.
+    pub present: BTreeSet<PeerId>,
+    /// The unreachable members that are forgotten for good. Empty if forgetting them would make nothing serve again.
+    pub forget: BTreeSet<PeerId>,
+    /// The reachable members form no registry quorum: recent creations, drops and changes of settings may be lost.
+    pub majority_lost: bool,
+    /// The affected databases, by name.
+    pub databases: Vec<DatabasePlan>,
+}
+
+/// What a recovery does to one database.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DatabasePlan {
+    /// Its name.
+    pub name: DatabaseName,
+    /// Its generation.
+    pub generation: u64,
+    /// The copies that are merged before it serves again.
+    pub trusted: Vec<TrustedCopy>,
+    /// The holders that are unreachable or no longer have the store on which they were ready.
+    pub lost: Vec<PeerId>,
+    /// What may be lost.
+    pub risk: Risk,
+    /// Its number of holders afterwards.
+    pub holders: u8,
+    /// Its default durability afterwards.
+    pub durability: Durability,
+}
+
+/// A copy that a recovery trusts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TrustedCopy {
+    /// The member that has it.
+    pub peer: PeerId,
+    /// That member's store.
+    pub store: StoreId,
+    /// What is known about it.
+    pub kind: CopyKind,
+    /// The number of blocks that it has merged.
+    pub blocks: u64,
+}
+
+/// What is known about a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyKind {
+    /// A holder's copy, with every write that this holder acknowledged.
+    Intact,
+    /// A holder's copy as of a backup.
+    Restored,
+    /// Any other copy; it may be old or incomplete.
+    Unverified,
+}
+
+/// What a recovery may lose of a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Risk {
+    /// The intact copies form a read quorum of the known holders, so they have every write that a write quorum of those confirmed.
+    UnconfirmedWrites,
+    /// Confirmed writes that reached none of the trusted copies are lost.
+    ConfirmedWrites,
+    /// No reachable member has a copy. The database is left unavailable rather than served empty.
+    NoCopy,
+}
+
+/// Why a recovery could not be planned or applied.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum RecoveryError {
+    /// This member is already planning or applying a recovery.
+    #[error("another recovery is running on this member; nothing was changed; retry when it has finished")]
+    Busy,
+    /// This node was forgotten.
+    #[error("this node was forgotten by its fleet; nothing was changed; run the recovery on a remaining member")]
+    Forgotten,
+    /// The reachable members have empty disks.
+    #[error("no reachable member has any data of this fleet; nothing was changed; start the other members or restore a backup")]
+    NoData,
+    /// A member is alive, but did not report its state.
+    #[error(
+        "member {peer} is alive but did not report its state; nothing was changed; connect it to this member or stop it, then retry"
+    )]
+    NoReport {
+        /// The member.
+        peer: PeerId,
+    },
+    /// The recovery would forget a member that the caller did not name.
+    #[error("member {peer} is unreachable but not among those to forget; nothing was changed; review the plan again")]
+    NotApproved {
+        /// The member.
+        peer: PeerId,
+    },
+    /// The changes could not be written, or did not reach a majority of the remaining members in time.
+    #[error("the recovery is not on disk at a majority of the remaining members and may be partly applied; run it again")]
+    Unconfirmed,
+    /// The fleet was closed.
+    #[error("the fleet is closed; the recovery may be partly applied; run it again after a restart")]
+    Closed,
+}
+
+/// What a survey has found.
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// The reachable members and their stores.
+    pub(super) stores: BTreeMap<PeerId, StoreId>,
+    /// For each database that may need recovery, the number of blocks in each reachable copy.
+    pub(super) copies: BTreeMap<DatabaseId, BTreeMap<PeerId, u64>>,
+}
+
+impl Findings {
+    fn is_intact(&self, peer: &PeerId, claim: &Claim) -> bool {
+        claim.was_ready && self.stores.get(peer) == Some(&claim.store)
+    }
+
+    /// Whether the reachable members cannot serve default reads and writes of a database.
+    fn is_blocked(&self, live: &Live<'_>, claims: &BTreeMap<PeerId, Claim>) -> bool {
+        let readable = if claims.values().all(|claim| !claim.ever_ready) {
+            claims.keys().chain([&live.settings.creator]).all(|peer| self.stores.contains_key(peer))
+        } else {
+            claims.iter().filter(|(peer, claim)| self.is_intact(peer, claim)).count() >= read_quorum(claims, live.least)
+        };
+        !readable || matches!(live.settings.durability, Durability::Require(quorum) if usize::from(quorum) > self.stores.len())
+    }
+
+    /// Whether a recovery would change the database.
+    pub(super) fn is_affected(&self, live: &Live<'_>, claims: &BTreeMap<PeerId, Claim>) -> bool {
+        self.is_blocked(live, claims) || usize::from(live.settings.holders) > self.stores.len()
+    }
+
+    pub(super) fn plan(&self, registry: &Registry, absent: BTreeSet<PeerId>, majority_lost: bool) -> Plan {
+        let (mut databases, mut needed) = (Vec::new(), majority_lost);
+        for (id, live) in registry.all() {
+            let claims = registry.claims(&id);
+            if let Some(copies) = self.copies.get(&id).filter(|_| self.is_affected(&live, claims)) {
+                let database = self.plan_database(registry, &live, claims, copies);
+                needed |= database.risk != Risk::NoCopy && self.is_blocked(&live, claims);
+                databases.push(database);
+            }
+        }
+        // A fleet that serves all it can is left alone, even with members down.
+        databases.retain(|database| needed || database.risk == Risk::NoCopy);
+        let forget = if needed { absent } else { BTreeSet::new() };
+        Plan { present: self.stores.keys().copied().collect(), forget, majority_lost, databases }
+    }
+
+    fn plan_database(
+        &self,
+        registry: &Registry,
+        live: &Live<'_>,
+        claims: &BTreeMap<PeerId, Claim>,
+        copies: &BTreeMap<PeerId, u64>,
+    ) -> DatabasePlan {
+        let trust = |(&peer, &blocks): (&PeerId, &u64)| {
+            let store = *self.stores.get(&peer)?;
+            let offer = registry.offers(live.name).get(&peer);
+            let kind = if claims.get(&peer).is_some_and(|claim| self.is_intact(&peer, claim)) {
+                CopyKind::Intact
+            } else if offer.is_some_and(|offer| offer.store == store && offer.origin != Origin::Standalone) {
+                CopyKind::Restored
+            } else {
+                CopyKind::Unverified
+            };
+            // A joiner on a wiped disk has an empty copy, which says nothing about the database.
+            (kind != CopyKind::Unverified || blocks > 0).then_some(TrustedCopy { peer, store, kind, blocks })
+        };
+        let trusted: Vec<TrustedCopy> = copies.iter().filter_map(trust).collect();
+        let is_intact = |peer: &PeerId| trusted.iter().any(|copy| copy.peer == *peer && copy.kind == CopyKind::Intact);
+        let (intact, lost): (Vec<PeerId>, Vec<PeerId>) =
+            claims.iter().filter(|(_, claim)| claim.ever_ready).map(|(peer, _)| *peer).partition(is_intact);
+        // A minority may not have heard that a database began to serve, so a creator that is gone counts as a lost copy.
+        let risk = if trusted.is_empty() && !(lost.is_empty() && self.stores.contains_key(&live.settings.creator)) {
+            Risk::NoCopy
+        } else if intact.len() >= read_quorum(claims, live.least) {
+            Risk::UnconfirmedWrites
+        } else {
+            Risk::ConfirmedWrites
+        };
+        let (holders, durability) = fit(
+            live.settings.holders,
+            live.settings.durability,
+            if risk == Risk::NoCopy { usize::MAX } else { self.stores.len() },
+        );
+        DatabasePlan { name: live.name.clone(), generation: live.generation, trusted, lost, risk, holders, durability }
+    }
+}
+
+impl Plan {
+    /// Whether applying the plan changes anything.
+    #[must_use]
+    pub fn has_changes(&self) -> bool {
+        !self.forget.is_empty() || self.recovered().next().is_some()
+    }
+
+    fn recovered(&self) -> impl Iterator<Item = &DatabasePlan> {
+        self.databases.iter().filter(|database| database.risk != Risk::NoCopy)
+    }
+
+    /// The registry blocks to write, in order.
+    ///
+    /// Members are forgotten last. That gives the others a quorum, and their own claims would then race with the ones written here.
+    pub(crate) fn blocks(&self, registry: &Registry, me: PeerId, change: u64) -> VecDeque<Changes> {
+        let (mut blocks, mut block) = (VecDeque::new(), Changes::new());
+        for database in self.recovered() {
+            let DatabasePlan { ref name, generation, holders, durability, risk, .. } = *database;
+            let copies = database.trusted.iter().map(|copy| (copy.peer, copy.store)).collect();
+            tracing::warn!(database = %name, ?copies, lost = ?database.lost, ?risk, holders, "trusting copies at the operator's request");
+            let trust = Trust { name, generation, holders, durability, copies };
+            block.extend(trust.changes(registry, me, |peer| self.present.contains(peer), change));
+            if block.len() >= MAX_BLOCK_CHANGES {
+                blocks.push_back(std::mem::take(&mut block));
+            }
+        }
+        for peer in &self.forget {
+            tracing::warn!(%peer, "forgetting an unreachable member at the operator's request");
+            block.extend(forgotten_key(peer).map(|key| (key, Some(encode_number(0)))));
+        }
+        blocks.extend((!block.is_empty()).then_some(block));
+        blocks
+    }
+}

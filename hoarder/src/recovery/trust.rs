@@ -1,0 +1,53 @@
+//! The registry change that makes a set of copies the read quorum of a database.
+
+use std::collections::BTreeMap;
+
+use crdt::{DatabaseId, DatabaseName};
+use kvdb::PeerId;
+
+use super::Changes;
+use crate::registry::{Claim, ClaimState, Registry, Settings, claim_key, database_key};
+use crate::{Durability, StoreId};
+
+/// A database and the copies from which it starts again.
+pub(super) struct Trust<'a> {
+    pub(super) name: &'a DatabaseName,
+    pub(super) generation: u64,
+    pub(super) holders: u8,
+    pub(super) durability: Durability,
+    pub(super) copies: BTreeMap<PeerId, StoreId>,
+}
+
+impl Trust<'_> {
+    /// The entries to write in one block. `stays` says which peers are members afterwards; `change` is a random number.
+    ///
+    /// Without copies the database starts empty at `me`, which is right only if it has never served.
+    pub(super) fn changes(&self, registry: &Registry, me: PeerId, stays: impl Fn(&PeerId) -> bool, change: u64) -> Changes {
+        let id = DatabaseId::of(self.name, self.generation);
+        // The creator may become ready alone while no claim has ever been ready, so it must have a copy.
+        let creator = self.copies.keys().next().copied().unwrap_or(me);
+        let settings = Settings { holders: self.holders, least: 1, durability: self.durability, creator, change };
+        let mut changes = vec![(database_key(self.name, self.generation), Some(settings.encode()))];
+        for (peer, store) in &self.copies {
+            let claim = Claim { state: ClaimState::Joining, store: *store, was_ready: true, ever_ready: true };
+            changes.push((claim_key(&id, peer), Some(claim.encode())));
+        }
+        for (peer, claim) in registry.claims(&id) {
+            if !self.copies.contains_key(peer) && (claim.ever_ready || !stays(peer)) {
+                changes.push((claim_key(&id, peer), None));
+            }
+        }
+        changes.into_iter().filter_map(|(key, value)| Some((key?, value))).collect()
+    }
+}
+
+/// Lowers the number of holders and the write quorum to what `members` members can provide.
+pub(super) fn fit(holders: u8, durability: Durability, members: usize) -> (u8, Durability) {
+    let holders = holders.min(u8::try_from(members).unwrap_or(u8::MAX));
+    let durability = match durability {
+        Durability::Require(quorum) => Durability::Require(quorum.min(holders)),
+        Durability::Prefer(quorum) => Durability::Prefer(quorum.min(holders)),
+        Durability::Local => Durability::Local,
+    };
+    (holders, durability)
+}
