@@ -5,6 +5,7 @@ pub mod config;
 pub mod http;
 pub mod limits;
 pub mod problem;
+mod recovery;
 pub mod run;
 
 pub use kvdb_client::encoding;

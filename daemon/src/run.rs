@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use hoarder::{Fleet, FleetError};
+use hoarder::{DatabaseSettings, Fleet, FleetError};
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::store::StoreOpenError;
 use kvdb::{CloseError, DatabaseName, NetworkError, Node, NodeOptions, OpenDatabaseError, OpenError, PeerId, ReadError};
@@ -92,7 +92,7 @@ impl Daemon {
         let node = Node::open(config.node).await?;
         let started = match &config.fleet {
             // What is on disk is opened by the fleet, which knows what this node is to hold.
-            Some(fleet) => join(&node, directory, fleet).await.map(Some),
+            Some(fleet) => join(&node, directory, fleet, defaults).await.map(Some),
             None => open_databases(&node, config.databases.clone()).await.map(|()| None),
         };
         let fleet = match started {
@@ -158,7 +158,7 @@ fn want_files() {
 }
 
 /// Becomes a member of the fleet.
-async fn join(node: &Node, directory: PathBuf, config: &FleetConfig) -> Result<Fleet, StartError> {
+async fn join(node: &Node, directory: PathBuf, config: &FleetConfig, defaults: DatabaseDefaults) -> Result<Fleet, StartError> {
     let mut options = config.options.clone();
     let peer = node.peer_id();
     // A fleet of its own.
@@ -168,7 +168,9 @@ async fn join(node: &Node, directory: PathBuf, config: &FleetConfig) -> Result<F
     if !options.members.contains(&peer) {
         return Err(StartError::NoMember { peer });
     }
-    Ok(Fleet::start(node.clone(), directory, options).await?)
+    let settings =
+        (defaults == DatabaseDefaults::Configured).then_some(DatabaseSettings { holders: config.holders, durability: None });
+    Ok(Fleet::start_exclusive(node.clone(), directory, options, settings).await?)
 }
 
 /// Opens what is configured and what is there already, so that a restart replicates what was replicated before.

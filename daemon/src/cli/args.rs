@@ -82,6 +82,9 @@ pub(super) enum Command {
     Claims(ClaimsArgs),
     /// Let a member hold nothing any more: its databases move to others
     Drain(DrainArgs),
+    /// Recover a fleet that has lost members or disks
+    #[command(subcommand, arg_required_else_help = false)]
+    Fleet(super::recover::FleetCommand),
     /// Wait until the node has a write, until several nodes have it on disk, or until one has all that this one has
     #[command(after_help = WAIT_HELP)]
     Wait(WaitArgs),
@@ -112,7 +115,9 @@ const BACKUP_HELP: &str = "\
 A backup copies only files that the last one in the directory has not. It holds the node's identity, a secret. Restored data
 directories are another copy: the node joins like one that was away, under an identity of its own unless --keep-identity.
   kvdb backup /backups && kvdb backup verify /backups
-  kvdb restore /backups /var/lib/restored && kvdb run --data-dir /var/lib/restored --p2p-bootstrap ...";
+  kvdb restore /backups /var/lib/restored && kvdb run --data-dir /var/lib/restored --p2p-bootstrap ...
+To restore a fleet, restore and start every member. Without --keep-identity, `kvdb init --data-dir DIR` prints the new peer id
+for --fleet-members. If members or their backups are missing, run `kvdb fleet recover`.";
 
 const WAIT_HELP: &str = "\
 To know that a node which has just joined has everything, ask one that has it, with the new node's peer id:

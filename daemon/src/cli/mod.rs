@@ -14,6 +14,7 @@ mod list;
 mod node;
 mod offline;
 mod quarantine;
+mod recover;
 mod serve;
 mod transfer;
 mod verify;
@@ -70,6 +71,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Placement(args) => fleet::placement(&args),
         Command::Claims(args) => fleet::claims(&args),
         Command::Drain(args) => fleet::drain(&args),
+        Command::Fleet(recover::FleetCommand::Recover(args)) => recover::recover(&args),
         Command::Wait(args) => node::wait(&args),
         Command::Import(args) => transfer::import(&args),
         Command::Export(args) => transfer::export(&args),

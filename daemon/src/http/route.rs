@@ -38,6 +38,10 @@ pub(super) enum Route {
     Claims,
     /// `POST /v1/fleet/drain`
     Drain,
+    /// `GET /v1/fleet/recovery`
+    RecoveryPlan,
+    /// `POST /v1/fleet/recovery`
+    Recover,
     /// `POST /v1/backup`
     Backup,
     /// `GET /v1/databases`
@@ -160,6 +164,11 @@ impl Route {
             None if below == "placement" => only(&Method::GET, Self::Placements),
             None if below == "claims" => only(&Method::GET, Self::Claims),
             None if below == "drain" => only(&Method::POST, Self::Drain),
+            None if below == "recovery" => match *method {
+                Method::GET => Ok(Self::RecoveryPlan),
+                Method::POST => Ok(Self::Recover),
+                _ => Err(not_allowed(method, "GET, POST")),
+            },
             Some(("placement", name)) => only(&Method::GET, Self::Placement(DatabaseName::parse(&decode(name)?)?)),
             Some(("members", rest)) => {
                 let (peer, forget) = rest.strip_suffix("/forget").map_or((rest, false), |peer| (peer, true));
@@ -185,6 +194,8 @@ impl Route {
                 | Self::Placement(_)
                 | Self::Claims
                 | Self::Drain
+                | Self::RecoveryPlan
+                | Self::Recover
                 | Self::ChangeDatabase(_)
         )
     }
@@ -227,6 +238,7 @@ impl Route {
             Self::Placements | Self::Placement(_) => "placement",
             Self::Claims => "claims",
             Self::Drain => "drain",
+            Self::RecoveryPlan | Self::Recover => "recovery",
             Self::Backup => "backup",
             Self::Databases => "databases",
             Self::Database(_) => "database",
@@ -267,6 +279,8 @@ impl Route {
             | Self::Backup
             | Self::AddMember(_)
             | Self::Forget(_)
+            | Self::RecoveryPlan
+            | Self::Recover
             | Self::Drain => Some(Scope::Admin),
             Self::Key(_, KeyMethod::Put | KeyMethod::Delete, _) | Self::Batch(_) => Some(Scope::Write),
             _ => Some(Scope::Read),

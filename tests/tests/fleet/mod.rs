@@ -7,6 +7,7 @@ mod opening;
 mod operator;
 mod quorums;
 mod reach;
+mod recovery;
 mod releases;
 mod restarts;
 mod room;

@@ -9,6 +9,7 @@ mod errors;
 mod figures;
 mod forward;
 mod read;
+mod recovery;
 mod write;
 
 use std::sync::Arc;
@@ -98,6 +99,8 @@ pub(super) async fn dispatch(app: &App, member: &Member, route: Route, call: Cal
         Route::Placement(name) => admin::placement(member, name, call).await,
         Route::Claims => admin::claims(member, call).await,
         Route::Drain => admin::drain(member, call, asker).await,
+        Route::RecoveryPlan => recovery::plan(member, call).await,
+        Route::Recover => recovery::apply(member, call).await,
         Route::Databases => admin::databases(app, member, call).await,
         Route::CreateDatabase(name) => admin::create(member, &name, call).await,
         Route::ChangeDatabase(name) => admin::change(member, &name, call).await,

@@ -1,0 +1,211 @@
+//! Restoring fleets from backups, `kvdb fleet recover`, and standalone nodes that join a fleet.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::{Fleet, QUICK, put, wait_for};
+use crate::cluster::{Node, program};
+
+/// Runs the command line against a node. Returns its exit code and all of its output.
+fn run(node: &Node, args: &[&str]) -> (i32, String) {
+    let output =
+        Command::new(program()).args(args).env("KVDB_SERVER", format!("http://127.0.0.1:{}", node.http)).output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+fn succeed(node: &Node, args: &[&str]) -> String {
+    let (code, output) = run(node, args);
+    assert_eq!(code, 0, "{args:?}: {output}\n{}", node.log());
+    output
+}
+
+/// Writes a key of `demo` with the key as its value.
+fn write(node: &Node, key: &str) {
+    wait_for("a confirmed write", || put(node.http, key, key, "").filter(|answer| answer.status == 200));
+}
+
+fn back_up(node: &Node) -> PathBuf {
+    let backup = node.dir.path().join("backup");
+    succeed(node, &["backup", backup.to_str().unwrap()]);
+    backup
+}
+
+fn restore(node: &Node, backup: &Path, flags: &[&str]) {
+    let data = node.dir.path().join("data");
+    std::fs::remove_dir_all(&data).unwrap();
+    succeed(node, &[&["restore", backup.to_str().unwrap(), data.to_str().unwrap()], flags].concat());
+}
+
+/// Runs a future member standalone: drops `demo` so many times, then writes a key.
+fn fill_standalone(node: &mut Node, drops: usize, key: &str) {
+    let env = std::mem::take(&mut node.env);
+    node.start(&[]);
+    for _ in 0..drops {
+        recreate(node);
+    }
+    write(node, key);
+    assert_eq!(node.stop(), Some(0));
+    node.env = env;
+}
+
+fn recreate(node: &Node) {
+    succeed(node, &["drop", "demo", "--yes"]);
+    succeed(node, &["database", "create", "demo"]);
+}
+
+/// Configures the first `count` nodes as a fleet; one node runs `--single`.
+fn configure(fleet: &mut Fleet, count: usize) {
+    for node in &mut fleet.nodes[..count] {
+        node.env.retain(|(name, _)| !["KVDB_FLEET_MEMBERS", "KVDB_FLEET_HOLDERS", "KVDB_FLEET_SINGLE"].contains(name));
+        let members = ("KVDB_FLEET_MEMBERS", fleet.ids[..count].join(",").into());
+        node.env.push(if count == 1 { ("KVDB_FLEET_SINGLE", "true".into()) } else { members });
+    }
+}
+
+fn start(fleet: &mut Fleet, count: usize) {
+    configure(fleet, count);
+    (0..count).for_each(|at| fleet.spawn(at));
+}
+
+/// A fleet with default settings in which every member has the key `/old`.
+fn filled(count: usize) -> Fleet {
+    let mut fleet = Fleet::new(count, QUICK);
+    start(&mut fleet, count);
+    fleet.wait_settled(count);
+    write(&fleet.nodes[0], "/old");
+    assert_serves(&fleet, &["/old"]);
+    fleet
+}
+
+/// Every running member reads the keys, without ever reporting one absent, and confirms a write.
+fn assert_serves(fleet: &Fleet, keys: &[&str]) {
+    for at in fleet.running() {
+        for key in keys {
+            assert_eq!(fleet.value(at, key), *key);
+        }
+        write(&fleet.nodes[at], "/probe");
+    }
+}
+
+#[test]
+fn restored_fleet_serves_with_old_and_with_new_identities() {
+    for count in [1, 3] {
+        let mut fleet = filled(count);
+        let backups: Vec<PathBuf> = fleet.nodes.iter().map(back_up).collect();
+        for flags in [&["--keep-identity"][..], &[]] {
+            for (node, backup) in fleet.nodes.iter_mut().zip(&backups) {
+                node.kill();
+                restore(node, backup, flags);
+            }
+            if flags.is_empty() {
+                fleet.ids = fleet.nodes.iter().map(Node::init).collect();
+            }
+            start(&mut fleet, count);
+            assert_serves(&fleet, &["/old"]);
+            fleet.wait_settled(count);
+        }
+    }
+}
+
+#[test]
+fn restored_member_of_a_healthy_fleet_catches_up_before_it_serves() {
+    let mut fleet = filled(3);
+    let backup = back_up(&fleet.nodes[0]);
+    write(&fleet.nodes[0], "/newer");
+    fleet.nodes[0].kill();
+    restore(&fleet.nodes[0], &backup, &["--keep-identity"]);
+    fleet.spawn(0);
+    assert_serves(&fleet, &["/newer", "/old"]);
+    fleet.wait_settled(3);
+    assert!(!fleet.nodes[0].log().contains("trusting"), "{}", fleet.logs());
+    assert!(succeed(&fleet.nodes[0], &["fleet", "recover", "--yes"]).contains("nothing to change"));
+}
+
+#[test]
+fn recover_shows_its_plan_and_revives_the_last_member_only_with_yes() {
+    let mut fleet = filled(3);
+    fleet.nodes[1..].iter_mut().for_each(Node::kill);
+    let plan = succeed(&fleet.nodes[0], &["fleet", "recover"]);
+    for line in [
+        &format!("forget member {}", fleet.ids[1]),
+        &format!("trust {} intact", fleet.ids[0]),
+        "database demo holders=1 durability=require(1)",
+        "may lose: CONFIRMED writes",
+    ] {
+        assert!(plan.contains(line), "{line}: {plan}");
+    }
+    for body in ["", r#"{"forget": ["x"]}"#, r#"{"forget": []}"#] {
+        assert_eq!(fleet.ask(0, "POST", "/v1/fleet/recovery", body.as_bytes()).unwrap().status, 400, "{body}");
+    }
+    assert_eq!(fleet.get(0, "/old?deadline_ms=200").unwrap().status, 503);
+    assert!(succeed(&fleet.nodes[0], &["fleet", "recover", "--yes"]).contains("recovery applied"));
+    assert_serves(&fleet, &["/old"]);
+    fleet.nodes[0].kill();
+    fleet.spawn(0);
+    assert_serves(&fleet, &["/old"]);
+}
+
+#[test]
+fn one_backup_of_a_larger_fleet_serves_single_after_recover() {
+    let mut fleet = filled(3);
+    let backup = back_up(&fleet.nodes[0]);
+    fleet.nodes.iter_mut().for_each(Node::kill);
+    restore(&fleet.nodes[0], &backup, &[]);
+    start(&mut fleet, 1);
+    fleet.nodes[0].wait_up();
+    assert_eq!(fleet.get(0, "/old?deadline_ms=2000").unwrap().status, 503);
+    let plan = succeed(&fleet.nodes[0], &["fleet", "recover", "--yes", "--json"]);
+    let plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
+    assert_eq!([&plan["state"], &plan["databases"][0]["trusted"][0]["kind"]], ["applied", "restored"]);
+    assert_serves(&fleet, &["/old"]);
+}
+
+#[test]
+fn standalone_nodes_bring_their_keys_into_a_new_fleet_whatever_their_generations() {
+    let mut fleet = Fleet::new(4, QUICK);
+    for (at, drops, key) in [(1, 0, "/one"), (2, 1, "/two"), (3, 1, "/three")] {
+        fill_standalone(&mut fleet.nodes[at], drops, key);
+    }
+    start(&mut fleet, 4);
+    assert_serves(&fleet, &["/one", "/two", "/three"]);
+    let placement = fleet.placement(0).unwrap();
+    assert_eq!((&placement["holders"], &placement["durability"]), (&3.into(), &"require(2)".into()));
+}
+
+#[test]
+fn standalone_node_merges_into_an_existing_database_of_a_lower_equal_or_higher_generation() {
+    let mut fleet = Fleet::new(4, QUICK);
+    start(&mut fleet, 1);
+    write(&fleet.nodes[0], "/dropped");
+    recreate(&fleet.nodes[0]);
+    write(&fleet.nodes[0], "/fleet");
+    for (at, key) in [(1, "/lower"), (2, "/equal"), (3, "/higher")] {
+        fill_standalone(&mut fleet.nodes[at], at - 1, key);
+        succeed(&fleet.nodes[0], &["members", "add", &fleet.ids[at]]);
+        configure(&mut fleet, at + 1);
+        fleet.spawn(at);
+        assert_eq!(fleet.value(at, key), key);
+        fleet.nodes[at].wait_ready();
+        assert_serves(&fleet, &[key, "/fleet"]);
+    }
+    assert_eq!(fleet.get(3, "/dropped").unwrap().status, 404);
+}
+
+#[test]
+fn database_that_a_member_created_while_standalone_is_imported_and_stays_dropped() {
+    let mut fleet = filled(1);
+    let node = &mut fleet.nodes[0];
+    node.kill();
+    let env = std::mem::take(&mut node.env);
+    node.start(&[]);
+    succeed(node, &["database", "create", "extra"]);
+    succeed(node, &["put", "/x", "v", "--db", "extra"]);
+    node.stop();
+    node.env = env;
+    node.start(&[]);
+    assert_eq!(succeed(node, &["get", "/x", "--db", "extra"]), "v");
+    succeed(node, &["drop", "extra", "--yes"]);
+    node.kill();
+    node.start(&[]);
+    assert_eq!(succeed(node, &["database", "list"]), "demo\n");
+}
