@@ -4,6 +4,7 @@
 # KVDB_DEMO_DIR        where data, logs and process ids go (.demo)
 # KVDB_DEMO_HTTP_PORT  port of node 1's HTTP; nodes 2 and 3 take the next two (7101)
 # KVDB_DEMO_PEER_PORT  port of node 1 for peers; likewise (7201)
+# KVDB_DEMO_BINARY     absolute path of a kvdb binary to run instead of building one
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -13,18 +14,16 @@ readonly PEER_PORT="${KVDB_DEMO_PEER_PORT:-7201}"
 readonly DATABASE=debian
 readonly NODES="1 2 3"
 readonly READY_SECONDS=60 EQUAL_SECONDS=90
-# Quicker than the defaults, so that nobody waits long for a death to be believed.
-readonly TIMES=(--fleet-beat-ms 300 --fleet-suspect-ms 1500 --fleet-dead-ms 3000 --fleet-settle-ms 2000 --fleet-quiet-ms 3000)
-# What one writer writes in a round: each batch is one `kvdb import`, and a tenth of the keys are the same on all nodes.
-readonly BATCHES=20 BATCH_KEYS=100
+# Confirmed writes through each node before the kill.
+readonly WRITES_BEFORE_KILL=20
+# Longer than the default failure timeout of 6 s, so that the measurement includes the change of placement.
+readonly SECONDS_AFTER_KILL=8
 # Settings of the user's own node are not meant for these.
 for name in "${!KVDB_@}"; do
   case "$name" in KVDB_DEMO_*) ;; *) unset "$name" ;; esac
 done
-KVDB="$(scripts/cargo target-dir)/release/kvdb"
+KVDB="${KVDB_DEMO_BINARY:-$(scripts/cargo target-dir)/release/kvdb}"
 readonly KVDB
-# When writers give up.
-readonly WRITE_END=$((SECONDS + 600))
 
 say() { printf '\n== %s\n' "$*"; }
 note() { printf '   %s\n' "$*"; }
@@ -71,7 +70,7 @@ start_node() {
     members+=("$(id_of "$other")")
   done
   nohup "$KVDB" run --data-dir "$DIR/node-$node" --databases '' \
-    --fleet-members "$(IFS=,; echo "${members[*]}")" "${TIMES[@]}" \
+    --fleet-members "$(IFS=,; echo "${members[*]}")" \
     --http-listen "127.0.0.1:$(http_port "$node")" --p2p-listen "/ip4/127.0.0.1/tcp/$(peer_port "$node")" \
     --p2p-bootstrap "$(IFS=,; echo "${others[*]}")" </dev/null >>"$DIR/node-$node.log" 2>&1 &
   echo $! >"$DIR/node-$node.pid"
@@ -81,7 +80,8 @@ start_node() {
 wait_ready() {
   local node=$1 end=$((SECONDS + READY_SECONDS))
   until http_get "$node" /readyz | head -n 1 | grep -q ' 200 '; do
-    pid_of "$node" >/dev/null || die "node $node has ended; the reason is at the end of $DIR/node-$node.log"
+    # Not pid_of: until the new process has called exec, it still has this script's command line.
+    kill -0 "$(cat "$DIR/node-$node.pid")" 2>/dev/null || die "node $node has ended; the reason is at the end of $DIR/node-$node.log"
     [ "$SECONDS" -lt "$end" ] || die "node $node is not ready after $READY_SECONDS s; see $DIR/node-$node.log"
     sleep 0.1
   done
@@ -127,20 +127,15 @@ holders() {
   for id in $ids; do node_of "$id"; done | xargs
 }
 
-# Waits until so many nodes serve the database, without the given one.
-wait_holders() {
-  local from=$1 count=$2 without=$3 found end=$((SECONDS + EQUAL_SECONDS))
-  while :; do
-    found=$(holders "$from")
-    case " $found " in *" $without "*) ;; *)
-      if [ "$(wc -w <<<"$found")" -ge "$count" ]; then
-        note "served by nodes $found"
-        return
-      fi ;;
-    esac
-    [ "$SECONDS" -lt "$end" ] || die "$count holders without node $without were not ready after $EQUAL_SECONDS s: $found"
-    sleep 0.2
+wait_for_three_holders() {
+  local node end=$((SECONDS + EQUAL_SECONDS))
+  for node in $NODES; do
+    until [ "$(holders "$node" | wc -w)" -eq 3 ]; do
+      [ "$SECONDS" -lt "$end" ] || die "node $node sees only holders '$(holders "$node")' after $EQUAL_SECONDS s, expected three"
+      sleep 0.2
+    done
   done
+  note "served by nodes $(holders 1)"
 }
 
 # A node's "keys digest", of what it holds itself.
@@ -177,34 +172,27 @@ wait_equal() {
 
 # --- writers ----------------------------------------------------------------------------------------------------------
 
-batch() {
-  awk -v round="$1" -v node="$2" -v batch="$3" -v keys="$BATCH_KEYS" 'BEGIN {
-    for (i = 0; i < keys; i++) {
-      name = i % 10 ? "node-" node : "all"
-      printf "{\"key\":\"/demo/round-%d/%s/%02d-%03d\",\"encoding\":\"utf8\",\"value\":\"node %d\"}\n", round, name, batch, i, node
-    }
-    printf "{\"end\":{\"count\":%d}}\n", keys
-  }'
-}
+now_ms() { echo $(($(date +%s%N) / 1000000)); }
 
-keys_of_round() { echo $((BATCHES * BATCH_KEYS * (9 * $(wc -w <<<"$NODES") + 1) / 10)); }
+# Each confirmed write adds a line with its time to the node's file.
+confirmed_writes() { wc -l <"$DIR/confirmed-$1"; }
+longest_pause_ms() { awk 'NR > 1 && $1 - last > max { max = $1 - last } { last = $1 } END { print max + 0 }' "$DIR/confirmed-$1"; }
 
-# Writes the batches that are left of a round, and notes how many the node has confirmed.
-write_round() {
-  local round=$1 node=$2 done_file="$DIR/round-$1-node-$2" from
-  from=$(cat "$done_file" 2>/dev/null || echo 0)
-  for ((n = from; n < BATCHES; n++)); do
-    # What was not confirmed in time is put again: the same keys with the same values.
-    until batch "$round" "$node" "$n" | kvdb_at "$node" import >>"$DIR/writers.log" 2>&1; do
-      pid_of "$node" >/dev/null || return 1
-      [ "$SECONDS" -lt "$WRITE_END" ] || return 1
-    done
-    echo $((n + 1)) >"$done_file.new"
-    mv "$done_file.new" "$done_file"
+# Writes the n-th record of the data set through a node, under a new key. Retries until it is confirmed or the node is dead.
+write_record() {
+  local node=$1 n=$2 end=$((SECONDS + READY_SECONDS))
+  local op="{\"put\":\"/copy/$node/$((n / KEYS))${RECORDS[n % KEYS]#'{"key":"'}"
+  until kvdb_at "$node" batch <<<"$op" >/dev/null 2>>"$DIR/writers.log"; do
+    pid_of "$node" >/dev/null || return 1
+    [ "$SECONDS" -lt "$end" ] || return 1
   done
+  now_ms >>"$DIR/confirmed-$node"
 }
 
-batches_done() { cat "$DIR/round-$1-node-$2" 2>/dev/null || echo 0; }
+write_until_stopped() {
+  local n=0
+  until [ -e "$DIR/stop-writers" ]; do write_record "$1" $((n++)) || return 1; done
+}
 
 # --- the demonstration ------------------------------------------------------------------------------------------------
 
@@ -234,17 +222,18 @@ import_data() {
   scripts/demo-data.sh >"$DIR/data.ndjson"
   keys=$(($(wc -l <"$DIR/data.ndjson") - 1))
   note "$keys keys, for instance $(sed -n '1s/^{"key":"\([^"]*\)".*/\1/p' "$DIR/data.ndjson")"
-  started=$(date +%s%N)
+  started=$(now_ms)
   kvdb_at 1 import --progress <"$DIR/data.ndjson"
-  elapsed_ms=$((($(date +%s%N) - started) / 1000000 + 1))
+  elapsed_ms=$(($(now_ms) - started + 1))
   note "imported into node 1 in $elapsed_ms ms, $((keys * 1000 / elapsed_ms)) keys/s"
   KEYS=$keys
+  mapfile -t -n "$keys" RECORDS <"$DIR/data.ndjson"
 }
 
 create_database() {
   local end=$((SECONDS + READY_SECONDS))
   # A fleet begins once all its members are there.
-  until kvdb_at 1 database create "$DATABASE" --holders 2 >"$DIR/create.log" 2>&1; do
+  until kvdb_at 1 database create "$DATABASE" >"$DIR/create.log" 2>&1; do
     [ "$SECONDS" -lt "$end" ] || die "the database cannot be made: $(cat "$DIR/create.log")"
     sleep 0.2
   done
@@ -253,30 +242,36 @@ create_database() {
 
 put_one() {
   local said
-  said=$(kvdb_at 3 put /greetings/hello 'Hello, fleet' --require 2) || die 'the put was not confirmed'
-  note "kvdb put /greetings/hello 'Hello, fleet' --require 2   at node 3 says:"
+  said=$(kvdb_at 3 put /greetings/hello 'Hello, fleet') || die 'the put was not confirmed'
+  note "kvdb put /greetings/hello 'Hello, fleet'   at node 3 says:"
   note "$said"
 }
 
 kill_a_holder_during_writes() {
-  local node writers=() nodes=()
-  VICTIM=$(holders 1 | cut -d' ' -f1)
+  local node pause writers=()
+  VICTIM=$(holders 1 | cut -d' ' -f1) LONGEST_PAUSE_MS=0
   for node in $NODES; do
-    write_round 1 "$node" &
-    writers+=($!) nodes+=("$node")
+    : >"$DIR/confirmed-$node"
+    write_until_stopped "$node" &
+    writers[node]=$!
   done
-  until [ "$(batches_done 1 "$VICTIM")" -ge 3 ]; do
-    kill -0 "${writers[VICTIM - 1]}" 2>/dev/null || die "the writer at node $VICTIM has ended too early; see $DIR/writers.log"
-    sleep 0.01
+  for node in $NODES; do
+    until [ "$(confirmed_writes "$node")" -ge "$WRITES_BEFORE_KILL" ]; do
+      kill -0 "${writers[node]}" 2>/dev/null || die "the writer at node $node failed; see $DIR/writers.log"
+      sleep 0.1
+    done
   done
   kill -KILL "$(pid_of "$VICTIM")"
-  note "node $VICTIM, a holder, killed after $(($(batches_done 1 "$VICTIM") * BATCH_KEYS)) keys through it were confirmed; the others go on"
-  for node in "${!writers[@]}"; do
-    if wait "${writers[node]}"; then
-      note "node ${nodes[node]}: all $((BATCHES * BATCH_KEYS)) keys confirmed by two holders"
-    elif [ "${nodes[node]}" != "$VICTIM" ]; then
-      die "the writer at node ${nodes[node]} has failed; see $DIR/writers.log"
-    fi
+  note "killed node $VICTIM; the other two keep writing for $SECONDS_AFTER_KILL s"
+  sleep "$SECONDS_AFTER_KILL"
+  : >"$DIR/stop-writers"
+  wait "${writers[VICTIM]}" || true
+  for node in $NODES; do
+    [ "$node" != "$VICTIM" ] || continue
+    wait "${writers[node]}" || die "the writer at node $node failed; see $DIR/writers.log"
+    pause=$(longest_pause_ms "$node")
+    note "node $node: $(confirmed_writes "$node") confirmed writes, at most $pause ms apart"
+    LONGEST_PAUSE_MS=$((pause > LONGEST_PAUSE_MS ? pause : LONGEST_PAUSE_MS))
   done
 }
 
@@ -297,8 +292,11 @@ on_exit() {
 start() {
   local node
   prepare
-  say 'Building kvdb'
-  scripts/cargo build --release --workspace --locked --bin kvdb
+  if [ -z "${KVDB_DEMO_BINARY:-}" ]; then
+    say 'Building kvdb'
+    scripts/cargo build --release --workspace --locked --bin kvdb
+  fi
+  [ -x "$KVDB" ] || die "$KVDB is not an executable; unset KVDB_DEMO_BINARY to build it"
 
   trap on_exit EXIT
   trap 'exit 130' INT TERM
@@ -311,9 +309,9 @@ start() {
     note "node $node: http://127.0.0.1:$(http_port "$node"), data in $DIR/node-$node, $(id_of "$node")"
   done
 
-  say 'Making a database that two of the three hold'
+  say 'Creating a database with default settings: three holders, two of which confirm each write'
   create_database
-  wait_holders 1 2 none
+  wait_for_three_holders
 
   say 'Writing through any node: the answer names the holders that have it on disk'
   put_one
@@ -321,26 +319,18 @@ start() {
   say 'Importing what is installed on this machine through node 1, each batch confirmed by two holders'
   import_data
 
-  say 'Killing a holder (SIGKILL) while all three nodes write'
+  say 'Killing the first holder (SIGKILL) while copies of these records are written through all three nodes'
   kill_a_holder_during_writes
-  local alive=1
-  [ "$VICTIM" != 1 ] || alive=2
-  say 'The third node takes over once it has everything'
-  wait_holders "$alive" 2 "$VICTIM"
 
-  say "Starting node $VICTIM again, and writing the rest through it"
+  say "Restarting node $VICTIM: it catches up, and all three copies end equal"
   start_node "$VICTIM"
   wait_ready "$VICTIM"
-  write_round 1 "$VICTIM" || die "the writer at node $VICTIM has failed; see $DIR/writers.log"
-
-  say 'Raising the database to three holders: all three nodes end equal'
-  local end=$((SECONDS + READY_SECONDS))
-  until kvdb_at "$alive" database holders "$DATABASE" 3 >>"$DIR/create.log" 2>&1; do
-    [ "$SECONDS" -lt "$end" ] || die "the holders cannot be raised: $(tail -n 1 "$DIR/create.log")"
-    sleep 0.2
-  done
+  # The write that the kill interrupted may or may not exist. Repeating it makes the key count exact.
+  write_record "$VICTIM" "$(confirmed_writes "$VICTIM")" || die "the write at node $VICTIM failed; see $DIR/writers.log"
   # shellcheck disable=SC2086
-  wait_equal $((KEYS + 1 + $(keys_of_round))) $NODES
+  wait_equal $((KEYS + 1 + $(cat "$DIR"/confirmed-* | wc -l))) $NODES
+
+  say "Longest pause of confirmed writes across the kill: $LONGEST_PAUSE_MS ms. No confirmed write was lost."
 
   farewell
 }
