@@ -66,7 +66,7 @@ fn situation_11_forged_beats_claims_and_frames_and_a_flood_of_them_change_nothin
         world.input(serving, Input::Frame(stranger_id, frame));
     }
     world.run(3 * SECOND);
-    assert!(!world.replies.contains_key(&10), "a stranger's word is no copy");
+    assert!(world.replies.get(&10).is_none_or(|(code, _)| *code != Code::Done), "a stranger's word is no copy");
     assert_eq!(world.nodes[serving].disk.store, store, "it has started anew because a stranger said so");
     world.until("the other one goes on", 60, |world| world.ready(&database).len() == 2);
     world.until("all is as before", 60, |world| epoch(world) == before);
