@@ -428,7 +428,7 @@ impl Controller {
                 self.create(token, &name, holders, durability, now + patience);
             }
             Input::Drop { token, name, patience } => self.drop_database(token, &name, now + patience),
-            Input::SetHolders { token, name, holders, patience } => self.set_holders(token, &name, holders, now + patience),
+            Input::SetHolders { token, name, holders, patience } => self.set_holders(token, &name, holders, None, now + patience),
             Input::SetDurability { token, name, durability, patience } => {
                 self.set_durability(token, &name, durability, now + patience);
             }

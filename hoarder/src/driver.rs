@@ -62,7 +62,7 @@ pub(crate) enum Command {
     Readable(DatabaseName, ReadOptions, oneshot::Sender<Result<Serving, FleetError>>),
     Monitor(PeerId, oneshot::Sender<bool>),
     Create(DatabaseName, u8, Durability, oneshot::Sender<Result<RecordDone, RegistryError>>),
-    Holders(DatabaseName, u8, oneshot::Sender<Result<RecordDone, RegistryError>>),
+    Holders(DatabaseName, u8, Option<Durability>, oneshot::Sender<Result<RecordDone, RegistryError>>),
     Durability(DatabaseName, Durability, oneshot::Sender<Result<RecordDone, RegistryError>>),
     Placement(DatabaseName, oneshot::Sender<Result<Placement, FleetError>>),
     Drop(DatabaseName, oneshot::Sender<Result<RecordDone, RegistryError>>),
@@ -449,9 +449,10 @@ impl Driver {
                 self.changes.insert(token, reply);
                 self.input(Input::Create { token, name, holders, durability, patience }).await;
             }
-            Command::Holders(name, holders, reply) => {
+            Command::Holders(name, holders, durability, reply) => {
                 self.changes.insert(token, reply);
-                self.input(Input::SetHolders { token, name, holders, patience }).await;
+                let outputs = self.controller.reconfigure(token, &name, holders, durability, self.now() + patience);
+                self.outputs(outputs).await;
             }
             Command::Durability(name, durability, reply) => {
                 self.changes.insert(token, reply);

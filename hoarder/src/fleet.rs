@@ -365,9 +365,18 @@ impl Fleet {
     /// # Errors
     /// [`FleetError::Registry`].
     pub async fn set_holders(&self, name: &DatabaseName, holders: u8) -> Result<(), FleetError> {
+        self.reconfigure(name, holders, None).await
+    }
+
+    /// As [`Fleet::set_holders`], and changes the durability in the same step if one is given. Going from two holders to three
+    /// with `require(2)` this way never makes writes wait for the new copy.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    pub async fn reconfigure(&self, name: &DatabaseName, holders: u8, durability: Option<Durability>) -> Result<(), FleetError> {
         // The settings are one record: an earlier change that this node has not heard of would be undone.
         self.compare(DEFAULT_DEADLINE).await?;
-        self.ask_surely(|reply| Command::Holders(name.clone(), holders, reply)).await?;
+        self.ask_surely(|reply| Command::Holders(name.clone(), holders, durability, reply)).await?;
         Ok(())
     }
 

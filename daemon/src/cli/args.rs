@@ -674,6 +674,9 @@ pub(super) enum DbCommand {
         name: DatabaseName,
         #[arg(value_name = "K", value_parser = clap::value_parser!(u8).range(1..))]
         holders: u8,
+        /// Change the default durability in the same step, e.g. require(2)
+        #[arg(long)]
+        durability: Option<String>,
         #[command(flatten)]
         server: ServerArgs,
     },

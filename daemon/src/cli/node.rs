@@ -82,7 +82,9 @@ pub(super) fn peers(args: &PeersArgs) -> Result<(), Failure> {
 pub(super) fn db(args: &DbArgs) -> Result<(), Failure> {
     match &args.command {
         DbCommand::Create { name, holders, durability, server } => fleet::create(name, *holders, durability.as_deref(), server),
-        DbCommand::Holders { name, holders, server } => fleet::change(name, &json!({ "holders": holders }), server),
+        DbCommand::Holders { name, holders, durability, server } => {
+            fleet::change(name, &json!({ "holders": holders, "durability": durability }), server)
+        }
         DbCommand::Durability { name, durability, server } => fleet::change(name, &json!({ "durability": durability }), server),
         DbCommand::Drop(args) => drop_database(args),
         DbCommand::List(args) => {

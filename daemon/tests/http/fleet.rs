@@ -54,7 +54,9 @@ fn the_durability_of_a_database_is_changed_while_it_is_in_use() {
     assert_eq!(view.json()["durability"], "prefer(1)", "{}", view.text());
     let changed = fleet[0].kvdb(&["db", "durability", "d", "require(1)"], b"");
     assert_eq!(String::from_utf8(changed.stdout).unwrap(), "database d has durability require(1)\n");
-    assert_eq!(fleet[0].send("PATCH", "/v1/databases/d", &[], br#"{"holders": 1, "durability": "local"}"#).status, 400);
+    assert_eq!(fleet[0].send("PATCH", "/v1/databases/d", &[], br#"{"holders": 1, "durability": "require(2)"}"#).status, 400);
+    assert!(fleet[0].kvdb(&["db", "holders", "d", "1", "--durability", "local"], b"").status.success());
+    assert_eq!(fleet[0].send("GET", "/v1/fleet/placement/d", &[], b"").json()["durability"], "local");
 }
 
 /// The two members of a fleet: the first holds the database `d`, and the second nothing any more.

@@ -354,7 +354,27 @@ impl Controller {
         self.change(token, RecordDone::Dropped(id), deadline, entry);
     }
 
-    pub(super) fn set_holders(&mut self, token: u64, name: &DatabaseName, holders: u8, deadline: Moment) {
+    /// Changes N and the durability in one record; the outcome is an [`Output::Record`].
+    pub(crate) fn reconfigure(
+        &mut self,
+        token: u64,
+        name: &DatabaseName,
+        holders: u8,
+        durability: Option<Durability>,
+        deadline: Moment,
+    ) -> Vec<Output> {
+        self.set_holders(token, name, holders, durability, deadline);
+        std::mem::take(&mut self.out)
+    }
+
+    pub(super) fn set_holders(
+        &mut self,
+        token: u64,
+        name: &DatabaseName,
+        holders: u8,
+        durability: Option<Durability>,
+        deadline: Moment,
+    ) {
         if let Err(error) = self.check_holders(holders) {
             return self.refuse(token, error);
         }
@@ -376,13 +396,18 @@ impl Controller {
             }
         }
         // Who asked for all holders goes on asking for all.
-        let durability = match live.settings.durability {
+        let kept = match live.settings.durability {
             Durability::Require(k) if k == live.settings.holders => Durability::Require(holders),
             Durability::Prefer(k) if k == live.settings.holders => Durability::Prefer(holders),
             other => other,
         };
         let (least, creator) = (least.min(holders), live.settings.creator);
-        let settings = Settings { holders, least, durability, creator, change };
+        let mut settings = Settings { holders, least, durability: kept, creator, change };
+        if let Some(durability) = durability
+            && let Err(error) = self.change_durability(&id, &mut settings, durability)
+        {
+            return self.refuse(token, error);
+        }
         let entry = database_key(name, live.generation).map(|key| (key, settings.encode()));
         self.change_all(token, RecordDone::Changed, deadline, entry, removed);
     }
@@ -390,21 +415,29 @@ impl Controller {
     pub(super) fn set_durability(&mut self, token: u64, name: &DatabaseName, durability: Durability, deadline: Moment) {
         let change = (self.random)() >> 1;
         let Some((id, live)) = self.registry.current(name) else { return self.refuse_absent(token, name, deadline) };
-        let (needed, holders) = (durability.needed(), live.settings.holders);
-        if !(1..=holders).contains(&needed) {
-            return self.refuse(token, RecordError::Durability { needed, holders });
-        }
-        let settings = Settings { holders, least: live.least, durability, creator: live.settings.creator, change };
-        let settings = Settings { least: live.least.min(settings.write_quorum()), ..settings };
-        // A lower write quorum means a higher read quorum; without it the database would stop serving.
-        if settings.least < live.least
-            && self.copies(&id) < read_quorum(self.registry.claims(&id), settings.least)
-            && self.copies(&id) > 0
-        {
-            return self.refuse(token, RecordError::Away);
+        let mut settings = Settings { least: live.least, change, ..live.settings.clone() };
+        if let Err(error) = self.change_durability(&id, &mut settings, durability) {
+            return self.refuse(token, error);
         }
         let entry = database_key(name, live.generation).map(|key| (key, settings.encode()));
         self.change(token, RecordDone::Changed, deadline, entry);
+    }
+
+    fn change_durability(&self, id: &DatabaseId, settings: &mut Settings, durability: Durability) -> Result<(), RecordError> {
+        let needed = durability.needed();
+        if !(1..=settings.holders).contains(&needed) {
+            return Err(RecordError::Durability { needed, holders: settings.holders });
+        }
+        settings.durability = durability;
+        if settings.write_quorum() < settings.least {
+            settings.least = settings.write_quorum();
+            // A lower write quorum means a higher read quorum; without it the database would stop serving.
+            let claims = self.registry.claims(id);
+            if claims.values().any(|claim| claim.ever_ready) && self.copies(id) < read_quorum(claims, settings.least) {
+                return Err(RecordError::Away);
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn forget(&mut self, token: u64, peer: PeerId, deadline: Moment) {

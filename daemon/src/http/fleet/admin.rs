@@ -189,9 +189,10 @@ pub(super) async fn create(member: &Member, name: &DatabaseName, call: Call) -> 
 /// `PATCH /v1/databases/{db}`
 pub(super) async fn change(member: &Member, name: &DatabaseName, call: Call) -> Result<Response, Problem> {
     match settings(call).await? {
-        SettingsDocument { holders: Some(wanted), durability: None } => {
+        SettingsDocument { holders: Some(wanted), durability } => {
+            let durability = durability.as_deref().map(usual_durability).transpose()?;
             enough_members(member, wanted).await?;
-            member.fleet().set_holders(name, wanted).await?;
+            member.fleet().reconfigure(name, wanted, durability).await?;
             json(StatusCode::OK, &json!({ "name": name.as_str(), "holders": wanted }))
         }
         SettingsDocument { holders: None, durability: Some(word) } => {
@@ -199,8 +200,7 @@ pub(super) async fn change(member: &Member, name: &DatabaseName, call: Call) -> 
             member.fleet().set_durability(name, durability).await?;
             json(StatusCode::OK, &json!({ "name": name.as_str(), "durability": durability_word(durability) }))
         }
-        // Two changes, of which one might fail.
-        _ => Err(Problem::new(Code::BadRequest, "the body must be {\"holders\": n} or {\"durability\": word}")),
+        _ => Err(Problem::new(Code::BadRequest, "the body must be {\"holders\": n}, {\"durability\": word} or both")),
     }
 }
 
