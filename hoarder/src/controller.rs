@@ -371,6 +371,7 @@ impl Controller {
         );
         self.take(input, now);
         if !plain {
+            self.membership.refresh(now);
             self.update_topology(now);
         }
         self.reconcile(now);
@@ -454,6 +455,7 @@ impl Controller {
     fn tick(&mut self, wall_ms: u64, now: Moment) {
         if now >= self.next_beat && !self.leaving {
             self.beat(wall_ms, now);
+            self.probe_unresponsive(now);
         }
         let random = (self.random)();
         for action in self.membership.tick(random, now) {

@@ -367,7 +367,7 @@ impl Membership {
         actions
     }
 
-    fn refresh(&mut self, now: Moment) {
+    pub(crate) fn refresh(&mut self, now: Moment) {
         let dead_after = self.options.dead_after;
         let live = self.members.iter().filter(|(_, member)| member.current(dead_after, now).is_some());
         let live: BTreeSet<PeerId> = live.map(|(peer, _)| *peer).chain(self.stays().then_some(self.me)).collect();

@@ -30,6 +30,13 @@ impl Controller {
         }
     }
 
+    /// Lets an idle link recover before the next call needs it.
+    pub(super) fn probe_unresponsive(&mut self, now: Moment) {
+        for peer in self.membership.live().iter().copied().filter(|peer| !self.links.is_responsive(peer)).collect::<Vec<_>>() {
+            self.probe_link(peer, now);
+        }
+    }
+
     pub(super) fn disconnected(&mut self, peer: PeerId, now: Moment) {
         if self.membership.is_member(&peer) {
             tracing::info!(%peer, "connection to member closed");
