@@ -7,17 +7,19 @@ use std::time::Duration;
 use crdt::DatabaseName;
 use serde::de::DeserializeOwned;
 use ureq::http::{Method, Request, Response};
-use ureq::{Agent, Body, Error, Timeout};
+use ureq::{Agent, Body, Error};
 
 use crate::database::Database;
 use crate::error::ClientError;
-use crate::limits::{ANSWER_SILENCE, ANSWER_TIMEOUT, CONNECT_TIMEOUT, MAX_LINE_BYTES};
+use crate::limits::{ANSWER_SILENCE, ANSWER_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT};
 use crate::problem::{Outcome, Problem};
+use crate::transport::{Timeouts, agent, unsent_cause};
 
 /// The HTTP interface of a node, or of several that serve the same. Cheap to clone; the clones ask the same node.
 #[derive(Debug, Clone)]
 pub struct Client {
     agent: Agent,
+    timeouts: Timeouts,
     servers: Arc<[String]>,
     /// The one that is asked; another one once that fails.
     at: Arc<AtomicUsize>,
@@ -47,7 +49,9 @@ impl Client {
         if servers.is_empty() {
             return Err(ClientError::bad_input("no server is named"));
         }
-        Ok(Self { agent: agent(ANSWER_TIMEOUT, ANSWER_SILENCE), servers, at: Arc::default(), token: None })
+        let probe = Some(if servers.len() > 1 { PROBE_TIMEOUT } else { SOLE_SERVER_PROBE_TIMEOUT });
+        let timeouts = Timeouts { response: ANSWER_TIMEOUT, silence: ANSWER_SILENCE, probe };
+        Ok(Self { agent: agent(timeouts), timeouts, servers, at: Arc::default(), token: None })
     }
 
     /// The same client with a token for its requests.
@@ -57,10 +61,31 @@ impl Client {
     }
 
     /// The same client with another patience: an answer that does not begin in time does not come, and one that is silent for so
-    /// long has broken off.
+    /// long has broken off. A frozen server is detected sooner: see [`Self::with_probe_timeout`].
     #[must_use]
     pub fn with_patience(self, answer: Duration, silence: Duration) -> Self {
-        Self { agent: agent(answer, silence), ..self }
+        let timeouts = Timeouts { response: answer, silence, ..self.timeouts };
+        Self { agent: agent(timeouts), timeouts, ..self }
+    }
+
+    /// The same client with another timeout for health probes; `None` disables them.
+    ///
+    /// While a call makes no progress, the client requests `/healthz` on a second connection and abandons the server if that times
+    /// out. The default is [`PROBE_TIMEOUT`], or [`SOLE_SERVER_PROBE_TIMEOUT`] with one server.
+    #[must_use]
+    pub fn with_probe_timeout(self, probe: Option<Duration>) -> Self {
+        let timeouts = Timeouts { probe, ..self.timeouts };
+        Self { agent: agent(timeouts), timeouts, ..self }
+    }
+
+    /// Index of the server that requests go to.
+    pub(crate) fn current_server(&self) -> usize {
+        self.at.load(Ordering::Relaxed)
+    }
+
+    /// Moves on from a failed server, unless another caller already has.
+    pub(crate) fn fail_over(&self, failed: usize) {
+        let _ = self.at.compare_exchange(failed, (failed + 1) % self.servers.len(), Ordering::Relaxed, Ordering::Relaxed);
     }
 
     /// One database. Nothing is asked for yet.
@@ -93,14 +118,12 @@ impl Client {
         let mut others = self.servers.len() - 1;
         let mut unknown = false;
         loop {
-            let at = self.at.load(Ordering::Relaxed);
+            let at = self.current_server();
             match self.ask(at, &ask) {
                 Err(error) if others > 0 && error.is_of_this_node() && (repeatable || error.outcome == Outcome::NotWritten) => {
                     unknown |= error.outcome != Outcome::NotWritten;
                     others -= 1;
-                    // Unless another caller has gone on already.
-                    let next = (at + 1) % self.servers.len();
-                    let _ = self.at.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
+                    self.fail_over(at);
                 }
                 Err(error) if unknown => return Err(error.after_unknown()),
                 answered => return answered,
@@ -148,29 +171,15 @@ impl Client {
     }
 }
 
-fn agent(answer: Duration, silence: Duration) -> Agent {
-    let config = Agent::config_builder()
-        .http_status_as_error(false)
-        .max_redirects(0)
-        // A proxy for the web has no business between a user and a node.
-        .proxy(None)
-        .timeout_connect(Some(CONNECT_TIMEOUT))
-        .timeout_recv_response(Some(answer))
-        .timeout_per_read(Some(silence));
-    config.build().into()
-}
-
 fn unreached(server: &str, error: &Error, reads: bool) -> ClientError {
-    let before_sending = match error {
-        Error::HostNotFound | Error::ConnectionFailed | Error::Timeout(Timeout::Resolve | Timeout::Connect) => true,
-        Error::Io(error) => error.kind() == std::io::ErrorKind::ConnectionRefused,
-        Error::BadUri(_) | Error::InvalidProxyUrl => {
-            return ClientError::bad_input(format!("the server's address {server:?} is malformed: {error}"));
-        }
-        _ => false,
-    };
-    if reads || before_sending {
-        return ClientError::retry(format!("cannot reach {server}: {error}"));
+    let unsent = unsent_cause(error);
+    let error = unsent.unwrap_or(error);
+    if matches!(error, Error::BadUri(_) | Error::InvalidProxyUrl) {
+        return ClientError::bad_input(format!("the server's address {server:?} is malformed: {error}"));
+    }
+    if reads || unsent.is_some() {
+        let outcome = if reads { "" } else { "; the request was not sent" };
+        return ClientError::retry(format!("cannot reach {server}: {error}{outcome}"));
     }
     ClientError::unanswered(false, format!("no answer from {server}, so the write may or may not have happened: {error}"))
 }

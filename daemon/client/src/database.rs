@@ -121,9 +121,9 @@ pub struct ReadOptions {
     pub wait: Option<Duration>,
     /// In a fleet: how long a holder may take to be reached and to answer; without, as the node has it.
     pub deadline: Option<Duration>,
-    /// In a fleet: miss nothing that was confirmed before the read began.
+    /// In a fleet: check the set of holders with the other members instead of relying on a lease.
     pub confirmed: bool,
-    /// In a fleet: where no holder is ready, also from one that may lack something.
+    /// In a fleet: read the nearest copy without a quorum check. It may lack confirmed writes.
     pub stale: bool,
 }
 
@@ -280,7 +280,15 @@ impl Database {
     /// # Errors
     /// When no node answers; and as an item when the listing breaks off.
     pub fn list(&self, prefix: &str) -> Result<Listing<impl Read + use<>>, ClientError> {
-        self.records(&format!("list?prefix={}", encode(prefix))).map(Listing::new)
+        self.list_with(prefix, &ReadOptions::default())
+    }
+
+    /// As [`Self::list`], with read options.
+    ///
+    /// # Errors
+    /// As [`Self::list`].
+    pub fn list_with(&self, prefix: &str, options: &ReadOptions) -> Result<Listing<impl Read + use<>>, ClientError> {
+        self.records(&format!("list?prefix={}{}", encode(prefix), options.query())).map(Listing::new)
     }
 
     /// The records of a listing from any route below the database, such as `list?prefix=%2Frack&keys_only=true`.
@@ -295,7 +303,13 @@ impl Database {
     /// token of an earlier event.
     #[must_use]
     pub fn watch(&self, prefix: &str, from: &str, keys_only: bool) -> Watch {
-        Watch::new(self.clone(), prefix, from, keys_only)
+        self.watch_with(prefix, from, keys_only, &ReadOptions::default())
+    }
+
+    /// As [`Self::watch`], with read options that apply each time the watch connects.
+    #[must_use]
+    pub fn watch_with(&self, prefix: &str, from: &str, keys_only: bool, options: &ReadOptions) -> Watch {
+        Watch::new(self.clone(), prefix, from, keys_only, options)
     }
 
     /// Sends a request to any route below the database; see [`Client::send`].
@@ -304,6 +318,10 @@ impl Database {
     /// As there.
     pub fn send(&self, method: Method, below: &str, kind: &str, body: &[u8]) -> Result<Response<Body>, ClientError> {
         self.client.send(method, &format!("{}/{below}", self.path), kind, body)
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
     }
 
     /// The same database, asked with another patience.

@@ -28,6 +28,7 @@ mod error;
 pub mod limits;
 pub mod problem;
 mod records;
+mod transport;
 mod watch;
 
 pub use client::{Client, read_body, read_json};

@@ -1,13 +1,13 @@
 //! Watches: server-sent events, over broken connections.
 
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 
 use serde::Deserialize as _;
 use serde_json::Value;
 use ureq::BodyReader;
 use ureq::http::Method;
 
-use crate::database::{Database, encode};
+use crate::database::{Database, ReadOptions, encode};
 use crate::error::ClientError;
 use crate::limits::{ANSWER_TIMEOUT, WATCH_PAUSE, WATCH_SILENCE};
 use crate::problem::{Code, Problem};
@@ -105,6 +105,8 @@ pub struct Watch {
     query: String,
     from: String,
     events: Option<Events<BodyReader<'static>>>,
+    /// Index of the server that sends `events`.
+    server: usize,
     connected: bool,
     /// The last connection has broken: a pause, before a node that is gone is asked without end.
     pause: bool,
@@ -113,12 +115,12 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub(crate) fn new(database: Database, prefix: &str, from: &str, keys_only: bool) -> Self {
+    pub(crate) fn new(database: Database, prefix: &str, from: &str, keys_only: bool, options: &ReadOptions) -> Self {
         let values = if keys_only { "&keys_only=true" } else { "" };
-        let query = format!("watch?prefix={}{values}", encode(prefix));
+        let query = format!("watch?prefix={}{values}{}", encode(prefix), options.query());
         let database = database.with_patience(ANSWER_TIMEOUT, WATCH_SILENCE);
         let from = from.to_owned();
-        Self { database, query, from, events: None, connected: false, pause: false, reset: None }
+        Self { database, query, from, events: None, server: 0, connected: false, pause: false, reset: None }
     }
 
     /// What has happened next. Waits for it for as long as it takes.
@@ -137,7 +139,12 @@ impl Watch {
         let event = match events.next() {
             Ok(Some(event)) => event,
             Ok(None) => return Ok(self.broke_off("the watch broke off".to_owned())),
-            Err(error) => return Ok(self.broke_off(format!("the watch broke off: {error}"))),
+            Err(error) => {
+                if error.kind() == ErrorKind::TimedOut {
+                    self.database.client().fail_over(self.server);
+                }
+                return Ok(self.broke_off(format!("the watch broke off: {error}")));
+            }
         };
         let token = events.id.clone();
         let data: Value =
@@ -147,6 +154,10 @@ impl Watch {
             "end" => Ok(self.broke_off("the node has ended the watch".to_owned())),
             "error" => {
                 let problem = data.get("error").and_then(|error| Problem::deserialize(error).ok());
+                // The server is cut off from its fleet: asking it again would cost a whole deadline.
+                if problem.as_ref().is_some_and(|problem| problem.code == Code::NotReady) {
+                    self.database.client().fail_over(self.server);
+                }
                 Ok(self.broke_off(problem.map_or(event.data, |problem| problem.detail)))
             }
             _ => Ok(Told::Event { kind: event.kind, token, data }),
@@ -158,6 +169,7 @@ impl Watch {
         match self.database.send(Method::GET, &query, "", &[]) {
             Ok(response) => {
                 self.connected = true;
+                self.server = self.database.client().current_server();
                 self.events = Some(Events::new(response.into_body().into_reader()));
                 self.next()
             }
