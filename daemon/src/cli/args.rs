@@ -332,19 +332,32 @@ pub(super) struct GetArgs {
     /// A JSON record with key, dot, stamp, encoding and value, instead of the bytes
     #[arg(long)]
     pub(super) json: bool,
-    /// In a fleet: only after the holder has compared with so many others that nothing confirmed before is missed
-    #[arg(long, conflicts_with = "stale")]
-    pub(super) confirmed: bool,
-    /// In a fleet: also from a holder that is not ready just now, which may lack something confirmed
-    #[arg(long)]
-    pub(super) stale: bool,
-    /// In a fleet: how long a holder may take to be reached and to answer, at most 1m [default: as the node is configured]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    pub(super) deadline: Option<Duration>,
     #[command(flatten)]
     pub(super) at: AtArgs,
     #[command(flatten)]
+    pub(super) read: ReadArgs,
+    #[command(flatten)]
     pub(super) client: ClientArgs,
+}
+
+/// How to read in a fleet.
+#[derive(Args)]
+pub(super) struct ReadArgs {
+    /// In a fleet: check the set of holders with the other members instead of relying on a lease
+    #[arg(long, conflicts_with = "stale")]
+    confirmed: bool,
+    /// In a fleet: read the nearest copy without a quorum check; it may lack confirmed writes
+    #[arg(long)]
+    stale: bool,
+    /// In a fleet: how long a holder may take to be reached and to answer, at most 1m [default: as the node is configured]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    deadline: Option<Duration>,
+}
+
+impl ReadArgs {
+    pub(super) fn options(&self) -> ReadOptions {
+        ReadOptions { confirmed: self.confirmed, stale: self.stale, deadline: self.deadline, ..ReadOptions::default() }
+    }
 }
 
 /// Which writes a read must see.
@@ -359,8 +372,8 @@ pub(super) struct AtArgs {
 }
 
 impl AtArgs {
-    pub(super) fn options(&self) -> ReadOptions {
-        ReadOptions { at: self.at, wait: self.wait, ..ReadOptions::default() }
+    pub(super) fn apply(&self, read: &ReadArgs) -> ReadOptions {
+        ReadOptions { at: self.at, wait: self.wait, ..read.options() }
     }
 }
 
@@ -372,6 +385,8 @@ pub(super) struct SiblingsArgs {
     pub(super) json: bool,
     #[command(flatten)]
     pub(super) at: AtArgs,
+    #[command(flatten)]
+    pub(super) read: ReadArgs,
     #[command(flatten)]
     pub(super) client: ClientArgs,
 }
@@ -390,6 +405,8 @@ pub(super) struct ConflictsArgs {
     /// JSON records with dots and the winners' values, one a line, instead of keys
     #[arg(long)]
     pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) read: ReadArgs,
     #[command(flatten)]
     pub(super) client: ClientArgs,
 }
@@ -452,6 +469,8 @@ pub(super) struct LsArgs {
     #[arg(short = '0', long, conflicts_with = "json")]
     pub(super) null: bool,
     #[command(flatten)]
+    pub(super) read: ReadArgs,
+    #[command(flatten)]
     pub(super) client: ClientArgs,
 }
 
@@ -460,7 +479,7 @@ pub(super) struct WatchArgs {
     /// Only keys below this prefix
     #[arg(default_value = "/")]
     pub(super) prefix: String,
-    /// Begin behind this token of an earlier watch of the same node, instead of now
+    /// Begin behind this token of an earlier watch of the same node or fleet, instead of now
     #[arg(long, value_name = "TOKEN", conflicts_with = "list")]
     pub(super) from: Option<String>,
     /// Begin with everything that is there
@@ -472,6 +491,8 @@ pub(super) struct WatchArgs {
     /// JSON records with tokens, dots and values up to 64 KiB
     #[arg(long)]
     pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) read: ReadArgs,
     #[command(flatten)]
     pub(super) client: ClientArgs,
 }
@@ -768,6 +789,8 @@ pub(super) struct ExportArgs {
     /// All values alive at each key with their dots, stamps and expiry, not the winner only; an import makes siblings of them again
     #[arg(long)]
     pub(super) siblings: bool,
+    #[command(flatten)]
+    pub(super) read: ReadArgs,
     #[command(flatten)]
     pub(super) client: ClientArgs,
 }

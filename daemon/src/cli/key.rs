@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{IsTerminal as _, Read, Write as _};
 
 use kvdb::Key;
-use kvdb_client::{Method, ReadOptions, WriteOptions, Written, encode, read_json};
+use kvdb_client::{Method, WriteOptions, Written, encode, read_json};
 use serde_json::{Value, json};
 
 use super::args::{GetArgs, PutArgs, RmArgs, SiblingsArgs};
@@ -42,7 +42,7 @@ fn show(written: &Written, json: bool) -> Result<(), Failure> {
 /// `kvdb get`
 pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
-    let options = ReadOptions { confirmed: args.confirmed, stale: args.stale, deadline: args.deadline, ..args.at.options() };
+    let options = args.at.apply(&args.read);
     let found = args.client.database()?.get(&key, &options)?;
     let absent = || Failure::new(Exit::Absent, format!("there is nothing at {key}"));
     let kvdb_client::Value { bytes: value, dot, stamp, served_by } = found.ok_or_else(absent)?;
@@ -76,7 +76,7 @@ pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
 /// `kvdb siblings`
 pub(super) fn siblings(args: &SiblingsArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
-    let below = format!("siblings?key={}{}", encode(key.as_str()), args.at.options().query());
+    let below = format!("siblings?key={}{}", encode(key.as_str()), args.at.apply(&args.read).query());
     let answer: Value = read_json(args.client.database()?.send(Method::GET, &below, "", &[])?, true)?;
     let siblings = answer.get("siblings").and_then(Value::as_array).cloned().unwrap_or_default();
     if siblings.is_empty() {

@@ -11,7 +11,7 @@ use super::failure::Failure;
 /// `kvdb ls`
 pub(super) fn ls(args: &LsArgs) -> Result<(), Failure> {
     let query = query(args)?;
-    show(&args.client.database()?, &format!("list?{query}"), args.json, args.null)
+    show(&args.client.database()?, &format!("list?{query}{}", args.read.options().query()), args.json, args.null)
 }
 
 /// `kvdb conflicts`
@@ -20,7 +20,7 @@ pub(super) fn conflicts(args: &ConflictsArgs) -> Result<(), Failure> {
     if !args.json {
         query.push("keys_only=true".to_owned());
     }
-    show(&args.client.database()?, &format!("conflicts?{}", query.join("&")), args.json, false)
+    show(&args.client.database()?, &format!("conflicts?{}{}", query.join("&"), args.read.options().query()), args.json, false)
 }
 
 /// Writes a listing to standard output.

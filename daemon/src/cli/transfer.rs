@@ -79,13 +79,14 @@ impl SiblingsLine {
 pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
     let prefix = Prefix::parse(&args.prefix).map_err(Failure::bad_input)?;
     let client = args.client.database()?;
-    let mut records = client.records(&format!("list?prefix={}", encode(prefix.as_str())))?;
+    let options = args.read.options().query();
+    let mut records = client.records(&format!("list?prefix={}{options}", encode(prefix.as_str())))?;
     let mut output = BufWriter::new(std::io::stdout().lock());
     let mut count = 0;
     loop {
         let line = match records.next() {
             Ok(Next::Record(record, line)) => match (record.key, record.encoding, record.value) {
-                (Some(key), ..) if args.siblings => siblings(&client, &key, record.siblings, line)?,
+                (Some(key), ..) if args.siblings => siblings(&client, &options, &key, record.siblings, line)?,
                 (Some(key), Some(encoding), Some(value)) => {
                     json!(ValueLine { key, encoding, value, expires_ms: record.expires_ms })
                 }
@@ -105,7 +106,13 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
 }
 
 /// All that is alive at a key, as a line: from the listing's record, unless there is more than that tells.
-fn siblings(client: &Database, key: &str, count: Option<usize>, line: &[u8]) -> Result<serde_json::Value, Failure> {
+fn siblings(
+    client: &Database,
+    options: &str,
+    key: &str,
+    count: Option<usize>,
+    line: &[u8],
+) -> Result<serde_json::Value, Failure> {
     let malformed = |error| Failure::retry(format!("the listing holds a record that is none: {error}"));
     let mut winner: serde_json::Value = serde_json::from_slice(line).map_err(malformed)?;
     if let Some(fields) = winner.as_object_mut() {
@@ -114,7 +121,7 @@ fn siblings(client: &Database, key: &str, count: Option<usize>, line: &[u8]) -> 
     let mut all = json!([winner]);
     if count != Some(1) {
         let answer: serde_json::Value =
-            read_json(client.send(Method::GET, &format!("siblings?key={}", encode(key)), "", &[])?, true)?;
+            read_json(client.send(Method::GET, &format!("siblings?key={}{options}", encode(key)), "", &[])?, true)?;
         // Deleted since the listing was begun: then its winner stands.
         if let Some(found) = answer.get("siblings").filter(|found| found.as_array().is_some_and(|found| !found.is_empty())) {
             all = found.clone();

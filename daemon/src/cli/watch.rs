@@ -13,7 +13,7 @@ use super::failure::Failure;
 pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
     let prefix = Prefix::parse(&args.prefix).map_err(Failure::bad_input)?;
     let from = args.from.as_deref().unwrap_or(if args.list { "list" } else { "now" });
-    let mut watch = args.client.database()?.watch(prefix.as_str(), from, !args.json);
+    let mut watch = args.client.database()?.watch_with(prefix.as_str(), from, !args.json, &args.read.options());
     let mut output = Output { json: args.json, left: args.limit.unwrap_or(u64::MAX) };
     while output.left > 0 {
         match watch.next()? {
