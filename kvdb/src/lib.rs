@@ -75,5 +75,6 @@ pub use store::{SavedSibling, Unreadable};
 pub use stream::ListStream;
 pub use verify::{Damage, Verified};
 pub use watch::{
-    Follower, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchStream, WatchToken, WatchTokenError,
+    Follower, WatchChange, WatchCursor, WatchCursors, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchStream,
+    WatchToken, WatchTokenError,
 };

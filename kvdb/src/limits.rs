@@ -71,6 +71,10 @@ pub const MAX_WATCH_LOG_BYTES: usize = 4 << 20;
 pub const MAX_WATCH_BATCH_EVENTS: usize = 256;
 /// Bytes of values that a watcher makes ready for its reader, about.
 pub const MAX_WATCH_BATCH_BYTES: usize = 64 << 10;
+/// Most writers that a watch cursor names for one position.
+pub const MAX_CURSOR_WRITERS: usize = 6;
+/// Log entries before a position whose writers a watch cursor names.
+pub const WATCH_CURSOR_WINDOW: u64 = 1_024;
 /// Values of more bytes are left out of events, so that a thousand idle watchers stay small.
 pub const MAX_WATCH_VALUE_BYTES: usize = 64 << 10;
 /// Most databases open at a time in one node.

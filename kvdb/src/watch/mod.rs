@@ -21,9 +21,11 @@
 //! # }
 //! ```
 
+mod cursor;
 mod event;
 mod follower;
 mod machine;
+mod portable;
 mod recent;
 mod stream;
 #[cfg(test)]
@@ -32,9 +34,11 @@ mod token;
 
 use thiserror::Error;
 
+pub use cursor::WatchCursor;
 pub use event::{WatchChange, WatchEvent, WatchFrom, WatchOptions, WatchPut};
 pub use follower::Follower;
 pub use machine::Watcher;
+pub use portable::WatchCursors;
 pub use recent::Recent;
 pub use stream::WatchStream;
 pub use token::{Position, VvSum, WatchToken, WatchTokenError};

@@ -508,3 +508,90 @@ fn events_applied_to_a_map_give_the_listing_in_any_interleaving() {
     }
     quickcheck::QuickCheck::new().tests(100).quickcheck(holds as fn(Vec<(u8, u8, u8)>) -> bool);
 }
+
+impl Node {
+    fn cursor(&self, token: WatchToken) -> WatchCursor {
+        cursor::RecentWriters::default().cursor(token, &self.engine.store().view(&id()).unwrap()).unwrap()
+    }
+
+    fn take_over(&self, cursor: &WatchCursor) -> Option<Watcher> {
+        assert_eq!(cursor.to_string().parse().as_ref(), Ok(cursor));
+        let token = cursor.translate(self.recent.latest(), &self.engine.store().view(&id()).unwrap()).unwrap()?;
+        Some(self.resume(token).expect("a translated token is valid"))
+    }
+}
+
+#[test]
+fn cursor_resumes_from_any_event_on_a_replica_with_another_merge_order() {
+    for seed in 0..20_u64 {
+        let mut state = seed;
+        let mut draw = |bound: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            usize::try_from(state >> 33).unwrap() % bound
+        };
+        let mut nodes = [1, 2, 3].map(Node::new);
+        let mut written: [Vec<Block>; 3] = Default::default();
+        let (mut watcher, mut writers) = (nodes[0].watcher("/"), cursor::RecentWriters::default());
+        let (mut mirror, mut checkpoints) = (BTreeMap::new(), Vec::new());
+        for _ in 0..80 {
+            let at = draw(3);
+            match draw(5) {
+                0 => {
+                    for event in nodes[0].events(&mut watcher) {
+                        let cursor = writers.cursor(event.token.unwrap(), &nodes[0].engine.store().view(&id()).unwrap());
+                        apply(&mut mirror, &[event]);
+                        checkpoints.push((cursor.unwrap(), mirror.clone()));
+                    }
+                }
+                1 | 2 => nodes[at].receive(written[draw(3)].clone()),
+                _ => written[at].extend(nodes[at].write(&[(&format!("/{}", draw(16)), (draw(4) > 0).then_some("v"))])),
+            }
+        }
+        nodes[1].receive(written.concat());
+        assert!(!checkpoints.is_empty());
+        for (cursor, mut mirror) in checkpoints {
+            let mut watcher = nodes[1].take_over(&cursor).unwrap_or_else(|| panic!("seed {seed}: {cursor} is refused"));
+            apply(&mut mirror, &nodes[1].events(&mut watcher));
+            assert_eq!(mirror, nodes[1].list(), "seed {seed}, from {cursor}");
+        }
+    }
+}
+
+#[test]
+fn cursor_is_refused_until_the_replica_has_every_reported_value() {
+    let (mut first, mut second) = (Node::new(1), Node::new(2));
+    second.receive(first.put("/old", "0"));
+    let mut watcher = first.watcher("/");
+    let blocks = first.write(&[("/a", Some("1")), ("/b", Some("2"))]);
+    let cursors: Vec<_> = first.events(&mut watcher).iter().map(|event| first.cursor(event.token.unwrap())).collect();
+    assert!(
+        cursors.iter().all(|cursor| second.take_over(cursor).is_none() && second.take_over(&cursor.token().into()).is_none())
+    );
+    second.receive(blocks);
+    assert_eq!(second.told(&mut second.take_over(&cursors[0]).unwrap()), ["/a=1", "/b=2"]);
+    assert!(second.told(&mut second.take_over(&cursors[1]).unwrap()).is_empty());
+}
+
+#[test]
+fn cursor_stays_bounded_with_many_writers_and_resumes_far_back() {
+    let (mut first, mut second) = (Node::new(1), Node::new(2));
+    let blocks: Vec<Block> = (10..40).flat_map(|seed| Node::new(seed).put(&format!("/{seed}"), "v")).collect();
+    first.receive(blocks.clone());
+    second.receive(blocks.into_iter().rev().collect());
+    let cursor = first.cursor(first.position().token().unwrap());
+    assert_eq!(cursor.dots().count(), crate::limits::MAX_CURSOR_WRITERS);
+    for _ in 0..=crate::limits::WATCH_CURSOR_WINDOW {
+        second.put("/new", "v");
+    }
+    for cursor in [cursor.token().into(), cursor] {
+        assert_eq!(second.told(&mut second.take_over(&cursor).unwrap()), ["/new=v"]);
+    }
+}
+
+#[test]
+fn malformed_cursors_are_rejected() {
+    let dots = vec![format!("{}-1", "ab".repeat(16)); crate::limits::MAX_CURSOR_WRITERS + 1].join(".");
+    for text in ["@_", "0@", "0@x_", "0@_.", &format!("0@{dots}_")] {
+        assert_eq!(text.parse::<WatchCursor>(), Err(WatchTokenError), "{text}");
+    }
+}

@@ -40,6 +40,11 @@ impl VvSum {
     pub fn with(self, dot: &Dot) -> Self {
         self.raised(&dot.replica, dot.seq.saturating_sub(1), dot.seq)
     }
+
+    /// Undoes [`Self::with`].
+    pub(super) fn without(self, dot: &Dot) -> Self {
+        self.raised(&dot.replica, dot.seq, dot.seq.saturating_sub(1))
+    }
 }
 
 /// Replica ids are hashes already; this mixes the seq in, as splitmix64 does. An entry of 0 is none.
