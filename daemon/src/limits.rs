@@ -108,6 +108,10 @@ pub const FORWARD_AGAIN: Duration = Duration::from_millis(100);
 pub const FORWARD_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the answer of a member may be silent: a listing that finds little is.
 pub const FORWARD_SILENCE: Duration = Duration::from_secs(300);
+/// How long a forwarded watch looks for another holder before it ends with an error.
+pub const WATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest event of a forwarded watch, in bytes: a key and a value, escaped (six bytes for one), and the other fields.
+pub const MAX_EVENT_BYTES: usize = 6 * (kvdb::limits::MAX_WATCH_VALUE_BYTES + MAX_KEY_BYTES) + 4_096;
 /// Pause between two attempts to make the databases that are configured.
 pub const CREATE_AGAIN: Duration = Duration::from_millis(500);
 /// How long a stop waits for the good-bye to the fleet.

@@ -115,6 +115,21 @@ pub const MAX_READINGS: usize = 128;
 pub const MAX_READERS: usize = 1_024;
 /// A reader of another member who takes nothing for this long is cut off: what he reads from is kept for him.
 pub const READER_PAUSE: Duration = Duration::from_secs(3_600);
+/// Time between probes of a holder whose listing or watch is silent.
+pub const STREAM_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a holder may be unresponsive before its listing fails. Long, because no other holder has the same snapshot.
+pub const LISTING_GRACE: Duration = Duration::from_secs(10);
+/// How long a holder may be unresponsive before its watch moves to another holder.
+pub const WATCH_GRACE: Duration = Duration::from_millis(500);
+/// How long a holder that takes over a watch waits for blocks that the previous holder had.
+pub const WATCH_CATCH_UP: Duration = Duration::from_secs(1);
+/// Time between checks that the holder of a watch is not cut off, and the timeout of one check.
+pub const WATCH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Consecutive failed checks after which a holder ends a watch.
+pub const WATCH_CHECK_FAILURES: u32 = 2;
+/// How long a watch delays an event until another holder has its write. Longer than the failed checks take, so that a cut-off
+/// holder ends the watch at a position from which the others can resume.
+pub const WATCH_REPLICATION_TIMEOUT: Duration = Duration::from_secs(6);
 /// Members that a call is forwarded to before it is given up.
 pub const MAX_FORWARDS: u32 = 4;
 /// Time after which a forwarded call that brought no answer tries the next holder.

@@ -1,154 +1,168 @@
 //! Watches as server-sent events. The id of an event is the token to resume from.
 
 use std::convert::Infallible;
-use std::pin::Pin;
+use std::time::Duration;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderName};
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse as _, Response};
-use futures::{Stream, StreamExt as _, stream};
-use kvdb::{Database, Prefix, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchStream, WatchToken};
-use serde_json::{Value, json};
+use futures::future::{BoxFuture, OptionFuture};
+use futures::{StreamExt as _, stream};
+use hoarder::limits::{WATCH_CATCH_UP, WATCH_REPLICATION_TIMEOUT};
+use kvdb::{
+    Database, PeerId, Prefix, WatchChange, WatchCursor, WatchCursors, WatchError, WatchEvent, WatchFrom, WatchOptions,
+    WatchStream, WatchToken,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::sync::watch;
 
 use super::app::{App, Call};
 use super::list::Values;
-use super::route::Query;
 use super::stall::Place;
+use super::terms::cover;
 use crate::limits::WATCH_KEEP_ALIVE;
 use crate::problem::{Code, Problem};
 
+pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+/// The data of a `reset` event.
+pub(super) const RESET_DATA: &str = r#"{"reason":"changes were missed; list again"}"#;
+/// The data of an `end` event.
+pub(super) const STOPPING_DATA: &str = r#"{"end":{"reason":"the node stops"}}"#;
+
+/// The data of an `error` event.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ErrorData {
+    pub(super) error: Problem,
+}
+
+pub(super) fn error_data(error: Problem) -> String {
+    json!(ErrorData { error }).to_string()
+}
+
 /// `GET …/watch`
-pub(super) async fn watch(app: &App, database: Database, mut call: Call) -> Result<Response, Problem> {
-    let issuer = Issuer(app.member().map(|member| member.id().to_string()));
-    let resumed = issuer.last_event(&call.headers)?;
-    let (options, values) = options(&issuer, &mut call.query, resumed.is_some())?;
+pub(super) async fn watch(app: &App, database: Database, call: Call) -> Result<Response, Problem> {
+    watch_until(app, database, call, None).await
+}
+
+/// With `cut_off`, the watch reports writes once another holder has them, and ends with `not_ready` when the future resolves.
+pub(super) async fn watch_until(
+    app: &App,
+    database: Database,
+    mut call: Call,
+    cut_off: Option<BoxFuture<'static, ()>>,
+) -> Result<Response, Problem> {
+    let last_event = last_event(&call.headers)?;
+    let prefix = Prefix::parse(&call.query.take("prefix").unwrap_or_default())?;
+    let (start, from) = match call.query.take("from").as_deref() {
+        None | Some("now") => (WatchFrom::Now, None),
+        Some("list") => (WatchFrom::List, None),
+        Some(text) => (WatchFrom::Now, Some(EventId::parse("from", text)?)),
+    };
+    let values = Values::of(&mut call.query)?;
+    cover(&database, &mut call.query).await?;
     call.query.finish()?;
-    let open = move || {
-        let from = match resumed {
-            None => options.from,
-            Some(Known::Here(token)) => WatchFrom::Token(token),
-            Some(Known::Elsewhere) => return Ok((database.watch(options.clone())?, true)),
-        };
-        match database.watch(options.clone().from(from)) {
-            // Whoever connects again by itself, as a browser does, would take a status for the end of everything.
-            Err(WatchError::TooOld { .. }) if resumed.is_some() => Ok((database.watch(options.clone())?, true)),
-            opened => Ok((opened?, false)),
-        }
+    let open = |from| {
+        let (database, options) =
+            (database.clone(), WatchOptions { prefix: prefix.clone(), from, keys_only: values == Values::None });
+        app.open_stream(Place::Watch, move || Ok(database.watch(options.clone())?))
     };
-    let (stream, reset) = app.open_stream(Place::Watch, open).await?;
-    let events = Events { stream, issuer, values, stopping: app.stopping(), listed: 0, ended: false };
+    let opened = match last_event.as_ref().or(from.as_ref()) {
+        Some(id) => async { open(WatchFrom::Token(id.local_token(app, &database).await?)).await }.await,
+        None => open(start).await,
+    };
+    let (stream, reset) = match opened {
+        // A client that reconnects by itself, such as a browser, gives up for good on an error status.
+        Err(problem) if problem.code == Code::TooOld && last_event.is_some() => (open(start).await?, true),
+        opened => (opened?, false),
+    };
+    let replication_timeout = if cut_off.is_some() { WATCH_REPLICATION_TIMEOUT } else { Duration::ZERO };
+    let issuer = app.member().map(|member| (member.id(), WatchCursors::new(database, replication_timeout)));
+    let mut events = Events { stream, issuer, values, listed: 0 };
     let token = events.stream.token();
-    let first = if reset { events.issuer.reset_event(token) } else { events.issuer.alive(token) };
-    let following = stream::unfold(events, |mut events| async move {
-        let event = events.next().await?;
-        Some((event, events))
+    let first = if reset { events.tell(WatchEvent { change: WatchChange::Reset, token }).await } else { events.alive().await };
+    let interruption = Box::pin(interruption(app.stopping(), cut_off));
+    let following = stream::unfold(Some((events, interruption)), |state| async move {
+        let (mut events, mut interruption) = state?;
+        let next = tokio::select! {
+            next = events.next() => next?.map_err(|error| record("error", &error_data(error.into()))),
+            last = &mut interruption => Err(last),
+        };
+        Some(next.map_or_else(|last| (last, None), |event| (event, Some((events, interruption)))))
     });
-    let all: Pin<Box<dyn Stream<Item = Event> + Send>> = Box::pin(stream::once(async { first }).chain(following));
-    Ok(Sse::new(all.map(Ok::<_, Infallible>)).into_response())
+    Ok(Sse::new(stream::iter([first]).chain(following).map(Ok::<_, Infallible>)).into_response())
 }
 
-/// A client that has had events goes on from the last one, whatever token it once began with.
-fn options(issuer: &Issuer, query: &mut Query, resumes: bool) -> Result<(WatchOptions, Values), Problem> {
-    let prefix = Prefix::parse(&query.take("prefix").unwrap_or_default())?;
-    let from = match query.take("from").as_deref() {
-        None | Some("now") => WatchFrom::Now,
-        Some("list") => WatchFrom::List,
-        Some(text) => match issuer.token("from", text)? {
-            _ if resumes => WatchFrom::Now,
-            Known::Here(token) => WatchFrom::Token(token),
-            Known::Elsewhere => return Err(Problem::new(Code::TooOld, "the token is of another node; list again")),
-        },
-    };
-    let options = WatchOptions::new(prefix).from(from);
-    let values = Values::of(query)?;
-    Ok((if values == Values::None { options.keys_only() } else { options }, values))
+/// The last event of a watch that this node can no longer serve.
+async fn interruption(mut stopping: watch::Receiver<bool>, cut_off: Option<BoxFuture<'static, ()>>) -> Event {
+    tokio::select! {
+        Some(()) = OptionFuture::from(cut_off) => {
+            let detail = "this member no longer receives the database's writes; resume the watch at another member";
+            record("error", &error_data(Problem::new(Code::NotReady, detail)))
+        }
+        _ = stopping.wait_for(|stopping| *stopping) => record("end", STOPPING_DATA),
+    }
 }
 
-/// A token as a client gives it back.
-#[derive(Clone, Copy)]
-enum Known {
-    Here(WatchToken),
-    /// It is of another node. The order of its log is not that of this one's, so what follows the same block there may have come
-    /// before it here.
-    Elsewhere,
+/// `<token>` on a standalone node and `<cursor>@<member>` in a fleet. Members that predate cursors take everything after the first
+/// `@` for another member's name, and make the client list again.
+#[derive(Debug, PartialEq, Eq)]
+struct EventId {
+    cursor: WatchCursor,
+    from_fleet: bool,
 }
 
-/// Who gives tokens: in a fleet they bear the member's name, since clients may be served by another one next.
-struct Issuer(Option<String>);
-
-impl Issuer {
-    fn token(&self, name: &str, text: &str) -> Result<Known, Problem> {
-        let (token, by) = text.split_once('@').map_or((text, None), |(token, by)| (token, Some(by)));
-        let parsed: WatchToken = token
-            .parse()
-            .map_err(|error| Problem::new(Code::BadRequest, format!("{name} {text:?}: {error}; or now, or list")))?;
-        // The beginning is the same everywhere.
-        let here = by == self.0.as_deref() || token == "0";
-        Ok(if here { Known::Here(parsed) } else { Known::Elsewhere })
+impl EventId {
+    fn parse(name: &str, text: &str) -> Result<Self, Problem> {
+        let cursor = text.rsplit_once('@').map_or(text, |(cursor, _)| cursor);
+        let malformed = |error| Problem::new(Code::BadRequest, format!("{name} {text:?}: {error}; or now, or list"));
+        Ok(Self { cursor: cursor.parse().map_err(malformed)?, from_fleet: text.contains('@') })
     }
 
-    fn text(&self, token: WatchToken) -> String {
-        let by = self.0.as_ref().map(|member| format!("@{member}")).unwrap_or_default();
-        format!("{token}{by}")
+    async fn local_token(&self, app: &App, database: &Database) -> Result<WatchToken, WatchError> {
+        if self.from_fleet || app.member().is_some() {
+            database.translate(&self.cursor, WATCH_CATCH_UP).await
+        } else {
+            Ok(self.cursor.token())
+        }
     }
+}
 
-    /// The id of the last event that a client has had, by its own word.
-    fn last_event(&self, headers: &HeaderMap) -> Result<Option<Known>, Problem> {
-        let Some(value) = headers.get("last-event-id") else { return Ok(None) };
-        self.token("Last-Event-ID", value.to_str().unwrap_or("?")).map(Some)
-    }
-
-    /// A client that has an id must not resume from it any more, so a reset without a token takes it away.
-    fn reset_event(&self, token: Option<WatchToken>) -> Event {
-        let id = token.map(|token| self.text(token)).unwrap_or_default();
-        record("reset", &json!({ "reason": "changes were missed; list again" })).id(id)
-    }
-
-    /// A comment. Its id moves the place to resume from, without an event.
-    fn alive(&self, token: Option<WatchToken>) -> Event {
-        let comment = Event::default().comment("alive");
-        token.map_or_else(|| comment.clone(), |token| comment.clone().id(self.text(token)))
-    }
+/// The last event that a reconnecting client received. It overrides `from`.
+fn last_event(headers: &HeaderMap) -> Result<Option<EventId>, Problem> {
+    headers.get(LAST_EVENT_ID).map(|value| EventId::parse("Last-Event-ID", value.to_str().unwrap_or("?"))).transpose()
 }
 
 struct Events {
     stream: WatchStream,
-    issuer: Issuer,
+    /// In a fleet: this member, and the source of portable ids.
+    issuer: Option<(PeerId, WatchCursors)>,
     values: Values,
-    stopping: watch::Receiver<bool>,
     listed: u64,
-    ended: bool,
 }
 
 impl Events {
-    async fn next(&mut self) -> Option<Event> {
-        if self.ended {
-            return None;
-        }
-        let event = tokio::select! {
-            event = self.stream.next() => event,
-            // Nothing to tell: the client sees that it is not forgotten, and how far it is.
-            () = tokio::time::sleep(WATCH_KEEP_ALIVE) => return Some(self.issuer.alive(self.stream.token())),
-            _ = self.stopping.wait_for(|stopping| *stopping) => {
-                self.ended = true;
-                return Some(record("end", &json!({ "end": { "reason": "the node stops" } })));
-            }
-        };
-        match event? {
-            Ok(event) => Some(self.tell(event)),
-            Err(error) => {
-                self.ended = true;
-                Some(record("error", &json!({ "error": Problem::from(error) })))
-            }
-        }
+    async fn next(&mut self) -> Option<Result<Event, WatchError>> {
+        Some(match tokio::time::timeout(WATCH_KEEP_ALIVE, self.stream.next()).await {
+            Ok(None) => return None,
+            Ok(Some(Ok(event))) => Ok(self.tell(event).await),
+            Ok(Some(Err(error))) => Err(error),
+            Err(_) => Ok(self.alive().await),
+        })
     }
 
-    fn tell(&mut self, event: WatchEvent) -> Event {
-        let (kind, data) = match event.change {
-            WatchChange::Reset => return self.issuer.reset_event(event.token),
-            WatchChange::Deleted(key) => ("delete", json!({ "key": key.as_str() })),
-            WatchChange::Listed => ("listed", json!({ "count": self.listed })),
+    /// A keep-alive comment. Its id advances the position without an event.
+    async fn alive(&mut self) -> Event {
+        self.with_id(Event::default().comment("alive"), self.stream.token()).await
+    }
+
+    async fn tell(&mut self, event: WatchEvent) -> Event {
+        let told = match event.change {
+            // The empty id keeps the client from resuming at its previous one.
+            WatchChange::Reset if event.token.is_none() => record("reset", RESET_DATA).id(""),
+            WatchChange::Reset => record("reset", RESET_DATA),
+            WatchChange::Deleted(key) => record("delete", &json!({ "key": key.as_str() }).to_string()),
+            WatchChange::Listed => record("listed", &json!({ "count": self.listed }).to_string()),
             WatchChange::Put(put) => {
                 self.listed += 1;
                 let mut data = json!({
@@ -158,16 +172,26 @@ impl Events {
                 if let (Some(value), Some(fields)) = (&put.value, data.as_object_mut()) {
                     self.values.add(value, fields);
                 }
-                ("put", data)
+                record("put", &data.to_string())
             }
         };
-        let told = record(kind, &data);
-        event.token.map_or_else(|| told.clone(), |token| told.clone().id(self.issuer.text(token)))
+        self.with_id(told, event.token).await
+    }
+
+    async fn with_id(&mut self, event: Event, token: Option<WatchToken>) -> Event {
+        match (token, &mut self.issuer) {
+            (None, _) => event,
+            (Some(token), None) => event.id(token.to_string()),
+            (Some(token), Some((member, cursors))) => {
+                let cursor = cursors.of(token).await;
+                event.id(format!("{cursor}@{member}"))
+            }
+        }
     }
 }
 
-fn record(kind: &str, data: &Value) -> Event {
-    Event::default().event(kind).data(data.to_string())
+fn record(kind: &str, data: &str) -> Event {
+    Event::default().event(kind).data(data)
 }
 
 #[cfg(test)]
@@ -175,16 +199,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_good_with_the_member_that_gave_it_only() {
-        let token = format!("7-{}-3-00000000000000ff", "ab".repeat(16));
-        let (plain, member) = (Issuer(None), Issuer(Some("12D3Koo".into())));
-        let here = |issuer: &Issuer, text: &str| matches!(issuer.token("from", text), Ok(Known::Here(_)));
-        let signed = member.text(token.parse().unwrap());
-        assert_eq!(signed, format!("{token}@12D3Koo"));
-        assert!(here(&plain, &token) && here(&member, &signed) && here(&member, "0") && here(&plain, "0"));
-        for (issuer, text) in [(&plain, signed.as_str()), (&member, &token), (&member, &format!("{token}@12D3Kop"))] {
-            assert!(matches!(issuer.token("from", text), Ok(Known::Elsewhere)), "{text}");
+    fn event_ids_parse_with_and_without_writers_and_member() {
+        let dot = format!("{}-3", "ab".repeat(16));
+        let token = format!("7-{dot}-00000000000000ff");
+        for (cursor, member) in [("0", ""), (&token, ""), (&token, "@12D3Koo"), (&format!("{token}@{dot}_"), "@12D3Koo")] {
+            let expected = EventId { cursor: cursor.parse().unwrap(), from_fleet: !member.is_empty() };
+            assert_eq!(EventId::parse("from", &format!("{cursor}{member}")), Ok(expected));
         }
-        assert!(member.token("from", "7@12D3Koo").is_err());
+        assert!(EventId::parse("from", "7@12D3Koo").is_err());
     }
 }

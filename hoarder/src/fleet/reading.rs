@@ -1,5 +1,9 @@
 //! Listings and watches from a ready holder: this node, or another member over a stream of its own.
 
+mod failover;
+mod liveness;
+mod local;
+
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,30 +15,31 @@ use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, 
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, Stream};
 use kvdb::net::Streams;
-use kvdb::{
-    Database, Entry, ListItem, ListOptions, PeerId, ReadError, WatchChange, WatchError, WatchEvent, WatchOptions, WatchStream,
-    WatchToken,
-};
-use tokio::sync::Semaphore;
+use kvdb::{Database, Entry, ListItem, ListOptions, PeerId, WatchChange, WatchEvent, WatchOptions, WatchToken};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use self::failover::Failover;
+use self::liveness::WeakFleet;
 use super::{Fleet, FleetError, ReadOptions, Serving};
 use crate::driver::{self, AGAIN, put, receive, send};
-use crate::limits::{ANSWER_GRACE, DOT_PATIENCE, FORWARD_PATIENCE, MAX_DEADLINE, MAX_READERS, MAX_READINGS, READER_PAUSE};
+use crate::limits::{
+    ANSWER_GRACE, DOT_PATIENCE, FORWARD_PATIENCE, LISTING_GRACE, MAX_DEADLINE, MAX_READERS, MAX_READINGS, READER_PAUSE,
+    WATCH_GRACE,
+};
 use crate::wire::{Ask, Failure, Piece, Question, Refusal, Reply};
 
 /// The protocol: one stream for each reading.
 const READ: &str = "/kvdb/fleet-read/1";
 /// What is found waits here until there is so much of it, or nothing more just now.
 const BUFFER_BYTES: usize = 64 << 10;
-/// A watch that has nothing to tell says after so long how far it has come.
-const TOKEN_INTERVAL: Duration = Duration::from_secs(15);
 
 /// What a holder finds, as a stream. Only `None` without an error before it says that there is no more: an error is the last item.
 ///
 /// The holder reads no further ahead than some 400 KiB of what is taken here. Whoever takes nothing for an hour is cut off.
 pub struct Reading<T> {
-    begun: Begun,
+    pieces: BoxStream<'static, Result<(Source, Piece), FleetError>>,
+    source: Source,
     wanted: fn(Piece) -> Option<T>,
     token: Option<WatchToken>,
 }
@@ -42,6 +47,12 @@ pub struct Reading<T> {
 /// A reading as it comes from the holder.
 struct Begun {
     found: Found,
+    source: Source,
+}
+
+/// The holder that serves a reading.
+#[derive(Clone, Copy)]
+struct Source {
     served_by: PeerId,
     stale: bool,
 }
@@ -50,19 +61,20 @@ type Found = BoxStream<'static, Result<Piece, FleetError>>;
 
 impl<T> Reading<T> {
     fn new(begun: Begun, wanted: fn(Piece) -> Option<T>) -> Self {
-        Self { begun, wanted, token: None }
+        let Begun { found, source } = begun;
+        Self { pieces: found.map_ok(move |piece| (source, piece)).boxed(), source, wanted, token: None }
     }
 
-    /// Who reads.
+    /// The holder that serves the reading; it changes when a watch fails over.
     #[must_use]
     pub fn served_by(&self) -> PeerId {
-        self.begun.served_by
+        self.source.served_by
     }
 
     /// Who reads was not ready when it began: something confirmed may be missing.
     #[must_use]
     pub fn is_stale(&self) -> bool {
-        self.begun.stale
+        self.source.stale
     }
 }
 
@@ -86,8 +98,11 @@ impl<T> Stream for Reading<T> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            let piece = match std::task::ready!(self.begun.found.poll_next_unpin(context)) {
-                Some(Ok(piece)) => piece,
+            let piece = match std::task::ready!(self.pieces.poll_next_unpin(context)) {
+                Some(Ok((source, piece))) => {
+                    self.source = source;
+                    piece
+                }
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             };
@@ -153,9 +168,10 @@ impl Fleet {
         timeout(options.deadline.min(MAX_DEADLINE) + ANSWER_GRACE, found).await.map_err(|_| FleetError::NotReady)?
     }
 
-    /// Watches a database at a ready holder, as [`Database::watch`] does. When the holder lets go of the database or dies, the watch
-    /// ends with [`FleetError::CutShort`]. Another holder takes the token if it has merged the same in the same order; else a new
-    /// watch ends with [`FleetError::TooOld`]: then list again. The deadline is for the beginning only.
+    /// Watches a database at a ready holder, as [`Database::watch`] does. When the holder fails, is cut off or hands the
+    /// database off, the watch resumes at another holder: it misses no change, but may repeat some. If it cannot resume there, it
+    /// reports [`WatchChange::Reset`] and restarts an unfinished listing. The deadline applies to the start and to each failover;
+    /// if no holder takes over in time, the watch ends with [`FleetError::CutShort`].
     ///
     /// # Errors
     /// As [`Fleet::list`], and [`FleetError::TooOld`].
@@ -165,7 +181,10 @@ impl Fleet {
         watch: WatchOptions,
         options: ReadOptions,
     ) -> Result<Reading<WatchEvent>, FleetError> {
-        Ok(Reading::new(self.reading(database, Question::Watch(watch), options).await?, event))
+        let begun = self.reading(database, Question::PortableWatch(watch.clone(), None), options).await?;
+        let source = begun.source;
+        let pieces = Failover::new(self, database.clone(), watch, options, begun).into_stream();
+        Ok(Reading { pieces, source, wanted: event, token: None })
     }
 
     /// Returns once a ready holder has merged the write, and says which one.
@@ -184,6 +203,10 @@ impl Fleet {
         if patience.is_zero() {
             return Err(FleetError::NoTime);
         }
+        let question = match question {
+            Question::PortableWatch(watch, _) if !self.look(|fleet, _| fleet.is_upgraded()).await? => Question::Watch(watch),
+            question => question,
+        };
         let mut ask = Ask { database: database.clone(), stale, confirmed, at, patience, question };
         // What was said last by somebody who had something to say.
         let mut failed = FleetError::NotReady;
@@ -211,8 +234,13 @@ impl Fleet {
         // Each has a share of the time, of which its answer needs some.
         let share = (ask.patience / u32::try_from(holders.len()).unwrap_or(u32::MAX).max(1)).min(FORWARD_PATIENCE);
         let ask = Ask { patience: share / 2, ..ask.clone() };
-        for holder in holders {
-            match timeout(share, self.at(holder, &ask)).await {
+        for &holder in &holders {
+            let attempt = tokio::select! {
+                biased;
+                attempt = timeout(share, self.at(holder, &ask)) => attempt,
+                () = self.failover_due(holder, &holders) => continue,
+            };
+            match attempt {
                 Ok(Ok(begun)) => return Some(begun),
                 Ok(Err(error)) => note(failed, error),
                 Err(_) => {}
@@ -237,64 +265,52 @@ impl Fleet {
             Some(Reply::Failed(failure)) => return Err(error(failure, ask.at)),
             _ => return Err(FleetError::NotReady),
         };
-        let found = stream::unfold(Some((stream, place)), async |state| {
-            let (mut stream, place) = state?;
-            match next(&mut stream).await {
-                Some(Reply::Piece(piece)) => Some((Ok(piece), Some((stream, place)))),
-                Some(Reply::End) => None,
-                Some(Reply::Failed(failure)) => Some((Err(error(failure, None)), None)),
-                _ => Some((Err(FleetError::CutShort { cause: "the holder is gone".to_owned() }), None)),
-            }
-        });
-        Ok(Begun { found: found.fuse().boxed(), served_by: holder, stale })
+        let remote = Remote { stream, fleet: WeakFleet::new(self), holder, grace: LISTING_GRACE, _place: place };
+        let found = stream::try_unfold(remote, async |mut remote| Ok(remote.next().await?.map(|piece| (piece, remote))));
+        Ok(Begun { found: found.fuse().boxed(), source: Source { served_by: holder, stale } })
     }
 
     /// Begins to read here, or says who may be asked instead.
     async fn here(&self, ask: &Ask) -> Result<Result<Begun, Vec<PeerId>>, FleetError> {
-        match self.serving(&ask.database).await? {
+        let options = ReadOptions { stale: ask.stale, confirmed: ask.confirmed, at: None, deadline: ask.patience };
+        match self.readable(&ask.database, options).await? {
             Serving::Here(database) => self.begin(database, false, ask).await.map(Ok),
-            Serving::Stale(database, _) if ask.stale => self.begin(database, true, ask).await.map(Ok),
+            Serving::Stale(database, _) if ask.stale && !ask.confirmed => self.begin(database, true, ask).await.map(Ok),
             Serving::There(holders) | Serving::Stale(_, holders) => Ok(Err(holders)),
         }
     }
 
     async fn begin(&self, database: Database, stale: bool, ask: &Ask) -> Result<Begun, FleetError> {
-        if ask.confirmed || ask.at.is_some() {
-            // A read of any key waits for what is asked.
-            let options = ReadOptions { stale: ask.stale, confirmed: ask.confirmed, at: ask.at, deadline: ask.patience };
+        if ask.at.is_some() {
+            // A read of any key waits for the dot.
+            let options = ReadOptions { stale: ask.stale, confirmed: false, at: ask.at, deadline: ask.patience };
             if self.get(&ask.database, &any_key()?, options).await?.served_by != self.me {
                 return Err(FleetError::NotReady);
             }
         }
-        let question = ask.question.clone();
-        // It may wait for the disk.
-        let found = tokio::task::spawn_blocking(move || find(&database, question)).await;
-        let found = found.map_err(|error| FleetError::CutShort { cause: error.to_string() })??;
+        let found = local::open(self, database, ask).await?;
         // After a pause in between, others may have more.
         if !stale && self.served(&ask.database).await?.is_none() {
             return Err(FleetError::NotReady);
         }
-        Ok(Begun { found, served_by: self.me, stale })
+        Ok(Begun { found, source: Source { served_by: self.me, stale } })
     }
 
     /// Answers what the other members ask, until the fleet has ended.
     pub(super) fn answer_readers(&self, ended: impl Future<Output = ()> + Send + 'static) -> Result<(), FleetError> {
         let incoming = self.readings.streams.clone().and_then(|mut streams| streams.accept(READ));
         let incoming = incoming.ok_or_else(|| FleetError::Start { cause: "started twice".to_owned() })?;
-        let (users, commands) = (Arc::downgrade(&self.readings), self.commands.downgrade());
-        let (lost, room, me) = (Arc::clone(&self.lost), Arc::clone(&self.room), self.me);
+        let fleet = WeakFleet::new(self);
         let places = Arc::new(Semaphore::new(MAX_READERS));
         tokio::spawn(async move {
             let mut incoming = Box::pin(incoming.take_until(ended));
             while let Some((peer, stream)) = incoming.next().await {
                 // Those who read do not make this node a member for longer than its users do.
-                let Some(commands) = commands.upgrade().filter(|_| users.strong_count() > 0) else { return };
+                let Some(fleet) = fleet.upgrade() else { return };
                 let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
                     tracing::warn!(%peer, "{MAX_READERS} listings and watches of other members are open, which is the limit");
                     continue;
                 };
-                let (lost, room) = (Arc::clone(&lost), Arc::clone(&room));
-                let fleet = Self { commands, lost, room, me, readings: Arc::new(Readings::new(None)) };
                 tokio::spawn(async move {
                     // An error says that the reader has gone.
                     let _ = answer(fleet, peer, stream).await;
@@ -303,6 +319,37 @@ impl Fleet {
             }
         });
         Ok(())
+    }
+}
+
+/// A reading in progress at another member.
+struct Remote {
+    stream: BufReader<kvdb::net::Stream>,
+    fleet: WeakFleet,
+    holder: PeerId,
+    /// How long the holder may be unresponsive; short once the reading can resume elsewhere.
+    grace: Duration,
+    _place: OwnedSemaphorePermit,
+}
+
+impl Remote {
+    async fn next(&mut self) -> Result<Option<Piece>, FleetError> {
+        let reply = tokio::select! {
+            biased;
+            reply = next(&mut self.stream) => reply,
+            () = self.fleet.unresponsive_for(self.holder, self.grace) => None,
+        };
+        match reply {
+            Some(Reply::Piece(piece)) => {
+                if matches!(piece, Piece::Token(_) | Piece::Event(WatchEvent { token: Some(_), .. })) {
+                    self.grace = WATCH_GRACE;
+                }
+                Ok(Some(piece))
+            }
+            Some(Reply::End) => Ok(None),
+            Some(Reply::Failed(failure)) => Err(error(failure, None)),
+            _ => Err(FleetError::CutShort { cause: format!("holder {} stopped responding", self.holder) }),
+        }
     }
 }
 
@@ -338,8 +385,8 @@ async fn answer(fleet: Fleet, peer: PeerId, stream: impl AsyncRead + AsyncWrite)
     drop(fleet);
     let saying = async {
         let mut found = match begun {
-            Ok(Begun { found, stale, .. }) => {
-                send(&mut writer, &Reply::Begun(stale).encode()).await?;
+            Ok(Begun { found, source }) => {
+                send(&mut writer, &Reply::Begun(source.stale).encode()).await?;
                 found
             }
             Err(error) => return send(&mut writer, &Reply::Failed(failure(error)).encode()).await,
@@ -370,53 +417,6 @@ async fn answer(fleet: Fleet, peer: PeerId, stream: impl AsyncRead + AsyncWrite)
         _ = reader.read(&mut nothing) => return Ok(()),
     }
     writer.close().await
-}
-
-fn find(database: &Database, question: Question) -> Result<Found, FleetError> {
-    Ok(match question {
-        Question::List(list) => {
-            let found = database.list_stream(list).map_err(of_read)?;
-            found.map(|item| item.map(Piece::Item).map_err(cut_short)).boxed()
-        }
-        Question::Siblings(key) => {
-            let found = database.siblings(&key).map_err(of_read)?;
-            stream::iter(found.into_iter().map(|entry| Ok(Piece::Item(ListItem::Entry(entry))))).boxed()
-        }
-        Question::Watch(watch) => {
-            let found = database.watch(watch).map_err(|error| match error {
-                WatchError::TooOld { .. } => FleetError::TooOld,
-                WatchError::Read(error) => of_read(error),
-                error => FleetError::Refused(Refusal::Busy { cause: error.to_string() }),
-            })?;
-            let next = async |mut found: WatchStream| loop {
-                match timeout(TOKEN_INTERVAL, found.next()).await {
-                    Ok(event) => return Some((event?.map(Piece::Event).map_err(cut_short), found)),
-                    // The last one may soon be too old, though nothing was told.
-                    Err(_) => {
-                        if let Some(token) = found.token() {
-                            return Some((Ok(Piece::Token(token)), found));
-                        }
-                    }
-                }
-            };
-            let begun = stream::iter(found.token().map(|token| Ok(Piece::Token(token))));
-            begun.chain(stream::unfold(found, next)).boxed()
-        }
-    })
-}
-
-fn cut_short(error: impl std::error::Error) -> FleetError {
-    FleetError::CutShort { cause: error.to_string() }
-}
-
-/// Why a reading does not begin.
-fn of_read(error: ReadError) -> FleetError {
-    match error {
-        // Let go of between the look and the read.
-        ReadError::Closed | ReadError::Dropped | ReadError::Reopened => FleetError::NotReady,
-        ReadError::TooManyStreams { .. } => FleetError::Refused(Refusal::Busy { cause: error.to_string() }),
-        error => cut_short(error),
-    }
 }
 
 fn failure(error: FleetError) -> Failure {
@@ -456,7 +456,7 @@ mod tests {
         let fleet =
             Fleet { commands, lost: Arc::default(), room: Arc::default(), me: member(0), readings: Arc::clone(&readings) };
         let driver = tokio::spawn(async move {
-            while let Some(Command::Serving(_, reply)) = asked.recv().await {
+            while let Some(Command::Readable(_, _, reply)) = asked.recv().await {
                 drop(reply.send(Ok(Serving::There(vec![member(1)]))));
             }
         });

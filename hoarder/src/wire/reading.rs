@@ -6,8 +6,10 @@ use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
 use crdt::limits::{MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_UINT, MAX_VALUE_BYTES};
 use crdt::{DatabaseName, Dot, Expiry, Key, Order, Prefix, Stamp};
-use kvdb::limits::{MAX_PATTERN_BYTES, MAX_PATTERNS};
-use kvdb::{Entry, ListItem, ListOptions, Patterns, WatchChange, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken};
+use kvdb::limits::{MAX_CURSOR_WRITERS, MAX_PATTERN_BYTES, MAX_PATTERNS};
+use kvdb::{
+    Entry, ListItem, ListOptions, Patterns, WatchChange, WatchCursor, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken,
+};
 
 use super::payload::{dot, expiry, key, optional_dot, write_optional_dot};
 use super::{WireError, fields, flag, open};
@@ -15,6 +17,8 @@ use crate::limits::MAX_REASON_BYTES;
 
 /// Longest token of a watch, as text.
 const MAX_TOKEN_BYTES: usize = 256;
+/// Longest cursor of a watch, as text: a token and two lists of dots.
+const MAX_CURSOR_BYTES: usize = MAX_TOKEN_BYTES + 2 * MAX_CURSOR_WRITERS * 64;
 
 /// What is to be read.
 #[derive(Debug, Clone, PartialEq)]
@@ -22,6 +26,8 @@ pub(crate) enum Question {
     List(ListOptions),
     Siblings(Key),
     Watch(WatchOptions),
+    /// A watch that also wants [`Piece::Cursor`], with the cursor of its starting token if known. Needs protocol 2.
+    PortableWatch(WatchOptions, Option<WatchCursor>),
 }
 
 /// What the one who reads asks a holder.
@@ -44,6 +50,8 @@ pub(crate) enum Piece {
     Event(WatchEvent),
     /// How far a watch has come while there was nothing to tell.
     Token(WatchToken),
+    /// The portable form of the token that the following pieces carry.
+    Cursor(WatchCursor),
 }
 
 /// Why a reading did not begin, or ended early.
@@ -101,6 +109,7 @@ impl Ask {
             Question::List(_) => (0, 8),
             Question::Siblings(_) => (1, 1),
             Question::Watch(_) => (2, 3),
+            Question::PortableWatch(..) => (3, 4),
         };
         let mut writer = Writer::default();
         writer
@@ -126,7 +135,7 @@ impl Ask {
                 }
             }
             Question::Siblings(key) => drop(writer.text(key.as_str())),
-            Question::Watch(watch) => {
+            Question::Watch(watch) | Question::PortableWatch(watch, _) => {
                 let from = match watch.from {
                     WatchFrom::Now => String::new(),
                     WatchFrom::List => "list".to_owned(),
@@ -134,6 +143,9 @@ impl Ask {
                 };
                 writer.text(watch.prefix.as_str()).text(&from).uint(u64::from(watch.keys_only));
             }
+        }
+        if let Question::PortableWatch(_, cursor) = &self.question {
+            writer.text(&shown(cursor.as_ref()));
         }
         writer.into_bytes()
     }
@@ -155,19 +167,27 @@ impl Ask {
             }
             2 => {
                 fields(count, 10)?;
-                let prefix = prefix(&mut reader)?;
-                let from = match text(&mut reader, "a token", MAX_TOKEN_BYTES)?.as_str() {
-                    "" => WatchFrom::Now,
-                    "list" => WatchFrom::List,
-                    token => WatchFrom::Token(token.parse().map_err(|_| WireError::Value { what: "a token" })?),
-                };
-                Question::Watch(WatchOptions { prefix, from, keys_only: flag(&mut reader, "keys only")? })
+                Question::Watch(watch(&mut reader)?)
+            }
+            3 => {
+                fields(count, 11)?;
+                Question::PortableWatch(watch(&mut reader)?, optional(&mut reader, "a cursor", MAX_CURSOR_BYTES)?)
             }
             kind => return Err(WireError::UnknownKind { kind }),
         };
         reader.finish()?;
         Ok(Self { database, stale, confirmed, at, patience, question })
     }
+}
+
+fn watch(reader: &mut Reader) -> Result<WatchOptions, WireError> {
+    let prefix = prefix(reader)?;
+    let from = match text(reader, "a token", MAX_TOKEN_BYTES)?.as_str() {
+        "" => WatchFrom::Now,
+        "list" => WatchFrom::List,
+        token => WatchFrom::Token(token.parse().map_err(|_| WireError::Value { what: "a token" })?),
+    };
+    Ok(WatchOptions { prefix, from, keys_only: flag(reader, "keys only")? })
 }
 
 fn list(reader: &mut Reader) -> Result<ListOptions, WireError> {
@@ -218,6 +238,7 @@ impl Reply {
                 }
             }
             Self::Piece(Piece::Token(token)) => drop(writer.array(2).uint(9).text(&token.to_string())),
+            Self::Piece(Piece::Cursor(cursor)) => drop(writer.array(2).uint(10).text(&cursor.to_string())),
             Self::Failed(failure) => {
                 let (kind, words) = match failure {
                     Failure::NotReady => (0, ""),
@@ -282,6 +303,10 @@ impl Reply {
                 let token = token(&mut reader)?.ok_or(WireError::Value { what: "a token" })?;
                 Self::Piece(Piece::Token(token))
             }
+            10 => {
+                let cursor = optional(&mut reader, "a cursor", MAX_CURSOR_BYTES)?.ok_or(WireError::Value { what: "a cursor" })?;
+                Self::Piece(Piece::Cursor(cursor))
+            }
             kind => return Err(WireError::UnknownKind { kind }),
         };
         reader.finish()?;
@@ -340,6 +365,8 @@ mod tests {
             watch(WatchFrom::List),
             watch(token("0")),
             watch(token(&seen)),
+            Question::PortableWatch(WatchOptions::new(Prefix::root()), None),
+            Question::PortableWatch(WatchOptions::new(Prefix::root()), Some(format!("{seen}@_{DOT}").parse().unwrap())),
         ];
         let ask = |question| {
             let (database, at, patience) = ("d".parse().unwrap(), Some(DOT), Duration::from_millis(5));
@@ -365,6 +392,7 @@ mod tests {
             event(WatchChange::Listed, Some("0")),
             event(WatchChange::Reset, None),
             Piece::Token("0".parse().unwrap()),
+            Piece::Cursor(format!("0@{DOT}_{DOT}").parse().unwrap()),
         ];
         let words = || "w".repeat(MAX_REASON_BYTES);
         let failures = [Failure::NotReady, Failure::Behind, Failure::NoDatabase, Failure::TooOld];

@@ -108,7 +108,7 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
     let missing = reader.list(&"none".parse().unwrap(), ListOptions::new(Prefix::root()), ReadOptions::default()).await;
     assert_eq!(missing.unwrap_err(), FleetError::NoDatabase);
 
-    // A watch goes on from its token, and from no other; it ends with an error when its holder goes.
+    // A watch goes on from its token, and from no other; it moves on when its holder goes.
     let from = async |token: WatchToken| {
         let watch = WatchOptions::new(Prefix::parse("/w").unwrap()).from(WatchFrom::Token(token));
         match reader.watch(&name, watch, ReadOptions::default()).await {
@@ -125,12 +125,12 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
     let server = members.iter().find(|member| member.node.peer_id() == watch.served_by()).unwrap();
     fleet(server).close().await;
     server.node.close().await.unwrap();
-    let end = tokio::time::timeout(Duration::from_secs(120), watch.collect::<Vec<_>>()).await.unwrap();
-    assert!(matches!(end[..], [Err(FleetError::CutShort { .. })]), "{end:?}");
-    // The other one may have merged the same in another order.
-    match until("an answer", async || from(token).await).await {
-        Ok(mut watch) => assert_eq!(put(&mut watch).await.0, key("/w/2")),
-        Err(error) => assert_eq!(error, FleetError::TooOld),
-    }
+    write(&members[outside], &name, Op::put(key("/w/3"), "three"), Durability::Local).await.unwrap();
+    assert_eq!(put(&mut watch).await.0, key("/w/3"));
+    assert_ne!(watch.served_by(), server.node.peer_id());
+    let mut resumed = until("a watch", async || from(token).await).await.unwrap();
+    assert_eq!(put(&mut resumed).await.0, key("/w/2"));
     close(&members).await;
+    let end = tokio::time::timeout(Duration::from_secs(120), watch.collect::<Vec<_>>()).await.unwrap();
+    assert!(matches!(end.last(), Some(Err(FleetError::CutShort { .. }))), "{end:?}");
 }

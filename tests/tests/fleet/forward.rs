@@ -92,7 +92,7 @@ impl Watching {
 }
 
 #[test]
-fn a_watch_through_another_node_follows_and_never_goes_on_in_silence_elsewhere() {
+fn forwarded_event_stream_and_its_tokens_survive_the_holder() {
     let mut fleet = Fleet::start(3, 2, STILL);
     let (at, holders) = outsider(&fleet);
     fill(&fleet, at, 3);
@@ -109,18 +109,16 @@ fn a_watch_through_another_node_follows_and_never_goes_on_in_silence_elsewhere()
     assert!(watch.until("data: ").unwrap().contains("/live"));
     let token = watch.until("id: ").unwrap();
     assert!(token.ends_with(&format!("@{}", fleet.ids[served_by])), "{token}");
-    // The token is good with the one who gave it.
-    let good = Watching::start(port, path, &format!("Last-Event-ID: {token}\r\n"));
-    drop(good);
     fleet.nodes[served_by].kill();
-    assert_eq!(watch.until("event: put"), None, "it has ended");
-    // Another one's log has another order: who resumes is told to list again.
-    let reset = wait_for("another holder", || {
-        let mut again = Watching::start(port, "/v1/databases/demo/watch", &format!("Last-Event-ID: {token}\r\n"));
-        let status = again.until("HTTP/1.0 ")?;
-        (status == "200 OK").then(|| again.until("event: "))
-    });
-    assert_eq!(reset.as_deref(), Some("reset"));
+    wait_for("a put", || fleet.put(at, "/later", "2", "?durability=local").filter(|answer| answer.status == 200));
+    let resumed = |token: &str| Watching::start(port, path, &format!("Last-Event-ID: {token}\r\n"));
+    // The form of earlier releases, which names no writers.
+    let bare = format!("{}@{}", token.split('@').next().unwrap(), fleet.ids[served_by]);
+    for mut watch in [watch, resumed(&token), resumed(&bare)] {
+        assert!(watch.until("data: ").unwrap().contains("/later"));
+    }
+    let token = format!("1-{}-1-00000000000000ff@{}", "7".repeat(32), fleet.ids[served_by]);
+    assert_eq!(resumed(&token).until("event: ").as_deref(), Some("reset"));
     let query = format!("/v1/databases/demo/watch?from={}", token.replace('@', "%40"));
     let refused = wait_for("an answer", || request(port, "GET", &query, "", &[]).filter(|answer| answer.status != 503));
     assert_eq!((refused.status, refused.code().as_str()), (410, "too_old"));

@@ -7,6 +7,7 @@ mod opening;
 mod operator;
 mod quorums;
 mod reach;
+mod readers;
 mod recovery;
 mod releases;
 mod restarts;

@@ -113,7 +113,7 @@ impl Watch {
                     *told = Told::default();
                 }
                 told.keys.extend(event["key"].as_str().map(str::to_owned));
-                if let Some((_, by)) = event["token"].as_str().and_then(|token| token.split_once('@')) {
+                if let Some((_, by)) = event["token"].as_str().and_then(|token| token.rsplit_once('@')) {
                     told.by = Some(by.to_owned());
                 }
             }

@@ -11,7 +11,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use axum::response::Response;
 use bytes::Bytes;
 use futures::StreamExt as _;
-use hoarder::PeerId;
+use hoarder::limits::LISTING_GRACE;
+use hoarder::{Fleet, PeerId};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kvdb::net::{Stream, Streams};
@@ -22,6 +23,7 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::super::app::{App, Call};
 use super::super::stall::{Impatient, patience};
+use super::super::watch::LAST_EVENT_ID;
 use super::Member;
 use super::figures::{Counted, Counters};
 use crate::limits::{FORWARD_HEAD_TIMEOUT, FORWARD_SILENCE, MAX_FORWARDED, MAX_HEAD_BYTES, MAX_MEMBER_REQUESTS, MAX_WAIT_MS};
@@ -32,12 +34,13 @@ const PROTOCOL: &str = "/kvdb/fleet-http/1";
 /// In the answer of one who does not serve the database: who does.
 pub(super) const HOLDERS: &str = "kvdb-holders";
 /// Headers of a client's request that mean something to a read.
-const REQUEST_HEADERS: [HeaderName; 2] = [header::IF_NONE_MATCH, HeaderName::from_static("last-event-id")];
+const REQUEST_HEADERS: [HeaderName; 2] = [header::IF_NONE_MATCH, LAST_EVENT_ID];
 /// Headers of an answer that concern one connection only.
 const CONNECTION_HEADERS: [HeaderName; 3] = [header::CONNECTION, header::TRANSFER_ENCODING, header::DATE];
 
 /// Passes requests on, and takes those of others.
 pub(super) struct Forwarder {
+    fleet: Fleet,
     streams: Streams,
     places: Arc<Semaphore>,
 }
@@ -54,8 +57,8 @@ pub(super) enum Passed {
 }
 
 impl Forwarder {
-    pub(super) fn new(streams: Streams) -> Self {
-        Self { streams, places: Arc::new(Semaphore::new(MAX_FORWARDED)) }
+    pub(super) fn new(fleet: Fleet, streams: Streams) -> Self {
+        Self { fleet, streams, places: Arc::new(Semaphore::new(MAX_FORWARDED)) }
     }
 
     /// Serves what other members pass on, until the node closes.
@@ -68,19 +71,12 @@ impl Forwarder {
         let places = Arc::new(Semaphore::new(MAX_MEMBER_REQUESTS));
         tokio::spawn(async move {
             while let Some((peer, stream)) = incoming.next().await {
-                let known = member.fleet().look(move |fleet, _| fleet.membership().is_member(&peer)).await;
-                if known != Ok(true) {
-                    member.counters().count(Counted::Stranger);
-                    tracing::warn!(%peer, "a request of somebody who is not in the fleet");
-                    continue;
+                // Nothing is awaited here: libp2p-stream drops inbound streams while one waits to be accepted.
+                match Arc::clone(&places).try_acquire_owned() {
+                    Ok(place) => drop(tokio::spawn(admit(peer, stream, app.clone(), member.clone(), place))),
+                    // The sender tries another holder.
+                    Err(_) => member.counters().count(Counted::Overload),
                 }
-                // Without a place it is dropped: whoever asks tries another holder.
-                let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-                    member.counters().count(Counted::Overload);
-                    continue;
-                };
-                member.counters().count(Counted::Taken);
-                tokio::spawn(serve(stream, app.clone(), place));
             }
         });
     }
@@ -112,7 +108,7 @@ impl Forwarder {
             head.headers.remove(name);
         }
         let kind = Kind::of(&head.headers);
-        Passed::Answer(Response::from_parts(head, relay(body, kind, place)))
+        Passed::Answer(Response::from_parts(head, relay(body, kind, self.fleet.clone(), peer, place)))
     }
 
     async fn exchange(&self, peer: PeerId, call: &Call, body: Body) -> Result<Response<hyper::body::Incoming>, String> {
@@ -175,17 +171,33 @@ impl Kind {
 }
 
 /// The body of an answer, at the pace of the client.
-fn relay(body: hyper::body::Incoming, kind: Kind, place: OwnedSemaphorePermit) -> Body {
+fn relay(body: hyper::body::Incoming, kind: Kind, fleet: Fleet, peer: PeerId, place: OwnedSemaphorePermit) -> Body {
     let data = Body::new(body).into_data_stream();
-    Body::from_stream(futures::stream::unfold(Some((data, place)), move |state| async move {
-        let (mut data, place) = state?;
-        match timeout(FORWARD_SILENCE, data.next()).await {
+    Body::from_stream(futures::stream::unfold(Some((data, fleet, place)), move |state| async move {
+        let (mut data, fleet, place) = state?;
+        let next = tokio::select! {
+            biased;
+            next = timeout(FORWARD_SILENCE, data.next()) => next,
+            () = fleet.unresponsive_for(peer, LISTING_GRACE) => return Some((kind.last_words("it stopped responding"), None)),
+        };
+        match next {
             Ok(None) => None,
-            Ok(Some(Ok(chunk))) => Some((Ok(chunk), Some((data, place)))),
+            Ok(Some(Ok(chunk))) => Some((Ok(chunk), Some((data, fleet, place)))),
             Ok(Some(Err(error))) => Some((kind.last_words(&error.to_string()), None)),
             Err(_) => Some((kind.last_words("it was silent for too long"), None)),
         }
     }))
+}
+
+/// Serves a stream if it comes from a member.
+async fn admit(peer: PeerId, stream: Stream, app: App, member: Member, place: OwnedSemaphorePermit) {
+    if member.fleet().look(move |fleet, _| fleet.membership().is_member(&peer)).await == Ok(true) {
+        member.counters().count(Counted::Taken);
+        serve(stream, app, place).await;
+    } else {
+        member.counters().count(Counted::Stranger);
+        tracing::warn!(%peer, "a request of somebody who is not in the fleet");
+    }
 }
 
 /// Answers the one request of a stream.
@@ -237,7 +249,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let network = Some(NetworkOptions { listen: Vec::new(), ..NetworkOptions::default() });
         let node = Node::open(NodeOptions { network, ..NodeOptions::new(dir.path()) }).await.unwrap();
-        let forwarder = Forwarder::new(node.streams().unwrap());
+        let options = hoarder::controller::Options { members: [node.peer_id()].into(), ..Default::default() };
+        let fleet = Fleet::start(node.clone(), dir.path().to_owned(), options).await.unwrap();
+        let forwarder = Forwarder::new(fleet.clone(), node.streams().unwrap());
         let (method, target, query) = (Method::GET, "/".parse().unwrap(), Query::parse(None).unwrap());
         let call = Call { method, target, query, headers: HeaderMap::new(), body: Upload::new(Body::empty()) };
         let (nobody, counters) = (PeerId::random(), Counters::default());
@@ -248,6 +262,7 @@ mod tests {
         let last = Arc::clone(&forwarder.places).try_acquire_owned().unwrap();
         assert!(matches!(forwarder.pass_on(nobody, &call, &counters).await, Passed::Full(MAX_FORWARDED)));
         drop((under_way, last));
+        fleet.close().await;
         node.close().await.unwrap();
     }
 }

@@ -10,6 +10,7 @@ mod figures;
 mod forward;
 mod read;
 mod recovery;
+mod watch;
 mod write;
 
 use std::sync::Arc;
@@ -60,7 +61,7 @@ pub(super) enum Asker {
 impl Member {
     /// Serves this member; `None` without a network.
     pub(super) fn new(fleet: Fleet, node: &Node, config: &FleetConfig, defaults: DatabaseDefaults) -> Option<Self> {
-        let forwarder = forward::Forwarder::new(node.streams()?);
+        let forwarder = forward::Forwarder::new(fleet.clone(), node.streams()?);
         let (me, holders, deadline) = (node.peer_id(), config.holders, config.deadline);
         let dead_after = config.options.membership.dead_after;
         let counters = figures::Counters::default();

@@ -11,38 +11,29 @@ use tokio::time::timeout;
 
 use super::super::app::{App, Call};
 use super::super::keys;
-use super::super::route::{KeyMethod, Route};
+use super::super::route::Route;
 use super::super::terms::at;
+use super::super::watch::watch_until;
+use super::figures::Counted;
 use super::forward::{self, HOLDERS, Passed};
 use super::write::deadline;
-use super::{Asker, Member, SERVED_BY};
+use super::{Asker, Member, SERVED_BY, watch};
 use crate::limits::{FORWARD_AGAIN, MAX_FORWARDS};
 use crate::problem::{Code, Problem};
 
 /// The header of an answer of one who was not ready just then.
 const STALE: &str = "kvdb-stale";
 
-/// Where a database is served, as this node sees it.
-enum Seat {
-    Here(Database),
-    /// Nobody is heard of that is ready; this node was, on what it has. These may only be silent.
-    Stale(Database, Vec<PeerId>),
-    /// The ready holders, in the order in which they are asked.
-    There(Vec<PeerId>),
+/// Treats "no holder is ready" as an empty list of holders, since the caller may wait for one.
+fn located(name: &DatabaseName, serving: Result<Serving, FleetError>) -> Result<Serving, Problem> {
+    match serving {
+        Err(FleetError::NotReady) => Ok(Serving::There(Vec::new())),
+        Err(FleetError::NoDatabase) => Err(no_database(name)),
+        serving => Ok(serving?),
+    }
 }
 
 impl Member {
-    async fn seat(&self, name: &DatabaseName) -> Result<Seat, Problem> {
-        match self.fleet().serving(name).await {
-            Ok(Serving::Here(database)) => Ok(Seat::Here(database)),
-            Ok(Serving::Stale(database, silent)) => Ok(Seat::Stale(database, silent)),
-            Ok(Serving::There(holders)) => Ok(Seat::There(holders)),
-            Err(FleetError::NotReady) => Ok(Seat::There(Vec::new())),
-            Err(FleetError::NoDatabase) => Err(no_database(name)),
-            Err(error) => Err(error.into()),
-        }
-    }
-
     /// The database, if this node serves it.
     ///
     /// # Errors
@@ -59,14 +50,14 @@ pub(super) fn no_database(name: &DatabaseName) -> Problem {
 
 /// The database, which must be served here.
 pub(super) async fn held_here(member: &Member, name: &DatabaseName) -> Result<Database, Problem> {
-    match member.seat(name).await? {
-        Seat::Here(database) => Ok(database),
-        Seat::There(holders) => {
+    match located(name, member.fleet().serving(name).await)? {
+        Serving::Here(database) => Ok(database),
+        Serving::There(holders) => {
             let holders: Vec<String> = holders.iter().map(ToString::to_string).collect();
             let held = if holders.is_empty() { "by nobody just now".to_owned() } else { format!("by {}", holders.join(", ")) };
             Err(Problem::new(Code::NotHeldHere, format!("this is done at a holder of {name}, which is held {held}")))
         }
-        Seat::Stale(..) => Err(Problem::new(Code::NotReady, format!("this node is no ready holder of {name} just now"))),
+        Serving::Stale(..) => Err(Problem::new(Code::NotReady, format!("this node is no ready holder of {name} just now"))),
     }
 }
 
@@ -84,55 +75,88 @@ pub(super) async fn read(
         let database = held_here(member, name).await?;
         return app.local(route, Some(database), call).await;
     }
-    let lenient = call.query.take_flag("stale")?;
     let confirmed = call.query.take_flag("confirmed")?;
-    let is_get = matches!(route, Route::Key(_, KeyMethod::Get | KeyMethod::Head, _));
-    if confirmed && !is_get {
-        return Err(Problem::new(Code::BadRequest, "confirmed= is for reads of one key"));
-    }
-    let patience = deadline(&call.headers, &mut call.query)?.unwrap_or(member.0.deadline);
-    let end = Instant::now() + patience;
-    let late = || Problem::new(Code::NotReady, format!("no ready holder of {name} was reached within {patience:?}"));
-    loop {
-        let seat = timeout(end.saturating_duration_since(Instant::now()), member.seat(name)).await;
-        let holders = match seat.map_err(|_| late())?? {
-            Seat::Here(database) if !confirmed => {
-                let looked = Instant::now();
-                match app.local(route.clone(), Some(database), call.clone()).await {
-                    // Let go of between the look and the read.
-                    Err(problem) if problem.code == Code::Closed && Instant::now() < end => Vec::new(),
-                    answered => {
-                        // After a pause in between what was read may be old.
-                        if looked.elapsed() < member.0.dead_after || member.served(name).await?.is_some() {
-                            return answered;
-                        }
-                        Vec::new()
+    let stale = call.query.take_flag("stale")? && !confirmed;
+    let deadline = deadline(&call.headers, &mut call.query)?.unwrap_or(member.0.deadline);
+    let options = ReadOptions { stale, confirmed, at: None, deadline };
+    let read = Read { app: app.clone(), member: member.clone(), name: name.clone(), route, call, asker, options };
+    let response = read.answer().await?;
+    Ok(if matches!(read.route, Route::Watch(_)) { watch::with_failover(read, response) } else { response })
+}
+
+/// A read request, which may be repeated.
+pub(super) struct Read {
+    pub(super) app: App,
+    pub(super) member: Member,
+    pub(super) name: DatabaseName,
+    pub(super) call: Call,
+    pub(super) options: ReadOptions,
+    route: Route,
+    asker: Asker,
+}
+
+impl Read {
+    /// Serves the read here or at another holder, retrying until the deadline.
+    pub(super) async fn answer(&self) -> Result<Response, Problem> {
+        let Self { member, name, call, options, .. } = self;
+        let end = Instant::now() + options.deadline;
+        let left =
+            || Some(end.saturating_duration_since(Instant::now())).filter(|left| !left.is_zero()).ok_or_else(|| self.late());
+        loop {
+            let holders = match self.locate(left()?).await? {
+                Serving::Here(database) => {
+                    let located_at = Instant::now();
+                    match self.local(database).await {
+                        // Handed off in the meantime.
+                        Err(problem) if problem.code == Code::Closed => {}
+                        // After a pause of this process, other holders may have taken over.
+                        _ if located_at.elapsed() >= member.0.dead_after && member.served(name).await?.is_none() => {}
+                        answered => return answered,
                     }
+                    Vec::new()
                 }
+                Serving::Stale(database, _) if options.stale => return Ok(with(self.local(database).await?, STALE, "true")),
+                Serving::There(holders) | Serving::Stale(_, holders) => holders,
+            };
+            if self.asker == Asker::Member {
+                return Ok(stale_view(name, &holders));
             }
-            Seat::Stale(database, _) if lenient && !confirmed => {
-                let answered = app.local(route.clone(), Some(database), call.clone()).await;
-                return answered.map(|response| with(response, STALE, "true"));
+            // A plain read at a dot is forwarded as it is: the holder responds after `wait`, whereas `Fleet::get` retries until its
+            // deadline.
+            let waits = call.query.peek("at").is_some() && !options.stale && !options.confirmed;
+            if !waits && let Route::Key(_, _, text) = &self.route {
+                return get(member, name, text.clone(), call.clone(), ReadOptions { deadline: left()?, ..*options }).await;
             }
-            Seat::There(holders) | Seat::Stale(_, holders) => holders,
-            Seat::Here(_) => Vec::new(),
+            if let Some(response) = pass_on(member, holders, call, end).await? {
+                return Ok(response);
+            }
+            tokio::time::sleep(FORWARD_AGAIN.min(left()?)).await;
+        }
+    }
+
+    async fn locate(&self, deadline: Duration) -> Result<Serving, Problem> {
+        let fleet = self.member.fleet();
+        // A wait names the write it needs, so a quorum check adds nothing.
+        let serving = if matches!(self.route, Route::Wait(_)) {
+            timeout(deadline, fleet.serving(&self.name)).await
+        } else {
+            timeout(deadline, fleet.readable(&self.name, ReadOptions { deadline, ..self.options })).await
         };
-        if asker == Asker::Member {
-            return Ok(stale_view(name, &holders));
+        located(&self.name, serving.map_err(|_| self.late())?)
+    }
+
+    async fn local(&self, database: Database) -> Result<Response, Problem> {
+        if matches!(self.route, Route::Watch(_)) && !self.options.stale {
+            let cut_off = Box::pin(self.member.fleet().cut_off(&self.name));
+            return watch_until(&self.app, database, self.call.clone(), Some(cut_off)).await;
         }
-        // What waits for a write is passed on: the holder answers once it has waited, while a call of the fleet goes on until its
-        // deadline. But only such a call compares, or falls back to a copy that is not ready.
-        let waits = call.query.peek("at").is_some() && !lenient && !confirmed;
-        if !waits && let Route::Key(_, _, text) = route {
-            return get(member, name, text, call, ReadOptions { stale: lenient, confirmed, at: None, deadline: patience }).await;
-        }
-        if let Some(response) = pass_on(member, holders, &call, end).await? {
-            return Ok(response);
-        }
-        if Instant::now() >= end {
-            return Err(late());
-        }
-        tokio::time::sleep(FORWARD_AGAIN).await;
+        self.app.local(self.route.clone(), Some(database), self.call.clone()).await
+    }
+
+    fn late(&self) -> Problem {
+        let Self { name, options: ReadOptions { deadline, stale, .. }, .. } = self;
+        let advice = if *stale { "" } else { ", or none had a read quorum; a stale read needs no quorum" };
+        Problem::new(Code::NotReady, format!("no ready holder of {name} was reached within {deadline:?}{advice}"))
     }
 }
 
@@ -164,9 +188,10 @@ fn with(mut response: Response, name: &'static str, value: &str) -> Response {
 }
 
 /// Asks one holder after the other, and those whom they name. Reads may be repeated, so any failure before the answer leads on;
-/// one that hangs costs its share of the time that is left.
+/// an unresponsive holder is skipped, and a slow one gets its share of the remaining time.
 async fn pass_on(member: &Member, holders: Vec<PeerId>, call: &Call, end: Instant) -> Result<Option<Response>, Problem> {
     let mut tried = BTreeSet::from([member.0.me]);
+    let known = holders.clone();
     let mut holders = std::collections::VecDeque::from(holders);
     while let Some(peer) = holders.pop_front() {
         if tried.len() > MAX_FORWARDS || !tried.insert(peer) {
@@ -174,7 +199,14 @@ async fn pass_on(member: &Member, holders: Vec<PeerId>, call: &Call, end: Instan
         }
         let others = u32::try_from(holders.len()).unwrap_or(u32::MAX);
         let share = end.saturating_duration_since(Instant::now()) / others.saturating_add(1) + forward::waits(call);
-        let passed = timeout(share, member.0.forwarder.pass_on(peer, call, member.counters())).await;
+        let passed = tokio::select! {
+            biased;
+            passed = timeout(share, member.0.forwarder.pass_on(peer, call, member.counters())) => passed,
+            () = member.fleet().failover_due(peer, &known) => {
+                member.counters().count(Counted::Missed);
+                continue;
+            }
+        };
         match passed.unwrap_or(Passed::Missed) {
             Passed::Answer(response) => return Ok(Some(response)),
             // It knows better than this node, or is about to let go.
