@@ -1,5 +1,6 @@
 //! The scenarios that come with the program, and those in files.
 
+use crate::fleet::Directives;
 use crate::random::Random;
 use crate::scenario::{FleetSpec, Scenario, Topology};
 use crate::script::Script;
@@ -13,6 +14,8 @@ macro_rules! built_in {
 
 built_in! {
     "chaos" "swarm" "swarm-fleet" "chaos-fleet" "fleet-calm" "fleet-fewer" "fleet-more" "fleet-half" "fleet-grows" "fleet-split" "fleet-joiner" "fleet-late" "fleet-empty" "fleet-retry" "fleet-race" "situation_01" "situation_02" "situation_03" "situation_04" "situation_05" "situation_06" "situation_07" "situation_08" "situation_09" "situation_10" "situation_11" "situation_12" "situation_13" "situation_14" "situation_15" "calm" "wide" "announced" "scale" "compaction" "mutation-hunt" "crowd" "retries" "gossip" "conditions" "upkeep" "snapshots" "joins" "expiry" "hostile" "strangers" "reads" "broad" "c03" "c04" "c05" "c09" "r02" "r21"
+    "failover-kill" "failover-freeze" "failover-cut" "failover-restart" "failover-wan" "failover-third"
+    "quorum-recency" "quorum-changes" "quorum-two-winners" "quorum-lease"
     "c06" "c08" "c10" "d01" "d02" "d05" "d06" "d13"
     "d14" "d18" "d19" "d20" "d22" "g05" "g06" "m01"
     "m06" "m07" "m08" "m09" "m10" "r01" "r09" "r18"
@@ -62,6 +65,13 @@ fn parse(name: &str, text: &str) -> Result<Scenario, String> {
         let most = hoarder::limits::MAX_HOLDERS;
         return Err(format!("{name}: {members} members with {holders} holders each: members are nodes, and 1 to {most} hold"));
     }
+    let directives = Directives::of(&scenario.script);
+    if let Some(quorum) = directives.quorum.filter(|quorum| !(1..=holders).contains(quorum)) {
+        return Err(format!("{name}: the write quorum is {quorum}; with {holders} holders it must be 1 to {holders}"));
+    }
+    if directives.drill.is_some() && !scenario.swarm {
+        return Err(format!("{name}: each seed draws its own drill; set `swarm = true`"));
+    }
     for kind in scenario.faults.kinds.iter().chain(&scenario.faults.without) {
         if crate::faults::number_of(kind).is_none() {
             return Err(format!("{name}: there is no fault {kind}"));
@@ -84,6 +94,10 @@ pub fn drawn(scenario: &Scenario, seed: u64) -> Scenario {
     }
     // Another stream than the run's own, which begins from the same seed.
     let mut random = Random::new(seed ^ 0x5eed_5a47);
+    if let Some((drill, earliest)) = Directives::of(&scenario.script).drill {
+        drill.draw(earliest, &mut drawn, &mut random);
+        return drawn;
+    }
     if scenario.fleet.members > 0 {
         draw_fleet(&mut drawn, &mut random);
         return drawn;
@@ -110,7 +124,7 @@ pub fn drawn(scenario: &Scenario, seed: u64) -> Scenario {
     drawn
 }
 
-/// Another fleet for each seed: members, strangers, databases, holders, clients, and a few kinds of faults.
+/// Another fleet for each seed: members, strangers, databases, holders, write quorum, clients, and a few kinds of faults.
 fn draw_fleet(drawn: &mut Scenario, random: &mut Random) {
     let members = random.index(6) + 3;
     drawn.nodes = members + if random.below(3) == 0 { random.index(2) + 1 } else { 0 };
@@ -131,7 +145,11 @@ fn draw_fleet(drawn: &mut Scenario, random: &mut Random) {
     fleet.repeat_percent = percent(40);
     fleet.lost_percent = percent(20);
     fleet.databases = random.index(5) + 1;
-    fleet.holders = u8::try_from(random.between(1, 3)).unwrap_or(2);
+    fleet.holders = u8::try_from(random.index(members) + 1).unwrap_or(2);
+    if fleet.holders > hoarder::limits::MAX_HOLDERS {
+        fleet.holders = 3;
+    }
+    drawn.script = format!("{}\nquorum {}\n", drawn.script, random.between(1, fleet.holders.into()));
     fleet.clients = random.index(10) + 1;
     fleet.keys = random.between(2, 60);
     fleet.think_ms = random.between(100, 1_500);
@@ -177,10 +195,21 @@ mod tests {
             ("nodes = 2\n[fleet]\nmembers = 2\nholders = 0", "0 holders"),
             ("nodes = 0", "1 to 1000 nodes"),
             ("[faults]\nkinds = [\"flood\"]", "no fault flood"),
+            ("script = 'quorum 3'", "must be 1 to 2"),
+            ("script = 'drill kill 10'", "swarm = true"),
+            ("script = 'expect plain soon'", "expect plain soon"),
             ("nodez = 2", "nodez"),
         ] {
             assert!(parse("x", text).unwrap_err().contains(says), "{text}");
         }
+    }
+
+    #[test]
+    fn fleet_swarm_draws_every_quorum_for_every_number_of_holders() {
+        let swarm = load("swarm-fleet").unwrap();
+        let pair = |drawn: Scenario| (drawn.fleet.holders, Directives::of(&drawn.script).quorum.unwrap());
+        let pairs: std::collections::BTreeSet<_> = (0..500).map(|seed| pair(drawn(&swarm, seed))).collect();
+        assert_eq!(pairs, (1..=5).flat_map(|holders| (1..=holders).map(move |quorum| (holders, quorum))).collect());
     }
 
     #[test]

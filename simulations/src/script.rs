@@ -30,7 +30,7 @@
 use crdt::{Change, Durability, Key, LocalOp, RequestId};
 use kvdb::engine::machine::Work;
 
-use crate::fleet::FleetAct;
+use crate::fleet::{Directives, FleetAct};
 use crate::node::Sender;
 use crate::observe::{End, NodeId, Observation};
 use crate::time::Time;
@@ -114,8 +114,8 @@ impl Script {
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut script = Self::default();
         for line in text.lines() {
-            let words: Vec<&str> = line.split('#').next().unwrap_or_default().split_whitespace().collect();
-            if !words.is_empty() {
+            let words = words(line);
+            if !words.is_empty() && !Directives::is_directive(&words) {
                 script.line(&words).ok_or_else(|| format!("this line of a script is not understood: {line}"))?;
             }
         }
@@ -154,7 +154,12 @@ impl Script {
     }
 }
 
-fn time(text: &str) -> Option<Time> {
+/// The words of a line, without its comment.
+pub(crate) fn words(line: &str) -> Vec<&str> {
+    line.split('#').next().unwrap_or_default().split_whitespace().collect()
+}
+
+pub(crate) fn time(text: &str) -> Option<Time> {
     let seconds: f64 = text.parse().ok()?;
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a time written by hand; saturates")]
     (seconds >= 0.0).then_some(Time((seconds * 1e6) as u64))
@@ -191,20 +196,23 @@ fn parse_act(words: &[&str]) -> Option<Act> {
 /// Enters the scenario's script into the heap. A script that cannot be read is empty: loading has refused it.
 pub(crate) fn enter(world: &mut World) {
     let script = Script::parse(&world.scenario.script).unwrap_or_default();
-    for (index, (at, _)) in script.acts.iter().enumerate() {
-        world.at(*at, Event::Script(index));
+    // The fleet's timed directives are numbered after the acts.
+    let steps: Vec<Time> = world.fleet.directives.steps.iter().map(|(at, _)| *at).collect();
+    for (index, at) in script.acts.iter().map(|(at, _)| *at).chain(steps).enumerate() {
+        world.at(at, Event::Script(index));
     }
     world.script = script;
 }
 
 /// Does what a line says.
 pub(crate) fn act(world: &mut World, index: usize) {
-    let Some((_, act)) = world.script.acts.get(index).cloned() else { return };
+    let Some((_, act)) = world.script.acts.get(index).cloned() else { return world.fleet_step(index - world.script.acts.len()) };
     let now = world.now;
     let act = world.resolved(act);
     world.note(None, "script", || format!("{act:?}"));
     if let Some(number) = act.fault() {
-        world.observe(&Observation::Fault { number, node: None });
+        let node = if let Act::Freeze(node, _) = act { Some(node) } else { None };
+        world.observe(&Observation::Fault { number, node });
     }
     match act {
         Act::Put(node, key, value) => world.write_scripted(node, key, Change::Put { value: value.into(), expiry: None }),

@@ -29,6 +29,26 @@ fn a_member_that_stands_still_in_the_middle_of_its_good_bye_comes_back() {
     assert!(violation.is_none(), "{violation:?}");
 }
 
+#[test]
+fn service_continues_under_any_single_fault() {
+    for fault in ["kill", "freeze", "cut", "restart"] {
+        check(&format!("failover-{fault}"), 0..6);
+    }
+}
+
+#[test]
+fn liveness_checker_reports_outages_copies_and_flapping() {
+    for (script, says) in [
+        ("quorum 2\nexpect plain 1\n6 down h0\n6 down h1", "did not succeed within"),
+        ("expect no-copy\n6 drain h0", "starts to copy"),
+        ("expect stable\n6 down h0", "flaps"),
+    ] {
+        let scenario = Scenario { script: script.to_owned(), swarm: false, ..load("failover-kill").unwrap() };
+        let violation = run(&scenario, 0, Extras::default()).violation.unwrap();
+        assert!(violation.what.contains(says), "{violation:?}");
+    }
+}
+
 macro_rules! cases {
     ($($name:ident $scenario:literal)*) => {
         $(#[test]
@@ -50,6 +70,12 @@ fn what_takes_a_fleet_to_the_brink_of_its_rules() {
 const SEEDS: u64 = 2;
 
 cases! {
+    default_calls_observe_confirmed_writes "quorum-recency"
+    confirmed_writes_stay_visible_while_quorums_change "quorum-changes"
+    lagging_holder_confirms_no_second_if_absent_put "quorum-two-winners"
+    isolated_holder_stops_reading_when_its_lease_expires "quorum-lease"
+    wan_latency_causes_no_flapping "failover-wan"
+    writes_resume_through_a_third_member "failover-third"
     situation_01_a_confirmed_put_outlives_the_node_that_confirmed_it_and_its_disk "situation_01"
     situation_02_ends_between_commit_and_acknowledgement "situation_02"
     situation_03_hung_holders_and_one_cut_off_one_way "situation_03"

@@ -147,7 +147,7 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let tidy = tidy::Tidy::new(scenario.upkeep.grace_ms);
     let mut all = Checkers::new();
     if scenario.fleet.members > 0 {
-        all.checks.extend(fleet::all());
+        all.checks.extend(fleet::all(scenario));
     }
     let all = all.with(Box::new(expected::Expected(script.end))).with(Box::new(visible));
     vec![Box::new(all.with(Box::new(history)).with(Box::new(tidy)))]

@@ -36,7 +36,7 @@ pub(super) use switched::mutations;
 
 #[cfg(feature = "mutations")]
 mod switched {
-    use crdt::mutation::{Mutation, switch};
+    use crdt::mutation::{Defect, Mutation, switch};
 
     use super::{Failure, MutationArgs};
     use crate::cli::run::many;
@@ -69,6 +69,13 @@ mod switched {
 
     /// Where some are found soonest.
     const FIRST: &[(&str, &str)] = &[
+        ("fleet-read-skips-quorum", "quorum-recency"),
+        ("fleet-write-skips-quorum", "quorum-recency"),
+        ("fleet-quorum-from-holders", "quorum-recency"),
+        ("fleet-lease-never-expires", "quorum-lease"),
+        ("fleet-check-waits-for-all", "failover-freeze"),
+        ("fleet-no-fast-failover", "failover-freeze"),
+        ("fleet-replaces-at-once", "failover-restart"),
         ("fleet-lowered-at-once", "fleet-fewer"),
         ("fleet-unseasoned-counts", "fleet-empty"),
         ("fleet-weaker-retry", "fleet-retry"),
@@ -103,6 +110,40 @@ mod switched {
         ("replica-kept-after-failed-read", "reads"),
     ];
 
+    /// A [`Mutation`] or a [`Defect`].
+    #[derive(Clone, Copy)]
+    enum Bug {
+        Mutation(Mutation),
+        Defect(Defect),
+    }
+
+    impl Bug {
+        fn all() -> impl Iterator<Item = Self> {
+            Mutation::ALL.iter().copied().map(Self::Mutation).chain(Defect::ALL.iter().copied().map(Self::Defect))
+        }
+
+        fn name(self) -> &'static str {
+            match self {
+                Self::Mutation(mutation) => mutation.name(),
+                Self::Defect(defect) => defect.name(),
+            }
+        }
+
+        fn about(self) -> &'static str {
+            match self {
+                Self::Mutation(mutation) => mutation.about(),
+                Self::Defect(defect) => defect.about(),
+            }
+        }
+
+        fn switch(self, on: bool) {
+            match self {
+                Self::Mutation(mutation) => switch(on.then_some(mutation)),
+                Self::Defect(defect) => Defect::switch(on.then_some(defect)),
+            }
+        }
+    }
+
     struct Found {
         scenario: String,
         seeds: u64,
@@ -111,19 +152,18 @@ mod switched {
 
     /// Prints the table; an error when one was missed, or something is found without any.
     pub(in crate::cli) fn mutations(args: &MutationArgs) -> Result<(), Failure> {
-        let unknown = args.only.iter().find(|name| Mutation::named(name).is_none());
-        if let Some(name) = unknown {
-            let names: Vec<&str> = Mutation::ALL.iter().map(|one| one.name()).collect();
+        let names: Vec<&str> = Bug::all().map(Bug::name).collect();
+        if let Some(name) = args.only.iter().find(|name| !names.contains(&name.as_str())) {
             return Err(Failure::Input(format!("there is no mutation {name}; there are {}", names.join(", "))));
         }
-        let chosen = |one: &&Mutation| args.only.is_empty() || args.only.iter().any(|name| name == one.name());
+        let chosen = |one: &Bug| args.only.is_empty() || args.only.iter().any(|name| name == one.name());
         // A panic of mutated code is expected here, and reported in the table.
         std::panic::set_hook(Box::new(|_| {}));
         println!("| mutation | what it breaks | found by | scenario | seeds |\n| --- | --- | --- | --- | ---: |");
         let mut missed = Vec::new();
         let mut spoilt = Vec::new();
-        for mutation in Mutation::ALL.iter().filter(chosen) {
-            match hunt(*mutation, args, &mut spoilt)? {
+        for mutation in Bug::all().filter(chosen) {
+            match hunt(mutation, args, &mut spoilt)? {
                 Some(Found { scenario, seeds, checker }) => {
                     println!("| {} | {} | {checker} | {scenario} | {seeds} |", mutation.name(), mutation.about());
                 }
@@ -144,14 +184,14 @@ mod switched {
 
     /// Tries one fault under each scenario until a checker finds it. What is found must be found because of the fault: a seed
     /// that has something without it too is passed by, and told.
-    fn hunt(mutation: Mutation, args: &MutationArgs, spoilt: &mut Vec<String>) -> Result<Option<Found>, Failure> {
+    fn hunt(mutation: Bug, args: &MutationArgs, spoilt: &mut Vec<String>) -> Result<Option<Found>, Failure> {
         for name in tried(mutation, args) {
             let scenario = scenarios::load(name).map_err(Failure::Input)?;
             let mut next = 0;
             while next < args.seeds {
-                switch(Some(mutation));
+                mutation.switch(true);
                 let report = many(&scenario, next..args.seeds, args.jobs, false);
-                switch(None);
+                mutation.switch(false);
                 let Some((seed, checker, _)) = report.violations.into_iter().next() else { break };
                 let without = many(&scenario, seed..seed + 1, args.jobs, false);
                 match without.violations.first() {
@@ -165,7 +205,7 @@ mod switched {
     }
 
     /// The scenarios under which it is looked for, in this order.
-    fn tried(mutation: Mutation, args: &MutationArgs) -> Vec<&str> {
+    fn tried(mutation: Bug, args: &MutationArgs) -> Vec<&str> {
         if !args.scenario.is_empty() {
             return args.scenario.iter().map(String::as_str).collect();
         }

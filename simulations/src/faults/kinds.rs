@@ -139,7 +139,7 @@ pub const FAULTS: &[Fault] = &[
     fault("moving-partition", Kind::MovingPartition, "a partition whose border moves"),
     fault("leave", Kind::Leave, "a node leaves for ever, and what only it had with it; at most a third do"),
     fault("long-away", Kind::LongAway, "a node is down for several minutes"),
-    of_fleet("holders-change", Kind::Holders, "a database gets another number of holders, while it is in use"),
+    of_fleet("holders-change", Kind::Holders, "a database gets another number of holders or write quorum while in use"),
     of_fleet("farewell", Kind::Farewell, "a member says good-bye, ends, and comes back later"),
     of_fleet("forged-beats", Kind::ForgedBeats, "beats in a member's name: unsigned ones, and those of a start that is no more"),
     of_fleet("whole-power", Kind::WholePower, "the power of all machines fails at once"),

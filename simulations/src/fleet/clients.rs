@@ -6,6 +6,7 @@ use hoarder::controller::{RecordDone, RegistryError};
 use hoarder::wire::{Answer, Code, Operation};
 use hoarder::{Durability, Input};
 
+use super::listing::{self, Version};
 use super::{FleetEvent, FleetSeen, request};
 use crate::observe::NodeId;
 use crate::random::Random;
@@ -23,6 +24,10 @@ const TRIES: u32 = 30;
 const PROBE_AGAIN: Time = Time::secs(2);
 /// How long a call is told to wait.
 const PATIENCE: Time = Time::secs(8);
+/// The pause before a retry in [`hoarder::Fleet`], which pinned clients imitate.
+const RETRY_PAUSE: Time = Time::ms(100);
+/// One read in this many is a `confirmed` read.
+const CONFIRMED_EVERY: u64 = 8;
 
 /// What a client wants.
 #[derive(Debug, Clone)]
@@ -56,6 +61,25 @@ pub(crate) struct FleetClient {
     attempt: Option<Attempt>,
     attempts: u64,
     made: u64,
+    /// A pinned client makes one kind of default call through one member, until the faults end.
+    pinned: Option<Role>,
+    /// The database and winner of the last read, for a later `if-match`.
+    last_read: Option<(usize, Version)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Reader,
+    Writer,
+    ConditionalWriter,
+}
+
+const ROLES: [Role; 3] = [Role::Reader, Role::Writer, Role::ConditionalWriter];
+
+pub(super) fn put_if(key: Key, value: Bytes, condition: Condition) -> LocalOp {
+    let mut op = LocalOp::new(key, Change::Put { value, expiry: None });
+    op.terms = Some(Box::new(Terms { condition: Some(condition), seen: None }));
+    op
 }
 
 #[derive(Debug, Clone)]
@@ -75,9 +99,14 @@ impl World {
             return;
         }
         let members = self.fleet.members.len();
+        let pin = self.fleet.directives.expect.limits_latency();
+        let clients = if pin { members * ROLES.len() } else { clients };
         for id in 0..clients {
-            let left = operations / clients as u64 + u64::from((id as u64) < operations % clients as u64);
-            let client = FleetClient { node: id % members, left, random: random.split(), attempt: None, attempts: 0, made: 0 };
+            let share = operations / clients as u64 + u64::from((id as u64) < operations % clients as u64);
+            let (left, pinned) = if pin { (u64::MAX, ROLES.get(id / members).copied()) } else { (share, None) };
+            let node = id % members;
+            let client =
+                FleetClient { node, left, random: random.split(), attempt: None, attempts: 0, made: 0, pinned, last_read: None };
             self.fleet.clients.push(client);
             let at = Time::ms(start_ms + random.below(think_ms.max(1) * 2));
             self.at(at, Event::Fleet(FleetEvent::Client(id)));
@@ -87,7 +116,8 @@ impl World {
 
     /// Whether some client still has something to ask.
     pub(crate) fn fleet_busy(&self) -> bool {
-        self.fleet.clients.iter().any(|client| client.left > 0 || client.attempt.is_some())
+        let stranded = |client: &FleetClient| client.pinned.is_some() && self.member(client.node).is_none();
+        self.fleet.clients.iter().any(|client| !stranded(client) && (client.left > 0 || client.attempt.is_some()))
     }
 
     pub(crate) fn stop_fleet_clients(&mut self) {
@@ -106,6 +136,9 @@ impl World {
         let fresh = self.fleet.number();
         let Some(client) = self.fleet.clients.get_mut(id) else { return };
         if client.attempt.is_none() {
+            if client.pinned.is_some() && now >= Time::secs(self.scenario.faults.seconds) {
+                client.left = 0;
+            }
             if client.left == 0 {
                 return;
             }
@@ -150,7 +183,11 @@ impl World {
         let operation = match &asked.read {
             Some(key) => {
                 let payload = Bytes::copy_from_slice(key.as_str().as_bytes());
-                Operation::Read { stale: asked.stale, confirmed: false, payload }
+                Operation::Read {
+                    stale: asked.stale,
+                    confirmed: !asked.stale && asked.number.is_multiple_of(CONFIRMED_EVERY),
+                    payload,
+                }
             }
             None => Operation::Write {
                 durability: asked.durability,
@@ -176,7 +213,7 @@ impl World {
             self.count("fleet_gave_up");
             return self.fleet_client(id);
         }
-        client.node = client.random.index(members);
+        client.move_on(members);
         self.count("fleet_retries");
         self.ask_fleet(id);
     }
@@ -202,7 +239,7 @@ impl World {
         let FleetSpec { lost_percent, repeat_percent, think_ms, .. } = self.scenario.fleet;
         let members = self.fleet.members.len();
         let Some(client) = self.fleet.clients.get_mut(id) else { return };
-        if client.random.below(100) < u64::from(lost_percent) {
+        if client.pinned.is_none() && client.random.below(100) < u64::from(lost_percent) {
             return self.count("fleet_answers_lost");
         }
         let Some(attempt) = client.attempt.take_if(|attempt| attempt.number == number) else { return };
@@ -210,17 +247,20 @@ impl World {
         self.observe_fleet(&FleetSeen::Answered { node, asked: &asked, since: attempt.since, code, answer });
         self.mark(number);
         let Some(client) = self.fleet.clients.get_mut(id) else { return };
+        if asked.read.is_some() && code == Code::Done {
+            client.last_read = listing::decode(&answer.payload).into_iter().flatten().next().map(|winner| (asked.name, winner));
+        }
         let mut wait = Time(client.random.exponential(think_ms * 1_000));
-        let repeat = client.random.below(100) < u64::from(repeat_percent);
+        let repeat = client.pinned.is_none() && client.random.below(100) < u64::from(repeat_percent);
         if (code.is_retried() || code == Code::Unconfirmed) && attempt.tries < TRIES {
             if client.random.below(3) == 0 {
-                client.node = client.random.index(members);
+                client.move_on(members);
             }
             client.attempt = Some(Attempt { number: 0, ..attempt });
-            wait = Time::ms(100 + client.random.below(200));
+            wait = RETRY_PAUSE + Time::ms(if client.pinned.is_some() { 0 } else { client.random.below(200) });
         } else if code == Code::Done && asked.read.is_none() && !attempt.again && repeat {
             // A second client with the same request id, elsewhere.
-            client.node = client.random.index(members);
+            client.move_on(members);
             client.attempt = Some(Attempt { number: 0, again: true, tries: 0, ..attempt });
             self.count("fleet_repeats");
         }
@@ -246,7 +286,8 @@ impl World {
         let Some(text) = self.fleet.names.get(name).cloned() else { return };
         let token = self.fleet.number();
         self.fleet.creating.insert(token, name);
-        let (durability, patience) = (Durability::Require(holders), PATIENCE.duration());
+        let quorum = self.fleet.directives.quorum.unwrap_or(holders);
+        let (durability, patience) = (Durability::Require(quorum), PATIENCE.duration());
         self.tell(node, Input::Create { token, name: text, holders, durability, patience });
     }
 
@@ -313,11 +354,21 @@ impl World {
 }
 
 impl FleetClient {
+    fn move_on(&mut self, members: usize) {
+        if self.pinned.is_none() {
+            self.node = self.random.index(members);
+        }
+    }
+
     fn next(&mut self, id: usize, number: u64, spec: &FleetSpec) -> Asked {
         let mut percent = |of: u32| self.random.below(100) < u64::from(of);
-        let (reads, conditional, batch) =
-            (percent(spec.read_percent), percent(spec.conditional_percent), percent(spec.batch_percent));
-        let (stale, local, prefer, weak) = (percent(10), percent(spec.local_percent), percent(spec.prefer_percent), percent(10));
+        let (reads, conditional) = match self.pinned {
+            Some(role) => (role == Role::Reader, role == Role::ConditionalWriter),
+            None => (percent(spec.read_percent), percent(spec.conditional_percent)),
+        };
+        let (batch, list) = (percent(spec.batch_percent), percent(20));
+        let [stale, local, prefer, weak] =
+            [10, spec.local_percent, spec.prefer_percent, 10].map(|of| self.pinned.is_none() && percent(of));
         let name = self.random.index(spec.databases);
         let mut asked = Asked {
             number,
@@ -331,7 +382,11 @@ impl FleetClient {
             stale,
         };
         if reads {
-            asked.read = self.key(spec, true);
+            asked.read = if list {
+                self.random.pick(&["/keys", "/kept", "/once"]).and_then(|path| Key::parse(path).ok())
+            } else {
+                self.key(spec, true)
+            };
             return asked;
         }
         asked.durability = match (local, prefer, weak) {
@@ -340,6 +395,8 @@ impl FleetClient {
             (_, _, true) => Some(Durability::Require(1)),
             _ => None,
         };
+        // Keys below `/once` are never overwritten.
+        self.last_read.take_if(|(of, winner)| *of != name || winner.key.as_str().starts_with("/once/"));
         let count = if batch && !conditional { self.random.between(2, 5) } else { 1 };
         asked.ops = (0..count).filter_map(|at| self.op(id, at, asked.conditional, spec)).collect();
         asked
@@ -353,10 +410,14 @@ impl FleetClient {
     fn op(&mut self, id: usize, at: u64, conditional: bool, spec: &FleetSpec) -> Option<LocalOp> {
         let value = Bytes::from(format!("{id}/{}/{at}", self.made));
         if conditional {
-            let key = Key::parse(&format!("/once/{}", self.random.below(spec.keys.max(1) * 4))).ok()?;
-            let mut op = LocalOp::new(key, Change::Put { value, expiry: None });
-            op.terms = Some(Box::new(Terms { condition: Some(Condition::IfAbsent), seen: None }));
-            return Some(op);
+            if let Some(Version { key, dot, .. }) = self.last_read.take().map(|(_, winner)| winner) {
+                return Some(put_if(key, value, Condition::IfMatch(dot)));
+            }
+            let key = match self.random.below(4) {
+                0 => self.key(spec, false)?,
+                _ => Key::parse(&format!("/once/{}", self.random.below(spec.keys.max(1) * 4))).ok()?,
+            };
+            return Some(put_if(key, value, Condition::IfAbsent));
         }
         let deletes = self.random.below(100) < u64::from(spec.delete_percent);
         let key = self.key(spec, !deletes)?;
@@ -376,7 +437,7 @@ impl Asked {
                 self.number,
                 keys.join(" "),
                 self.durability,
-                if self.conditional { ", if absent" } else { "" }
+                if self.conditional { ", conditional" } else { "" }
             ),
         }
     }

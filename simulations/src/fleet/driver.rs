@@ -123,6 +123,7 @@ impl World {
             accepted: BTreeMap::new(),
             dirty: BTreeSet::new(),
             look_due: false,
+            wake_at: None,
             heard: self.now,
             ready: BTreeSet::new(),
             frozen: BTreeSet::new(),
@@ -170,9 +171,45 @@ impl World {
         }
         let refuses = self.nodes.get(id).and_then(|node| node.process()).is_some_and(|process| process.engine.poison().is_some());
         self.fleet_input(id, Input::Refuses(refuses));
+        self.tick_controller(id);
+        self.after(COLD, Event::Fleet(FleetEvent::Tick(id, incarnation)));
+    }
+
+    fn tick_controller(&mut self, id: NodeId) {
         let wall = self.nodes.get(id).map_or(0, |node| node.clock.read(self.now).0);
         self.fleet_input(id, Input::Tick(wall & (u64::MAX >> 1)));
-        self.after(COLD, Event::Fleet(FleetEvent::Tick(id, incarnation)));
+    }
+
+    /// The controller's next deadline in the world's time.
+    fn member_deadline(&self, id: NodeId) -> Option<Time> {
+        let process = self.nodes.get(id)?.process()?;
+        Some(process.started + Time::from_duration(process.member.as_ref()?.controller.deadline()?))
+    }
+
+    /// Schedules a tick for the controller's deadline, unless an earlier one is scheduled.
+    fn arm_member(&mut self, id: NodeId) {
+        let Some(deadline) = self.member_deadline(id) else { return };
+        let (at, incarnation) = (deadline.max(self.now), self.incarnation(id));
+        if let Some(member) = self.member_mut(id).filter(|member| member.wake_at.is_none_or(|armed| at < armed)) {
+            member.wake_at = Some(at);
+            self.at(at, Event::Fleet(FleetEvent::Input(id, incarnation, Box::new(Input::Tick(0)))));
+        }
+    }
+
+    /// A timer has fired. The deadline may have moved since it was set.
+    fn wake_member(&mut self, id: NodeId) {
+        let now = self.now;
+        if self.member_mut(id).and_then(|member| member.wake_at.take_if(|armed| *armed <= now)).is_none() {
+            return;
+        }
+        let is_due = |world: &Self| world.member_deadline(id).is_some_and(|deadline| deadline <= now);
+        if is_due(self) {
+            self.tick_controller(id);
+        }
+        if is_due(self) {
+            self.note_violation("timers advance", Err(format!("n{id} is still due after a tick, so its driver would spin")));
+        }
+        self.arm_member(id);
     }
 
     /// Since when a node reaches fewer than half of the members.
@@ -226,6 +263,10 @@ impl World {
         if database == registry_id() {
             self.read_registry(id);
         }
+        // As in the real driver, a peer's acknowledgement is handed in again after it reconnects.
+        if let Some(member) = self.member_mut(id) {
+            member.durable.retain(|(of, peer), _| *of != database || told.iter().any(|(connected, _)| connected == peer));
+        }
         for (peer, vv) in told {
             let Some(member) = self.member_mut(id) else { return };
             if member.durable.get(&(database, peer)) != Some(&vv) {
@@ -237,8 +278,11 @@ impl World {
 
     /// Hands in what is new in the registry.
     pub(crate) fn read_registry(&mut self, id: NodeId) {
+        if self.member(id).map(|member| member.revision) == store::registry_revision(self, id) {
+            return;
+        }
         let Some((revision, merged, entries)) = store::entries(self, id) else { return };
-        let Some(member) = self.member_mut(id).filter(|member| member.revision != revision) else { return };
+        let Some(member) = self.member_mut(id) else { return };
         member.revision = revision;
         let gone = member.entries.keys().filter(|key| !entries.contains_key(*key)).map(|key| (key.clone(), None));
         let new = entries.iter().filter(|(key, value)| member.entries.get(*key) != Some(*value));
@@ -253,6 +297,7 @@ impl World {
     /// An input that has come from outside of the driver's own loop.
     pub(crate) fn fleet_event_input(&mut self, id: NodeId, input: Input) {
         match &input {
+            Input::Tick(_) => return self.wake_member(id),
             // Acknowledgements go out without passing here: an answer must not say less than they did.
             Input::Frame(_, Frame::State { database, .. }) => self.look_at(id, *database),
             // The controller sees what it wrote before it hears that it is written.
@@ -272,11 +317,18 @@ impl World {
         let (at, now) = (self.now, self.since_start(id).duration());
         let Some(member) = self.member_mut(id) else { return };
         let stood_still = at >= std::mem::replace(&mut member.heard, at) + STOOD_STILL;
+        let epoch = member.controller.membership().epoch();
         let outputs = member.controller.handle(input, now);
+        if member.controller.membership().epoch() != epoch {
+            let live = member.controller.membership().live().clone();
+            let live = live.iter().filter_map(|peer| self.node_of(peer)).collect();
+            self.observe_fleet(&FleetSeen::ViewChanged { node: id, live });
+        }
         self.note_ready(id, stood_still);
         for output in outputs {
             self.fleet_output(id, output);
         }
+        self.arm_member(id);
     }
 
     /// While the node is a ready holder: since when it has all that was confirmed before, in the world's time.

@@ -1,6 +1,6 @@
 //! What goes wrong in a fleet, and how it is mended.
 
-use hoarder::Input;
+use hoarder::{Durability, Input};
 
 use super::{FleetEvent, FleetSeen};
 use crate::faults::{Kind, Strike};
@@ -26,9 +26,10 @@ impl World {
             Kind::PlacementChange => self.drain(node, true),
             Kind::Holders => {
                 // Not while a disk has just been lost: the others may not know yet. And no more than there are members.
-                let most = self.fleet.members.len().clamp(1, 3) as u64;
-                let holders = u8::try_from(1 + size % most).unwrap_or(1);
-                self.may_lose(usize::MAX) && self.set_holders(node, name, holders)
+                let most = self.fleet.members.len().clamp(1, 4) as u64;
+                let count = u8::try_from(1 + size % most).unwrap_or(1);
+                let change = if size >> 20 & 1 == 0 { Self::set_holders } else { Self::set_quorum };
+                self.may_lose(usize::MAX) && change(self, node, name, count)
             }
             Kind::Farewell => self.farewell(node, Time(lasts_us)),
             Kind::ForgedBeats => self.forge_beats(node, size),
@@ -103,6 +104,20 @@ impl World {
         let token = self.fleet.number();
         self.observe_fleet(&FleetSeen::Holders { database, holders });
         self.tell(id, Input::SetHolders { token, name, holders, patience: Time::secs(10).duration() });
+        true
+    }
+
+    /// Requests another write quorum for a database, capped at its number of holders.
+    pub(crate) fn set_quorum(&mut self, id: NodeId, name: usize, quorum: u8) -> bool {
+        let Some(name) = self.fleet.names.get(name).cloned() else { return false };
+        let Some((database, live)) = self.controller(id).and_then(|controller| controller.registry().current(&name)) else {
+            return false;
+        };
+        let quorum = quorum.min(live.settings.holders);
+        let (token, durability) = (self.fleet.number(), Durability::Require(quorum));
+        self.count("quorum_changes");
+        self.observe_fleet(&FleetSeen::Quorum { database, quorum });
+        self.tell(id, Input::SetDurability { token, name, durability, patience: Time::secs(10).duration() });
         true
     }
 

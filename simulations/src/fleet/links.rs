@@ -4,7 +4,7 @@ use bytes::Bytes;
 use hoarder::Input;
 use hoarder::wire::Frame;
 
-use super::{FleetEvent, MemberStream};
+use super::{FleetEvent, Link, MemberStream};
 use crate::net::{ConnId, STREAM_WINDOW_BYTES, Side};
 use crate::observe::NodeId;
 use crate::time::Time;
@@ -17,15 +17,25 @@ const WRITE_TIMEOUT: Time = Time::secs(5);
 /// Pause after a stream could not be opened.
 const REOPEN: Time = Time::ms(250);
 
+impl Link {
+    /// Like the real driver, never sends a frame that has waited longer than the write timeout.
+    fn drop_expired(&mut self, now: Time) {
+        while self.queue.front().is_some_and(|(queued, _)| *queued + WRITE_TIMEOUT < now) {
+            self.queue.pop_front();
+        }
+    }
+}
+
 impl World {
     /// Queues a frame for another member.
     pub(crate) fn member_send(&mut self, from: NodeId, to: NodeId, bytes: Bytes) {
+        let now = self.now;
         let Some(member) = self.member_mut(from) else { return };
         let link = member.links.entry(to).or_default();
         if link.queue.len() >= QUEUE {
             return self.count("fleet_frames_lost");
         }
-        link.queue.push_back(bytes);
+        link.queue.push_back((now, bytes));
         self.pump(from, to);
     }
 
@@ -36,6 +46,7 @@ impl World {
         let fresh = self.fleet.number();
         let Some(member) = self.member_mut(from) else { return };
         let link = member.links.entry(to).or_default();
+        link.drop_expired(now);
         if link.queue.is_empty() || (link.stream.is_none() && link.reopen_at > now) {
             return;
         }
@@ -63,6 +74,7 @@ impl World {
             let Some(node) = self.nodes.get_mut(from) else { return };
             let Some(member) = node.process_mut().and_then(|process| process.member.as_mut()) else { return };
             let Some(link) = member.links.get_mut(&to) else { return };
+            link.drop_expired(now);
             if link.queue.is_empty() {
                 link.stuck_since = None;
                 return;
@@ -72,7 +84,7 @@ impl World {
                 return;
             }
             link.stuck_since = None;
-            let Some(bytes) = link.queue.pop_front() else { return };
+            let Some((_, bytes)) = link.queue.pop_front() else { return };
             stream.in_flight += bytes.len() as u64;
             self.carry_member(id, from, to, bytes);
             let reset = self.net.path(from, to).map_or(0, |path| path.reset);

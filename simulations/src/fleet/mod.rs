@@ -2,9 +2,12 @@
 //! is around it in a process. The rules are the controller's; here is only what its driver does at the edge.
 
 mod clients;
+mod directives;
+mod drill;
 mod driver;
 mod faults;
 mod links;
+pub(crate) mod listing;
 mod script;
 mod seen;
 mod store;
@@ -23,6 +26,7 @@ use crate::time::Time;
 
 pub use clients::Asked;
 pub(crate) use clients::FleetClient;
+pub(crate) use directives::{Directives, Expectations};
 pub use script::{FleetAct, is_number, who};
 pub use seen::FleetSeen;
 pub use store::FleetWork;
@@ -83,7 +87,8 @@ impl FleetEvent {
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     stream: Option<u64>,
-    queue: VecDeque<Bytes>,
+    /// Frames and when they were queued.
+    queue: VecDeque<(Time, Bytes)>,
     reopen_at: Time,
     stuck_since: Option<Time>,
 }
@@ -115,6 +120,8 @@ pub(crate) struct Member {
     /// Databases of which something may be new on a disk.
     dirty: BTreeSet<DatabaseId>,
     look_due: bool,
+    /// When the timer for the controller's deadline fires.
+    wake_at: Option<Time>,
     /// When its controller last heard anything, be it that time passes.
     heard: Time,
     /// Databases for which it was ready when last looked at.
@@ -128,6 +135,7 @@ pub(crate) struct Member {
 pub(crate) struct Fleet {
     /// The allow-list; empty when there is no fleet.
     pub(crate) members: BTreeSet<NodeId>,
+    pub(crate) directives: Directives,
     pub(crate) names: Vec<DatabaseName>,
     pub(crate) streams: BTreeMap<u64, MemberStream>,
     pub(crate) clients: Vec<FleetClient>,
@@ -164,7 +172,12 @@ impl Fleet {
     pub(crate) fn of(scenario: &Scenario) -> Self {
         let spec = &scenario.fleet;
         let names = (0..spec.databases).filter_map(|n| DatabaseName::parse(&format!("fleet-{n}")).ok()).collect();
-        Self { members: (0..spec.members.min(scenario.nodes)).collect(), names, ..Self::default() }
+        Self {
+            members: (0..spec.members.min(scenario.nodes)).collect(),
+            directives: Directives::of(&scenario.script),
+            names,
+            ..Self::default()
+        }
     }
 
     /// Whether there is one.

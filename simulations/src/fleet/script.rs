@@ -21,12 +21,13 @@
 //! ```
 
 use bytes::Bytes;
-use crdt::{Change, Key, LocalOp};
+use crdt::{Change, Condition, Key, LocalOp};
 use hoarder::Durability;
 use hoarder::claims::Readiness;
 use hoarder::registry::registry_id;
 
-use super::clients::SCRIPTED;
+use super::clients::{SCRIPTED, put_if};
+use super::directives::Step;
 use super::{Asked, FleetEvent, request};
 use crate::observe::NodeId;
 use crate::script::Act;
@@ -215,6 +216,25 @@ impl World {
                 self.all_power();
             }
             FleetAct::Again => self.fleet.meant.clear(),
+        }
+    }
+
+    pub(crate) fn fleet_step(&mut self, index: usize) {
+        let Some(&(_, step)) = self.fleet.directives.steps.get(index) else { return };
+        match step {
+            Step::Require(node, quorum) => {
+                let node = self.meant(node);
+                self.set_quorum(node, 0, quorum);
+            }
+            Step::IfAbsent(node) => {
+                let (node, number, token) = (self.meant(node), self.fleet.number(), self.fleet.number());
+                let Ok(key) = Key::parse("/once/script") else { return };
+                let ops = vec![put_if(key, format!("script/{number}").into(), Condition::IfAbsent)];
+                let (client, request, durability) = (SCRIPTED, request(number), None);
+                let asked =
+                    Asked { number, client, request, name: 0, ops, durability, conditional: true, read: None, stale: false };
+                self.scripted_call(node, token, asked);
+            }
         }
     }
 

@@ -127,6 +127,20 @@ pub enum FleetSeen<'a> {
         /// The database.
         database: DatabaseId,
     },
+    /// A member's view of the fleet has changed.
+    ViewChanged {
+        /// The member.
+        node: NodeId,
+        /// The members that it considers live.
+        live: Vec<NodeId>,
+    },
+    /// An operator requested another write quorum.
+    Quorum {
+        /// The database.
+        database: DatabaseId,
+        /// The new write quorum.
+        quorum: u8,
+    },
 }
 
 impl FleetSeen<'_> {
@@ -154,6 +168,8 @@ impl FleetSeen<'_> {
             Self::Releases { node, database, dropped, .. } => (Some(*node), format!("deletes {database}, dropped {dropped}")),
             Self::Released { node, database } => (Some(*node), format!("has deleted {database}")),
             Self::Holders { database, holders } => (None, format!("{database} is to have {holders} holders")),
+            Self::ViewChanged { node, live } => (Some(*node), format!("considers {live:?} live")),
+            Self::Quorum { database, quorum } => (None, format!("{database} is set to require({quorum})")),
             Self::Drops { database } => (None, format!("{database} is to be dropped")),
         }
     }

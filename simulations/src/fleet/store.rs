@@ -9,10 +9,11 @@ use crdt::{
 };
 use hoarder::Input;
 use hoarder::registry::registry_id;
-use hoarder::wire::Code;
+use hoarder::wire::{Code, Refusal};
 use kvdb::engine::machine::{Reply, Work};
 use kvdb::engine::port::WriteError;
 
+use super::listing::{self, Version};
 use super::{FleetEvent, FleetSeen};
 use crate::node::Sender;
 use crate::observe::{NodeId, Observation};
@@ -99,17 +100,23 @@ impl World {
         let open = self.nodes.get(id).and_then(|node| node.process()?.engine.replica(&database)).is_some();
         let key = std::str::from_utf8(payload).ok().and_then(|text| Key::parse(text).ok());
         let Some(key) = key.filter(|_| open) else { return self.fleet_input(id, said(Code::NotReady, Bytes::new())) };
-        let wall = self.nodes.get(id).map(|node| node.clock.read(self.now));
-        let found = self.nodes.get(id).and_then(|node| {
-            let view = node.disk().contents().view(&database).ok()?;
-            let row = view.row(&key).ok()?;
-            let seen = row.siblings().iter().find(|put| put.expiry.is_none_or(|at| wall.is_some_and(|now| at.unix_ms() > now.0)));
-            seen.and_then(|put| put.value.clone())
-        });
-        let since = self.caught_up(id, &database);
-        self.observe_fleet(&FleetSeen::Read { node: id, database, key: &key, value: found.as_ref(), since });
-        let input = found.map_or_else(|| said(Code::Absent, Bytes::new()), |value| said(Code::Done, value));
-        self.fleet_input(id, input);
+        let Some(versions) = self.versions(id, &database, &key) else {
+            return self.fleet_input(id, said(Code::NotReady, Bytes::new()));
+        };
+        let (value, since) = (versions.first().map(|version| &version.value), self.caught_up(id, &database));
+        self.observe_fleet(&FleetSeen::Read { node: id, database, key: &key, value, since });
+        self.fleet_input(id, said(if versions.is_empty() { Code::Absent } else { Code::Done }, listing::encode(&versions)));
+    }
+
+    /// The siblings at and below `path`, each key's winner first. Fleet clients write no values that expire.
+    fn versions(&self, id: NodeId, database: &DatabaseId, path: &Key) -> Option<Vec<Version>> {
+        let view = self.nodes.get(id)?.disk().contents().view(database).ok()?;
+        let mut rows = BTreeMap::from([(path.clone(), view.row(path).ok()?)]);
+        for row in view.scan(KeyRange::of(&Prefix::parse(path.as_str()).ok()?), Order::Ascending, Projection::Rows) {
+            rows.extend([row.ok()?]);
+        }
+        let siblings = rows.iter().flat_map(|(key, row)| row.siblings().iter().map(move |put| (key, put)));
+        siblings.map(|(key, put)| Some(Version { key: key.clone(), dot: put.dot, value: put.value.clone()? })).collect()
     }
 
     /// The engine has answered.
@@ -137,7 +144,7 @@ impl World {
                     Err(WriteError::Refused(WriteRefusal::Arriving { .. })) => {
                         Input::Answered(call, Code::NotReady, Bytes::new())
                     }
-                    Err(WriteError::Refused(_)) => Input::Answered(call, Code::Refused, Bytes::new()),
+                    Err(WriteError::Refused(refusal)) => Input::Answered(call, Code::Refused, Refusal::Write(refusal).encode()),
                     Err(WriteError::Unknown { .. }) => Input::Answered(call, Code::Broken, Bytes::new()),
                     Err(_) => Input::Answered(call, Code::NotReady, Bytes::new()),
                 };
@@ -227,6 +234,10 @@ impl World {
 
 /// The registry as a node reads it: its revision, what is merged, and its entries.
 pub(super) type Registered = (u64, VersionVector, BTreeMap<Key, Bytes>);
+
+pub(super) fn registry_revision(world: &World, id: NodeId) -> Option<u64> {
+    Some(world.nodes.get(id)?.disk().contents().view(&registry_id()).ok()?.state().ok()?.meta.revision)
+}
 
 /// What is in a node's store of the registry.
 pub(super) fn entries(world: &World, id: NodeId) -> Option<Registered> {

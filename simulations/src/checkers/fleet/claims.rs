@@ -1,19 +1,31 @@
 //! Nobody claims or lets go on a partial view: not right after its start, not while fewer than half of the members can be
 //! reached, and once everything is calm only what somebody who sees all would claim.
 
+use std::collections::BTreeSet;
+
 use super::super::{Check, Truth, Verdict};
 use crate::fleet::FleetSeen;
-use crate::observe::Observation;
+use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 
-/// So long after its start a member makes no claim.
+/// So long after its start a member makes no claim, unless it has seen every member.
 const SETTLE: Time = Time(hoarder::limits::SETTLE_WINDOW.as_secs() * 1_000_000);
 /// By then a member knows that the others are out of reach, also if their last words were long under way.
 const KNOWS: Time = Time::secs(20);
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Claims;
+pub(super) struct Claims {
+    members: usize,
+    /// Nodes that have seen all founding members live at once since they started.
+    complete: BTreeSet<NodeId>,
+}
+
+impl Claims {
+    pub(super) fn new(members: usize) -> Self {
+        Self { members, complete: BTreeSet::new() }
+    }
+}
 
 impl Check for Claims {
     fn name(&self) -> &'static str {
@@ -21,6 +33,15 @@ impl Check for Claims {
     }
 
     fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
+        match seen {
+            Observation::Booted { node } => drop(self.complete.remove(node)),
+            Observation::Fleet(FleetSeen::ViewChanged { node, live })
+                if (0..self.members).all(|member| live.contains(&member)) =>
+            {
+                self.complete.insert(*node);
+            }
+            _ => {}
+        }
         let Observation::Fleet(FleetSeen::Claims { node, database, joins, up_for, alone_for, dropped, wanted }) = seen else {
             return Ok(());
         };
@@ -28,7 +49,7 @@ impl Check for Claims {
         if *dropped {
             return Ok(());
         }
-        if *up_for < SETTLE {
+        if *up_for < SETTLE && !self.complete.contains(node) {
             return Err(format!("n{node} {what} {database} {up_for} s after its start"));
         }
         if *alone_for > KNOWS {

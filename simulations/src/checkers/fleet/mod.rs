@@ -4,9 +4,11 @@
 mod bites;
 mod claims;
 mod copies;
+mod liveness;
 mod once;
 mod reads;
 mod ready;
+mod recency;
 mod releases;
 mod winner;
 
@@ -18,15 +20,18 @@ use hoarder::Durability;
 use super::{Check, Copy, Truth};
 use crate::fleet::FleetSeen;
 use crate::observe::{End, NodeId, Observation};
+use crate::scenario::Scenario;
 use crate::time::Time;
 
 /// All of them.
-pub(super) fn all() -> Vec<Box<dyn Check>> {
+pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
     vec![
+        Box::new(recency::Recency::default()),
+        Box::new(liveness::Liveness::new(scenario)),
         Box::new(copies::Copies::default()),
         Box::new(ready::Ready::default()),
         Box::new(reads::Reads::default()),
-        Box::new(claims::Claims),
+        Box::new(claims::Claims::new(scenario.fleet.members)),
         Box::new(releases::Releases::default()),
         Box::new(once::Once::default()),
         Box::new(winner::Winner::default()),
@@ -39,7 +44,7 @@ pub(super) struct Confirmed {
     pub(super) dot: Dot,
     /// So many disks must have it, less those that faults destroyed since it was last on as many.
     pub(super) k: u8,
-    /// It was confirmed with as many holders as the database then had.
+    /// It was confirmed by a write quorum.
     pub(super) full: bool,
     pub(super) at: Time,
     pub(super) losses: usize,
@@ -88,13 +93,23 @@ impl Ledger {
                     write.full = false;
                 }
             }
-            Observation::Fleet(FleetSeen::Served { database, dot, durability, done: true, named, holders, lowest, .. }) => {
+            Observation::Fleet(FleetSeen::Served {
+                database,
+                asked,
+                dot,
+                durability,
+                done: true,
+                named,
+                holders,
+                lowest,
+                ..
+            }) => {
                 let Durability::Require(k) = durability else { return };
                 // An answer may have been under way when a disk was lost.
                 let taken = |node: &&NodeId| self.taken.get(&(**node, *database)).is_some_and(|dots| dots.contains(dot));
                 let losses = named.iter().filter(taken).count();
                 let wanted = self.wanted.get(database).unwrap_or(k);
-                let (k, full) = ((*k).min(*lowest).min(*wanted), k >= holders);
+                let (k, full) = ((*k).min(*lowest).min(*wanted), k >= holders || asked.durability.is_none());
                 self.writes.entry(*database).or_default().push(Confirmed { dot: *dot, k, full, at, losses });
             }
             _ => {}

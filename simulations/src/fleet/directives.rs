@@ -1,0 +1,81 @@
+//! Script lines about quorums and availability.
+//!
+//! ```text
+//! quorum 2                # databases are created with require(2); by default all holders are required
+//! drill kill 12           # in a swarm: one fault shortly after 12 s; kill, freeze, cut or restart
+//! expect plain 0.3        # plain reads and writes succeed within 0.3 s through every member that has not failed
+//! expect conditional 2    # the same for conditional writes
+//! expect no-copy          # no member claims a database after the clients have started
+//! expect stable           # no member changes its view or its readiness after the clients have started
+//! 40  require h0 1        # sets the write quorum of the first database
+//! 40  if-absent h0        # a conditional put, always of the same key
+//! ```
+
+use super::drill::Drill;
+use super::who;
+use crate::observe::NodeId;
+use crate::script::{time, words};
+use crate::time::Time;
+
+/// A directive that runs at a given time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Step {
+    Require(NodeId, u8),
+    IfAbsent(NodeId),
+}
+
+/// The level of service that a scenario demands.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Expectations {
+    pub(crate) plain: Option<Time>,
+    pub(crate) conditional: Option<Time>,
+    pub(crate) no_copy: bool,
+    pub(crate) stable: bool,
+}
+
+impl Expectations {
+    /// Whether calls have a time limit. Each client then makes one kind of call through one member, so that it cannot hide
+    /// an outage by moving to another member.
+    pub(crate) fn limits_latency(&self) -> bool {
+        self.plain.is_some() || self.conditional.is_some()
+    }
+}
+
+/// The directives of one script.
+#[derive(Debug, Default)]
+pub(crate) struct Directives {
+    pub(crate) quorum: Option<u8>,
+    pub(crate) drill: Option<(Drill, Time)>,
+    pub(crate) expect: Expectations,
+    pub(crate) steps: Vec<(Time, Step)>,
+}
+
+impl Directives {
+    /// Collects the directives and skips all other lines, which [`crate::script::Script::parse`] validates.
+    pub(crate) fn of(script: &str) -> Self {
+        let mut directives = Self::default();
+        for line in script.lines() {
+            directives.add(&words(line));
+        }
+        directives
+    }
+
+    pub(crate) fn is_directive(words: &[&str]) -> bool {
+        Self::default().add(words).is_some()
+    }
+
+    fn add(&mut self, words: &[&str]) -> Option<()> {
+        match words {
+            ["quorum", quorum] => self.quorum = Some(quorum.parse().ok()?),
+            ["drill", fault, at] => self.drill = Some((Drill::named(fault)?, time(at)?)),
+            ["expect", "plain", limit] => self.expect.plain = Some(time(limit)?),
+            ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
+            ["expect", "no-copy"] => self.expect.no_copy = true,
+            ["expect", "stable"] => self.expect.stable = true,
+            [at, "require", node, quorum] => self.steps.push((time(at)?, Step::Require(who(node)?, quorum.parse().ok()?))),
+            [at, "if-absent", node] => self.steps.push((time(at)?, Step::IfAbsent(who(node)?))),
+            _ => return None,
+        }
+        Some(())
+    }
+}

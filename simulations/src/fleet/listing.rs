@@ -1,0 +1,37 @@
+//! The response to a simulated read: every sibling of one key, or of all keys below it. The controller treats payloads as
+//! opaque, so this one format stands for `get`, `siblings` and `list`.
+
+use bytes::Bytes;
+use crdt::{Dot, Key, ReplicaId};
+
+/// One live value of a key.
+#[derive(Debug, Clone)]
+pub(crate) struct Version {
+    pub(crate) key: Key,
+    pub(crate) dot: Dot,
+    pub(crate) value: Bytes,
+}
+
+/// Whether a read of `path` returns `key`.
+pub(crate) fn covers(path: &Key, key: &Key) -> bool {
+    key.as_str().strip_prefix(path.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// One line per version. Simulated clients write text without whitespace.
+pub(crate) fn encode(versions: &[Version]) -> Bytes {
+    let line = |Version { key, dot, value }: &Version| {
+        format!("{} {:x} {} {}", key.as_str(), u128::from_be_bytes(dot.replica.0), dot.seq, String::from_utf8_lossy(value))
+    };
+    versions.iter().map(line).collect::<Vec<_>>().join("\n").into()
+}
+
+pub(crate) fn decode(payload: &[u8]) -> Option<Vec<Version>> {
+    let version = |line: &str| {
+        let mut fields = line.split(' ');
+        let key = Key::parse(fields.next()?).ok()?;
+        let replica = ReplicaId(u128::from_str_radix(fields.next()?, 16).ok()?.to_be_bytes());
+        let dot = Dot { replica, seq: fields.next()?.parse().ok()? };
+        Some(Version { key, dot, value: fields.next()?.to_owned().into() })
+    };
+    std::str::from_utf8(payload).ok()?.lines().map(version).collect()
+}
