@@ -98,17 +98,22 @@ impl Controller {
         let Topology { live, candidates, absent, cuts, .. } = &self.topology;
         let holders = self.holders_of(database);
         let quorum = self.write_quorum(database);
-        let former = self.registry.claims(database).iter().filter(|(_, claim)| claim.was_ready).map(|(peer, _)| peer);
+        let claims = self.registry.claims(database);
+        let former = claims.iter().filter(|(_, claim)| claim.was_ready).map(|(peer, _)| peer);
         let present = former.clone().filter(|peer| live.contains(peer) && !absent.contains_key(peer)).count();
+        let declined = self.registry.declined(database);
         let mut eligible = candidates.clone();
-        if present < usize::from(holders) {
-            eligible.extend(former.filter_map(|peer| {
+        eligible.retain(|peer, _| !declined.contains(peer));
+        // A surplus copy, such as the creator's, completes the count without being a replacement that placement chose.
+        let would_copy = former.clone().any(|peer| absent.contains_key(peer))
+            && former.clone().filter(|peer| eligible.contains_key(peer)).count() >= usize::from(holders)
+            && placement::desired(database, &eligible, holders).iter().any(|peer| !claims.contains_key(peer));
+        if present < usize::from(holders) || would_copy {
+            eligible.extend(former.filter(|peer| !declined.contains(peer)).filter_map(|peer| {
                 let (weight, absence) = absent.get(peer)?;
                 (*absence == Absence::Brief || present >= usize::from(quorum)).then_some((*peer, *weight))
             }));
         }
-        let declined = self.registry.declined(database);
-        eligible.retain(|peer, _| !declined.contains(peer));
         let desired = placement::desired(database, &eligible, holders);
         if quorum == holders && cuts.iter().any(|(one, other)| desired.contains(one) && desired.contains(other)) {
             return placement::desired(database, &eligible, holders + 1);
