@@ -272,6 +272,16 @@ impl Calls {
         }
     }
 
+    /// The forwarder no longer wants the call. It ends unless it has reached the store or another attempt waits for it.
+    pub(crate) fn withdrawn(&mut self, origin: Origin, database: DatabaseId, request: RequestId) {
+        let Some(&number) = self.by_request.get(&(database, request)) else { return };
+        let Some(call) = self.open.get_mut(&number).filter(|call| call.stage == Stage::Held) else { return };
+        call.origins.retain(|waiting| *waiting != origin);
+        if call.origins.is_empty() {
+            self.end(number);
+        }
+    }
+
     /// Whether a conditional write that this node judged is still open.
     pub(crate) fn is_deciding(&self, database: &DatabaseId) -> bool {
         self.open.values().any(|call| call.database == *database && call.is_executing() && call.is_conditional())
@@ -385,6 +395,11 @@ impl Call {
 
     pub(crate) fn may_forward(&self) -> bool {
         !self.is_check_only() && self.origins.iter().all(|origin| matches!(origin, Origin::Here(_)))
+    }
+
+    /// The members that may still execute an earlier attempt.
+    pub(crate) fn abandoned(&self) -> impl Iterator<Item = PeerId> {
+        self.tried.iter().copied().filter(|_| self.unknown)
     }
 
     fn is_executing(&self) -> bool {

@@ -392,6 +392,7 @@ impl Controller {
             answer.payload = NOTHING;
         }
         answer.stale |= call.here && answer.served_by == self.me && self.readiness(&call.database) != Readiness::Ready;
+        self.withdraw(number);
         for origin in self.calls.end(number) {
             self.reply(origin, code, answer.clone());
         }

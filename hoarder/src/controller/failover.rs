@@ -8,7 +8,8 @@ use super::{Controller, Output};
 use crate::Moment;
 use crate::limits::MAX_REROUTED_BYTES;
 use crate::membership::Action;
-use crate::wire::Operation;
+use crate::routing::NOTHING;
+use crate::wire::{Frame, Operation};
 
 impl Controller {
     /// Whether a member is live and responds on its direct link.
@@ -76,6 +77,20 @@ impl Controller {
         for (call, _) in stuck.collect::<Vec<_>>() {
             self.calls.abandon(call);
             self.route(call, now);
+        }
+    }
+
+    /// Withdraws a write from the holders that never responded to it, by repeating the call without a body.
+    ///
+    /// A delete that found nothing leaves no record of its request, so its delayed first attempt would remove a later put. The
+    /// withdrawal follows on the same stream, and normally arrives while that attempt waits for its quorum check. Members of
+    /// protocol level 1 refuse it as malformed, which is harmless.
+    pub(super) fn withdraw(&mut self, number: u64) {
+        let Some(call) = self.calls.get(number).filter(|call| matches!(call.operation, Operation::Write { .. })) else { return };
+        let (epoch, request, database) = (self.epoch, call.request.0, call.database);
+        for peer in call.abandoned() {
+            self.out
+                .push(Output::Send(peer, Frame::Call { call: number, epoch, deadline_ms: 0, request, database, body: NOTHING }));
         }
     }
 

@@ -106,6 +106,9 @@ impl Controller {
                     self.renew_store();
                 }
             }
+            Frame::Call { call, deadline_ms: 0, request, database, body, .. } if body.is_empty() => {
+                self.calls.withdrawn(Origin::Member(from, call), database, crdt::RequestId(request));
+            }
             Frame::Call { call, epoch, deadline_ms, request, database, body } => {
                 if epoch != self.epoch {
                     self.send_view(from, 0);
