@@ -370,3 +370,15 @@ impl Topology {
         }
     }
 }
+
+/// Members of a real fleet list each other, so a restarted member reconnects at once instead of waiting to be redialled.
+pub(crate) fn dial_both_ways(nodes: &mut [Node]) {
+    let dials: Vec<_> = nodes.iter().map(|node| (node.address.clone(), node.bootstrap.clone())).collect();
+    for node in nodes {
+        for (address, targets) in &dials {
+            if targets.contains(&node.address) && !node.bootstrap.contains(address) {
+                node.bootstrap.push(address.clone());
+            }
+        }
+    }
+}

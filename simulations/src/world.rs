@@ -238,6 +238,9 @@ impl World {
         };
         let mut nodes: Vec<Node> = (0..scenario.nodes).map(|id| Node::new(id, random.next())).collect();
         scenario.topology.connect(&mut nodes, &mut random);
+        if fleet.is_there() {
+            crate::scenario::dial_both_ways(&mut nodes);
+        }
         if scenario.stray_addresses {
             crate::stray::add(&mut nodes);
         }

@@ -74,6 +74,7 @@ cases! {
     confirmed_writes_stay_visible_while_quorums_change "quorum-changes"
     lagging_holder_confirms_no_second_if_absent_put "quorum-two-winners"
     isolated_holder_stops_reading_when_its_lease_expires "quorum-lease"
+    delayed_delete_does_not_remove_a_later_put "failover-late-delete"
     wan_latency_causes_no_flapping "failover-wan"
     writes_resume_through_a_third_member "failover-third"
     situation_01_a_confirmed_put_outlives_the_node_that_confirmed_it_and_its_disk "situation_01"

@@ -196,7 +196,7 @@ impl Checkers {
             Box::new(deleted::Deleted),
             Box::new(figures::Figures),
             Box::new(confirmed::Confirmed::default()),
-            Box::new(acks::Acks),
+            Box::new(acks::Acks::default()),
             Box::new(outcome::Outcome::default()),
             Box::new(batches::Batches::default()),
             Box::new(answers::Answers),

@@ -9,6 +9,7 @@
 //! expect stable           # no member changes its view or its readiness after the clients have started
 //! 40  require h0 1        # sets the write quorum of the first database
 //! 40  if-absent h0        # a conditional put, always of the same key
+//! 40  remove h0           # deletes the key of `write` and `read`
 //! ```
 
 use super::drill::Drill;
@@ -22,6 +23,7 @@ use crate::time::Time;
 pub(crate) enum Step {
     Require(NodeId, u8),
     IfAbsent(NodeId),
+    Remove(NodeId),
 }
 
 /// The level of service that a scenario demands.
@@ -74,6 +76,7 @@ impl Directives {
             ["expect", "stable"] => self.expect.stable = true,
             [at, "require", node, quorum] => self.steps.push((time(at)?, Step::Require(who(node)?, quorum.parse().ok()?))),
             [at, "if-absent", node] => self.steps.push((time(at)?, Step::IfAbsent(who(node)?))),
+            [at, "remove", node] => self.steps.push((time(at)?, Step::Remove(who(node)?))),
             _ => return None,
         }
         Some(())

@@ -227,15 +227,21 @@ impl World {
                 self.set_quorum(node, 0, quorum);
             }
             Step::IfAbsent(node) => {
-                let (node, number, token) = (self.meant(node), self.fleet.number(), self.fleet.number());
                 let Ok(key) = Key::parse("/once/script") else { return };
-                let ops = vec![put_if(key, format!("script/{number}").into(), Condition::IfAbsent)];
-                let (client, request, durability) = (SCRIPTED, request(number), None);
-                let asked =
-                    Asked { number, client, request, name: 0, ops, durability, conditional: true, read: None, stale: false };
-                self.scripted_call(node, token, asked);
+                self.scripted_op(node, put_if(key, format!("step/{index}").into(), Condition::IfAbsent));
+            }
+            Step::Remove(node) => {
+                let Ok(key) = Key::parse("/kept/script") else { return };
+                self.scripted_op(node, LocalOp::new(key, Change::Tombstone));
             }
         }
+    }
+
+    fn scripted_op(&mut self, node: NodeId, op: LocalOp) {
+        let (node, number, token) = (self.meant(node), self.fleet.number(), self.fleet.number());
+        let (client, request, conditional, ops) = (SCRIPTED, request(number), op.terms.is_some(), vec![op]);
+        let asked = Asked { number, client, request, name: 0, ops, durability: None, conditional, read: None, stale: false };
+        self.scripted_call(node, token, asked);
     }
 
     /// One call of the script, asked once.
