@@ -27,6 +27,7 @@ fi
 packages=()
 if ! has cc || ! has c++; then packages+=(build-essential); fi
 has ccache || packages+=(ccache)
+has curl || packages+=(curl)
 has_libclang || packages+=(libclang-dev)
 [ "${#packages[@]}" -gt 0 ] || exit 0
 

@@ -5,6 +5,7 @@
 mod admin;
 mod cli;
 mod client;
+mod docs;
 mod errors;
 mod fleet;
 mod keys;

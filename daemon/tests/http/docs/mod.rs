@@ -1,0 +1,6 @@
+//! Checks the manual against the repository and the built program.
+
+mod links;
+mod page;
+mod reference;
+mod tutorial;
