@@ -90,6 +90,8 @@ impl Watcher {
     pub fn resume(prefix: Prefix, keys_only: bool, token: WatchToken, recent: &Recent) -> Self {
         let mut watcher = Self::new(prefix, keys_only, token.at, recent);
         watcher.seen = token.seen;
+        // The reader may hold a value from another replica that never won here. `Recent` omits such keys; the log has them.
+        watcher.behind = token.seen.map(|_| watcher.latest);
         watcher
     }
 

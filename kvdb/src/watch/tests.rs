@@ -523,7 +523,7 @@ impl Node {
 
 #[test]
 fn cursor_resumes_from_any_event_on_a_replica_with_another_merge_order() {
-    for seed in 0..20_u64 {
+    for seed in 0..100_u64 {
         let mut state = seed;
         let mut draw = |bound: usize| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
