@@ -158,3 +158,32 @@ fn backup_of_a_fleet_member_is_readable_as_a_standalone_node() {
         stop_and_verify(&mut node);
     }
 }
+
+#[test]
+fn fleet_backups_restore_to_a_serving_fleet_with_old_or_new_identities() {
+    for keep_identity in [true, false] {
+        let mut nodes = [1, 2, 3].map(|number| node_with(&format!("fleet/node-{number}"), "backup"));
+        for node in &nodes {
+            let args: Vec<_> =
+                ["restore", "backup", "data"].into_iter().chain(keep_identity.then_some("--keep-identity")).collect();
+            cli(node, &args);
+        }
+        let members = if keep_identity {
+            fs::read_to_string(fixture("fleet/members")).unwrap().trim().replace('\n', ",")
+        } else {
+            nodes.each_ref().map(Node::init).join(",")
+        };
+        let ports = nodes.each_ref().map(|node| node.peer);
+        for node in &mut nodes {
+            node.env.push(("KVDB_FLEET_MEMBERS", members.clone().into()));
+            node.spawn(&ports);
+        }
+        nodes.iter_mut().for_each(Node::wait_ready);
+        for node in &nodes {
+            assert_contents(node, "fleet/expected", &["demo", "empty", "quorum"]);
+            assert_databases(node, &["demo", "empty", "quorum"]);
+        }
+        assert_writable(&nodes[0], "demo");
+        assert_writable(&nodes[2], "quorum");
+    }
+}
