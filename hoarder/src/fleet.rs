@@ -344,7 +344,13 @@ impl Fleet {
         if self.ask(|reply| Command::Placement(name.clone(), reply)).await?.is_err() {
             self.compare(DEFAULT_DEADLINE).await?;
         }
-        match self.ask(|reply| Command::Create(name.clone(), holders, durability, reply)).await?? {
+        let create = || self.ask(|reply| Command::Create(name.clone(), holders, durability, reply));
+        let mut created = create().await?;
+        if created == Err(RegistryError::NotReady) {
+            self.await_import(name).await?;
+            created = create().await?;
+        }
+        match created? {
             RecordDone::Created(id) | RecordDone::Dropped(id) => Ok(id),
             RecordDone::Added | RecordDone::Changed | RecordDone::Compared => Err(RegistryError::Unknown.into()),
         }

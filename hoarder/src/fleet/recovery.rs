@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use kvdb::PeerId;
+use kvdb::{DatabaseName, PeerId};
 
-use super::Fleet;
-use crate::driver::Command;
+use super::{Fleet, FleetError};
+use crate::driver::{self, AGAIN, Command};
+use crate::limits::DEFAULT_DEADLINE;
 use crate::recovery::{Plan, RecoveryError};
 
 impl Fleet {
@@ -32,5 +33,17 @@ impl Fleet {
     /// Once polled, the recovery continues when the future is dropped.
     pub async fn recover(&self, forget: &BTreeSet<PeerId>) -> Result<Plan, RecoveryError> {
         self.ask(|reply| Command::Recover(Some(forget.clone()), reply)).await.unwrap_or(Err(RecoveryError::Closed))
+    }
+
+    /// Waits, for at most the default deadline, while a standalone database of this name is being imported.
+    pub(super) async fn await_import(&self, name: &DatabaseName) -> Result<(), FleetError> {
+        let began = driver::now();
+        loop {
+            let name = name.clone();
+            if began.elapsed() >= DEFAULT_DEADLINE || !self.look(move |fleet, _| fleet.is_importing(&name)).await? {
+                return Ok(());
+            }
+            tokio::time::sleep(AGAIN).await;
+        }
     }
 }
