@@ -44,6 +44,10 @@ fn fill_standalone(node: &mut Node, drops: usize, key: &str) {
         recreate(node);
     }
     write(node, key);
+    write(node, "/shared");
+    // Without their history, the copies can be merged by snapshots only.
+    let compacted = succeed(node, &["compact", "--db", "demo", "--alone", "--min-age-seconds", "0", "--max-bytes", "0"]);
+    assert!(!compacted.contains("log_floor=0"), "{compacted}");
     assert_eq!(node.stop(), Some(0));
     node.env = env;
 }
@@ -167,7 +171,7 @@ fn standalone_nodes_bring_their_keys_into_a_new_fleet_whatever_their_generations
         fill_standalone(&mut fleet.nodes[at], drops, key);
     }
     start(&mut fleet, 4);
-    assert_serves(&fleet, &["/one", "/two", "/three"]);
+    assert_serves(&fleet, &["/one", "/two", "/three", "/shared"]);
     let placement = fleet.placement(0).unwrap();
     assert_eq!((&placement["holders"], &placement["durability"]), (&3.into(), &"require(2)".into()));
 }
