@@ -63,6 +63,13 @@ impl Controller {
         Ok(())
     }
 
+    /// Tells a running recovery which peers have an open connection. It never takes those for lost.
+    pub fn recovery_connections(&mut self, connected: BTreeSet<PeerId>) {
+        if let Some(Run { stage: Stage::Surveying { survey, .. }, .. }) = &mut self.recovery.run {
+            survey.connected = connected;
+        }
+    }
+
     /// The outcome of [`Self::begin_recovery`], once.
     pub fn take_recovery(&mut self) -> Option<Result<Plan, RecoveryError>> {
         match self.recovery.run.take()? {
@@ -190,7 +197,8 @@ impl Controller {
                 None => Stage::Confirming(plan, self.registry_mark()),
             },
             Stage::Confirming(plan, mark) if self.is_durable(&mark) => Stage::Done(Ok(plan)),
-            Stage::Writing(..) | Stage::Confirming(..) if timed_out => Stage::Done(Err(RecoveryError::Unconfirmed)),
+            // Writing has no timeout: giving up on a slow disk would leave the plan half applied.
+            Stage::Confirming(..) if timed_out => Stage::Done(Err(RecoveryError::Unconfirmed)),
             stage => stage,
         }
     }

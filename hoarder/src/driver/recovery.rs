@@ -30,9 +30,17 @@ impl Driver {
             Ok(()) => self.recovery.caller = Some(reply),
             Err(error) => drop(reply.send(Err(error))),
         }
+        self.report_connections();
+    }
+
+    fn report_connections(&mut self) {
+        if self.recovery.caller.is_some() {
+            self.controller.recovery_connections(self.node.peers().iter().map(|status| status.peer).collect());
+        }
     }
 
     pub(super) async fn poll_recovery(&mut self) {
+        self.report_connections();
         if let Some(outcome) = self.controller.take_recovery()
             && let Some(caller) = self.recovery.caller.take()
         {
@@ -56,7 +64,7 @@ async fn migrate(node: Node, name: DatabaseName, generation: u64) -> (DatabaseNa
         match migration::migrate(&node, &name, generation).await {
             Ok(vv) => return (name, generation, vv),
             Err(error) => {
-                tracing::error!(database = %name, %error, "cannot import a standalone database; keeping it and retrying")
+                tracing::error!(database = %name, %error, "cannot import a standalone database; keeping it and retrying");
             }
         }
         tokio::time::sleep(RETRY).await;

@@ -95,9 +95,10 @@ pub enum RecoveryError {
     /// The reachable members have empty disks.
     #[error("no reachable member has any data of this fleet; nothing was changed; start the other members or restore a backup")]
     NoData,
-    /// A member is alive, but did not report its state.
+    /// A member is alive or connected, but did not report its state.
     #[error(
-        "member {peer} is alive but did not report its state; nothing was changed; connect it to this member or stop it, then retry"
+        "member {peer} is alive or still connected but did not report its state; nothing was changed; stop it if it hangs, \
+         and retry (the connection to a dead machine closes within about a minute)"
     )]
     NoReport {
         /// The member.

@@ -17,6 +17,8 @@ use crate::wire::Report;
 pub(crate) struct Survey {
     /// A member that has neither responded nor sent a heartbeat by then is unreachable.
     roll_call_ends: Moment,
+    /// Peers with an open connection. One that is silent may be overloaded, and must not be forgotten.
+    pub(crate) connected: BTreeSet<PeerId>,
     /// The members' reports of their registries.
     registries: BTreeMap<PeerId, Report>,
     /// `None` during the roll call.
@@ -29,7 +31,14 @@ pub(crate) struct Survey {
 
 impl Survey {
     pub(crate) fn new(roll_call_ends: Moment) -> Self {
-        Self { roll_call_ends, registries: BTreeMap::new(), findings: None, queue: Vec::new(), requests: BTreeMap::new() }
+        Self {
+            roll_call_ends,
+            connected: BTreeSet::new(),
+            registries: BTreeMap::new(),
+            findings: None,
+            queue: Vec::new(),
+            requests: BTreeMap::new(),
+        }
     }
 
     /// Takes a member's response. Returns whether the survey was waiting for it.
@@ -86,7 +95,7 @@ impl Survey {
         let merged = fleet.copy(&registry_id()).unwrap_or_default();
         let awaited = membership.others().find(|peer| match self.registries.get(peer) {
             Some(report) => !merged.dominates(&report.vv),
-            None => now < self.roll_call_ends || membership.live().contains(peer),
+            None => now < self.roll_call_ends || membership.live().contains(peer) || self.connected.contains(peer),
         });
         if awaited.is_none() {
             self.requests.clear();

@@ -90,6 +90,8 @@ fn until_recovered(world: &mut World, writes: &[Dot], quorum: u8) {
         settled && placed(world, &database())
     });
     world.loss = 0;
+    // A member that has just restarted counts as live only once its previous process has timed out.
+    world.run(8 * SECOND);
     let holder = world.ready(&database())[0];
     confirm(world, holder, world.now, database(), quorum);
 }
@@ -205,6 +207,18 @@ fn recovery_refuses_unapproved_members_and_empty_disks_and_reports_a_failed_writ
     world.wipe(0);
     world.start(0);
     assert_eq!(run_recovery(&mut world, 0, None), Err(RecoveryError::NoData));
+}
+
+#[test]
+fn recovery_does_not_forget_a_silent_member_that_is_still_connected() {
+    let mut world = fleet(1, (2, 2, 2));
+    world.pause(1, 60 * SECOND);
+    let (peer, now) = (world.nodes[1].peer, Duration::from_millis(world.now));
+    let controller = world.nodes[0].controller.as_mut().unwrap();
+    controller.begin_recovery(Some([peer].into()), now).unwrap();
+    controller.recovery_connections([peer].into());
+    world.run(30 * SECOND);
+    assert_eq!(world.nodes[0].controller.as_mut().unwrap().take_recovery(), Some(Err(RecoveryError::NoReport { peer })));
 }
 
 #[test]
