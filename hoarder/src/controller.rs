@@ -38,7 +38,7 @@ use crate::placement;
 use crate::reconcile::Reconcile;
 use crate::registry::{ClaimState, Registry, half, majority, registry_id};
 use crate::routing::Calls;
-use crate::wire::{Answer, Beat, Code, Cover, Frame, Operation};
+use crate::wire::{Answer, Beat, Code, Frame, Operation};
 use crate::{Epoch, Moment, StoreId};
 
 use compare::Comparisons;
@@ -251,8 +251,8 @@ pub struct Controller {
     asks: BTreeMap<u64, Ask>,
     /// What the store said of writes that wait for their confirmation.
     payloads: BTreeMap<u64, Bytes>,
-    /// Conditional writes that wait for the others' agreement, and when those were last asked.
-    agreeing: BTreeMap<u64, (Moment, Cover)>,
+    /// Conditional writes that wait for the others' agreement.
+    agreeing: BTreeMap<u64, calls::Agreeing>,
     dead_since: BTreeMap<PeerId, Moment>,
     links: Links,
     cuts: Cuts,

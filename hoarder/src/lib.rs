@@ -19,6 +19,7 @@ pub mod placement;
 pub mod reconcile;
 pub mod recovery;
 pub mod registry;
+pub mod replay;
 pub mod routing;
 pub mod wire;
 

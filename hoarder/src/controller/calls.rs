@@ -15,6 +15,14 @@ use crate::registry::{Claim, ClaimState};
 use crate::routing::{Begun, Call, NOTHING, Origin, Route};
 use crate::wire::{Answer, Code, Cover, Frame, Operation, Purpose, Refusal};
 
+/// A committed conditional write that waits for the other holders to agree.
+#[derive(Debug)]
+pub(super) struct Agreeing {
+    cover: Cover,
+    committed: Moment,
+    asked: Moment,
+}
+
 impl Controller {
     pub(super) fn call(
         &mut self,
@@ -288,6 +296,10 @@ impl Controller {
     /// was confirmed since: who did not allow that is served elsewhere.
     pub(super) fn answered(&mut self, number: u64, code: Code, payload: Bytes, now: Moment) {
         let Some(call) = self.calls.get(number) else { return };
+        if code == Code::Unconfirmed {
+            let (dot, reason) = (crate::replay::contested_dot(&payload), Some(UnconfirmedReason::Views));
+            return self.finish(number, code, Answer { dot, reason, ..Answer::plain(self.me, NOTHING) });
+        }
         let strict = matches!(call.operation, Operation::Read { stale: false, .. } | Operation::Read { confirmed: true, .. });
         if strict
             && !code.is_retried()
@@ -306,15 +318,15 @@ impl Controller {
         for peer in self.ready_holders(&cover.database).into_iter().filter(|peer| *peer != self.me) {
             self.out.push(Output::Send(peer, Frame::Cover(cover.clone())));
         }
-        self.agreeing.insert(call, (now, cover));
+        self.agreeing.entry(call).or_insert(Agreeing { cover, committed: now, asked: now }).asked = now;
     }
 
     /// Asks again whoever is to agree to conditional writes that still wait: a frame may be lost, and who was not ready may be
     /// by now.
     pub(super) fn ask_again_to_agree(&mut self, now: Moment) {
         let again = self.options.claims.ask_again;
-        let due = self.agreeing.iter().filter(|(_, (asked, _))| now >= *asked + again);
-        for (call, cover) in due.map(|(call, (_, cover))| (*call, cover.clone())).collect::<Vec<_>>() {
+        let due = self.agreeing.iter().filter(|(_, write)| now >= write.asked + again);
+        for (call, cover) in due.map(|(call, write)| (*call, write.cover.clone())).collect::<Vec<_>>() {
             self.ask_to_agree(call, cover, now);
         }
     }
@@ -330,7 +342,18 @@ impl Controller {
         }
     }
 
+    /// Whether another holder may have decided conditions while this conditional write waited. Agreement does not rule that out:
+    /// a view that returns has the same epoch as before.
+    fn may_have_rival(&self, number: u64) -> bool {
+        let Some(write) = self.agreeing.get(&number).filter(|_| !active(Mutation::FleetAllDecide)) else { return false };
+        self.last >= write.committed + self.options.membership.suspect_after || !self.decides(&write.cover.database)
+    }
+
     pub(super) fn outcome(&mut self, number: u64, outcome: Outcome) {
+        if outcome.unconfirmed.is_none() && !outcome.short && outcome.holders.len() > 1 && self.may_have_rival(number) {
+            // The caller's retry passes a new quorum check, and then the check in `replay`.
+            return self.finish(number, Code::Broken, Answer::plain(self.me, NOTHING));
+        }
         let payload = self.payloads.remove(&number).unwrap_or_default();
         let code = if outcome.unconfirmed.is_some() { Code::Unconfirmed } else { Code::Done };
         let answer = Answer {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crdt::DatabaseId;
+use crdt::mutation::{Mutation, active};
 use kvdb::PeerId;
 
 use super::database::Sizes;
@@ -39,7 +40,7 @@ impl Controller {
         let away = claims
             .iter()
             .filter(|(peer, claim)| claim.was_ready && self.membership.is_member(peer) && !self.membership.live().contains(peer));
-        let safe = away.count() < usize::from(live.least);
+        let safe = away.count() < usize::from(live.least) || active(Mutation::FleetLeastRaised);
         let change = live.settings.change;
         let able = serving.first() == Some(&self.me) && serving.len() >= usize::from(holders) && self.may_move(now);
         if !able || !safe || (gone.is_empty() && !raise) {

@@ -16,6 +16,7 @@ use super::Event;
 use super::commits::Commit;
 use crate::controller::Input;
 use crate::limits::DOT_PATIENCE;
+use crate::replay;
 use crate::wire::{Code, Get, Refusal, decode_ops, encode_entry, encode_outcomes};
 
 /// Pause after the store has failed.
@@ -149,7 +150,7 @@ pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sende
         for (call, request, payload) in group {
             match decode_ops(payload) {
                 Ok(ops) => {
-                    calls.push(call);
+                    calls.push((call, replay::exclusive_keys(&ops)));
                     let batch = ops.into_iter().fold(Batch::new(), |batch, op| batch.op(op.into()));
                     // The other holders receive it and bring it to their disks while this one does: a confirmation takes one
                     // sync, not two.
@@ -163,10 +164,28 @@ pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sende
         }
         let written = database.batches(batches).await;
         database.sync_soon();
-        answers.extend(calls.into_iter().zip(written).map(|(call, written)| answer(&database, call, written)));
+        for ((call, exclusive), written) in calls.into_iter().zip(written) {
+            let objection = match &written {
+                Ok(Written { dot: Some(dot), ops, .. }) if !exclusive.is_empty() && replay::is_replay(ops) => {
+                    check_replay(database.clone(), call, *dot, exclusive).await
+                }
+                _ => None,
+            };
+            answers.push(objection.unwrap_or_else(|| answer(&database, call, written)));
+        }
         // The driver being gone is the end of everything.
         let _ = events.send(Event::Committed(database.id(), answers)).await;
     });
+}
+
+/// The response to a replayed conditional write, if it must not be confirmed.
+async fn check_replay(database: Database, call: u64, dot: Dot, keys: Vec<Key>) -> Option<Input> {
+    let unknown = move || Some(Input::Answered(call, Code::Broken, Bytes::new()));
+    let check = move |key: &Key| match database.siblings(key) {
+        Ok(siblings) => replay::contested(call, dot, &siblings.iter().map(|entry| entry.dot).collect::<Vec<_>>()),
+        Err(_) => unknown(),
+    };
+    tokio::task::spawn_blocking(move || keys.iter().find_map(check)).await.unwrap_or_else(|_| unknown())
 }
 
 fn answer(database: &Database, call: u64, written: Result<Written, WriteError>) -> Input {
