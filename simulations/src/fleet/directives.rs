@@ -7,8 +7,9 @@
 //! expect conditional 2    # the same for conditional writes
 //! expect no-copy          # no member claims a database after the clients have started
 //! expect stable           # no member changes its view or its readiness after the clients have started
+//! expect one-winner       # no two if-absent puts of a key are confirmed, even in different views
 //! 40  require h0 1        # sets the write quorum of the first database
-//! 40  if-absent h0        # a conditional put, always of the same key
+//! 40  if-absent h0        # a conditional put, always of the same key; another through that member is a retry
 //! 40  remove h0           # deletes the key of `write` and `read`
 //! ```
 
@@ -33,6 +34,7 @@ pub(crate) struct Expectations {
     pub(crate) conditional: Option<Time>,
     pub(crate) no_copy: bool,
     pub(crate) stable: bool,
+    pub(crate) one_winner: bool,
 }
 
 impl Expectations {
@@ -73,6 +75,7 @@ impl Directives {
             ["expect", "plain", limit] => self.expect.plain = Some(time(limit)?),
             ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
             ["expect", "no-copy"] => self.expect.no_copy = true,
+            ["expect", "one-winner"] => self.expect.one_winner = true,
             ["expect", "stable"] => self.expect.stable = true,
             [at, "require", node, quorum] => self.steps.push((time(at)?, Step::Require(who(node)?, quorum.parse().ok()?))),
             [at, "if-absent", node] => self.steps.push((time(at)?, Step::IfAbsent(who(node)?))),

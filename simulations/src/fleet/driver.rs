@@ -222,9 +222,13 @@ impl World {
         let lately = Time::from_duration(hoarder::limits::DEAD_AFTER);
         let twin = |other: &NodeId| self.fleet.twins.get(other).is_some_and(|(_, until)| *until + lately > self.now);
         // Of those whom it knows: one that was just added it may not have heard of.
+        // An added member counts only once its start is recorded.
+        let votes = |controller: &Controller, peer: &PeerId| {
+            controller.membership().is_member(peer) && controller.registry().store(peer).is_some()
+        };
         let known = |other: &&NodeId| {
             let peer = self.peer_of(**other).filter(|_| self.fleet.added.contains(*other));
-            peer.is_none_or(|peer| self.controller(id).is_some_and(|controller| controller.membership().is_member(&peer)))
+            peer.is_none_or(|peer| self.controller(id).is_some_and(|controller| votes(controller, &peer)))
         };
         let members: Vec<&NodeId> = self.fleet.members.iter().filter(known).collect();
         let there = members.iter().filter(|other| twin(other) || (up(other) && reaches(other))).count();

@@ -228,18 +228,19 @@ impl World {
             }
             Step::IfAbsent(node) => {
                 let Ok(key) = Key::parse("/once/script") else { return };
-                self.scripted_op(node, put_if(key, format!("step/{index}").into(), Condition::IfAbsent));
+                self.scripted_op(node, u64::MAX - node as u64, put_if(key, format!("once/{node}").into(), Condition::IfAbsent));
             }
             Step::Remove(node) => {
                 let Ok(key) = Key::parse("/kept/script") else { return };
-                self.scripted_op(node, LocalOp::new(key, Change::Tombstone));
+                let id = self.fleet.number();
+                self.scripted_op(node, id, LocalOp::new(key, Change::Tombstone));
             }
         }
     }
 
-    fn scripted_op(&mut self, node: NodeId, op: LocalOp) {
+    fn scripted_op(&mut self, node: NodeId, id: u64, op: LocalOp) {
         let (node, number, token) = (self.meant(node), self.fleet.number(), self.fleet.number());
-        let (client, request, conditional, ops) = (SCRIPTED, request(number), op.terms.is_some(), vec![op]);
+        let (client, request, conditional, ops) = (SCRIPTED, request(id), op.terms.is_some(), vec![op]);
         let asked = Asked { number, client, request, name: 0, ops, durability: None, conditional, read: None, stale: false };
         self.scripted_call(node, token, asked);
     }

@@ -7,9 +7,9 @@ use crdt::{
     Change, DatabaseId, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection, RequestId, Store as _, VersionVector,
     View as _, WriteRefusal,
 };
-use hoarder::Input;
 use hoarder::registry::registry_id;
 use hoarder::wire::{Code, Refusal};
+use hoarder::{Input, replay};
 use kvdb::engine::machine::{Reply, Work};
 use kvdb::engine::port::WriteError;
 
@@ -137,6 +137,9 @@ impl World {
                         let node = self.nodes.get(id).and_then(|node| node.process());
                         let merged = node.and_then(|process| Some(process.engine.replica(&question.database)?.vv()));
                         match written.dot {
+                            Some(dot) if replay::is_replay(&written.ops) => {
+                                self.check_replay(id, call, dot, &question).unwrap_or(Input::Committed(call, dot, payload))
+                            }
                             Some(dot) => Input::Committed(call, dot, payload),
                             None => Input::Needless(call, merged.unwrap_or_default(), payload),
                         }
@@ -187,6 +190,15 @@ impl World {
             }
             _ => {}
         }
+    }
+
+    fn check_replay(&mut self, id: NodeId, call: u64, dot: crdt::Dot, question: &Question) -> Option<Input> {
+        let objection = replay::exclusive_keys(&question.ops).iter().find_map(|key| {
+            let siblings: Vec<_> = self.versions(id, &question.database, key)?.iter().map(|version| version.dot).collect();
+            replay::contested(call, dot, &siblings)
+        })?;
+        self.count("replays_contested");
+        Some(objection)
     }
 
     fn said(&mut self, id: NodeId, question: &Question, answer: &Result<kvdb::engine::port::Written, WriteError>) {

@@ -18,7 +18,7 @@ use crdt::{DatabaseId, Dot};
 use hoarder::Durability;
 
 use super::{Check, Copy, Truth};
-use crate::fleet::FleetSeen;
+use crate::fleet::{Directives, FleetSeen};
 use crate::observe::{End, NodeId, Observation};
 use crate::scenario::Scenario;
 use crate::time::Time;
@@ -34,7 +34,7 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
         Box::new(claims::Claims::new(scenario.fleet.members)),
         Box::new(releases::Releases::default()),
         Box::new(once::Once::default()),
-        Box::new(winner::Winner::default()),
+        Box::new(winner::Winner::new(Directives::of(&scenario.script).expect.one_winner)),
     ]
 }
 

@@ -17,6 +17,14 @@ type Won = (Dot, RequestId, Epoch);
 pub(super) struct Winner {
     won: BTreeMap<(DatabaseId, Key), Vec<Won>>,
     faults: bool,
+    /// The rule also holds across views, which needs write quorums that intersect.
+    across_views: bool,
+}
+
+impl Winner {
+    pub(super) fn new(across_views: bool) -> Self {
+        Self { across_views, ..Self::default() }
+    }
 }
 
 impl Check for Winner {
@@ -33,7 +41,7 @@ impl Check for Winner {
                 for op in asked.ops.iter().filter(|op| op.key.as_str().starts_with("/once/")) {
                     let won = self.won.entry((*database, op.key.clone())).or_default();
                     let other = won.iter().find(|(other, request, seen)| {
-                        other != dot && *request != asked.request && (seen == epoch || !self.faults)
+                        other != dot && *request != asked.request && (seen == epoch || !self.faults || self.across_views)
                     });
                     if let Some((other, _, _)) = other {
                         return Err(format!("n{node} lets {dot} win at {}, where {other} has won", op.key));
