@@ -25,11 +25,14 @@ demo-stop: ## stop the three nodes of the demonstration
 test: setup ## run all tests
 	$(CARGO) test --release --workspace --locked --no-fail-fast
 
-sim: setup ## simulate clusters under faults: 200 fixed seeds and 50 fresh ones, which are printed
+sim: setup ## simulate clusters under faults: 280 fixed seeds and 50 fresh ones, which are printed
 	$(BUILD) --bin simulations
 	$(BIN)/simulations run --scenario chaos --seeds 0..120
 	$(BIN)/simulations run --scenario swarm --seeds 0..80
 	$(BIN)/simulations run --scenario chaos-fleet --seeds 0..10
+	for scenario in swarm-fleet quorum-recency quorum-changes failover-kill failover-freeze failover-cut failover-restart; do \
+		$(BIN)/simulations run --scenario $$scenario --seeds 0..10 || exit 1; \
+	done
 	$(BIN)/simulations run --scenario chaos --fresh 30
 	$(BIN)/simulations run --scenario swarm --fresh 20
 
