@@ -1,4 +1,4 @@
-//! Engines and stores as replication sees them, and the place from which all handles of a node reach a store.
+//! Connects replication to the engines and stores, and holds the store reference shared by a node's handles.
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard, TryLockError};
 use std::time::Duration;

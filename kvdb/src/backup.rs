@@ -1,8 +1,7 @@
-//! Backups of a running node, and restoring them.
+//! Online incremental backup and restore.
 //!
-//! A backup is a copy of every data directory's files at one moment each, named by their hashes in a directory of their own,
-//! so that the next one copies only what is new. Files of a store never change once they are written, so that a moment is a
-//! set of hard links (RocksDB's checkpoint), and writes go on.
+//! A backup is a point-in-time copy of each data directory. Files are stored by hash, so later backups copy only new files.
+//! Store files are immutable, so a RocksDB checkpoint (a set of hard links) captures them while writes continue.
 
 mod manifest;
 mod restore;
@@ -32,10 +31,10 @@ use target::{Target, failed, tail};
 /// Where the files of the moment are linked, in each data directory.
 const VIEW: &str = "backup-view";
 
-/// How to back up.
+/// Backup options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupOptions {
-    /// Backups that are kept in the directory, this one included; at least 1. Default 7.
+    /// Number of backups to retain, including the new one; at least 1. Default 7.
     pub keep: usize,
 }
 
@@ -45,19 +44,19 @@ impl Default for BackupOptions {
     }
 }
 
-/// How far it is.
+/// Progress in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupProgress {
-    /// Bytes done; those that were there already count.
+    /// Bytes processed, including files that were already backed up.
     pub bytes: u64,
-    /// Bytes of the whole.
+    /// Total bytes.
     pub of: u64,
 }
 
 /// A backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupInfo {
-    /// Its number in its directory; later ones have greater ones.
+    /// Sequence number within the backup directory.
     pub number: u64,
     /// When it was taken, in Unix milliseconds.
     pub taken_ms: u64,
@@ -65,15 +64,15 @@ pub struct BackupInfo {
     pub peer_id: String,
     /// The data directories of the node, its home first.
     pub directories: Vec<PathBuf>,
-    /// Files in it.
+    /// Number of files.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the files in bytes.
     pub bytes: u64,
-    /// Bytes that had to be copied for it; 0 when it is read.
+    /// Bytes newly copied; 0 when describing an existing backup.
     pub copied: u64,
 }
 
-/// Why a backup could not be made, read or restored. Earlier backups in the directory are as they were.
+/// An error creating, reading or restoring a backup. Existing backups are unchanged.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum BackupError {
@@ -83,33 +82,33 @@ pub enum BackupError {
         /// The directory.
         path: PathBuf,
     },
-    /// The backups are of another format.
-    #[error("the backups in {path:?} are of another format, {found:?}; this program knows format {BACKUP_FORMAT}")]
+    /// The backup format is unsupported.
+    #[error("the backups in {path:?} have unsupported format {found:?}; this version reads format {BACKUP_FORMAT}")]
     OtherFormat {
         /// The directory.
         path: PathBuf,
-        /// What it says.
+        /// The format found.
         found: String,
     },
-    /// Another backup is being made, by this node or in this directory.
-    #[error("another backup is under way ({path:?})")]
+    /// Another backup is in progress on this node or in this directory.
+    #[error("another backup is in progress ({path:?}); retry when it has finished")]
     Busy {
         /// The directory.
         path: PathBuf,
     },
-    /// A data directory of the node could not be opened: a backup without it would push out those that have it.
+    /// A data directory could not be opened. A partial backup is refused because it would rotate out complete ones.
     #[error("{directory:?} could not be opened, and a backup needs all data directories: {cause}")]
     Unavailable {
         /// The directory.
         directory: PathBuf,
-        /// Why.
+        /// The reason.
         cause: String,
     },
     /// The node is closed.
     #[error("the node is closed")]
     Closed,
-    /// The store could not write down its moment.
-    #[error("the store: {cause}")]
+    /// The store could not create a checkpoint.
+    #[error("cannot checkpoint the store: {cause}")]
     Store {
         /// The failure.
         cause: String,
@@ -119,36 +118,36 @@ pub enum BackupError {
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// It was given up.
-    #[error("given up")]
+    /// The operation was cancelled.
+    #[error("the operation was cancelled")]
     GivenUp,
-    /// The directory to restore into has something in it.
-    #[error("the directory {path:?} is not empty; a backup is restored into an empty one")]
+    /// The restore target is not empty.
+    #[error("the directory {path:?} is not empty; restore into an empty directory")]
     NotEmpty {
         /// The directory.
         path: PathBuf,
     },
-    /// As many directories must be given as the backup has.
-    #[error("the backup has {} data directories ({stored:?}), {given} were given; each needs one", stored.len())]
+    /// The number of targets differs from the number of data directories in the backup.
+    #[error("the backup has {} data directories ({stored:?}), {given} were given; give one target for each", stored.len())]
     Directories {
-        /// Those of the node that was backed up.
+        /// The data directories in the backup.
         stored: Vec<PathBuf>,
         /// How many were given.
         given: usize,
     },
-    /// A part of the backup is not what it was.
-    #[error("the backup is damaged: {what}")]
+    /// Part of the backup is corrupt.
+    #[error("the backup is corrupt: {what}")]
     Damaged {
         /// Which part.
         what: String,
     },
     /// There is no backup of that number, or none at all.
-    #[error("there is no such backup; there are {numbers:?}")]
+    #[error("no such backup; available backups: {numbers:?}")]
     NoSuchBackup {
-        /// Those that there are.
+        /// The available backup numbers.
         numbers: Vec<u64>,
     },
 }
@@ -170,20 +169,20 @@ impl Drop for Wanted {
 }
 
 impl Node {
-    /// Makes a backup of every data directory, and of the identity, in a directory of backups, which is made if it is empty
-    /// or not there. Reads and writes go on meanwhile. Each data directory is of one moment; databases in different ones are
-    /// of different moments, which differ by less than the backup takes. What was answered before the call is in it.
+    /// Backs up every data directory and the identity, initializing the target if it is empty or missing. Reads and writes
+    /// continue. The backup includes every write acknowledged before the call. Each data directory is captured at its own
+    /// point in time during the call.
     ///
-    /// The identity is a secret: so is the backup.
+    /// The backup contains the node's private key; keep it secret.
     ///
     /// # Errors
-    /// See [`BackupError`]. Earlier backups are as they were.
+    /// See [`BackupError`]. Existing backups are unchanged.
     ///
     /// # Durability
-    /// On disk when this returns. Whenever the process ends, earlier backups are whole.
+    /// Durable on return. A crash leaves existing backups intact.
     ///
     /// # Cancel safety
-    /// Dropping the future gives it up after the piece under way.
+    /// Dropping the future cancels the backup after the current chunk.
     pub async fn backup(
         &self,
         to: &Path,

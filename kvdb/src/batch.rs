@@ -1,4 +1,4 @@
-//! Writes as callers put them together.
+//! Builders for write operations and atomic batches.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crdt::{Change, Condition, Dot, Durability, Expiry, Key, LocalOp, RequestId, 
 
 use crate::clock::wall_time;
 
-/// One change of one key, and what must hold for it. A [`Batch`] takes it, and it is a batch of its own:
+/// A put or delete of one key, with optional preconditions. Add it to a [`Batch`] or convert it into one:
 ///
 /// ```
 /// use kvdb::{Batch, Key, Op};
@@ -26,14 +26,14 @@ impl Op {
         Self(LocalOp::new(key, Change::Put { value: value.into(), expiry: None }))
     }
 
-    /// Puts a value that is hidden from reads from a time on, by each reader's own clock, and deleted some time after it.
+    /// Puts a value with an expiry time. Each reader hides it from that time by its own clock; it is deleted later.
     #[must_use]
     pub fn put_until(key: Key, value: impl Into<Bytes>, expiry: Expiry) -> Self {
         Self(LocalOp::new(key, Change::Put { value: value.into(), expiry: Some(expiry) }))
     }
 
-    /// As [`Op::put_until`], from now on for so long by this machine's clock, in whole milliseconds. A time of zero has
-    /// passed already; one beyond what an expiry can be, 2^63 ms after 1970, ends there.
+    /// Like [`Op::put_until`], with a time to live in whole milliseconds on the local clock. Zero expires immediately. The
+    /// expiry saturates at 2^63 ms after the Unix epoch.
     #[must_use]
     pub fn put_for(key: Key, value: impl Into<Bytes>, ttl: Duration) -> Self {
         let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
@@ -41,31 +41,30 @@ impl Op {
         Self(LocalOp::new(key, Change::Put { value: value.into(), expiry: Expiry::at_unix_ms(at) }))
     }
 
-    /// Deletes what is at the key.
+    /// Deletes the key.
     #[must_use]
     pub fn delete(key: Key) -> Self {
         Self(LocalOp::new(key, Change::Tombstone))
     }
 
-    /// Only if nothing is at the key, as [`crate::Database::get`] sees it on this node before the write. Else the whole
-    /// batch is refused with [`crate::WriteRefusal::Condition`]. Replaces an [`Op::if_match`].
+    /// Requires that [`crate::Database::get`] finds no value on this node before the write; otherwise the whole batch fails
+    /// with [`crate::WriteRefusal::Condition`]. Overrides [`Op::if_match`].
     ///
-    /// A guard against writers on this node, and against what has been received from others. No lock: a node that has not
-    /// heard of this write may let the same condition through.
+    /// The check covers local and already replicated writes. It is not a distributed lock: a node that has not received this
+    /// write may accept the same precondition.
     #[must_use]
     pub fn if_absent(self) -> Self {
         self.condition(Condition::IfAbsent)
     }
 
-    /// Only if what is at the key was put by the block of this dot. As [`Op::if_absent`] otherwise, which it replaces.
+    /// Requires that the current value has this dot. Overrides [`Op::if_absent`] and has the same guarantees.
     #[must_use]
     pub fn if_match(self, dot: Dot) -> Self {
         self.condition(Condition::IfMatch(dot))
     }
 
-    /// Replaces only these of the values at the key, as far as they are there: for a writer that has read elsewhere, or
-    /// some time ago, so that what came since stays as a sibling. At most 4,096; none at all makes a put one more sibling. A
-    /// delete that finds none of them is [`crate::OpOutcome::Absent`].
+    /// Replaces only the siblings with these dots (at most 4,096), so that values written since an earlier or remote read
+    /// survive. With no dots, a put adds a sibling. A delete that matches none returns [`crate::OpOutcome::Absent`].
     #[must_use]
     pub fn seen(mut self, dots: impl IntoIterator<Item = Dot>) -> Self {
         self.terms().seen = Some(dots.into_iter().collect());
@@ -82,7 +81,7 @@ impl Op {
     }
 }
 
-/// Writes that become visible together, on every node. Building one costs time linear in its ops.
+/// Writes that become visible atomically on every node. Building a batch takes time linear in its ops.
 ///
 /// ```
 /// use kvdb::{Batch, Key};
@@ -102,20 +101,19 @@ impl Batch {
         Self::default()
     }
 
-    /// Puts a value. The last op on a key counts.
+    /// Puts a value. The last op on a key wins.
     #[must_use]
     pub fn put(self, key: Key, value: impl Into<Bytes>) -> Self {
         self.op(Op::put(key, value))
     }
 
-    /// Deletes a key. The last op on a key counts.
+    /// Deletes a key. The last op on a key wins.
     #[must_use]
     pub fn delete(self, key: Key) -> Self {
         self.op(Op::delete(key))
     }
 
-    /// Adds an op. Every condition in a batch counts, and all are judged against the state before it: the ops of a batch do
-    /// not see each other.
+    /// Adds an op. All preconditions must hold in the state before the batch; ops do not see each other's effects.
     #[must_use]
     pub fn op(mut self, op: Op) -> Self {
         self.ops.push(op.0);
@@ -129,18 +127,17 @@ impl Batch {
         self
     }
 
-    /// Names the write, so that a retry with the same id returns the first outcome instead of writing again, also when a
-    /// condition would not hold any more. The id travels with the block, so that any node that has it answers the retry.
+    /// Sets an idempotency key. A retry with the same id returns the original outcome without writing again, even if a
+    /// precondition no longer holds. The id replicates with the block, so any node that has the block recognizes the retry.
     ///
-    /// A batch that was refused, or that found nothing to write, is in no block and leaves no record: its retry is judged
-    /// anew.
+    /// A batch that was rejected or had nothing to write leaves no record, so its retry is evaluated again.
     #[must_use]
     pub fn request(mut self, request: RequestId) -> Self {
         self.request = Some(request);
         self
     }
 
-    /// The ops as a replica takes them, in order.
+    /// The ops, in order.
     #[must_use]
     pub fn ops(&self) -> &[LocalOp] {
         &self.ops

@@ -1,4 +1,4 @@
-//! Where this crate reads clocks, besides the drivers.
+//! Clock access outside the drivers.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-//! Compacting: drops history that nobody needs, by the rule in [`crate::engine::history`], and gives its space back.
+//! Compaction: discards history as planned by [`crate::engine::history`] and reclaims its disk space.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,18 +20,18 @@ use crate::store::Reclaim;
 /// Longest pause between two pieces, and between two looks that a full history asks for.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-/// How a compaction by command differs from the node's [`crate::HistoryOptions`].
+/// Overrides of the node's [`crate::HistoryOptions`] for a manual compaction.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CompactOptions {
-    /// Keep history of at least this age.
+    /// Minimum time to retain history.
     pub min_age: Option<Duration>,
-    /// Keep at most so many bytes of history.
+    /// Maximum bytes of history to retain.
     pub max_bytes: Option<u64>,
-    /// Drop also what no other node has. No row is lost by it, but whoever joins later needs a snapshot.
+    /// Also discard unreplicated history. No rows are lost, but nodes that join later need a snapshot.
     pub alone: bool,
 }
 
-/// How far a compaction has come.
+/// Compaction progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CompactProgress {
@@ -46,46 +46,45 @@ pub enum CompactProgress {
     Rewriting,
 }
 
-/// What a compaction did.
+/// The result of a compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Compacted {
     /// Blocks dropped.
     pub blocks: u64,
-    /// Their bytes.
+    /// Total size of those blocks in bytes.
     pub bytes: u64,
     /// Bytes of blocks that are kept.
     pub kept_bytes: u64,
-    /// Bytes of blocks, among the kept ones, that too few other nodes have on disk.
+    /// Bytes of retained history not known to be durable on enough other nodes.
     pub unsafe_bytes: u64,
-    /// The log revision up to which nothing is kept now.
+    /// The log revision through which history has been discarded.
     pub log_floor: u64,
 }
 
-/// Why a compaction did not end. What was dropped before stays dropped.
+/// A compaction error. History that was already discarded stays discarded.
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum CompactError {
     /// The log cannot be read, or the database is closed.
     #[error("compaction: {0}")]
     Read(#[from] ReadError),
-    /// The engine refuses.
+    /// The engine rejected the operation.
     #[error("compaction: {0}")]
     Write(#[from] WriteError),
 }
 
 impl Database {
-    /// Drops history that nobody needs any more and gives its space back, while reads and writes go on. No row changes.
-    /// Waits for a compaction of this database that is under way. With nothing to drop the files are rewritten all the
-    /// same, so that superseded values leave the disk.
+    /// Discards unneeded history and reclaims its space. Rows are unchanged, and reads and writes continue. Waits for any
+    /// running compaction of this database. Always rewrites the files, which removes superseded values from the disk.
     ///
     /// # Errors
     /// See [`CompactError`].
     ///
     /// # Durability
-    /// What was dropped may be there again after a power failure; never half of it.
+    /// A power failure may undo a discard, but never partially.
     ///
     /// # Cancel safety
-    /// Dropping the future ends it after the piece under way.
+    /// Dropping the future stops the compaction after the current step.
     pub async fn compact(
         &self,
         options: &CompactOptions,
@@ -225,8 +224,8 @@ async fn look_at_all(node: &Weak<node::Inner>, urgent: bool) -> Option<()> {
         match run(&node, place, id, &shared, &CompactOptions::default(), Reclaim::History, &mut |_| {}).await {
             Ok(Compacted { blocks: 0, .. })
             | Err(CompactError::Write(WriteError::Closed) | CompactError::Read(ReadError::Closed)) => {}
-            Ok(done) => tracing::debug!(database = %id, blocks = done.blocks, bytes = done.bytes, "history was dropped"),
-            Err(error) => tracing::warn!(database = %id, %error, "history cannot be dropped"),
+            Ok(done) => tracing::debug!(database = %id, blocks = done.blocks, bytes = done.bytes, "history compacted"),
+            Err(error) => tracing::warn!(database = %id, %error, "history compaction failed"),
         }
     }
     Some(())

@@ -1,4 +1,4 @@
-//! What fuzzing has kept (`fuzz/corpus`), tried again by every run.
+//! Replays the fuzz corpus (`fuzz/corpus`) in every test run.
 
 use std::path::Path;
 

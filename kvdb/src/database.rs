@@ -23,10 +23,10 @@ use crate::store::{RocksStore, RocksView};
 use crate::stream::ListStream;
 use crate::watch::Position;
 
-/// An open database. Cloning is cheap; all clones and other handles of the same database on a node are one.
+/// A cheaply cloneable handle to an open database. All of a node's handles to one database share the same state.
 ///
-/// Reads are local, see this node's own writes at once and may lag behind those of other nodes. They may wait for the
-/// disk: from async code put reads of data that may be cold into `spawn_blocking`. Writes are async.
+/// Reads are local: they see this node's writes immediately and may lag behind other nodes. They can block on disk I/O, so
+/// async code should read cold data in `spawn_blocking`. Writes are async.
 #[derive(Debug, Clone)]
 pub struct Database(Arc<Inner>);
 
@@ -39,42 +39,41 @@ struct Inner {
     node: Arc<node::Inner>,
 }
 
-/// Figures of a database on this node.
+/// Statistics for the local replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseStats {
-    /// Keys at which something is alive.
+    /// Number of keys with a live value.
     pub keys: u64,
-    /// Sum over all that is alive: equal on nodes that hold the same state.
+    /// Checksum of all live values; equal on converged replicas.
     pub digest: Digest,
     /// Blocks that no other merged block builds on.
     pub heads: usize,
-    /// Writers that have ever written: one for each opening with writes, on any node.
+    /// Number of replica ids that have ever written: one each time any node opens the database and writes.
     pub replicas: usize,
     /// SHA-256 of the version vector: equal on nodes that have merged the same blocks.
     pub vv_hash: [u8; 32],
-    /// Blocks merged here since this replica was made.
+    /// Blocks merged since this replica was created.
     pub revision: u64,
-    /// The last stamp given or seen.
+    /// The latest stamp issued or observed.
     pub clock: Stamp,
-    /// Received blocks that wait for others.
+    /// Received blocks waiting for dependencies.
     pub pending_blocks: usize,
-    /// Their bytes.
+    /// Total size of those blocks in bytes.
     pub pending_bytes: usize,
-    /// Contradictions between blocks that are listed in the quarantine, see [`Database::quarantine`].
+    /// Block conflicts listed in [`Database::quarantine`].
     pub conflicts: usize,
-    /// Blocks merged since the database was opened that are stamped more than two minutes ahead of this node's clock: that of their
-    /// writer is wrong, or this one's.
+    /// Blocks merged since opening whose stamps were over two minutes ahead of the local clock. Indicates clock skew on the
+    /// writer or on this node.
     pub ahead_blocks: u64,
-    /// Who wrote the last of these; [`Database::author`] tells the node.
+    /// The writer of the latest such block; [`Database::author`] resolves it to a node.
     pub ahead_writer: Option<ReplicaId>,
-    /// Bytes in files, about: rows with values up to 512 bytes, blocks, log. What is still in memory, and larger values,
-    /// are not counted.
+    /// Approximate disk bytes for rows, blocks and the log. Excludes unflushed data and values over 512 bytes.
     pub disk_bytes: u64,
-    /// Bytes of the blocks that are kept for nodes that are behind.
+    /// Bytes of blocks retained for lagging peers.
     pub history_bytes: u64,
-    /// Of these, bytes that too few other nodes have on disk, by what is known of them.
+    /// Bytes of retained history not known to be durable on enough other nodes.
     pub unsafe_bytes: u64,
-    /// Log revision up to which blocks are not kept any more.
+    /// The log revision through which history has been discarded.
     pub log_floor: u64,
 }
 
@@ -99,16 +98,16 @@ impl Database {
         self.0.id
     }
 
-    /// Puts a value with the node's default durability and returns the block's name.
+    /// Puts a value with the node's default durability and returns its dot.
     ///
     /// # Errors
-    /// See [`WriteError`]; a value may have 1 MiB.
+    /// See [`WriteError`]. Values are limited to 1 MiB.
     ///
     /// # Durability
     /// The default of [`crate::NodeOptions::durability`].
     ///
     /// # Cancel safety
-    /// Once polled the put may happen even when the future is dropped; never half of it.
+    /// Once polled, the put may commit even if the future is dropped. It is always atomic.
     pub async fn put(&self, key: &Key, value: impl Into<Bytes>) -> Result<Dot, WriteError> {
         self.put_with(key, value, self.0.node.durability).await
     }
@@ -124,7 +123,8 @@ impl Database {
         written.dot.ok_or(WriteError::Closed)
     }
 
-    /// Deletes what this node sees at the key: a concurrent put elsewhere survives. `None` when there was nothing.
+    /// Deletes the values this node has at the key; a concurrent put elsewhere survives. Returns `None` if the key is
+    /// absent.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -132,21 +132,20 @@ impl Database {
         Ok(self.batch(Batch::new().delete(key.clone())).await?.dot)
     }
 
-    /// Writes a batch, or a single [`crate::Op`]: one block, visible as a whole on every node.
+    /// Writes a batch or a single [`crate::Op`] in one block, which becomes visible atomically on every node.
     ///
-    /// The dot names the block. It stands for the value that an op has put only if the op's outcome is
-    /// [`crate::OpOutcome::Put`]: several callers' puts to one key may share a block, in which the last one counts, and the
-    /// others are told [`crate::OpOutcome::Replaced`].
+    /// The returned dot identifies the block. It identifies an op's value only if the outcome is [`crate::OpOutcome::Put`]:
+    /// when concurrent puts to one key share a block, the last wins and the others return [`crate::OpOutcome::Replaced`].
     ///
     /// # Errors
-    /// See [`WriteError`]; a batch may have 16,384 ops and make a block of 4 MiB. A condition that does not hold refuses all
-    /// of it, with the dot that is there.
+    /// See [`WriteError`]. A batch is limited to 16,384 ops and a 4 MiB block. A failed precondition rejects the whole batch
+    /// and reports the current dot.
     ///
     /// # Durability
-    /// The batch's own, else the node's default.
+    /// As set on the batch, otherwise the node's default.
     ///
     /// # Cancel safety
-    /// Once polled the batch may be written even when the future is dropped; never half of it.
+    /// Once polled, the batch may commit even if the future is dropped. It is always atomic.
     pub async fn batch(&self, batch: impl Into<Batch>) -> Result<Written, WriteError> {
         let batch = batch.into();
         if self.0.shared.is_closed() {
@@ -157,8 +156,8 @@ impl Database {
         written.map_err(|error| self.unwritten(error))
     }
 
-    /// Writes several batches that came at the same time, at the cost of one: they share a block as far as they fit, as those of
-    /// concurrent callers do. One outcome for each, in order, as [`Self::batch`] gives it; one that is refused harms no other.
+    /// Group-commits several batches, sharing blocks where they fit, as concurrent calls do. Returns one [`Self::batch`]
+    /// result per batch, in order. A rejected batch does not affect the others.
     ///
     /// # Cancel safety
     /// As [`Self::batch`], for each.
@@ -176,10 +175,10 @@ impl Database {
         written.into_iter().map(|written| written.map_err(|error| self.unwritten(error))).collect()
     }
 
-    /// The value at a key: of several siblings the winner.
+    /// Returns the value at a key, or the winner if there are several siblings.
     ///
     /// # Errors
-    /// When the database is closed or the store cannot read; never for a key that is not there.
+    /// The database is closed or the store is unreadable. A missing key is not an error.
     pub fn get(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
         let now = wall_time();
         let row = self.read(|store| store.view(&self.0.id).and_then(|view| view.row(key)).map_err(|error| read_error(&error)))?;
@@ -193,7 +192,7 @@ impl Database {
         Ok(self.siblings(key)?.into_iter().next())
     }
 
-    /// All values alive at a key, winner first; more than one is a conflict that a later write resolves.
+    /// Returns all live values at a key, winner first. Several values indicate a conflict, which a later write resolves.
     ///
     /// # Errors
     /// As [`Database::get`].
@@ -205,11 +204,11 @@ impl Database {
         })
     }
 
-    /// As [`Database::get`], once this node has merged the block of a dot: a dot returned by a write on any node gives
-    /// read-your-writes here. The value may be a later one.
+    /// Waits for a dot to be merged, then calls [`Database::get`]. Pass the dot of a write on any node for read-your-writes
+    /// consistency. The result may be a newer value.
     ///
     /// # Errors
-    /// When the block has not come in time, or as [`Database::get`].
+    /// The wait times out, or [`Database::get`] fails.
     pub async fn get_at(&self, key: &Key, dot: Dot, timeout: Duration) -> Result<Option<Entry>, ReadAtError> {
         self.wait_for(dot, timeout).await?;
         let (database, key) = (self.clone(), key.clone());
@@ -280,10 +279,10 @@ impl Database {
         Ok(stream)
     }
 
-    /// Waits until this node has merged the block: a dot returned by a write on any node gives read-your-writes here.
+    /// Waits for a dot to be merged. Pass the dot of a write on any node for read-your-writes consistency.
     ///
     /// # Errors
-    /// When it has not come in time, or the database was closed.
+    /// The wait times out or the database is closed.
     pub async fn wait_for(&self, dot: Dot, timeout: Duration) -> Result<(), WaitError> {
         self.0.shared.wait_for(&dot, timeout).await.map_err(|end| match end {
             WaitEnd::TimedOut => WaitError::NotCovered { dot, waited: timeout },
@@ -291,7 +290,7 @@ impl Database {
         })
     }
 
-    /// Figures of this replica.
+    /// Returns statistics for this replica.
     ///
     /// # Errors
     /// As [`Database::get`].
@@ -319,9 +318,9 @@ impl Database {
         })
     }
 
-    /// Blocks that are here and cannot be merged, each with the reason: those that build on what has not come, and those that
-    /// contradict what is merged. In memory, and bounded. One that waits is no fault by itself; one that has waited for
-    /// long builds on what nobody has. May wait for a commit under way.
+    /// Lists received blocks that cannot be merged, with the reason: a missing dependency or a conflict with merged blocks.
+    /// The quarantine is bounded and in memory. A short wait is normal; a long one means that no peer has the dependency.
+    /// May block on a running commit.
     ///
     /// # Errors
     /// When the database is closed.
@@ -329,8 +328,8 @@ impl Database {
         self.0.place.engine.quarantine(&self.0.id).ok_or_else(|| self.gone())
     }
 
-    /// Forgets one block of the quarantine by its address, or all of it, and tells how many that were. What is merged stays as
-    /// it is; whoever has such a block may send it again.
+    /// Discards one quarantined block by hash, or all of them, and returns the count. Merged state is unchanged, and peers
+    /// may resend the blocks.
     ///
     /// # Errors
     /// When the database is closed.
@@ -338,7 +337,7 @@ impl Database {
         self.0.place.engine.forget_quarantined(&self.0.id, which).ok_or_else(|| self.gone())
     }
 
-    /// Returns once every write that was answered before is on this node's disk.
+    /// Waits until all previously acknowledged writes are durable on this node.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -346,23 +345,23 @@ impl Database {
         self.0.place.engine.sync().await
     }
 
-    /// Has every write that was answered before synced soon, without waiting for it: other nodes receive a `buffered` write and
-    /// bring it to their disks meanwhile. [`Node::durable_changes`](crate::Node::durable_changes) tells when it is on this one's;
-    /// if that fails the store refuses writes, and nothing is told.
+    /// Schedules a sync of all acknowledged writes without waiting, so a `buffered` write can reach local and remote disks
+    /// in parallel. [`Node::durable_changes`](crate::Node::durable_changes) signals completion. If the sync fails, no
+    /// notification is sent and the store refuses writes.
     pub fn sync_soon(&self) {
         self.0.place.engine.sync_soon();
     }
 
-    /// What is merged on this node, whether on its disk yet or not.
+    /// The version vector of all merged blocks, including those not yet durable.
     #[must_use]
     pub fn merged(&self) -> crdt::VersionVector {
         self.0.shared.vv()
     }
 
-    /// Closes the database on this node, for all handles: it is no longer replicated until it is opened again.
+    /// Closes the database for all of this node's handles. Replication stops until it is reopened.
     ///
     /// # Errors
-    /// When the last sync failed; the database is closed all the same.
+    /// The final sync failed. The database is still closed.
     pub async fn close(&self) -> Result<(), CloseError> {
         let synced = self.0.place.engine.sync().await;
         match self.0.place.engine.close_database(self.0.id).await.and(synced) {
@@ -371,10 +370,10 @@ impl Database {
         }
     }
 
-    /// Closes the database as [`Database::close`], and then says what of it is on this node's disk: all that was ever merged.
+    /// Like [`Database::close`], but returns the durable version vector, which covers every merged block.
     ///
     /// # Errors
-    /// When the sync failed; the database is closed all the same.
+    /// The final sync failed. The database is still closed.
     pub async fn close_and_tell(&self) -> Result<crdt::VersionVector, CloseError> {
         let closed = self.0.place.engine.close_database(self.0.id).await;
         // Nothing is merged from here on, so that this sync covers everything.
@@ -384,7 +383,7 @@ impl Database {
         }
     }
 
-    /// Whether there are other handles to this opening of the database than this one: clones, streams, watches.
+    /// Whether other handles (clones, streams or watches) share this open database.
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }

@@ -11,7 +11,7 @@ use crate::net::NetworkError;
 use crate::shards::PlaceError;
 use crate::store::StoreOpenError;
 
-/// Why a node could not be opened. Nothing was changed, unless the text says so.
+/// An error opening a node. Nothing was changed unless the message says so.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -20,32 +20,31 @@ pub enum OpenError {
     Directory {
         /// The directory.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// The store could not be opened.
     #[error(transparent)]
     Store(#[from] StoreOpenError),
-    /// A data directory of this node has lost its store: a disk is not mounted, most likely.
-    #[error("the data directory {directory:?} had a store and has none now; is its disk mounted?")]
+    /// A data directory's store is missing, probably because its disk is not mounted.
+    #[error("the store in data directory {directory:?} is missing; is its disk mounted?")]
     NoStore {
         /// The directory.
         directory: PathBuf,
     },
-    /// A data directory of this node is not configured any more, or another store has taken its place: its databases
-    /// would be taken for absent.
+    /// A known data directory is no longer configured or contains a different store, so its databases would appear absent.
     #[error(
-        "the data directory {directory:?} belongs to this node, but is not configured, or holds another store now; to give \
-         its databases up, take it out of the configuration and delete {notes:?}"
+        "the data directory {directory:?} belongs to this node, but is not configured or contains a different store; to \
+         abandon its databases, remove it from the configuration and delete {notes:?}"
     )]
     MissingDirectory {
         /// The directory as it was configured.
         directory: PathBuf,
-        /// The file that knows of it.
+        /// The index file that lists the directory.
         notes: PathBuf,
     },
-    /// A restore into the directory has not ended.
-    #[error("a backup was being restored into {directory:?}, and did not end; restore it again")]
+    /// A restore into the directory did not finish.
+    #[error("restoring a backup into {directory:?} did not finish; restore it again")]
     Unfinished {
         /// The directory.
         directory: PathBuf,
@@ -59,22 +58,20 @@ pub enum OpenError {
     /// Too many data directories.
     #[error("{count} data directories are given, the limit is {limit}")]
     TooManyDirectories {
-        /// How many.
+        /// The number given.
         count: usize,
         /// The limit.
         limit: usize,
     },
-    /// The notes of which database is in which data directory cannot be read or written.
-    #[error(
-        "the notes of the data directories, {path:?}, cannot be used: {reason}; if all directories are sound, delete the file"
-    )]
+    /// The index that maps databases to data directories cannot be read or written.
+    #[error("cannot use the data directory index {path:?}: {reason}; if all data directories are intact, delete the file")]
     Notes {
         /// The file.
         path: PathBuf,
         /// What is wrong.
         reason: String,
     },
-    /// The identity file is damaged or of another kind.
+    /// The identity file is corrupt or has an unsupported key type.
     #[error("the identity file {path} cannot be used: {reason}")]
     Identity {
         /// The file.
@@ -85,7 +82,7 @@ pub enum OpenError {
     /// The network could not be started.
     #[error(transparent)]
     Network(#[from] NetworkError),
-    /// The system gives no thread.
+    /// A thread could not be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
 }
@@ -94,20 +91,20 @@ pub enum OpenError {
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum OpenDatabaseError {
-    /// There is none of this name, and none was to be made.
+    /// The database does not exist, and creation was not requested.
     #[error("there is no database {0}")]
     NotFound(DatabaseName),
-    /// The name breaks the rule for names.
+    /// The name is invalid.
     #[error(transparent)]
     Name(#[from] DatabaseNameError),
-    /// Another generation than the one asked for is here, or that one was dropped.
-    #[error("generation {here} of the database is here, or is the next that can be")]
+    /// This node has a different generation, or the requested one was dropped.
+    #[error("database generation mismatch: the current or next available generation on this node is {here}")]
     Generation {
-        /// The one that is here, or the first that can be.
+        /// The current or next available generation.
         here: u64,
     },
-    /// Too many are open.
-    #[error("{limit} databases are open, which is the limit")]
+    /// Too many databases are open.
+    #[error("the limit of {limit} open databases is reached; close one first")]
     TooManyOpen {
         /// The limit.
         limit: usize,
@@ -115,7 +112,7 @@ pub enum OpenDatabaseError {
     /// The node is closed.
     #[error("the node is closed")]
     Closed,
-    /// It lives in a data directory that could not be opened; nothing was made in its place.
+    /// The database's data directory could not be opened. No replacement was created.
     #[error("the database is in {directory:?}, which could not be opened: {cause}")]
     Unavailable {
         /// The directory.
@@ -123,9 +120,9 @@ pub enum OpenDatabaseError {
         /// Why it could not be opened.
         cause: String,
     },
-    /// What is stored of it cannot be read; other databases are not concerned. [`Node::begin_anew`](crate::Node::begin_anew)
-    /// makes it anew from a peer.
-    #[error("the database is damaged: {cause}")]
+    /// The database is corrupt; other databases are unaffected. [`Node::begin_anew`](crate::Node::begin_anew) reinitializes
+    /// it from a peer.
+    #[error("the database is corrupt: {cause}")]
     Damaged {
         /// What cannot be read.
         cause: String,
@@ -142,13 +139,13 @@ pub enum OpenDatabaseError {
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum DropError {
-    /// There is none of this name.
+    /// The database does not exist.
     #[error("there is no database {0}")]
     NotFound(DatabaseName),
     /// The node is closed.
     #[error("the node is closed")]
     Closed,
-    /// It lives in a data directory that could not be opened.
+    /// The database's data directory could not be opened.
     #[error("the database is in {directory:?}, which could not be opened: {cause}")]
     Unavailable {
         /// The directory.
@@ -156,7 +153,7 @@ pub enum DropError {
         /// Why it could not be opened.
         cause: String,
     },
-    /// The store could not read or write: the database is closed, and may be dropped or not.
+    /// Store I/O failed. The database is closed and may or may not have been dropped.
     #[error("the database cannot be dropped: {cause}")]
     Store {
         /// The failure.
@@ -164,7 +161,7 @@ pub enum DropError {
     },
 }
 
-/// Why a read failed. Never "not found".
+/// A read error. A missing key is not an error.
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum ReadError {
@@ -174,24 +171,24 @@ pub enum ReadError {
     /// The database was dropped on this node.
     #[error("the database was dropped")]
     Dropped,
-    /// The store had to be closed and opened again, because its disk had failed, and the reader had not read on for long.
-    #[error("the store was opened again after its disk had failed, and could not wait for this listing; list again")]
+    /// A stalled listing was interrupted so that the store could be reopened after a disk failure.
+    #[error("the listing was interrupted to reopen the store after a disk failure; list again")]
     Reopened,
     /// Too many listing streams are open.
-    #[error("{limit} listing streams are open, which is the limit; try again later")]
+    #[error("the limit of {limit} open listing streams is reached; try again later")]
     TooManyStreams {
         /// The limit.
         limit: usize,
     },
     /// The store could not read.
-    #[error("the store cannot read: {cause}")]
+    #[error("cannot read from the store: {cause}")]
     Store {
         /// The failure.
         cause: String,
     },
 }
 
-/// Why a wait ended without what was waited for.
+/// An error waiting for a dot.
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum WaitError {
@@ -200,7 +197,7 @@ pub enum WaitError {
     NotCovered {
         /// The dot waited for.
         dot: Dot,
-        /// How long.
+        /// Time spent waiting.
         waited: Duration,
     },
     /// The database was closed meanwhile.
@@ -212,7 +209,7 @@ pub enum WaitError {
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum ReadAtError {
-    /// The dot has not come.
+    /// Waiting for the dot failed.
     #[error(transparent)]
     Wait(#[from] WaitError),
     /// The read failed.
@@ -220,7 +217,7 @@ pub enum ReadAtError {
     Read(#[from] ReadError),
 }
 
-/// Why a node or database did not close cleanly; it is closed all the same.
+/// An error during shutdown. The node or database is still closed.
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum CloseError {

@@ -1,8 +1,8 @@
-//! Who deletes what has expired, and when: decisions, without a clock.
+//! Decides which node deletes expired values, and when. Time is an argument.
 //!
-//! Reads hide a value once it has expired, each by its own clock. The state must not depend on clocks, so the value stays
-//! until an ordinary tombstone says otherwise, which one node writes for all. That two do so at once is harmless: a tombstone
-//! names what it deletes, and what is not there any more is not deleted twice.
+//! Each reader hides expired values by its own clock. Replicated state must not depend on clocks, so a value remains stored
+//! until one node writes an ordinary tombstone. Tombstones name the values they delete and are idempotent, so concurrent
+//! deletion by two nodes is harmless.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::limits::{EXPIRY_PATIENCE, UPKEEP_DOTS, UPKEEP_KEYS};
 
-/// Whether it is this node's turn to delete in a database: of all that have it open, as far as this node is connected with
-/// them, one; another one for each database, so that the work is spread. Nodes that see different peers may both think so.
+/// Whether this node is responsible for deleting a database's expired values. One of the connected nodes that have it open
+/// is chosen per database, which spreads the work. Nodes with different peer sets may both be chosen.
 #[must_use]
 pub fn is_mine(database: &DatabaseId, me: &PeerId, others: impl IntoIterator<Item = PeerId>) -> bool {
     let rank = |peer: &PeerId| -> [u8; 32] {
@@ -26,14 +26,14 @@ pub fn is_mine(database: &DatabaseId, me: &PeerId, others: impl IntoIterator<Ite
     others.into_iter().all(|other| rank(&other) >= mine)
 }
 
-/// What expired by this time is this node's to delete now; the others wait longer, in case that the one is away.
+/// The latest expiry that this node may delete now. Nodes that are not responsible wait longer and act as a fallback.
 #[must_use]
 pub fn cutoff(now: WallTime, grace: Duration, mine: bool) -> WallTime {
     let wait = if mine { grace } else { grace.saturating_mul(EXPIRY_PATIENCE) };
     WallTime(now.0.saturating_sub(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
 }
 
-/// A database in which nothing is due for a while, as long as nobody writes to it: no need to look.
+/// A period in which a database needs no cleanup unless it is written to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rest {
     /// The revision at which it was looked at.
@@ -42,7 +42,7 @@ pub struct Rest {
 }
 
 impl Rest {
-    /// Of a database at this revision, by what expires first in it and by the oldest request whose outcome is kept.
+    /// Computes the idle period at a revision from the earliest expiry and the oldest retained request outcome.
     #[must_use]
     pub fn new(
         revision: u64,
@@ -62,16 +62,16 @@ impl Rest {
     }
 }
 
-/// Deletes of what has expired by a time.
+/// A batch of deletes for expired values.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Due {
-    /// The deletes; each names the siblings that it means, so that what comes meanwhile stays.
+    /// The deletes. Each names its siblings, so concurrent puts survive.
     pub ops: Vec<LocalOp>,
     /// Whether there is more than fits one write.
     pub more: bool,
 }
 
-/// Finds what has expired by a time, the earliest first. Everything must be read from one snapshot.
+/// Finds values that expired by `until`, earliest first. The view must be a snapshot.
 ///
 /// # Errors
 /// When the view cannot read.

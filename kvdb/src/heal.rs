@@ -1,9 +1,8 @@
-//! A store that refuses writes because its disk was full, or could not be read in the background, is opened again in place
-//! once there is room: nobody has to restart the process.
+//! Reopens a store after a full disk or a background read error, once there is free space, without a process restart.
 //!
-//! After a failed commit it is not known what is on disk, and RocksDB writes no more. Opening the files again is what a
-//! restart would do: the log is read, and what it holds is the state to go on with. Reads go on from the old store until
-//! then. A failed sync is not mended so: what the system still shows of the files need not be on the disk.
+//! After a failed commit the on-disk state is unknown and RocksDB rejects writes. Reopening replays the write-ahead log, as
+//! a restart would; until then the old instance serves reads. A failed sync cannot be recovered this way, because the page
+//! cache may hold data that never reached the disk.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -50,10 +49,10 @@ pub(crate) async fn run(shards: Arc<Shards>, options: StoreOptions, gone: watch:
             *held = if matches!(look, Ok(Look::Held)) { *held + 1 } else { 0 };
             match look {
                 Ok(Look::Healed) => {
-                    tracing::warn!(directory = %shard.directory.display(), "the store was opened again and takes writes");
+                    tracing::warn!(directory = %shard.directory.display(), "store reopened; accepting writes");
                 }
                 Ok(Look::Gone(cause)) => {
-                    tracing::error!(directory = %shard.directory.display(), cause, "the store could not be opened again");
+                    tracing::error!(directory = %shard.directory.display(), cause, "failed to reopen the store");
                     gone.send_replace(Some(cause));
                 }
                 Ok(Look::Well) => {}
@@ -94,7 +93,7 @@ fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
         return Look::Ill;
     }
     if let Err(error) = probe(&path) {
-        tracing::debug!(%error, "still no room");
+        tracing::debug!(%error, "disk is still not writable");
         return Look::Ill;
     }
     let open = || {

@@ -1,4 +1,4 @@
-//! Waiting until other nodes have something on disk.
+//! Waits for writes to become durable on other nodes.
 
 use std::time::Duration;
 
@@ -9,48 +9,48 @@ use thiserror::Error;
 use crate::database::Database;
 use crate::engine::port::WriteError;
 
-/// Why a wait for other nodes ended without what was waited for.
+/// An error waiting for replication.
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum HoldersError {
-    /// Fewer nodes than asked for have said in time that they have it on disk. More may have it, or get it later.
-    #[error("{dot} is known to be on the disks of {} of {wanted} nodes after {waited:?}", .holders.len())]
+    /// Too few nodes acknowledged the block as durable before the timeout. Others may have it or receive it later.
+    #[error("{dot} is acknowledged as durable by {} of {wanted} nodes after {waited:?}; replication continues", .holders.len())]
     TooFew {
         /// The block.
         dot: Dot,
-        /// How many were asked for.
+        /// The required number of nodes.
         wanted: usize,
-        /// The nodes that have it on disk, this one included if it has.
+        /// The nodes on which the block is durable, possibly including this one.
         holders: Vec<PeerId>,
-        /// How long.
+        /// Time spent waiting.
         waited: Duration,
     },
-    /// The peer has not said in time that it has everything on disk, or is not connected.
-    #[error("{peer} is not known to have everything on disk after {waited:?}")]
+    /// The peer is disconnected or did not acknowledge all blocks before the timeout.
+    #[error("{peer} has not acknowledged all writes as durable after {waited:?}; check that it is connected")]
     PeerBehind {
         /// The peer.
         peer: PeerId,
-        /// How long.
+        /// Time spent waiting.
         waited: Duration,
     },
-    /// The node has no network, so nobody else will ever have it.
-    #[error("this node has no network, so no other can have it")]
+    /// The node has no network, so it cannot replicate.
+    #[error("this node has no network, so writes cannot be replicated")]
     NoNetwork,
     /// The database or the node was closed.
     #[error("the database is closed")]
     Closed,
-    /// This node could not bring it to its own disk.
-    #[error("it is not known to be on this node's disk: {0}")]
+    /// The local disk sync failed.
+    #[error("the write may not be durable on this node: {0}")]
     Sync(WriteError),
 }
 
-/// A node that had a database open with this one, now or before, in earlier runs too.
+/// A peer that has replicated a database with this node, in this or an earlier run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownPeer {
     /// The node.
     pub peer: PeerId,
-    /// Blocks merged here that it has not said to have on disk: as long as it is known they are kept for it, unless there are
-    /// too many.
+    /// Merged blocks that the peer has not acknowledged as durable. They are retained, up to the history size limit, until
+    /// the peer is forgotten.
     pub lacks: u64,
 }
 
@@ -63,11 +63,11 @@ impl Database {
         known.into_iter().map(|(peer, theirs)| KnownPeer { peer, lacks: lacks(theirs) }).collect()
     }
 
-    /// No longer keeps history for a node that will not come back; if it does, it takes a snapshot. One that has the database
-    /// open now stays known. Tells whether it was known.
+    /// Stops retaining history for a peer and returns whether it was known. A peer that returns catches up by snapshot. A
+    /// peer that currently has the database open stays known.
     ///
     /// # Durability
-    /// Written down within some seconds, and at the close.
+    /// Persisted within a few seconds and on close.
     pub async fn forget_peer(&self, peer: PeerId) -> bool {
         match self.node().net() {
             Some(net) => net.forget_holder(self.id(), Some(peer)).await,
@@ -75,14 +75,14 @@ impl Database {
         }
     }
 
-    /// Waits until so many nodes, this one included, have the block on disk, and names them. A node counts while it is
-    /// connected and has said so itself. What a node wrote with `buffered` is on its own disk only after its next sync, so
-    /// the writer may be the last to count.
+    /// Waits until the block is durable on `count` nodes, including this one, and returns them. A peer counts only while it
+    /// is connected and after its own acknowledgement. A `buffered` write is durable locally only after the next sync, so
+    /// the writer may count last.
     ///
-    /// This is no barrier of a fleet: it counts whoever has the database open and promises nothing about who keeps it.
+    /// Unlike a fleet barrier, this counts any node with the database open and does not guarantee that it keeps its copy.
     ///
     /// # Errors
-    /// See [`HoldersError`]. The block stays what it is: here, and on its way to others.
+    /// See [`HoldersError`]. The write is not rolled back and continues to replicate.
     ///
     /// # Cancel safety
     /// Nothing is lost when the future is dropped.
@@ -116,7 +116,7 @@ impl Database {
         if net.until_held(self.id(), dot, &mut enough).await { Ok(()) } else { Err(HoldersError::Closed) }
     }
 
-    /// Waits until a connected peer has said that everything merged here at the time of the call is on its disk.
+    /// Waits until a connected peer acknowledges as durable every block merged locally before the call.
     ///
     /// # Errors
     /// See [`HoldersError`].

@@ -1,7 +1,6 @@
-//! What known peers have on disk, kept over restarts: history that one of them lacks is not to be dropped by a node that has
-//! merely been started again.
+//! Persists peer progress, so that a restarted node still retains the history its peers need.
 //!
-//! A file that is missing is an empty one. One that is damaged is too, since a peer must not be taken to have what it lacks.
+//! A missing or corrupt file is treated as empty: a peer's progress must never be overestimated.
 
 mod file;
 
@@ -25,10 +24,10 @@ pub(crate) fn load(data_dir: &Path) -> Holders {
     match std::fs::File::open(&path).and_then(|file| file.take(most).read_to_end(&mut bytes)) {
         Ok(_) => {}
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Holders::new(),
-        Err(error) => tracing::warn!(path = %path.display(), %error, "what known peers have cannot be read"),
+        Err(error) => tracing::warn!(path = %path.display(), %error, "cannot read the peer progress file"),
     }
     decode(&String::from_utf8_lossy(&bytes)).unwrap_or_else(|| {
-        tracing::warn!(path = %path.display(), "what known peers have is damaged, and not used");
+        tracing::warn!(path = %path.display(), "ignoring corrupt peer progress file; it will be rebuilt");
         Holders::new()
     })
 }
@@ -37,12 +36,16 @@ pub(crate) fn load(data_dir: &Path) -> Holders {
 async fn save(data_dir: &Path, holders: &Holders) {
     let (text, left_out) = encode(holders);
     if left_out > 0 {
-        tracing::warn!(left_out, limit = MAX_KNOWN_BYTES, "not all that known peers have can be kept over a restart");
+        tracing::warn!(
+            left_out,
+            limit = MAX_KNOWN_BYTES,
+            "peer progress file reached its size limit; some entries were not saved"
+        );
     }
     let (dir, path) = (data_dir.to_owned(), data_dir.join(FILE));
     let written = tokio::task::spawn_blocking(move || write_synced(&dir, &path, text.as_bytes())).await;
     if let Ok(Err(error)) = written {
-        tracing::warn!(%error, "what known peers have cannot be kept over a restart");
+        tracing::warn!(%error, "cannot save the peer progress file");
     }
 }
 

@@ -23,8 +23,8 @@ use crate::store::{DiskUse, RocksStore, StoreId, allowed_files};
 use crate::upkeep::Upkeep;
 use crate::{known, remembered};
 
-/// A running node. Cloning is cheap. [`Node::close`] stops it cleanly; it also stops when the last handle of it and of its
-/// databases is dropped, which blocks until what waits is written.
+/// A cheaply cloneable handle to a running node. [`Node::close`] shuts it down cleanly. Dropping the last node or database
+/// handle also stops it, blocking until queued writes are committed.
 #[derive(Debug, Clone)]
 pub struct Node(Arc<Inner>);
 
@@ -110,19 +110,19 @@ pub struct DatabaseInfo {
     pub name: DatabaseName,
     /// The id, the same on every node.
     pub id: DatabaseId,
-    /// 0 unless the database was dropped and made again.
+    /// 0 unless the database was dropped and recreated.
     pub generation: u64,
     /// Whether it is open, and so replicated.
     pub open: bool,
-    /// Keys at which something is alive.
+    /// Number of keys with a live value.
     pub keys: u64,
-    /// Sum over all that is alive: equal on nodes that hold the same state.
+    /// Checksum of all live values; equal on converged replicas.
     pub digest: Digest,
     /// Blocks merged here.
     pub revision: u64,
     /// The data directory that it is in.
     pub directory: PathBuf,
-    /// Why it cannot be opened or read, if it cannot; its figures are then not known, and zero.
+    /// The reason the database cannot be opened or read, if any. Its statistics are then zero.
     pub unavailable: Option<String>,
 }
 
@@ -131,24 +131,24 @@ pub struct DatabaseInfo {
 pub struct ShardStatus {
     /// The directory.
     pub directory: PathBuf,
-    /// The id of the store in it: another id is another copy.
+    /// The store's id, which identifies this copy of the data.
     pub store_id: StoreId,
     /// Databases open.
     pub open_databases: usize,
     /// Why its store refuses writes, if it does.
     pub poisoned: Option<String>,
-    /// Why it could not be opened, if it could not; its databases answer so, and the others are served.
+    /// The reason the directory could not be opened, if any. Only its own databases are unavailable.
     pub unavailable: Option<String>,
-    /// Why something in it could not be read when the databases or the disks were looked at last.
+    /// The read error, if any, from the latest database listing or disk check.
     pub failing: Option<String>,
-    /// The damage behind which committed writes were lost when the node was opened, if it was; see [`crate::StoreOptions::accept_loss`].
+    /// The corruption, if any, that lost committed writes at startup; see [`crate::StoreOptions::accept_loss`].
     pub lost_writes: Option<String>,
 }
 
-/// Figures of a node.
+/// Node health and statistics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// Why writes are refused, if they are: by one of the stores, of which `shards` tells more.
+    /// The reason a store refuses writes, if any; see `shards` for details.
     pub poisoned: Option<String>,
     /// Bytes of writes and received blocks that wait for the engine.
     pub waiting_bytes: usize,
@@ -156,25 +156,28 @@ pub struct NodeStatus {
     pub open_databases: usize,
     /// Watchers open.
     pub watchers: usize,
-    /// Whether reads can be taken for complete as far as this node knows: no connected peer has what is lacking here,
-    /// and one has been compared with, unless none is configured or none answered for [`crate::limits::CAUGHT_UP_GRACE`].
+    /// Whether the node appears up to date: no connected peer has blocks it lacks, and it has compared with at least one
+    /// peer. The latter is waived if none is configured or none responded within [`crate::limits::CAUGHT_UP_GRACE`].
     pub caught_up: bool,
     /// The data directories.
     pub shards: Vec<ShardStatus>,
 }
 
 impl Node {
-    /// Opens the store in the data directory, makes an identity at the first time, and starts the network.
+    /// Opens the store, generates an identity on first use, and starts the network.
     ///
     /// # Errors
-    /// See [`OpenError`]. A directory that another process has open, that cannot be written, that has a newer format or
-    /// that is damaged is left as it was.
+    /// See [`OpenError`]. A locked, read-only, corrupt or newer-format directory is left unchanged.
     pub async fn open(options: NodeOptions) -> Result<Self, OpenError> {
         let NodeOptions { data_dir, directories, store: store_options, network, durability, history, expiry_grace: grace } =
             options;
         let (allowed, wanted) = (allowed_files(), 2 * u64::from(MAX_STORE_OPEN_FILES.unsigned_abs()));
         if let Some(allowed) = allowed.filter(|allowed| *allowed < wanted) {
-            tracing::warn!(allowed, wanted, "the system lets this process open few files; the store keeps fewer open");
+            tracing::warn!(
+                allowed,
+                wanted,
+                "open file limit is low, so the store keeps fewer files open; raise it with `ulimit -n`"
+            );
         }
         // First what may be wrong or taken, so that nothing is made in vain.
         if let Some(network) = &network {
@@ -247,7 +250,7 @@ impl Node {
         &self.0
     }
 
-    /// What this node signs with, for what is built on top of it.
+    /// The node's signer, for higher-level protocols.
     pub fn signer(&self) -> Arc<dyn crdt::Signer + Send + Sync> {
         Arc::clone(&self.0.signer.0)
     }
@@ -257,8 +260,8 @@ impl Node {
         self.0.net.as_ref().map(NetHandle::streams)
     }
 
-    /// What each connected peer with this database has on disk, as it has acknowledged, and what this node has; nothing of a
-    /// database that is not open here, or without a network.
+    /// The durable version vectors of this node and, as acknowledged, of each connected peer. Empty if the database is not
+    /// open or the node has no network.
     pub async fn durable(&self, database: DatabaseId) -> Vec<(PeerId, crdt::VersionVector)> {
         match &self.0.net {
             Some(net) => net.durable(database).await,
@@ -266,21 +269,21 @@ impl Node {
         }
     }
 
-    /// Whether this node has a network into which others than those of [`NetworkOptions::allow`](crate::net::NetworkOptions::allow) are
-    /// let: whoever has the network key, or everybody.
+    /// Whether the node has a network without an [allow list](crate::net::NetworkOptions::allow). A network key, if set,
+    /// still applies.
     pub fn is_open_to_all(&self) -> bool {
         self.0.net.as_ref().is_some_and(NetHandle::is_open_to_all)
     }
 
-    /// Lets a peer in from now on, as if it stood in [`NetworkOptions::allow`](crate::net::NetworkOptions::allow); until the node is
-    /// closed. Does nothing without a network.
+    /// Adds a peer to [`NetworkOptions::allow`](crate::net::NetworkOptions::allow) until the node closes. Does nothing
+    /// without a network.
     pub async fn let_in(&self, peer: PeerId) {
         if let Some(net) = &self.0.net {
             net.let_in(peer).await;
         }
     }
 
-    /// Tells from now on when [`Self::durable`] may have more to say of a database; `None` without a network.
+    /// Subscribes to possible changes in [`Self::durable`]; `None` without a network.
     pub fn durable_changes(&self) -> Option<crate::net::DurableChanges> {
         self.0.net.as_ref().map(NetHandle::durable_changes)
     }
@@ -310,11 +313,11 @@ impl Node {
         self.0.net.as_ref().map(NetHandle::counters).unwrap_or_default()
     }
 
-    /// Connects to a peer now; once it has succeeded, the peer is dialled again whenever it is lost while this node is
-    /// open. Bootstrap peers are dialled for ever.
+    /// Connects to a peer and, after the first success, reconnects as needed until the node closes. Bootstrap peers are
+    /// retried indefinitely.
     ///
     /// # Errors
-    /// When there is no network or nobody answers there.
+    /// The node has no network or the peer is unreachable.
     pub async fn dial(&self, address: Multiaddr) -> Result<(), DialError> {
         match &self.0.net {
             Some(net) => net.dial(address).await,
@@ -322,7 +325,7 @@ impl Node {
         }
     }
 
-    /// Opens a database, making it when it is not there. Two nodes that make one name independently have one database.
+    /// Opens a database, creating it if necessary. Nodes that independently create the same name share one database.
     ///
     /// # Errors
     /// See [`OpenDatabaseError`].
@@ -330,19 +333,19 @@ impl Node {
         self.open_database(name, Wanted::Any).await
     }
 
-    /// Opens a database that is there, and makes none.
+    /// Opens an existing database.
     ///
     /// # Errors
-    /// [`OpenDatabaseError::NotFound`] if there is none of this name.
+    /// [`OpenDatabaseError::NotFound`] if it does not exist.
     pub async fn existing_database(&self, name: &DatabaseName) -> Result<Database, OpenDatabaseError> {
         self.open_database(name, Wanted::Existing).await
     }
 
-    /// As [`Node::database`], of one generation and no other, for whoever counts generations for several nodes: made when
-    /// neither it nor another one is here and it was not dropped.
+    /// Like [`Node::database`], for callers that coordinate generations across nodes. Creates the given generation if the
+    /// database does not exist locally and that generation was not dropped.
     ///
     /// # Errors
-    /// [`OpenDatabaseError::Generation`] if another one is here, or it was dropped.
+    /// [`OpenDatabaseError::Generation`] if a different generation exists or this one was dropped.
     pub async fn database_at(&self, name: &DatabaseName, generation: u64) -> Result<Database, OpenDatabaseError> {
         self.open_database(name, Wanted::Generation(generation)).await
     }
@@ -379,39 +382,39 @@ impl Node {
         Ok(Database::new(name.clone(), record.id, shared, place, Arc::clone(&self.0)))
     }
 
-    /// Drops a database on this node: its name is free at once, its data are removed in the background. Handles, streams
-    /// and watches that are left over answer that it was dropped. Opened again, the name is a new database, of the next
-    /// generation: nodes that have the old one do not merge it with the new one, whatever was offline meanwhile.
+    /// Drops a database on this node. The name is free immediately and the data is removed in the background. Remaining
+    /// handles, streams and watches fail with `Dropped`. Reusing the name creates the next generation, which never merges
+    /// with the old one, even on nodes that were offline.
     ///
     /// # Errors
     /// See [`DropError`].
     ///
     /// # Durability
-    /// On disk when this returns.
+    /// Durable on return.
     ///
     /// # Cancel safety
-    /// Once polled it goes on when the future is dropped.
+    /// Once polled, the operation continues even if the future is dropped.
     pub async fn drop_database(&self, name: &DatabaseName) -> Result<(), DropError> {
         let task = tokio::spawn(drop_database(Arc::clone(&self.0), name.clone(), None, Leaves::Generation));
         task.await.unwrap_or_else(|error| Err(DropError::Store { cause: error.to_string() }))
     }
 
-    /// As [`Node::drop_database`], of this generation only: another one stays.
+    /// Like [`Node::drop_database`], but only if the generation matches.
     ///
     /// # Errors
-    /// See [`DropError`]; not found if another one is here.
+    /// See [`DropError`]. A different generation gives `NotFound`.
     pub async fn drop_generation(&self, name: &DatabaseName, generation: u64) -> Result<(), DropError> {
         self.take_out(name, generation, Leaves::Generation).await
     }
 
-    /// Deletes this node's copy of one generation of a database and nothing else: others keep theirs, no peer is told that it
-    /// was dropped, and the same generation can be opened again, empty. Whether anybody else has the data is the caller's to know.
+    /// Deletes only the local copy of a database generation. Peers keep theirs and are not notified of a drop. The same
+    /// generation can be reopened empty. The caller must ensure that another node has the data.
     ///
     /// # Errors
-    /// See [`DropError`]; not found if another one is here.
+    /// See [`DropError`]. A different generation gives `NotFound`.
     ///
     /// # Durability
-    /// On disk when this returns.
+    /// Durable on return.
     pub async fn remove_copy(&self, name: &DatabaseName, generation: u64) -> Result<(), DropError> {
         self.take_out(name, generation, Leaves::Nothing).await
     }
@@ -437,7 +440,7 @@ impl Node {
     /// All databases in the catalogue, by name.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     pub fn databases(&self) -> Result<Vec<DatabaseInfo>, ReadError> {
         self.databases_after(None, usize::MAX)
     }
@@ -445,7 +448,7 @@ impl Node {
     /// Up to `limit` databases in the catalogue after a name, by name, open or not.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     pub fn databases_after(&self, after: Option<&DatabaseName>, limit: usize) -> Result<Vec<DatabaseInfo>, ReadError> {
         self.0.shards.databases_after(after, limit)
     }
@@ -453,7 +456,7 @@ impl Node {
     /// Whether a database is in the catalogue, open or not.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     pub fn has_database(&self, name: &DatabaseName) -> Result<bool, ReadError> {
         match self.0.shards.find(name) {
             Ok(found) => Ok(found.is_some()),
@@ -463,18 +466,17 @@ impl Node {
         }
     }
 
-    /// Why a database could not be opened when that was tried last, if what is stored of it cannot be read; see
-    /// [`Node::begin_anew`]. `None` of any other one.
+    /// The corruption that made the last attempt to open a database fail, if any; see [`Node::begin_anew`].
     pub fn damage(&self, name: &DatabaseName) -> Option<String> {
         let (place, record) = self.0.shards.find(name).ok()??;
         place.damage(&record.id)
     }
 
-    /// What is in the store of a database, open or not; `None` when it is not there. Of one that has not been opened since the
-    /// node was opened all of it is on disk.
+    /// The stored state of an open or closed database; `None` if it does not exist. If the database has not been opened
+    /// since startup, all of that state is durable.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     pub fn stored(&self, name: &DatabaseName) -> Result<Option<crdt::VersionVector>, ReadError> {
         let found = match self.0.shards.find(name) {
             Ok(found) => found,
@@ -487,16 +489,16 @@ impl Node {
         Ok(Some(state.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect()))
     }
 
-    /// Bytes that this process may still write on the disk on which a database is; of one that is not here, on the disk that has the
-    /// most. May wait for the disk.
+    /// Free bytes available to this process on the database's disk or, for an unknown database, on the disk with the most.
+    /// May block on disk I/O.
     ///
     /// # Errors
-    /// When the store cannot read, or the system does not tell.
+    /// The store is unreadable or the filesystem query fails.
     pub fn free_bytes(&self, name: &DatabaseName) -> Result<u64, ReadError> {
         self.0.shards.free_bytes(name)
     }
 
-    /// What uses the disk. May wait for it.
+    /// Disk usage by category. May block on disk I/O.
     ///
     /// # Errors
     /// When the store's directory cannot be read.
@@ -504,12 +506,12 @@ impl Node {
         self.0.shards.disk_use()
     }
 
-    /// How often writes were slowed down or stopped since the node was opened, because the disk did not keep up. May wait for it.
+    /// Number of write slowdowns and stops caused by a slow disk since startup. May block on disk I/O.
     pub fn write_stalls(&self) -> u64 {
         self.0.shards.write_stalls()
     }
 
-    /// Figures of the node.
+    /// Returns node health and statistics.
     pub fn status(&self) -> NodeStatus {
         NodeStatus {
             poisoned: self.refuses_writes(),
@@ -521,14 +523,13 @@ impl Node {
         }
     }
 
-    /// Why writes are refused, if they are: a disk is full, or has failed. [`NodeStatus::shards`] tells more.
+    /// The reason writes are refused, if any: a full or failed disk. See [`NodeStatus::shards`] for details.
     pub fn refuses_writes(&self) -> Option<String> {
         self.0.shards.poison()
     }
 
-    /// Resolves with the reason once this node cannot go on: a store that its disk had failed was closed and could not be opened
-    /// again, so that its databases are gone until the node is opened anew, or replication has ended, by a fault of the program
-    /// or because the node was closed.
+    /// Waits for a fatal condition and returns its cause. Either a store could not be reopened after a disk failure, leaving
+    /// its databases unavailable until restart, or replication stopped because of a bug or shutdown.
     ///
     /// # Cancel safety
     /// Nothing is lost when the future is dropped.
@@ -536,7 +537,7 @@ impl Node {
         let mut gone = self.0.gone.clone();
         let store = async {
             match gone.wait_for(Option::is_some).await.map(|cause| cause.clone().unwrap_or_default()) {
-                Ok(cause) => format!("a store was closed and cannot be opened again: {cause}"),
+                Ok(cause) => format!("a store was closed and cannot be reopened: {cause}"),
                 // The node is closed.
                 Err(_) => std::future::pending().await,
             }
@@ -553,11 +554,11 @@ impl Node {
         }
     }
 
-    /// Stops: says good-bye to peers, finishes what waits, syncs, and lets go of the directory as soon as no listing
-    /// stream is open any more. Every handle answers `Closed` afterwards.
+    /// Disconnects peers, finishes queued work and syncs. The directory is unlocked once all listing streams are closed. All
+    /// handles then return `Closed`.
     ///
     /// # Errors
-    /// When the last sync failed; the node is closed all the same.
+    /// The final sync failed. The node is still closed.
     pub async fn close(&self) -> Result<(), CloseError> {
         self.0.upkeep.abort();
         if let Some(net) = &self.0.net {
@@ -637,7 +638,7 @@ pub(crate) fn remove_dropped(node: &Inner) {
     for shard in node.shards.all().iter().map(Arc::clone) {
         tokio::task::spawn_blocking(move || match shard.read(RocksStore::remove_dropped) {
             Ok(()) | Err(ReadError::Closed) => {}
-            Err(error) => tracing::warn!(%error, "the data of a dropped database are still there; the next start removes them"),
+            Err(error) => tracing::warn!(%error, "cannot remove a dropped database's data; it will be removed at the next start"),
         });
     }
 }

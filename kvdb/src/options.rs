@@ -1,4 +1,4 @@
-//! Options of a node. The library reads no file of options and no environment.
+//! Node options. The library reads no configuration files or environment variables.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,26 +11,26 @@ pub use crate::engine::history::HistoryOptions;
 pub use crate::net::{NetworkKey, NetworkOptions};
 pub use crate::store::StoreOptions;
 
-/// How to open a node.
+/// Options for opening a node.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
-    /// Where identity and store live; made when it is not there. One process at a time can have it open.
+    /// Directory for the identity and store, created if missing. Only one process can open it at a time.
     pub data_dir: PathBuf,
-    /// Further data directories, on other disks, each with a store of its own: a new database goes to the least loaded
-    /// one and stays there. At most [`crate::limits::MAX_SHARDS`] with `data_dir`. None unless set. One may be added at any
-    /// time; one that has databases cannot simply be left out again.
+    /// Additional data directories on other disks, each with its own store. A new database is placed in the least loaded one
+    /// and stays there. At most [`crate::limits::MAX_SHARDS`], including `data_dir`; none by default. Directories can be
+    /// added at any time, but one that contains databases must stay configured.
     pub directories: Vec<PathBuf>,
-    /// Memory and files of the store.
+    /// The store's memory and file limits.
     pub store: StoreOptions,
-    /// The network; `None` for a node that speaks to nobody.
+    /// Network options; `None` disables networking.
     pub network: Option<NetworkOptions>,
-    /// The durability of writes that do not name one: `Sync` (the default) waits for the disk, `Buffered` is faster and
-    /// may lose the last writes at a power failure, which sync with other nodes brings back if they had them.
+    /// Default write durability. `Sync` (the default) waits for the disk. `Buffered` is faster, but a power failure may lose
+    /// recent writes unless they had replicated to a peer.
     pub durability: Durability,
-    /// How much history is kept for nodes that are behind.
+    /// History retention for lagging peers.
     pub history: HistoryOptions,
-    /// How long after its expiry a value is deleted for good, [`crate::limits::EXPIRY_GRACE`] unless set otherwise; reads
-    /// hide it at once. Shorter than clocks differ, and a node behind sees values vanish early.
+    /// Delay between a value's expiry and its deletion; reads hide it immediately. Default [`crate::limits::EXPIRY_GRACE`].
+    /// If clock skew exceeds this, nodes with slow clocks see values disappear early.
     pub expiry_grace: Duration,
 }
 
@@ -48,35 +48,35 @@ impl NodeOptions {
         }
     }
 
-    /// With further data directories.
+    /// Sets additional data directories.
     #[must_use]
     pub fn directories(mut self, directories: impl IntoIterator<Item = PathBuf>) -> Self {
         self.directories = directories.into_iter().collect();
         self
     }
 
-    /// With a network.
+    /// Enables networking.
     #[must_use]
     pub fn network(mut self, network: NetworkOptions) -> Self {
         self.network = Some(network);
         self
     }
 
-    /// With other rules for history.
+    /// Sets history retention.
     #[must_use]
     pub fn history(mut self, history: HistoryOptions) -> Self {
         self.history = history;
         self
     }
 
-    /// With another time between expiry and deletion.
+    /// Sets the delay between expiry and deletion.
     #[must_use]
     pub fn expiry_grace(mut self, grace: Duration) -> Self {
         self.expiry_grace = grace;
         self
     }
 
-    /// With another default durability.
+    /// Sets the default durability.
     #[must_use]
     pub fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;

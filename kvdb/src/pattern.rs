@@ -6,8 +6,8 @@ use thiserror::Error;
 
 use crate::limits::{MAX_PATTERN_BYTES, MAX_PATTERN_MEMORY, MAX_PATTERNS};
 
-/// Regular expressions, of which any may match anywhere in a key; anchor them with `^` and `$`. The syntax is that of
-/// the `regex` crate: no look-around, no back references, so that no pattern can take long.
+/// A set of regular expressions, any of which may match anywhere in a key; anchor them with `^` and `$`. Uses `regex` crate
+/// syntax, which has no look-around or backreferences and matches in linear time.
 ///
 /// ```
 /// let patterns = kvdb::Patterns::new(["^/rack/[0-9]+$", "host"])?;
@@ -21,18 +21,18 @@ pub struct Patterns(RegexSet);
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum PatternError {
-    /// None was given.
+    /// The pattern list is empty.
     #[error("no regular expression was given")]
     None,
-    /// Too many were given.
+    /// There are too many patterns.
     #[error("{count} regular expressions were given, the limit is {limit}")]
     TooMany {
-        /// How many.
+        /// The number given.
         count: usize,
         /// The limit.
         limit: usize,
     },
-    /// One is too long.
+    /// A pattern is too long.
     #[error("a regular expression has {bytes} bytes, the limit is {limit}")]
     TooLong {
         /// Its length.
@@ -40,13 +40,13 @@ pub enum PatternError {
         /// The limit.
         limit: usize,
     },
-    /// Compiled, they take too much memory.
-    #[error("the regular expressions would take more than {limit} bytes of memory, which is the limit")]
+    /// The compiled patterns exceed the memory limit.
+    #[error("the compiled regular expressions exceed the memory limit of {limit} bytes; simplify them")]
     TooLarge {
         /// The limit.
         limit: usize,
     },
-    /// One is no regular expression.
+    /// A pattern has invalid syntax.
     #[error("not a regular expression: {cause}")]
     Invalid {
         /// What is wrong, and where.

@@ -1,6 +1,6 @@
-//! Peers of earlier runs: where they were reached, so that a node finds others again when its bootstrap peers are gone.
+//! Saves peer addresses, so that a restarted node can reconnect when its bootstrap peers are down.
 //!
-//! A hint, not data: a file that is missing, damaged or newer is as good as an empty one.
+//! The addresses are only hints: a missing, corrupt or newer-format file is treated as empty.
 
 mod file;
 
@@ -41,7 +41,7 @@ fn load(path: &Path) -> Remembered {
     if let Err(error) = read
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "peers of earlier runs cannot be read");
+        tracing::warn!(path = %path.display(), %error, "cannot read saved peer addresses");
     }
     Remembered::decode(&String::from_utf8_lossy(&bytes))
 }
@@ -70,7 +70,7 @@ pub(crate) async fn run(net: NetHandle, data_dir: PathBuf) {
             let (dir, to, text) = (data_dir.clone(), path.clone(), remembered.encode());
             let written = tokio::task::spawn_blocking(move || write_synced(&dir, &to, text.as_bytes())).await;
             if let Ok(Err(error)) = written {
-                tracing::warn!(path = %path.display(), %error, "the peers of this run cannot be remembered");
+                tracing::warn!(path = %path.display(), %error, "cannot save peer addresses");
             }
         }
     }
@@ -89,7 +89,7 @@ async fn dial(net: &NetHandle, peer: PeerId, addresses: &[Multiaddr]) -> Outcome
         match net.dial_remembered(address).await {
             Ok(()) => break,
             Err(DialError::Closed) => return Outcome::Closed,
-            Err(error) => tracing::debug!(%peer, %error, "a peer of an earlier run is not there"),
+            Err(error) => tracing::debug!(%peer, %error, "saved peer is unreachable"),
         }
     }
     Outcome::Tried

@@ -1,4 +1,4 @@
-//! When two replicas with the same blocks differ, or one is damaged: at which keys, and replacing it by a peer's.
+//! Compares replicas, and replaces a diverged or corrupt replica with a peer's copy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,10 +27,10 @@ const LOOK: Duration = Duration::from_millis(50);
 #[non_exhaustive]
 pub enum CompareError {
     /// The node has no network.
-    #[error("this node has no network, so there is nobody to compare with")]
+    #[error("this node has no network, so it cannot compare with a peer")]
     NoNetwork,
-    /// The peer is not connected, or does not have this database, of this generation, open.
-    #[error("{peer} is not connected, or does not have this database, of this generation, open")]
+    /// The peer is not connected, or does not have this generation of the database open.
+    #[error("{peer} is not connected, or does not have this generation of the database open")]
     NotConnected {
         /// The peer.
         peer: PeerId,
@@ -41,16 +41,15 @@ pub enum CompareError {
 }
 
 impl Database {
-    /// Compares all rows with those of a connected peer and tells at which keys they differ. Reads both replicas, in pieces;
-    /// an answer counts only if both had merged the same blocks at that moment, so with many writes it may end as
-    /// [`CompareState::Moving`]. It compares the checks that are kept beside the values; whether a value is what its check
-    /// says, [`Database::verify`] tells.
+    /// Finds the keys that differ from a connected peer's replica. Ranges are compared only while both replicas have merged
+    /// the same blocks, so heavy writes may give [`CompareState::Moving`]. Compares stored checksums; use
+    /// [`Database::verify`] to check the values against them.
     ///
     /// # Errors
-    /// See [`CompareError`]: when the peer is lost meanwhile, too.
+    /// See [`CompareError`]. Also fails if the peer disconnects.
     ///
     /// # Cancel safety
-    /// When the future is dropped, the comparison goes on, and [`Database::disagreements`] tells of it.
+    /// If the future is dropped, the comparison continues and [`Database::disagreements`] reports the result.
     pub async fn compare(&self, peer: PeerId) -> Result<Comparison, CompareError> {
         let net = self.node().net().ok_or(CompareError::NoNetwork)?;
         let lost = CompareError::NotConnected { peer };
@@ -71,8 +70,8 @@ impl Database {
         }
     }
 
-    /// Where this replica and peers' replicas with the same blocks were found to differ since they were opened, and what
-    /// [`Database::compare`] has found. Empty without a network.
+    /// Divergence from peers detected since the database was opened, including results of [`Database::compare`]. Empty
+    /// without a network.
     pub async fn disagreements(&self) -> Vec<Comparison> {
         match self.node().net() {
             Some(net) => net.comparisons(self.id()).await,
@@ -81,96 +80,96 @@ impl Database {
     }
 }
 
-/// Takes the values that a repair is about to give up, for a file or wherever they are to be kept.
+/// A sink, such as a file, for values that a repair is about to discard.
 pub trait Salvage: Send + 'static {
-    /// The values at one key, the winner first.
+    /// Saves the siblings of one key, winner first.
     ///
     /// # Errors
-    /// When they cannot be kept; the repair is then given up before anything has changed.
+    /// Returning an error aborts the repair before any change.
     fn save(&mut self, key: &Key, siblings: &[SavedSibling]) -> std::io::Result<()>;
 
-    /// Nothing more comes. What was handed in must be safe when this returns.
+    /// Called after the last key. Must make all saved values durable before returning.
     ///
     /// # Errors
     /// As [`Salvage::save`].
     fn finish(&mut self) -> std::io::Result<()>;
 }
 
-/// What may be lost by a repair.
+/// Whether a repair may lose writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RepairLoss {
-    /// Nothing that only this replica has merged: the repair waits until the peer has it, and is refused if it does not come to
-    /// that.
+    /// Waits for the peer to receive every local block, and refuses the repair if it does not.
     #[default]
     Refuse,
-    /// Blocks that the peer lacks are given up. Their values are saved, and other nodes that have them bring them again.
+    /// Discards blocks that the peer lacks. Their values are saved, and other nodes that have the blocks resend them.
     Accept,
 }
 
-/// What a repair has done.
+/// The result of a repair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repaired {
-    /// What was wrong with the replica by itself.
+    /// Verification result for the old replica.
     pub verified: Verified,
     /// Where it differed from the peer's; `None` if they could not be compared.
     pub compared: Option<Comparison>,
-    /// Keys whose values were saved: those that differ or are damaged, or all, if it is not known which ones are.
+    /// Number of keys saved: the differing or corrupt ones, or all keys if those could not be identified.
     pub saved: u64,
     /// What could not be saved.
     pub unreadable: Unreadable,
 }
 
-/// Why a replica was not replaced by a peer's. Unless the text says so, it is as it was.
+/// A repair error. The replica is unchanged unless the message says otherwise.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum RepairError {
     /// The replicas cannot be compared.
     #[error(transparent)]
     Compare(#[from] CompareError),
-    /// The transfer or the switch did not come about.
+    /// Transferring or installing the snapshot failed.
     #[error(transparent)]
     Failed(#[from] RepairFailure),
-    /// The values that would go could not be saved.
-    #[error("the values here could not be saved: {0}")]
+    /// The values to be discarded could not be saved.
+    #[error("cannot save the local values before the repair: {0}")]
     Save(std::io::Error),
     /// The replica cannot be read at all.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The engine does not take part.
+    /// The engine rejected the operation.
     #[error(transparent)]
     Engine(#[from] WriteError),
-    /// Another repair of this database is under way.
-    #[error("another repair of this database is under way")]
+    /// Another repair of this database is in progress.
+    #[error("another repair of this database is in progress; wait for it to finish")]
     UnderWay,
-    /// The database cannot be had.
+    /// The database cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenDatabaseError),
-    /// It is not there, or was opened when it was tried last: nothing is to be begun anew.
-    #[error("the database is not there, or is not so damaged that it cannot be opened; it is not begun anew")]
+    /// The database does not exist or last opened successfully, so it needs no reinitialization.
+    #[error("only a database that is too corrupt to open can be reinitialized; this one opens or does not exist")]
     NotDamaged,
-    /// What is merged here cannot be read, so that nobody knows whether the peer has all of it.
+    /// The local version vector is unreadable, so the peer may lack some local writes.
     #[error(
-        "nobody can tell what the peer lacks, because what is merged here cannot be read; what only this node had would be lost"
+        "the local version vector is unreadable, so writes that only this node had would be lost; accept the loss to proceed"
     )]
     NotKnown,
 }
 
 impl Database {
-    /// Replaces this replica by that of a connected peer, because they disagree or this one is damaged: version vector, heads,
-    /// rows and outcomes of requests become the peer's, and no history is kept. Before that the values at all keys that differ, or
-    /// whose values are damaged, are handed to `salvage`. The peer's replica comes as a snapshot and takes this one's place in one
-    /// synced step; until then reads go on from the old one, and writes are refused as [`WriteError::Repairing`]. Watchers are
-    /// told `Reset`. Whether the peer's replica is the right one of the two, the caller must know.
+    /// Replaces a diverged or corrupt replica with a connected peer's version vector, heads, rows and request outcomes,
+    /// discarding local history. The caller must decide which replica is correct.
+    ///
+    /// Differing and corrupt values are first passed to `salvage`. The peer's snapshot is then installed in one synced
+    /// commit. Until then, reads use the old replica and writes fail with [`WriteError::Repairing`]. Watchers receive
+    /// `Reset`.
     ///
     /// # Errors
     /// See [`RepairError`].
     ///
     /// # Durability
-    /// On disk when this returns. A process that ends before leaves the old replica, or, once all has come, goes on with the
-    /// replacement when the database is opened.
+    /// Durable on return. A crash leaves the old replica or, if the transfer was complete, the repair resumes when the
+    /// database is reopened.
     ///
     /// # Cancel safety
-    /// Once polled it goes on when the future is dropped.
+    /// Once polled, the operation continues even if the future is dropped.
     pub async fn repair(&self, from: PeerId, loss: RepairLoss, salvage: Box<dyn Salvage>) -> Result<Repaired, RepairError> {
         let database = self.clone();
         let task = tokio::spawn(async move { database.repair_now(from, loss, salvage).await });
@@ -207,7 +206,7 @@ impl Database {
             }
         };
         drop(tokio::time::timeout(REPAIR_COVER_WAIT, met).await);
-        tracing::warn!(database = %self.name(), peer = %from, saved, "the replica was replaced by the peer's");
+        tracing::warn!(database = %self.name(), peer = %from, saved, "replica replaced with the peer's copy");
         Ok(Repaired { verified, compared, saved, unreadable })
     }
 
@@ -256,7 +255,7 @@ async fn save(
     saved.await.map_err(|error| ReadError::Store { cause: error.to_string() })?
 }
 
-/// What could be saved of a database that was begun anew.
+/// The salvage result for a reinitialized database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BegunAnew {
     /// Keys whose values were saved.
@@ -266,19 +265,19 @@ pub struct BegunAnew {
 }
 
 impl Node {
-    /// Begins a database anew that was too damaged to be opened ([`OpenDatabaseError::Damaged`]): an empty one of the same
-    /// generation takes its place, and once it is opened, whoever has it open too brings what he has, as to a node that is new.
-    /// That peer must be connected and have it open. Before anything changes, all values that can still be read are handed to
-    /// `salvage`. What the peer lacks cannot be known, so the loss of it must be accepted.
+    /// Replaces a database that is too corrupt to open ([`OpenDatabaseError::Damaged`]) with an empty one of the same
+    /// generation, which replicates from its peers once opened. The given peer must be connected and have it open. All
+    /// readable values are first passed to `salvage`. Writes that the peer lacks cannot be identified, so the caller must
+    /// accept their loss.
     ///
     /// # Errors
     /// See [`RepairError`].
     ///
     /// # Durability
-    /// On disk when this returns. A process that ends before leaves what was there, or the empty database.
+    /// Durable on return. A crash leaves either the old or the empty database.
     ///
     /// # Cancel safety
-    /// Once polled it goes on when the future is dropped.
+    /// Once polled, the operation continues even if the future is dropped.
     pub async fn begin_anew(
         &self,
         name: &DatabaseName,
@@ -318,7 +317,7 @@ async fn begin_anew(
     let begun = tokio::task::spawn_blocking(move || place.begin_anew(&record)).await;
     begun.map_err(|error| ReadError::Store { cause: error.to_string() })??;
     remove_dropped(&node);
-    tracing::warn!(%name, peer = %from, saved, "a damaged database was begun anew, and comes from its peers");
+    tracing::warn!(%name, peer = %from, saved, "corrupt database reinitialized; it will replicate from its peers");
     Ok(BegunAnew { saved, unreadable })
 }
 

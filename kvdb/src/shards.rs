@@ -1,8 +1,8 @@
-//! The data directories of a node: a store and an engine in each, and which database lives where.
+//! A node's data directories (shards), each with a store and an engine, and the placement of databases in them.
 //!
-//! A database is in one of them and stays there, so that no listing merges and no compaction stalls another's writers. A
-//! name is looked up in the catalogues, the first directory first; a directory that cannot be opened takes its databases
-//! away and nothing else (`notes`).
+//! A database stays in one shard, so listings never merge shards and compaction in one cannot stall writes in another. Name
+//! lookups search the catalogues in directory order. If a directory cannot be opened, only its own databases are unavailable
+//! (see `notes`).
 
 mod moving;
 mod notes;
@@ -213,7 +213,7 @@ impl Shards {
             if let Err(error) =
                 self.renew(notes).and_then(|()| notes.add(name, &place).map_err(|error| PlaceError::Notes(error.to_string())))
             {
-                tracing::warn!(%name, ?error, "the notes of the data directories do not know that a database was dropped");
+                tracing::warn!(%name, ?error, "cannot record a dropped database in the data directory index");
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! A listing as a stream: a thread of the blocking pool walks one snapshot and stays a few chunks ahead of its reader.
+//! Streaming listings: a blocking-pool thread scans one snapshot and prefetches a few chunks.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use crate::list::{ListItem, ListOptions, walk};
 use crate::store::{RocksStore, RocksView};
 use crate::watch::{Position, VvSum};
 
-/// The items of a listing, all from one snapshot.
+/// A stream of listing items from one snapshot.
 ///
-/// Holds a few chunks in memory however long the listing is, and waits for its reader as long as it takes; the
-/// snapshot is kept meanwhile. The stream ends with `None` only when the listing is complete: a failure is an item.
+/// Buffers only a few chunks, and holds the snapshot for as long as the reader needs. Failures are yielded as items, so a
+/// stream that ends without one is complete.
 #[derive(Debug)]
 pub struct ListStream {
     chunks: mpsc::Receiver<Chunk>,

@@ -1,4 +1,4 @@
-//! What goes with time: values that have expired, and outcomes of requests that nobody asks for any more.
+//! Background cleanup of expired values and old request outcomes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ impl Upkeep {
                     }
                     // Closed meanwhile, or refusing writes, which everybody is told already.
                     Err(WriteError::Closed | WriteError::Poisoned { .. } | WriteError::HistoryFull { .. }) => {}
-                    Err(error) => tracing::warn!(%database, %error, "what has expired could not be deleted; tried again later"),
+                    Err(error) => tracing::warn!(%database, %error, "cannot delete expired values; will retry"),
                 }
             }
         }
@@ -93,7 +93,7 @@ impl Upkeep {
             if !due.ops.is_empty() {
                 let keys = due.ops.len();
                 shard.engine.write(database, due.ops, None, Durability::Buffered).await?;
-                tracing::debug!(%database, keys, "what had expired was deleted");
+                tracing::debug!(%database, keys, "deleted expired values");
             }
             if requests {
                 more |= shard.engine.forget(database, before, MAX_REQUESTS, UPKEEP_REQUESTS).await? == UPKEEP_REQUESTS;

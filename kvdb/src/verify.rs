@@ -1,4 +1,4 @@
-//! Verifying a replica: everything that can be computed again is, from values and blocks, and what does not fit is named.
+//! Replica verification: recomputes derived state from values and blocks, and reports mismatches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,23 +13,23 @@ use crate::error::{ReadError, read_error};
 use crate::limits::{MAX_DAMAGES, VERIFY_BATCH_BLOCKS, VERIFY_BATCH_BYTES};
 use crate::store::{RocksStore, StoreError};
 
-/// What was looked at, and what is wrong with it.
+/// The result of verifying a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Verified {
-    /// Keys with something alive.
+    /// Number of keys with a live value.
     pub keys: u64,
     /// Values.
     pub siblings: u64,
     /// Blocks that are kept.
     pub blocks: u64,
-    /// What is damaged, the first 1,000.
+    /// The first 1,000 problems found.
     pub damages: Vec<Damage>,
-    /// Damages beyond those.
+    /// Number of additional problems.
     pub more: u64,
 }
 
 impl Verified {
-    /// Whether everything is as it must be.
+    /// Whether no corruption was found.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         self.damages.is_empty()
@@ -44,11 +44,11 @@ impl Verified {
     }
 }
 
-/// Something that is not what it must be.
+/// An inconsistency found by verification.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Damage {
-    /// A value that is not the one that was put.
+    /// A value does not match its checksum.
     #[error("the value of {dot} at {key} does not have its check")]
     Value {
         /// The key.
@@ -56,7 +56,7 @@ pub enum Damage {
         /// The sibling.
         dot: Dot,
     },
-    /// A value that is not there.
+    /// A value is missing.
     #[error("the value of {dot} at {key} is missing")]
     NoValue {
         /// The key.
@@ -64,7 +64,7 @@ pub enum Damage {
         /// The sibling.
         dot: Dot,
     },
-    /// A sibling of a block that does not count as merged.
+    /// A sibling's dot is not in the version vector.
     #[error("{dot} at {key} is of a block that is not merged")]
     NotMerged {
         /// The key.
@@ -72,52 +72,52 @@ pub enum Damage {
         /// The sibling.
         dot: Dot,
     },
-    /// The kept digest is not that of the rows.
+    /// The stored digest does not match the rows.
     #[error("the digest of the rows is {found}, but {kept} is kept")]
     Digest {
         /// Computed from the values.
         found: Digest,
-        /// Kept beside them.
+        /// The stored digest.
         kept: Digest,
     },
-    /// The kept number of keys is not that of the rows.
+    /// The stored key count does not match the rows.
     #[error("there are {found} keys, but {kept} are counted")]
     Keys {
-        /// Counted now.
+        /// The actual count.
         found: u64,
-        /// Kept.
+        /// The stored count.
         kept: u64,
     },
-    /// A block that is not what it must be.
+    /// A block is invalid or missing.
     #[error("the block {dot}: {what}")]
     Block {
-        /// Its name.
+        /// The block's dot.
         dot: Dot,
         /// What is wrong with it.
         what: String,
     },
-    /// A head that is none, or not the block of its name.
+    /// A head is inconsistent with the stored blocks.
     #[error("the head {dot}: {what}")]
     Head {
-        /// Its name.
+        /// The block's dot.
         dot: Dot,
         /// What is wrong with it.
         what: &'static str,
     },
-    /// A writer whose id does not follow from its key.
+    /// A replica id does not match its writer's key.
     #[error("the writer {0} is not who it says")]
     Author(ReplicaId),
-    /// A record that cannot be read; what follows it in the same part was not looked at.
+    /// A record is unreadable; the rest of that part was not checked.
     #[error("{part} cannot be read further: {cause}")]
     Unreadable {
         /// Catalogue, state, rows or log.
         part: &'static str,
-        /// The store's words, which name the record.
+        /// The store's error message, which identifies the record.
         cause: String,
     },
 }
 
-/// Looks at everything of one database in one view. Reads all of it, in bounded memory.
+/// Verifies a whole database from one view, in bounded memory.
 pub fn verify<V: View>(view: &V, database: &DatabaseId, verifier: &mut dyn Verifier) -> Verified {
     let mut found = Verified::default();
     let state = match view.state() {
@@ -313,7 +313,7 @@ impl History<'_> {
 }
 
 impl RocksStore {
-    /// Looks at everything of one database, in one view. Blocks the thread for as long as reading all of it takes.
+    /// Verifies a whole database from one snapshot. Blocks the thread while reading it.
     ///
     /// # Errors
     /// When the database is not in this store.
@@ -331,14 +331,14 @@ impl RocksStore {
 }
 
 impl Database {
-    /// Looks at everything of this replica, in one view, while reads and writes go on: checks and digest computed again
-    /// from the values, hashes and signatures of the blocks, version vector, heads and floors against them.
+    /// Verifies a snapshot of this replica while reads and writes continue. Recomputes value checksums and the digest,
+    /// checks block hashes and signatures, and checks the version vector, heads and floors against the blocks.
     ///
     /// # Errors
-    /// When the database is closed; what cannot be read is among the damages.
+    /// The database is closed. Unreadable records are reported in the result.
     ///
     /// # Cancel safety
-    /// Nothing is lost when the future is dropped; the reading goes on for nothing.
+    /// Dropping the future discards the result but does not stop the scan.
     pub async fn verify(&self) -> Result<Verified, ReadError> {
         let database = self.clone();
         let verified = tokio::task::spawn_blocking(move || {

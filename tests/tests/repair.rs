@@ -339,7 +339,7 @@ fn d08_a_database_that_cannot_be_opened_stops_no_other_and_begins_anew_from_a_pe
         assert!(status == 500 && body.contains("database_damaged"), "{status} {body}");
         let repair = ["verify", "--repair", "--from", &peer, "--db", name, "--server", &here];
         let (code, _, err) = run_on(&repair);
-        assert!(code == Some(2) && err.contains("nobody can tell what the peer lacks"), "{code:?} {err}");
+        assert!(code == Some(2) && err.contains("the local version vector is unreadable"), "{code:?} {err}");
         let (code, out, err) = run_on(&[&repair[..], &["--lose"]].concat());
         assert_eq!(code, Some(0), "{name}: {err}");
         let saved = std::fs::read_to_string(out.trim_end().rsplit(' ').next().unwrap()).unwrap();

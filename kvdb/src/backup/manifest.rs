@@ -1,4 +1,4 @@
-//! What a backup says of itself: one text file for each, whole by the hash in its last line.
+//! Backup manifests: one text file per backup, with a checksum on its last line.
 
 use std::path::PathBuf;
 

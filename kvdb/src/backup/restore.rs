@@ -1,4 +1,4 @@
-//! Making data directories from a backup, and checking backups.
+//! Backup restore and verification.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,39 +21,38 @@ const WHOLE: &[u8] = b"whole\n";
 /// In the home directory of a restored node: the peer id of the node that was backed up.
 const RESTORED: &str = "kvdb.restored";
 
-/// How to restore.
+/// Restore options.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RestoreOptions {
-    /// Which backup; the last one unless set.
+    /// The backup to restore. Default: the latest.
     pub number: Option<u64>,
-    /// Restore the node's identity as well. Only for a node that is gone: two nodes with one identity at the same time
-    /// take each other's connections. Else the restored node gets an identity of its own at its first start.
+    /// Also restore the identity. Use this only if the original node is gone: two nodes with one identity displace each
+    /// other's connections. Otherwise the restored node generates an identity when it first starts.
     pub keep_identity: bool,
 }
 
-/// What is wrong with a directory of backups.
+/// The result of verifying a backup directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BackupVerified {
-    /// The backups that say what they need, in the order in which they were taken.
+    /// Backups with a readable manifest, oldest first.
     pub backups: Vec<BackupInfo>,
-    /// Files looked at, each once.
+    /// Number of distinct files checked.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the files in bytes.
     pub bytes: u64,
-    /// What is damaged or missing.
+    /// Descriptions of corrupt or missing files.
     pub damages: Vec<String>,
 }
 
-/// Restores a backup into directories that are empty or not there: as many as it has data directories, the first one being
-/// the node's home. Every file is checked by its hash. The stores get new ids: each is another copy from now on, joins like a
-/// node that was away, and writes under new names. Blocks the thread.
+/// Restores a backup into empty or missing directories, one per original data directory, starting with the node's home.
+/// Verifies every file's hash. Each store gets a new id, catches up like a node that was offline, and writes under new
+/// replica ids. Blocks the thread.
 ///
 /// # Errors
-/// See [`BackupError`]. What was begun is refused by [`crate::Node::open`], and begun anew by another restore into the same
-/// directories.
+/// See [`BackupError`]. [`crate::Node::open`] rejects a partial restore; restoring into the same directories starts over.
 ///
 /// # Durability
-/// On disk when this returns.
+/// Durable on return.
 pub fn restore(
     backup: &Path,
     directories: &[PathBuf],
@@ -123,10 +122,10 @@ pub fn clear_restored(home: &Path) -> Result<(), BackupError> {
     }
 }
 
-/// Checks every file that a backup in a directory needs. Blocks the thread for as long as reading them takes.
+/// Verifies every file referenced by the backups in a directory. Blocks the thread while reading them.
 ///
 /// # Errors
-/// When the directory cannot be read or has no backups; what is damaged is no error.
+/// The directory is unreadable or has no backups. Corruption is reported in the result.
 pub fn verify(backup: &Path, progress: &mut dyn FnMut(BackupProgress)) -> Result<BackupVerified, BackupError> {
     let target = Target::read(backup)?;
     let mut verified = BackupVerified::default();
@@ -160,7 +159,7 @@ fn choose(target: &Target, number: Option<u64>) -> Result<(u64, Manifest), Backu
     let found = number.and_then(|number| Some((number, manifests.remove(&number)?)));
     match found {
         Some((number, Some(manifest))) => Ok((number, manifest)),
-        Some((number, None)) => Err(BackupError::Damaged { what: format!("what backup {number} says of itself") }),
+        Some((number, None)) => Err(BackupError::Damaged { what: format!("invalid manifest for backup {number}") }),
         None => Err(BackupError::NoSuchBackup { numbers: manifests.into_keys().collect() }),
     }
 }
@@ -233,7 +232,7 @@ fn put_back(
     let object = target.object(hash);
     let mut from = File::open(&object).map_err(failed(&object))?;
     if copy(&mut from, to, each)? != (hash, len) {
-        return Err(BackupError::Damaged { what: format!("the file {hash}") });
+        return Err(BackupError::Damaged { what: format!("checksum or size mismatch in the file {hash}") });
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The directory of backups: its files, under their hashes, and what each backup needs of them.
+//! The backup directory: content-addressed files and the manifests that reference them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions, TryLockError};

@@ -1,8 +1,8 @@
-//! Threads, queue and clock around the engine's turn.
+//! The engine's driver: threads, work queue and clock.
 //!
-//! One thread runs turns over what waits; a second one syncs what peers wait to see acknowledged, so that a slow disk
-//! does not stall the commits of others. A caller of a buffered write that finds the engine idle and the queue empty
-//! runs the turn itself: crossing to another thread and back costs several times the commit.
+//! One thread runs turns. A second syncs received blocks so that they can be acknowledged without a slow disk stalling other
+//! commits. A buffered write that finds the engine idle and the queue empty runs its turn on the calling thread, because a
+//! thread handoff costs several times as much as the commit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -28,7 +28,7 @@ use crate::limits::{INBOX_WAIT, SLOW_TURN};
 /// Why writes are refused once a turn has panicked.
 const PANICKED: &str = "the engine panicked";
 
-/// The way to the engine of one store. Cloning is cheap.
+/// A cheaply cloneable handle to one store's engine.
 pub struct EngineHandle<S: Store>(Arc<Inner<S>>);
 
 impl<S: Store> Clone for EngineHandle<S> {
@@ -242,7 +242,7 @@ where
         written
     }
 
-    /// Hands in verified blocks; resolves after their commit, which is buffered.
+    /// Submits verified blocks and waits for their buffered commit.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -253,8 +253,8 @@ where
         }
     }
 
-    /// Drops up to `limit` blocks from the oldest end of the history, none above the revision `through`, whether anybody
-    /// needs them or not. The commit is buffered.
+    /// Discards up to `limit` of the oldest blocks, up to revision `through`, even if peers need them. The commit is
+    /// buffered.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -265,7 +265,7 @@ where
         }
     }
 
-    /// Hands in a verified part of a snapshot; resolves after its commit, which is buffered.
+    /// Submits a verified snapshot part and waits for its buffered commit.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -281,8 +281,8 @@ where
         self.done(Work::Freeze { database, frozen }).await
     }
 
-    /// Forgets up to `limit` outcomes of requests, the oldest first: those with a stamp below `before`, and so many that no
-    /// more than `keep` are left. The commit is buffered.
+    /// Discards up to `limit` request outcomes, oldest first: those stamped before `before` or in excess of `keep`. The
+    /// commit is buffered.
     ///
     /// # Errors
     /// See [`WriteError`].
@@ -336,7 +336,7 @@ where
         Some(forgotten)
     }
 
-    /// The news of all databases from now on, those open already reported as opened. For one consumer.
+    /// Subscribes to engine events, starting with `Opened` for each open database. Supports one consumer.
     pub fn news(&self) -> NewsFeed {
         // Under the engine's lock no turn slips in between.
         let engine = lock(&self.0.engine);
@@ -390,7 +390,7 @@ where
         let mut renewed = Engine::new(store);
         let outcome = renewed.reopen(databases, frozen);
         for database in &outcome.closed {
-            tracing::error!(%database, "closed, because it cannot be read since the store was opened again");
+            tracing::error!(%database, "closed a database that is unreadable after reopening the store");
         }
         *lock(&self.0.poison) = None;
         self.0.watchers_changed.store(true, Ordering::Release);
@@ -436,7 +436,7 @@ where
         let mut threads = lock(&self.0.threads);
         for thread in threads.drain(..) {
             if thread.join().is_err() {
-                tracing::error!("a thread of the engine panicked");
+                tracing::error!("engine thread panicked");
             }
         }
         drop(lock(&self.0.engine).take());
@@ -706,8 +706,8 @@ impl<S: Store + Clone> Inner<S> {
         }
         for (database, outcome) in &outcome.snapshots {
             match outcome {
-                SnapshotOutcome::Joined => tracing::info!(%database, "a snapshot was joined"),
-                outcome => tracing::error!(%database, ?outcome, "a snapshot was not joined"),
+                SnapshotOutcome::Joined => tracing::info!(%database, "snapshot applied"),
+                outcome => tracing::error!(%database, ?outcome, "failed to apply snapshot"),
             }
         }
         self.news.put(|gathering| gathering.turn(engine, outcome));
@@ -753,7 +753,7 @@ fn figures<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Figures {
 }
 
 fn no_answer() -> WriteError {
-    WriteError::Unknown { cause: "the engine has ended without an answer".to_owned() }
+    WriteError::Unknown { cause: "the engine stopped without responding".to_owned() }
 }
 
 fn panicked() -> WriteError {

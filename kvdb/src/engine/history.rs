@@ -1,5 +1,5 @@
-//! How much of a database's history may be dropped: a function of the log, of what other nodes have on disk, and of
-//! options. Blocks are needed only to feed nodes that are behind; the rows hold the state.
+//! History retention policy, computed from the log, peer acknowledgements and options. Rows hold the state; blocks are
+//! retained only so that lagging peers can catch up.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,21 +9,22 @@ use crdt::{LogEntry, VersionVector};
 
 use crate::limits::{COMPACT_INTERVAL, HISTORY_HARD_BYTES, HISTORY_MIN_AGE, MAX_AGE_MARKS, SHRUNK_ROWS};
 
-/// How history is kept.
+/// History retention for lagging peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HistoryOptions {
-    /// How many other nodes must have a block on disk, by their acknowledgements, before it may be dropped here. Default
-    /// 1. With 0 nobody needs to have it: for a node that will stay alone. Whoever joins later needs a snapshot.
+    /// Number of other nodes that must acknowledge a block as durable before it can be discarded. Default 1. Use 0 for a
+    /// node without peers; nodes that join later then need a snapshot.
     pub holders: usize,
     /// Blocks younger than this are kept, unless there are more than `max_bytes`. Age is counted from the merge here, or
     /// from the opening of the database. Default 1 h.
     pub min_age: Duration,
-    /// Beyond so many bytes the oldest blocks go although known nodes lack them or they are young, but never before
+    /// Above this size the oldest blocks are discarded even if they are recent or known peers lack them, provided that
     /// `holders` nodes have them. Default: the larger of 256 MiB and the size of the rows.
     pub max_bytes: Option<u64>,
-    /// With more bytes of blocks than this that fewer than `holders` other nodes have, writes are refused. Default 16 GiB.
+    /// Writes are refused once more than this many bytes of history are on fewer than `holders` other nodes. Default 16 GiB.
     pub hard_bytes: u64,
-    /// How often history is looked at, with a jitter of a quarter; `None`: by command, and when writes are refused. Default 60 s.
+    /// Automatic compaction interval, with 25 % jitter. With `None`, compaction runs only on request or when writes are
+    /// refused. Default 60 s.
     pub interval: Option<Duration>,
 }
 
@@ -39,12 +40,12 @@ impl Default for HistoryOptions {
     }
 }
 
-/// What is known when a plan is made.
+/// Inputs to a compaction plan.
 #[derive(Debug, Clone)]
 pub struct Known<'a> {
     /// What each known peer has on disk.
     pub peers: &'a [VersionVector],
-    /// How many of them must have a block before it may go.
+    /// Number of peers that must have a block before it can be discarded.
     pub holders: usize,
     /// The last revision that is old enough.
     pub aged: u64,
@@ -52,18 +53,18 @@ pub struct Known<'a> {
     pub history_bytes: u64,
     /// Bytes of blocks that may be kept.
     pub max_bytes: u64,
-    /// A revision that something still needs, with all after it.
+    /// The first revision that must be retained.
     pub pinned: Option<u64>,
 }
 
-/// What may go.
+/// The history that can be discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Plan {
     /// The last revision that may be dropped; 0 for none.
     pub through: u64,
     /// How many blocks that is.
     pub blocks: u64,
-    /// Their bytes.
+    /// Total size of those blocks in bytes.
     pub bytes: u64,
     /// Bytes of blocks, in log order, before the first that too few nodes have.
     pub safe_bytes: u64,
@@ -95,12 +96,12 @@ pub fn plan<E>(log: impl Iterator<Item = Result<LogEntry, E>>, known: &Known<'_>
     Ok(plan)
 }
 
-/// When which revision had been reached, in steps: tells how old history is without a time in it.
+/// Samples of log revision over time, used to estimate the age of history.
 #[derive(Debug, Default)]
 pub struct Ages(VecDeque<(Duration, u64)>);
 
 impl Ages {
-    /// At this monotonic time the log had come to this revision. Marks closer together than a 64th of `age` are one.
+    /// Records the revision at a monotonic time. Samples within 1/64 of `age` are coalesced.
     pub fn note(&mut self, now: Duration, revision: u64, age: Duration) {
         let step = age / u32::try_from(MAX_AGE_MARKS).unwrap_or(u32::MAX);
         if self.0.back().is_none_or(|(at, last)| *last < revision && *at + step <= now) {
@@ -122,7 +123,7 @@ impl Ages {
     }
 }
 
-/// When a database was looked at, in which nothing may happen for long.
+/// Backoff for compaction checks of an idle database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Looks {
     revision: u64,
@@ -131,8 +132,8 @@ pub struct Looks {
 }
 
 impl Looks {
-    /// Whether it is to be looked at again now that the log has come to this revision: the longer nothing was written, the less
-    /// often, so that what nobody uses costs next to nothing, and goes at twice its age at the latest.
+    /// Whether a compaction check is due. Checks back off while the revision is unchanged, so idle databases cost little and
+    /// their history is discarded by twice its retention age.
     pub fn are_due(&mut self, now: Duration, revision: u64) -> bool {
         if self.revision != revision {
             *self = Self { revision, changed: now, looked: now };
@@ -146,12 +147,12 @@ impl Looks {
     }
 }
 
-/// The most keys since the files of rows were rewritten: after mass deletes a listing wades through what is left of them.
+/// Peak key count since the row files were rewritten. Detects mass deletes, whose tombstones slow listings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Peak(u64);
 
 impl Peak {
-    /// Whether so many rows are gone that rewriting is worth it; if so, counting begins anew.
+    /// Whether enough rows were deleted to justify a rewrite; if so, resets the peak.
     pub fn shrunk(&mut self, keys: u64) -> bool {
         self.0 = self.0.max(keys);
         let shrunk = self.0 > 2 * keys + SHRUNK_ROWS;
@@ -162,7 +163,7 @@ impl Peak {
     }
 }
 
-/// Bytes that no other node is known to have, between two looks at the log.
+/// Estimates unreplicated history bytes between log scans.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Unsafe {
     /// At the last look.
@@ -172,19 +173,19 @@ pub struct Unsafe {
 }
 
 impl Unsafe {
-    /// Nothing is known yet: what was there at the opening is taken for safe until the first look.
+    /// The initial estimate, which treats existing history as replicated until the first scan.
     #[must_use]
     pub fn unknown(history: u64) -> Self {
         Self { bytes: 0, history }
     }
 
-    /// After a look at the log.
+    /// The estimate after a log scan.
     #[must_use]
     pub fn seen(bytes: u64, history: u64) -> Self {
         Self { bytes, history }
     }
 
-    /// Now that the history has this many bytes: whatever came since counts.
+    /// Unreplicated bytes at this history size, counting all growth since the last scan.
     #[must_use]
     pub fn bytes(&self, history: u64) -> u64 {
         self.bytes + history.saturating_sub(self.history)

@@ -1,4 +1,4 @@
-//! Joining staged snapshots: a piece at a time, between the turns, so that nobody waits for the whole.
+//! Applies staged snapshots incrementally between turns, so that writes are not blocked.
 
 use crdt::snapshot::{JoinError, SnapshotJoin};
 use crdt::{Committed, DatabaseId, Dot, Durability, SnapshotWrite, Step, Store, View};
@@ -28,7 +28,7 @@ impl Staging {
 }
 
 impl<S: Store> Engine<S> {
-    /// Whether a staged snapshot waits to be joined: then a turn without work does a piece of that.
+    /// Whether a staged snapshot is pending. Idle turns apply it incrementally.
     pub fn joining(&self) -> bool {
         !self.joins.is_empty()
     }

@@ -1,4 +1,5 @@
-//! The engine's turn, without threads, clocks or sockets: what waits becomes one atomic batch and at most one sync.
+//! Group commit: each turn combines queued work into one atomic batch and at most one sync. Uses no threads, clocks or
+//! sockets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -36,11 +37,11 @@ pub enum Work {
         database: DatabaseId,
         /// The blocks.
         blocks: Vec<Block>,
-        /// Who sent them.
+        /// The sender.
         source: Source,
     },
-    /// Drops history from its oldest end. Whether nobody needs it any more is the caller's to know; what a join under way needs
-    /// stays.
+    /// Discards the oldest history, except blocks needed to apply a snapshot. The caller must check that peers do not need
+    /// it.
     Truncate {
         /// The database.
         database: DatabaseId,
@@ -49,8 +50,7 @@ pub enum Work {
         /// Most blocks to drop in this turn.
         limit: usize,
     },
-    /// A part of a snapshot that is being received, verified: its head, or a chunk. Once the last one is there, turns without
-    /// work join it.
+    /// Stages a verified snapshot header or chunk. After the last chunk, idle turns apply the snapshot.
     Stage {
         /// The database.
         database: DatabaseId,
@@ -68,11 +68,11 @@ pub enum Work {
         /// Most to forget in this turn.
         limit: usize,
     },
-    /// From now on takes no write and no block in, because the replica is about to be replaced; or takes them again.
+    /// Suspends or resumes writes and block delivery while the replica is replaced.
     Freeze {
         /// The database.
         database: DatabaseId,
-        /// Whether it takes nothing in.
+        /// Whether writes and blocks are rejected.
         frozen: bool,
     },
     /// Everything committed before must be on disk.
@@ -83,7 +83,7 @@ pub enum Work {
     Close(DatabaseId),
 }
 
-/// The answer to a piece of work.
+/// The result of a work item.
 #[derive(Debug)]
 pub enum Reply {
     /// To [`Work::Write`].
@@ -98,7 +98,7 @@ pub enum Reply {
     Done(Result<(), WriteError>),
 }
 
-/// What a turn lets out, all of it after its commit.
+/// The results of a turn, released only after its commit.
 #[derive(Debug, Default)]
 pub struct TurnOutcome {
     /// One reply for each piece of work, in order.
@@ -111,11 +111,11 @@ pub struct TurnOutcome {
     pub advanced: Vec<Advance>,
     /// Version vector entries that this turn's sync has brought to disk.
     pub durable: Entries,
-    /// Databases whose replica was replaced: whoever knew anything of it must begin anew.
+    /// Databases whose replica was replaced; consumers must discard cached state.
     pub replaced: Vec<DatabaseId>,
-    /// Databases whose replica was read anew from a store that was opened again.
+    /// Databases reloaded after the store was reopened.
     pub renewed: Vec<DatabaseId>,
-    /// What became of staged snapshots.
+    /// Outcomes of staged snapshots.
     pub snapshots: Vec<(DatabaseId, SnapshotOutcome)>,
     /// Whether received blocks wait for a sync.
     pub owes_sync: bool,
@@ -130,17 +130,17 @@ pub struct Advance {
     pub vv: Vec<(ReplicaId, u64)>,
     /// The floors of history that rose.
     pub floors: Vec<(ReplicaId, u64)>,
-    /// The figures after the turn.
+    /// Metadata after the turn.
     pub meta: Meta,
-    /// Blocks made here.
+    /// Locally created blocks.
     pub sealed: Vec<Block>,
-    /// What watchers are to look at, if the database is watched.
+    /// Changed keys, if the database is watched.
     pub changes: Option<Changes>,
-    /// All rows were replaced, by those that a snapshot was joined to.
+    /// Whether applying a snapshot replaced all rows.
     pub switched: bool,
 }
 
-/// What a turn takes from outside.
+/// The clock, signer and randomness for a turn.
 pub struct TurnEnv<'a> {
     /// The time by this node's clock.
     pub now: WallTime,
@@ -204,8 +204,7 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    /// Joins so many rows of a snapshot in one turn instead of [`MAX_JOIN_ROWS`]: with few, small stores show what happens
-    /// between two turns of a join.
+    /// Overrides [`MAX_JOIN_ROWS`], so that tests with small stores can apply a snapshot over several turns.
     pub fn set_join_rows(&mut self, rows: usize) {
         self.join_rows = rows;
     }
@@ -215,12 +214,12 @@ impl<S: Store> Engine<S> {
         &self.store
     }
 
-    /// The store, for whoever looks after the disk below it. Nothing but a turn may change what it holds.
+    /// Mutable access for disk management. Only a turn may change the store's contents.
     pub fn store_mut(&mut self) -> &mut S {
         &mut self.store
     }
 
-    /// The store alone, as a process that ends leaves it.
+    /// Returns the store as a process exit would leave it.
     pub fn into_store(self) -> S {
         self.store
     }
@@ -240,7 +239,7 @@ impl<S: Store> Engine<S> {
         self.open.get_mut(database).map(|replica| replica.forget_quarantined(which))
     }
 
-    /// From the next turn on, tells which winners have changed in exactly these databases.
+    /// Sets the databases for which later turns report changed winners.
     pub fn set_watched(&mut self, watched: BTreeSet<DatabaseId>) {
         self.watched = watched;
     }
@@ -257,13 +256,13 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    /// The entries that a sync started now will cover. They stay owed until [`Engine::synced`] says that it succeeded.
+    /// The entries that a sync started now will cover. They remain pending until [`Engine::synced`].
     pub fn unsynced(&mut self) -> Entries {
         self.owes_sync = false;
         self.unsynced.clone()
     }
 
-    /// A sync has covered these entries. Tells which of them count.
+    /// Records a successful sync and returns the covered entries that still apply.
     pub fn synced(&mut self, mut covered: Entries) -> Entries {
         self.leave_out_what_is_gone(&mut covered);
         for (database, entries) in &covered {
@@ -275,13 +274,13 @@ impl<S: Store> Engine<S> {
         covered
     }
 
-    /// How often anything was committed.
+    /// Number of commits.
     pub fn commits(&self) -> u64 {
         self.commits
     }
 
-    /// The entries of an open database that are on disk: what its store had when it was opened and what was synced
-    /// since. None once a commit or sync has failed: what that one left in the store, and in the replica, may be on disk or not.
+    /// An open database's durable version vector entries: those present at opening or synced since. Empty after a failed
+    /// commit or sync, because the on-disk state is then unknown.
     pub fn durable(&self, database: &DatabaseId) -> Vec<(ReplicaId, u64)> {
         if self.poison.is_some() {
             return Vec::new();
@@ -291,7 +290,7 @@ impl<S: Store> Engine<S> {
         vv.iter().filter(|(replica, _)| unsynced.is_none_or(|entries| !entries.contains_key(replica))).collect()
     }
 
-    /// Takes all the work through one commit. Without work, does a piece of a join, if a snapshot waits for it.
+    /// Runs all work in one commit. With no work, applies part of any staged snapshot.
     pub fn turn(&mut self, works: Vec<Work>, env: &mut TurnEnv<'_>) -> TurnOutcome {
         let mut outcome = TurnOutcome::default();
         if works.is_empty() {

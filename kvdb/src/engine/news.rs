@@ -1,4 +1,4 @@
-//! News for replication, merged until it is looked at, so that a slow network costs the engine nothing.
+//! Engine events for replication, coalesced until read so that a slow network never delays the engine.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,7 +28,7 @@ struct Waiting {
     gathering: Gathering,
 }
 
-/// News since somebody last looked: several turns become one.
+/// Unread engine events, coalesced across turns.
 #[derive(Debug, Default)]
 pub struct Gathering {
     news: Vec<Item>,
@@ -53,7 +53,7 @@ struct Gathered {
     sealed_bytes: usize,
 }
 
-/// The reading side; there is one.
+/// The single consumer of engine events.
 #[derive(Debug)]
 pub struct NewsFeed(Arc<Shared>);
 
@@ -88,19 +88,19 @@ impl NewsDesk {
 }
 
 impl Gathering {
-    /// A database is open: all of it, as for a consumer that knows nothing yet.
+    /// Records an opened database with its full state.
     pub fn opened<S: Store>(&mut self, engine: &Engine<S>, database: DatabaseId) {
         self.last.insert(database, self.news.len());
         let mut gathered = Gathered::default();
         let staged = engine.store().view(&database).and_then(|view| view.staged()).unwrap_or_else(|error| {
-            tracing::warn!(%database, %error, "cannot read what is staged of a snapshot; it comes anew");
+            tracing::warn!(%database, %error, "cannot read the staged snapshot; restarting the transfer");
             None
         });
         gathered.merge(Progress { staged, ..whole_progress(engine, &database) });
         self.news.push(Item::Opened(database, gathered));
     }
 
-    /// What a turn did.
+    /// Records the outcome of a turn.
     pub fn turn<S: Store>(&mut self, engine: &Engine<S>, outcome: &TurnOutcome) {
         for database in &outcome.opened {
             self.opened(engine, *database);
@@ -143,7 +143,7 @@ impl Gathering {
         self.news.is_empty()
     }
 
-    /// All of it, and nothing is left.
+    /// Drains the pending events.
     pub fn take(&mut self) -> Vec<News> {
         self.last.clear();
         std::mem::take(&mut self.news).into_iter().map(Item::into_news).collect()
@@ -182,7 +182,7 @@ fn heads_hash<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> [u8; 32] {
 }
 
 impl NewsFeed {
-    /// What is new, once there is anything; `None` when the engine has ended.
+    /// Waits for events; `None` once the engine has stopped.
     ///
     /// # Cancel safety
     /// Nothing is lost when the future is dropped.

@@ -1,13 +1,12 @@
-//! How soon what was received is synced, and so acknowledged.
+//! Schedules the disk syncs that precede acknowledgements of received blocks.
 
 use std::time::Duration;
 
 use crate::limits::{SYNC_DELAY, SYNC_SHARE};
 
-/// When the next sync may begin: at once after a quiet time, since somebody may wait for the acknowledgement; under load so
-/// that syncs take no more than their share of the time, seen over [`SYNC_DELAY`]. What comes meanwhile joins the next one.
-/// A sync that nothing was committed beside hindered nobody and does not count: who writes only once the last write is
-/// acknowledged, one after the other, waits for the disk alone.
+/// Rate limiter for disk syncs. After an idle period a sync starts immediately. Under load, syncs are batched and limited to
+/// a share of the time, measured over [`SYNC_DELAY`]. A sync with no concurrent commits is not charged, so a sequential
+/// writer waits only for the disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SyncPace {
     /// From when on the syncs made so far have not taken too much.
@@ -15,13 +14,13 @@ pub struct SyncPace {
 }
 
 impl SyncPace {
-    /// How long a debt of now waits: [`SYNC_DELAY`] at most.
+    /// Delay before a sync requested now, at most [`SYNC_DELAY`].
     #[must_use]
     pub fn wait(&self, now: Duration) -> Duration {
         self.due.saturating_sub(now).min(SYNC_DELAY)
     }
 
-    /// A sync that began then has taken so long; `beside` says whether anything was committed meanwhile.
+    /// Records a completed sync. `beside` is whether any commit ran concurrently.
     pub fn synced(&mut self, began: Duration, took: Duration, beside: bool) {
         if !beside {
             return;

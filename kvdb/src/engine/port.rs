@@ -1,4 +1,4 @@
-//! What the engine and the rest say to each other.
+//! The engine's result, error and event types.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use crdt::{Block, DatabaseId, Digest, Dot, OpOutcome, ReplicaId, Staged, WriteRefusal};
 use thiserror::Error;
 
-/// What became of a write.
+/// The result of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
     /// The block that has it; `None` when there was nothing to write.
@@ -15,7 +15,7 @@ pub struct Written {
     pub ops: Vec<OpOutcome>,
 }
 
-/// Why a write did not succeed, and whether it may exist all the same.
+/// A write error. Each variant states whether the write may exist.
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum WriteError {
@@ -23,17 +23,17 @@ pub enum WriteError {
     #[error(transparent)]
     Refused(#[from] WriteRefusal),
     /// Nothing was written: the queue stayed full for the time that a caller waits. Try again later.
-    #[error("the write queue stayed full ({limit} bytes) for {waited:?}; nothing was written")]
+    #[error("the write queue stayed full ({limit} bytes) for {waited:?}; nothing was written, retry later")]
     QueueFull {
         /// The queue's limit in bytes.
         limit: usize,
         /// How long the caller waited.
         waited: Duration,
     },
-    /// Nothing was written: too much history is on no other node, and can so not be dropped.
+    /// Nothing was written: unreplicated history, which cannot be compacted, has reached its limit.
     #[error(
         "{bytes} bytes of history are on no other node, the limit is {limit}; nothing was written. Connect a node that has \
-         the database open, or compact it alone"
+         the database open, or compact with the `alone` option"
     )]
     HistoryFull {
         /// Bytes of blocks that too few other nodes have.
@@ -47,8 +47,11 @@ pub enum WriteError {
     /// Nothing was written: the database is closed.
     #[error("the database is closed; nothing was written")]
     Closed,
-    /// Nothing was written: an earlier commit or sync failed, and this store refuses writes until it is opened anew.
-    #[error("the store refuses writes since a commit failed: {cause}; open it anew")]
+    /// Nothing was written: an earlier commit or sync failed, and the store refuses writes until it is reopened.
+    #[error(
+        "the store refuses writes after a failed commit: {cause}; check the disk, and restart the node if writes do not \
+         resume"
+    )]
     Poisoned {
         /// The failure.
         cause: String,
@@ -62,7 +65,7 @@ pub enum WriteError {
         /// The failure.
         cause: String,
     },
-    /// The commit or its sync failed: the write may exist, and may appear after the store is opened anew.
+    /// The commit or its sync failed: the write may exist, and may appear after the store is reopened.
     #[error("the commit failed, the write may or may not exist: {cause}")]
     Unknown {
         /// The failure.
@@ -75,28 +78,28 @@ pub enum WriteError {
 pub struct Truncated {
     /// Blocks dropped.
     pub blocks: usize,
-    /// Their bytes.
+    /// Total size of those blocks in bytes.
     pub bytes: u64,
-    /// The revision up to which nothing is kept now.
+    /// The log revision through which history has been discarded.
     pub log_floor: u64,
 }
 
-/// What became of blocks handed in from a peer.
+/// The outcome of delivering a peer's blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Delivery {
-    /// Merged now, those that had waited included.
+    /// Blocks merged, including previously pending ones.
     pub merged: usize,
     /// Merged before.
     pub duplicates: usize,
-    /// Waiting for others.
+    /// Received blocks waiting for dependencies.
     pub held: usize,
     /// Dropped because the pending pool, or this sender's share, is full.
     pub dropped: usize,
-    /// Names that two different blocks bear.
+    /// Dots shared by two different blocks.
     pub disagreements: Vec<Dot>,
 }
 
-/// What has changed in one open database since the consumer last looked. Several turns become one.
+/// Changes to an open database since the consumer's last read, coalesced across turns.
 #[derive(Debug, Clone, Default)]
 pub struct Progress {
     /// The version vector entries that rose, at their latest.
@@ -107,42 +110,41 @@ pub struct Progress {
     pub digest: Digest,
     /// SHA-256 of the heads at that revision.
     pub heads_hash: [u8; 32],
-    /// Version vector entries that are on disk now, as far as they rose since the last look. May lag behind `vv`: a
-    /// sync runs beside later commits.
+    /// Durable version vector entries that advanced. May lag behind `vv`, because syncs run concurrently with later commits.
     pub durable: Vec<(ReplicaId, u64)>,
     /// The floors of history that rose, at their latest.
     pub floors: Vec<(ReplicaId, u64)>,
-    /// What is staged of a snapshot; told at the opening only.
+    /// Staged snapshot progress, reported only on opening.
     pub staged: Option<Staged>,
-    /// Blocks made here since the last look, as far as they fit the budget: for gossip.
+    /// New local blocks for gossip, up to the size limit.
     pub sealed: Vec<Block>,
-    /// Whether blocks made here did not fit: announce instead.
+    /// Whether local blocks exceeded that limit and must be announced instead.
     pub sealed_overflow: bool,
 }
 
-/// What became of a staged snapshot. Whatever it is, nothing is staged any more, but for `Failed`.
+/// The outcome of a staged snapshot. Staging is cleared except after `Failed`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotOutcome {
     /// Its rows are this replica's, and its blocks count as merged.
     Joined,
-    /// It was not what its head said: nothing has changed.
+    /// The snapshot did not match its header. The replica is unchanged.
     Invalid {
         /// What is wrong with it.
         cause: String,
     },
-    /// It was to replace the replica, which has merged what it does not cover: nothing has changed.
+    /// A replacement snapshot lacks locally merged blocks. The replica is unchanged.
     Lacking {
         /// Such a block.
         dot: Dot,
     },
-    /// The store could not read or write; what is staged is joined when the database is opened anew.
+    /// Store I/O failed. The staged snapshot is applied when the database is reopened.
     Failed,
 }
 
-/// News of the engine for replication.
+/// An engine event for replication.
 #[derive(Debug, Clone)]
 pub enum News {
-    /// A database was opened: its whole version vector and figures.
+    /// A database was opened, with its full version vector and metadata.
     Opened(DatabaseId, Progress),
     /// A database has advanced.
     Advanced(DatabaseId, Progress),
@@ -157,7 +159,7 @@ pub enum News {
 pub struct LogChunk {
     /// Blocks in merge order, each with its revision.
     pub blocks: Vec<(u64, Dot, Bytes)>,
-    /// Where to go on reading.
+    /// The next revision to read.
     pub next: u64,
     /// Whether the log ended at `next`.
     pub end: bool,

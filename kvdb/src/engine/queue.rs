@@ -1,4 +1,4 @@
-//! What waits for the engine, and how much of it one turn takes.
+//! The engine's work queue and per-turn limits.
 
 use std::collections::VecDeque;
 
@@ -9,9 +9,8 @@ use crate::limits::{
     MAX_INBOX_BYTES, MAX_RECEIVED_INBOX_BYTES, MAX_TURN_BYTES, MAX_TURN_RECEIVED_BYTES, MAX_TURN_WORKS, WORK_OVERHEAD_BYTES,
 };
 
-/// This node's own work and what peers sent, each in the order in which it came, each piece with whatever its sender needs
-/// for the answer. Own work goes first, and each turn takes a little of the other, so that a flood of blocks delays a local
-/// write by a short turn and neither waits for ever.
+/// Separate FIFO queues for local and received work, each item with its reply context. Local work has priority, but every
+/// turn takes some received work. Neither starves, and a flood of blocks delays a local write by one short turn.
 #[derive(Debug)]
 pub struct WorkQueue<T> {
     own: VecDeque<(Work, usize, T)>,
@@ -25,7 +24,7 @@ impl<T> Default for WorkQueue<T> {
 }
 
 impl<T> WorkQueue<T> {
-    /// Adds work of so many bytes, see [`work_bytes`].
+    /// Enqueues work of the given size; see [`work_bytes`].
     pub fn push(&mut self, work: Work, bytes: usize, sender: T) {
         let queue = if is_received(&work) { &mut self.received } else { &mut self.own };
         queue.push_back((work, bytes, sender));
@@ -65,12 +64,12 @@ impl<T> WorkQueue<T> {
     }
 }
 
-/// Whether a peer, and not this node, had the work done.
+/// Whether the work came from a peer.
 pub fn is_received(work: &Work) -> bool {
     matches!(work, Work::Blocks { .. } | Work::Stage { .. })
 }
 
-/// The room for work of a kind that waits, in bytes.
+/// Queue capacity in bytes for local or received work.
 pub fn inbox_room(received: bool) -> usize {
     if received { MAX_RECEIVED_INBOX_BYTES } else { MAX_INBOX_BYTES }
 }
@@ -91,7 +90,7 @@ pub fn work_bytes(work: &Work) -> usize {
     }
 }
 
-/// The room in the inbox that work of so many bytes takes until it is answered, of [`inbox_room`].
+/// Bytes of [`inbox_room`] that work of this size occupies until it completes.
 pub fn inbox_cost(bytes: usize) -> usize {
     // One piece of work may be larger than the rest of the queue, never than the whole.
     (bytes + WORK_OVERHEAD_BYTES).min(MAX_RECEIVED_INBOX_BYTES)

@@ -1,4 +1,4 @@
-//! What readers see of an open database without asking the engine.
+//! Database state that readers can access without calling the engine.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
@@ -18,9 +18,9 @@ pub(crate) struct Figures {
     pub meta: Meta,
     /// Number of heads.
     pub heads: usize,
-    /// Blocks that wait for others.
+    /// Received blocks waiting for dependencies.
     pub pending_blocks: usize,
-    /// Their bytes.
+    /// Total size of those blocks in bytes.
     pub pending_bytes: usize,
     /// Contradictions between blocks that are listed in the quarantine.
     pub conflicts: usize,

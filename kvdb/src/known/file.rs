@@ -1,4 +1,4 @@
-//! The file `holders`: text, with the hash of all of it in its last line.
+//! The peer progress file `holders`: text with a checksum on its last line.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! What is listed, and how.
+//! Listing options and results.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +15,7 @@ pub struct Entry {
     pub key: Key,
     /// The value; empty in a listing of keys only.
     pub value: Bytes,
-    /// Length of the value in bytes, whether it is here or not.
+    /// Length of the value in bytes, even if the value is omitted.
     pub len: u32,
     /// The block that put it.
     pub dot: Dot,
@@ -23,7 +23,7 @@ pub struct Entry {
     pub stamp: Stamp,
     /// When the value stops being visible, if ever.
     pub expiry: Option<Expiry>,
-    /// How many values are alive at the key; more than 1 is a conflict that a later write resolves.
+    /// Number of live values at the key; more than 1 is a conflict that a later write resolves.
     pub siblings: usize,
 }
 
@@ -39,7 +39,7 @@ impl fmt::Debug for Entry {
 pub enum ListItem {
     /// A key with its winner.
     Entry(Entry),
-    /// Stands for all keys below it, when a delimiter was asked for.
+    /// A group of keys that share this prefix, in a listing with a delimiter.
     CommonPrefix(Prefix),
 }
 
@@ -52,7 +52,7 @@ impl ListItem {
         }
     }
 
-    /// Where a listing goes on after this item.
+    /// The position for resuming after this item.
     pub fn position(&self) -> After {
         match self {
             Self::Entry(entry) => After::Key(entry.key.clone()),
@@ -61,7 +61,7 @@ impl ListItem {
     }
 }
 
-/// A place in a listing to go on from, excluded. As text `/a/b` is a key, `/a/b/` is everything below `/a/b`.
+/// An exclusive start position for a listing. As text, `/a/b` is a key and `/a/b/` is everything below `/a/b`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum After {
     /// After this key.
@@ -88,24 +88,24 @@ impl FromStr for After {
     }
 }
 
-/// What to list and how.
+/// Listing options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListOptions {
     /// Only keys below this prefix.
     pub prefix: Prefix,
-    /// Only what comes after this place, in the order of the listing.
+    /// Starts after this position, in listing order.
     pub after: Option<After>,
     /// At most this many items.
     pub limit: Option<usize>,
     /// The order by key bytes.
     pub order: Order,
-    /// Leaves the values out.
+    /// Omits values.
     pub keys_only: bool,
-    /// Folds everything below the next `/` after the prefix into one common prefix.
+    /// Groups keys into common prefixes at the first `/` after the prefix.
     pub delimiter: bool,
-    /// Only keys with more than one value alive. The cost follows what is looked at.
+    /// Only keys with several siblings. Cost is proportional to the keys scanned.
     pub conflicts: bool,
-    /// Only keys that any of these matches; what is folded is folded of them. The cost follows what is searched.
+    /// Only keys that match any pattern, filtered before grouping. Cost is proportional to the keys scanned.
     pub patterns: Option<Patterns>,
 }
 
@@ -124,49 +124,49 @@ impl ListOptions {
         }
     }
 
-    /// Goes on after this place.
+    /// Starts after this position, in listing order.
     #[must_use]
     pub fn after(mut self, after: impl Into<Option<After>>) -> Self {
         self.after = after.into();
         self
     }
 
-    /// At most this many items. A page has one at least.
+    /// Sets the maximum number of items. The minimum page size is one.
     #[must_use]
     pub fn limit(mut self, limit: usize) -> Self {
         self.limit = Some(limit);
         self
     }
 
-    /// In this order.
+    /// Sets the key order.
     #[must_use]
     pub fn order(mut self, order: Order) -> Self {
         self.order = order;
         self
     }
 
-    /// Without values.
+    /// Omits values.
     #[must_use]
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
         self
     }
 
-    /// Only keys with more than one value alive: concurrent writes that nobody has resolved yet.
+    /// Lists only keys with several siblings, that is, unresolved concurrent writes.
     #[must_use]
     pub fn conflicts(mut self) -> Self {
         self.conflicts = true;
         self
     }
 
-    /// Only keys that any of these matches.
+    /// Lists only keys that match any of the patterns.
     #[must_use]
     pub fn matching(mut self, patterns: Patterns) -> Self {
         self.patterns = Some(patterns);
         self
     }
 
-    /// Folded at the next `/`.
+    /// Groups keys into common prefixes at the first `/` after the prefix.
     #[must_use]
     pub fn delimiter(mut self) -> Self {
         self.delimiter = true;
@@ -179,6 +179,6 @@ impl ListOptions {
 pub struct Page {
     /// The items, in order.
     pub items: Vec<ListItem>,
-    /// Where to go on; `None` when the listing is complete.
+    /// Start of the next page; `None` when the listing is complete.
     pub next: Option<After>,
 }

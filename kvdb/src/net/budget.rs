@@ -1,4 +1,4 @@
-//! What a peer may cost: so much at once, and so much a second from then on. Nothing is refused for good by it, only put off.
+//! Per-peer token bucket. Excess work is delayed, never rejected permanently.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! The driver: one task owns the swarm and the machine, hands it what happens and does what it wants.
+//! The network driver: one task owns the swarm, feeds events to the state machine and executes its outputs.
 //!
-//! Nothing here waits: the log is read on blocking threads, deliveries are awaited in tasks, streams have tasks.
+//! The task never blocks. Log reads run on blocking threads; deliveries and streams have their own tasks.
 
 #[cfg(test)]
 mod tests;
@@ -314,7 +314,7 @@ impl<B: Backend> Driver<B> {
                     tracing::warn!(%peer, %error, "disconnecting");
                     self.input(Input::QueueFull(peer));
                 } else if let Some((worst, queued)) = longest_queue(&self.links, self.queued.load(Ordering::Relaxed)) {
-                    tracing::warn!(peer = %worst, queued, "disconnecting: too much waits for peers that do not read");
+                    tracing::warn!(peer = %worst, queued, "send queues are full; disconnecting the peer with the largest backlog");
                     self.input(Input::QueueFull(worst));
                 }
             }
@@ -332,7 +332,7 @@ impl<B: Backend> Driver<B> {
             Output::Subscribe(topic) => {
                 if let Err(error) = self.network.subscribe(&topic) {
                     self.count("gossip_subscribe_failed");
-                    tracing::warn!(topic, error, "no gossip for this database");
+                    tracing::warn!(topic, error, "cannot subscribe to the database's gossip topic");
                 }
             }
             Output::Unsubscribe(topic) => self.network.unsubscribe(&topic),
@@ -426,7 +426,7 @@ impl<B: Backend> Driver<B> {
                 tokio::spawn(async move {
                     let answer = backend.stage(database, write.clone()).await;
                     if let Err(error) = &answer {
-                        tracing::warn!(%database, %error, "a part of a snapshot was not written");
+                        tracing::warn!(%database, %error, "failed to stage snapshot data");
                     }
                     let _ = done.send(Done::Staged(database, id, answer.is_ok().then_some(write))).await;
                 });
@@ -501,7 +501,7 @@ impl<B: Backend> Driver<B> {
                 }
             }
             Event::Disconnected { peer, left, cause } => {
-                tracing::debug!(%peer, left, cause, "a connection is gone");
+                tracing::debug!(%peer, left, cause, "connection closed");
                 self.early.remove(&peer);
                 self.input(Input::Disconnected { peer, left });
             }
@@ -510,7 +510,7 @@ impl<B: Backend> Driver<B> {
             }
             Event::IncomingFailed { address, cause } => {
                 self.count("incoming_failed");
-                tracing::info!(%address, cause, "somebody could not connect");
+                tracing::info!(%address, cause, "inbound connection failed");
             }
             Event::Listening(address) => {
                 tracing::info!(%address, "listening");

@@ -1,4 +1,4 @@
-//! What the rest of the node sees of the network.
+//! The node's handle to its network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,43 +21,43 @@ use crate::limits::CAUGHT_UP_GRACE;
 pub struct PeerStatus {
     /// The peer.
     pub peer: PeerId,
-    /// Its addresses, as dialled or as it says.
+    /// The peer's dialled or advertised addresses.
     pub addresses: Vec<Multiaddr>,
     /// How long it has been connected.
     pub connected_for: Duration,
     /// Whether this node dialled it.
     pub outgoing: bool,
-    /// Its software, by its own word.
+    /// The software that the peer advertises.
     pub agent: String,
-    /// Its protocol family, by its own word.
+    /// The protocol family that the peer advertises.
     pub protocol: String,
-    /// Whether the sync stream stands.
+    /// Whether the sync stream is established.
     pub syncing: bool,
     /// The databases that both have open.
     pub databases: Vec<DatabaseStatus>,
     /// The last round-trip time.
     pub round_trip: Option<Duration>,
-    /// How often it broke the protocol.
+    /// Number of protocol violations.
     pub misbehaviour: u64,
 }
 
-/// One database with one peer.
+/// Replication status for one database and one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "facts that vary independently")]
 pub struct DatabaseStatus {
     /// The database.
     pub database: DatabaseId,
-    /// By the last comparison this node lacks nothing that the peer has.
+    /// This node had all of the peer's blocks in the last anti-entropy round.
     pub synced: bool,
-    /// New blocks go to the peer at once.
+    /// New blocks are streamed to the peer immediately.
     pub feeding: bool,
-    /// Bytes of blocks on their way to the peer.
+    /// Bytes of blocks in flight to the peer.
     pub in_flight: u64,
-    /// The peer lacks blocks that are not kept here any more: a snapshot, or another peer, must bring it on.
+    /// The peer needs history that this node has compacted, and must catch up by snapshot or from another peer.
     pub needs_snapshot: bool,
-    /// Blocks are lacking here that the peer does not keep any more.
+    /// This node needs history that the peer has compacted.
     pub below_floor: bool,
-    /// Both had the same blocks and yet different heads or digests, or two blocks of one name, at least once.
+    /// Divergence was detected at least once: different heads or digests for the same blocks, or two blocks with one dot.
     pub disagrees: bool,
 }
 
@@ -68,18 +68,18 @@ pub enum DialError {
     /// The network is closed.
     #[error("the network is closed")]
     Closed,
-    /// As many addresses as may be are dialled already.
-    #[error("already {limit} addresses to dial")]
+    /// The limit on dial addresses is reached.
+    #[error("the limit of {limit} dial addresses is reached")]
     TooMany {
         /// The limit.
         limit: usize,
     },
-    /// No connection came about.
+    /// The connection attempt failed.
     #[error("cannot connect to {address}: {cause}")]
     Failed {
         /// The address.
         address: Multiaddr,
-        /// Why, with the setting that it likely comes from.
+        /// The cause, including the setting most likely responsible.
         cause: String,
     },
 }
@@ -118,21 +118,21 @@ impl Shared {
     }
 }
 
-/// What [`DurableChanges::next`] tells.
+/// A notification from [`DurableChanges::next`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DurableChange {
-    /// More of these databases may be on somebody's disk.
+    /// These databases may have new durable blocks on some node.
     Of(BTreeSet<DatabaseId>),
-    /// More than [`super::limits::MAX_DURABLE_CHANGES`] came before anybody looked: it may be any database.
+    /// More than [`super::limits::MAX_DURABLE_CHANGES`] notifications were unread; any database may have changed.
     Missed,
 }
 
-/// Tells when more of a database may be on somebody's disk than before: what this node synced, and what peers acknowledged.
+/// Notifications of durability progress, from local syncs and peer acknowledgements.
 #[derive(Debug)]
 pub struct DurableChanges(broadcast::Receiver<DatabaseId>);
 
 impl DurableChanges {
-    /// All that came since the last call, as soon as there is something; `None` when nothing will ever come.
+    /// Waits for changes and returns all of them since the last call; `None` once the channel is closed.
     ///
     /// # Cancel safety
     /// Nothing is lost when the future is dropped.
@@ -197,7 +197,7 @@ pub(super) enum Command {
     Close(oneshot::Sender<()>),
 }
 
-/// The running network. Cloning is cheap; when the last handle is dropped, the network goes on until the engine closes.
+/// A cheaply cloneable handle to the network. Dropping every handle leaves the network running until the engine closes.
 #[derive(Debug, Clone)]
 pub struct NetHandle {
     pub(super) peer: PeerId,
@@ -256,19 +256,19 @@ impl NetHandle {
         lock(&self.shared).caught_up(crate::clock::now())
     }
 
-    /// Counts of what happened since the start, by name.
+    /// Event counters since startup, by name.
     #[must_use]
     pub fn counters(&self) -> BTreeMap<&'static str, u64> {
         lock(&self.shared).counters.clone()
     }
 
-    /// Connects to a peer; once it has succeeded, the peer is dialled again whenever it is lost.
+    /// Connects to a peer and, after the first success, reconnects whenever the connection is lost.
     ///
     /// # Errors
-    /// When no connection came about.
+    /// The connection attempt failed.
     ///
     /// # Cancel safety
-    /// Dropping the future leaves the attempt going on.
+    /// Dropping the future does not cancel the attempt.
     pub async fn dial(&self, address: Multiaddr) -> Result<(), DialError> {
         self.dial_as(Why::Asked, address).await
     }
@@ -295,25 +295,25 @@ impl NetHandle {
         self.streams.clone()
     }
 
-    /// Whether anybody may connect who has the network key, if there is one.
+    /// Whether there is no allow list. A network key, if set, still applies.
     #[must_use]
     pub fn is_open_to_all(&self) -> bool {
         self.open_to_all
     }
 
-    /// Lets a peer in from now on, as if it stood in [`allow`](super::NetworkOptions::allow).
+    /// Adds a peer to [`allow`](super::NetworkOptions::allow) at runtime.
     pub async fn let_in(&self, peer: PeerId) {
         // An error says that the network has ended.
         let _ = self.commands.send(Command::LetIn(peer)).await;
     }
 
-    /// Tells from now on when [`Self::durable`] may have more to say.
+    /// Subscribes to possible changes in [`Self::durable`].
     #[must_use]
     pub fn durable_changes(&self) -> DurableChanges {
         DurableChanges(self.durable.subscribe())
     }
 
-    /// What each peer with this database has on disk, by its acks, and this node itself if it has the database open.
+    /// The durable version vector acknowledged by each peer, and this node's own if the database is open.
     pub async fn durable(&self, database: DatabaseId) -> Vec<(PeerId, VersionVector)> {
         let (reply, answer) = oneshot::channel();
         if self.commands.send(Command::Durable(database, reply)).await.is_err() {
@@ -322,7 +322,7 @@ impl NetHandle {
         answer.await.unwrap_or_default()
     }
 
-    /// The known peers of an open database, those that are away included, with what they have on disk as they last said.
+    /// The last acknowledged durable version vector of each known peer of an open database, including offline peers.
     pub async fn holders(&self, database: DatabaseId) -> BTreeMap<PeerId, VersionVector> {
         let (reply, answer) = oneshot::channel();
         if self.commands.send(Command::Holders(database, reply)).await.is_err() {
@@ -355,7 +355,7 @@ impl NetHandle {
         self.commands.send(Command::ForgetHolder(database, peer, reply)).await.is_ok() && answer.await.unwrap_or(false)
     }
 
-    /// The first log revision that follows a snapshot on its way to a peer.
+    /// The first log revision pinned by an outgoing snapshot.
     pub async fn pinned(&self, database: DatabaseId) -> Option<u64> {
         let (reply, answer) = oneshot::channel();
         self.commands.send(Command::Pinned(database, reply)).await.ok()?;
@@ -382,7 +382,7 @@ impl NetHandle {
         self.commands.send(Command::HasOpen(database, peer, reply)).await.is_ok() && answer.await.unwrap_or(false)
     }
 
-    /// Where this node's replica differs from peers' replicas with the same blocks, as far as it is known.
+    /// Known differences from peer replicas that merged the same blocks.
     pub async fn comparisons(&self, database: DatabaseId) -> Vec<Comparison> {
         let (reply, answer) = oneshot::channel();
         if self.commands.send(Command::Comparisons(database, reply)).await.is_err() {
@@ -444,7 +444,7 @@ impl NetHandle {
         self.commands.closed().await;
     }
 
-    /// Says good-bye and ends the network. Returns once nothing of it runs any more.
+    /// Disconnects gracefully and waits for the network to stop.
     pub async fn close(&self) {
         let (reply, done) = oneshot::channel();
         if self.commands.send(Command::Close(reply)).await.is_ok() {

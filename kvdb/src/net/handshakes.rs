@@ -1,5 +1,5 @@
-//! Connections that are being accepted, bounded: when there are too many, the oldest of the address with the most of them
-//! makes room. Whoever connects and says nothing so keeps nobody out.
+//! Bounds pending inbound handshakes. At the limit, evicts the oldest handshake of the address that has the most, so that
+//! idle connections cannot lock other peers out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -105,7 +105,9 @@ fn bounded<O: Send + 'static>(
         match select(upgrade, ended).await {
             Either::Left((outcome, _)) => outcome,
             Either::Right((Ok(()), _)) => {
-                let what = format!("others want to connect, and {MAX_PENDING_INCOMING} handshakes were under way");
+                let what = format!(
+                    "handshake evicted by a newer connection: the limit of {MAX_PENDING_INCOMING} pending handshakes is reached"
+                );
                 Err(io::Error::new(io::ErrorKind::ConnectionAborted, what))
             }
             // Nobody is left who could end it.

@@ -1,5 +1,5 @@
-//! Deliveries to the engine: one at a time per session, so that blocks arrive in the order in which they were sent, and
-//! what has come meanwhile goes together, in pieces that a local write can wait for.
+//! Ordered block delivery to the engine. Each session has one delivery in flight; later blocks are queued in batches small
+//! enough to keep local write latency low.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,10 +9,10 @@ use super::limits::DELIVERY_BYTES;
 use super::sync::SessionId;
 use crate::engine::port::{Delivery, WriteError};
 
-/// Blocks of one session for the engine. `R` is the room that they take until they are merged.
+/// One session's blocks for the engine. `R` is a memory reservation held until they are merged.
 #[derive(Debug)]
 pub struct Load<R> {
-    /// For the answer.
+    /// Echoed in the response.
     pub session: SessionId,
     /// The database.
     pub database: DatabaseId,
@@ -20,9 +20,9 @@ pub struct Load<R> {
     pub source: Source,
     /// The blocks, in the order in which they came.
     pub blocks: Vec<Block>,
-    /// Their bytes.
+    /// Total size of those blocks in bytes.
     pub bytes: u64,
-    /// Given back after the delivery.
+    /// Reservations released after delivery.
     pub room: Vec<R>,
 }
 
@@ -66,8 +66,7 @@ impl<R> Lanes<R> {
     }
 }
 
-/// What the engine's answer to a delivery of so many blocks means for its session; `None` when it would refuse them again at
-/// once.
+/// Converts the engine's result to a session outcome; `None` if an immediate retry would also fail.
 #[must_use]
 pub fn outcome(answer: Result<Delivery, WriteError>, blocks: usize) -> Option<Delivery> {
     match answer {

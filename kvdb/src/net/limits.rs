@@ -1,4 +1,4 @@
-//! Limits of replication: everything that a peer can make this node keep, send or wait for.
+//! Replication limits: bounds on the memory, traffic and time that a peer can consume.
 
 use std::time::Duration;
 
@@ -12,43 +12,41 @@ pub const BLOCKS_FRAME_BYTES: usize = 64 << 10;
 pub const MAX_FRAME_BLOCKS: usize = 4_096;
 /// Most version vector entries in one frame; longer lists are sent in parts.
 pub const MAX_FRAME_ENTRIES: usize = 2_048;
-/// Entries of writers unknown here that are kept of what a peer says it has: it can name any number of them. That there are
-/// more is all that is remembered of the rest.
+/// Maximum unknown writers retained from a peer's version vector. The excess only sets an overflow flag.
 pub const MAX_STRANGE_ENTRIES: usize = 4_096;
-/// New writers that one peer may bring at once, in all databases; what is more is put off.
+/// Burst limit for new writers per peer, across all databases. The excess is deferred.
 pub const NEW_WRITERS_PER_PEER: u64 = 8_192;
-/// New writers that one peer may bring each second after that.
+/// Sustained rate of new writers per peer.
 pub const NEW_WRITERS_PER_PEER_PER_SECOND: u64 = 4;
-/// New writers that all peers together may bring at once, those that were configured not counted: identities cost nothing.
+/// Burst limit for new writers from all unconfigured peers combined, since identities are free to create.
 pub const NEW_WRITERS: u64 = 32_768;
-/// New writers that all of them may bring each second after that.
+/// Sustained rate of new writers from those peers combined.
 pub const NEW_WRITERS_PER_SECOND: u64 = 8;
-/// Writers let in whose first block is on its way to the engine.
+/// Maximum admitted writers whose first block is in flight to the engine.
 pub const MAX_WRITERS_LET_IN: usize = 16_384;
-/// Bytes of blocks that cannot be merged, because others are missing, that one peer may send at once; for more the credit
-/// comes back late.
+/// Per-peer burst limit for blocks with missing dependencies, in bytes. Beyond it, credit is delayed.
 pub const UNREADY_BYTES_PER_PEER: u64 = 1 << 20;
-/// So many each second after that.
+/// Refill rate for [`UNREADY_BYTES_PER_PEER`].
 pub const UNREADY_BYTES_PER_PEER_PER_SECOND: u64 = 64 << 10;
 /// The same for all peers together.
 pub const UNREADY_BYTES: u64 = 4 << 20;
-/// So many each second after that.
+/// Refill rate for [`UNREADY_BYTES`].
 pub const UNREADY_BYTES_PER_SECOND: u64 = 512 << 10;
-/// The longest time by which credit comes back late.
+/// Maximum delay in returning credit.
 pub const MAX_CREDIT_DELAY: Duration = Duration::from_secs(10);
-/// What the gossip of one peer may cost at once, in announcements; after that it is read no faster than it gains credit.
+/// Per-peer gossip burst limit, in announcements. Beyond it, reads are throttled.
 pub const GOSSIP_COST_PER_PEER: u64 = 500;
-/// So much each second after that.
+/// Refill rate for [`GOSSIP_COST_PER_PEER`].
 pub const GOSSIP_COST_PER_PEER_PER_SECOND: u64 = 1_000;
-/// What the gossip of all peers together may cost at once; what is more is not looked at, and sync brings it.
+/// Gossip burst limit for all peers combined. Excess messages are ignored and recovered by sync.
 pub const GOSSIP_COST: u64 = 2_000;
-/// So much each second after that.
+/// Refill rate for [`GOSSIP_COST`].
 pub const GOSSIP_COST_PER_SECOND: u64 = 2_000;
-/// What a block costs that comes by gossip.
+/// Cost of a gossiped block, in announcements.
 pub const GOSSIP_BLOCK_COST: u64 = 5;
-/// How far ahead of its credit a peer's gossip may be; what came further ahead is not looked at, and sync brings it.
+/// Maximum rate-limit debt per peer. Further messages are ignored and recovered by sync.
 pub const MAX_GOSSIP_AHEAD: Duration = Duration::from_secs(1);
-/// Longest time for which nothing is read of a peer at once. What is said to it waits too, and would be given up after a second.
+/// Maximum single read pause. Outgoing messages also wait, and would time out after one second.
 pub const MAX_GOSSIP_PAUSE: Duration = Duration::from_millis(500);
 /// Messages in one frame of gossip; nodes send one in each.
 pub const MAX_GOSSIP_FRAME_MESSAGES: usize = 4;
@@ -64,15 +62,15 @@ pub const MAX_SYNC_CREDIT_BYTES: u64 = 16 << 20;
 pub const PEER_QUEUE_BYTES: usize = 512 << 10;
 /// Bytes of blocks of one peer, over all databases, that wait to be merged; above it nothing more is read from it.
 pub const PEER_UNMERGED_BYTES: usize = 8 << 20;
-/// Databases not open here that a peer has open, and that are remembered; of more only that there are more.
+/// Maximum databases tracked per peer that are not open locally. The excess only sets an overflow flag.
 pub const MAX_STRANGE_DATABASES: usize = 4_096;
-/// Topics that a peer may be subscribed to. Above it gossip with it would go deaf: a node may have fewer databases open.
+/// Maximum topics per peer. Gossip fails beyond it, so it exceeds the limit on open databases.
 pub const MAX_SUBSCRIPTIONS: usize = 4_096;
 /// Live feeds per database.
 pub const MAX_FEEDS_PER_DATABASE: usize = 8;
-/// Peers per database whose last word on what they have on disk is remembered while they are away.
+/// Maximum offline peers whose progress is tracked per database.
 pub const MAX_KNOWN_HOLDERS: usize = 64;
-/// Dropped databases that peers which offer one are told of.
+/// Maximum dropped databases tracked for notifying peers that offer them.
 pub const MAX_DROPPED_DATABASES: usize = 4_096;
 /// Most point look-ups to find where a peer's gap begins; with more gaps the log is read from its start.
 pub const MAX_START_LOOKUPS: usize = 1_024;
@@ -96,15 +94,15 @@ pub const MAX_BOOTS_PER_PUBLISHER: usize = 4;
 /// The longest time between two announcements of a database in which nothing changes, in rebroadcast intervals; but no longer
 /// than [`MAX_SYNC_GAP`].
 pub const MAX_ANNOUNCE_INTERVALS: u32 = 30;
-/// Intervals, by its own word, without a word from a connected co-subscriber until it is synced with and connected anew. With
-/// its jitter the next one but one may come after 4.3 of them.
+/// Advertised intervals of silence before resyncing and reconnecting to a subscriber. With jitter, one lost announcement can
+/// cause a gap of 4.3 intervals.
 pub const DEAF_AFTER_INTERVALS: u32 = 5;
 /// Largest gossip frame, for the data and the control side: one burst may be larger than one message.
 pub const GOSSIP_FRAME_BYTES: usize = 1 << 20;
 
 /// Shortest time between two exchanges of version vectors with one peer about one database.
 pub const MIN_SYNC_GAP: Duration = Duration::from_millis(500);
-/// Questions that a peer may ask about one database within a second; each may cost a whole version vector.
+/// Anti-entropy requests per second, per peer and database. Each may cost a full version vector.
 pub const MAX_QUESTIONS_PER_SECOND: u32 = 20;
 /// Sessions about one database that a peer may begin within a second; the next one waits. Each costs a whole version vector, and
 /// one question at least.
@@ -126,7 +124,7 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const MAX_CONNECTIONS_PER_PEER: u32 = 2;
 /// Connections in all; bootstrap peers are exempt.
 pub const MAX_CONNECTIONS: u32 = 512;
-/// Connections being accepted at once; when there are more, the oldest of the address with the most of them makes room.
+/// Maximum pending inbound handshakes. Beyond it, the oldest from the address with the most is evicted.
 pub const MAX_PENDING_INCOMING: usize = 64;
 /// Connections being dialled at once.
 pub const MAX_PENDING_OUTGOING: u32 = 64;
@@ -146,25 +144,25 @@ pub const MAX_REMEMBERED_PEERS: usize = 1_024;
 pub const MAX_PEER_ADDRESSES: usize = 16;
 /// Bootstrap addresses, listen addresses and allow-list entries, each.
 pub const MAX_CONFIGURED_ADDRESSES: usize = 1_024;
-/// Addresses found by mDNS that are dialled, as long as they are told of.
+/// Maximum mDNS addresses to dial while they are advertised.
 pub const MAX_FOUND_ADDRESSES: usize = 64;
 /// Shortest and longest rebroadcast interval.
 pub const REBROADCAST_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3_600));
 /// Bytes of frames that wait for the writer of one peer; a peer that reads so little is disconnected.
 pub const WRITE_QUEUE_BYTES: usize = 32 << 20;
-/// The same for all peers together: beyond it the one is disconnected for which most waits.
+/// Send queue limit for all peers combined. Beyond it, the peer with the largest backlog is disconnected.
 pub const ALL_WRITE_QUEUES_BYTES: usize = 256 << 20;
 /// How long a stream must be quiet before a replica with waiting blocks asks again.
 pub const SYNC_QUIET: Duration = Duration::from_millis(300);
-/// However busy a stream is, what was due is asked after this time.
+/// Maximum delay of a due anti-entropy round on a busy stream.
 pub const MAX_SYNC_DELAY: Duration = Duration::from_secs(10);
 /// How long the larger peer id waits for the smaller one's first question.
 pub const FIRST_QUESTION_WAIT: Duration = Duration::from_secs(5);
 
-/// How long the writer of a stream that was given up goes on with what is queued.
+/// Time allowed for a closing stream to flush its queue.
 pub const FAREWELL: Duration = Duration::from_secs(5);
 
-/// How long a peer that broke the protocol stays connected, to read why.
+/// Time allowed for a peer to read its protocol error before it is disconnected.
 pub const LAST_WORDS: Duration = Duration::from_millis(500);
 
 /// How long opening a node waits for its listeners' addresses.
@@ -173,7 +171,7 @@ pub const LISTEN_WAIT: Duration = Duration::from_secs(2);
 /// Gossip blocks on their way to the engine; beyond, they are dropped and sync brings them.
 pub const MAX_GOSSIP_DELIVERIES: usize = 256;
 
-/// Longest place in a snapshot that a frame names, in bytes: the longest key and a dot.
+/// Maximum snapshot cursor size in bytes: the longest key and a dot.
 pub const MAX_PLACE_BYTES: usize = 1_100;
 /// Longest head of a snapshot, in bytes.
 pub const MAX_SNAPSHOT_HEAD_BYTES: usize = 128;
@@ -183,40 +181,40 @@ pub const SNAPSHOT_WINDOW_CHUNKS: u64 = 8;
 pub const MAX_SNAPSHOTS_SERVED: usize = 2;
 /// Views kept for snapshots in all, those of peers that may come back included.
 pub const MAX_SNAPSHOT_VIEWS: usize = 8;
-/// How long the view of a snapshot, and the history above it, is kept for a receiver that takes nothing.
+/// How long a snapshot view and the later history are retained for a stalled receiver.
 pub const SNAPSHOT_KEEP: Duration = Duration::from_secs(600);
-/// In the long run a receiver takes a chunk in this time, or it is given up: 70 kbit/s.
+/// Maximum average time per chunk before a receiver is dropped; equivalent to 70 kbit/s.
 pub const SNAPSHOT_CHUNK_TIME: Duration = Duration::from_secs(30);
-/// How long a sender that sends nothing is waited for, and a receiver that takes nothing keeps others waiting.
+/// Timeout for a stalled sender, and for a stalled receiver that blocks others.
 pub const SNAPSHOT_STALL: Duration = Duration::from_secs(60);
-/// How long the sender of a snapshot that was cut has to come back before another one is asked.
+/// Time to wait for a disconnected snapshot sender before trying another peer.
 pub const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Most parts in which a peer's range is told.
+/// Maximum parts in a range response.
 pub const MAX_RANGE_PARTS: usize = 64;
-/// Keys that are read for one answer about a range; the rest is asked for anew.
+/// Maximum keys read per range response; the remainder needs another request.
 pub const MAX_RANGE_KEYS: u64 = 65_536;
 /// Ranges that are read for peers at a time; further ones are told to ask again.
 pub const MAX_RANGE_READS: usize = 2;
 /// Shortest time between two questions of one comparison.
 pub const RANGE_GAP: Duration = Duration::from_millis(100);
-/// First wait after two replicas were not of one moment, doubling to 8 times as much.
+/// Initial retry delay after a version vector mismatch; doubles up to 8 times this value.
 pub const RANGE_RETRY: Duration = Duration::from_millis(50);
 /// Ranges that one comparison has still to ask about.
 pub const MAX_RANGES_LEFT: usize = 512;
-/// How often a range is asked about in vain, because the replicas go on changing, before the comparison is given up.
+/// Attempts per range before a comparison of changing replicas is abandoned.
 pub const MAX_RANGE_TRIES: u32 = 50;
-/// How often in a row two replicas with different blocks may be found as they were, before the comparison is given up.
+/// Consecutive attempts with unequal, unchanged version vectors before a comparison is abandoned.
 pub const MAX_RANGE_STILL: u32 = 6;
-/// How long an answer about a range is waited for.
+/// Timeout for a range response.
 pub const RANGE_PATIENCE: Duration = Duration::from_secs(60);
 /// Keys of one comparison that are listed; the others are counted.
 pub const MAX_DIFFERING_KEYS: usize = 1_000;
 /// Comparisons with peers that are remembered, those under way included.
 pub const MAX_COMPARISONS: usize = 256;
-/// Names that two blocks bear which are remembered of one peer and database.
+/// Maximum conflicting dots tracked per peer and database.
 pub const MAX_TWO_BLOCKS: usize = 256;
 /// Events of streams and tasks that wait for the driver, and streams that came before their connection was heard of.
 pub const EVENT_QUEUE: usize = 256;
-/// Changes of what is on disks that wait for whoever is told of them; beyond it all is looked at.
+/// Capacity of the durability notification queue. On overflow, the consumer rechecks all databases.
 pub const MAX_DURABLE_CHANGES: usize = 4_096;

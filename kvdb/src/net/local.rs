@@ -1,4 +1,4 @@
-//! What replication knows of this node's own replicas, from the engine's news.
+//! Replication's view of the local replicas, maintained from engine events.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crdt::{DatabaseId, Digest, Dot, VersionVector};
 use super::wire::Summary;
 use crate::engine::port::Progress;
 
-/// One open database of this node, all of one moment.
+/// A consistent view of one open local database.
 #[derive(Debug, Clone, Default)]
 pub struct Local {
     vv: VersionVector,
@@ -76,7 +76,7 @@ impl Local {
         &self.floors
     }
 
-    /// The replica in short.
+    /// A point-in-time summary of the replica.
     #[must_use]
     pub fn summary(&self) -> Summary {
         Summary { vv_hash: self.vv.hash(), count: self.vv.len() as u64, heads_hash: self.heads_hash, digest: self.digest }

@@ -1,5 +1,5 @@
-//! All of replication that decides, as one machine: who is connected and whom to dial, the streams, both protocols and
-//! what is on its way to the engine. The driver has the sockets and tasks; a simulation has none.
+//! The replication state machine: connections, dials, streams, gossip, sync and pending deliveries. Sockets and tasks belong
+//! to the driver, so the simulator can run this code without them.
 
 mod connections;
 mod protocols;
@@ -27,13 +27,13 @@ use crate::engine::port::{Delivery, LogChunk, News};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
-/// Numbers the streams with a peer: what comes from one that has been replaced is not looked at.
+/// Numbers a peer's streams, so that events from a replaced stream can be ignored.
 pub type Epoch = u64;
 
-/// What comes to the machine. `R` is the room that received blocks take until they are merged.
+/// An input to the state machine. `R` is a memory reservation held until received blocks are merged.
 #[derive(Debug)]
 pub enum Input<R> {
-    /// A connection stands.
+    /// A connection was established.
     Connected {
         /// The peer.
         peer: PeerId,
@@ -55,16 +55,16 @@ pub enum Input<R> {
     },
     /// [`Output::Dial`] has begun, or was refused at once.
     Dialled(usize, Result<ConnectionId, String>),
-    /// A dial led to nothing.
+    /// A dial failed.
     DialFailed {
-        /// What was to become of it.
+        /// The attempted connection.
         connection: ConnectionId,
         /// The address is this node's own.
         ourself: bool,
-        /// Why.
+        /// The reason.
         cause: String,
     },
-    /// What a peer says of itself.
+    /// A peer's identify response.
     Identified {
         /// The peer.
         peer: PeerId,
@@ -77,25 +77,25 @@ pub enum Input<R> {
     },
     /// These addresses were found in the local network.
     Found(Vec<(PeerId, Multiaddr)>),
-    /// They are not told of there any more.
+    /// These mDNS addresses are no longer advertised.
     Lost(Vec<(PeerId, Multiaddr)>),
     /// A round-trip time.
     Ping(PeerId, Moment),
     /// A connected peer subscribed to a topic.
     Subscribed(PeerId, String),
-    /// It did so no more.
+    /// A peer unsubscribed from a topic.
     Unsubscribed(PeerId, String),
-    /// A gossip message: who passed it on, its topic, its data. Its verdict is among the outputs.
+    /// A gossip message: forwarding peer, topic and data. The outputs include its verdict.
     Gossip(PeerId, String, Bytes),
     /// [`Output::OpenStream`] has succeeded, or not.
     StreamOpened(PeerId, Result<(), String>),
     /// A peer has opened a stream.
     StreamAccepted(PeerId),
-    /// A stream has something to say.
+    /// A sync stream event.
     Stream(PeerId, Epoch, StreamEvent<R>),
     /// [`Output::Send`] found more than `WRITE_QUEUE_BYTES` waiting: the peer does not read.
     QueueFull(PeerId),
-    /// The engine's news.
+    /// An engine event for replication.
     News(News),
     /// The answer to [`Output::ReadLog`]; `None` when the store could not read.
     LogRead(SessionId, Option<LogChunk>),
@@ -113,27 +113,27 @@ pub enum Input<R> {
     GossipDelivered {
         /// The database.
         database: DatabaseId,
-        /// Who passed it on.
+        /// The forwarding peer.
         from: PeerId,
         /// The block's author.
         author: PeerId,
-        /// What became of it.
+        /// The outcome.
         delivery: Option<Delivery>,
     },
     /// A wake-up time has come.
     Tick,
 }
 
-/// What a stream has to say.
+/// A sync stream event.
 #[derive(Debug)]
 pub enum StreamEvent<R> {
     /// A frame without blocks.
     Frame(Frame),
-    /// Verified blocks, with the room that they take until they are merged.
+    /// Verified blocks, with a memory reservation held until they are merged.
     Blocks(DatabaseId, Vec<Block>, R),
-    /// A verified chunk of a snapshot, with the room that it takes until it was looked at.
+    /// A verified snapshot chunk, with a memory reservation held until it is processed.
     Chunk(DatabaseId, ChunkName, Chunk, R),
-    /// Something that is no frame, or a block that is none.
+    /// A malformed frame or invalid block.
     Garbage(String),
     /// A frame with blocks, of this size, was written.
     Written(usize),
@@ -141,21 +141,21 @@ pub enum StreamEvent<R> {
     Ended(String),
 }
 
-/// What the machine wants done, in this order.
+/// An action for the driver. Actions must run in order.
 #[derive(Debug)]
 pub enum Output<R> {
     /// Dial, and answer with [`Input::Dialled`] before the next output.
     Dial {
-        /// For the answer.
+        /// Echoed in the response.
         target: usize,
         /// The peer, if it must be that one.
         peer: Option<PeerId>,
-        /// Where.
+        /// The address.
         address: Multiaddr,
     },
-    /// Dial a peer that was disconnected to be connected anew; nobody waits for the outcome.
+    /// Reconnect to a deliberately disconnected peer, without reporting the outcome.
     Redial(PeerId, Vec<Multiaddr>),
-    /// Tell the caller what became of its dial.
+    /// Report a dial's outcome to its caller.
     DialDone(Ticket, Result<(), String>),
     /// Close all connections with a peer.
     Disconnect(PeerId),
@@ -163,15 +163,15 @@ pub enum Output<R> {
     CloseConnection(ConnectionId),
     /// Open a sync stream and answer with [`Input::StreamOpened`].
     OpenStream(PeerId),
-    /// The stream just handed in is the peer's from now on; what it says bears this number.
+    /// Use the new stream for this peer and tag its events with this epoch.
     Link(PeerId, Epoch),
-    /// Let go of the peer's stream: what is queued is still written for a while, nothing more is read.
+    /// Stop reading the peer's stream and flush its queue for a limited time.
     Unlink(PeerId),
     /// Write this frame to the peer's stream.
     Send(PeerId, Frame),
     /// Read the log and answer with [`Input::LogRead`].
     ReadLog {
-        /// For the answer.
+        /// Echoed in the response.
         session: SessionId,
         /// The database.
         database: DatabaseId,
@@ -182,9 +182,9 @@ pub enum Output<R> {
         /// Blocks in this set are skipped.
         skip: VersionVector,
     },
-    /// Open a view that stands still until [`Output::CloseView`], and answer with [`Input::ViewOpened`].
+    /// Open a point-in-time view, held until [`Output::CloseView`], and respond with [`Input::ViewOpened`].
     OpenView {
-        /// For the answer.
+        /// Echoed in the response.
         id: SnapshotId,
         /// The database.
         database: DatabaseId,
@@ -202,14 +202,14 @@ pub enum Output<R> {
     Stage {
         /// The database.
         database: DatabaseId,
-        /// For the answer.
+        /// Echoed in the response.
         id: SnapshotId,
         /// The part.
         write: SnapshotWrite,
     },
-    /// Read a range of keys in short and answer with [`Input::RangeRead`].
+    /// Summarize a key range and respond with [`Input::RangeRead`].
     ReadRange {
-        /// For the answer.
+        /// Echoed in the response.
         reader: RangeReader,
         /// The database.
         database: DatabaseId,
@@ -222,7 +222,7 @@ pub enum Output<R> {
     DeliverGossip {
         /// The database.
         database: DatabaseId,
-        /// Who passed it on.
+        /// The forwarding peer.
         from: PeerId,
         /// Its author, if it is a peer.
         author: PeerId,
@@ -239,17 +239,17 @@ pub enum Output<R> {
     Publish(String, Bytes),
     /// The verdict on the message handed in.
     Verdict(Verdict),
-    /// Read no more gossip of this peer for so long.
+    /// Pause reading this peer's gossip for the given time.
     PauseGossip(PeerId, Moment),
-    /// One more of these.
+    /// Increment the named counter.
     Count(&'static str),
-    /// What became of [`NetMachine::repair`].
+    /// The outcome of [`NetMachine::repair`].
     Repaired(DatabaseId, Result<(), sync::RepairFailure>),
-    /// Two nodes do not agree; these blocks, if it is about blocks. Each pair is told once.
+    /// Replicas diverged, with any conflicting dots. Reported once per pair.
     Disagreement(PeerId, DatabaseId, Vec<Dot>),
 }
 
-/// What a node's replication begins with.
+/// Options for the replication state machine.
 pub struct NetMachineOptions {
     /// This node.
     pub me: PeerId,
@@ -268,7 +268,7 @@ pub struct NetMachineOptions {
 }
 
 impl<R> Input<R> {
-    /// The database of which more may be on somebody's disk by this input.
+    /// The database whose durable state this input may advance on some node.
     #[must_use]
     pub fn tells_durable(&self) -> Option<DatabaseId> {
         match self {
@@ -362,7 +362,7 @@ impl<R> NetMachine<R> {
         }
     }
 
-    /// The one door.
+    /// Processes one input.
     pub fn handle(&mut self, input: Input<R>, now: Moment) -> Vec<Output<R>> {
         self.now = self.now.max(now);
         match input {
@@ -482,7 +482,7 @@ impl<R> NetMachine<R> {
         self.book.is_configured(peer)
     }
 
-    /// Whether a connection with the peer stands.
+    /// Whether the peer is connected.
     #[must_use]
     pub fn is_connected(&self, peer: &PeerId) -> bool {
         self.book.is_connected(peer)

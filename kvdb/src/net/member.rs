@@ -1,4 +1,4 @@
-//! Streams of other protocols over the connections of this node, for what is built on top of it.
+//! Application protocol streams over the node's connections.
 
 use libp2p::{PeerId, Stream, StreamProtocol};
 
@@ -17,7 +17,7 @@ impl Streams {
         Self(control)
     }
 
-    /// The streams that peers open for this protocol; `None` if it is accepted already. What is not taken in time is refused.
+    /// Accepts inbound streams for a protocol; `None` if it is already registered. Streams not consumed in time are refused.
     pub fn accept(&mut self, protocol: &'static str) -> Option<libp2p_stream::IncomingStreams> {
         self.0.accept(StreamProtocol::new(protocol)).ok()
     }

@@ -30,5 +30,5 @@ pub use member::Streams;
 pub use options::{NetworkError, NetworkKey, NetworkOptions};
 pub use port::{Backend, BackendError, LogSource, NewsSource, PlainLog};
 
-/// A time, as told by the driver: how long ago it started.
+/// Time elapsed since the driver started.
 pub type Moment = std::time::Duration;

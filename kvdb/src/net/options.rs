@@ -1,4 +1,4 @@
-//! What a node's network is told.
+//! Network options.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -48,25 +48,24 @@ impl fmt::Debug for NetworkKey {
     }
 }
 
-/// How a node takes part in the network.
+/// Network options.
 #[derive(Debug, Clone)]
 pub struct NetworkOptions {
-    /// Addresses to listen on; none: this node only dials. Default: TCP and QUIC on every interface, free ports.
+    /// Listen addresses; if empty, the node only dials. Default: TCP and QUIC on every interface, with ephemeral ports.
     pub listen: Vec<Multiaddr>,
-    /// Peers that are dialled at the start and again for ever whenever they are lost. `/p2p/…` at the end may be absent.
+    /// Peers to dial at startup and redial indefinitely. The `/p2p/…` suffix is optional.
     pub bootstrap: Vec<Multiaddr>,
-    /// The pre-shared key; all nodes of a network have the same. Default: none, everybody may connect.
+    /// The pre-shared key, identical on all nodes. Default: none, so any peer may connect.
     pub network_key: Option<NetworkKey>,
-    /// The only peers that may connect. Default: none given, all may.
+    /// Allow list of peers. Default: none, so any peer may connect.
     pub allow: Option<BTreeSet<PeerId>>,
-    /// Whether nodes of the local network are found, and this one is found, by mDNS. Whoever is in that network can then
-    /// make this node dial; who may connect is another matter. Default: no.
+    /// Enables mDNS discovery and advertising. Any host on the local network can then trigger a dial; access control still
+    /// applies. Default: off.
     pub mdns: bool,
-    /// Time between announcements of one database, ± 30 %, after something has changed; longer while nothing does. 100 ms to
-    /// 1 h, default 10 s. Shorter finds lost messages sooner and costs one small message per database each time.
+    /// Interval between a database's announcements after a change, with 30 % jitter; it backs off while idle. 100 ms to 1 h,
+    /// default 10 s. A shorter interval detects lost messages sooner, at one small message per database per interval.
     pub rebroadcast_interval: Duration,
-    /// Where everything that peers ask for is done, so that it need not share threads with anything else. Default: where the
-    /// node is opened.
+    /// The runtime that serves peers, to isolate replication from other work. Default: the runtime that opens the node.
     pub runtime: Option<tokio::runtime::Handle>,
 }
 
@@ -90,10 +89,10 @@ impl Default for NetworkOptions {
 #[non_exhaustive]
 pub enum NetworkError {
     /// Not a network key.
-    #[error("a network key is written as 64 hex digits")]
+    #[error("a network key must be 64 hex digits")]
     NetworkKey,
     /// An interval out of bounds.
-    #[error("rebroadcast_interval is {given:?}, allowed are {:?} to {:?}", REBROADCAST_INTERVAL.0, REBROADCAST_INTERVAL.1)]
+    #[error("rebroadcast_interval is {given:?}, but must be from {:?} to {:?}", REBROADCAST_INTERVAL.0, REBROADCAST_INTERVAL.1)]
     RebroadcastInterval {
         /// The interval given.
         given: Duration,
@@ -107,7 +106,7 @@ pub enum NetworkError {
         len: usize,
     },
     /// The identity cannot be used: blocks and announcements are signed with ed25519.
-    #[error("the node's identity is no ed25519 key")]
+    #[error("the node's identity is not an ed25519 key")]
     Identity,
     /// The transports or protocols could not be set up.
     #[error("the network cannot be set up: {cause}")]
@@ -116,7 +115,7 @@ pub enum NetworkError {
         cause: String,
     },
     /// Another program listens on a TCP port.
-    #[error("cannot listen on {address}: another program has the port, it is in use")]
+    #[error("cannot listen on {address}: the port is in use by another program; stop it or choose another port")]
     PortTaken {
         /// The address.
         address: Multiaddr,

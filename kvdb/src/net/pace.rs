@@ -1,4 +1,4 @@
-//! Reads what some peers say later: a peer that floods this node fills its own queue, and costs next to nothing here.
+//! Read backpressure: a flooding peer fills its own send queue at little cost to this node.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};

@@ -1,4 +1,4 @@
-//! Who is connected, whom to dial and when, and who is refused for a while.
+//! Connected peers, dial scheduling and temporary bans.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -184,11 +184,11 @@ impl Book {
             }
         }
         if target.ourself {
-            tracing::info!(address = %target.address, "this address is this node's own; not dialled again");
+            tracing::info!(address = %target.address, "address belongs to this node; not dialling it again");
         } else if target.last_cause.as_ref() == Some(&cause) {
             tracing::debug!(address = %target.address, cause, "still cannot connect");
         } else {
-            tracing::warn!(address = %target.address, cause, "cannot connect; dialling again for ever");
+            tracing::warn!(address = %target.address, cause, "cannot connect; retrying indefinitely");
         }
         target.last_cause = Some(cause);
         target.next = now + jittered(target.wait, jitter);

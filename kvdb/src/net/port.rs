@@ -1,4 +1,4 @@
-//! What replication needs of the engine and the store.
+//! The engine and store interfaces that replication uses.
 
 use std::future::Future;
 
@@ -15,7 +15,7 @@ use crate::engine::port::{Delivery, LogChunk, News, WriteError};
 
 /// The store could not read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("the store cannot read: {0}")]
+#[error("cannot read from the store: {0}")]
 pub struct BackendError(pub String);
 
 /// The change logs of a store, as replication sees them. Both calls block the thread.
@@ -24,7 +24,7 @@ pub trait LogSource {
     /// it is larger than `max_bytes`.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     fn read_log(
         &self,
         database: &DatabaseId,
@@ -36,22 +36,22 @@ pub trait LogSource {
     /// The revision at which a block was merged, if it is kept.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     fn revision_of(&self, database: &DatabaseId, dot: &Dot) -> Result<Option<u64>, BackendError>;
 }
 
-/// A view of one replica that stands still, to send it as a snapshot. Both calls block the thread.
+/// A point-in-time view of a replica, for sending a snapshot. Both methods block the thread.
 pub trait StandingView: Send + Sync + 'static {
     /// Head and version vector, under this id.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     fn opened(&self, id: SnapshotId) -> Result<OpenedView, BackendError>;
 
     /// The chunk at a place.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     fn read(&self, at: &Cursor) -> Result<ReadChunk, BackendError>;
 }
 
@@ -68,23 +68,23 @@ pub trait Backend: LogSource + Clone + Send + Sync + 'static {
     /// Hands a verified part of a snapshot to the engine; resolves after it is committed.
     fn stage(&self, database: DatabaseId, write: SnapshotWrite) -> impl Future<Output = Result<(), WriteError>> + Send;
 
-    /// Reads a range of keys in short, see [`super::ranges::read_range`]. Blocks the thread.
+    /// Summarizes a key range; see [`super::ranges::read_range`]. Blocks the thread.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     fn read_range(&self, database: &DatabaseId, task: &RangeTask) -> Result<RangeRead, BackendError>;
 
     /// What [`Backend::view`] opens.
     type View: StandingView;
 
-    /// Opens a view that stands still for as long as it lives. Blocks the thread.
+    /// Opens a point-in-time view. Blocks the thread.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     fn view(&self, database: &DatabaseId) -> Result<Self::View, BackendError>;
 }
 
-/// A copy of a store as a view that stands still: for tests and simulations.
+/// A store copy used as a point-in-time view in tests and simulations.
 #[derive(Debug)]
 pub struct PlainView<S>(pub S, pub DatabaseId);
 
@@ -115,10 +115,10 @@ impl From<Piece> for ReadChunk {
     }
 }
 
-/// The chunk at a place of a view, of about so many bytes, with its hash.
+/// Reads and hashes a chunk of about the given size at a cursor.
 ///
 /// # Errors
-/// When the store cannot read.
+/// The store cannot be read.
 pub fn read_view<V: View>(view: &V, state: &ReplicaState, at: &Cursor, max_bytes: usize) -> Result<ReadChunk, BackendError> {
     let piece = read_piece(view, state, at, max_bytes).map_err(|error| cannot_read(&error))?;
     Ok(piece.into())
@@ -172,9 +172,9 @@ fn cannot_read(error: &dyn std::error::Error) -> BackendError {
     BackendError(error.to_string())
 }
 
-/// Where the engine's news come from.
+/// A source of engine events.
 pub trait NewsSource: Send + 'static {
-    /// Waits for news; `None` when the engine is gone. Cancel safe.
+    /// Waits for events; `None` once the engine has stopped. Cancel safe.
     fn next(&mut self) -> impl Future<Output = Option<Vec<News>>> + Send;
 }
 
@@ -187,7 +187,7 @@ impl NewsSource for tokio::sync::mpsc::Receiver<Vec<News>> {
 /// Does what `Output::ReadLog` asks for. Blocks the thread.
 ///
 /// # Errors
-/// When the store cannot read.
+/// The store cannot be read.
 pub fn read<L: LogSource>(
     logs: &L,
     database: &DatabaseId,

@@ -1,7 +1,7 @@
-//! Reading ranges of keys in short: in parts for a peer, and against a peer's parts.
+//! Computes digests of key ranges and compares them with a peer's.
 //!
-//! What is compared are the checks that are kept beside the siblings, so no value is read. Whether a value still is what its
-//! check says is for `verify` to find.
+//! Digests use the checksums stored with the siblings, so no values are read. `verify` checks values against those
+//! checksums.
 
 use std::ops::Bound;
 
@@ -37,10 +37,10 @@ pub enum RangeFound {
     Differing(Vec<Differing>),
 }
 
-/// A part of a range that is not the same here and there.
+/// A subrange that differs between the replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Differing {
-    /// Where.
+    /// The key range.
     pub span: Span,
     /// Keys at the peer.
     pub theirs: u64,
@@ -57,7 +57,7 @@ pub struct Differing {
 /// Does what a task says. Reads up to [`MAX_RANGE_KEYS`] rows to divide a range, and all rows of one to check it.
 ///
 /// # Errors
-/// When the store cannot read.
+/// The store cannot be read.
 pub fn read_range<V: View>(view: &V, task: &RangeTask) -> Result<RangeRead, V::Error> {
     let vv: VersionVector = view.state()?.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect();
     let found = match task {

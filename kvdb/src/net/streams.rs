@@ -51,7 +51,7 @@ enum ReadError {
     Closed,
     #[error("closed by the peer within a frame")]
     Cut,
-    #[error("the peer sent nothing, or next to nothing, for {0:?} within a frame or before its Hello")]
+    #[error("the peer stalled for {0:?} within a frame or before its Hello")]
     Slow(Duration),
     #[error("{0}")]
     Io(std::io::Error),
@@ -73,7 +73,7 @@ pub(super) struct Link {
 
 /// The peer reads so little that its queue has grown to the limit.
 #[derive(Debug, Error)]
-#[error("{queued} bytes wait for a peer that does not read, the limit is {WRITE_QUEUE_BYTES}")]
+#[error("{queued} bytes are queued for a peer that is not reading, the limit is {WRITE_QUEUE_BYTES}")]
 pub(super) struct QueueFull {
     queued: usize,
 }
@@ -229,7 +229,8 @@ impl Writer {
 }
 
 async fn patiently<T>(io: impl Future<Output = std::io::Result<T>>) -> std::io::Result<T> {
-    let late = || std::io::Error::new(std::io::ErrorKind::TimedOut, format!("the peer took nothing for {WRITE_TIMEOUT:?}"));
+    let late =
+        || std::io::Error::new(std::io::ErrorKind::TimedOut, format!("writing to the peer timed out after {WRITE_TIMEOUT:?}"));
     timeout(WRITE_TIMEOUT, io).await.unwrap_or_else(|_| Err(late()))
 }
 

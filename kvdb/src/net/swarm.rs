@@ -1,4 +1,4 @@
-//! libp2p: the one file that knows the swarm. Everything else sees [`Event`]s and peers.
+//! The libp2p swarm. Other modules see only [`Event`]s and peers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -159,7 +159,7 @@ impl Network {
             let event = self.swarm.select_next_some().await;
             if let SwarmEvent::Behaviour(BehaviourEvent::Ping(ping::Event { connection, result: Err(error), .. })) = &event {
                 // TCP alone notices after many minutes that the other machine lost its power.
-                tracing::info!(%error, "a peer does not answer: closing its connection");
+                tracing::info!(%error, "ping failed; closing the connection");
                 self.swarm.close_connection(*connection);
                 continue;
             }
@@ -317,7 +317,7 @@ fn translate(event: SwarmEvent<BehaviourEvent>) -> Option<Event> {
             Event::ListenEnded(address, reason.err().map(|error| error.to_string()))
         }
         SwarmEvent::ListenerError { error, .. } => {
-            tracing::warn!(%error, "a listener has an error");
+            tracing::warn!(%error, "listener error");
             return None;
         }
         _ => return None,
@@ -358,7 +358,7 @@ fn explain_dial(error: &DialError) -> String {
             explain_denied(cause.downcast_ref::<allow_block_list::NotAllowed>().is_some(), &error.to_string())
         }
         DialError::WrongPeerId { obtained, .. } => {
-            format!("{obtained} answers at this address: the /p2p part of the configured address is of another node")
+            format!("found peer {obtained} at this address, but its /p2p part names another node; correct the configured address")
         }
         DialError::Transport(errors) => {
             let all: BTreeSet<String> = errors.iter().map(|(address, error)| format!("{address}: {}", chain(error))).collect();
@@ -382,7 +382,7 @@ fn explain_denied(not_allowed: bool, text: &str) -> String {
     if not_allowed {
         format!("{text}: the peer is not on this node's allow list (option `allow`)")
     } else {
-        format!("{text}: a limit of connections is reached")
+        format!("{text}: connection limit reached")
     }
 }
 

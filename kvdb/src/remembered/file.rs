@@ -1,4 +1,4 @@
-//! The file `peers`: an address a line.
+//! The file `peers`: one address per line.
 
 use std::collections::BTreeMap;
 

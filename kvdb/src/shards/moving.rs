@@ -1,4 +1,4 @@
-//! Moving a database to another data directory of a node that does not run.
+//! Moves a database between the data directories of a stopped node.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -12,28 +12,28 @@ use crate::error::OpenError;
 use crate::options::NodeOptions;
 use crate::store::{RocksStore, StoreError};
 
-/// How far a move has come. A process that ends after any of these leaves the database whole in one directory.
+/// Progress of a move. A crash after any step leaves the database complete in one directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MoveStep {
-    /// So many bytes are copied.
+    /// Bytes copied so far.
     Copying(u64),
-    /// Copied and compared, but still served from where it was.
+    /// The copy is verified; the source is still the active one.
     Compared,
     /// In both directories; from now on it is served from the new one.
     Arrived,
-    /// The notes know of its new place.
+    /// The data directory index records the new location.
     Noted,
     /// In the new directory only.
     Left,
-    /// What it left behind is removed.
+    /// The source data is removed.
     Removed,
 }
 
-/// What a move did.
+/// The result of a move.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Moved {
-    /// Where it was.
+    /// The source directory.
     pub from: PathBuf,
     /// Bytes of records copied; 0 if it was there already.
     pub bytes: u64,
@@ -51,34 +51,35 @@ pub enum MoveError {
     Unavailable {
         /// The directory.
         directory: PathBuf,
-        /// Why.
+        /// The reason.
         cause: String,
     },
-    /// It is in none of the directories.
+    /// The database does not exist.
     #[error("there is no database {0}")]
     NotFound(DatabaseName),
-    /// The target is none of the node's directories.
+    /// The target is not one of the node's data directories.
     #[error("{0:?} is not one of the node's data directories")]
     NotADirectory(PathBuf),
-    /// A store cannot be read or written. The database is whole in one of the directories.
-    #[error("cannot move: {0}")]
+    /// Store I/O failed. The database is complete in one of the directories.
+    #[error("cannot move the database: {0}")]
     Store(#[from] StoreError),
-    /// The notes cannot be written. The database is in both directories, and will be in the new one only after the next start.
-    #[error("cannot note the new place: {0}")]
+    /// The data directory index cannot be written. The database is in both directories until the next start removes the
+    /// source.
+    #[error("cannot record the database's new directory: {0}; the next start completes the move")]
     Notes(std::io::Error),
-    /// The caller gave up. The database is whole in one of the directories.
-    #[error("given up")]
+    /// The caller cancelled the move. The database is complete in one of the directories.
+    #[error("the move was cancelled")]
     GivenUp,
 }
 
-/// Moves a database to another data directory of a node that does not run: rows, history, floors, requests and what expires.
-/// Nothing that can be read changes. `step` is told how far it is, and may give up. Blocks the thread.
+/// Moves a database between the data directories of a stopped node, preserving rows, history, floors, request outcomes and
+/// expiries. `step` receives progress and can cancel. Blocks the thread.
 ///
 /// # Errors
 /// See [`MoveError`].
 ///
 /// # Durability
-/// On disk when this returns. Whenever the process ends, the database is whole in exactly one directory after the next start.
+/// Durable on return. After a crash and restart, the database is complete in exactly one directory.
 pub fn move_database(
     options: &NodeOptions,
     name: &DatabaseName,
@@ -145,7 +146,7 @@ pub(super) fn finish(open: &[(PathBuf, RocksStore)]) -> Result<(), (PathBuf, Sto
             let Some((at, source)) = open.iter().find(|(_, source)| source.id() == arrived.from()) else { continue };
             source.give_up(&arrived).map_err(|error| (at.clone(), error))?;
             store.end_arrival(&arrived).map_err(failed)?;
-            tracing::info!(name = %arrived.name(), directory = %directory.display(), "a move was finished");
+            tracing::info!(name = %arrived.name(), directory = %directory.display(), "completed an interrupted database move");
         }
     }
     Ok(())

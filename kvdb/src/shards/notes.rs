@@ -1,8 +1,8 @@
-//! The notes of a node with several data directories: which stores it has, and which database lives in which.
+//! The data directory index: lists a node's stores and the databases in each.
 //!
-//! The catalogues of the stores decide; the notes are for the day on which one of them cannot be read, so that its
-//! databases are not taken for absent and made anew, empty, in another store. One file in the first data directory,
-//! written whole at each opening and added to before each creation.
+//! The store catalogues are authoritative. When one is unreadable, the index prevents its databases from being recreated
+//! empty in another store. The index is one file in the first data directory, rewritten at startup and appended to before
+//! each database is created.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -56,7 +56,7 @@ impl Noted {
         }
         let mut known = Self::default();
         for (number, line) in lines {
-            known.read(line).ok_or_else(|| format!("line {} makes no sense", number + 1))?;
+            known.read(line).ok_or_else(|| format!("line {} is invalid", number + 1))?;
         }
         Ok(known)
     }
@@ -191,7 +191,7 @@ mod tests {
             assert_eq!(Noted::decode(&text[..end]).unwrap().places.len(), 1);
         }
         let error = Noted::decode(&text.replace("live", "life")).unwrap_err();
-        assert_eq!(error, "line 4 makes no sense");
+        assert_eq!(error, "line 4 is invalid");
         assert!(Noted::decode("").is_err() && Noted::decode("kvdb-shards 2\n").is_err());
     }
 

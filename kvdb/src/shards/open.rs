@@ -1,4 +1,4 @@
-//! Opening the data directories, each on its own.
+//! Opens each data directory independently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ impl Stores {
             match (open_one(&directory, expected.is_some(), &options), expected) {
                 (Ok(store), _) => stores.open.push((directory, store)),
                 (Err(error), Some(id)) if may_heal(&error) => {
-                    tracing::error!(directory = %directory.display(), %error, "a data directory cannot be opened; the others are served without it");
+                    tracing::error!(directory = %directory.display(), %error, "cannot open a data directory; serving the remaining ones");
                     let places = before.of(id).map(|(name, place)| (name.clone(), *place)).collect();
                     stores.lost.push(Lost { directory, id, cause: error.to_string(), places });
                     first.get_or_insert(error);

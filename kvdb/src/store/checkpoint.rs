@@ -1,4 +1,4 @@
-//! The files of one moment, for a backup.
+//! Point-in-time checkpoints for backups.
 
 use std::path::Path;
 

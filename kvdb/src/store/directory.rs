@@ -1,4 +1,4 @@
-//! A store's directory: the lock and the format file, both looked at before RocksDB touches anything.
+//! A store's lock and format files, both checked before RocksDB opens the directory.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};

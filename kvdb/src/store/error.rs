@@ -1,4 +1,4 @@
-//! What opening, reading and writing a store may fail with.
+//! Store errors.
 
 use std::fmt;
 use std::io;
@@ -13,14 +13,14 @@ use super::layout::Family;
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StoreOpenError {
-    /// Another process, or another opening in this one, has the store open.
+    /// The store is already open in this or another process.
     #[error("the store at {path:?} is in use by another process")]
     Locked {
         /// The store's directory.
         path: PathBuf,
     },
     /// The store was written by a newer version of this program.
-    #[error("the store at {path:?} has format {found}, this program knows formats up to {known}; use a newer program")]
+    #[error("the store at {path:?} has format {found}, but this version supports formats up to {known}; use a newer kvdb")]
     NewerFormat {
         /// The store's directory.
         path: PathBuf,
@@ -29,8 +29,8 @@ pub enum StoreOpenError {
         /// The newest format that this program reads.
         known: u32,
     },
-    /// The store was written by an older version of this program, of which nothing leads to this one's format.
-    #[error("the store at {path:?} has format {found}, and this program cannot bring it to format {known}; use an older program")]
+    /// The store has an older format with no migration path.
+    #[error("the store at {path:?} has format {found}, which this version cannot migrate to format {known}; use an older kvdb")]
     OlderFormat {
         /// The store's directory.
         path: PathBuf,
@@ -39,8 +39,8 @@ pub enum StoreOpenError {
         /// The format that this program reads.
         known: u32,
     },
-    /// A step to a newer format failed: the store has the format of the last step that succeeded.
-    #[error("the store at {path:?} could not be brought from format {from} to the next: {source}")]
+    /// A migration step failed. The store keeps the format of the last successful step.
+    #[error("cannot migrate the store at {path:?} from format {from}: {source}")]
     Migration {
         /// The store's directory.
         path: PathBuf,
@@ -60,24 +60,24 @@ pub enum StoreOpenError {
     Directory {
         /// The directory.
         path: PathBuf,
-        /// The system's reason.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The write-ahead log is damaged before its end: committed writes would be lost.
+    /// The write-ahead log is corrupt before its end, so opening it would lose committed writes.
     #[error(
-        "the write-ahead log of the store at {path:?} is damaged: {cause}; to open it without the committed writes behind that, \
-         which are lost here, set store.accept_loss = {number}"
+        "the write-ahead log of the store at {path:?} is corrupt: {cause}; to open it and lose this node's committed writes \
+         after that point, set store.accept_loss = {number}"
     )]
     DamagedLog {
         /// The store's directory.
         path: PathBuf,
         /// What was found.
         cause: String,
-        /// The number of this damage, for [`StoreOptions::accept_loss`](super::StoreOptions::accept_loss).
+        /// Identifies this corruption for [`StoreOptions::accept_loss`](super::StoreOptions::accept_loss).
         number: u32,
     },
-    /// A record is damaged.
-    #[error("the store at {path:?} is damaged: {source}")]
+    /// A record is corrupt.
+    #[error("the store at {path:?} is corrupt: {source}")]
     Damaged {
         /// The store's directory.
         path: PathBuf,
@@ -101,7 +101,7 @@ pub enum StoreError {
     /// The database is not in this store.
     #[error("database {0} is not in this store")]
     UnknownDatabase(DatabaseId),
-    /// Its entry in the catalogue is damaged, so that nothing of it can be found.
+    /// The database's catalogue entry is corrupt, so its data cannot be located.
     #[error("the catalogue's entry of database {0} is damaged")]
     DamagedEntry(DatabaseId),
     /// RocksDB failed.
@@ -110,7 +110,7 @@ pub enum StoreError {
     /// The store's directory cannot be read.
     #[error("the store's directory cannot be read: {0}")]
     Directory(String),
-    /// A record is not what it must be: the disk, or a program, damaged it.
+    /// A record is corrupt.
     #[error("the record {key} in {family} is damaged: {what}")]
     Corrupt {
         /// The column family.
@@ -120,33 +120,36 @@ pub enum StoreError {
         /// What is wrong with it.
         what: &'static str,
     },
-    /// An earlier commit failed, and what is on disk is not known: the store refuses writes until it is opened anew.
-    #[error("the store refuses writes since a commit failed: {cause}; open it anew")]
+    /// A failed commit left the on-disk state unknown. The store refuses writes until it is reopened.
+    #[error(
+        "the store refuses writes after a failed commit: {cause}; check the disk, and restart the node if writes do not \
+         resume"
+    )]
     Poisoned {
         /// The failure.
         cause: String,
     },
-    /// Rows were to be joined that nobody has begun to build.
+    /// A snapshot switch was requested before any rows were built.
     #[error("no rows are being built")]
     NothingBuilt,
     /// All numbers for rows have been used.
-    #[error("no number is left for rows: {limit} have been used", limit = u32::MAX)]
+    #[error("row numbers are exhausted: all {limit} have been used", limit = u32::MAX)]
     RowNumbersExhausted,
     /// All numbers for databases have been used.
-    #[error("no number is left for database {0}: {limit} have been used", limit = u32::MAX)]
+    #[error("cannot create database {0}: all {limit} database numbers have been used", limit = u32::MAX)]
     NumbersExhausted(DatabaseName),
 }
 
-/// What a failure of RocksDB comes from.
+/// The category of a RocksDB failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureKind {
     /// The disk is full.
     NoSpace,
-    /// The system could not bring to the disk what it had taken: what it still shows of the files need not be there.
+    /// A sync failed, so data in the page cache may not be on disk.
     Sync,
-    /// Another read or write that the system refused.
+    /// Any other I/O error.
     Io,
-    /// Anything else, such as damage.
+    /// Any other error, such as corruption.
     Other,
 }
 
@@ -154,9 +157,9 @@ pub enum FailureKind {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{cause}")]
 pub struct Failure {
-    /// What it comes from.
+    /// The category.
     pub kind: FailureKind,
-    /// RocksDB's own words.
+    /// RocksDB's error message.
     pub cause: String,
 }
 

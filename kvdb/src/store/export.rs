@@ -1,4 +1,4 @@
-//! A view that stands still, read by whoever holds it from any thread: for sending snapshots.
+//! A point-in-time view, readable from any thread, for sending snapshots.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Mutex, PoisonError};
@@ -15,8 +15,8 @@ use super::{RocksStore, StoreError};
 /// How often an idle view looks whether the store is wanted back.
 const RECALL_LOOK: Duration = Duration::from_secs(1);
 
-/// One RocksDB snapshot, kept by a thread of its own, since it cannot be handed from one to another. It keeps old data on
-/// disk, and the store open, until it is dropped.
+/// A RocksDB snapshot owned by a dedicated thread, because it cannot move between threads. Until dropped, it keeps the store
+/// open and old data on disk.
 #[derive(Debug)]
 pub struct StandingRocks {
     asks: Option<SyncSender<Ask>>,
@@ -36,11 +36,11 @@ pub enum StandingError {
     /// The store cannot read, or lacks a value.
     #[error(transparent)]
     Read(#[from] SnapshotReadError<StoreError>),
-    /// The system gives no thread.
+    /// A thread could not be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(String),
     /// Its thread has ended.
-    #[error("the thread of the view has ended")]
+    #[error("the snapshot reader thread has stopped")]
     Ended,
 }
 
@@ -51,10 +51,10 @@ impl From<StoreError> for StandingError {
 }
 
 impl StandingRocks {
-    /// Opens the view. It is of the moment at which this returns, or shortly before.
+    /// Opens a view of the state at some point during the call.
     ///
     /// # Errors
-    /// When the database is not in the store, or the system gives no thread.
+    /// The database is not in the store, or a thread cannot be spawned.
     pub fn open(store: RocksStore, database: DatabaseId) -> Result<Self, StandingError> {
         let (asks, asked) = sync_channel(1);
         let (ready, opened) = sync_channel(1);
@@ -82,7 +82,7 @@ impl StandingRocks {
     /// The chunk of a snapshot at a place.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     pub fn read(&self, at: &Cursor) -> Result<Piece, StandingError> {
         self.ask(|reply| Ask::Read(at.clone(), reply))?
     }

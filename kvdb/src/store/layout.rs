@@ -29,7 +29,7 @@ pub enum Family {
     Values,
     /// Number ‖ dot → block.
     Blocks,
-    /// Number ‖ tag → version vector, heads, floors, figures.
+    /// Number ‖ tag → version vector, heads, floors, metadata.
     State,
     /// Number ‖ revision → dot, length.
     Log,

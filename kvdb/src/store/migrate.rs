@@ -1,4 +1,4 @@
-//! From an older format on disk to this one, a step at a time.
+//! Stepwise migration of older on-disk formats.
 
 use std::path::Path;
 
@@ -36,7 +36,7 @@ pub(super) fn steps(path: &Path, found: u32, known: &'static [Migration]) -> Res
 pub(super) fn migrate(inner: &Inner, directory: &Directory, steps: &[&Migration], stage: Stage) -> Result<(), StoreOpenError> {
     for step in steps {
         let failed = |source| StoreOpenError::Migration { path: directory.path().to_owned(), from: step.from, source };
-        tracing::info!(from = step.from, to = step.from + 1, what = step.what, "bringing the store to a newer format");
+        tracing::info!(from = step.from, to = step.from + 1, what = step.what, "migrating the store to a newer format");
         (step.run)(inner).and_then(|()| inner.sync()).map_err(failed)?;
         directory.set_format(step.from + 1, stage)?;
     }

@@ -1,7 +1,7 @@
-//! The store on disk: one RocksDB for many databases.
+//! The on-disk store: one RocksDB instance for many databases.
 //!
-//! `layout` owns the bytes, `directory` the files that are not RocksDB's, `rocks` the instance, `catalog` the databases
-//! in it, `commit` and `view` the way in and out. Nothing outside this module knows RocksDB.
+//! `layout` defines the encoding, `directory` manages the non-RocksDB files, `rocks` wraps the instance, `catalog` lists its
+//! databases, `commit` writes and `view` reads. No other module depends on RocksDB.
 
 mod catalog;
 mod checkpoint;
@@ -92,14 +92,14 @@ pub struct StoreStats {
 }
 
 impl RocksStore {
-    /// Opens the store in a directory, creating both if need be. The directory must be the store's own.
+    /// Opens or creates a store in a dedicated directory.
     ///
     /// # Errors
-    /// When the store is in use, newer than this program or damaged, or the directory is somebody else's or not usable.
+    /// The store is locked, corrupt or in a newer format, or the directory is unusable or holds unrelated files.
     ///
     /// # Durability
-    /// A write that the log has only in part is dropped: it was never confirmed as synced. Damage before the end of the
-    /// log is refused unless [`StoreOptions::accept_loss`] names it; then [`RocksStore::accepted_loss`] tells of it.
+    /// A torn final write is discarded, since it was never acknowledged as synced. Earlier log corruption is an error unless
+    /// [`StoreOptions::accept_loss`] names it; [`RocksStore::accepted_loss`] then reports it.
     pub fn open(path: &Path, options: &StoreOptions) -> Result<Self, StoreOpenError> {
         Self::open_with(path, options, MIGRATIONS)
     }
@@ -154,10 +154,10 @@ impl RocksStore {
         self.0.id
     }
 
-    /// Whether a store is there, as far as its directory tells; nothing is made or changed.
+    /// Whether the directory contains a store. Changes nothing.
     ///
     /// # Errors
-    /// When the directory is somebody else's, of a newer format, or cannot be read.
+    /// The directory is unreadable, has a newer format or holds unrelated files.
     pub fn is_in(path: &Path) -> Result<bool, StoreOpenError> {
         directory::holds_store(path)
     }
@@ -167,7 +167,7 @@ impl RocksStore {
         self.0.directory.path()
     }
 
-    /// What was damaged, when the store was opened in spite of lost writes.
+    /// The corruption, if the store was opened despite lost writes.
     pub fn accepted_loss(&self) -> Option<&str> {
         self.0.lost.as_deref()
     }
@@ -238,7 +238,7 @@ impl RocksStore {
     /// All databases in order of name.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     pub fn databases(&self) -> Result<Vec<DatabaseRecord>, StoreError> {
         catalog::all(&self.0.inner).collect()
     }
@@ -246,7 +246,7 @@ impl RocksStore {
     /// Up to `limit` databases after a name, in order of name.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     pub fn databases_after(&self, after: Option<&DatabaseName>, limit: usize) -> Result<Vec<DatabaseRecord>, StoreError> {
         catalog::after(&self.0.inner, after).take(limit).collect()
     }
@@ -254,12 +254,12 @@ impl RocksStore {
     /// Whether there is a database of this name.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     pub fn has_database(&self, name: &DatabaseName) -> Result<bool, StoreError> {
         catalog::find(&self.0.inner, name).map(|record| record.is_some())
     }
 
-    /// A database's small figures as of its last commit; those of an empty one when nothing was committed.
+    /// A database's metadata at its last commit, or that of an empty database if there is none.
     ///
     /// # Errors
     /// When the database is not in this store, or the store cannot read.
@@ -386,7 +386,7 @@ impl Store for RocksStore {
         }
         if let Err(error) = inner.workshop().collect(inner) {
             // What was to be written is.
-            tracing::warn!(%error, "rows that nobody reads are still there; the next start removes them");
+            tracing::warn!(%error, "cannot remove unreferenced rows; they will be removed at the next start");
         }
         Ok(())
     }
@@ -429,7 +429,7 @@ fn open_rocks(path: &Path, options: &StoreOptions, stage: Stage) -> Result<(Rock
     // Up to the damage and no further: that is a state which once was. Reading on behind it would leave version vectors
     // that claim lost blocks, which no peer would ever send again.
     let rocks = open(DBRecoveryMode::PointInTime, Logs::AsTheyAre).map_err(failed)?;
-    tracing::error!(store = %path.display(), damage = cause, "the committed writes behind a damage are lost, as was accepted");
+    tracing::error!(store = %path.display(), damage = cause, "discarded committed writes after a corrupt log record, as store.accept_loss permits");
     Ok((rocks, Some(cause)))
 }
 

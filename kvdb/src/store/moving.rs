@@ -1,4 +1,4 @@
-//! Moving a database from one store to another, in steps after each of which it is whole in exactly one catalogue.
+//! Moves a database between stores. After each step it is complete in exactly one catalogue.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, PoisonError};
@@ -82,7 +82,7 @@ impl RocksStore {
             let mut here_too = pairs(here, family, new);
             for pair in pairs(there, family, old) {
                 if here_too.next().transpose()? != Some(pair?) {
-                    return Err(layout::Malformed("a copied record is not what it was").at(family, &new.number.to_be_bytes()));
+                    return Err(layout::Malformed("the copy differs from the original").at(family, &new.number.to_be_bytes()));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! How a store is opened.
+//! Store options.
 
 use std::sync::OnceLock;
 use std::thread;
@@ -13,16 +13,17 @@ const MIB: usize = 1 << 20;
 /// Settings of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreOptions {
-    /// Memory for blocks of files, indexes and filters, over all databases. Default 64 MiB.
+    /// Cache for data blocks, indexes and filters, shared by all databases. Default 64 MiB.
     pub block_cache_bytes: usize,
-    /// Memory for writes that are not in files yet, over all databases. Default 128 MiB; less makes more, smaller files.
+    /// Memtable budget shared by all databases. Default 128 MiB; a lower value produces more, smaller files.
     pub write_buffer_bytes: usize,
-    /// Length at which the write-ahead log is cut by writing files. Default 64 MiB; opening after a crash reads this much.
+    /// Write-ahead log size that triggers a flush, which bounds replay after a crash. Default 64 MiB.
     pub max_wal_bytes: u64,
-    /// Files that a store keeps open. Default 512, or half of what the system lets this process have if that is less.
+    /// Maximum open files per store. Default: the lower of 512 and half the process limit.
     pub max_open_files: i32,
-    /// The number of a damage to the write-ahead log, as [`StoreOpenError::DamagedLog`](super::StoreOpenError::DamagedLog) names it: the store is
-    /// opened without the committed writes behind it, which peers bring back if they had them. Any other damage is refused.
+    /// Opens the store despite the log corruption with this number, from
+    /// [`StoreOpenError::DamagedLog`](super::StoreOpenError::DamagedLog). Committed writes after it are lost unless peers
+    /// have them. Any other corruption is still an error.
     pub accept_loss: Option<u32>,
 }
 

@@ -1,4 +1,4 @@
-//! Space on disk: what uses it, and giving back what nothing refers to any more.
+//! Disk usage and space reclamation.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use super::error::StoreError;
 use super::layout::{self, Family};
 use super::{RocksStore, catalog, catalog::Numbers};
 
-/// Bytes on disk by what they are for, over all databases of a store.
+/// Disk usage in bytes by category, across all databases in a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskUse {
     /// Rows and values, as of the last files written.
@@ -35,12 +35,11 @@ const BLOB_GC_CUTOFF: (&str, &str) = ("blob_garbage_collection_age_cutoff", "0.2
 const BLOB_GC_ALL: (&str, &str) = ("blob_garbage_collection_age_cutoff", "1.0");
 
 impl RocksStore {
-    /// Rewrites the files of a database, so that what was deleted or superseded leaves the disk. Takes as long as reading
-    /// and writing what stays; reads and writes go on meanwhile. Blocks the thread.
+    /// Rewrites a database's files to remove deleted and superseded data, in time proportional to the remaining data. Blocks
+    /// the thread; reads and writes continue.
     ///
     /// # Errors
-    /// When the database is not in this store, or an option cannot be set. A failure of the rewriting itself shows as
-    /// space that is not given back.
+    /// The database is not in this store, or an option cannot be set. A failed rewrite shows only as unreclaimed space.
     pub fn reclaim(&self, database: &DatabaseId, what: Reclaim) -> Result<(), StoreError> {
         let numbers = self.numbers(database)?;
         // One at a time: they share the disk, and an option.
@@ -84,10 +83,10 @@ impl RocksStore {
         self.0.inner.rocks().compact_range_cf_opt(handle, Some(range.start), Some(range.end), &options);
     }
 
-    /// What uses the disk.
+    /// Disk usage by category.
     ///
     /// # Errors
-    /// When the directory cannot be read, or RocksDB does not say.
+    /// The directory or RocksDB's statistics cannot be read.
     pub fn disk_use(&self) -> Result<DiskUse, StoreError> {
         let live = self.live_bytes(&[Family::Rows, Family::Values])?;
         let history = self.live_bytes(&[Family::Blocks, Family::Log])?;
@@ -100,10 +99,10 @@ impl RocksStore {
         Ok(DiskUse { live, history, engine: total.saturating_sub(live + history) })
     }
 
-    /// How often writes were slowed down or stopped since the store was opened, because files were not written fast enough.
+    /// Number of write slowdowns and stops caused by slow file writes since the store was opened.
     ///
     /// # Errors
-    /// When RocksDB does not say.
+    /// RocksDB's statistics cannot be read.
     pub fn write_stalls(&self) -> Result<u64, StoreError> {
         let mut stalls = 0;
         for family in Family::ALL {

@@ -1,4 +1,4 @@
-//! Rows as far as they can be read, from a store that may be damaged; and, for tests, the way to damage one.
+//! Best-effort reads from a corrupt store, and corruption injection for tests.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::RocksStore;
 use super::error::StoreError;
 use super::layout::{self, Family};
 
-/// One of the values at a key, as far as it can be read.
+/// A sibling salvaged from a possibly corrupt store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavedSibling {
     /// The block that put it.
@@ -30,9 +30,9 @@ pub type RawRecord = (Vec<u8>, Vec<u8>);
 /// What could not be saved.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Unreadable {
-    /// Rows whose records make no sense.
+    /// Number of corrupt rows.
     pub rows: u64,
-    /// Values that are missing or make no sense.
+    /// Number of missing or corrupt values.
     pub values: u64,
     /// Why reading ended early, if it did.
     pub ended: Option<String>,
@@ -95,14 +95,14 @@ impl RocksStore {
     /// For tests: all records of a family, as they are.
     ///
     /// # Errors
-    /// When the store cannot read.
+    /// The store cannot be read.
     #[doc(hidden)]
     pub fn raw_records(&self, family: Family) -> Result<Vec<RawRecord>, StoreError> {
         let records = self.0.inner.rocks().iterator_cf(self.0.inner.family(family), IteratorMode::Start);
         records.map(|record| Ok(record.map(|(key, value)| (key.into_vec(), value.into_vec()))?)).collect()
     }
 
-    /// For tests: any bytes in the place of a record, or none, as a disk that lies has them.
+    /// Overwrites or deletes a raw record, to simulate corruption in tests.
     ///
     /// # Errors
     /// When the store cannot write.

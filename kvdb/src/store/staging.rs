@@ -1,8 +1,8 @@
-//! Snapshots on their way in: chunks in `staging`, the joined rows under a row number of their own, and the switch to it.
+//! Incoming snapshots: stages chunks in `staging`, builds merged rows under a new row number, then switches to it.
 //!
-//! Rows are written as files that RocksDB takes in whole, since they come in order and nobody reads them yet; values that
-//! stand apart are not in the order of such a file, and go through ordinary batches. A row number that is not in use is in
-//! the catalogue until its rows are gone, so that a crash anywhere leaves nothing that start-up does not find.
+//! The rows are sorted and not yet visible, so they are ingested as SST files. Out-of-line values sort differently and use
+//! ordinary batches. An unused row number stays in the catalogue until its rows are deleted, so startup can clean up after a
+//! crash at any point.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

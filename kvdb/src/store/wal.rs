@@ -1,12 +1,12 @@
-//! The write-ahead log's condition, judged before RocksDB opens it.
+//! Checks the write-ahead log before RocksDB opens it.
 //!
-//! RocksDB's recovery modes do not draw the line where a database must: the tolerant one takes a damaged length within
-//! the last 32 KiB for the end of the log, drops whole records after it without a word, and reads on in the next log; and
-//! it refuses a last record whose bytes a power failure left wrong, which nobody was told was safe. The line here: what
-//! is damaged and followed by nothing whole is a write that never ended. Whole data after damage were committed.
+//! No RocksDB recovery mode separates torn writes from lost commits. The tolerant mode treats a corrupt length in the last
+//! 32 KiB as the end of the log, silently drops the intact records after it and continues with the next log; yet it rejects
+//! an unacknowledged final record torn by a power failure. This module treats corruption as a torn write only if no intact
+//! record follows it. Intact records after corruption were committed.
 //!
-//! A log is made of blocks of 32 KiB, a block of records: masked CRC-32C (u32 le) of the rest, length (u16 le), kind,
-//! data. Long data are spread over records of several blocks.
+//! A log consists of 32 KiB blocks of records: masked CRC-32C (u32 le) of the rest, length (u16 le), kind, data. Long data
+//! spans records in several blocks.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

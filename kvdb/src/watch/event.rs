@@ -1,4 +1,4 @@
-//! What is watched, and what a watch tells.
+//! Watch options and events.
 
 use std::fmt;
 
@@ -13,21 +13,20 @@ pub enum WatchFrom {
     /// With the first change after the call.
     #[default]
     Now,
-    /// With everything that is there, from one snapshot, then [`WatchChange::Listed`], then every change after that
-    /// snapshot: no gap, nothing twice.
+    /// Lists a snapshot, emits [`WatchChange::Listed`], then streams later changes without gaps or duplicates.
     List,
-    /// Behind the token: one event for each key touched since, with what is there now.
+    /// Resumes after the token, with the current state of each key changed since.
     Token(WatchToken),
 }
 
-/// What to watch and how.
+/// Watch options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchOptions {
     /// Only keys below this prefix, by the same rule as a listing.
     pub prefix: Prefix,
     /// Where to begin.
     pub from: WatchFrom,
-    /// Leaves the values out.
+    /// Omits values.
     pub keys_only: bool,
 }
 
@@ -37,14 +36,14 @@ impl WatchOptions {
         Self { prefix, from: WatchFrom::Now, keys_only: false }
     }
 
-    /// Begins there.
+    /// Sets the start position.
     #[must_use]
     pub fn from(mut self, from: WatchFrom) -> Self {
         self.from = from;
         self
     }
 
-    /// Without values.
+    /// Omits values.
     #[must_use]
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
@@ -62,7 +61,7 @@ pub struct WatchEvent {
     pub token: Option<WatchToken>,
 }
 
-/// What an event tells.
+/// The payload of a watch event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchChange {
     /// The key has this winner now.
@@ -71,7 +70,7 @@ pub enum WatchChange {
     Deleted(Key),
     /// The initial listing is complete; what follows are changes.
     Listed,
-    /// Changes were missed: forget what was told and list again. What follows are changes from now on.
+    /// Changes were missed: discard cached state and list again. Later events are new changes.
     Reset,
 }
 
@@ -84,12 +83,11 @@ pub struct WatchPut {
     pub dot: Dot,
     /// That block's stamp.
     pub stamp: Stamp,
-    /// How many values are alive at the key.
+    /// Number of live values at the key.
     pub siblings: usize,
     /// Length of the value in bytes.
     pub len: u32,
-    /// The value; `None` when the watch leaves values out, and when it has more than
-    /// [`crate::limits::MAX_WATCH_VALUE_BYTES`]: then `get` has it.
+    /// The value; `None` in a keys-only watch or above [`crate::limits::MAX_WATCH_VALUE_BYTES`]. Fetch it with `get`.
     pub value: Option<Bytes>,
 }
 

@@ -1,4 +1,4 @@
-//! A watch that is asked: for whoever has a loop of its own, and must know all that has changed by now.
+//! A polled watch, for callers with their own event loop that need every change up to the present.
 
 use crdt::Prefix;
 use tokio::sync::OwnedSemaphorePermit;
@@ -9,7 +9,7 @@ use crate::clock::wall_time;
 use crate::database::Database;
 use crate::error::ReadError;
 
-/// Tells, when asked, what has changed since it was asked last. Nothing is queued for it.
+/// A polled watch that returns the changes since the previous poll. It has no event queue.
 #[derive(Debug)]
 pub struct Follower {
     database: Database,
@@ -19,7 +19,7 @@ pub struct Follower {
 }
 
 impl Database {
-    /// Follows the keys below a prefix from now on: what is there before is the caller's to list, after this call.
+    /// Tracks future changes under a prefix. List the existing keys after this call.
     ///
     /// # Errors
     /// As [`Database::watch`].
@@ -31,17 +31,17 @@ impl Database {
 }
 
 impl Follower {
-    /// Whether there is something to tell. Reads nothing.
+    /// Whether changes are pending. Performs no I/O.
     pub fn has_changes(&mut self) -> bool {
         let watcher = &mut self.watcher;
         self.database.shared().recent(|recent| watcher.look(recent))
     }
 
-    /// Each key that was changed by a write before the call, with what is there now; [`WatchChange::Reset`] if all is to be listed
-    /// again. May wait for the disk.
+    /// Returns the current state of each key changed before the call, or [`WatchChange::Reset`] if the caller must list
+    /// again. May block on disk I/O.
     ///
     /// # Errors
-    /// When the database is closed or cannot be read. What was not told then is not told again.
+    /// The database is closed or unreadable. Changes consumed by a failed call are not returned again.
     pub fn changes(&mut self) -> Result<Vec<WatchChange>, ReadError> {
         let mut changes = Vec::new();
         while self.has_changes() {

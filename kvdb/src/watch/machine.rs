@@ -1,4 +1,4 @@
-//! One watcher: changed keys in, events out. No clock, no lock, no task.
+//! The watcher state machine: turns changed keys into events, without clocks, locks or tasks.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,10 @@ use crate::error::{ReadError, read_error};
 use crate::limits::{MAX_WATCH_BATCH_BYTES, MAX_WATCH_BATCH_EVENTS, MAX_WATCH_KEYS, MAX_WATCH_LOG_BYTES, MAX_WATCH_VALUE_BYTES};
 use crate::list;
 
-/// Where one watcher is, and what it has to tell.
+/// A watcher's position and pending changes.
 ///
-/// Driven in two halves, so that nothing is locked while the store is read: [`Watcher::look`] takes what the engine
-/// remembers, then [`Watcher::read`] makes events of it from a view *opened after that look*.
+/// Runs in two phases so that no lock is held during store reads: [`Watcher::look`] collects the engine's recent changes,
+/// then [`Watcher::read`] builds events from a view *opened after that call*.
 #[derive(Debug)]
 pub struct Watcher {
     prefix: Prefix,
@@ -45,8 +45,8 @@ impl Watcher {
         Self { prefix, keys_only, at, keys: BTreeSet::new(), to: at, behind: None, latest, seen: None, resets, reset: false }
     }
 
-    /// Whether a watch can go on from the token: the log has its block at its place, after the same blocks as then, and all
-    /// that was told. `latest` must have been looked at before the view was opened. Reads the log behind the token.
+    /// Whether the token is valid: the log has its block at the same revision with the same predecessors, and all delivered
+    /// changes. Read `latest` before opening the view. Scans the log after the token.
     ///
     /// # Errors
     /// When the view cannot read.
@@ -85,7 +85,7 @@ impl Watcher {
         Ok(reached == latest.revision)
     }
 
-    /// Goes on from the token: one event for each key touched since.
+    /// Resumes from the token, with one event for each key changed since.
     #[must_use]
     pub fn resume(prefix: Prefix, keys_only: bool, token: WatchToken, recent: &Recent) -> Self {
         let mut watcher = Self::new(prefix, keys_only, token.at, recent);
@@ -95,7 +95,7 @@ impl Watcher {
         watcher
     }
 
-    /// The place up to which everything has been told.
+    /// The position through which all changes have been delivered.
     #[must_use]
     pub fn position(&self) -> Position {
         self.at
@@ -120,7 +120,7 @@ impl Watcher {
         (self.at, self.to) = (at, at);
     }
 
-    /// Takes in what has changed. Tells whether there is something to [`Watcher::read`].
+    /// Collects recent changes and returns whether to call [`Watcher::read`].
     pub fn look(&mut self, recent: &Recent) -> bool {
         if recent.resets() != self.resets {
             self.resets = recent.resets();

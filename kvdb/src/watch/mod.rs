@@ -1,8 +1,8 @@
-//! Watching: events about the keys below a prefix whose winner, as `get` sees it, has changed.
+//! Watches: events for keys under a prefix whose winning value, as returned by `get`, has changed.
 //!
-//! The engine keeps a short memory of changed keys per watched database ([`Recent`]) and nothing per watcher. A
-//! [`Watcher`] has a position in the log; what the memory no longer has it reads from the log, and values it reads from
-//! the store when it tells of them. So a reader that is slow, or reads nothing at all, costs nobody anything.
+//! The engine keeps a bounded buffer of changed keys per watched database ([`Recent`]) and no per-watcher state. A
+//! [`Watcher`] tracks a log position, falls back to the log when it is behind the buffer, and reads values from the store
+//! when it emits events. A slow or stalled reader therefore delays neither writers nor other readers.
 //!
 //! ```no_run
 //! # async fn run(db: kvdb::Database) -> Result<(), Box<dyn std::error::Error>> {
@@ -50,14 +50,14 @@ use crate::limits::MAX_WATCHERS;
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// The log does not reach back to the token, or the token is from elsewhere: list, and watch from there.
+    /// The token predates the retained log or belongs to another replica. Restart the watch with a listing.
     #[error("the log does not reach back to {token}; list again")]
     TooOld {
         /// The token.
         token: WatchToken,
     },
     /// Too many watchers are open.
-    #[error("{MAX_WATCHERS} watchers are open, which is the limit; try again later")]
+    #[error("the limit of {MAX_WATCHERS} open watchers is reached; try again later")]
     TooManyWatchers {
         /// The limit.
         limit: usize,

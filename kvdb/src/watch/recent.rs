@@ -1,4 +1,4 @@
-//! The engine's short memory of what has changed in one database.
+//! A bounded buffer of one database's recently changed keys.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use crdt::{Changes, Key};
 use super::{Position, VvSum};
 use crate::limits::{MAX_RECENT_BYTES, RECENT_TURN_BYTES};
 
-/// The keys that the last turns have changed, up to [`MAX_RECENT_BYTES`]. Whoever is further behind reads the log.
+/// Keys changed by recent turns, up to [`MAX_RECENT_BYTES`]. Watchers that are further behind read the log.
 #[derive(Debug, Default)]
 pub struct Recent {
     /// The last revision, remembered or not.
@@ -24,13 +24,13 @@ pub struct Recent {
 }
 
 impl Recent {
-    /// Remembers nothing, at this revision, with this merged.
+    /// Creates an empty buffer at this revision and version vector checksum.
     #[must_use]
     pub fn new(revision: u64, sum: VvSum) -> Self {
         Self { latest: revision, sum, base: revision, end: Position { revision, dot: None, sum }, ..Self::default() }
     }
 
-    /// A turn has ended at this revision, with this merged; without `changes` it was not watched.
+    /// Records a completed turn. `changes` is absent if the database was not watched.
     pub fn advance(&mut self, revision: u64, sum: VvSum, changes: Option<Changes>) {
         (self.latest, self.sum) = (self.latest.max(revision), sum);
         let Some(changes) = changes else { return };
@@ -48,15 +48,15 @@ impl Recent {
         }
     }
 
-    /// The log has begun anew: the state was replaced as a whole, by a snapshot, a restore or a repair. Watchers are
-    /// told to list again. A revision is never used twice, so the new one must be higher than any before.
+    /// Records that a snapshot, restore or repair replaced the state, so watchers must list again. The revision must exceed
+    /// all earlier ones, because revisions are never reused.
     pub fn reset(&mut self, revision: u64, sum: VvSum) {
         (self.latest, self.sum) = (revision, sum);
         self.resets += 1;
         self.forget(revision);
     }
 
-    /// Gives the memory back; nobody watches any more.
+    /// Frees the buffer after the last watcher closes.
     pub fn clear(&mut self) {
         self.forget(self.latest);
         self.turns.shrink_to_fit();
@@ -69,7 +69,7 @@ impl Recent {
         self.end = Position { revision, dot: None, sum: self.sum };
     }
 
-    /// Where the log ends, with the block there if it is remembered.
+    /// The latest log position, with its dot if buffered.
     #[must_use]
     pub fn latest(&self) -> Position {
         let unnamed = Position { revision: self.latest, dot: None, sum: self.sum };
@@ -91,7 +91,7 @@ impl Recent {
         whole.then(|| self.turns.iter().rev().take_while(move |turn| turn.to > revision).flat_map(|turn| &turn.keys))
     }
 
-    /// Bytes remembered, about.
+    /// Approximate size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes

@@ -22,16 +22,16 @@ use crate::list::{Entry, ListItem, ListOptions};
 use crate::store::RocksStore;
 use crate::stream::ListStream;
 
-/// The events of a watch, without end until the database is closed.
+/// A stream of watch events that runs until the database is closed.
 ///
-/// One reader's pace is nobody else's concern: nothing is queued for it. Per key the events come in the order of its
-/// changes, but several changes may become one event, and one may be told twice after a resume. What has expired is
-/// hidden from `get` at once, but told only when something else changes the key, or a tombstone removes it.
+/// Events are not queued, so a slow reader does not affect others. Each key's events are ordered, but changes may be
+/// coalesced, and may repeat after a resume. An expired value disappears from `get` immediately, but produces an event only
+/// when the key changes or a tombstone removes it.
 ///
-/// An event may tell of a write that is not on disk yet. After a power failure of the node such a write may be gone, and a
-/// token of an event that was told before it may still be good: whoever keeps what was told should list again then.
+/// An event may report a write that is not yet durable. A power failure can lose that write while an earlier token remains
+/// valid, so consumers that cache events should list again after one.
 ///
-/// An error is the last item.
+/// An error ends the stream.
 pub struct WatchStream {
     database: Database,
     watcher: Option<Watcher>,
@@ -136,7 +136,7 @@ impl Database {
 }
 
 impl WatchStream {
-    /// Where to resume if the watch ended now; moves on also while other prefixes change.
+    /// The current resume token. It also advances on changes outside the prefix.
     pub fn token(&self) -> Option<WatchToken> {
         let told = self.ready.is_empty() && matches!(self.phase, Phase::Look | Phase::Waiting(_));
         let here = self.watcher.as_ref().filter(|_| told).and_then(Watcher::token);

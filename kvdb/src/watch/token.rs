@@ -1,4 +1,4 @@
-//! Where a watch is, and the text with which it goes on.
+//! Watch positions and resume tokens.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,29 +13,29 @@ pub struct Position {
     pub revision: u64,
     /// The block at it, as far as it is known.
     pub dot: Option<Dot>,
-    /// What is merged there, in short.
+    /// Checksum of the version vector at this position.
     pub sum: VvSum,
 }
 
-/// A version vector in short, which follows it block by block. A disk that has lost something can have one block at one
-/// revision twice, after other ones: this tells the two apart.
+/// An incremental version vector checksum. After data loss, a block can reappear at the same revision with different
+/// predecessors; the checksum distinguishes the two histories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct VvSum(u64);
 
 impl VvSum {
-    /// Of a whole version vector.
+    /// Computes the checksum of a version vector.
     #[must_use]
     pub fn of(vv: &VersionVector) -> Self {
         vv.iter().fold(Self::default(), |sum, (replica, seq)| sum.raised(&replica, 0, seq))
     }
 
-    /// With one entry raised.
+    /// The checksum after raising one entry.
     #[must_use]
     pub fn raised(self, replica: &ReplicaId, from: u64, to: u64) -> Self {
         Self(self.0.wrapping_sub(mark(replica, from)).wrapping_add(mark(replica, to)))
     }
 
-    /// With one block more.
+    /// The checksum after merging one more block.
     #[must_use]
     pub fn with(self, dot: &Dot) -> Self {
         self.raised(&dot.replica, dot.seq.saturating_sub(1), dot.seq)
@@ -66,11 +66,11 @@ impl Position {
     }
 }
 
-/// Where to resume a watch on the node that gave the token. Everything up to it has been told.
+/// A position for resuming a watch on the node that issued it. All changes up to it have been delivered.
 ///
-/// As text `<revision>-<dot>-<sum>`, and `0` for before the first block; `-<revision>-<sum>` follows if events told of what
-/// came later. It is good only while the log of that node has exactly that block at that revision, after the same blocks,
-/// has what was told, and every later block is kept.
+/// The text form is `<revision>-<dot>-<sum>`, or `0` before the first block, followed by `-<revision>-<sum>` if events
+/// exposed later state. A token is valid while the node's log has that block at that revision with the same predecessors,
+/// includes all delivered changes, and retains every later block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatchToken {
     /// Without a block only at revision 0.
@@ -83,7 +83,7 @@ pub struct WatchToken {
 pub(super) type Seen = (u64, VvSum);
 
 impl WatchToken {
-    /// The revision up to which everything has been told.
+    /// The revision through which all changes have been delivered.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.at.revision
@@ -96,9 +96,9 @@ impl WatchToken {
     }
 }
 
-/// A text that is no token.
+/// The text is not a valid watch token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("a watch token is a revision, a dot and a sum with dashes between, or 0")]
+#[error("invalid watch token: expected <revision>-<dot>-<sum>, or 0")]
 pub struct WatchTokenError;
 
 impl fmt::Display for WatchToken {

@@ -113,7 +113,7 @@ async fn x05_forged_and_changed_blocks_are_refused_on_every_way_and_spoil_nothin
         for bytes in &cases {
             let mut peer = SyncPeer::polite(&arena.address, arena.peer, arena.database).await;
             peer.claimed(arena.database, vec![first.bytes().to_vec(), bytes.clone()]).await;
-            peer.is_told_and_cut_off("broke the sync protocol").await;
+            peer.is_told_and_cut_off("violated the sync protocol").await;
             if bytes.len() <= 32 << 10 {
                 let mut gossip = GossipPeer::new(&arena.address, arena.peer, arena.database).await;
                 gossip.publish(&message(bytes)).await;

@@ -77,8 +77,8 @@ fn lies(database: DatabaseId) -> Vec<(&'static str, Vec<Frame>)> {
         ("version 7", vec![Frame::Hello(Hello { version: 7, features: 0, max_frame_bytes: 1, credit_bytes: 1 })]),
         ("the credit", vec![Frame::Hello(Hello { version: 1, features: 0, max_frame_bytes: 4_259_840, credit_bytes: 1 << 40 })]),
         ("not open here", vec![hello(), Frame::HaveList { database: other, entries: vec![], last: true }]),
-        ("an answer without a question", many().chain((0..4).map(|_| have(HaveKind::Answer, summary))).collect()),
-        ("questions within a second", many().chain((0..40).map(|_| have(HaveKind::Question, summary))).collect()),
+        ("an unsolicited response", many().chain((0..4).map(|_| have(HaveKind::Answer, summary))).collect()),
+        ("requests per second", many().chain((0..40).map(|_| have(HaveKind::Question, summary))).collect()),
         ("out of order", many().chain([list(part(1)), list(part(0))]).collect()),
         ("an acknowledgement", many().chain([ack(0, 5), ack(0, 4)]).collect()),
         ("an acknowledgement", many().chain([ack(1 << 40, 5)]).collect()),
@@ -213,7 +213,7 @@ async fn x03_connections_that_say_nothing_keep_nobody_out() {
             assert!(honest.is_some(), "somebody who speaks was kept out by {} who do not", silent.len());
         }
     });
-    let words = "others want to connect";
+    let words = "handshake evicted";
     assert!(arena.victim.log().contains(words), "whoever had to make room is told of");
 }
 

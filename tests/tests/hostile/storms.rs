@@ -28,7 +28,7 @@ async fn c04_five_hundred_identities_are_capped_and_a_configured_peer_gets_in() 
         let metrics = arena.victim.get("/metrics").unwrap().1;
         metrics.lines().find_map(|line| line.strip_prefix("kvdb_peers ")).unwrap().parse::<u32>().unwrap()
     };
-    let refuses = || arena.victim.log().contains("a limit of connections is reached");
+    let refuses = || arena.victim.log().contains("connection limit reached");
     let mut others = Vec::new();
     let late = Instant::now() + 2 * PATIENCE;
     while connected() != MAX_CONNECTIONS || !refuses() {
@@ -220,7 +220,7 @@ async fn rubbish(target: &Target) {
         peer.raw(&[0, 0, 1, 0]).await;
         peer.raw(&rand::random::<[u8; 32]>().repeat(8)).await;
         // Bytes drawn at random may as well read as a frame of an unknown kind.
-        peer.is_told_and_cut_off("broke the sync protocol").await;
+        peer.is_told_and_cut_off("violated the sync protocol").await;
     }
 }
 

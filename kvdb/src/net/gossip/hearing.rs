@@ -1,4 +1,4 @@
-//! Who should be heard of, and who has been silent for too long.
+//! Detects gossip subscribers that have been silent for too long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

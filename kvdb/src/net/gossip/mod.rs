@@ -1,6 +1,6 @@
-//! Gossip: what is published, what is believed, and when silence means that the other is deaf.
+//! The gossip state machine: publishing, validation and detection of silent subscribers.
 //!
-//! A state machine: the driver hands in messages, news and the time, and does what comes out.
+//! The driver supplies messages, engine events and the time, and executes the outputs.
 
 mod hearing;
 mod rate;
@@ -41,7 +41,7 @@ pub fn topic(database: &DatabaseId) -> String {
     topic
 }
 
-/// What comes to the machine.
+/// An input to the state machine.
 #[derive(Debug)]
 pub enum Input<'a> {
     /// A database was opened.
@@ -52,7 +52,7 @@ pub enum Input<'a> {
     Advanced {
         /// The database.
         database: DatabaseId,
-        /// How.
+        /// The changes.
         progress: &'a Progress,
         /// Every peer that has it open gets its blocks by its feed, so that publishing them would only send them twice.
         fed: bool,
@@ -61,46 +61,46 @@ pub enum Input<'a> {
     Message {
         /// The database whose topic it is.
         database: DatabaseId,
-        /// Who passed it on.
+        /// The forwarding peer.
         from: PeerId,
         /// Its data.
         data: Bytes,
     },
-    /// What became of a block that was delivered: whether it waits for others or was dropped.
+    /// The outcome of a block delivery.
     Delivered {
         /// The database.
         database: DatabaseId,
-        /// Who passed it on.
+        /// The forwarding peer.
         from: PeerId,
         /// The block's author, if it is a peer.
         author: PeerId,
         /// Whether it could be merged, or was before.
         merged: bool,
     },
-    /// The connection with a peer stands.
+    /// A connection was established.
     Connected(PeerId),
     /// The last connection with a peer is gone.
     Disconnected(PeerId),
     /// A connected peer subscribed to the topic of a database.
     Subscribed(PeerId, DatabaseId),
-    /// It did so no more.
+    /// A peer unsubscribed from a topic.
     Unsubscribed(PeerId, DatabaseId),
     /// A wake-up time has come.
     Tick,
 }
 
-/// What a message is worth.
+/// The result of validating a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Pass it on.
+    /// Forward the message.
     Accept,
-    /// Known: not passed on, nobody's fault.
+    /// A duplicate: neither forwarded nor penalized.
     Ignore,
     /// Malformed or forged.
     Reject,
 }
 
-/// What the machine wants done.
+/// An action for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Subscribe to the topic of a database.
@@ -115,7 +115,7 @@ pub enum Output {
     Deliver {
         /// The database.
         database: DatabaseId,
-        /// Who passed it on.
+        /// The forwarding peer.
         from: PeerId,
         /// Its author, if it is a peer.
         author: PeerId,
@@ -124,7 +124,7 @@ pub enum Output {
     },
     /// Sync with a peer; the hash of the version vector that was announced, if one was.
     StartSync(DatabaseId, PeerId, Option<[u8; 32]>),
-    /// Read the next message of a peer only after so long: it says more than its share.
+    /// Pause reading from a peer that exceeded its rate limit.
     Pause(PeerId, Duration),
     /// Drop the connection with a peer and make a new one.
     Reconnect(PeerId),
@@ -132,7 +132,7 @@ pub enum Output {
     Disagreement(DatabaseId, PeerId),
 }
 
-/// What decides when announcements are due.
+/// Announcement settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GossipOptions {
     /// This start of the node: drawn at random, below 2^63.
@@ -195,7 +195,7 @@ impl GossipMachine {
         Self { me, options, topics, due, hearing, counter: 0, budget, random, signer, verifier, out }
     }
 
-    /// The one door.
+    /// Processes one input.
     pub fn handle(&mut self, input: Input<'_>, locals: &Locals, now: Moment) -> Vec<Output> {
         match input {
             Input::Opened(database) => self.opened(database, now),

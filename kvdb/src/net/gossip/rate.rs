@@ -1,4 +1,4 @@
-//! How many blocks of one database go out by gossip: it is no bulk channel.
+//! Per-database gossip rate limit. Bulk transfers use sync.
 
 use std::time::Duration;
 

@@ -39,7 +39,7 @@ impl<R> NetMachine<R> {
             return;
         }
         if known.is_some_and(|(since, outgoing)| outgoing && now < since + SHORT_CONNECTION) {
-            tracing::warn!(%peer, "the peer ended the connection at once: likely this node is not on its allow list (option `allow`)");
+            tracing::warn!(%peer, "peer closed the connection immediately; check that this node is on its allow list (option `allow`)");
         }
         self.count("disconnections");
         self.subscriptions.remove(&peer);
@@ -91,7 +91,7 @@ impl<R> NetMachine<R> {
             Ok(()) => self.start_link(peer),
             Err(cause) => {
                 self.count("sync_open_failed");
-                tracing::info!(%peer, cause, "no sync stream; trying again while connected");
+                tracing::info!(%peer, cause, "cannot open sync stream; retrying while connected");
             }
         }
         if !self.links.contains_key(&peer) {
@@ -140,13 +140,13 @@ impl<R> NetMachine<R> {
             StreamEvent::Garbage(what) => self.sync(sync::Input::Garbage(peer, what)),
             StreamEvent::Written(bytes) => self.sync(sync::Input::Written(peer, bytes)),
             StreamEvent::Ended(cause) => {
-                tracing::debug!(%peer, cause, "the sync stream has ended");
+                tracing::debug!(%peer, cause, "sync stream closed");
                 self.end_link(peer);
             }
         }
     }
 
-    /// Every connected peer and how the sync with it stands.
+    /// The sync status of every connected peer.
     #[must_use]
     pub fn peers(&self, now: Moment) -> Vec<PeerStatus> {
         let peers = self.book.connected_peers().map(|(peer, known)| PeerStatus {

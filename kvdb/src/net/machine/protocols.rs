@@ -1,4 +1,4 @@
-//! Both protocols: what the news mean to each, and what their outputs mean to the node.
+//! Routes engine events to gossip and sync, and translates their outputs.
 
 use super::*;
 use crate::net::limits::{LAST_WORDS, MAX_GOSSIP_DELIVERIES, MAX_REMEMBERED_PEERS};
@@ -72,7 +72,7 @@ impl<R> NetMachine<R> {
             DisconnectReason::Remote { .. } => "sync_remote_errors",
             _ => "sync_incompatible",
         };
-        tracing::warn!(%peer, %reason, "sync with this peer ends for a while");
+        tracing::warn!(%peer, %reason, "temporarily suspending sync with peer");
         self.count(what);
         self.book.punish(peer, misbehaved, self.now);
         // What was sent before, the reason among it, is still written.
@@ -90,33 +90,33 @@ impl<R> NetMachine<R> {
                 if self.disagreements.get(&(peer, database)) == Some(&false) {
                     self.disagreements.remove(&(peer, database));
                 }
-                tracing::debug!(%peer, %database, "both are equal");
+                tracing::debug!(%peer, %database, "replicas are in sync");
             }
             Report::Disagreement(peer, database) => self.disagreement(peer, database, Vec::new()),
             Report::TwoBlocks(peer, database, dots) => self.disagreement(peer, database, dots),
             Report::NeedsSnapshot(peer, database) => {
                 self.count("sync_peers_below_floor");
-                tracing::warn!(%peer, %database, "the peer lacks history that is not kept here any more");
+                tracing::warn!(%peer, %database, "peer needs history that this node has compacted");
             }
             Report::BelowFloor(peer, database) => {
                 self.count("sync_below_floor");
-                tracing::warn!(%peer, %database, "blocks are lacking here that the peer does not keep any more");
+                tracing::warn!(%peer, %database, "this node needs history that the peer has compacted");
             }
             Report::WritersPutOff(peer, database, blocks) => {
                 self.count("writers_put_off");
-                tracing::info!(%peer, %database, blocks, "the peer brings very many new writers: some wait for a while");
+                tracing::info!(%peer, %database, blocks, "peer exceeded the rate limit for new writers; deferring blocks");
             }
             Report::Busy(peer, database) => {
                 self.count("sync_busy");
-                tracing::debug!(%peer, %database, "too much is being read for other peers: this one must ask again");
+                tracing::debug!(%peer, %database, "too many reads for other peers; this peer must retry");
             }
             Report::SnapshotBegun(peer, database) => {
                 self.count("sync_snapshots_asked_for");
-                tracing::info!(%peer, %database, "asking for a snapshot");
+                tracing::info!(%peer, %database, "requesting snapshot");
             }
             Report::Dropped(peer, database) => {
                 self.count("sync_dropped");
-                tracing::warn!(%peer, %database, "the peer says that this database was dropped");
+                tracing::warn!(%peer, %database, "peer reports that the database was dropped");
             }
         }
     }
@@ -130,7 +130,7 @@ impl<R> NetMachine<R> {
             self.disagreements.insert((peer, database), two_blocks);
         }
         if known.is_none() {
-            tracing::error!(%peer, %database, ?dots, "the same blocks, but other heads, another digest or two blocks of one name");
+            tracing::error!(%peer, %database, ?dots, "replicas diverged: heads or digests differ at equal version vectors, or two blocks share a dot");
             self.out.push(Output::Disagreement(peer, database, dots));
         }
     }
@@ -162,7 +162,7 @@ impl<R> NetMachine<R> {
                 self.out.push(Output::Verdict(verdict));
                 if verdict == Verdict::Reject {
                     // Whoever passes a message on has looked at it first: what is wrong with it is the sender's own fault.
-                    tracing::warn!(peer = %from, "gossip that is malformed or forged: this peer is cut off for a while");
+                    tracing::warn!(peer = %from, "temporarily banning peer for malformed or forged gossip");
                     self.book.punish(from, true, self.now);
                     self.out.push(Output::Disconnect(from));
                 }
@@ -177,7 +177,7 @@ impl<R> NetMachine<R> {
             }
             gossip::Output::Reconnect(peer) => {
                 self.count("gossip_reconnects");
-                tracing::info!(%peer, "a subscriber is silent: connecting anew");
+                tracing::info!(%peer, "gossip subscriber is silent; reconnecting");
                 let addresses = self.book.get_mut(&peer).map(|known| known.addresses.clone()).unwrap_or_default();
                 self.out.push(Output::Disconnect(peer));
                 self.redial.insert(peer, addresses);

@@ -1,5 +1,6 @@
-//! What a peer may bring: new writers, each of which is an entry in every version vector for ever, and blocks that cannot be
-//! merged. What is too much is put off, never judged: it counts as dropped, as by a full pool, and sync brings it again.
+//! Admission control for new writers, each of which permanently grows the version vector, and for blocks with missing
+//! dependencies. Excess blocks are not treated as invalid: they are dropped, as by a full pending pool, and sync resends
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,7 +90,7 @@ impl Admission {
 }
 
 impl SyncMachine {
-    /// This node was told to connect to the peer: it may bring any number of writers, having kept the limits itself.
+    /// Exempts a configured peer from the new-writer limits, which that peer enforces itself.
     pub fn trust(&mut self, peer: PeerId) {
         self.admission.trusted.insert(peer);
     }

@@ -1,4 +1,4 @@
-//! Comparing replicas: question, answer, lists, and when to ask again.
+//! Anti-entropy rounds: summary requests and responses, version vector exchange and retry scheduling.
 
 use super::session::{Cursor, Session};
 use super::{Block, DatabaseId, Frame, Misbehaviour, Moment, PeerId, ReplicaId, Report, SessionId, SyncMachine, VersionVector};

@@ -1,4 +1,4 @@
-//! Who has what on disk, beyond the end of a stream: history that a peer which is away will want is not to be dropped.
+//! Tracks peer progress across disconnects, so that history is retained for offline peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,14 +44,14 @@ impl Gone {
 pub type Holders = BTreeMap<DatabaseId, BTreeMap<PeerId, VersionVector>>;
 
 impl SyncMachine {
-    /// [`SyncMachine::holders`] of all databases, those included that are not open: for writing it down.
+    /// [`SyncMachine::holders`] for all databases, open or closed, for persistence.
     #[must_use]
     pub fn all_holders(&self) -> Holders {
         let databases: BTreeSet<DatabaseId> = self.gone.0.keys().chain(self.ranks.keys()).copied().collect();
         databases.into_iter().map(|database| (database, self.holders(&database))).collect()
     }
 
-    /// Takes in what was written down in an earlier run, where nothing newer is known.
+    /// Loads persisted peer progress without overwriting newer state.
     pub fn recall(&mut self, holders: Holders) {
         for (database, peers) in holders {
             let known = self.gone.0.entry(database).or_default();
@@ -63,7 +63,7 @@ impl SyncMachine {
         }
     }
 
-    /// A peer does not count any more until it comes back, or all of a database. Tells whether one was known.
+    /// Forgets one or all of a database's peers until they reconnect. Returns whether any was known.
     pub fn forget_holder(&mut self, database: &DatabaseId, peer: Option<&PeerId>) -> bool {
         match peer {
             Some(peer) => self.gone.forget(database, peer),
@@ -71,7 +71,7 @@ impl SyncMachine {
         }
     }
 
-    /// These databases were dropped on this node: peers that were told of one, or that offer one, are told so.
+    /// Records local drops, and notifies peers that were offered or that offer these databases.
     pub fn drop_databases(&mut self, databases: &[DatabaseId]) -> Vec<Output> {
         for database in databases.iter().take(MAX_DROPPED_DATABASES) {
             while self.dropped.len() >= MAX_DROPPED_DATABASES {
@@ -88,9 +88,8 @@ impl SyncMachine {
         std::mem::take(&mut self.out)
     }
 
-    /// The known peers of a database with what they have on disk: those that have it open now, and up to
-    /// [`MAX_KNOWN_HOLDERS`] that had it open with this node before, as they last said, in earlier runs too. One that comes
-    /// back counts with its new word once replicas have been compared.
+    /// The last reported durable version vectors of current peers and up to [`MAX_KNOWN_HOLDERS`] former ones, including
+    /// those from earlier runs. A returning peer's entry is replaced after an anti-entropy round.
     #[must_use]
     pub fn holders(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
         let gone = self.gone.0.get(database);

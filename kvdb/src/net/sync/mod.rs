@@ -1,11 +1,11 @@
 //! Sync: the state machine behind `/kvdb/sync/1`. One stream per pair of peers carries all databases.
 //!
-//! Both sides say which databases they have open. For those that both have, replicas are compared by hash; if they differ,
-//! version vectors are exchanged, and each side streams what the other lacks in its own merge order, within the credit
-//! that the receiver gives, round robin over the databases. Then the stream is a live feed.
+//! The peers announce their open databases and compare the shared ones by hash. On a mismatch they exchange version vectors,
+//! and each streams the missing blocks in its own merge order, with credit-based flow control and round robin across
+//! databases. The stream then becomes a live feed.
 //!
-//! Nothing here trusts that what was sent was merged: blocks may be dropped where they arrive before their parents. Every
-//! difference that remains is found by comparing again, and what the other lacks *by its own word* is sent again.
+//! A sent block is never assumed to be merged, because the receiver may drop blocks that arrive before their parents. Later
+//! anti-entropy rounds resend whatever the receiver reports as missing.
 
 mod admission;
 mod exchange;
@@ -48,20 +48,20 @@ pub use snapshot::{OpenedView, ReadChunk, RepairFailure};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(pub u64);
 
-/// What comes to the machine.
+/// An input to the state machine.
 #[derive(Debug)]
 pub enum Input {
-    /// The stream with a peer stands.
+    /// The sync stream was established.
     PeerUp(PeerId),
     /// The stream is gone.
     PeerDown(PeerId),
-    /// A frame that is no `Blocks`.
+    /// Any frame other than `Blocks`.
     Frame(PeerId, Frame),
     /// A `Blocks` frame, its blocks verified.
     Blocks(PeerId, DatabaseId, Vec<Block>),
-    /// The peer sent something that is no frame, or a block that is none.
+    /// A malformed frame or invalid block.
     Garbage(PeerId, String),
-    /// The engine's news.
+    /// An engine event for replication.
     News(News),
     /// The answer to `ReadLog`; `None` when the store could not read.
     LogRead(SessionId, Option<LogChunk>),
@@ -94,14 +94,14 @@ pub enum ReadFrom {
     Lowest(Vec<Dot>),
 }
 
-/// What the machine wants done.
+/// An action for the driver.
 #[derive(Debug)]
 pub enum Output {
     /// Write this frame.
     Send(PeerId, Frame),
     /// Read the log and answer with `LogRead`.
     ReadLog {
-        /// For the answer.
+        /// Echoed in the response.
         session: SessionId,
         /// The database.
         database: DatabaseId,
@@ -114,20 +114,20 @@ pub enum Output {
     },
     /// Give blocks to the engine and answer with `Delivered`.
     Deliver {
-        /// For the answer.
+        /// Echoed in the response.
         session: SessionId,
         /// The database.
         database: DatabaseId,
-        /// Who sent them.
+        /// The sender.
         peer: PeerId,
         /// The blocks, all of this database.
         blocks: Vec<Block>,
-        /// Their bytes.
+        /// Total size of those blocks in bytes.
         bytes: u64,
     },
-    /// Open a view of a database that stands still until `CloseView`, and answer with `ViewOpened`.
+    /// Open a point-in-time view, held until `CloseView`, and respond with `ViewOpened`.
     OpenView {
-        /// For the answer.
+        /// Echoed in the response.
         id: SnapshotId,
         /// The database.
         database: DatabaseId,
@@ -145,25 +145,25 @@ pub enum Output {
     Stage {
         /// The database.
         database: DatabaseId,
-        /// For the answer.
+        /// Echoed in the response.
         id: SnapshotId,
         /// The part.
         write: SnapshotWrite,
     },
-    /// Read a range of keys in short and answer with `RangeRead`.
+    /// Summarize a key range and respond with `RangeRead`.
     ReadRange {
-        /// For the answer.
+        /// Echoed in the response.
         reader: RangeReader,
         /// The database.
         database: DatabaseId,
         /// What to read.
         task: RangeTask,
     },
-    /// What became of [`SyncMachine::repair`]. Unless it has replaced the replica, something may still be staged.
+    /// The outcome of [`SyncMachine::repair`]. Staged data may remain after a failure.
     Repaired(DatabaseId, Result<(), RepairFailure>),
     /// End the stream, after what was sent before has been written.
     Disconnect(PeerId, DisconnectReason),
-    /// Something that somebody should know.
+    /// A notable sync event.
     Report(Report),
 }
 
@@ -178,7 +178,7 @@ pub enum DisconnectReason {
         theirs: u64,
     },
     /// A limit of the peer does not fit ours.
-    #[error("{what} is {value} with one node, but the other needs {limit}")]
+    #[error("incompatible sync limits: {what} is {value} on one node, but the other needs {limit}")]
     Limit {
         /// What is limited.
         what: &'static str,
@@ -188,7 +188,7 @@ pub enum DisconnectReason {
         limit: u64,
     },
     /// The peer ends the stream.
-    #[error("the peer ends the sync: {text}")]
+    #[error("the peer closed the sync stream: {text}")]
     Remote {
         /// The kind of error.
         code: ErrorCode,
@@ -196,7 +196,7 @@ pub enum DisconnectReason {
         text: String,
     },
     /// The peer broke the protocol.
-    #[error("the peer broke the sync protocol: {0}")]
+    #[error("the peer violated the sync protocol: {0}")]
     Misbehaved(Misbehaviour),
 }
 
@@ -220,44 +220,44 @@ pub enum Misbehaviour {
     #[error("a block of another database")]
     ForeignBlock,
     /// An acknowledgement below an earlier one, or of more than was sent.
-    #[error("an acknowledgement that falls or exceeds what was sent")]
+    #[error("an acknowledgement that decreases or exceeds the bytes sent")]
     Ack,
-    /// More questions than a second has room for.
-    #[error("more than {MAX_QUESTIONS_PER_SECOND} questions within a second")]
+    /// The request rate limit was exceeded.
+    #[error("more than {MAX_QUESTIONS_PER_SECOND} requests per second")]
     Questions,
-    /// An answer to nothing.
-    #[error("an answer without a question")]
+    /// An unsolicited response.
+    #[error("an unsolicited response")]
     Unasked,
-    /// A snapshot that is none, or not the one that was asked for.
+    /// An invalid or unrequested snapshot.
     #[error("a bad snapshot: {0}")]
     Snapshot(String),
-    /// An answer about a range that has nothing to do with the question.
-    #[error("an answer about another range than it was asked for")]
+    /// A response for a range that was not requested.
+    #[error("a response for a range that was not requested")]
     Range,
-    /// A list of what it has that does not ascend.
+    /// An unsorted version vector.
     #[error("a version vector out of order")]
     Order,
-    /// Not a frame, or not a block.
+    /// A malformed frame or invalid block.
     #[error("{0}")]
     Garbage(String),
 }
 
-/// What somebody should know.
+/// A notable sync event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Report {
     /// Both have the same blocks, heads and digest.
     Synced(PeerId, DatabaseId),
     /// Same blocks, but other heads or another digest.
     Disagreement(PeerId, DatabaseId),
-    /// Two blocks bear one of these names.
+    /// Each of these dots is shared by two different blocks.
     TwoBlocks(PeerId, DatabaseId, Vec<Dot>),
-    /// The peer lacks blocks that are not kept here any more: a snapshot, or another peer, must bring it on.
+    /// The peer needs history that this node has compacted, and must catch up by snapshot or from another peer.
     NeedsSnapshot(PeerId, DatabaseId),
-    /// Blocks are lacking here that the peer does not keep any more: a snapshot, or another peer, must bring them.
+    /// This node needs history that the peer has compacted, and must catch up by snapshot or from another peer.
     BelowFloor(PeerId, DatabaseId),
-    /// So many blocks of new writers were put off.
+    /// This many blocks from new writers were deferred.
     WritersPutOff(PeerId, DatabaseId, usize),
-    /// As many snapshots or ranges as may be are being read for peers: this one was told to ask again.
+    /// The limit on snapshot or range reads was reached; the peer was asked to retry.
     Busy(PeerId, DatabaseId),
     /// A snapshot is asked for.
     SnapshotBegun(PeerId, DatabaseId),
@@ -269,15 +269,15 @@ pub enum Report {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "facts that vary independently")]
 pub struct SessionStatus {
-    /// The last comparison found both equal, or nothing lacking here.
+    /// This node had all of the peer's blocks in the last anti-entropy round.
     pub synced: bool,
-    /// New blocks go to the peer at once.
+    /// New blocks are streamed to the peer immediately.
     pub live: bool,
-    /// Bytes of blocks on their way to the peer.
+    /// Bytes of blocks in flight to the peer.
     pub in_flight: u64,
-    /// The peer lacks blocks that are not kept here any more.
+    /// The peer needs history that this node has compacted, and must catch up by snapshot or from another peer.
     pub needs_snapshot: bool,
-    /// Blocks are lacking here that the peer does not keep any more.
+    /// This node needs history that the peer has compacted.
     pub below_floor: bool,
 }
 
@@ -331,7 +331,7 @@ impl SyncMachine {
         }
     }
 
-    /// The one door.
+    /// Processes one input.
     pub fn handle(&mut self, input: Input, now: Moment) -> Vec<Output> {
         self.now = self.now.max(now);
         match input {

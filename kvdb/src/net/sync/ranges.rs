@@ -1,9 +1,9 @@
-//! Which keys differ, when two replicas of the same blocks are not equal.
+//! Range reconciliation: finds the differing keys of two replicas that merged the same blocks.
 //!
-//! The node that wants to know asks for a range and is told its parts, some keys in number and a digest each. It looks at
-//! its own rows, and asks again about the parts that differ, until they are keys. One question at a time, so memory and
-//! traffic are bounded; both sides read of one moment each, and an answer counts only if both moments had the same version
-//! vector. What was found stays when the stream is cut, and the rest is asked for when it stands again.
+//! The responder splits a requested range into parts, each with a key count and a digest. The requester recurses into the
+//! parts that differ from its own rows, down to single keys. One request is in flight at a time, which bounds memory and
+//! traffic. Each side reads from a snapshot, and a response counts only if both snapshots have the same version vector.
+//! Reconciliation resumes after a disconnect.
 
 use crdt::Digest;
 
@@ -24,7 +24,7 @@ pub enum RangeReader {
     Own(PeerId, u64),
 }
 
-/// At which side something is at a key.
+/// Which replica has a differing key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     /// Here only.
@@ -35,11 +35,11 @@ pub enum Side {
     Both,
 }
 
-/// How far a comparison has come.
+/// Progress of a comparison.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum CompareState {
-    /// Not at its end; goes on while the peer is connected.
+    /// In progress; continues while the peer is connected.
     #[error("it goes on")]
     Running,
     /// All keys were compared.
@@ -65,9 +65,9 @@ pub struct Comparison {
     pub state: CompareState,
     /// Keys that differ, ascending, the first 1,000 that were found.
     pub keys: BTreeMap<crdt::Key, Side>,
-    /// Keys that differ besides, as far as they were counted.
+    /// Additional differing keys counted but not listed.
     pub more: u64,
-    /// Names that two different blocks bear, one here and one there.
+    /// Dots that identify different blocks on the two replicas.
     pub two_blocks: BTreeSet<Dot>,
 }
 
@@ -199,8 +199,7 @@ impl SyncMachine {
         (known, std::mem::take(&mut self.out))
     }
 
-    /// The comparisons of a database with its peers, in the order of these: where replicas with the same blocks were found to
-    /// differ, and what somebody asked for.
+    /// Automatic and requested comparisons of a database, ordered by peer.
     pub fn comparisons(&self, database: &DatabaseId) -> impl Iterator<Item = &Comparison> + '_ {
         let database = *database;
         self.comparisons.own.iter().filter(move |((of, _), _)| *of == database).map(|(_, own)| &own.so_far)

@@ -1,4 +1,4 @@
-//! What is known of one database with one peer.
+//! Sync state for one database and one peer.
 
 use std::collections::VecDeque;
 

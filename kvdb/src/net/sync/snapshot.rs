@@ -1,8 +1,7 @@
-//! Snapshots: sending one to a peer that lacks what is not kept here any more, and taking one in the other case.
+//! Snapshot transfer, for replicas that need history their peer has compacted.
 //!
-//! A sender keeps its view for as long as a receiver may come back for the rest, and says which history it must not drop
-//! meanwhile. A receiver has one transfer for each database, goes on with what is staged only if the sender still has that
-//! very view, and leaves the joining to the engine.
+//! The sender keeps its view, and pins the history after it, while the receiver may still resume. The receiver runs one
+//! transfer per database and resumes only if the sender still has the same view. The engine applies the staged snapshot.
 
 use std::collections::VecDeque;
 
@@ -45,25 +44,25 @@ pub struct ReadChunk {
 #[non_exhaustive]
 pub enum RepairFailure {
     /// The peer is not connected, does not have the database open, or was lost meanwhile.
-    #[error("the peer is not connected, does not have this database, of this generation, open, or was lost meanwhile")]
+    #[error("the peer is not connected, disconnected during the repair, or does not have this generation of the database open")]
     NotConnected,
     /// Another snapshot is being received or joined.
-    #[error("another snapshot is being received; try again when it is joined")]
+    #[error("another snapshot is being received; try again once it is applied")]
     Busy,
     /// The peer sends too many snapshots now.
-    #[error("the peer sends too many snapshots now; try again later")]
+    #[error("the peer is sending too many snapshots; try again later")]
     PeerBusy,
-    /// The peer cannot read, or says nothing.
-    #[error("the peer cannot send its replica, or says nothing")]
+    /// The peer cannot read its replica or is not responding.
+    #[error("the peer cannot send its replica or is not responding; try again or choose another peer")]
     PeerUnable,
-    /// What came is not what its head says.
-    #[error("the peer's snapshot is not what it says: {0}")]
+    /// The snapshot does not match its header.
+    #[error("the peer's snapshot failed verification: {0}")]
     Invalid(String),
     /// The peer lacks something that is merged here.
-    #[error("the peer lacks {0} and perhaps more, which is merged here and would be lost")]
+    #[error("the peer lacks {0} and possibly other blocks that this node has; the repair would lose them")]
     Lacking(Dot),
     /// This node's store could not read or write, or the database was closed.
-    #[error("this node could not write what came, or the database was closed")]
+    #[error("this node could not store the snapshot, or the database was closed")]
     Unable,
 }
 
@@ -366,8 +365,8 @@ impl SyncMachine {
 
     // The receiver.
 
-    /// Takes a snapshot of a connected peer that is to replace this replica. What becomes of it is told by
-    /// [`Output::Repaired`], soon or later, once.
+    /// Requests a snapshot from a connected peer to replace this replica. Exactly one [`Output::Repaired`] reports the
+    /// outcome.
     pub fn repair(&mut self, database: DatabaseId, peer: PeerId, purpose: Purpose) -> Vec<Output> {
         let session = self.peers.get(&peer).and_then(|peer| peer.sessions.get(&database)).copied();
         let busy = self.takes_snapshot(&database) || self.snapshots.writing.contains_key(&database);
@@ -441,12 +440,12 @@ impl SyncMachine {
         let head = match head {
             // Over a slow link the first answer may come after the second question, which the sender answers with another view.
             Ok(head) if receiving.id != Some(head.id) => head,
-            Ok(_) => return self.bad_snapshot(peer, database, "a second head".to_owned()),
+            Ok(_) => return self.bad_snapshot(peer, database, "duplicate header".to_owned()),
             Err(error) => return self.bad_snapshot(peer, database, error.to_string()),
         };
         let goes_on = self.snapshots.staged.get(&database).is_some_and(|staged| staged.id == head.id && staged.index == index);
         if index > 0 && !goes_on {
-            return self.bad_snapshot(peer, database, "a head that goes on with something else".to_owned());
+            return self.bad_snapshot(peer, database, "the header resumes a different transfer".to_owned());
         }
         receiving.queue.clear();
         (receiving.id, receiving.next, receiving.heard) = (Some(head.id), index, self.now);
@@ -468,7 +467,7 @@ impl SyncMachine {
         }
         let staged = self.snapshots.staged.get(&database).map_or(0, |staged| staged.index);
         if receiving.ended || name.index != receiving.next || name.index >= staged + SNAPSHOT_WINDOW_CHUNKS {
-            let cause = format!("chunk {} where {} was due", name.index, receiving.next);
+            let cause = format!("received chunk {}, expected {}", name.index, receiving.next);
             return self.bad_snapshot(from, database, cause);
         }
         receiving.next += 1;

@@ -47,7 +47,7 @@ pub enum HaveKind {
     Answer,
 }
 
-/// One replica in short, all of one moment.
+/// A point-in-time summary of the replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
     /// Hash of the version vector.
@@ -111,9 +111,9 @@ pub enum Frame {
     Hello(Hello),
     /// The sender has this database open.
     Open(DatabaseId),
-    /// The sender has it open no more.
+    /// The sender closed this database.
     Close(DatabaseId),
-    /// The sender's replica in short.
+    /// A point-in-time summary of the replica.
     Have {
         /// The database.
         database: DatabaseId,
@@ -138,7 +138,7 @@ pub enum Frame {
         /// The blocks' bytes.
         blocks: Vec<Bytes>,
     },
-    /// What became of the receiver's blocks.
+    /// Acknowledges received blocks.
     Ack {
         /// The database.
         database: DatabaseId,

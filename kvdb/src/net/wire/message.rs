@@ -11,7 +11,7 @@ const BLOCK: u64 = 0;
 const ANNOUNCE: u64 = 1;
 const CONTEXT: &[u8] = b"kvdb/announce/1";
 
-/// A node's replica in short, signed by the node.
+/// A signed summary of a node's replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Announce {
     /// The database.

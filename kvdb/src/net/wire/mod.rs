@@ -1,4 +1,4 @@
-//! The bytes on the wire: sync frames and gossip messages. Wire types are not our types; this module owns the bytes.
+//! Wire encoding of sync frames and gossip messages. Wire types are separate from the internal types.
 
 mod frame;
 mod message;
@@ -30,8 +30,8 @@ pub enum WireError {
         /// The number found.
         kind: u64,
     },
-    /// A length that no frame has.
-    #[error("a frame of {bytes} bytes, allowed are 1 to {MAX_FRAME_BYTES}")]
+    /// An invalid frame length.
+    #[error("invalid frame length of {bytes} bytes; must be 1 to {MAX_FRAME_BYTES}")]
     FrameLength {
         /// The length in the header.
         bytes: u64,
@@ -44,8 +44,8 @@ pub enum WireError {
         /// The limit.
         limit: usize,
     },
-    /// A field that has no meaning.
-    #[error("{what} has no such value")]
+    /// An invalid field value.
+    #[error("invalid value for {what}")]
     Value {
         /// The field.
         what: &'static str,

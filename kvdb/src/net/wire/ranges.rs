@@ -1,4 +1,4 @@
-//! Frames by which two replicas find the keys at which they differ, kinds 21 to 23.
+//! Range reconciliation frames, kinds 21 to 23.
 
 use crdt::codec::cbor::{Reader, Writer};
 use crdt::limits::MAX_KEY_BYTES;
@@ -13,7 +13,7 @@ const ASK: u64 = 21;
 const PARTS: u64 = 22;
 const REFUSED: u64 = 23;
 
-/// Keys after the first bound, which is not among them, up to the second, which is.
+/// A key range with an exclusive lower bound and an inclusive upper bound.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Span {
     /// From the first key on if there is none.
@@ -22,7 +22,7 @@ pub struct Span {
     pub through: Option<Key>,
 }
 
-/// A part of a range in short.
+/// A summary of a subrange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
     /// Its last key; the part begins after the one before it.
@@ -45,16 +45,16 @@ pub enum RangeRefusal {
 /// A frame of a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RangeFrame {
-    /// What is in this range?
+    /// Requests a summary of a range.
     Ask {
-        /// Comes back with the answer.
+        /// Echoed in the response.
         number: u64,
         /// The range.
         span: Span,
     },
-    /// The range in parts, all of one moment.
+    /// Subrange summaries from one snapshot.
     Parts {
-        /// That of the question.
+        /// The request's number.
         number: u64,
         /// The version vector's hash at that moment.
         vv_hash: [u8; 32],
@@ -66,9 +66,9 @@ pub enum RangeFrame {
     },
     /// No answer.
     Refused {
-        /// That of the question.
+        /// The request's number.
         number: u64,
-        /// Why.
+        /// The reason.
         reason: RangeRefusal,
     },
 }

@@ -1,4 +1,4 @@
-//! Frames of snapshots, kinds 16 to 20: a replica as a whole, for one that lacks blocks which are not kept any more.
+//! Snapshot frames, kinds 16 to 20: transfer a whole replica to a peer that needs compacted history.
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
@@ -16,7 +16,7 @@ const CHUNK: u64 = 18;
 const TAKEN: u64 = 19;
 const END: u64 = 20;
 
-/// How far a snapshot had come when its transfer was cut.
+/// The resume position of an interrupted snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resume {
     /// The snapshot.
@@ -54,16 +54,16 @@ pub enum EndReason {
 /// A frame of a snapshot's transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotFrame {
-    /// To a peer that keeps less history than the sender of this frame needs: send me a snapshot, or the rest of one.
+    /// Requests or resumes a snapshot from a peer that has compacted the needed history.
     Want(Option<Resume>),
-    /// What comes, from this chunk on: 0 if it is another one than wanted.
+    /// The snapshot header and starting chunk, which is 0 if the requested snapshot cannot be resumed.
     Head {
         /// The next chunk.
         index: u64,
         /// The snapshot's head.
         head: Bytes,
     },
-    /// A chunk; its hash is not looked at yet.
+    /// A chunk whose hash is not yet verified.
     Chunk {
         /// Which one.
         name: ChunkName,
@@ -79,11 +79,11 @@ pub enum SnapshotFrame {
         /// The next chunk.
         index: u64,
     },
-    /// Nothing more comes, or is to come.
+    /// Ends or cancels the transfer.
     End {
         /// The snapshot.
         id: SnapshotId,
-        /// Why.
+        /// The reason.
         reason: EndReason,
     },
 }

@@ -1,10 +1,10 @@
-//! The catalogue's bytes.
+//! Catalogue record encoding.
 
 use crdt::{DatabaseId, DatabaseName};
 
 use crate::store::layout::{Malformed, Reader, Writer};
 
-/// Drawn when a store is created, and anew when it is opened in spite of lost writes: another id is another copy.
+/// A random id for one copy of the data, generated at creation and again when a store is opened despite lost writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StoreId(pub [u8; 16]);
 
@@ -22,7 +22,7 @@ impl std::fmt::Display for StoreId {
     }
 }
 
-/// What a database is in.
+/// The database's lifecycle state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DatabaseState {
@@ -39,12 +39,12 @@ pub struct DatabaseRecord {
     pub id: DatabaseId,
     /// How often the name has been dropped.
     pub generation: u64,
-    /// The number that its records begin with; never used again in this store. 0 if this entry is damaged: then nothing is
-    /// known of the database but its name.
+    /// The key prefix of its records, never reused in this store. 0 if the entry is corrupt, in which case only the name is
+    /// known.
     pub number: u32,
     /// The number that its rows begin with.
     pub row_number: u32,
-    /// What it is in.
+    /// The database's lifecycle state.
     pub state: DatabaseState,
     /// The store in which its data came together.
     pub store_id: StoreId,

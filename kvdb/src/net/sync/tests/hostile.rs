@@ -150,8 +150,8 @@ fn what_a_peer_may_ask_and_grant_at_its_limit_and_above() {
     let session = |n| std::iter::once(Frame::Open(db)).chain(std::iter::repeat_n(question.clone(), n)).chain([Frame::Close(db)]);
     let sessions = std::iter::once(hello()).chain((0..3).flat_map(|_| session(most / 3 + 1))).collect();
     let bad: [(Vec<Frame>, &str); 3] = [
-        (questions(most + 1), "more than 20 questions"),
-        (sessions, "more than 20 questions"),
+        (questions(most + 1), "more than 20 requests"),
+        (sessions, "more than 20 requests"),
         (credit(MAX_SYNC_CREDIT_BYTES + 1), "16777216"),
     ];
     for (frames, words) in bad {
