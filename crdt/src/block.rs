@@ -47,7 +47,7 @@ impl BlockHash {
     }
 }
 
-/// A text that is not the content id of a block.
+/// The text is not a valid block CID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a block's address is a content id of version 1 with DAG-CBOR and sha2-256, such as bafyrei…")]
 pub struct BlockHashError;
@@ -73,7 +73,7 @@ impl std::fmt::Debug for BlockHash {
 pub struct Expiry(std::num::NonZeroU64);
 
 impl Expiry {
-    /// An expiry at this time; `None` for 0, which could not be told from "never", and from 2^63 on.
+    /// Creates an expiry; `None` for 0, which is reserved for "never", and for 2^63 or more.
     #[must_use]
     pub fn at_unix_ms(ms: u64) -> Option<Self> {
         if ms > crate::limits::MAX_UINT { None } else { std::num::NonZeroU64::new(ms).map(Self) }
@@ -96,7 +96,7 @@ pub enum Change {
         /// When it stops being visible.
         expiry: Option<Expiry>,
     },
-    /// Only removes.
+    /// Removes the superseded values and adds none.
     Tombstone,
 }
 
@@ -111,35 +111,35 @@ impl std::fmt::Debug for Change {
     }
 }
 
-/// A change of one key, and the puts that it replaces: those that it names, and a put also its own author's earlier ones
-/// but for those that it keeps. So nobody can have more than [`MAX_WRITER_SIBLINGS`] values at a key.
+/// A change to one key. It replaces the puts in `superseded`; a put also replaces its author's earlier puts, except those in
+/// `kept`. A writer therefore has at most [`MAX_WRITER_SIBLINGS`] values at a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Op {
     /// The key.
     pub key: Key,
-    /// What is added, if anything.
+    /// The put or delete.
     pub change: Change,
-    /// The puts at this key that are gone from now on, ascending by (replica index, seq) in the block.
+    /// The puts that this op replaces, encoded in ascending order of (replica index, seq).
     pub superseded: Vec<Dot>,
-    /// Of a put: the author's earlier puts at this key that stay beside it, by their seqs, ascending in the block.
+    /// For a put, the seqs of the author's earlier puts that remain as siblings, encoded in ascending order.
     pub kept: Vec<u64>,
 }
 
 /// A block that this block builds on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Parent {
-    /// Its name.
+    /// The block's dot.
     pub dot: Dot,
     /// Its address.
     pub hash: BlockHash,
 }
 
-/// A caller's request that a block answers.
+/// A record that a block applies a caller's request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// The caller's id of the request.
     pub request: RequestId,
-    /// Indexes of the ops that are its own, ascending.
+    /// The indexes of the request's ops in the block, ascending.
     pub ops: Vec<u32>,
 }
 
@@ -154,7 +154,7 @@ pub struct Draft {
     pub database: DatabaseId,
     /// Its author.
     pub author: Author,
-    /// The author's running number, from 1.
+    /// The writer's sequence number, starting at 1.
     pub seq: u64,
     /// The author's clock.
     pub stamp: Stamp,
@@ -162,24 +162,24 @@ pub struct Draft {
     pub parents: Vec<Parent>,
     /// The changes, in any order, one per key.
     pub ops: Vec<Op>,
-    /// The requests answered, in any order; `ops` index the list after sorting by key.
+    /// The requests applied, in any order. Their `ops` index the ops after sorting by key.
     pub answers: Vec<Answer>,
 }
 
-/// Why bytes are no valid block, or a draft cannot become one. The verdict depends on the bytes alone.
+/// Why a block or draft is invalid. Validity depends only on the bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum BlockError {
-    /// Longer than a block may be.
+    /// The block exceeds the size limit.
     #[error("the block has {bytes} bytes, the limit is {MAX_BLOCK_BYTES}")]
     TooLarge {
         /// Its length.
         bytes: usize,
     },
-    /// Not the CBOR of a block.
+    /// The CBOR is malformed or has the wrong structure.
     #[error("malformed block: {0}")]
     Cbor(#[from] CborError),
-    /// Another format version.
+    /// The format version is unsupported.
     #[error("block format version {found}, this node knows 1")]
     Version {
         /// The version found.
@@ -214,7 +214,7 @@ pub enum BlockError {
     /// A rule of the format is broken.
     #[error("invalid block: {0}")]
     Rule(Rule),
-    /// The signature is not the author's.
+    /// The signature does not match the author's key.
     #[error("the signature is not the author's")]
     Signature,
 }
@@ -226,10 +226,10 @@ pub enum Rule {
     /// Seqs start at 1.
     #[error("a seq is 0")]
     SeqZero,
-    /// Integers are below 2^63. Only a draft can break this: of received bytes the decoder says so.
+    /// Integers are below 2^63. Reported only for drafts; received bytes fail in the decoder.
     #[error("an integer is 2^63 or more")]
     IntegerTooLarge,
-    /// Own earlier blocks have smaller seqs.
+    /// References to the author's own blocks have smaller seqs.
     #[error("the block names a seq of its own author that is not smaller than its own")]
     OwnSeqNotSmaller,
     /// The replica table ascends.
@@ -241,7 +241,7 @@ pub enum Rule {
     /// Each replica of the table is used.
     #[error("a replica of the table is not used")]
     TableUnused,
-    /// An index beyond the table.
+    /// Replica indexes are within the table.
     #[error("a replica index is beyond the table")]
     ReplicaIndex,
     /// Parents ascend, at most one per replica.
@@ -250,10 +250,10 @@ pub enum Rule {
     /// Superseded dots ascend.
     #[error("superseded dots are not strictly ascending")]
     SupersededOrder,
-    /// A block changes something.
+    /// A block has at least one op.
     #[error("the block has no op")]
     NoOps,
-    /// An op has three items, four with an expiry, or five with what it keeps.
+    /// An op has three items, four with an expiry, or five with kept seqs.
     #[error("an op has fewer than 3 items")]
     OpItems,
     /// Keys ascend.
@@ -268,13 +268,13 @@ pub enum Rule {
     /// Kept seqs ascend.
     #[error("kept seqs are not strictly ascending")]
     KeptOrder,
-    /// A fifth item keeps something.
+    /// A list of kept seqs is not empty.
     #[error("an op of 5 items keeps nothing")]
     NothingKept,
-    /// Tombstones replace only what they name.
+    /// Tombstones have no kept seqs.
     #[error("a tombstone keeps something")]
     TombstoneKeeps,
-    /// An expiry is from 1.
+    /// An expiry is at least 1.
     #[error("an expiry is 0")]
     ExpiryZero,
     /// Answers ascend by request id.
@@ -291,7 +291,7 @@ impl From<Rule> for BlockError {
     }
 }
 
-/// A valid block: sealed here, or received and verified. Nothing else makes one. Cloning is cheap.
+/// A valid block, either sealed locally or received and verified. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Block(Arc<Inner>);
 
@@ -304,7 +304,7 @@ struct Inner {
 }
 
 impl Block {
-    /// Signs and encodes a draft: puts its lists in order and checks every rule that a received block must keep.
+    /// Sorts a draft's lists, validates it like a received block, then signs and encodes it.
     ///
     /// # Errors
     /// When the draft breaks a rule or a limit.
@@ -322,7 +322,7 @@ impl Block {
         Ok(Self(Arc::new(Inner { bytes, hash, replica, fields: draft })))
     }
 
-    /// Checks a received block whole: size, encoding, rules, signature.
+    /// Validates a received block's size, encoding, rules and signature.
     ///
     /// # Errors
     /// When the bytes are not a valid block; the same bytes give the same verdict on every node.
@@ -330,7 +330,7 @@ impl Block {
         Self::verify_all(vec![bytes], verifier).pop().unwrap_or(Err(BlockError::Signature))
     }
 
-    /// As [`Block::verify`] for many, with the signatures judged as one batch; one verdict for each, in order.
+    /// As [`Block::verify`], with batch signature verification. Returns one result per block, in order.
     #[must_use]
     pub fn verify_all(blocks: Vec<Bytes>, verifier: &mut dyn Verifier) -> Vec<Result<Self, BlockError>> {
         let mut signed = Vec::with_capacity(blocks.len());
@@ -353,8 +353,8 @@ impl Block {
             .collect()
     }
 
-    /// Reads a block from this node's own store, which verified it before it was written: everything but the signature
-    /// is checked again, so that damage on disk is found.
+    /// Decodes a previously verified block from the local store. Everything except the signature is rechecked to detect
+    /// corruption.
     ///
     /// # Errors
     /// When the bytes are not a block.
@@ -374,7 +374,7 @@ impl Block {
         Ok((Self(Arc::new(Inner { bytes, hash, replica: decoded.replica, fields })), decoded.signature, decoded.body))
     }
 
-    /// The block's name.
+    /// The block's dot.
     #[must_use]
     pub fn dot(&self) -> Dot {
         Dot { replica: self.0.replica, seq: self.0.fields.seq }
@@ -422,13 +422,13 @@ impl Block {
         &self.0.fields.ops
     }
 
-    /// The dots that must be merged before this block, but for its author's own: parents, and what its ops supersede.
+    /// The block's dependencies on other writers: its parents and the dots that its ops supersede.
     pub fn builds_on(&self) -> impl Iterator<Item = Dot> + '_ {
         let parents = self.parents().iter().map(|parent| parent.dot);
         parents.chain(self.ops().iter().flat_map(|op| op.superseded.iter().copied()))
     }
 
-    /// The requests it answers, ascending.
+    /// The requests that the block applies, ascending.
     #[must_use]
     pub fn answers(&self) -> &[Answer] {
         &self.0.fields.answers

@@ -1,4 +1,4 @@
-//! The hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014), with a bound on what others can push.
+//! A hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014) that bounds the drift caused by remote stamps.
 
 use std::fmt;
 
@@ -29,7 +29,7 @@ impl fmt::Debug for Stamp {
     }
 }
 
-/// The time as this node's clock tells it: Unix milliseconds. An argument wherever something is decided.
+/// The local wall clock in Unix milliseconds, passed as an argument to keep decisions deterministic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct WallTime(pub u64);
 
@@ -40,7 +40,7 @@ impl WallTime {
     }
 }
 
-/// The last stamp given or seen.
+/// A hybrid logical clock: the latest stamp issued or observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Clock {
     last: Stamp,
@@ -53,7 +53,7 @@ impl Clock {
         Self { last }
     }
 
-    /// The last stamp given or seen, to be stored with every commit.
+    /// The latest stamp issued or observed. Persist it with every commit.
     #[must_use]
     pub fn last(&self) -> Stamp {
         self.last
@@ -68,7 +68,7 @@ impl Clock {
         Stamp(next)
     }
 
-    /// Takes note of a merged block's stamp.
+    /// Observes a merged block's stamp.
     pub fn observe(&mut self, stamp: Stamp) {
         self.last = self.last.max(stamp);
     }

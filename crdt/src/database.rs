@@ -43,7 +43,7 @@ impl fmt::Debug for DatabaseId {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DatabaseName(String);
 
-/// Why a text is no database name.
+/// The text is not a valid database name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
     "a database name has 1 to {MAX_DATABASE_NAME_BYTES} characters of A-Z a-z 0-9 . _ - and does not start with a dot; \

@@ -1,4 +1,4 @@
-//! Names of blocks and writers: replica ids, dots, version vectors.
+//! Identifiers of writers and blocks: replica ids, dots and version vectors.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use thiserror::Error;
 
 use crate::database::DatabaseId;
 
-/// A writer of one database: one node in one opening of its replica.
+/// The id of a writer: one node, for one opening of its replica of a database.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ReplicaId(pub [u8; 16]);
 
@@ -42,7 +42,7 @@ impl fmt::Debug for ReplicaId {
     }
 }
 
-/// What a replica id is derived from, so that nobody else can write under it.
+/// The key and nonce from which a replica id is derived, so that only the key's owner can write under it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Author {
     /// The node's ed25519 public key.
@@ -67,14 +67,14 @@ impl Author {
     }
 }
 
-/// The name of one block: its writer and its place among the writer's blocks, from 1 without gaps.
+/// The id of a block: its writer and a sequence number that counts from 1 without gaps.
 ///
-/// As text `<32 hex digits>-<seq>`.
+/// The text form is `<32 hex digits>-<seq>`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     /// The writer.
     pub replica: ReplicaId,
-    /// The writer's running number, from 1.
+    /// The writer's sequence number, starting at 1.
     pub seq: u64,
 }
 
@@ -90,7 +90,7 @@ impl fmt::Debug for Dot {
     }
 }
 
-/// A text that is no dot.
+/// The text is not a valid dot.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("a dot is written as 32 hex digits, a dash and a number from 1")]
 pub struct DotParseError;
@@ -113,7 +113,7 @@ impl FromStr for Dot {
     }
 }
 
-/// For each replica the highest merged seq: names exactly a set of blocks.
+/// The highest merged seq of each replica, which identifies a set of blocks exactly.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct VersionVector(BTreeMap<ReplicaId, u64>);
 
@@ -124,7 +124,7 @@ impl VersionVector {
         self.0.get(replica).copied().unwrap_or(0)
     }
 
-    /// Whether the block of this name is in the set.
+    /// Whether the set contains the block with this dot.
     #[must_use]
     pub fn covers(&self, dot: &Dot) -> bool {
         self.get(&dot.replica) >= dot.seq

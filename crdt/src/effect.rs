@@ -1,4 +1,4 @@
-//! What a replica wants done once its writes are committed.
+//! The effects that a replica releases after its writes are committed.
 
 use thiserror::Error;
 
@@ -16,14 +16,14 @@ pub enum Effect {
     Written {
         /// The caller's handle.
         token: Token,
-        /// What became of it.
+        /// The result.
         outcome: WriteOutcome,
     },
     /// A local write was refused and left no trace.
     Refused {
         /// The caller's handle.
         token: Token,
-        /// Why.
+        /// The reason.
         refusal: WriteRefusal,
     },
     /// A local block was sealed and merged: publish it.
@@ -37,32 +37,32 @@ pub enum Effect {
     Merged {
         /// Its log revision.
         revision: u64,
-        /// Its name.
+        /// The block's dot.
         dot: Dot,
-        /// Who sent it.
+        /// The sending peer.
         source: Source,
     },
     /// A received block was merged already.
     Duplicate {
-        /// Its name.
+        /// The block's dot.
         dot: Dot,
-        /// Who sent it.
+        /// The sending peer.
         source: Source,
     },
     /// A received block waits for another.
     Held {
-        /// Its name.
+        /// The block's dot.
         dot: Dot,
         /// A block that it waits for.
         missing: Dot,
-        /// Who sent it.
+        /// The sending peer.
         source: Source,
     },
-    /// A received block was dropped, because the pending pool or the sender's share of it is full; sync brings it again.
+    /// A received block was dropped because the pending pool, or the sender's share of it, is full. Sync fetches it again.
     Dropped {
-        /// Its name.
+        /// The block's dot.
         dot: Dot,
-        /// Who sent it.
+        /// The sending peer.
         source: Source,
     },
     /// History was dropped.
@@ -73,53 +73,52 @@ pub enum Effect {
         blocks: usize,
         /// Their bytes.
         bytes: u64,
-        /// The revision up to which nothing is kept now.
+        /// The revision up to which the log and its blocks have been discarded.
         log_floor: u64,
     },
-    /// Outcomes of requests were forgotten.
+    /// Request outcomes were discarded.
     Forgotten {
         /// The caller's handle.
         token: Token,
-        /// How many.
+        /// The number discarded.
         requests: usize,
     },
-    /// Two blocks bear one name: the first merged stays, the other is ignored.
+    /// Two different blocks have the same dot. The first one merged is kept, and the other is ignored.
     Disagreement {
-        /// The name.
+        /// The shared dot.
         dot: Dot,
         /// The block that stays.
         kept: BlockHash,
-        /// The other one, as sent or as named by a child.
+        /// The conflicting block, received directly or referenced by a child.
         other: BlockHash,
-        /// Who sent the other one, or the child that names it.
+        /// The peer that sent the conflicting block or its child.
         source: Source,
     },
 }
 
-/// What a local write did.
+/// The result of a local write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteOutcome {
-    /// The block that has it; `None` when there was nothing to write.
+    /// The dot of the write's block; `None` if the write was a no-op.
     pub dot: Option<Dot>,
     /// One outcome for each op, in the caller's order.
     pub ops: Vec<OpOutcome>,
 }
 
-/// What one op of a local write did.
+/// The result of one op of a local write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpOutcome {
     /// The value was put.
     Put,
-    /// What was at the key is deleted.
+    /// The key's values were deleted.
     Deleted,
-    /// There was nothing at the key to delete; nothing was written.
+    /// The key to delete did not exist; nothing was written.
     Absent,
-    /// A later op of the same batch on the same key counts instead.
+    /// A later op on the same key in the same batch took precedence.
     Overridden,
-    /// The value was put, and replaced at once by another caller's put that waited at the same time and shares the
-    /// block: the dot stands for that other value.
+    /// Another caller's put in the same group commit replaced the value at once. The dot identifies that other value.
     Replaced,
-    /// The write is a retry and its first attempt, answered by the outcome's dot, wrote it.
+    /// The write is a retry. Its first attempt was committed with the outcome's dot.
     Repeated,
 }
 
@@ -127,31 +126,31 @@ pub enum OpOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum WriteRefusal {
-    /// More ops than a batch may hold, those on one key counted singly.
+    /// The batch has too many ops, counting repeated ops on one key separately.
     #[error("the batch has {ops} ops, the limit is {MAX_BLOCK_OPS}")]
     TooManyOps {
-        /// Its ops.
+        /// The number of ops.
         ops: usize,
     },
-    /// A value longer than a value may be.
+    /// A value exceeds the size limit.
     #[error("the value has {bytes} bytes, the limit is {MAX_VALUE_BYTES}")]
     ValueTooLarge {
         /// Its length.
         bytes: usize,
     },
-    /// More bytes than a block may hold.
+    /// The batch exceeds the block size limit.
     #[error("the batch takes up to {bytes} bytes, the limit is {MAX_BLOCK_BYTES}")]
     BatchTooLarge {
-        /// An upper bound of the block's size; in a fleet also that of the batch on its way to a holder.
+        /// An upper bound on the size of the block and, in a fleet, of the forwarded batch.
         bytes: usize,
     },
-    /// More dots seen than an op may supersede.
+    /// An op lists more seen dots than it may supersede.
     #[error("an op names {dots} dots as seen, the limit is {MAX_OP_SUPERSEDED}")]
     TooManySeen {
-        /// How many it names.
+        /// The number of dots listed.
         dots: usize,
     },
-    /// A put that names what it has seen would stand beside more values written here than there may be at one key.
+    /// A put with seen dots would exceed the limit of siblings that one writer may have at a key.
     #[error(
         "{MAX_WRITER_SIBLINGS} values written here stand beside each other at {key}, which is the limit: read them and name some as seen"
     )]
@@ -164,14 +163,13 @@ pub enum WriteRefusal {
     Condition {
         /// The key of the first op whose condition does not hold.
         key: Key,
-        /// The winner there; `None` when nothing is there.
+        /// The current winner; `None` if the key is absent.
         current: Option<Dot>,
     },
-    /// The request was answered elsewhere, and a snapshot that brings its block is being joined: the same request is
-    /// answered when that has ended.
+    /// Another node committed the request, and its result is in a snapshot that is still being joined. Retry after the join.
     #[error("the request was answered by {dot}, which is still arriving here; ask again")]
     Arriving {
-        /// The block that answers it.
+        /// The block that applied the request.
         dot: Dot,
     },
     /// The block could not be sealed.
@@ -180,7 +178,7 @@ pub enum WriteRefusal {
 }
 
 impl WriteRefusal {
-    /// Why ops are refused together whatever a replica holds: what can be said without looking at a row.
+    /// Checks a batch against the limits that do not depend on stored rows.
     #[must_use]
     pub fn of(ops: &[LocalOp]) -> Option<Self> {
         if ops.len() > MAX_BLOCK_OPS {

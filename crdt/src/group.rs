@@ -1,4 +1,4 @@
-//! Group commit: local writes that wait together become one block where they can.
+//! Group commit: combines queued local writes into one block where possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Heads: the blocks that no other merged block builds on, as a parent or as its writer's block before it.
+//! Heads: merged blocks with no merged child and no later block from the same writer.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +24,8 @@ pub struct Head {
 pub struct Heads(BTreeMap<Dot, Head>);
 
 impl Heads {
-    /// Takes in a merged block: it replaces those of its parents that are heads, and its writer's block before it, named or not.
-    /// So there is one for each writer at most, and nobody can make them many by blocks that name nothing.
+    /// Adds a merged block, replacing its parents and its writer's previous block, linked or not. Each writer thus has at most
+    /// one head, even if it sends blocks without parents.
     pub fn merge(&mut self, block: &Block) {
         let Dot { replica, seq } = block.dot();
         let before = (seq > 1).then(|| Dot { replica, seq: seq - 1 });
@@ -76,13 +76,13 @@ impl Heads {
         self.0.iter()
     }
 
-    /// How many there are.
+    /// The number of heads.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none: nothing has been merged.
+    /// Whether there are no heads, which means that nothing has been merged.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -136,11 +136,11 @@ impl FromIterator<(Dot, Head)> for Heads {
     }
 }
 
-/// How the stored heads change. Few heads are kept in one record, which is a third cheaper per small commit; many have
-/// a record each, so that a commit does not rewrite them all.
+/// An update to the stored heads. A few heads share one record, which makes small commits a third cheaper. Many heads get one
+/// record each, so that a commit does not rewrite them all.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum HeadsChange {
-    /// Not at all.
+    /// No change.
     #[default]
     None,
     /// Write the one record with all heads.

@@ -1,4 +1,4 @@
-//! What comes to a replica's door.
+//! Inputs of the replica state machine.
 
 use crate::block::{Block, Change, RequestId};
 use crate::clock::Stamp;
@@ -9,46 +9,45 @@ use crate::pending::Source;
 /// One input of the replica state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// Local writes that wait, judged in order and committed as few blocks.
+    /// Queued local writes, evaluated in order and grouped into few blocks.
     Write(Vec<LocalWrite>),
     /// Verified blocks of this database from elsewhere, in any order.
     Blocks {
         /// The blocks.
         blocks: Vec<Block>,
-        /// Who sent them.
+        /// The sending peer.
         source: Source,
     },
-    /// Drop history from its oldest end. Whether nobody needs it any more is the caller's to know.
+    /// Discard the oldest history. The caller must ensure that it is no longer needed.
     Truncate {
-        /// Returned with the answer.
+        /// Returned in the resulting effect.
         token: Token,
         /// The last revision to drop.
         through: u64,
-        /// Most blocks to drop in this turn.
+        /// Maximum number of blocks to discard in this turn.
         limit: usize,
     },
-    /// Forget the outcomes of requests, the oldest first: those with an older stamp, and so many that no more than `keep`
-    /// are left.
+    /// Discard request outcomes, oldest first: those stamped before `before`, and any in excess of `keep`.
     Forget {
-        /// Returned with the answer.
+        /// Returned in the resulting effect.
         token: Token,
-        /// The first stamp that stays.
+        /// The oldest stamp to retain.
         before: Stamp,
-        /// How many stay.
+        /// Maximum number of outcomes to retain.
         keep: u64,
-        /// Most to forget in this turn.
+        /// Maximum number of outcomes to discard in this turn.
         limit: usize,
     },
 }
 
-/// The caller's handle for its answer; given by the caller, returned in the effect.
+/// A caller-chosen handle that matches an effect to its input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// A batch of one caller: becomes visible as a whole.
+/// One caller's batch, applied atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalWrite {
-    /// Returned with the answer.
+    /// Returned in the resulting effect.
     pub token: Token,
     /// The caller's id of this write: the first outcome is returned to every retry.
     pub request: Option<RequestId>,
@@ -61,41 +60,40 @@ pub struct LocalWrite {
 pub struct LocalOp {
     /// The key.
     pub key: Key,
-    /// What to do with it.
+    /// The put or delete.
     pub change: Change,
-    /// What more its author has to say; `None` for most ops, which so cost no more than a pointer.
+    /// The precondition and seen dots. Boxed because most ops have neither.
     pub terms: Option<Box<Terms>>,
 }
 
 impl LocalOp {
-    /// An op without a condition, which replaces whatever is alive.
+    /// Creates an unconditional op that replaces all siblings.
     #[must_use]
     pub fn new(key: Key, change: Change) -> Self {
         Self { key, change, terms: None }
     }
 }
 
-/// When an op is to happen, and what it replaces.
+/// An op's precondition and the siblings that it replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Terms {
-    /// What must hold; else the whole write is refused.
+    /// The precondition. If it fails, the whole batch is refused.
     pub condition: Option<Condition>,
-    /// The puts that its author has seen: of what is alive it replaces only these. `None` replaces everything.
+    /// The siblings that the caller has seen; the op replaces only these. `None` replaces all siblings.
     pub seen: Option<Vec<Dot>>,
 }
 
-/// What must hold at a key before a write. Judged against the state before the write: the ops of one batch do not see each
-/// other.
+/// A precondition on a key. It is evaluated on the state before the batch, so ops in one batch do not see each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// Nothing that has not expired is alive.
+    /// The key has no unexpired value.
     IfAbsent,
-    /// The winner is the put of this dot.
+    /// The key's winner has this dot.
     IfMatch(Dot),
 }
 
 impl Condition {
-    /// Whether it holds where this is the winner's dot.
+    /// Evaluates the condition against the current winner.
     #[must_use]
     pub fn holds(self, winner: Option<Dot>) -> bool {
         match self {

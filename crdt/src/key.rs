@@ -20,7 +20,7 @@ use crate::limits::MAX_KEY_BYTES;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(Arc<str>);
 
-/// Why a text is no key or prefix.
+/// Why a key or prefix is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum KeyError {
@@ -138,7 +138,7 @@ impl Prefix {
         start
     }
 
-    /// The first bytes after all covered keys, excluded: the prefix and the byte after the slash.
+    /// The exclusive upper bound of the covered keys: the prefix followed by the byte after `/`.
     #[must_use]
     pub fn end(&self) -> Vec<u8> {
         let mut end = self.0.as_bytes().to_vec();
@@ -168,9 +168,9 @@ impl fmt::Debug for Prefix {
 /// A range of keys by their bytes, both ends bounded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRange {
-    /// First bytes in the range.
+    /// The inclusive lower bound.
     pub start: Vec<u8>,
-    /// First bytes after the range.
+    /// The exclusive upper bound.
     pub end: Vec<u8>,
 }
 
@@ -181,7 +181,7 @@ impl KeyRange {
         Self { start: prefix.start(), end: prefix.end() }
     }
 
-    /// Narrows the range to what comes after the bound in ascending order.
+    /// Narrows the range with a lower bound.
     pub fn start_from(&mut self, bound: Bound<&[u8]>) {
         let start = match bound {
             Bound::Unbounded => return,
@@ -193,14 +193,14 @@ impl KeyRange {
         }
     }
 
-    /// Narrows the range to what comes before the bytes, excluded.
+    /// Narrows the range with an exclusive upper bound.
     pub fn end_before(&mut self, bytes: &[u8]) {
         if bytes < self.end.as_slice() {
             self.end = bytes.to_vec();
         }
     }
 
-    /// Whether nothing can lie in the range.
+    /// Whether the range is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.start >= self.end

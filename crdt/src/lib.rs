@@ -1,4 +1,4 @@
-//! The Merkle-CRDT at the heart of kvdb: per-key last-write-wins values in a hash-linked DAG of signed blocks.
+//! kvdb's Merkle-CRDT: per-key last-write-wins values in a hash-linked DAG of signed blocks.
 //!
 //! Pure: no I/O, clock, thread or async. Time, randomness, signer and verifier are arguments; rows and blocks are read
 //! through [`View`] and handed to a [`Store`] as data.

@@ -6,57 +6,56 @@ pub const MAX_KEY_BYTES: usize = 1024;
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 /// Longest encoded block, in bytes.
 pub const MAX_BLOCK_BYTES: usize = 4 << 20;
-/// Most ops in one block.
+/// Maximum number of ops in a block.
 pub const MAX_BLOCK_OPS: usize = 16_384;
-/// Most parents that one block names.
+/// Maximum number of parents of a block.
 pub const MAX_BLOCK_PARENTS: usize = 64;
-/// Most dots that one op supersedes.
+/// Maximum number of dots that an op supersedes.
 pub const MAX_OP_SUPERSEDED: usize = 4_096;
-/// Most values of one writer that stand beside each other at one key: each costs all changes at that key.
+/// Maximum number of siblings per writer and key. Each sibling adds to the cost of every write to that key.
 pub const MAX_WRITER_SIBLINGS: usize = 64;
-/// Most request ids that one block answers.
+/// Maximum number of request ids in a block.
 pub const MAX_BLOCK_REQUESTS: usize = 4_096;
 /// Largest integer that a block may hold; larger ones are malformed.
 pub const MAX_UINT: u64 = i64::MAX as u64;
 /// Longest database name, in bytes.
 pub const MAX_DATABASE_NAME_BYTES: usize = 128;
 
-/// How far a stamp may run ahead of this node's clock because of what others wrote, in milliseconds.
+/// How far remote stamps may advance local stamps beyond the wall clock, in milliseconds.
 pub const MAX_CLOCK_DRIFT_MS: u64 = 60_000;
 
-/// Shortest time between two new nonces that blocks of others cause by naming this writer, in milliseconds.
+/// Minimum interval between nonce changes caused by remote blocks that reference this writer, in milliseconds.
 pub const MIN_NAMED_NONCE_GAP_MS: u64 = 60_000;
 
-/// Two answers to one request id are taken for one request, asked twice, if their stamps are no further apart, in milliseconds.
-/// Less than the time for which any node remembers a request.
+/// Two commits with the same request id count as one retried request if their stamps are at most this many milliseconds apart.
+/// Shorter than any node's retention of request outcomes.
 pub const REPEATED_WITHIN_MS: u64 = 3_600_000;
 
-/// Most blocks that wait for their dependencies, per replica.
+/// Maximum number of blocks waiting for dependencies, per replica.
 pub const MAX_PENDING_BLOCKS: usize = 4_096;
-/// Most bytes of blocks that wait for their dependencies, per replica.
+/// Maximum total size of blocks waiting for dependencies, per replica.
 pub const MAX_PENDING_BYTES: usize = 16 << 20;
 /// The part of the pending pool, in percent, that one sender may fill.
 pub const MAX_PENDING_SHARE_PERCENT: usize = 50;
 /// Up to this many heads are kept in one record; above it each has its own.
 pub const MAX_PACKED_HEADS: usize = 64;
 
-/// A chunk of a snapshot has about this many bytes, more only when it holds a single item that is larger.
+/// Target size of a snapshot chunk, exceeded only by a single larger item.
 pub const CHUNK_BYTES: usize = 256 << 10;
-/// Longest chunk of a snapshot, in bytes: the longest value with its key and wrapping.
+/// Maximum size of a snapshot chunk: the largest value with its key and envelope.
 pub const MAX_CHUNK_BYTES: usize = MAX_VALUE_BYTES + (4 << 10);
-/// Most items in one chunk of a snapshot.
+/// Maximum number of items in a snapshot chunk.
 pub const MAX_CHUNK_ITEMS: usize = 16_384;
-/// Most writers in a snapshot's version vector, and most heads, of which each writer has one at most: while a snapshot is joined
-/// they are in memory, with about 200 bytes each.
+/// Maximum number of writers, and so of heads, in a snapshot. Each takes about 200 bytes of memory during a join.
 pub const MAX_SNAPSHOT_REPLICAS: u64 = 1 << 18;
-/// Rows that one piece of a join walks over, at most. Whatever else a snapshot has counts as well, a chunk at a time.
+/// Maximum number of rows per join step. Other snapshot items also count, a chunk at a time.
 pub const MAX_JOIN_ROWS: usize = 2_048;
-/// Bytes of values that one piece of a join moves, about.
+/// Approximate bytes of values moved per join step.
 pub const MAX_JOIN_BYTES: usize = 1 << 20;
-/// Bytes of blocks that one piece of a join catches up with, about: more than a turn of the engine merges.
+/// Approximate bytes of blocks caught up per join step; more than one engine turn merges.
 pub const MAX_CATCH_UP_BYTES: usize = 16 << 20;
-/// Longer values are handed to the store apart from their rows while a snapshot is joined, so that a row of many siblings
-/// takes bounded memory. No store may keep longer ones in its rows.
+/// Maximum size of a value stored inline in a row, for every store. A snapshot join passes larger values separately, which bounds
+/// the memory of rows with many siblings.
 pub const MAX_ROW_VALUE_BYTES: usize = 512;
-/// Most contradictions between blocks that are listed for one database; beyond it nothing is added until some are forgotten.
+/// Maximum number of block conflicts listed per database. Further conflicts are not recorded until some are cleared.
 pub const MAX_CONFLICTS: usize = 256;

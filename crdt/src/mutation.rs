@@ -1,6 +1,6 @@
-//! Small faults, put in on purpose and switched on one at a time, to show that tests and checkers find them.
+//! Mutation testing: deliberate bugs, enabled one at a time to show that tests and checkers detect them.
 //!
-//! Without the cargo feature `mutations` nothing of this is in the program: [`active`] is a constant `false`.
+//! Without the cargo feature `mutations`, [`active`] is a constant `false` and the bugs are compiled out.
 
 macro_rules! mutations {
     ($(#[$attribute:meta])* $kind:ident: $($variant:ident $name:literal $about:literal)*) => {
@@ -12,7 +12,7 @@ macro_rules! mutations {
         }
 
         impl $kind {
-            /// All of them.
+            /// All variants.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
             /// Its name on the command line.
@@ -136,7 +136,7 @@ impl Defect {
     }
 }
 
-/// Whether this fault is in force.
+/// Whether the mutation is enabled.
 #[cfg(not(feature = "mutations"))]
 #[inline]
 #[must_use]
@@ -170,13 +170,13 @@ mod switch {
         }
     }
 
-    /// Whether this fault is in force.
+    /// Whether the mutation is enabled.
     #[must_use]
     pub fn active(mutation: Mutation) -> bool {
         ACTIVE.load(Ordering::Relaxed) == mutation as u8
     }
 
-    /// Puts one fault in force for the whole process, or none.
+    /// Enables one mutation for the whole process, or none.
     pub fn switch(mutation: Option<Mutation>) {
         ACTIVE.store(mutation.map_or(NONE, |mutation| mutation as u8), Ordering::SeqCst);
     }

@@ -1,4 +1,4 @@
-//! The pool of blocks that wait for others, bounded in count, bytes and each sender's share.
+//! The pending pool: blocks waiting for dependencies, bounded by count, size and share per sender.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,20 +9,20 @@ use crate::limits::{MAX_PENDING_BLOCKS, MAX_PENDING_BYTES, MAX_PENDING_SHARE_PER
 use crate::mutation::{Mutation, active};
 use crate::quarantine::{QuarantineReason, Quarantined};
 
-/// Who handed a block in: a number that the caller gives to each peer.
+/// The sender of a block, as a number that the caller assigns to each peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Source(pub u64);
 
 /// Bounds of the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PendingLimits {
-    /// Most blocks.
+    /// Maximum number of blocks.
     pub blocks: usize,
-    /// Most bytes.
+    /// Maximum total bytes.
     pub bytes: usize,
-    /// Most bytes of one sender.
+    /// Maximum bytes per sender.
     pub source_bytes: usize,
-    /// Most blocks of one sender.
+    /// Maximum number of blocks per sender.
     pub source_blocks: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Blocks that are here and not merged, or that cannot all be right: listed for whoever looks after a node, and forgettable.
+//! The quarantine: pending and conflicting blocks, which an operator can list and clear.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +12,9 @@ use crate::limits::MAX_CONFLICTS;
 pub struct Quarantined {
     /// Its address.
     pub hash: BlockHash,
-    /// Its name.
+    /// The block's dot.
     pub dot: Dot,
-    /// When it came first, by this node's clock.
+    /// When the block first arrived, by the local clock.
     pub since: WallTime,
     /// Why it is not merged.
     pub reason: QuarantineReason,
@@ -23,23 +23,24 @@ pub struct Quarantined {
 /// Why a block is not merged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QuarantineReason {
-    /// It builds on a block that has not come. It is merged as soon as that one is; if there is no such block, never.
+    /// A dependency is missing. The block is merged if and when the dependency arrives.
     Waits {
-        /// The block that is waited for.
+        /// The missing dependency.
         missing: Dot,
         /// Bytes that it takes in memory.
         bytes: usize,
     },
-    /// Another block of its name was merged before: one name stands for one block, and the first one stays.
+    /// A different block with the same dot was merged first and is kept.
     SecondOfItsName {
         /// The one that was merged.
         kept: BlockHash,
     },
-    /// A merged block names it as its parent, where another block of that name was merged. It may not even exist.
+    /// A merged block links to this hash as its parent, but a different block with that dot was merged. The linked block may not
+    /// exist.
     LinkDiffers {
         /// The one that was merged.
         kept: BlockHash,
-        /// The block that names it.
+        /// The block that contains the link.
         by: BlockHash,
     },
 }

@@ -1,4 +1,4 @@
-//! The replica state machine: one node's copy of one database, as far as it decides.
+//! The replica state machine: the I/O-free logic of one node's copy of a database.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,7 +21,7 @@ use crate::snapshot::Joined;
 use crate::step::{Step, Turn};
 use crate::store::{Meta, ReplicaState, RequestRecord, SnapshotWrite, View, VvEntry};
 
-/// What a decision takes from outside: time, the node's key, randomness.
+/// The replica's external dependencies: time, the node's key and randomness.
 pub struct Env<'a> {
     /// The time by this node's clock.
     pub now: WallTime,
@@ -37,9 +37,9 @@ impl std::fmt::Debug for Env<'_> {
     }
 }
 
-/// One node's copy of one database: merges blocks, makes blocks of local writes, keeps what waits.
+/// One node's copy of a database. It merges blocks, seals local writes into blocks and buffers pending blocks.
 ///
-/// Rows, blocks and log are read through a [`View`]; what changes is gathered in a [`Turn`].
+/// It reads rows, blocks and the log through a [`View`] and collects changes in a [`Turn`].
 #[derive(Debug)]
 pub struct Replica {
     database: DatabaseId,
@@ -71,7 +71,7 @@ struct Writer {
 }
 
 impl Replica {
-    /// A replica with the state that its store has, without a writer.
+    /// Restores a replica from stored state, without a writer id.
     #[must_use]
     pub fn resume(database: DatabaseId, state: ReplicaState, limits: PendingLimits) -> Self {
         Self {
@@ -97,8 +97,8 @@ impl Replica {
         Turn::new(self.heads.clone())
     }
 
-    /// Finishes a turn. Once its commit has succeeded this replica is what the store holds; if it fails, or is not
-    /// made, the replica must be dropped.
+    /// Finishes a turn. The replica matches the store once the step is committed; if the commit fails or is skipped, drop the
+    /// replica.
     pub fn finish(&mut self, turn: Turn) -> Step {
         self.meta.clock = self.clock.last();
         let step = Step::new(self.database, turn, &self.heads, self.meta);
@@ -106,7 +106,7 @@ impl Replica {
         step
     }
 
-    /// The one door: takes an input into the turn.
+    /// Processes one input as part of the turn.
     ///
     /// # Errors
     /// When the view cannot read; the replica and the turn must then be dropped.
@@ -135,8 +135,8 @@ impl Replica {
         self.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect()
     }
 
-    /// How many blocks were merged since the replica was resumed that are stamped more than two minutes ahead of this node's
-    /// clock, and who wrote the last one.
+    /// The number of blocks merged since the replica was resumed that were stamped over two minutes ahead of the local clock, and
+    /// the writer of the latest.
     #[must_use]
     pub fn ahead(&self) -> (u64, Option<ReplicaId>) {
         self.ahead
@@ -154,7 +154,7 @@ impl Replica {
         &self.heads
     }
 
-    /// For each replica the seq up to which blocks are not kept any more.
+    /// For each replica, the seq up to which blocks have been discarded. The log has all later blocks.
     #[must_use]
     pub fn floors(&self) -> &VersionVector {
         &self.floors
@@ -177,7 +177,7 @@ impl Replica {
         self.pending.wanted()
     }
 
-    /// Blocks that wait for others, and those that contradict what is merged. In memory only: what is still about comes again.
+    /// The pending and conflicting blocks. The list is not persisted; blocks that peers still have arrive again.
     pub fn quarantine(&self) -> impl Iterator<Item = Quarantined> + '_ {
         self.conflicts.iter().cloned().chain(self.pending.iter())
     }
@@ -188,20 +188,19 @@ impl Replica {
         self.conflicts.len()
     }
 
-    /// Forgets one block of the quarantine, or all of it, and tells how many that were. No merged block is touched.
+    /// Removes one or all blocks from the quarantine and returns the number removed. Merged blocks are unaffected.
     pub fn forget_quarantined(&mut self, which: Option<BlockHash>) -> usize {
         self.conflicts.forget(which) + self.pending.forget(which)
     }
 
-    /// Whom it writes as, with the seq of the last block.
+    /// The current author and the seq of its last block.
     #[must_use]
     pub fn writer(&self) -> Option<(Author, u64)> {
         self.writer.map(|writer| (writer.author, self.seq(&writer.replica)))
     }
 
-    /// Goes on as the writer that it was before the database was closed. Only for the same store, open all along: if that was
-    /// opened anew, what it had taken may be lost, and other blocks would get the same names. Does nothing if the last block
-    /// is not the one that it was.
+    /// Resumes the writer used before the database was closed. The store must have stayed open throughout: a reopened store may
+    /// have lost commits, whose dots would be reused. Does nothing if the writer's last seq differs.
     pub fn go_on(&mut self, (author, seq): (Author, u64)) {
         let replica = author.replica(&self.database);
         if seq > 0 && self.seq(&replica) == seq {
@@ -537,7 +536,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Merges what waited for blocks that a snapshot has brought.
+    /// Merges the pending blocks whose dependencies arrived in a snapshot.
     ///
     /// # Errors
     /// When the view cannot read; the replica and the turn must then be dropped.
@@ -548,7 +547,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Steps of a snapshot that change nothing of the replica as it is now.
+    /// Adds snapshot writes that leave the replica's visible state unchanged.
     pub fn stage(&mut self, writes: Vec<SnapshotWrite>, requests: Vec<(RequestId, RequestRecord)>) -> Step {
         let mut turn = self.begin();
         if active(Mutation::SnapshotUnstaged) {
@@ -566,8 +565,8 @@ impl Replica {
         self.finish(turn)
     }
 
-    /// Takes over what a join has come to, in one step: version vector, heads, floors, digest, clock, and the rows that
-    /// were built. The writes are those of the join's last piece. What is to replace the replica does so.
+    /// Atomically adopts a join's version vector, heads, floors, digest, clock and rows, together with the writes of its last
+    /// step. A replacing snapshot discards the previous state.
     pub fn switch(&mut self, joined: Joined, mut writes: Vec<SnapshotWrite>) -> Step {
         if joined.replaces {
             return self.replace(joined, writes);

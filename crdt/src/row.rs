@@ -1,4 +1,4 @@
-//! Rows: what is alive at one key.
+//! Rows: the siblings at one key.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::mutation::{Mutation, active};
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Check(pub u128);
 
-/// A put that nothing merged has superseded.
+/// A put that no merged op has superseded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Sibling {
     /// The block that put it.
@@ -65,7 +65,7 @@ impl std::fmt::Debug for Sibling {
     }
 }
 
-/// What is alive at one key: siblings in descending order of rank, the winner first; empty when the key is absent.
+/// The siblings at one key in descending rank, winner first; empty if the key is absent.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Row(Vec<Sibling>);
 
@@ -89,7 +89,7 @@ impl Row {
         self.0
     }
 
-    /// Whether nothing is alive.
+    /// Whether the row has no siblings.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -106,7 +106,7 @@ impl Row {
         self.0.iter().filter(move |sibling| !sibling.is_expired(now))
     }
 
-    /// The dots alive here.
+    /// The siblings' dots.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.0.iter().map(|sibling| sibling.dot)
     }
@@ -158,7 +158,7 @@ impl Digest {
         self.0 = self.0.wrapping_add(check.0);
     }
 
-    /// Takes a sibling away.
+    /// Removes a sibling.
     pub fn remove(&mut self, check: Check) {
         self.0 = self.0.wrapping_sub(check.0);
     }

@@ -4,7 +4,7 @@ use ed25519_zebra::{Signature, SigningKey, VerificationKeyBytes, batch};
 
 pub use rand_core::CryptoRng;
 
-/// What signs this node's blocks.
+/// Signs this node's blocks.
 pub trait Signer {
     /// The ed25519 public key.
     fn public_key(&self) -> [u8; 32];
@@ -12,7 +12,7 @@ pub trait Signer {
     fn sign(&self, message: &[u8]) -> [u8; 64];
 }
 
-/// A message with the signature that it claims to have.
+/// A message with an unverified signature.
 #[derive(Debug, Clone)]
 pub struct Signed {
     /// The claimed author's public key.
@@ -23,9 +23,9 @@ pub struct Signed {
     pub message: Vec<u8>,
 }
 
-/// What verifies others' blocks.
+/// Verifies the signatures of received blocks.
 pub trait Verifier {
-    /// One verdict for each member, the same as if it stood alone.
+    /// Returns one result per message, the same as verifying it individually.
     fn verify(&mut self, batch: &[Signed]) -> Vec<bool>;
 }
 

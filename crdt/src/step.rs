@@ -1,4 +1,4 @@
-//! A turn gathers what one database's inputs change; a step is a finished turn, whose effects come out of its commit only.
+//! Turns and steps. A turn collects one database's changes; a step is a finished turn, whose effects only its commit releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,10 +15,9 @@ use crate::store::{
     Dropped, Durability, LogEntry, Meta, RequestRecord, RowWrite, SnapshotWrite, Store, Truncation, View, VvEntry, WriteSet,
 };
 
-/// The changes of one database while a turn is under way. Later inputs of the turn read what earlier ones wrote.
+/// One database's uncommitted changes. Later inputs in a turn see the writes of earlier ones.
 ///
-/// When a read fails in the middle, the replica and its turn are of no use any more: both must be dropped and the
-/// replica resumed from the store, in which nothing has changed.
+/// If a read fails, drop the turn and the replica, and resume the replica from the unchanged store.
 #[derive(Debug)]
 pub struct Turn {
     pub(crate) rows: BTreeMap<Key, TurnRow>,
@@ -69,8 +68,8 @@ impl Turn {
         }
     }
 
-    /// The same turn, whose commit will tell which winners have changed as reads see them at this time. To be called
-    /// before any input; without it watching costs nothing.
+    /// Makes the commit report the keys whose winner changed, as visible at `now`. Call it before any input. Unwatched turns skip
+    /// this work.
     #[must_use]
     pub fn watched(mut self, now: WallTime) -> Self {
         self.watched = Some(now);
@@ -100,7 +99,7 @@ impl Turn {
         self.effects.push(effect);
     }
 
-    /// Adds a part of a snapshot that is being received. It changes nothing of the replica.
+    /// Stages part of an incoming snapshot without changing the replica.
     pub fn stage(&mut self, write: SnapshotWrite) {
         debug_assert!(
             matches!(write, SnapshotWrite::Discard | SnapshotWrite::Begin { .. } | SnapshotWrite::Chunk { .. }),
@@ -144,7 +143,7 @@ impl TurnRow {
     }
 }
 
-/// A finished turn of one database. Its effects can be had only by committing it.
+/// A finished turn of one database. Only committing it releases its effects.
 #[must_use = "what a step wrote is lost unless it is committed"]
 #[derive(Debug)]
 pub struct Step {
@@ -202,14 +201,13 @@ impl Step {
         self.writes.database
     }
 
-    /// Commits the steps of several databases as one atomic batch and hands out their effects.
+    /// Commits the steps of several databases as one atomic batch and returns their effects.
     ///
     /// # Errors
-    /// When the store failed. No effect comes out; every replica of the store must be resumed from what is on disk.
+    /// If the store fails. No effects are released, and every replica of the store must be resumed from disk.
     ///
     /// # Durability
-    /// As asked; steps that wrote nothing let their effects out without a commit, unless `Sync` is asked, which then
-    /// covers everything committed before.
+    /// As requested. Steps without writes skip the commit, except under `Sync`, which also covers all earlier commits.
     pub fn commit_all<S: Store>(steps: Vec<Self>, store: &mut S, durability: Durability) -> Result<Vec<Committed>, S::Error> {
         let mut writes = Vec::with_capacity(steps.len());
         let mut committed = Vec::with_capacity(steps.len());
@@ -237,26 +235,26 @@ impl Step {
     }
 }
 
-/// What a committed step lets out.
+/// The result of a committed step.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Committed {
     /// The database.
     pub database: DatabaseId,
-    /// Its figures after the commit.
+    /// The database's metadata after the commit.
     pub meta: Meta,
-    /// The version vector entries that rose.
+    /// The version vector entries that advanced.
     pub vv: Vec<(ReplicaId, u64)>,
-    /// The floors of history that rose.
+    /// The history floors that advanced.
     pub floors: Vec<(ReplicaId, u64)>,
-    /// Rows were replaced as a whole, by a snapshot: whoever watches them must look at all of them again.
+    /// A snapshot replaced all rows, so watchers must list again.
     pub switched: bool,
-    /// What is to be done now, in order.
+    /// The effects to perform, in order.
     pub effects: Vec<Effect>,
-    /// What watchers are to look at; `None` unless the turn was watched and merged something.
+    /// The changes for watchers; `None` unless the turn was watched and merged a block.
     pub changes: Option<Changes>,
 }
 
-/// What a step of a watched database means to its watchers.
+/// The changes that one step makes visible to watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
     /// The log's revision before the step.

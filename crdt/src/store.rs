@@ -1,4 +1,4 @@
-//! What the merge needs of a store, and what it hands to it.
+//! The storage interface: the reads that merging needs and the write sets that it produces.
 
 use bytes::Bytes;
 
@@ -22,7 +22,7 @@ pub enum Order {
 /// Which part of a row a scan reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Projection {
-    /// Everything that the row record holds; large values stay where they are.
+    /// The whole row record, without separately stored large values.
     Rows,
     /// No values: the siblings' `value` is `None`.
     Keys,
@@ -44,21 +44,20 @@ pub struct StoredBlock {
 pub struct LogEntry {
     /// The revision.
     pub revision: u64,
-    /// The block's name.
+    /// The block's dot.
     pub dot: Dot,
     /// The length of its bytes.
     pub bytes: u32,
 }
 
 impl LogEntry {
-    /// Of the switch to a snapshot's rows: no block made what changed there.
+    /// The entry for a snapshot switch, which has no block.
     #[must_use]
     pub fn switch(revision: u64) -> Self {
         Self { revision, dot: Dot { replica: ReplicaId([0; 16]), seq: 0 }, bytes: 0 }
     }
 
-    /// Whether a block was merged at the revision. If not, rows were replaced as a whole, and whoever follows the log must
-    /// look at all of them again.
+    /// Whether the entry records a merged block. Otherwise a snapshot replaced all rows, and log readers must list again.
     #[must_use]
     pub fn names_block(&self) -> bool {
         self.dot.seq > 0
@@ -69,10 +68,10 @@ impl LogEntry {
 ///
 /// An error is never turned into "absent" or "end".
 pub trait View {
-    /// What a read may fail with.
+    /// The error type of reads.
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// The row at a key; an empty one when nothing is alive there.
+    /// The row at a key; empty if the key is absent.
     ///
     /// # Errors
     /// When the store cannot read.
@@ -92,8 +91,7 @@ pub trait View {
         projection: Projection,
     ) -> impl Iterator<Item = Result<(Key, Row), Self::Error>>;
 
-    /// Where something has expired by this time or before: expiry and key of each such sibling, ascending, each pair once.
-    /// Ends after the first error.
+    /// The distinct (expiry, key) pairs of siblings that expire at or before `until`, ascending. Ends after the first error.
     fn expired(&self, until: WallTime) -> impl Iterator<Item = Result<(Expiry, Key), Self::Error>>;
 
     /// The address of a block that is still kept.
@@ -108,8 +106,8 @@ pub trait View {
     /// When the store cannot read.
     fn block(&self, dot: &Dot) -> Result<Option<StoredBlock>, Self::Error>;
 
-    /// The entries of the change log from a revision on, ascending. Ends after the first error. What was truncated, up to
-    /// [`Meta::log_floor`], is not there any more.
+    /// The log entries from a revision on, ascending, excluding those discarded up to [`Meta::log_floor`]. Ends after the first
+    /// error.
     fn log(&self, from: u64) -> impl Iterator<Item = Result<LogEntry, Self::Error>>;
 
     /// The replica's state as of the last commit.
@@ -118,13 +116,13 @@ pub trait View {
     /// When the store cannot read.
     fn state(&self) -> Result<ReplicaState, Self::Error>;
 
-    /// The dot and the ops that answered a request, as long as the store keeps that.
+    /// A request's outcome, if the store still retains it.
     ///
     /// # Errors
     /// When the store cannot read.
     fn request(&self, request: &RequestId) -> Result<Option<RequestRecord>, Self::Error>;
 
-    /// The answered requests after one, ascending, one at a time. Ends after the first error.
+    /// The request outcomes after an id, ascending. Ends after the first error.
     fn requests(&self, after: Option<RequestId>) -> impl Iterator<Item = Result<(RequestId, RequestRecord), Self::Error>>;
 
     /// The snapshot that is being received, or received and not switched to.
@@ -133,13 +131,13 @@ pub trait View {
     /// When the store cannot read.
     fn staged(&self) -> Result<Option<Staged>, Self::Error>;
 
-    /// A chunk of the staged snapshot: the place after it, empty for the last one, and its bytes.
+    /// A staged chunk: the cursor after it (empty for the last chunk) and its bytes.
     ///
     /// # Errors
     /// When the store cannot read.
     fn staged_chunk(&self, index: u64) -> Result<Option<(Bytes, Bytes)>, Self::Error>;
 
-    /// A row of those that were built and sealed to become the rows; values that the store keeps apart stay where they are.
+    /// A row from the sealed output of a join, without separately stored values.
     ///
     /// # Errors
     /// When the store cannot read.
@@ -152,15 +150,15 @@ pub trait View {
 /// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestRecord {
-    /// The block that answered it.
+    /// The block that applied the request.
     pub dot: Dot,
-    /// Which ops of the block are its own.
+    /// The indexes of the request's ops in the block, ascending.
     pub ops: Vec<u32>,
     /// That block's stamp.
     pub stamp: Stamp,
 }
 
-/// How far a version vector's entry has come, and who writes under it.
+/// A version vector entry and its author.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VvEntry {
     /// The highest merged seq.
@@ -169,31 +167,31 @@ pub struct VvEntry {
     pub author: Author,
 }
 
-/// What a replica keeps besides rows, blocks and log: small, and in memory while the database is open.
+/// A replica's state other than rows, blocks and the log. It is small and stays in memory while the database is open.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplicaState {
     /// The version vector with its authors.
     pub vv: std::collections::BTreeMap<ReplicaId, VvEntry>,
     /// Blocks that no other merged block has as a parent.
     pub heads: Heads,
-    /// For each replica the seq up to which blocks are not kept any more. The log has all above.
+    /// For each replica, the seq up to which blocks have been discarded. The log has all later blocks.
     pub floors: VersionVector,
     /// Clock, digest and counters.
     pub meta: Meta,
 }
 
-/// The small figures that change with every commit, kept in one record.
+/// The metadata that changes with every commit, stored in one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Meta {
-    /// The last stamp given or seen.
+    /// The latest stamp issued or observed.
     pub clock: Stamp,
     /// The sum of all checks.
     pub digest: Digest,
     /// The revision of the last log entry; 0 when there is none.
     pub revision: u64,
-    /// The number of keys at which something is alive, expired siblings included.
+    /// The number of keys with at least one sibling, including expired ones.
     pub keys: u64,
-    /// The revision up to which the log and its blocks are not kept any more.
+    /// The revision up to which the log and its blocks have been discarded.
     pub log_floor: u64,
     /// Bytes of the blocks that are kept.
     pub history_bytes: u64,
@@ -209,11 +207,11 @@ pub struct RowWrite {
     /// The whole new row; delete the record when it is empty. A sibling without a value is one whose value the store
     /// already keeps apart.
     pub row: Row,
-    /// What was in the store before and is not any more.
+    /// The stored siblings that this write removes.
     pub dropped: Vec<Dropped>,
 }
 
-/// A sibling that a store is to let go.
+/// A sibling to remove from the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dropped {
     /// Its dot.
@@ -225,66 +223,66 @@ pub struct Dropped {
 }
 
 impl Dropped {
-    /// What there is to know of a sibling once it is gone.
+    /// Describes the removal of a sibling.
     #[must_use]
     pub fn of(sibling: &Sibling) -> Self {
         Self { dot: sibling.dot, len: sibling.len, expiry: sibling.expiry }
     }
 }
 
-/// The oldest part of the history, to be dropped. No row changes by it.
+/// A prefix of the history to discard. Rows are unaffected.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Truncation {
     /// Log entries to drop with their blocks: the first ones of the log, ascending, without a gap.
     pub entries: Vec<LogEntry>,
-    /// The floors that rise by it. In one batch with the entries, so that no reader sees a block missing above a floor.
+    /// The floors that advance. They are written in the same batch, so readers never find a block missing above a floor.
     pub floors: Vec<(ReplicaId, u64)>,
 }
 
 /// How far a snapshot has been received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Staged {
-    /// Its head.
+    /// The snapshot header.
     pub head: Bytes,
-    /// How many chunks are there, from the first without a gap.
+    /// The number of consecutive chunks staged.
     pub chunks: u64,
-    /// The place after them; empty when the last one is there. `None` before the first.
+    /// The cursor after the staged chunks; `None` before the first chunk and empty after the last.
     pub next: Option<Bytes>,
 }
 
 impl Staged {
-    /// Whether all of it is there.
+    /// Whether all chunks are staged.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.next.as_ref().is_some_and(Bytes::is_empty)
     }
 }
 
-/// One step from a received snapshot to a replica that has joined it. Those of one write set are done in order.
+/// A storage operation that stages or joins a snapshot. Operations in a write set are applied in order.
 ///
-/// Staging is as durable as anything else. What is built need not survive a crash, nor be part of the atomic batch: nobody
-/// reads it before [`SnapshotWrite::Switch`], which is part of it, and after a restart it is built anew.
+/// Staging is as durable as any other write. Built rows need not be durable or part of the atomic batch: they are invisible until
+/// [`SnapshotWrite::Switch`], which is part of it, and are rebuilt after a restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotWrite {
-    /// Forgets what is staged and built.
+    /// Discards the staged chunks and built rows.
     Discard,
-    /// A snapshot comes: forgets what was staged and built before.
+    /// Starts staging a snapshot, discarding earlier chunks and built rows.
     Begin {
-        /// Its head.
+        /// The snapshot header.
         head: Bytes,
     },
     /// The next chunk.
     Chunk {
         /// Its number, from 0.
         index: u64,
-        /// The place after it; empty for the last one.
+        /// The cursor after the chunk; empty for the last one.
         next: Bytes,
         /// The chunk.
         bytes: Bytes,
     },
-    /// Rows come to be built beside those in use; what was built before is forgotten.
+    /// Starts building rows beside the live rows, discarding any built earlier.
     Build,
-    /// The value of a sibling of a row to be built that is handed in apart from it.
+    /// Supplies a separately stored value for a built row.
     Value {
         /// The row's key.
         key: Key,
@@ -293,7 +291,7 @@ pub enum SnapshotWrite {
         /// The value.
         value: Bytes,
     },
-    /// The value of a sibling that the store keeps apart from a row in use belongs to the built row as well.
+    /// Copies a separately stored value from a live row to the built row.
     Copy {
         /// The row's key.
         key: Key,
@@ -306,21 +304,21 @@ pub enum SnapshotWrite {
     Seal,
     /// Changes of built rows.
     Patch(Vec<RowWrite>),
-    /// As `Switch`; and everything else that is kept of the replica is gone too, but for outcomes of requests: blocks, log,
-    /// version vector, floors and heads. What the write set has of these is written after it.
+    /// As `Switch`, but also deletes the blocks, log, version vector, floors and heads before the rest of the write set is
+    /// applied. Request outcomes are kept.
     Replace {
         /// The revision of the one log entry.
         revision: u64,
     },
-    /// The built rows become the rows in use; the old ones, and what is staged, are gone. The log notes it by an entry that
-    /// names no block ([`LogEntry::names_block`]).
+    /// Makes the built rows live, and deletes the old rows and staged chunks. The log gets an entry without a block
+    /// ([`LogEntry::names_block`]).
     Switch {
         /// That entry's revision.
         revision: u64,
     },
 }
 
-/// Everything that one turn changes in one database. A store writes it whole or not at all.
+/// One turn's changes to one database, which a store writes atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteSet {
     /// The database.
@@ -329,19 +327,19 @@ pub struct WriteSet {
     pub rows: Vec<RowWrite>,
     /// Merged blocks with their log revisions, ascending.
     pub blocks: Vec<(u64, Block)>,
-    /// Version vector entries that rose.
+    /// The version vector entries that advanced.
     pub vv: Vec<(ReplicaId, VvEntry)>,
     /// What changed among the heads.
     pub heads: HeadsChange,
     /// Clock, digest and counters after the turn.
     pub meta: Meta,
-    /// Requests whose records go, with the stamps of these.
+    /// The request outcomes to delete, with their stamps.
     pub forgotten: Vec<(RequestId, Stamp)>,
-    /// Answered requests; one that is forgotten too takes the place of the record that goes.
+    /// The request outcomes to store. One that is also in `forgotten` replaces the deleted record.
     pub requests: Vec<(RequestId, RequestRecord)>,
     /// History to drop.
     pub truncation: Truncation,
-    /// Steps of a snapshot, done before everything else of the set.
+    /// Snapshot operations, applied before the rest of the set.
     pub snapshot: Vec<SnapshotWrite>,
 }
 
@@ -357,18 +355,18 @@ impl WriteSet {
     }
 }
 
-/// Whether a commit must have reached the disk before it counts.
+/// Whether a commit waits for the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Durability {
-    /// In the operating system's hands: survives the process, not a power failure.
+    /// Written to the operating system: survives a process crash, but not a power failure.
     Buffered,
-    /// On the disk.
+    /// Synced to disk.
     Sync,
 }
 
 /// A store of databases.
 pub trait Store {
-    /// What a write or read may fail with.
+    /// The error type of reads and writes.
     type Error: std::error::Error + Send + Sync + 'static;
     /// Reads of one snapshot.
     type View<'a>: View<Error = Self::Error>
@@ -384,14 +382,14 @@ pub trait Store {
     /// Writes the sets of several databases as one atomic batch.
     ///
     /// # Errors
-    /// When the batch, or the sync, failed. What is on disk is then unknown: the store must be opened anew.
+    /// If the write or sync fails. The state on disk is then unknown, and the store must be reopened.
     ///
     /// # Durability
-    /// As asked. A `Sync` commit covers all earlier ones.
+    /// As requested. A `Sync` commit covers all earlier commits.
     fn commit(&mut self, writes: &[WriteSet], durability: Durability) -> Result<(), Self::Error>;
 
-    /// Whether the store goes on after a commit that has just failed: because something that it needs could not be
-    /// read or made, nothing of it was written, and what [`Store::view`] reads is what there is. Not so unless the store can tell.
+    /// Whether the store is still usable after a failed commit: it failed while preparing the batch, wrote nothing, and
+    /// [`Store::view`] is accurate. Defaults to `false`.
     fn goes_on(&self) -> bool {
         false
     }

@@ -1,7 +1,7 @@
-//! The wait between the local commit and the confirmation, until k holders have the write on disk.
+//! The write barrier: the wait between a local commit and its confirmation, until k holders have the write on disk.
 //!
-//! Acknowledgements are version vectors and so cumulative: writes are pipelined, and one acknowledgement releases all that it
-//! covers. A holder that hangs beside one that does not delays nobody.
+//! Acknowledgements are version vectors, so writes are pipelined and one acknowledgement releases every write that it covers. Any
+//! k holders suffice; a slow additional holder adds no latency.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -15,14 +15,16 @@ use thiserror::Error;
 use crate::limits::{MAX_HOLDERS, MAX_WAITING_WRITES};
 use crate::{Epoch, Moment};
 
-/// When a write counts as done.
+/// The acknowledgements that a write waits for.
+///
+/// A database's default durability sets its write quorum W. Reads may miss a write that fewer than W holders acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Durability {
-    /// Once so many holders have it on disk; else it is reported as unconfirmed.
+    /// Wait until this many holders have the write on disk; report it as unconfirmed at the deadline.
     Require(u8),
-    /// Once so many holders have it on disk, or at the deadline if it is on disk here.
+    /// Wait until this many holders have the write on disk; at the deadline, succeed if the serving holder has it on disk.
     Prefer(u8),
-    /// Once it is on disk here.
+    /// Wait only for the serving holder's disk.
     Local,
 }
 
@@ -63,28 +65,28 @@ pub enum UnconfirmedReason {
     /// Too few holders had it on disk at the deadline.
     #[error("too few holders had it on disk at the deadline")]
     Deadline,
-    /// The database was dropped meanwhile.
+    /// The database was dropped while the write was waiting.
     #[error("the database was dropped meanwhile")]
     Dropped,
-    /// The holders do not agree on who decides conditional writes.
+    /// The holders disagree on the decider for conditional writes.
     #[error("the holders do not agree on who decides conditional writes")]
     Views,
 }
 
-/// What a write has come to.
+/// The result of waiting at the barrier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
-    /// The write; `None` if there was nothing to write.
+    /// The write's dot; `None` if the write was a no-op.
     pub dot: Option<Dot>,
-    /// The holders that have it on disk, or what made it needless, as far as is known here.
+    /// The holders known to have the write on disk or, for a no-op, the state that it observed.
     pub holders: Vec<PeerId>,
-    /// `None` if it is confirmed, or its durability does not ask for that.
+    /// `None` if the write is confirmed or its durability needs no confirmation.
     pub unconfirmed: Option<UnconfirmedReason>,
-    /// It came to its deadline, and its durability is content with what there was.
+    /// The deadline passed with fewer acknowledgements than requested, which the durability allows.
     pub short: bool,
 }
 
-/// A write that is refused before it is made.
+/// Why a write was refused before its commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum Refused {
@@ -93,30 +95,30 @@ pub enum Refused {
     NotEnoughHolders {
         /// Ready holders, this one included.
         ready: usize,
-        /// What was asked for.
+        /// The number of acknowledgements requested.
         needed: u8,
     },
-    /// More than the database has holders.
+    /// The write requires more acknowledgements than the database has holders.
     #[error("the write asks for {needed} holders, the database has {holders}; nothing was written")]
     MoreThanHolders {
-        /// What was asked for.
+        /// The number of acknowledgements requested.
         needed: u8,
-        /// What the database has.
+        /// The database's holder count N.
         holders: u8,
     },
-    /// Too many writes wait already.
+    /// Too many writes are awaiting confirmation.
     #[error("{MAX_WAITING_WRITES} writes wait for their confirmation; nothing was written")]
     TooManyWaiting,
 }
 
-/// The agreement that a conditional write needs besides.
+/// The holders' agreement on the decider, which a conditional write needs in addition to acknowledgements.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Agreement {
-    /// The question's number.
+    /// The id of the agreement request.
     pub attempt: u64,
     /// The view under which it was decided.
     pub epoch: Epoch,
-    /// Who decided.
+    /// The holder that evaluated the condition.
     pub decider: PeerId,
     /// Who has answered, and whether it saw it the same way. The first answer of each counts: the next decider catches up with
     /// whoever agreed, and whoever saw it otherwise may have confirmed what another decided.
@@ -124,7 +126,7 @@ pub struct Agreement {
 }
 
 impl Agreement {
-    /// Nobody has agreed yet.
+    /// Creates an agreement with no votes.
     #[must_use]
     pub fn new(attempt: u64, epoch: Epoch, decider: PeerId) -> Self {
         Self { attempt, epoch, decider, answers: BTreeMap::new() }
@@ -170,7 +172,7 @@ struct Acks {
     waits: BTreeMap<Place, Wait>,
 }
 
-/// All writes of one node that wait.
+/// One node's writes that are awaiting confirmation.
 #[derive(Debug)]
 pub struct Barrier {
     me: PeerId,
@@ -178,10 +180,10 @@ pub struct Barrier {
     deadlines: BTreeSet<(Moment, DatabaseId, Place)>,
 }
 
-/// Whether a write may be made at all.
+/// Checks whether a write may be committed.
 ///
 /// # Errors
-/// When it could not be confirmed.
+/// If the write could not be confirmed.
 pub fn admit(durability: Durability, holders: u8, ready: usize, joining: usize, waiting: usize) -> Result<(), Refused> {
     let needed = durability.needed();
     if needed > holders {
@@ -197,13 +199,13 @@ pub fn admit(durability: Durability, holders: u8, ready: usize, joining: usize, 
 }
 
 impl Barrier {
-    /// Nothing waits.
+    /// Creates an empty barrier.
     #[must_use]
     pub fn new(me: PeerId) -> Self {
         Self { me, databases: BTreeMap::new(), deadlines: BTreeSet::new() }
     }
 
-    /// A member, or this node itself, has this on disk.
+    /// Records the version vector that a member, possibly this node, has on disk.
     pub fn ack(&mut self, database: DatabaseId, from: PeerId, durable: &VersionVector) {
         let known = self.databases.entry(database).or_default().durable.entry(from).or_default();
         for (replica, seq) in durable.iter() {
@@ -211,7 +213,7 @@ impl Barrier {
         }
     }
 
-    /// A member's store is another one: what it acknowledged is void.
+    /// Discards a member's acknowledgements because its store changed.
     pub fn forget(&mut self, database: &DatabaseId, peer: &PeerId) {
         if let Some(acks) = self.databases.get_mut(database) {
             acks.durable.remove(peer);
@@ -230,7 +232,7 @@ impl Barrier {
         self.databases.get(database).map_or(0, |acks| acks.waits.len())
     }
 
-    /// A write was committed here and waits; `token` is the caller's.
+    /// Registers a locally committed write under the caller's `token`.
     pub fn wait(
         &mut self,
         database: DatabaseId,
@@ -244,8 +246,8 @@ impl Barrier {
         self.insert(database, (dot.replica, dot.seq, token), wait);
     }
 
-    /// There was nothing to write, as this node sees it, with all of this merged. That made it so, and is to be on disk as the write
-    /// would be: a delete that nobody confirmed is not confirmed by the next one, which finds nothing.
+    /// Registers a no-op write, which waits until the state that it observed is durable. Otherwise, repeating an unconfirmed
+    /// delete would find no key and be confirmed at once.
     pub fn wait_for_all(
         &mut self,
         database: DatabaseId,
@@ -267,7 +269,7 @@ impl Barrier {
         self.databases.entry(database).or_default().waits.insert(place, wait);
     }
 
-    /// A holder covers a conditional write, and says how it sees the fleet.
+    /// Records that a holder has a conditional write, together with that holder's view of the fleet.
     pub fn agreed(&mut self, database: &DatabaseId, from: PeerId, attempt: u64, epoch: Epoch, decider: Option<PeerId>) {
         let waits = self.databases.get_mut(database).into_iter().flat_map(|acks| acks.waits.values_mut());
         for agreement in waits.filter_map(|wait| wait.agreement.as_mut()).filter(|agreement| agreement.attempt == attempt) {
@@ -276,8 +278,8 @@ impl Barrier {
         }
     }
 
-    /// Releases what the acknowledgements cover. `holders` are the ready holders as this node sees the registry, itself among
-    /// them only while it is one; some may not be `live`, and yet answer before it is too late.
+    /// Releases the writes that have enough acknowledgements. `holders` are the ready holders in the local registry, including
+    /// this node only while it is ready. A holder that is not `live` may still respond before the deadline.
     pub fn settle(&mut self, database: &DatabaseId, holders: &BTreeSet<PeerId>, live: &BTreeSet<PeerId>) -> Vec<(u64, Outcome)> {
         let Some(acks) = self.databases.get_mut(database) else { return Vec::new() };
         let (me, nothing) = (self.me, VersionVector::default());
@@ -326,7 +328,7 @@ impl Barrier {
         released.into_iter().map(|(place, outcome)| (place.2, outcome)).collect()
     }
 
-    /// Ends the waits whose deadline has come.
+    /// Ends the waits whose deadline has passed.
     pub fn expire(&mut self, now: Moment, holders: impl Fn(&DatabaseId) -> BTreeSet<PeerId>) -> Vec<(DatabaseId, u64, Outcome)> {
         let mut expired = Vec::new();
         while let Some((_, database, place)) = self.deadlines.first().copied().filter(|(at, _, _)| *at <= now) {
@@ -348,7 +350,7 @@ impl Barrier {
         expired
     }
 
-    /// The database was dropped: nothing of it is confirmed any more.
+    /// Ends all waits on a dropped database as unconfirmed.
     pub fn dropped(&mut self, database: &DatabaseId) -> Vec<(u64, Outcome)> {
         let Some(acks) = self.databases.remove(database) else { return Vec::new() };
         let end = |(place, wait): (Place, Wait)| {
@@ -359,7 +361,7 @@ impl Barrier {
         acks.waits.into_iter().map(end).collect()
     }
 
-    /// When the next deadline comes.
+    /// The earliest deadline.
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
         self.deadlines.first().map(|(at, _, _)| *at)
@@ -375,13 +377,13 @@ impl Barrier {
     }
 }
 
-/// The time left until a deadline, in whole milliseconds, for a call that is passed on.
+/// The time until a deadline in whole milliseconds, for a forwarded call.
 #[must_use]
 pub fn left(deadline: Moment, now: Moment) -> u64 {
     u64::try_from(deadline.saturating_sub(now).as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The deadline of a call that arrives with so much time left.
+/// The local deadline of a call that arrives with `left_ms` remaining.
 #[must_use]
 pub fn deadline(left_ms: u64, now: Moment) -> Moment {
     now + Duration::from_millis(left_ms).min(crate::limits::MAX_DEADLINE)

@@ -1,14 +1,14 @@
-//! One database at one node, from the first claim to the last byte: when it is ready, and when it may let go.
+//! The claim state machine: how one node joins, holds and hands off one database.
 //!
-//! **What must hold.** A confirmed write is on the disks of k holders that were ready. So among the members that were ever ready
-//! and whose claims stand, at least k have it or have lost it. Whoever catches up from `ever ready − k + 1` of them, counting
-//! only those that still have the store on which they were ready, meets at least one that has it. A claim goes only when K
-//! others have all of it.
+//! **Invariant.** A write confirmed by the write quorum W was on the disks of W ready holders. The read quorum is
+//! `R = ever-ready claims − least + 1`, where [`least`](crate::registry::Live::least) is the lowest W that confirmed writes may
+//! still depend on. The quorums intersect, so a node that catches up with R claimants has every such write. A claimant counts
+//! towards R only while it has the store on which it was ready. A holder hands off only when N others have all its data.
 //!
-//! **Becoming ready.** The claim must be durable with more than half of the members *before* the registry is compared with at
-//! least half of them, and that *before* the other holders are asked what they have. Of two that join at once, one then sees
-//! the other. Becoming ready for the first time is again made durable with more than half before it counts: whoever
-//! compares the registry later knows of it.
+//! **Becoming ready.** A joiner stores its claim on a majority of the members, *then* syncs the registry with at least half of
+//! them, and *then* requests the holders' version vectors. Of two concurrent joiners, at least one therefore sees the other. Its
+//! first ready claim counts only once a majority has stored it, and every holder has seen it or the holders' registry leases have
+//! expired.
 
 mod burial;
 mod joining;
@@ -32,16 +32,16 @@ pub use joining::is_enough;
 pub(crate) use joining::read_quorum;
 use leaving::Leaving;
 
-/// Times of the protocol.
+/// Timeouts of the claim protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClaimOptions {
-    /// How long an undesired holder goes on serving, unused.
+    /// How long a holder that placement no longer selects keeps serving, idle, before it hands off.
     pub quiet_time: Duration,
-    /// How long one attempt to let go waits.
+    /// Timeout of one hand-off attempt.
     pub leave_attempt: Duration,
-    /// After what time a question is asked again.
+    /// Retry interval for unanswered requests between members.
     pub ask_again: Duration,
-    /// After what time the claim of a member that is gone may be removed.
+    /// How long a dead member keeps its claims. While a write quorum remains, its replacement also waits this long.
     pub dead_claim_grace: Duration,
 }
 
@@ -56,7 +56,7 @@ impl Default for ClaimOptions {
     }
 }
 
-/// What a holding is told of the world at each step.
+/// The inputs of [`Holding::step`].
 #[expect(clippy::struct_excessive_bools, reason = "independent facts, each named")]
 #[derive(Debug, Clone, Copy)]
 pub struct Context<'a> {
@@ -66,11 +66,11 @@ pub struct Context<'a> {
     pub me: PeerId,
     /// Its store.
     pub store: StoreId,
-    /// The times of the protocol.
+    /// Timeouts of the claim protocol.
     pub options: &'a ClaimOptions,
     /// The database's settings; `None` once it was dropped.
     pub settings: Option<&'a Settings>,
-    /// How many holders there should be, as far as this node may act on it.
+    /// The holder count N in force at this node.
     pub holders: u8,
     /// The claims to the database.
     pub claims: &'a BTreeMap<PeerId, Claim>,
@@ -78,60 +78,60 @@ pub struct Context<'a> {
     pub desired: bool,
     /// The live members.
     pub live: &'a BTreeSet<PeerId>,
-    /// Databases may be moved: the settle window is over, at least half of the members are live, the registry was compared.
+    /// Databases may move: the membership has settled, at least half of the members are live, and the registry is synced.
     pub may_move: bool,
     /// This node may begin to join one more database.
     pub may_join: bool,
-    /// This node may begin to let go of one more database.
+    /// This node may start another hand-off.
     pub may_leave: bool,
-    /// This node is neither cut off from all nor running twice.
+    /// This node is not isolated, and no other process uses its identity.
     pub healthy: bool,
-    /// The number of the last comparison of the registry with at least half of the members that is finished.
+    /// The number of the last completed registry sync with at least half of the members.
     pub compared: u64,
-    /// When that one began.
+    /// When that sync began.
     pub compared_at: Moment,
-    /// The number of the next one that begins.
+    /// The number of the next registry sync.
     pub next_comparison: u64,
-    /// This node's claim, as it stands here, is durable with more than half of the members.
+    /// This node's current claim is on a majority of the members and may take effect.
     pub claim_durable: bool,
-    /// This node's claim, or its removal, is on its way to the disk.
+    /// A write or removal of this node's claim is in progress.
     pub writing: bool,
-    /// Another holder that is not desired either lets go before this one.
+    /// Another surplus holder hands off before this one.
     pub yields: bool,
-    /// Calls to the database are being carried out here.
+    /// This node is executing calls on the database.
     pub in_use: bool,
-    /// What this node has of it on disk.
+    /// The version vector on this node's disk.
     pub durable: &'a VersionVector,
-    /// Nothing is merged any more, and all that was is on disk.
+    /// Merging has stopped, and all merged blocks are on disk.
     pub frozen: bool,
     /// A random number.
     pub random: u64,
 }
 
-/// What a holding wants done.
+/// An action that a holding requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Want {
-    /// Have the database open, and make it if it is not there.
+    /// Open the database, creating it if necessary.
     Open,
     /// Write this node's claim.
     Claim(Claim),
     /// Remove this node's claim.
     Unclaim,
-    /// Compare the registry with at least half of the members: this comparison or a later one.
+    /// Sync the registry with at least half of the members, in the round with this number or a later one.
     Compare(u64),
-    /// Ask these members what they have.
+    /// Request reports from these members.
     Ask(Vec<PeerId>),
-    /// Ask these members whether they cover this.
+    /// Ask these members whether they have a version vector on disk.
     Cover(Vec<PeerId>, Cover),
-    /// Accept and merge nothing more of the database, and say when all is on disk.
+    /// Stop accepting writes and merging blocks, and report when everything is on disk.
     Freeze,
-    /// Go on accepting and merging.
+    /// Resume accepting writes and merging blocks.
     Thaw,
     /// Delete the data.
     Destroy,
-    /// Be looked at again once this node may begin to join one more database.
+    /// Step again when a join slot is free.
     RoomToJoin,
-    /// Be looked at again once this node may begin to let go of one more database.
+    /// Step again when a hand-off slot is free.
     RoomToLeave,
 }
 
@@ -153,16 +153,16 @@ enum Phase {
     Destroying,
 }
 
-/// How a holding stands, for those who serve and show it.
+/// Whether this node can serve a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Readiness {
-    /// Nothing is here, or it was never ready on this store.
+    /// The node has no copy, or was never ready on this store.
     None,
-    /// Was ready on this store, is not just now.
+    /// The node was ready on this store and must catch up again.
     Stale,
     /// A ready holder.
     Ready,
-    /// Lets go.
+    /// The holder is handing the database off.
     Leaving,
 }
 
@@ -188,7 +188,7 @@ pub struct Holding {
 }
 
 impl Holding {
-    /// A database of which this node has the data, or not, at its start.
+    /// Creates an idle holding; `has_data` says whether the node has a copy.
     #[must_use]
     pub fn new(database: DatabaseId, has_data: bool) -> Self {
         Self {
@@ -206,7 +206,7 @@ impl Holding {
         }
     }
 
-    /// How it stands.
+    /// This node's readiness for the database.
     #[must_use]
     pub fn readiness(&self) -> Readiness {
         match self.phase {
@@ -217,31 +217,31 @@ impl Holding {
         }
     }
 
-    /// Changes with each beginning of a catch-up: what was asked before it says nothing.
+    /// A counter that changes when a catch-up starts, invalidating earlier requests.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// While ready: all that was confirmed before this time is here.
+    /// While this node is a ready holder, a time before which it has every confirmed write.
     #[must_use]
     pub fn caught_up(&self) -> Option<Moment> {
         self.caught_up.filter(|_| matches!(self.phase, Phase::Ready))
     }
 
-    /// Whether only calls that are carried out here keep it from letting go: new ones are to go to others, or there is no end.
+    /// Whether only running calls delay the hand-off. New calls must then go to other holders, or the hand-off would starve.
     #[must_use]
     pub fn is_going(&self) -> bool {
         self.going && matches!(self.phase, Phase::Ready)
     }
 
-    /// Whether it is under way to readiness.
+    /// Whether the node is joining.
     #[must_use]
     pub fn is_joining(&self) -> bool {
         matches!(self.phase, Phase::Joining(_))
     }
 
-    /// Whether it can go on once its claim is known to more than half of the members.
+    /// Whether the holding is waiting for its claim to take effect.
     #[must_use]
     pub fn awaits_claim(&self) -> bool {
         matches!(self.phase, Phase::Joining(Joining::Claiming | Joining::Announcing))
@@ -264,52 +264,52 @@ impl Holding {
         self.asked = None;
     }
 
-    /// Whether it can go on once this comparison of the registry is done.
+    /// Whether completing registry sync number `done` unblocks the holding.
     #[must_use]
     pub fn awaits_comparison(&self, done: u64) -> bool {
         matches!(self.phase, Phase::Joining(Joining::Comparing(number)) if number <= done)
     }
 
-    /// Whether nothing is here and nothing under way.
+    /// Whether the node has no copy and no transition in progress.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         matches!(self.phase, Phase::Idle) && !self.open
     }
 
-    /// Whether the data are here, and not being deleted: what is left of them then says nothing of this store.
+    /// Whether the node has a copy that is not being deleted.
     #[must_use]
     pub fn has_data(&self) -> bool {
         self.open && !matches!(self.phase, Phase::Destroying)
     }
 
-    /// The loop of this node stood still, or its store turned out to be older than it should be: what it was sure of is void.
+    /// Restarts the catch-up after a process pause or a store rollback.
     pub fn lost(&mut self) {
         if matches!(self.phase, Phase::Ready | Phase::Joining(_)) {
             self.begin_joining();
         }
     }
 
-    /// A member has said what it has. Reports to questions of an earlier phase must not be handed in.
+    /// Records a member's report. The caller must discard responses to requests from an earlier phase.
     pub fn report(&mut self, from: PeerId, report: Option<Report>) {
         if matches!(self.phase, Phase::Joining(_)) {
             self.reports.insert(from, report);
         }
     }
 
-    /// A member has answered whether it covers what this node wants to let go of.
+    /// Records a member's response to this node's hand-off request.
     pub fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
         if let Phase::Leaving(leaving) = &mut self.phase {
             leaving.answered(from, answer);
         }
     }
 
-    /// The data are gone.
+    /// Records that the local copy was deleted.
     pub fn destroyed(&mut self) {
         self.open = false;
         self.phase = Phase::Idle;
     }
 
-    /// What is said to a member that asks for a hand-over: yes, or why never; `None` while it may still become a yes.
+    /// The verdict on another member's hand-off request; `None` while this node may still catch up and confirm it.
     #[must_use]
     pub fn judge(&self, asked: &VersionVector, durable: &VersionVector) -> Option<Verdict> {
         match self.readiness() {
@@ -321,7 +321,7 @@ impl Holding {
         }
     }
 
-    /// Looks at the world and goes on. To be called whenever something may have changed; calling it more often does no harm.
+    /// Advances the state machine. Call it whenever the context may have changed; extra calls are harmless.
     pub fn step(&mut self, context: &Context<'_>) -> Vec<Want> {
         let mut wants = Vec::new();
         let own = context.claims.get(&context.me);
@@ -423,8 +423,8 @@ impl Holding {
         self.ask_anew();
     }
 
-    /// What was said before one of the claims changed is no answer any more: against the fewer that are left once one has gone,
-    /// too little would be enough.
+    /// Discards the reports after a claim changed. Removing a claim shrinks the read quorum, which older reports could wrongly
+    /// satisfy.
     pub fn ask_anew(&mut self) {
         self.reports.clear();
         self.asked = None;

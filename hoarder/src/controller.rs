@@ -1,4 +1,5 @@
-//! One node of the fleet: the one door over membership, registry, claims, barrier and routing.
+//! The I/O-free state machine of one member. It combines membership, the registry, claims, quorum checks, the barrier and
+//! routing.
 
 mod calls;
 mod compare;
@@ -56,172 +57,171 @@ pub use options::{Options, OptionsError};
 pub use records::{RecordDone, RecordError as RegistryError};
 pub use view::{DatabaseView, Figures, MemberView};
 
-/// What a node finds on its disk when it starts.
+/// A node's identity and stored state at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Start {
     /// This node.
     pub me: PeerId,
-    /// Drawn at random for this start; below 2^63.
+    /// The boot id: random for each start, below 2^63.
     pub boot: u64,
     /// The store.
     pub store: StoreId,
-    /// How often it was opened, this time included; raised on disk before anything else.
+    /// The store's open count, including this start. It must be persisted first.
     pub opening: u64,
-    /// The databases in it, the registry aside.
+    /// The stored databases, excluding the registry.
     pub databases: Vec<DatabaseId>,
 }
 
-/// What comes to a node.
+/// An event for the controller.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
-    /// A message on the fleet's topic.
+    /// An encoded heartbeat.
     Beat(Bytes),
     /// A frame from a member.
     Frame(PeerId, Frame),
-    /// The connection with a member is gone.
+    /// The connection to a member closed.
     Down(PeerId),
-    /// What is merged of the registry here: the entries that come next are of no later blocks.
+    /// The registry's merged version vector. It covers the entries that follow.
     RegistryMerged(VersionVector),
-    /// Entries of the registry as they are now; all of them at the start. Handed in before the `Durable` that covers them.
+    /// Current registry entries; all of them at startup. Must precede the `Durable` that covers them.
     Registry(Vec<(Key, Option<Bytes>)>),
-    /// A member, or this node, has this of a database on disk; the registry is a database too.
+    /// A member, possibly this node, has this version vector of a database or the registry on disk.
     Durable(DatabaseId, PeerId, VersionVector),
-    /// Answers `Freeze` by its number: nothing is merged any more, and all that was is on disk and was told by `Durable`.
+    /// Completes the `Freeze` with this number: merging has stopped, and `Durable` has reported every merged block.
     Frozen(DatabaseId, u64),
-    /// Answers `Destroy`.
+    /// Completes `Destroy`.
     Destroyed(DatabaseId),
-    /// Answers `WriteRegistry`: on disk here under this name, or failed.
+    /// Completes `WriteRegistry` with the dot of the synced block, or `None` on failure.
     RegistryWritten(u64, Option<Dot>),
-    /// A caller at this node.
+    /// A read or write from a local caller.
     Call {
-        /// For the reply.
+        /// Echoed in the response.
         token: u64,
-        /// Names the call; a retry has the same.
+        /// The request id, which retries reuse.
         request: RequestId,
         /// The database.
         database: DatabaseId,
-        /// What is asked for.
+        /// The requested operation.
         operation: Operation,
         /// How long the caller waits.
         patience: Duration,
     },
-    /// Answers `Commit`: written, or written before under this request id.
+    /// Completes `Commit`: the write was committed, now or earlier under the same request id.
     Committed(u64, Dot, Bytes),
-    /// Answers `Commit`: there was nothing to write, with all of this merged.
+    /// Completes `Commit`: the write was a no-op at this version vector.
     Needless(u64, VersionVector, Bytes),
-    /// Answers `Read`, or a `Commit` that was refused.
+    /// Completes `Read`, or a refused `Commit`.
     Answered(u64, Code, Bytes),
-    /// Make a database.
+    /// Create a database.
     Create {
-        /// For the reply.
+        /// Echoed in the response.
         token: u64,
         /// Its name.
         name: DatabaseName,
-        /// How many holders it should have.
+        /// The requested holder count N.
         holders: u8,
-        /// Durability of writes that name none.
+        /// The default durability of writes, which sets the write quorum.
         durability: Durability,
         /// How long the caller waits.
         patience: Duration,
     },
     /// Drop a database.
     Drop {
-        /// For the reply.
+        /// Echoed in the response.
         token: u64,
         /// Its name.
         name: DatabaseName,
         /// How long the caller waits.
         patience: Duration,
     },
-    /// Give a database another number of holders.
+    /// Change a database's holder count.
     SetHolders {
-        /// For the reply.
+        /// Echoed in the response.
         token: u64,
         /// Its name.
         name: DatabaseName,
-        /// How many.
+        /// The requested holder count N.
         holders: u8,
         /// How long the caller waits.
         patience: Duration,
     },
-    /// Give a database another durability for writes that name none.
+    /// Change a database's default durability and thereby its write quorum.
     SetDurability {
-        /// For the reply.
+        /// Echoed in the response.
         token: u64,
         /// Its name.
         name: DatabaseName,
-        /// Which.
+        /// The new default.
         durability: Durability,
         /// How long the caller waits.
         patience: Duration,
     },
     /// Add a member.
     AddMember {
-        /// For the reply.
+        /// Echoed in the response.
         token: u64,
-        /// Who.
+        /// The member's peer id.
         peer: PeerId,
         /// How long the caller waits.
         patience: Duration,
     },
-    /// Declare a member gone for good.
+    /// Remove a member permanently.
     Forget {
-        /// For the reply.
+        /// Echoed in the response.
         token: u64,
-        /// Who.
+        /// The member's peer id.
         peer: PeerId,
         /// How long the caller waits.
         patience: Duration,
     },
-    /// Compare the registry with enough members: then this node knows all that was confirmed until now.
+    /// Sync the registry with enough members to learn every change confirmed so far.
     Compare {
-        /// For the reply.
+        /// Echoed in the response.
         token: u64,
         /// How long the caller waits.
         patience: Duration,
     },
-    /// This node is to hold nothing any more, or may hold again.
+    /// Start or stop draining this node.
     Drain(bool),
-    /// This node's store refuses writes just now, or takes them: a disk is full, or has failed.
+    /// Whether this node's store refuses writes because a disk is full or has failed.
     Refuses(bool),
-    /// So many bytes are free on the disk on which a database is, or would be; told now and then of those in
-    /// [`Controller::cramped`].
+    /// Free bytes on a database's disk. Sent periodically for the databases in [`Controller::cramped`].
     Room(DatabaseId, u64),
-    /// This node stops now.
+    /// This node is shutting down.
     Leave,
-    /// Time has passed; with the wall clock in Unix milliseconds, which is only passed on.
+    /// A timer tick, with the wall clock in Unix milliseconds for display only.
     Tick(u64),
 }
 
-/// What a node wants done.
+/// An action for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Publish on the fleet's topic.
+    /// Send a heartbeat to the members.
     Publish(Bytes),
     /// Send to a member; lost frames do no harm.
     Send(PeerId, Frame),
-    /// Let a member in that this node was not started with.
+    /// Allow connections from a member that is not in the startup options.
     LetIn(PeerId),
-    /// Have the database open, and make it if it is not there.
+    /// Open the database, creating it if necessary.
     Open(DatabaseId),
-    /// Accept and merge nothing more; answer with `Frozen` and this number.
+    /// Stop accepting writes and merging blocks; respond with `Frozen` and this number.
     Freeze(DatabaseId, u64),
-    /// Go on.
+    /// Resume accepting writes and merging blocks.
     Thaw(DatabaseId),
     /// Delete the data; answer with `Destroyed`.
     Destroy(DatabaseId),
     /// Write to the registry, synced, in one block; answer with `RegistryWritten`.
     WriteRegistry(u64, Vec<(Key, Option<Bytes>)>),
-    /// The store has another id from now on; write it down, with an opening of 1.
+    /// Persist a new store id with an open count of 1.
     SetStore(StoreId),
-    /// Write to the database under this request id, and sync at once, but beside: answer with `Committed` or `Answered` after the
-    /// commit, and with `Durable` after the sync.
+    /// Commit a write under this request id and start a background sync. Respond with `Committed`, `Needless` or `Answered` after
+    /// the commit, and with `Durable` after the sync.
     Commit(u64, DatabaseId, RequestId, Bytes),
     /// Read; answer with `Answered`.
     Read(u64, DatabaseId, Bytes),
-    /// The answer to a `Call`.
+    /// The response to a `Call`.
     Reply(u64, Code, Answer),
-    /// The answer to a change of the registry.
+    /// The result of a registry operation.
     Record(u64, Result<RecordDone, RecordError>),
 }
 
@@ -285,7 +285,7 @@ impl std::fmt::Debug for Controller {
 }
 
 impl Controller {
-    /// A node that starts now. The registry's entries and what is on disk are handed in before the first tick.
+    /// Creates a controller. Supply the registry entries and durable version vectors before the first tick.
     #[must_use]
     pub fn new(
         start: Start,
@@ -351,12 +351,12 @@ impl Controller {
         }
     }
 
-    /// A database was found on disk at the start, open now.
+    /// Registers a database that was found on disk at startup and is now open.
     pub fn found(&mut self, database: DatabaseId) {
         self.databases.found(database);
     }
 
-    /// The one door.
+    /// Processes one input and returns the actions to perform.
     pub fn handle(&mut self, input: Input, now: Moment) -> Vec<Output> {
         self.notice_pause(now);
         // Calls and acknowledgements come by thousands, and change nothing of who is there.
@@ -378,8 +378,7 @@ impl Controller {
         std::mem::take(&mut self.out)
     }
 
-    /// After a pause of this loop what it was sure of is void. To be called before anything is relied on that was found out
-    /// earlier.
+    /// Detects a process pause and invalidates the state that predates it. Call this before relying on readiness or liveness.
     pub fn notice_pause(&mut self, now: Moment) {
         if now >= self.last + self.options.membership.dead_after && !active(Mutation::FleetPauseUnnoticed) {
             tracing::warn!(pause = ?now.saturating_sub(self.last), "this node was paused; it must catch up before it serves");
@@ -583,7 +582,7 @@ impl Controller {
         ready.map(|(peer, _)| *peer).filter(|peer| *peer != self.me || self.readiness(database) == Readiness::Ready).collect()
     }
 
-    /// The ready and live holders in the order in which they are asked, those that drain last; the first decides conditional writes.
+    /// The live, ready holders in routing order, with draining holders last. The first is the decider.
     #[must_use]
     pub fn serving(&self, database: &DatabaseId) -> Vec<PeerId> {
         let live = self.membership.live();
@@ -603,13 +602,13 @@ impl Controller {
         order
     }
 
-    /// How this node stands to a database.
+    /// This node's readiness for the database.
     #[must_use]
     pub fn readiness(&self, database: &DatabaseId) -> Readiness {
         self.databases.holding(database).map_or(Readiness::None, Holding::readiness)
     }
 
-    /// While this node is a ready holder: all that was confirmed before this time is here.
+    /// While this node is a ready holder, a time before which it has every confirmed write.
     #[must_use]
     pub fn caught_up(&self, database: &DatabaseId) -> Option<Moment> {
         self.databases.holding(database).and_then(Holding::caught_up)
@@ -631,13 +630,13 @@ impl Controller {
         &self.registry
     }
 
-    /// The store as it is called now.
+    /// The current store id.
     #[must_use]
     pub fn store(&self) -> StoreId {
         self.store
     }
 
-    /// When something is to be done even if nothing comes: a tick by then.
+    /// When the next regular tick is due.
     #[must_use]
     pub fn wake(&self) -> Moment {
         let next = self.next_beat.min(self.last + Duration::from_millis(500));
@@ -652,8 +651,7 @@ impl Controller {
         self.barrier.wake().into_iter().chain(busy.then(|| self.last_tick + FAILOVER_TICK)).min()
     }
 
-    /// Whether this node has compared its registry with the others since its start: before that a database that it does not
-    /// know may be there all the same.
+    /// Whether the registry has been synced since startup. Until then, a database unknown to this node may still exist.
     #[must_use]
     pub fn is_compared(&self) -> bool {
         self.store_checked
@@ -664,8 +662,7 @@ impl Controller {
         sure && !self.membership.is_cut_off(now) && self.store_checked && !self.leaving
     }
 
-    /// Whether this node belongs to the fleet: it may have been declared gone while it was away, and then claims, confirms and
-    /// serves nothing any more.
+    /// Whether this node is still a member. A forgotten node claims, confirms and serves nothing.
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.membership.is_member(&self.me)

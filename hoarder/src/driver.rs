@@ -1,6 +1,6 @@
-//! The driver: one task owns the controller of a node and does on a [`kvdb::Node`] what it wants.
+//! The driver: one task that owns the controller and performs its actions on a [`kvdb::Node`].
 //!
-//! Members talk over one stream in each direction, `/kvdb/fleet/1`; heartbeats go the same way, to every member.
+//! Each pair of members uses one `/kvdb/fleet/1` stream per direction, which also carries heartbeats.
 
 mod arrival;
 mod commits;
@@ -165,8 +165,8 @@ fn wall_ms() -> u64 {
     u64::try_from(wall_time().as_millis()).unwrap_or(0) & (u64::MAX >> 1)
 }
 
-/// A name for a request that has none yet: of this moment, then random. Those that come together lie together in the store, where
-/// names that are random all through would each cost a search.
+/// Generates a request id from a timestamp and random bytes. The timestamp keeps concurrent requests adjacent in the store, which
+/// avoids a random lookup for each.
 #[must_use]
 pub fn new_request() -> RequestId {
     RequestId((wall_time().as_micros() << 64 | u128::from(rand::random::<u64>())).to_be_bytes())

@@ -26,11 +26,11 @@ use crate::limits::{
 };
 use crate::wire::{Answer, Code, Get, Operation, Refusal, decode_entry, decode_outcomes, encode_ops};
 
-/// A member of a fleet. Cloning is cheap; when the last handle is dropped, or [`Fleet::close`] is called, the node stops being
-/// one.
+/// A handle to a fleet member. Cloning is cheap. The member stops on [`Fleet::close`] or when the last handle is dropped.
 ///
-/// Any member takes any call: it serves the call itself if it is a ready holder of the database, else it passes the call on to
-/// one. A call that finds nobody is tried again, with the same request id, until its deadline.
+/// Any member accepts any call. It serves the call if it is a ready holder of the database, and otherwise forwards it, failing
+/// over when a holder stops responding. A call is retried with the same request id until its deadline. See the [crate
+/// documentation](crate) for the consistency guarantee.
 #[derive(Debug, Clone)]
 pub struct Fleet {
     commands: mpsc::Sender<Command>,
@@ -40,13 +40,13 @@ pub struct Fleet {
     readings: Arc<Readings>,
 }
 
-/// Why a call to the fleet did not succeed. A closed set: each says whether a write may exist.
+/// Why a fleet call failed. Each variant says whether the write may exist.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FleetError {
     /// There is no such database, or it was dropped; nothing was written.
     #[error("there is no database of this name in the fleet")]
     NoDatabase,
-    /// Committed at one holder at least, and not confirmed: it will spread. A retry with the same request id is safe.
+    /// The write is committed on at least one holder and will replicate, but is not confirmed. Retry with the same request id.
     #[error("{0}")]
     Unconfirmed(Box<Unconfirmed>),
     /// Too few holders are ready, and none is joining; nothing was written.
@@ -54,87 +54,87 @@ pub enum FleetError {
     NotEnoughHolders {
         /// Ready holders.
         ready: u64,
-        /// What was asked for.
+        /// The number of acknowledgements requested.
         needed: u8,
     },
-    /// A limit or a condition; nothing was written.
+    /// A limit was exceeded or a condition failed; nothing was written.
     #[error("{0}; nothing was written")]
     Refused(Refusal),
-    /// No ready holder could be reached in time; nothing was written.
+    /// No ready holder was reached, or none completed its quorum check, by the deadline; nothing was written.
     #[error("no ready holder was reached in time; nothing was written")]
     NotReady,
-    /// No holder had merged in time the dot that was to be read at.
+    /// No holder merged the dot in [`ReadOptions::at`] by the deadline.
     #[error("no holder had merged {dot} in time")]
     Behind {
         /// The dot.
         dot: Dot,
     },
-    /// The holder's log does not reach back to the watch's token, or has other blocks there: list again.
+    /// The watch token predates the holder's log or does not match it. List again.
     #[error("the watch cannot go on from its token; list again")]
     TooOld,
-    /// A listing or a watch ended early: what came before is right, and there is more.
+    /// A listing or watch was interrupted. The items already received are valid but incomplete.
     #[error("cut short: {cause}")]
     CutShort {
-        /// Why.
+        /// The underlying failure.
         cause: String,
     },
-    /// No answer: the outcome is unknown. A retry with the same request id is safe.
+    /// No response arrived, so the write may exist. Retry with the same request id.
     #[error("no answer came: the write may or may not exist")]
     Unknown {
         /// The id of the request.
         request: RequestId,
     },
-    /// A change of the registry did not succeed.
+    /// A registry operation failed.
     #[error(transparent)]
     Registry(#[from] RegistryError),
-    /// This node is no member any more.
+    /// This member has stopped.
     #[error("the fleet is closed")]
     Closed,
-    /// A call whose caller does not wait; nothing was written.
+    /// The deadline is zero; nothing was written.
     #[error("a call needs a deadline above 0 ms; nothing was written")]
     NoTime,
-    /// A number of holders that no database has; nothing was written.
+    /// The number of holders is out of range; nothing was written.
     #[error("a write waits for 1 to {MAX_HOLDERS} holders, not for {needed}; nothing was written")]
     Durability {
-        /// What was asked for.
+        /// The number of acknowledgements requested.
         needed: u8,
     },
-    /// The node's drain has begun or ended, but could not be written down: a restart forgets it.
+    /// The drain state changed but could not be persisted, so a restart reverts it.
     #[error("done, but a restart will forget it: {cause}")]
     Forgetful {
-        /// Why.
+        /// The underlying failure.
         cause: String,
     },
-    /// Options that make no sense.
+    /// The options are invalid.
     #[error("cannot start: {0}")]
     Options(#[from] OptionsError),
     /// The fleet could not be started.
     #[error("cannot start: {cause}")]
     Start {
-        /// Why.
+        /// The underlying failure.
         cause: String,
     },
 }
 
-/// A write that is committed, or was needless, and was not confirmed by its deadline.
+/// A committed or no-op write that was not confirmed by its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{}, but not confirmed: {reason}", .dot.map_or("nothing to write".to_owned(), |dot| format!("written as {dot}")))]
 pub struct Unconfirmed {
-    /// The write; `None` if there was nothing to write, and what made it so is on too few disks.
+    /// The write's dot; `None` for a no-op whose observed state is on too few disks.
     pub dot: Option<Dot>,
     /// The holders that had it on disk.
     pub holders: Vec<PeerId>,
-    /// The holder that took it.
+    /// The holder that executed the write.
     pub served_by: PeerId,
     /// Why it is not confirmed.
     pub reason: UnconfirmedReason,
-    /// For the retry.
+    /// The request id to retry with.
     pub request: RequestId,
     /// How long the call took.
     pub took: Duration,
 }
 
-/// How a write is to be done.
+/// Options for a write.
 ///
 /// ```
 /// use hoarder::{Durability, WriteOptions};
@@ -143,12 +143,12 @@ pub struct Unconfirmed {
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteOptions {
-    /// When it counts as done; the database's own durability if `None`.
+    /// The acknowledgements to wait for; `None` uses the database's default. A write that asks for fewer than the write quorum
+    /// skips the quorum check, and later reads may miss it.
     pub durability: Option<Durability>,
-    /// Write even if too few holders are ready to confirm it.
+    /// Commit even if too few holders are available for the quorum check or the confirmation.
     pub attempt: bool,
-    /// A holder that was ready on its store and is not just now may take it, if it asks for no holders (`local`, `prefer`) and
-    /// has no condition.
+    /// Allow a previously ready holder that is catching up to execute an unconditional `local` or `prefer` write.
     pub stale: bool,
     /// How long the caller waits, at most [`MAX_DEADLINE`].
     pub deadline: Duration,
@@ -166,7 +166,7 @@ impl From<Durability> for WriteOptions {
     }
 }
 
-/// How a read is to be done.
+/// Options for a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadOptions {
     /// Read the nearest copy without a quorum check; it may lack confirmed writes. Without this, a read observes every write that
@@ -174,7 +174,7 @@ pub struct ReadOptions {
     pub stale: bool,
     /// Check the set of holders with the other members instead of relying on a lease. Costs a round trip, and overrides `stale`.
     pub confirmed: bool,
-    /// Once the holder has merged this: the dot of a write gives read-your-writes. The value may be a later one.
+    /// Wait until the holder has merged this dot, which gives read-your-writes at any durability. The value may be newer.
     pub at: Option<Dot>,
     /// How long the caller waits, at most [`MAX_DEADLINE`].
     pub deadline: Duration,
@@ -186,20 +186,20 @@ impl Default for ReadOptions {
     }
 }
 
-/// A write that is done as its durability asks.
+/// The result of a successful write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteDone {
-    /// The write; `None` when there was nothing to write.
+    /// The write's dot; `None` if the write was a no-op.
     pub dot: Option<Dot>,
     /// One outcome for each op, in the caller's order.
     pub ops: Vec<OpOutcome>,
     /// The holders that have it on disk: at least as many as `require` asks for, perhaps fewer than `prefer` does.
     pub holders: Vec<PeerId>,
-    /// They are as many as it asks for; else `prefer` came to its deadline.
+    /// Whether the requested number of holders acknowledged the write. Only `prefer` succeeds with fewer.
     pub confirmed: bool,
-    /// Who took it.
+    /// The holder that executed the write.
     pub served_by: PeerId,
-    /// Who took it was not ready just then.
+    /// The serving holder was not ready.
     pub stale: bool,
     /// The id of the request, the caller's own or a random one.
     pub request: RequestId,
@@ -207,14 +207,15 @@ pub struct WriteDone {
     pub took: Duration,
 }
 
-/// What was read.
+/// The result of a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadDone {
-    /// What is at the key: of several siblings the winner.
+    /// The winning value; `None` if the key is absent.
     pub entry: Option<Entry>,
-    /// Who has answered.
+    /// The member that served the call.
     pub served_by: PeerId,
-    /// Who has answered was not ready just then: something confirmed may be missing.
+    /// The serving holder was not ready, so confirmed writes may be missing. A [`ReadOptions::stale`] read can miss them even if
+    /// this is false.
     pub stale: bool,
     /// How long the call took.
     pub took: Duration,
@@ -223,21 +224,21 @@ pub struct ReadDone {
 /// Where a database can be read.
 #[derive(Debug, Clone)]
 pub enum Serving {
-    /// Here: this node is a ready holder.
+    /// This node is a ready holder.
     Here(Database),
-    /// With one of these ready holders, in the order in which they are to be asked; at least one.
+    /// Other members are ready holders. The list is in routing order and never empty.
     There(Vec<PeerId>),
-    /// No ready holder is heard of, but this node was one on its present store: something confirmed may be missing. Those that are
-    /// ready by their claims may be gone, or only silent.
+    /// The local copy, which was ready on this store but may lack confirmed writes. The listed members have ready claims and may
+    /// be unreachable.
     Stale(Database, Vec<PeerId>),
 }
 
 /// Settings of a new database. [`Fleet::default_settings`] gives the ones that suit the fleet; `default()` is two holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatabaseSettings {
-    /// How many holders it should have, from 1 to 5.
+    /// The holder count N, from 1 to 5.
     pub holders: u8,
-    /// Durability of writes that name none; `require` of all holders if `None`.
+    /// The default durability of writes, which sets the write quorum W; `None` requires all holders.
     pub durability: Option<Durability>,
 }
 
@@ -266,20 +267,20 @@ pub struct Placement {
     pub database: DatabaseId,
     /// The members that should hold it.
     pub desired: Vec<PeerId>,
-    /// The ready and live holders, in the order in which they are asked.
+    /// The live, ready holders in routing order.
     pub ready: Vec<PeerId>,
 }
 
 impl Fleet {
-    /// Makes the node a member of a fleet. The node must have a network, and the members must be connected or dialled. Its network
-    /// should let in nobody else ([`kvdb::NetworkOptions::allow`]): whoever is let in can write the fleet's own records.
-    /// The file `fleet.state` in the directory names the store; it belongs to the node's own data.
+    /// Starts the node as a fleet member. The node needs a network on which it connects to the other members. Restrict that
+    /// network to the members with [`kvdb::NetworkOptions::allow`], because any connected peer can write the registry. The file
+    /// `fleet.state` in `directory` identifies the store and must stay with the node's data.
     ///
     /// At its first start as a member, the node brings all its databases into the fleet, which may then move them to other members.
     /// Databases that are later created directly on the node stay private.
     ///
     /// # Errors
-    /// [`FleetError::Options`] with the first option that makes no sense; [`FleetError::Start`].
+    /// [`FleetError::Options`] with the first invalid option; [`FleetError::Start`].
     pub async fn start(node: Node, directory: PathBuf, options: Options) -> Result<Self, FleetError> {
         Self::start_with(node, directory, options, Imports::default()).await
     }
@@ -333,7 +334,7 @@ impl Fleet {
         self.look(|fleet, _| DatabaseSettings::suited_to(fleet)).await
     }
 
-    /// Makes a database. Returns once more than half of the members know of it.
+    /// Creates a database. Returns once a majority of the members has stored the change.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -356,8 +357,8 @@ impl Fleet {
         }
     }
 
-    /// Drops a database on all its holders. Returns once more than half of the members know of it: from then on nothing of it
-    /// is ever seen again, whoever is away just now, and the name may be made anew.
+    /// Drops a database on all its holders. Returns once a majority of the members has stored the change. The data then never
+    /// reappears, even from offline holders, and the name can be reused.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -366,7 +367,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Gives a database another number of holders, while it is in use.
+    /// Changes a database's holder count online. A durability that asked for all holders continues to ask for all.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -386,7 +387,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Says when writes of a database that do not say it themselves are confirmed from now on.
+    /// Changes a database's default durability and thereby its write quorum. A lower write quorum needs a larger read quorum:
+    /// with `require(1)`, default calls need every holder.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -411,7 +413,7 @@ impl Fleet {
         self.batch(database, Op::put(key.clone(), value), options).await
     }
 
-    /// Deletes what the holder that takes it sees at the key.
+    /// Deletes the values that the serving holder has at the key. With default options, that includes all confirmed ones.
     ///
     /// # Errors
     /// As [`Fleet::batch`].
@@ -424,21 +426,24 @@ impl Fleet {
         self.batch(database, Op::delete(key.clone()), options).await
     }
 
-    /// Writes a batch, or a single [`Op`]: conditions, dots seen and expiries are the ops' own. Its request id, a random one if
-    /// it has none, makes a retry safe: whichever holder takes it, the first outcome is returned. The batch's own durability is
-    /// not looked at: a fleet's writes are synced.
+    /// Writes a batch or a single [`Op`] atomically. Each op carries its own condition, seen dots and expiry. Fleet writes are
+    /// always synced, so the batch's own durability is ignored. A write that asks for at least the write quorum first catches up
+    /// with a read quorum, so it observes earlier confirmed writes.
     ///
-    /// A write with a condition is judged by the first ready holder only, and confirmed only by holders that agree on who that
-    /// is. Still a guard and no lock: a part of the fleet that is cut off with another view may let the same condition through.
+    /// A batch without a request id gets a random one. Any holder that has the first attempt returns its outcome to a retry. If a
+    /// holder fails after committing but before replicating, a retry or failover can commit the write twice.
+    ///
+    /// Only the decider evaluates conditions, and only holders that agree on the decider confirm the write. A condition is not a
+    /// lock: a partition with a different view may commit a write under the same condition.
     ///
     /// # Errors
-    /// See [`FleetError`]; each says whether the write may exist.
+    /// See [`FleetError`]; each variant says whether the write may exist.
     ///
     /// # Durability
-    /// As asked. What is confirmed under `require(k)` is on the disks of k nodes, so it survives the loss of any k − 1.
+    /// A write confirmed under `require(k)` is on the disks of k nodes and survives the loss of any k − 1.
     ///
     /// # Cancel safety
-    /// Once polled the batch may be written even when the future is dropped; never half of it.
+    /// Once the future is polled, the batch may be written even if the future is dropped. It is never written in part.
     pub async fn batch(
         &self,
         database: &DatabaseName,
@@ -477,10 +482,10 @@ impl Fleet {
         }
     }
 
-    /// What is at a key, from a ready holder.
+    /// Reads a key. By default, the read observes every write that the write quorum confirmed before the call.
     ///
     /// # Errors
-    /// When no holder was reached that may answer; never for a key that is not there.
+    /// If no holder can serve the read by the deadline. An absent key is not an error.
     pub async fn get(&self, database: &DatabaseName, key: &Key, options: ReadOptions) -> Result<ReadDone, FleetError> {
         let ReadOptions { stale, confirmed, at, deadline } = options;
         let operation = |left: Duration| {
@@ -502,7 +507,8 @@ impl Fleet {
         }
     }
 
-    /// Where a database can be read just now: for whoever is to read there himself.
+    /// Locates a replica for direct reads. There is no quorum check, so the replica may lack confirmed writes; use
+    /// [`Fleet::readable`] to observe them.
     ///
     /// # Errors
     /// [`FleetError::NoDatabase`]; [`FleetError::NotReady`] if no holder is ready; [`RegistryError::NotReady`] if this node cannot
@@ -530,7 +536,7 @@ impl Fleet {
         }
     }
 
-    /// The database, if this node is a ready holder of it just now.
+    /// The local replica, if this node is a ready holder. There is no quorum check; see [`Fleet::readable`].
     ///
     /// # Errors
     /// [`FleetError::Closed`].
@@ -543,7 +549,7 @@ impl Fleet {
         }
     }
 
-    /// Who should hold a database, and who does.
+    /// The desired and ready holders of a database.
     ///
     /// # Errors
     /// [`FleetError::NoDatabase`]; [`RegistryError::NotReady`] if this node cannot know that.
@@ -559,29 +565,30 @@ impl Fleet {
         self.ask(Command::Members).await
     }
 
-    /// This node is to hold nothing any more, or may hold again; a restart does not forget it.
+    /// Starts or stops moving all databases off this node. The setting survives restarts.
     ///
     /// # Errors
-    /// [`FleetError::Forgetful`] if that could not be written down; [`FleetError::Closed`].
+    /// [`FleetError::Forgetful`] if the setting could not be persisted; [`FleetError::Closed`].
     pub async fn drain(&self, draining: bool) -> Result<(), FleetError> {
         let remembered = self.ask(|reply| Command::Drain(draining, reply)).await?;
         remembered.map_err(|error| FleetError::Forgetful { cause: error.to_string() })
     }
 
-    /// Databases that this node has open, the registry aside, and how many idle ones it has closed since the start.
+    /// The number of open databases, excluding the registry, and the number of idle databases closed since startup.
     #[must_use]
     pub fn open_databases(&self) -> (usize, u64) {
         self.room.counts()
     }
 
-    /// Frames to other members that were lost since the start, because too many waited, and because the member was not reached.
+    /// Outbound frames dropped since startup: because a queue was full, and because the member was unreachable.
     #[must_use]
     pub fn lost_frames(&self) -> (u64, u64) {
         self.lost.counts()
     }
 
-    /// Adds a member while the fleet runs; several may be added at once. Returns once more than half of the others know of it: then
-    /// it may start, with the members that were there before and itself as [`Options::members`]. Done again it changes nothing.
+    /// Adds a member to the running fleet. The call is idempotent, and additions may be concurrent. Returns once a majority of
+    /// the existing members has stored the change. Then start the new member with the existing members and itself in
+    /// [`Options::members`]; it counts in majorities only from its first start.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -590,8 +597,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Declares a member gone for good: it does not count among the members any more, and serves nothing once it hears of that.
-    /// Returns once more than half of them know. There is no way back but another identity.
+    /// Removes a member permanently. Returns once a majority has stored the change. The member no longer counts in majorities,
+    /// stops serving when it learns of the removal, and can rejoin only with a new identity.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -600,8 +607,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Looks at this node's view of the fleet, as it is between two of its steps; see [`Controller::members_view`] and its
-    /// neighbours. The look holds everything else up, so it must be short.
+    /// Runs a closure on the controller between two steps, for views such as [`Controller::members_view`]. The closure blocks the
+    /// member, so keep it short.
     ///
     /// # Errors
     /// [`FleetError::Closed`].
@@ -616,12 +623,12 @@ impl Fleet {
         .await
     }
 
-    /// Resolves once the fleet's task has ended: by a fault of the program, or because this was closed.
+    /// Resolves when the member's task ends, after a close or an internal failure.
     pub async fn ended(&self) {
         self.commands.closed().await;
     }
 
-    /// Says good-bye to the fleet. The node itself stays open.
+    /// Announces the shutdown to the other members and stops this one. The node stays open.
     pub async fn close(&self) {
         // An error says that it is closed already.
         let _ = self.ask(Command::Close).await;

@@ -1,9 +1,9 @@
-//! What times, stores and views of the fleet are called.
+//! Monotonic time, store ids and membership epochs.
 
-/// A time on this node's own monotonic clock: how long ago the node started.
+/// Time since this node started, on its monotonic clock.
 pub type Moment = std::time::Duration;
 
-/// Names a store on disk: drawn when it is made, or found to be older than it should be.
+/// The random id of a store, generated at creation and again when a rollback is detected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StoreId(pub [u8; 16]);
 

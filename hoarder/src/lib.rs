@@ -1,8 +1,12 @@
-//! The hoarder: a fleet of nodes that decides who holds which database, and confirms a write only once enough holders have it
-//! on disk.
+//! Fleets of kvdb nodes: database placement, quorum reads and writes, and failover.
 //!
-//! Everything that decides is a state machine: inputs, the time and random numbers go in, outputs come out.
-//! [`controller::Controller`] is the one door; [`Fleet`] runs it on a node.
+//! Each database has N holders and a write quorum W, set by its default [`Durability`]. A write is confirmed once W holders have
+//! it on disk. Before serving a default call, a holder catches up with a read quorum, normally N − W + 1 holders including
+//! itself. The quorums intersect, so the call observes every write confirmed before it began, through any member. Stale reads and
+//! writes acknowledged by fewer than W holders are outside this guarantee.
+//!
+//! Applications use [`Fleet`]. It drives [`controller::Controller`], an I/O-free state machine that takes inputs, time and
+//! randomness as arguments.
 
 #![deny(missing_docs)]
 

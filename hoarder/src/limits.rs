@@ -1,11 +1,10 @@
-//! Limits and times of a fleet. Those that an operator may change are also fields of [`crate::controller::Options`], with
-//! these as defaults.
+//! Fleet limits and timeouts. The configurable ones are the defaults of [`crate::controller::Options`].
 
 use std::time::Duration;
 
-/// Most members of a fleet.
+/// Maximum number of members.
 pub const MAX_MEMBERS: usize = 256;
-/// Most holders that a database may ask for.
+/// Maximum holder count of a database.
 pub const MAX_HOLDERS: u8 = 5;
 /// Holders of a database created without settings, in a fleet of at least this many members.
 pub const FAULT_TOLERANT_HOLDERS: u8 = 3;
@@ -13,19 +12,19 @@ pub const FAULT_TOLERANT_HOLDERS: u8 = 3;
 pub const DEFAULT_WRITE_QUORUM: u8 = 2;
 /// The default number of holders otherwise.
 pub const DEFAULT_HOLDERS: u8 = 2;
-/// Most bytes of one frame between members, without its length: a batch of the largest size and its wrapping.
+/// Maximum frame size, excluding the length prefix: the largest batch plus its envelope.
 pub const MAX_FRAME_BYTES: usize = (4 << 20) + (64 << 10);
-/// Most bytes of a heartbeat.
+/// Maximum size of a heartbeat.
 pub const MAX_BEAT_BYTES: usize = 512;
-/// Most version vector entries in one frame.
+/// Maximum number of version vector entries in a frame.
 pub const MAX_FRAME_ENTRIES: usize = 65_536;
-/// Most bytes of a forwarded operation or of its answer.
+/// Maximum size of a forwarded operation or its response.
 pub const MAX_CALL_BYTES: usize = crdt::limits::MAX_BLOCK_BYTES;
-/// Most bytes of a peer id.
+/// Maximum size of a peer id.
 pub const MAX_PEER_BYTES: usize = 64;
-/// Most bytes of the words with which a write is refused; what is longer is cut.
+/// Maximum size of a refusal message; longer messages are truncated.
 pub const MAX_REASON_BYTES: usize = 512;
-/// Longest time that a holder waits for a dot that is to be read at, before the next holder is asked.
+/// How long a holder waits for a read's `at` dot before the next holder is tried.
 pub const DOT_PATIENCE: Duration = Duration::from_secs(2);
 /// Largest capacity that a member may state.
 pub const MAX_CAPACITY: u64 = 1 << 20;
@@ -36,16 +35,16 @@ pub const BEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 /// Silence after which a suspect is probed through another member.
 pub const INDIRECT_AFTER: Duration = Duration::from_millis(4_500);
-/// Silence, of beats and of probes, after which a member is dead.
+/// Time without heartbeats or probe responses after which a member is dead; an eighth of it if its connection closed.
 pub const DEAD_AFTER: Duration = Duration::from_secs(6);
 /// Time between two probes of one member.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Members through which one that is silent is probed at once.
+/// Number of members that relay an indirect probe.
 pub const PROBE_HELPERS: usize = 3;
-/// Time after the start, after a pause, and after fewer than half of the members were live, in which no claim is made and
-/// none given up.
+/// How long placement waits after startup, a pause, or a period with fewer than half of the members live. The wait ends early
+/// once all members are present.
 pub const SETTLE_WINDOW: Duration = Duration::from_secs(8);
-/// Starts of one member that are remembered with their counters.
+/// Number of boot ids, with their heartbeat counters, remembered per member.
 pub const MAX_BOOTS_PER_MEMBER: usize = 32;
 
 /// Time between ticks while calls or probes are outstanding.
@@ -67,53 +66,53 @@ pub const CHECK_RETRY: Duration = Duration::from_millis(200);
 /// Longest time that a `prefer` or `attempt` write waits for its quorum check.
 pub const BEST_EFFORT_CHECK: Duration = Duration::from_secs(1);
 
-/// Time that a holder that is no longer desired goes on serving, unused, before it lets go.
+/// How long a holder that placement no longer selects keeps serving, idle, before it hands off.
 pub const QUIET_TIME: Duration = Duration::from_secs(30);
-/// Time that one attempt to let go waits for its answers.
+/// Timeout of one hand-off attempt.
 pub const LEAVE_ATTEMPT: Duration = Duration::from_secs(10);
-/// Longest time that listings and other streams from a database are waited for before the holder lets go of it; then they end with an
-/// error that says so, and go on at another holder. Shorter than all attempts to let go take.
+/// How long a hand-off waits for open listings and other streams. They then fail and must continue on another holder. Shorter
+/// than all hand-off attempts together.
 pub const READERS_PATIENCE: Duration = Duration::from_secs(20);
-/// Attempts to let go after which the holder joins again.
+/// Failed hand-off attempts after which the holder rejoins.
 pub const MAX_LEAVE_ATTEMPTS: u32 = 3;
-/// Time after which a question between members that brought no answer is asked again.
+/// Retry interval for unanswered requests between members.
 pub const ASK_AGAIN: Duration = Duration::from_secs(2);
-/// Time after which the claim of a member that is gone may be removed.
+/// How long a dead member keeps its claims. While a write quorum remains, its replacement also waits this long.
 pub const DEAD_CLAIM_GRACE: Duration = Duration::from_secs(600);
 
-/// Databases that a node joins at once.
+/// Maximum number of databases that a node joins concurrently.
 pub const MAX_JOINING: usize = 4;
-/// Databases that a node lets go of at once.
+/// Maximum number of databases that a node hands off concurrently.
 pub const MAX_LEAVING: usize = 4;
-/// Free bytes on a disk below which no database is taken over any more that this node has never held.
+/// Free disk space, in bytes, below which a node declines databases that it has never held.
 pub const RESERVE_BYTES: u64 = 256 << 20;
-/// Time after which a database that did not fit is tried once more without more room: it may be smaller by then.
+/// Time after which a declined database is retried even without more free space, since it may have shrunk.
 pub const DECLINE_TIME: Duration = Duration::from_secs(24 * 3_600);
-/// Databases looked at in one go.
+/// Databases reconciled per batch.
 pub const RECONCILE_BATCH: usize = 256;
-/// Time after which every database has been looked at once, without any cause.
+/// Period of the background pass that reconciles every database.
 pub const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Deadline of a call that names none.
+/// Default deadline of a call.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 /// Longest deadline of a call.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
-/// Calls that a node has under way, its own and those of others.
+/// Maximum number of concurrent calls on a node, local and forwarded.
 pub const MAX_CALLS: usize = 8_192;
-/// Writes of one database that wait for their confirmation.
+/// Maximum number of writes awaiting confirmation, per database.
 pub const MAX_WAITING_WRITES: usize = 4_096;
-/// Questions of other members that wait until they can be answered, per member.
+/// Maximum number of deferred requests per member.
 pub const MAX_WAITING_QUESTIONS: usize = 1_024;
-/// Writes of one database that are committed together.
+/// Maximum number of writes in a group commit.
 pub const MAX_GROUP_WRITES: usize = 32;
-/// A group of writes takes no further one once it has so many bytes.
+/// Size at which a group commit accepts no more writes.
 pub const MAX_GROUP_BYTES: usize = 1 << 20;
-/// Listings and watches that a member has open at others. Their streams share a connection with everything else, and one with more
-/// than 512 is closed.
+/// Maximum number of listings and watches that a member opens on others. They share connections with all other traffic, and a
+/// connection with more than 512 streams is closed.
 pub const MAX_READINGS: usize = 128;
-/// Listings and watches that a member answers others at once; a store has limits of its own.
+/// Maximum number of listings and watches served to other members. The store's own limits also apply.
 pub const MAX_READERS: usize = 1_024;
-/// A reader of another member who takes nothing for this long is cut off: what he reads from is kept for him.
+/// How long a remote reader may stall before it is disconnected to release its snapshot.
 pub const READER_PAUSE: Duration = Duration::from_secs(3_600);
 /// Time between probes of a holder whose listing or watch is silent.
 pub const STREAM_PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -130,39 +129,38 @@ pub const WATCH_CHECK_FAILURES: u32 = 2;
 /// How long a watch delays an event until another holder has its write. Longer than the failed checks take, so that a cut-off
 /// holder ends the watch at a position from which the others can resume.
 pub const WATCH_REPLICATION_TIMEOUT: Duration = Duration::from_secs(6);
-/// Members that a call is forwarded to before it is given up.
+/// Maximum number of holders that one attempt of a call is forwarded to.
 pub const MAX_FORWARDS: u32 = 4;
-/// Time after which a forwarded call that brought no answer tries the next holder.
+/// Timeout of a forwarded call before the next holder is tried. A failed probe triggers failover sooner.
 pub const FORWARD_PATIENCE: Duration = Duration::from_secs(3);
-/// Time after which a holder that waits for others tells so to whoever passed the write on, and time between two such words: before
-/// [`FORWARD_PATIENCE`] is over, also if one is lost.
+/// Interval between progress notices for a forwarded write that is waiting for other holders. One notice can be lost without
+/// exceeding [`FORWARD_PATIENCE`].
 pub const UNDERWAY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time that a holder to which a call is passed on has less than the caller, so that its answer comes back in time; a quarter
-/// of what is left, if that is less.
+/// Time deducted from a forwarded call's deadline for the response to return; at most a quarter of the remaining time.
 pub const WAY_BACK: Duration = Duration::from_millis(250);
-/// Time after its deadline in which a call hears of it from its own node; one whose disk hangs may not answer at all.
+/// How long past its deadline a caller waits for its own node, which may never respond if its disk hangs.
 pub const ANSWER_GRACE: Duration = Duration::from_secs(1);
 
-/// Longest settings or claim in the registry, in bytes.
+/// Maximum size of a settings or claim record.
 pub const MAX_RECORD_BYTES: usize = 1_024;
-/// Most databases of a fleet; those that were dropped do not count.
+/// Maximum number of databases, excluding dropped ones.
 pub const MAX_DATABASES: usize = 100_000;
 
-/// Longest time that an option may state.
+/// Upper bound of every duration option.
 pub const MAX_OPTION_TIME: Duration = Duration::from_secs(365 * 24 * 3_600);
-/// Frames that wait for one member; what does not fit is lost, which does no harm: whoever needs an answer asks again.
+/// Maximum number of frames queued per member. Excess frames are dropped, which is safe because requests are retried.
 pub const MAX_WAITING_FRAMES: usize = 1_024;
-/// Bytes of frames that wait for one member. At least one of the largest fits.
+/// Maximum bytes queued per member; enough for the largest frame.
 pub const MAX_WAITING_FRAME_BYTES: usize = 16 << 20;
 
-/// Databases that a node of a fleet has open, the registry aside.
+/// Maximum number of open databases, excluding the registry. Idle databases are closed to stay within it.
 pub const MAX_OPEN: usize = 1_000;
-/// A member that lacks something and does not have the database open is asked to open it again after this time.
+/// Interval between requests that a lagging member open a closed database.
 pub const WAKE_AGAIN: Duration = Duration::from_millis(500);
-/// Longest time that a call waits for a closed database to be opened, before another holder is asked. Shorter than
-/// [`FORWARD_PATIENCE`], also by a tick: whoever passed the call on is to hear that nothing was done, not nothing.
+/// How long a call waits for a database to open before another holder is tried. More than a tick below [`FORWARD_PATIENCE`], so
+/// the forwarding member learns that nothing was written instead of timing out.
 pub const OPEN_PATIENCE: Duration = Duration::from_secs(2);
-/// Open databases looked at in a search for idle ones, of which each call that finds no room begins or continues one.
+/// Open databases examined per search for idle ones. Each call that finds no free slot starts or continues a search.
 pub const IDLE_LOOKS: usize = 64;
-/// Time after which an open database that waits for other members makes room for one that is asked for.
+/// Time after which an open database that is waiting for other members yields its slot to a requested one.
 pub const ROTATE_AFTER: Duration = Duration::from_secs(10);

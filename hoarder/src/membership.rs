@@ -1,9 +1,9 @@
-//! Who belongs to the fleet and who of them is there, as this node sees it.
+//! Membership and failure detection, by signed heartbeats and direct and indirect probes.
 //!
-//! Known members are those of the allow-list that nobody has declared gone; death does not shrink them. Whether one is live is
-//! judged by this node's own monotonic clock: from its last beat, or its last answer to a probe. A beat counts only if the
-//! member signed it, if it is newer than what was heard of that start, and if the member itself has named the start in answer
-//! to a probe: so a replay of old beats, also to a node that has never heard them, brings nobody back.
+//! The known members are those configured or added and not forgotten, including dead ones. Liveness follows from the last
+//! heartbeat or probe response, on the local monotonic clock. A heartbeat counts only if the member signed it, it is the newest
+//! of its boot id, and the member has confirmed that boot id in a probe response. Replayed heartbeats therefore cannot revive a
+//! member, even on a node that has never seen them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,16 +25,17 @@ use crate::{Epoch, Moment};
 /// A member whose connection has closed is dead after this fraction of the usual silence.
 const DISCONNECTED_DIVISOR: u32 = 8;
 
-/// Times of the failure detector.
+/// Timeouts of the failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MembershipOptions {
     /// Silence after which a member is probed.
     pub suspect_after: Duration,
     /// Silence after which it is probed through others.
     pub indirect_after: Duration,
-    /// Silence after which it is dead.
+    /// Time without heartbeats or probe responses after which a member is dead; an eighth of it if its connection closed.
     pub dead_after: Duration,
-    /// Time after the start, after a pause, and after fewer than half of the members were live, in which placement waits.
+    /// How long placement waits after startup, a pause, or a period with fewer than half of the members live. The wait ends early
+    /// once all members are present.
     pub settle_window: Duration,
 }
 
@@ -49,47 +50,47 @@ impl Default for MembershipOptions {
     }
 }
 
-/// What a beat was worth.
+/// The result of processing a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Heard {
-    /// It counts.
+    /// Accepted.
     Counted,
-    /// Of a start that the member has not confirmed yet, or right after a silence for which it was taken for dead.
+    /// The boot id is not confirmed yet, or the member was considered dead until now.
     Unconfirmed,
-    /// Known already, or older than what is known.
+    /// A duplicate or outdated heartbeat.
     Old,
-    /// Of nobody in the fleet.
+    /// The sender is not a member.
     Stranger,
     /// Not signed by the member that it names.
     Forged,
-    /// No beat of this version.
+    /// Not a valid heartbeat of this protocol version.
     Malformed,
 }
 
-/// What the failure detector wants done.
+/// A probe that the failure detector requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Ask the member whether it is there.
+    /// Probe the member directly.
     Probe(PeerId),
-    /// Ask it through another one.
+    /// Probe a member through another member.
     ProbeFor {
-        /// Whom to ask.
+        /// The relaying member.
         via: PeerId,
-        /// Who is to be probed.
+        /// The member to probe.
         target: PeerId,
     },
 }
 
-/// How a member stands.
+/// A member's liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
-    /// It is there.
+    /// The member is responding.
     Live,
-    /// It is there and has been silent for a while.
+    /// The member has been silent for a while but still counts as live.
     Suspect,
-    /// It is gone, or has said that it goes.
+    /// The member timed out or announced its shutdown.
     Dead,
-    /// Two starts of it are there at once: neither counts.
+    /// Two processes use the member's identity; neither counts.
     Twice,
 }
 
@@ -168,7 +169,7 @@ pub fn epoch_of(live: &BTreeSet<PeerId>) -> Epoch {
 }
 
 impl Membership {
-    /// A node that starts now and knows these members, itself among them or not.
+    /// Creates a failure detector for `members`, which need not include this node.
     #[must_use]
     pub fn new(me: PeerId, boot: u64, members: &BTreeSet<PeerId>, options: MembershipOptions, now: Moment) -> Self {
         let all: BTreeSet<PeerId> = members.iter().copied().chain([me]).collect();
@@ -194,7 +195,7 @@ impl Membership {
         }
     }
 
-    /// An operator has added this member; `known` says that all the others know of it.
+    /// Adds a member; `known` says whether all other members have learned of it.
     pub fn add(&mut self, peer: PeerId, known: bool, now: Moment) {
         if known {
             self.newcomers.remove(&peer)
@@ -208,7 +209,7 @@ impl Membership {
         self.refresh(now);
     }
 
-    /// An operator has declared this member gone for good. A node that was away may hear it of itself.
+    /// Removes a member permanently. The member may be this node.
     pub fn forget(&mut self, peer: &PeerId, now: Moment) {
         self.forgotten |= *peer == self.me;
         self.known.retain(|_, known| known != peer);
@@ -217,17 +218,17 @@ impl Membership {
         self.refresh(now);
     }
 
-    /// This node's loop stood still: beats that waited meanwhile say little of who is there now.
+    /// Restarts the settle window after a process pause, since queued heartbeats are outdated.
     pub fn unsettle(&mut self, now: Moment) {
         self.partial = Some(now);
     }
 
-    /// This node says good-bye.
+    /// Marks this node as shutting down.
     pub fn leave(&mut self) {
         self.leaving = true;
     }
 
-    /// A message of the fleet's topic.
+    /// Processes an encoded heartbeat.
     pub fn beat(&mut self, data: Bytes, verifier: &mut dyn Verifier, now: Moment) -> Heard {
         let heard = match Beat::decode(data) {
             Ok(beat) => self.judge(beat, verifier, now),
@@ -277,7 +278,7 @@ impl Membership {
         Heard::Counted
     }
 
-    /// A member has answered a probe, itself or through another: it is there in this start. Whether that is news.
+    /// Records a direct or relayed probe response with the member's boot id. Returns whether this is new information.
     pub fn alive(&mut self, peer: &PeerId, boot: u64, now: Moment) -> bool {
         let Some(member) = self.members.get_mut(peer) else { return false };
         let boot = member.boot(boot, now);
@@ -336,7 +337,7 @@ impl Membership {
         }
     }
 
-    /// Judges everybody anew and says whom to probe. `random` picks through whom.
+    /// Reevaluates liveness and returns the probes to send. `random` selects the relays.
     pub fn tick(&mut self, random: u64, now: Moment) -> Vec<Action> {
         self.refresh(now);
         let helpers: Vec<PeerId> = self.live.iter().copied().filter(|peer| *peer != self.me).collect();
@@ -386,7 +387,7 @@ impl Membership {
         !self.leaving && !self.forgotten
     }
 
-    /// Somebody else sees these as live: whom this node does not see is probed at the next tick.
+    /// Takes another member's live set, and schedules probes for the members missing from this node's.
     pub fn hint(&mut self, live: &[PeerId]) {
         for peer in live.iter().filter(|peer| !self.live.contains(peer)) {
             if let Some(member) = self.members.get_mut(peer) {
@@ -395,7 +396,7 @@ impl Membership {
         }
     }
 
-    /// How a member stands; `None` for a stranger.
+    /// A member's liveness; `None` for a non-member.
     #[must_use]
     pub fn standing(&self, peer: &PeerId, now: Moment) -> Option<Standing> {
         if *peer == self.me && !self.forgotten {
@@ -410,8 +411,8 @@ impl Membership {
         })
     }
 
-    /// The last beats of a member of which two processes go on beside each other. They do not hear each other, since nobody connects with
-    /// a peer of his own name: the others have to tell them. None after a restart, when the earlier process falls silent.
+    /// The latest heartbeats of two processes that share a member's identity. They cannot connect to each other, so other members
+    /// must relay these. A plain restart yields none, because the earlier process falls silent.
     #[must_use]
     pub fn rivals(&self, peer: &PeerId, now: Moment) -> Vec<&Beat> {
         let Some(member) = self.members.get(peer) else { return Vec::new() };
@@ -423,7 +424,7 @@ impl Membership {
         present.iter().filter_map(|boot| boot.beat.as_ref()).collect()
     }
 
-    /// Another start of this node's own identity has been heard lately.
+    /// Whether another process has recently used this node's identity.
     #[must_use]
     pub fn is_twice(&self, now: Moment) -> bool {
         self.twin.is_some_and(|at| now < at + self.options.dead_after)
@@ -447,7 +448,7 @@ impl Membership {
         of_others.chain(own).collect()
     }
 
-    /// The last beat of a member that is there.
+    /// The latest heartbeat of a live member.
     #[must_use]
     pub fn last_beat(&self, peer: &PeerId, now: Moment) -> Option<&Beat> {
         self.members.get(peer)?.current(self.options.dead_after, now)?.beat.as_ref()
@@ -465,13 +466,13 @@ impl Membership {
         self.members.len() + 1
     }
 
-    /// Whether at least `share` of the members, given their number, are such: of all, and also of those of whom everybody knows.
+    /// Whether at least `share(n)` of n members satisfy the predicate, both among all members and among those known to all.
     #[must_use]
     pub fn is_share(&self, share: fn(usize) -> usize, is_such: impl Fn(&PeerId) -> bool) -> bool {
         has_share(share, self.voters().map(&is_such)) && (self.newcomers.is_empty() || self.is_share_of_old(share, is_such))
     }
 
-    /// The same of those of whom everybody knows.
+    /// As [`Self::is_share`], but only among the members known to all.
     #[must_use]
     pub fn is_share_of_old(&self, share: fn(usize) -> usize, is_such: impl Fn(&PeerId) -> bool) -> bool {
         let old = self.members.keys().chain([&self.me]).filter(|peer| !self.newcomers.contains(*peer));
@@ -503,13 +504,13 @@ impl Membership {
         !self.is_share(half, |peer| self.live.contains(peer)) && !active(Mutation::FleetNeverFreezes)
     }
 
-    /// Whether no other member has been heard for as long as it takes to call one dead. A fleet of one is never cut off.
+    /// Whether every other member has been silent for the dead timeout. A fleet of one is never cut off.
     #[must_use]
     pub fn is_cut_off(&self, now: Moment) -> bool {
         !self.is_alone() && now >= self.heard_any + self.options.dead_after
     }
 
-    /// How many beats were worth what.
+    /// Heartbeats received, by result.
     #[must_use]
     pub fn counts(&self) -> &BTreeMap<Heard, u64> {
         &self.counts

@@ -1,7 +1,7 @@
-//! Which members should hold a database: weighted rendezvous hashing, the same on every node with the same view.
+//! Placement by weighted rendezvous hashing, identical on all nodes with the same view.
 //!
-//! Each member draws a ticket for each database from a hash of both. The best K tickets win. When a member goes, only
-//! databases for which it had a winning ticket change; when one comes, only those for which it gets one.
+//! A hash of member and database gives a score, and the N best members hold the database. Adding or removing a member moves only
+//! the databases for which it is among the best N.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ pub fn order(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>) -> Vec<P
     tickets.into_iter().map(|(_, _, peer)| peer).collect()
 }
 
-/// The desired holders: the best K, or all if there are fewer.
+/// The desired holders: the best N candidates, or all if there are fewer.
 #[must_use]
 pub fn desired(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>, k: u8) -> Vec<PeerId> {
     let mut order = order(database, candidates);

@@ -1,4 +1,4 @@
-//! What is to be looked at next: a queue in which each database stands once, however often it is asked for.
+//! A deduplicating work queue of databases to reconcile.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -8,7 +8,7 @@ use crdt::DatabaseId;
 use crate::Moment;
 use crate::limits::{RECONCILE_BATCH, RECONCILE_INTERVAL};
 
-/// The queue of one node. Working off an entry twice does no harm: what it leads to depends on the state alone.
+/// One node's reconciliation queue. Reconciling depends only on current state, so repeating it is harmless.
 #[derive(Debug, Default)]
 pub struct Reconcile {
     queue: VecDeque<DatabaseId>,
@@ -19,14 +19,14 @@ pub struct Reconcile {
 }
 
 impl Reconcile {
-    /// This database is to be looked at.
+    /// Enqueues a database unless it is already queued.
     pub fn want(&mut self, database: DatabaseId) {
         if self.queued.insert(database) {
             self.queue.push_back(database);
         }
     }
 
-    /// Up to a batch of what waits, in the order in which it was asked for.
+    /// Dequeues up to one batch in FIFO order.
     pub fn take(&mut self) -> Vec<DatabaseId> {
         let batch = self.queue.len().min(RECONCILE_BATCH);
         let taken: Vec<DatabaseId> = self.queue.drain(..batch).collect();
@@ -36,14 +36,14 @@ impl Reconcile {
         taken
     }
 
-    /// Whether nothing waits.
+    /// Whether the queue is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
-    /// The slow round: some of all databases, so that each is looked at once in [`RECONCILE_INTERVAL`] without any cause.
-    /// Called about once a second.
+    /// Enqueues the next slice of all databases, so that each is reconciled once per [`RECONCILE_INTERVAL`]. Call about once a
+    /// second.
     pub fn round(&mut self, all: &BTreeSet<DatabaseId>, now: Moment) {
         self.round_over(all.len(), |start| all.range((start, Bound::Unbounded)).copied(), now);
     }

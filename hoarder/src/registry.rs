@@ -1,17 +1,17 @@
-//! The registry: a kvdb database that every member holds. This module owns its keys and values, and what follows from them.
+//! The registry: the fleet's metadata database, stored on every member. This module defines its records and indexes them.
 //!
 //! | key | value |
 //! | --- | --- |
 //! | `/database/<name>/<generation>` | settings |
-//! | `/raised/<database id>` | the change of the settings since which all its holders have everything |
+//! | `/raised/<database id>` | the settings version for which `least` was raised to the write quorum |
 //! | `/dropped/<name>/<peer>` | generations below this one are dropped; the greatest of all peers counts |
 //! | `/claim/<database id>/<peer>` | that member's claim to hold the database |
-//! | `/declined/<database id>/<peer>` | that member has no room for the database |
+//! | `/declined/<database id>/<peer>` | that member lacks the disk space for the database |
 //! | `/offer/<name>/<peer>` | that member has a restored or standalone copy; see [`crate::recovery`] |
 //! | `/store/<peer>` | that member's store and how often it was opened |
 //! | `/protocol/<peer>` | the protocol level that member supports; 1 if absent |
 //! | `/member/<peer>` | added by an operator: 0, and 1 once all the others know of it |
-//! | `/forgotten/<peer>` | declared gone for good by an operator |
+//! | `/forgotten/<peer>` | permanently removed by an operator |
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,42 +57,42 @@ pub fn half(known: usize) -> usize {
     known.div_ceil(2)
 }
 
-/// What a database asks for.
+/// A database's settings record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// How many holders it should have, from 1 to [`MAX_HOLDERS`].
+    /// The holder count N, from 1 to [`MAX_HOLDERS`].
     pub holders: u8,
     /// The lowest write quorum used so far; protocol level 1 stored the lowest `holders`. What counts is [`Live::least`].
     pub least: u8,
-    /// Durability of writes that name none.
+    /// The default durability of writes, which sets the write quorum.
     pub durability: Durability,
-    /// Who made it: the first ready holder.
+    /// The member that created the database and is its first ready holder.
     pub creator: PeerId,
-    /// Drawn for each change. What the members note of one change, without knowing of the next, says nothing of that.
+    /// A random id of this version of the settings, so that a `/raised` record applies to that version only.
     pub change: u64,
 }
 
-/// How far a holder has come.
+/// The holder's phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClaimState {
-    /// It catches up.
+    /// The holder is catching up.
     Joining,
-    /// It serves.
+    /// The holder is serving.
     Ready,
-    /// It lets go.
+    /// The holder is handing the database off.
     Leaving,
 }
 
 /// The record that a member holds, or is to hold, a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claim {
-    /// How far it has come.
+    /// The holder's phase.
     pub state: ClaimState,
-    /// The store that it speaks of.
+    /// The store that the claim applies to.
     pub store: StoreId,
-    /// It was ready on this store: what it acknowledged since then is there.
+    /// The member has been ready on this store, so it still has the writes that it acknowledged since.
     pub was_ready: bool,
-    /// It was ready on this store or on one before: it may be counted among the holders of a confirmed write.
+    /// The member has been ready on this or an earlier store, so it may have been part of a write quorum.
     pub ever_ready: bool,
 }
 
@@ -101,7 +101,7 @@ pub struct Claim {
 pub struct StoreRecord {
     /// Its id.
     pub store: StoreId,
-    /// How often it was opened; a store that finds a greater number here than on its disk is an older image.
+    /// The open count. A store with a lower count on its disk was rolled back.
     pub opening: u64,
 }
 
@@ -114,9 +114,9 @@ pub enum Touched {
     Store(PeerId),
     /// A member that an operator added.
     Added(PeerId),
-    /// A member declared gone.
+    /// A forgotten member.
     Forgotten(PeerId),
-    /// Nothing that matters to anybody.
+    /// Nothing that requires action.
     Nothing,
 }
 
@@ -139,7 +139,7 @@ pub struct Registry {
     refused: u64,
 }
 
-/// A database that is there.
+/// A database that has not been dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Live<'a> {
     /// Its name.
@@ -148,7 +148,7 @@ pub struct Live<'a> {
     pub generation: u64,
     /// Its settings.
     pub settings: &'a Settings,
-    /// The least number of holders that a confirmed write may have.
+    /// The lowest write quorum that confirmed writes may still depend on, at most W. It determines the read quorum.
     pub least: u8,
 }
 
@@ -157,9 +157,9 @@ static NO_OFFERS: BTreeMap<PeerId, Offer> = BTreeMap::new();
 static NOBODY: BTreeSet<PeerId> = BTreeSet::new();
 
 impl Registry {
-    /// Takes in one entry as it is now; `None` if the key is gone. A value that cannot be read is as good as none, so that
-    /// what is known never depends on what was there before. The owner of a claim sees that and writes it anew; settings have no
-    /// owner, and their database is unknown until it is created again. Its data stay: only a drop removes them.
+    /// Applies an entry's current value; `None` for a deleted key. An invalid value counts as absent, so the result never depends
+    /// on earlier values. A member rewrites its own invalid claim. A database with invalid settings is unknown until it is
+    /// created again; its data stays, since only a drop deletes it.
     pub fn apply(&mut self, key: &Key, value: Option<&Bytes>) -> Touched {
         let touched = self.take(key, value);
         self.refused += u64::from(touched.is_none());
@@ -265,13 +265,13 @@ impl Registry {
         self.count = self.count + usize::from(self.current(name).is_some()) - before;
     }
 
-    /// How many databases are there.
+    /// The number of existing databases.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// The generation below which all of this name are dropped.
+    /// The lowest generation of this name that has not been dropped.
     #[must_use]
     pub fn dropped_below(&self, name: &DatabaseName) -> u64 {
         self.dropped.get(name).into_iter().flat_map(BTreeMap::values).copied().max().unwrap_or(0)
@@ -319,17 +319,17 @@ impl Registry {
         self.ids.get(database).map(|(name, generation)| (name, *generation))
     }
 
-    /// All databases ever made that the registry still knows, dropped ones included.
+    /// All database ids in the registry, including dropped ones.
     pub fn ids(&self) -> impl Iterator<Item = DatabaseId> + '_ {
         self.ids.keys().copied()
     }
 
-    /// All databases that are there.
+    /// All existing databases.
     pub fn all(&self) -> impl Iterator<Item = (DatabaseId, Live<'_>)> {
         self.databases.keys().filter_map(|name| self.current(name))
     }
 
-    /// Those of them that come after a name, by name.
+    /// The existing databases after a name, in name order.
     pub fn all_after(&self, after: Option<&DatabaseName>) -> impl Iterator<Item = (DatabaseId, Live<'_>)> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.databases.range::<DatabaseName, _>((start, Bound::Unbounded)).filter_map(|(name, _)| self.current(name))
@@ -341,13 +341,13 @@ impl Registry {
         self.claims.get(database).unwrap_or(&NO_CLAIMS)
     }
 
-    /// The members that have no room for a database, by their own word.
+    /// The members that declined the database for lack of disk space.
     #[must_use]
     pub fn declined(&self, database: &DatabaseId) -> &BTreeSet<PeerId> {
         self.declined.get(database).unwrap_or(&NOBODY)
     }
 
-    /// The databases for which a member has no room.
+    /// The databases that a member declined for lack of disk space.
     pub fn declined_by(&self, peer: &PeerId) -> impl Iterator<Item = DatabaseId> {
         self.declined.iter().filter(move |(_, members)| members.contains(peer)).map(|(database, _)| *database)
     }
@@ -363,7 +363,7 @@ impl Registry {
         self.offers.iter().filter_map(move |(name, offers)| Some((name, offers.get(&peer)?)))
     }
 
-    /// A member's store, by its own word.
+    /// The store record that a member published.
     #[must_use]
     pub fn store(&self, peer: &PeerId) -> Option<&StoreRecord> {
         self.stores.get(peer)
@@ -381,13 +381,13 @@ impl Registry {
         &self.added
     }
 
-    /// Members declared gone.
+    /// The forgotten members.
     #[must_use]
     pub fn forgotten(&self) -> &BTreeSet<PeerId> {
         &self.forgotten
     }
 
-    /// How many entries were no entries of this version.
+    /// The number of invalid registry entries rejected.
     #[must_use]
     pub fn refused(&self) -> u64 {
         self.refused
@@ -437,13 +437,13 @@ pub fn database_key(name: &DatabaseName, generation: u64) -> Option<Key> {
     key(&format!("/database/{name}/{generation}"))
 }
 
-/// The key under which the change of a database's settings is noted since which all its holders have everything.
+/// The key that records the settings version for which `least` was raised to the write quorum.
 #[must_use]
 pub fn raised_key(database: &DatabaseId) -> Option<Key> {
     key(&format!("/raised/{database}"))
 }
 
-/// The key under which a member says that generations were dropped.
+/// The key of a member's record of dropped generations.
 #[must_use]
 pub fn dropped_key(name: &DatabaseName, peer: &PeerId) -> Option<Key> {
     key(&format!("/dropped/{name}/{peer}"))
@@ -455,7 +455,7 @@ pub fn claim_key(database: &DatabaseId, peer: &PeerId) -> Option<Key> {
     key(&format!("/claim/{database}/{peer}"))
 }
 
-/// The key under which a member says that it has no room for a database.
+/// The key that records that a member declined a database.
 #[must_use]
 pub fn declined_key(database: &DatabaseId, peer: &PeerId) -> Option<Key> {
     key(&format!("/declined/{database}/{peer}"))
@@ -479,7 +479,7 @@ pub fn member_key(peer: &PeerId) -> Option<Key> {
     key(&format!("/member/{peer}"))
 }
 
-/// The key under which a member is declared gone.
+/// The key that marks a member as forgotten.
 #[must_use]
 pub fn forgotten_key(peer: &PeerId) -> Option<Key> {
     key(&format!("/forgotten/{peer}"))
@@ -494,7 +494,7 @@ pub(crate) fn open(bytes: &Bytes, items: usize) -> Result<Reader, WireError> {
     if reader.uint("a version")? == VERSION { Ok(reader) } else { Err(WireError::Value { what: "the version" }) }
 }
 
-/// A number as a value.
+/// Encodes a number as a registry value.
 #[must_use]
 pub fn encode_number(number: u64) -> Bytes {
     let mut writer = Writer::default();
@@ -599,8 +599,8 @@ impl StoreRecord {
     }
 }
 
-/// Takes in entries from any bytes, one after another, and says how many were good. Each is the length of its key, that of
-/// its value (255: the key is gone), and both. What is known then is what the last value of each key says, in any order.
+/// Fuzzing entry point: applies entries parsed from arbitrary bytes and returns the number of valid ones. An entry is a key
+/// length, a value length (255 for a delete), the key and the value. The result must depend only on each key's last value.
 #[cfg(any(test, fuzzing))]
 pub fn read_any(mut data: &[u8]) -> u64 {
     let (mut registry, mut last, mut taken) = (Registry::default(), BTreeMap::new(), 0);

@@ -1,4 +1,4 @@
-//! Where a call goes: to this node if it is a ready holder, else to one that is, and on to the next when that one fails.
+//! Call routing: a ready holder serves a call itself; any other member forwards it and fails over between holders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,41 +12,41 @@ use crate::claims::Readiness;
 use crate::limits::{FORWARD_PATIENCE, MAX_CALLS, MAX_DATABASES, MAX_FORWARDS, UNDERWAY_INTERVAL};
 use crate::wire::{Code, Operation};
 
-/// Who asks.
+/// The source of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
-    /// A caller at this node, by its number.
+    /// A local caller and its token.
     Here(u64),
-    /// A member, by the number of its call.
+    /// A forwarding member and its call number.
     Member(PeerId, u64),
 }
 
 /// Where a call goes next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
-    /// It is answered here; `stale` if this node is not ready just now.
+    /// Serve the call locally.
     Here {
-        /// Not ready just now.
+        /// This node is not currently ready.
         stale: bool,
     },
-    /// It is passed on.
+    /// Forward the call to this holder.
     Forward(PeerId),
-    /// It ends.
+    /// End the call with this code.
     End(Code),
 }
 
-/// One call under way.
+/// A call in progress.
 #[derive(Debug, Clone)]
 pub struct Call {
-    /// All who wait for it: attempts with one request id join.
+    /// The waiting callers. Identical attempts with the same request id share one call.
     pub origins: Vec<Origin>,
     /// The client's request id.
     pub request: RequestId,
     /// The database.
     pub database: DatabaseId,
-    /// What is asked for.
+    /// The requested operation.
     pub operation: Operation,
-    /// When it ends in any case.
+    /// The call's deadline.
     pub deadline: Moment,
     /// Members that were asked in vain.
     tried: BTreeSet<PeerId>,
@@ -54,7 +54,7 @@ pub struct Call {
     sent: Option<(PeerId, Moment)>,
     /// One of the attempts may have been carried out.
     unknown: bool,
-    /// It is being carried out here.
+    /// The call is routed to this node.
     pub here: bool,
     /// It could not be carried out here.
     unable: bool,
@@ -91,25 +91,25 @@ struct Use {
     here: usize,
 }
 
-/// What became of a new call.
+/// The result of registering a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Begun {
-    /// It is under way under this number.
+    /// The call started with this number.
     New(u64),
-    /// An attempt with the same request id is under way already: its outcome will be the answer.
+    /// An identical attempt with the same request id is in progress, and the call shares its outcome.
     Joined,
-    /// There are too many.
+    /// The limit of concurrent calls is reached.
     Full,
 }
 
 impl Calls {
-    /// No calls yet; the first one has the number after this one.
+    /// Creates an empty table whose first call gets `number + 1`.
     #[must_use]
     pub fn after(number: u64) -> Self {
         Self { next: number, ..Self::default() }
     }
 
-    /// Takes in a call.
+    /// Registers a call.
     pub fn begin(
         &mut self,
         origin: Origin,
@@ -150,20 +150,20 @@ impl Calls {
         Begun::New(self.next)
     }
 
-    /// The holders in the order in which calls are passed on to them: first the one that answered last, last who has failed.
+    /// Sorts holders for forwarding: the last one to respond first, recently failed ones last.
     #[must_use]
     pub fn order(&self, database: &DatabaseId, holders: Vec<PeerId>, now: Moment) -> Vec<PeerId> {
         self.choice.order(database, holders, now)
     }
 
-    /// Whether any ready holder may carry the call out, as far as the call goes: then nobody else need be looked for.
+    /// Whether any ready holder, including this node, may execute the call.
     #[must_use]
     pub fn is_plain(&self, number: u64) -> bool {
         self.open.get(&number).is_some_and(|call| !call.unable && !call.is_conditional())
     }
 
-    /// Where the call goes now. `holders` are the ready ones in the order in which they are asked; `decider` is the one to whom conditional
-    /// writes go. A call that came from a member is not passed on a second time.
+    /// Chooses the call's next destination. `holders` are the ready holders in routing order; conditional writes go to `decider`.
+    /// A call received from a member is never forwarded again.
     pub fn route(
         &mut self,
         number: u64,
@@ -205,12 +205,12 @@ impl Calls {
         route
     }
 
-    /// This node was to carry the call out and cannot: another holder may. `false` if that was known.
+    /// Records that this node cannot execute the call, so another holder may. Returns `false` if already recorded.
     pub fn unable(&mut self, number: u64) -> bool {
         self.open.get_mut(&number).is_some_and(|call| !std::mem::replace(&mut call.unable, true))
     }
 
-    /// An answer has come; whether the call is to be routed once more. Answers of others than the one asked count for nothing.
+    /// Records a response and returns whether to reroute the call; `None` unless the call is waiting for `from`.
     pub fn answered(&mut self, number: u64, from: PeerId, code: Code) -> Option<bool> {
         let call = self.open.get_mut(&number)?;
         let (peer, _) = call.sent.filter(|(peer, _)| *peer == from)?;
@@ -224,7 +224,7 @@ impl Calls {
         Some(true)
     }
 
-    /// The call is committed here, and waits for other holders from now on.
+    /// Records that the call is committed locally and awaits acknowledgements.
     pub fn waits(&mut self, number: u64, now: Moment) {
         if let Some(call) = self.open.get_mut(&number) {
             call.waits = Some(now + UNDERWAY_INTERVAL);
@@ -287,7 +287,7 @@ impl Calls {
         self.open.values().any(|call| call.database == *database && call.is_executing() && call.is_conditional())
     }
 
-    /// Who has passed on calls that still wait, and is to be told so now, with their numbers there.
+    /// The forwarding members that are due a progress notice, with their call numbers.
     pub fn underway(&mut self, now: Moment) -> Vec<(PeerId, u64)> {
         let mut told = Vec::new();
         for call in self.open.values_mut().filter(|call| call.waits.is_some_and(|at| now >= at)) {
@@ -300,7 +300,7 @@ impl Calls {
         told
     }
 
-    /// The one asked has committed the call and waits for others: it will answer, if it lives.
+    /// Records a progress notice from the holder, which extends the forwarding timeout to the call's deadline.
     pub fn is_underway(&mut self, number: u64, from: PeerId) {
         if let Some(call) = self.open.get_mut(&number)
             && let Some((peer, until)) = &mut call.sent
@@ -310,13 +310,13 @@ impl Calls {
         }
     }
 
-    /// A member is gone: the calls that were passed on to it are to be routed anew.
+    /// Returns the calls that were forwarded to a failed member and must be rerouted.
     pub fn lost(&mut self, peer: &PeerId) -> Vec<u64> {
         let lost = self.open.iter_mut().filter(|(_, call)| call.sent.is_some_and(|(to, _)| to == *peer));
         lost.map(|(number, call)| call.broken(*number, &mut self.choice)).collect()
     }
 
-    /// The calls whose answer has not come in time, to be routed anew, and those whose deadline has come.
+    /// Returns the calls to reroute after a forwarding timeout, and the calls past their deadline.
     pub fn late(&mut self, now: Moment) -> (Vec<u64>, Vec<u64>) {
         let over = |call: &Call| now >= call.deadline;
         let ended = self.open.iter().filter(|(_, call)| over(call)).map(|(number, _)| *number).collect();
@@ -324,7 +324,7 @@ impl Calls {
         (late.map(|(number, call)| call.broken(*number, &mut self.choice)).collect(), ended)
     }
 
-    /// The call is over; who waits for it.
+    /// Removes a call and returns its waiting callers.
     pub fn end(&mut self, number: u64) -> Vec<Origin> {
         let Some(call) = self.open.remove(&number) else { return Vec::new() };
         if self.by_request.get(&(call.database, call.request)) == Some(&number) {
@@ -340,19 +340,19 @@ impl Calls {
         call.origins
     }
 
-    /// A call under way.
+    /// Looks up a call in progress.
     #[must_use]
     pub fn get(&self, number: u64) -> Option<&Call> {
         self.open.get(&number)
     }
 
-    /// Whether an attempt that nobody has answered may have been carried out.
+    /// Whether an earlier, unanswered attempt may have been executed.
     #[must_use]
     pub fn was_broken(&self, number: u64) -> bool {
         self.open.get(&number).is_some_and(|call| call.unknown)
     }
 
-    /// Whether one of the attempts, the one under way included, may have been carried out.
+    /// Whether any attempt, including the current one, may have been executed.
     #[must_use]
     pub fn is_unknown(&self, number: u64) -> bool {
         let writes_here = |call: &Call| call.is_executing() && matches!(call.operation, Operation::Write { .. });
@@ -365,19 +365,19 @@ impl Calls {
         self.in_use.contains_key(database)
     }
 
-    /// Whether calls to the database are being carried out here.
+    /// Whether this node is executing calls on the database.
     #[must_use]
     pub fn serves(&self, database: &DatabaseId) -> bool {
         self.in_use.get(database).is_some_and(|uses| uses.here > 0)
     }
 
-    /// How many calls are under way.
+    /// The number of calls in progress.
     #[must_use]
     pub fn len(&self) -> usize {
         self.open.len()
     }
 
-    /// Whether none is.
+    /// Whether no call is in progress.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.open.is_empty()

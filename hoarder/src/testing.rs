@@ -1,4 +1,4 @@
-//! What the tests of the machines share.
+//! Shared fixtures for the state machine tests.
 
 use kvdb::PeerId;
 

@@ -1,4 +1,4 @@
-//! The bytes of a block, format version 1: a DAG-CBOR array of ten items.
+//! Block encoding, format version 1: a DAG-CBOR array of ten items.
 
 use std::ops::Range;
 

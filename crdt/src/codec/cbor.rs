@@ -1,5 +1,5 @@
-//! Deterministic CBOR (RFC 8949, core requirements) by headers: each must have its shortest form, each count is
-//! checked against the limit and against the bytes left before anything is reserved.
+//! Deterministic CBOR (RFC 8949, core requirements). Headers must use the shortest form, and lengths are checked against their
+//! limit and the remaining input before any allocation.
 
 use bytes::Bytes;
 use ciborium_ll::{Decoder, Encoder, Header, simple};
@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::limits::MAX_UINT;
 
-/// Why bytes are not the CBOR that was expected.
+/// A CBOR decoding error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum CborError {
@@ -17,12 +17,12 @@ pub enum CborError {
         /// Offset of the item.
         at: usize,
     },
-    /// The item has another type, or none that is allowed.
+    /// The item has an unexpected or unsupported type.
     #[error("expected {wanted} at byte {at}")]
     Unexpected {
         /// Offset of the item.
         at: usize,
-        /// What should stand there.
+        /// The expected item.
         wanted: &'static str,
     },
     /// The item is not written in its shortest form, or has no definite length.
@@ -46,7 +46,7 @@ pub enum CborError {
         what: &'static str,
         /// Its length.
         len: usize,
-        /// The most that is allowed.
+        /// The maximum length.
         limit: usize,
     },
     /// Bytes follow the last item.
@@ -163,10 +163,10 @@ impl Reader {
         }
     }
 
-    /// Exactly these bytes.
+    /// Consumes an exact byte sequence.
     ///
     /// # Errors
-    /// When others come next.
+    /// If the input differs.
     pub fn literal(&mut self, what: &'static str, expected: &[u8]) -> Result<(), CborError> {
         let at = self.at;
         if self.take(at, expected.len())? == expected { Ok(()) } else { Err(CborError::Unexpected { at, wanted: what }) }
@@ -181,7 +181,7 @@ impl Reader {
         self.take(at, N)?.as_ref().try_into().map_err(|_| CborError::Truncated { at })
     }
 
-    /// Nothing may be left.
+    /// Checks that the input is fully consumed.
     ///
     /// # Errors
     /// When bytes are left.
@@ -258,7 +258,7 @@ fn is_shortest(header: Header, bytes: &[u8]) -> bool {
 pub struct Writer(Vec<u8>);
 
 impl Writer {
-    /// An empty writer that has room for `bytes`.
+    /// Creates an empty writer with capacity for `bytes`.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         Self(Vec::with_capacity(bytes))
@@ -289,7 +289,7 @@ impl Writer {
         self.header(Header::Simple(simple::NULL))
     }
 
-    /// Bytes as they are.
+    /// Appends raw bytes.
     pub fn raw(&mut self, bytes: &[u8]) -> &mut Self {
         self.0.extend_from_slice(bytes);
         self

@@ -1,4 +1,4 @@
-//! Bytes on the wire and on disk, apart from the types that the rest works with.
+//! Wire and storage encodings, kept separate from the domain types.
 
 pub(crate) mod block;
 pub mod cbor;

@@ -1,4 +1,4 @@
-//! The bytes of heads, places and chunks: canonical CBOR by the rules of blocks.
+//! Encoding of snapshot headers, cursors and chunks, in the same canonical CBOR as blocks.
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
@@ -33,10 +33,10 @@ impl SnapshotHead {
         out.into_bytes()
     }
 
-    /// Reads a head.
+    /// Decodes a header.
     ///
     /// # Errors
-    /// When the bytes are none, or it announces more than a snapshot may have.
+    /// If the header is malformed or exceeds the snapshot limits.
     pub fn decode(bytes: Bytes) -> Result<Self, SnapshotError> {
         let mut input = Reader::new(bytes);
         input.array_of("a snapshot's head", 7)?;
@@ -77,10 +77,10 @@ impl Cursor {
         out.into_bytes()
     }
 
-    /// Reads a place.
+    /// Decodes a cursor.
     ///
     /// # Errors
-    /// When the bytes are none.
+    /// If the cursor is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, SnapshotError> {
         let mut input = Reader::new(bytes);
         let items = input.array("a place", 4)?;
@@ -112,7 +112,7 @@ pub(super) enum Items {
     Rows(Vec<(Key, Vec<Sibling>)>),
 }
 
-/// A chunk whose bytes have been looked at: hashed, in order, and every check computed again from its value.
+/// A chunk whose hash, ordering and sibling checksums have been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk(Bytes);
 
@@ -123,10 +123,10 @@ pub fn chunk_hash(bytes: &[u8]) -> [u8; 32] {
 }
 
 impl Chunk {
-    /// Judges the bytes of a chunk.
+    /// Verifies a received chunk.
     ///
     /// # Errors
-    /// When they are not what the hash says, or no chunk of a snapshot of this database.
+    /// If the hash does not match, or the bytes are not a valid chunk for this database.
     pub fn verify(database: &DatabaseId, hash: [u8; 32], bytes: Bytes) -> Result<Self, SnapshotError> {
         if chunk_hash(&bytes) != hash {
             return Err(SnapshotError::Hash);

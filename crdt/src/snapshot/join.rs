@@ -1,8 +1,8 @@
-//! Joining a staged snapshot, piece by piece, while the replica goes on.
+//! Incremental join of a staged snapshot while the replica keeps serving.
 //!
-//! The joined rows are built beside the rows in use, in key order. What is merged here meanwhile changes the rows in use
-//! only; the log names the keys, and those are joined again at the end, the last of them in the batch that switches.
-//! So reads, merges and acknowledgements see the old state until they see all of the new one.
+//! Joined rows are built in key order beside the live rows. Concurrent merges change only the live rows; their keys are read from
+//! the log and joined again, the last of them in the batch that switches. Reads, merges and acknowledgements therefore move from
+//! the old state to the new one atomically.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter::Peekable;
@@ -28,13 +28,13 @@ pub enum JoinError<E: std::error::Error> {
     /// The store cannot read.
     #[error(transparent)]
     Store(#[from] E),
-    /// The snapshot is not what its head says: it must be dropped, and its sender is at fault.
+    /// The snapshot does not match its header. Discard it; the sender is at fault.
     #[error(transparent)]
     Invalid(SnapshotError),
-    /// It was to replace a replica that has merged what it does not cover.
+    /// A replacing snapshot does not cover this locally merged block.
     #[error("the snapshot does not cover {0}, which is merged here")]
     Lacking(Dot),
-    /// History that came meanwhile is not kept any more: start the join anew.
+    /// Blocks merged during the join were compacted. Restart the join.
     #[error("blocks merged since the join began are not kept any more")]
     Stale,
 }
@@ -42,32 +42,32 @@ pub enum JoinError<E: std::error::Error> {
 /// The outcome of a join, for the switch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joined {
-    /// The snapshot's head.
+    /// The snapshot header.
     pub head: SnapshotHead,
     /// The snapshot's version vector with its authors.
     pub vv: BTreeMap<ReplicaId, VvEntry>,
     /// The snapshot's heads.
     pub heads: Heads,
-    /// Whether the snapshot takes the place of all that was here.
+    /// Whether the snapshot replaces the local state.
     pub replaces: bool,
     /// The digest of the joined rows.
     pub digest: Digest,
-    /// Their number.
+    /// The number of joined rows.
     pub keys: u64,
 }
 
-/// What a piece of a join wants written, in order.
+/// The writes of one join step, in order.
 #[derive(Debug, Default)]
 pub struct JoinPiece {
-    /// For the store.
+    /// The snapshot writes to commit.
     pub writes: Vec<SnapshotWrite>,
-    /// Requests that the snapshot answers and that are not answered here.
+    /// The snapshot's request outcomes that this replica lacks.
     pub requests: Vec<(RequestId, RequestRecord)>,
-    /// The join is complete: the writes belong into one batch with the switch, before anything else is merged.
+    /// Set when the join is complete. Commit the writes in one batch with the switch, before merging anything else.
     pub joined: Option<Joined>,
 }
 
-/// A join under way. It lives in memory: after a restart it begins anew, from what is staged.
+/// A join in progress. It is not persisted, and starts again from the staged chunks after a restart.
 #[derive(Debug)]
 pub struct SnapshotJoin {
     database: DatabaseId,
@@ -143,10 +143,10 @@ impl Budget {
 }
 
 impl SnapshotJoin {
-    /// A join of what is staged. What is merged after `revision` is caught up with.
+    /// Starts joining the staged snapshot. The join also catches up with blocks merged after `revision`.
     ///
     /// # Errors
-    /// When the head is malformed, or announces too much.
+    /// If the header is malformed or exceeds the snapshot limits.
     pub fn new(database: DatabaseId, head: Bytes, revision: u64) -> Result<Self, SnapshotError> {
         let (purpose, head) = Purpose::unwrap(head)?;
         Ok(Self {
@@ -171,14 +171,14 @@ impl SnapshotJoin {
         })
     }
 
-    /// With at most so many rows in a piece.
+    /// Limits each step to `rows` rows.
     #[must_use]
     pub fn in_pieces_of(mut self, rows: usize) -> Self {
         self.most_rows = rows;
         self
     }
 
-    /// The revision after which the log must stay as it is until the join has ended.
+    /// The revision after which the log must be retained until the join ends.
     #[must_use]
     pub fn needs_after(&self) -> u64 {
         match self.phase {
@@ -187,8 +187,7 @@ impl SnapshotJoin {
         }
     }
 
-    /// The next piece: bounded in rows and bytes. The view must show what all pieces before have written, and `vv` and
-    /// `revision` must be its own.
+    /// Computes the next step, bounded in rows and bytes. The view must include all earlier steps and match `vv` and `revision`.
     ///
     /// # Errors
     /// See [`JoinError`]. The join must then be dropped.

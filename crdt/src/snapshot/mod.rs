@@ -1,4 +1,4 @@
-//! Snapshots: a whole replica in chunks, for one that lacks blocks which are nowhere kept any more, and how it is joined.
+//! Snapshots: chunked state transfer for a replica that needs compacted history.
 //!
 //! A snapshot is one consistent view of a replica: version vector, heads, requests and rows, in this order, cut into
 //! chunks. Joining it gives exactly the state of the union of both merged sets ([`Row::join`], [`Heads::join`]).
@@ -28,12 +28,12 @@ pub use read::{Piece, SnapshotReadError, read_piece, snapshot_head};
 #[cfg(doc)]
 use crate::row::Row;
 
-/// Which view of which sender: a transfer can be resumed against the same one only.
+/// Identifies one view on one sender. A transfer can resume only from the same view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId {
-    /// Drawn at each start of the sender; below 2^63.
+    /// The sender's boot id: random for each start, below 2^63.
     pub boot: u64,
-    /// Counts the sender's views since; below 2^63.
+    /// The view's number within that boot; below 2^63.
     pub view: u64,
 }
 
@@ -43,12 +43,12 @@ impl std::fmt::Display for SnapshotId {
     }
 }
 
-/// A snapshot in short, by which what has come is judged before it counts.
+/// The snapshot header, against which the received data is verified before the switch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotHead {
     /// Its id.
     pub id: SnapshotId,
-    /// The last stamp that the sender gave or saw.
+    /// The latest stamp that the sender issued or observed.
     pub clock: Stamp,
     /// The sum of all checks.
     pub digest: Digest,
@@ -60,7 +60,7 @@ pub struct SnapshotHead {
     pub heads: u64,
 }
 
-/// A place in a snapshot: after what, in which part of it. What is read from a place on depends on the view alone.
+/// A position in a snapshot: a section and the last item read. What follows a cursor depends only on the view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cursor {
     /// In the version vector, after this replica.
@@ -80,23 +80,23 @@ impl Cursor {
     pub const START: Self = Self::Replicas(None);
 }
 
-/// Why bytes are no part of a snapshot, or not of this one. The sender, or its disk, is at fault.
+/// Why snapshot data is invalid. The sender or its disk is at fault.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// Not the CBOR that is expected.
+    /// The CBOR is malformed or has the wrong structure.
     #[error("malformed: {0}")]
     Cbor(#[from] CborError),
-    /// The bytes do not have the hash that came with them.
+    /// The chunk does not match its hash.
     #[error("a chunk does not have its hash")]
     Hash,
-    /// A field that has no meaning.
+    /// A field has an invalid value.
     #[error("{what} has no such value")]
     Value {
         /// The field.
         what: &'static str,
     },
-    /// A head with more replicas or heads than a snapshot may have.
+    /// The header announces too many replicas or heads.
     #[error("a snapshot with {count} {what}, the limit is {limit}", limit = MAX_SNAPSHOT_REPLICAS)]
     TooMany {
         /// What it has too many of.
@@ -104,13 +104,13 @@ pub enum SnapshotError {
         /// Their number.
         count: u64,
     },
-    /// Items that do not ascend.
+    /// Items are not in ascending order.
     #[error("{what} are out of order")]
     Order {
         /// The items.
         what: &'static str,
     },
-    /// A sibling whose check does not follow from its value.
+    /// A sibling's checksum does not match its value.
     #[error("the sibling {dot} at {key} does not have its check: its value is damaged")]
     Check {
         /// The key.
@@ -118,15 +118,15 @@ pub enum SnapshotError {
         /// The sibling.
         dot: Dot,
     },
-    /// A name that the snapshot's version vector does not cover.
+    /// A dot is not covered by the snapshot's version vector.
     #[error("{what} {dot} is not covered by the snapshot's version vector")]
     NotCovered {
-        /// What bears the name.
+        /// The kind of item that has the dot.
         what: &'static str,
-        /// The name.
+        /// The uncovered dot.
         dot: Dot,
     },
-    /// The head says something else than what came.
+    /// The received data does not match a total in the header.
     #[error("{what} is not what the snapshot's head says")]
     Total {
         /// What was counted.

@@ -1,4 +1,4 @@
-//! What a snapshot is received for: kept with what is staged of it, so that a restart goes on as it was meant.
+//! Whether a snapshot joins or replaces the replica. The purpose is staged with the snapshot, so it survives a restart.
 
 use bytes::Bytes;
 
@@ -8,26 +8,26 @@ use crate::codec::cbor::{Reader, Writer};
 /// Room for a head within its wrapping.
 const MAX_HEAD_BYTES: usize = 128;
 
-/// What is to become of the replica.
+/// How a snapshot is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Purpose {
     /// The union of both merged sets.
     #[default]
     Join,
-    /// The snapshot alone, if it covers all that is merged here.
+    /// Replace the replica, provided that the snapshot covers every locally merged block.
     Replace,
-    /// The snapshot alone, and what only this replica has merged is lost.
+    /// Replace the replica, losing the blocks that the snapshot does not cover.
     ReplaceAndLose,
 }
 
 impl Purpose {
-    /// Whether rows and blocks here do not count.
+    /// Whether the snapshot replaces the local state.
     #[must_use]
     pub fn replaces(self) -> bool {
         self != Self::Join
     }
 
-    /// A snapshot's head as it is staged: as it came for a join, else `[1 or 2, head]`.
+    /// Encodes a header for staging: unchanged for a join, otherwise `[1 or 2, head]`.
     #[must_use]
     pub fn wrap(self, head: Bytes) -> Bytes {
         let number = match self {
@@ -40,10 +40,10 @@ impl Purpose {
         out.into_bytes()
     }
 
-    /// What a staged head says.
+    /// Decodes a staged header into its purpose and the original header.
     ///
     /// # Errors
-    /// When it is none.
+    /// If the bytes are malformed.
     pub fn unwrap(staged: Bytes) -> Result<(Self, Bytes), SnapshotError> {
         // An array of two; a head has seven items.
         if staged.first() != Some(&0x82) {

@@ -13,7 +13,7 @@ use crate::store::{Order, Projection, ReplicaState, View};
 /// What an item takes beside key and value, at most.
 const SIBLING_OVERHEAD: usize = 80;
 
-/// One chunk and the place after it.
+/// A chunk and the cursor after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
     /// The chunk.
@@ -28,7 +28,7 @@ pub enum SnapshotReadError<E: std::error::Error> {
     /// The store cannot read.
     #[error(transparent)]
     Store(#[from] E),
-    /// A value is not where it should be: the disk lost it.
+    /// A sibling's value is missing from the store.
     #[error("the value of {dot} at {key} is missing")]
     MissingValue {
         /// The key.
@@ -38,7 +38,7 @@ pub enum SnapshotReadError<E: std::error::Error> {
     },
 }
 
-/// The head of a snapshot of this state.
+/// The header of a snapshot of this state.
 #[must_use]
 pub fn snapshot_head(id: SnapshotId, state: &ReplicaState) -> SnapshotHead {
     SnapshotHead {
@@ -51,7 +51,7 @@ pub fn snapshot_head(id: SnapshotId, state: &ReplicaState) -> SnapshotHead {
     }
 }
 
-/// Reads the chunk at a place: about `max_bytes`, more only when a single item is larger. The state must be the view's own.
+/// Reads the chunk at a cursor: about `max_bytes`, or more for a single larger item. The state must match the view.
 ///
 /// # Errors
 /// When the store cannot read, or lacks a value.

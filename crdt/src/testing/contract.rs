@@ -1,4 +1,4 @@
-//! The contract that every [`Store`] must keep, as checks that any crate can run on its own.
+//! Conformance tests that any crate can run against its [`Store`] implementation.
 #![expect(clippy::expect_used, clippy::unwrap_used, reason = "a test: a broken store is to panic")]
 
 use std::ops::Bound;
@@ -16,7 +16,7 @@ use crate::pending::Source;
 use crate::store::{Durability, Meta, Order, Projection, ReplicaState, Store, Truncation, View, WriteSet};
 use crate::testing::rig::{ContractHost, Rig, delete, foreign, forget, key, put, put_until, write};
 
-/// One promise of a store, to be tried on a fresh one.
+/// One conformance check, run on a fresh store.
 pub type ContractCheck<H> = fn(&mut H);
 
 /// The checks by name, so that a test runner can show each.

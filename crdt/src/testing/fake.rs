@@ -1,4 +1,4 @@
-//! Signatures that cost next to nothing, for tests that need many blocks and no secrecy.
+//! Fast, insecure signatures for tests that need many blocks.
 
 use sha2::{Digest as _, Sha256};
 

@@ -18,7 +18,7 @@ use crate::store::{
     StoredBlock, View, VvEntry, WriteSet,
 };
 
-/// A store that keeps everything in memory and nothing for longer.
+/// An in-memory store without persistence.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryStore {
     databases: BTreeMap<DatabaseId, Contents>,
@@ -63,7 +63,7 @@ impl MemoryStore {
         Self { databases: BTreeMap::new(), apart_above: Some(bytes) }
     }
 
-    /// Puts another row in a key's place, as a disk that lies does. The digest is told to the change, so that it may follow.
+    /// Overwrites a row to simulate silent corruption. The callback also receives the digest, so it can adjust it to match.
     pub fn damage(&mut self, database: &DatabaseId, key: &Key, change: impl FnOnce(&mut Row, &mut Digest)) {
         let Some(contents) = self.databases.get_mut(database) else { return };
         let mut row = contents.rows.remove(key).unwrap_or_default();
@@ -73,7 +73,7 @@ impl MemoryStore {
         }
     }
 
-    /// Adds an empty database, unless it is there.
+    /// Creates an empty database unless it exists.
     pub fn create(&mut self, database: DatabaseId) {
         self.databases.entry(database).or_default();
     }

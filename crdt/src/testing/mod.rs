@@ -1,5 +1,4 @@
-//! What tests of this and other crates share: a store in memory, the contract that every store must keep, the naive
-//! reference that every replica must equal, and signatures that cost nothing.
+//! Shared test support: an in-memory store, store conformance tests, a reference model and fake signatures.
 
 mod contract;
 mod fake;

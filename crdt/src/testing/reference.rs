@@ -1,4 +1,4 @@
-//! The state that a set of blocks must give, computed the slow and obvious way.
+//! A naive reference model that computes the state of a set of blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use crate::heads::{Head, Heads};
 use crate::key::Key;
 use crate::row::{Digest, Sibling, check};
 
-/// What follows from a set of merged blocks, and from nothing else.
+/// The state determined by a set of merged blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reference {
     /// The siblings alive at each key, winner first, with their values.
@@ -22,10 +22,10 @@ pub struct Reference {
 }
 
 impl Reference {
-    /// Folds all blocks of a set, in whatever order and however often they come.
+    /// Computes the state of a set of blocks, ignoring order and duplicates.
     ///
     /// # Panics
-    /// When the set is not causally closed: no replica may ever have merged just these blocks.
+    /// If the set is not causally closed.
     #[must_use]
     pub fn fold<'a>(blocks: impl IntoIterator<Item = &'a Block>) -> Self {
         let set: BTreeMap<Dot, &Block> = blocks.into_iter().map(|block| (block.dot(), block)).collect();

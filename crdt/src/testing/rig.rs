@@ -20,7 +20,7 @@ use crate::step::{Step, Turn};
 use crate::store::{Durability, LogEntry, Order, Projection, SnapshotWrite, Store, View};
 use crate::testing::{FakeSigner, Reference};
 
-/// Makes the stores that the contract is tried on.
+/// Creates the stores for the conformance tests.
 pub trait ContractHost {
     /// The store under test.
     type Store: Store;
@@ -53,19 +53,19 @@ impl<S: Store> Rig<S> {
         Self { store, replicas: BTreeMap::new(), blocks: BTreeMap::new(), nonce: 0 }
     }
 
-    /// Local writes are made under names that no other rig uses that begins elsewhere.
+    /// Sets the starting nonce, so that different rigs write under different replica ids.
     pub fn draw_from(&mut self, nonce: u64) {
         self.nonce = nonce;
     }
 
-    /// Takes in a database that the store knows.
+    /// Opens a replica of a database in the store.
     pub fn open(&mut self, database: DatabaseId) {
         let state = self.store.view(&database).expect("a known database").state().expect("a state");
         self.replicas.insert(database, Replica::resume(database, state, PendingLimits::default()));
         self.blocks.entry(database).or_default();
     }
 
-    /// Replaces the store by itself opened anew, and resumes all replicas.
+    /// Reopens the store and resumes all replicas.
     #[must_use]
     pub fn reopen<H: ContractHost<Store = S>>(mut self, host: &mut H) -> Self {
         self.store = host.reopen(self.store);
@@ -154,7 +154,7 @@ impl<S: Store> Rig<S> {
         self.replicas.get(&database).expect("an open database").meta().revision
     }
 
-    /// Rows, version vector, heads and figures against the fold of these blocks.
+    /// Compares rows, version vector, heads and metadata with the reference model of these blocks.
     ///
     /// # Panics
     /// When they differ.

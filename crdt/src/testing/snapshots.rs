@@ -1,4 +1,4 @@
-//! What a store must promise of snapshots: staging, building, switching.
+//! Store conformance tests for staging, building and switching snapshots.
 #![expect(clippy::expect_used, clippy::unwrap_used, reason = "a test: a broken store is to panic")]
 
 use bytes::Bytes;

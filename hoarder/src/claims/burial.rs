@@ -1,5 +1,5 @@
-//! Removing the claim of a member that is gone, and raising the least number of holders: both only when K ready holders have
-//! all that anybody reachable has.
+//! Evicting dead members' claims and raising `least` to the write quorum. Both require that N ready holders have every block that
+//! any reachable claimant has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::Moment;
 use crate::registry::{Claim, Settings};
 use crate::wire::{Cover, CoverAnswer, Purpose, Report, Verdict};
 
-/// One attempt by the first ready holder.
+/// One attempt to evict claims or raise `least`, run by the first ready holder.
 #[derive(Debug)]
 pub struct Burial {
     me: PeerId,
@@ -30,7 +30,7 @@ pub struct Burial {
 }
 
 impl Burial {
-    /// Begins; the caller asks all reachable claimants what they have.
+    /// Starts an attempt. The caller requests reports from all reachable claimants.
     #[must_use]
     pub fn new(me: PeerId, gone: BTreeSet<PeerId>, reachable: BTreeSet<PeerId>, change: u64, attempt: u64, now: Moment) -> Self {
         Self {
@@ -53,13 +53,13 @@ impl Burial {
         self.started
     }
 
-    /// Whom to ask what they have.
+    /// The claimants to request reports from.
     #[must_use]
     pub fn reachable(&self) -> &BTreeSet<PeerId> {
         &self.reachable
     }
 
-    /// A claimant has said what it has.
+    /// Records a claimant's report.
     pub fn report(&mut self, from: PeerId, report: Option<&Report>) {
         if self.reachable.contains(&from) {
             // Who has nothing confirms nothing.
@@ -68,7 +68,7 @@ impl Burial {
         }
     }
 
-    /// Once all have reported: the question to put to the others, once.
+    /// Returns the request for the holders, once, after all claimants have reported.
     pub fn question(&mut self, database: DatabaseId, own: &VersionVector) -> Option<Cover> {
         if self.asked || self.reports.len() < self.reachable.len() {
             return None;
@@ -81,14 +81,14 @@ impl Burial {
         Some(Cover { attempt: self.attempt, database, purpose: Purpose::HandOver, vv: all })
     }
 
-    /// Somebody has answered it.
+    /// Records a holder's response to that request.
     pub fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
         if self.asked && answer.attempt == self.attempt && answer.verdict == Verdict::Yes {
             self.yes.insert(from);
         }
     }
 
-    /// Whether so many holders have everything that was confirmed before.
+    /// Whether `holders` holders have every write confirmed before the attempt.
     #[must_use]
     pub fn is_done(&self, claims: &BTreeMap<PeerId, Claim>, live: &BTreeSet<PeerId>, holders: u8) -> bool {
         let counted = self.yes.iter().filter(|peer| claims.contains_key(peer)).count();
@@ -97,7 +97,7 @@ impl Burial {
         counted >= usize::from(holders) && all_asked && !self.ended
     }
 
-    /// What follows from it was written, or could not be: the next attempt has its time, whatever is looked at meanwhile.
+    /// Marks the result as submitted, so that even a failed registry write is not repeated before the next attempt.
     pub fn end(&mut self) {
         self.ended = true;
     }
@@ -106,15 +106,15 @@ impl Burial {
         *peer == self.me || self.reachable.contains(peer)
     }
 
-    /// Once it is done: the claims that may go, of the members that are still gone.
+    /// The members whose claims a completed attempt may evict: those that are still dead.
     #[must_use]
     pub fn gone(&self, live: &BTreeSet<PeerId>) -> Vec<PeerId> {
         self.gone.iter().copied().filter(|peer| !live.contains(peer)).collect()
     }
 
-    /// Once it is done: whether nobody can have confirmed anything since with fewer holders, or will. Then so many have every
-    /// confirmed write, also those that were confirmed when the database had fewer. Not if the settings have changed since it began:
-    /// it may have had fewer in between.
+    /// Whether a completed attempt may raise `least`: every claimant enforces the current write quorum, so that many holders have
+    /// every confirmed write, including older ones. False if the settings changed during the attempt, since the quorum may have
+    /// been lower in between.
     #[must_use]
     pub fn may_raise(&self, claims: &BTreeMap<PeerId, Claim>, settings: &Settings) -> bool {
         let acts = |peer: &PeerId| self.reports.get(peer).is_some_and(|(_, acts_on)| *acts_on >= settings.write_quorum());

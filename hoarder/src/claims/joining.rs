@@ -1,4 +1,4 @@
-//! From the claim to readiness.
+//! Joining: the phases from writing a claim to becoming a ready holder.
 
 use std::collections::BTreeMap;
 
@@ -155,8 +155,8 @@ impl Holding {
     }
 }
 
-/// Whether what these reports say, all of it here on disk, must hold every confirmed write: at least `ever ready − least + 1`
-/// of those that were ever ready, counting only who still has the store on which it was.
+/// Whether this node's disk covers the reports of a read quorum, `ever-ready claims − least + 1`, and so has every confirmed
+/// write. A claimant counts only while it has the store on which it was ready.
 #[must_use]
 pub fn is_enough(
     claims: &BTreeMap<PeerId, Claim>,

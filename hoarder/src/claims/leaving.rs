@@ -1,4 +1,4 @@
-//! Letting go: nothing is deleted before K ready holders that stay have all of it on disk.
+//! Hand-off: a holder deletes its copy only after N remaining ready holders have all of it on disk.
 
 use std::collections::BTreeSet;
 

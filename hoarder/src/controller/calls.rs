@@ -1,4 +1,4 @@
-//! Calls: where they go, what they wait for, what they come to.
+//! The life of a call: routing, quorum check, execution, barrier and response.
 
 use bytes::Bytes;
 use crdt::mutation::{Defect, Mutation, active};

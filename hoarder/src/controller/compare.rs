@@ -1,4 +1,4 @@
-//! Comparing the registry with at least half of the members.
+//! Registry sync: catching up with at least half of the members, which intersects every majority.
 
 use std::collections::BTreeMap;
 

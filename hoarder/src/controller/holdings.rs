@@ -1,4 +1,4 @@
-//! Looking at databases one by one: what the claim machine of each wants, and what follows for those who wait.
+//! Steps each database's claim state machine, performs its actions and releases waiting calls.
 
 use std::collections::BTreeSet;
 

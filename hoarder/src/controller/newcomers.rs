@@ -1,8 +1,8 @@
-//! Members that an operator adds to a fleet that runs.
+//! Adding members to a running fleet, using joint quorums.
 //!
-//! The others hear of a new member one after the other, and until then they take other numbers of members for more than half. So
-//! whatever needs so many needs them among those who were there before, too, until all of these know the new one: then
-//! whatever two members take for enough has a member in common, however many are added at once.
+//! Members learn of an addition at different times and meanwhile disagree on the size of a majority. Until all old members know
+//! the new one, a quorum must hold among both the old members and all members. Any two quorums then intersect, however many
+//! members are added at once.
 //!
 //! That transition begins when the new member first starts. Until then it is a learner, so adding it cannot cost the majority.
 

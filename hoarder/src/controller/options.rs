@@ -1,4 +1,4 @@
-//! What an operator may set, and what makes no sense.
+//! Member options and their validation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,26 +13,26 @@ use crate::limits::{
 };
 use crate::membership::MembershipOptions;
 
-/// What an operator may set.
+/// The configuration of a fleet member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
-    /// The allow-list.
+    /// The initial members, including this node.
     pub members: BTreeSet<PeerId>,
     /// This node's weight in placement.
     pub capacity: u64,
-    /// Times of the failure detector.
+    /// Timeouts of the failure detector.
     pub membership: MembershipOptions,
-    /// Times of claims.
+    /// Timeouts of the claim protocol.
     pub claims: ClaimOptions,
     /// Time between heartbeats.
     pub beat_interval: Duration,
-    /// Databases joined at once.
+    /// Maximum number of databases that a node joins concurrently.
     pub max_joining: usize,
-    /// Databases let go of at once.
+    /// Maximum number of databases that a node hands off concurrently.
     pub max_leaving: usize,
-    /// Databases that are open at once, at most; idle ones are closed for others.
+    /// Maximum number of open databases, excluding the registry. Idle databases are closed to stay within it.
     pub max_open_databases: usize,
-    /// Free bytes on a disk below which no database is taken over that this node has never held.
+    /// Free disk space, in bytes, below which a node declines databases that it has never held.
     pub reserve: u64,
 }
 
@@ -52,7 +52,7 @@ impl Default for Options {
     }
 }
 
-/// Why a node cannot become a member with these options; nothing was begun.
+/// Why the options are invalid. Nothing was started.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum OptionsError {
@@ -61,46 +61,46 @@ pub enum OptionsError {
     NoMember {
         /// This node.
         me: PeerId,
-        /// How many there are.
+        /// The number of configured members.
         members: usize,
     },
     /// Too many members.
     #[error("{members} members, the limit is {MAX_MEMBERS}")]
     TooManyMembers {
-        /// How many there are.
+        /// The number of configured members.
         members: usize,
     },
-    /// A time that is too short or too long.
+    /// A duration is out of range.
     #[error("{name} is {value:?}, it must be {least:?} to {most:?}")]
     Time {
-        /// Which.
+        /// The option's name.
         name: &'static str,
-        /// What it is.
+        /// The configured value.
         value: Duration,
-        /// The least that makes sense beside the others.
+        /// The minimum, given the other options.
         least: Duration,
-        /// The most.
+        /// The maximum.
         most: Duration,
     },
-    /// A number that is too small or too large.
+    /// A number is out of range.
     #[error("{name} is {value}, it must be {least} to {most}")]
     Number {
-        /// Which.
+        /// The option's name.
         name: &'static str,
-        /// What it is.
+        /// The configured value.
         value: u64,
-        /// The least.
+        /// The minimum.
         least: u64,
-        /// The most.
+        /// The maximum.
         most: u64,
     },
 }
 
 impl Options {
-    /// Whether this node can be a member with these options.
+    /// Validates the options for the member `me`.
     ///
     /// # Errors
-    /// The first that makes no sense, with its number.
+    /// The first invalid option, with its value.
     pub fn check(&self, me: PeerId) -> Result<(), OptionsError> {
         let members = self.members.len();
         if members > MAX_MEMBERS {

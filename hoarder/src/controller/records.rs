@@ -1,4 +1,4 @@
-//! Changes of the registry: what comes in, and what callers at this node ask for.
+//! Registry changes: applying replicated entries and executing local administrative requests.
 
 use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
@@ -15,77 +15,77 @@ use crate::limits::{DEFAULT_HOLDERS, MAX_DATABASES, MAX_HOLDERS, MAX_MEMBERS};
 use crate::registry::{Claim, Settings, Touched, claim_key, database_key, dropped_key, encode_number, forgotten_key};
 use crate::{Moment, StoreId};
 
-/// What a change of the registry has come to.
+/// The result of a registry operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordDone {
-    /// The database is there, under this id.
+    /// The database was created with this id.
     Created(DatabaseId),
-    /// It is dropped, on disk with more than half of the members.
+    /// The drop is on disk on a majority of the members.
     Dropped(DatabaseId),
-    /// More than half of those who were members before know of the new one.
+    /// A majority of the previous members has stored the addition.
     Added,
-    /// The change is on disk with more than half of the members.
+    /// The change is on disk on a majority of the members.
     Changed,
-    /// All that was confirmed before it was asked for is in the registry here.
+    /// The local registry has every change confirmed before the request.
     Compared,
 }
 
-/// Why a change of the registry did not succeed.
+/// Why a registry operation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum RecordError {
     /// The name is taken; nothing was written.
     #[error("a database of this name is there; nothing was written")]
     Exists,
-    /// The fleet has as many databases as it may have; nothing was written.
+    /// The fleet has reached its database limit; nothing was written.
     #[error("the fleet has {MAX_DATABASES} databases, which is the limit; nothing was written")]
     TooMany,
-    /// There is no such database; nothing was written.
+    /// There is no such database or, when forgetting, no such other member; nothing was written.
     #[error("there is no database of this name; nothing was written")]
     NotThere,
-    /// A number of holders that no database has; nothing was written.
+    /// The number of holders is out of range; nothing was written.
     #[error("a database has 1 to {MAX_HOLDERS} holders, not {holders}; nothing was written")]
     Holders {
-        /// What was asked for.
+        /// The requested holder count N.
         holders: u8,
     },
     /// More holders than the fleet has members; nothing was written.
     #[error("a fleet of {members} members has no {holders} holders for a database; nothing was written")]
     Members {
-        /// What was asked for.
+        /// The requested holder count N.
         holders: u8,
         /// The members, dead ones included.
         members: usize,
     },
-    /// A write would wait for so many holders by default, and there are to be fewer; nothing was written.
+    /// The write quorum is 0 or exceeds the holder count; nothing was written.
     #[error("a write cannot wait for {needed} of {holders} holders; nothing was written")]
     Durability {
-        /// What a write would wait for.
+        /// The requested write quorum W.
         needed: u8,
-        /// How many there are to be.
+        /// The database's holder count N.
         holders: u8,
     },
-    /// One of the holders may have lost something, or be the only one that has it; nothing was written.
+    /// Lowering N or W could lose writes or the read quorum, because a holder is offline or behind; nothing was written.
     #[error(
         "cannot lower the holders or the write quorum while a holder is offline or behind; start or forget it, or run `kvdb fleet recover`; nothing was written"
     )]
     Away,
-    /// The member was declared gone for good; nothing was written.
+    /// The member was forgotten; nothing was written.
     #[error("it was declared gone for good, and can come back under another identity only; nothing was written")]
     Gone,
-    /// An identity that is of no use in a fleet; nothing was written.
+    /// The peer id is not an ed25519 identity; nothing was written.
     #[error("a member has an ed25519 identity, as every node makes for itself; nothing was written")]
     Identity,
-    /// The fleet has as many members as it may have; nothing was written.
+    /// The fleet has reached its member limit; nothing was written.
     #[error("the fleet has {MAX_MEMBERS} members, which is the limit; nothing was written")]
     TooManyMembers,
-    /// This node has not compared its registry with the others yet, or is cut off from them; nothing was written.
+    /// This node has not synced its registry yet, or cannot reach enough members; nothing was written.
     #[error("this node does not know the fleet well enough yet; nothing was written")]
     NotReady,
     /// The registry could not be written; the change may exist.
     #[error("the registry could not be written; the change may exist")]
     Unknown,
-    /// It is written here and will spread, but was not with more than half of the members at the deadline.
+    /// The change is stored locally and will replicate, but did not reach a majority by the deadline.
     #[error("written here, but not on disk with more than half of the members at the deadline")]
     Unconfirmed,
 }

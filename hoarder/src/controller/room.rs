@@ -1,9 +1,8 @@
-//! A database that does not fit on this node's disk: it says so in the registry while there is still room for that, others hold the
-//! database, and what has come of it goes.
+//! Declining databases that do not fit on disk. The node records this in the registry while it still can, other members take the
+//! database, and the partial copy is deleted.
 //!
-//! Only one that this node has never held is declined: with it nothing goes that anybody counts on. How large a database will be
-//! nobody knows before it is there; so all that are joined stand still while the disk has less than the reserve, and one of them is
-//! declined. Were it the wrong one, it is joined again once the others have left room.
+//! A node declines only databases that it has never held, so no quorum depends on the copy. Sizes are unknown in advance: while
+//! free space is below the reserve, all joins pause and one database is declined. It is joined again if space becomes available.
 
 use crdt::DatabaseId;
 
@@ -24,7 +23,7 @@ pub(super) struct Declined {
 }
 
 impl Controller {
-    /// The databases of which [`super::Input::Room`] is to be told now and then.
+    /// The databases that need periodic [`super::Input::Room`] reports.
     #[must_use]
     pub fn cramped(&self) -> Vec<DatabaseId> {
         let newcomers =
@@ -32,7 +31,7 @@ impl Controller {
         newcomers.chain(self.registry.declined_by(&self.me)).collect()
     }
 
-    /// Whether nothing of a database is to be merged just now.
+    /// Whether merging into the database is paused.
     #[must_use]
     pub fn stands_still(&self, database: &DatabaseId) -> bool {
         self.databases.get(database).is_some_and(|state| state.merging != Merging::Running)

@@ -1,4 +1,4 @@
-//! Frames between members.
+//! Handles the frames that members exchange.
 
 use crdt::{DatabaseId, VersionVector};
 use kvdb::PeerId;

@@ -1,4 +1,4 @@
-//! What an operator is shown of a node's view of the fleet. Nothing here changes anything.
+//! Read-only views of the controller's state, for status output and metrics.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use crate::{Epoch, Moment};
 /// A member as this node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberView {
-    /// Who it is.
+    /// The member's peer id.
     pub peer: PeerId,
-    /// How it stands.
+    /// The member's liveness.
     pub standing: Standing,
-    /// It is to hold nothing, or its store takes no writes.
+    /// The member is draining, or its store refuses writes.
     pub draining: bool,
-    /// Its weight in placement, if it was heard.
+    /// The member's placement weight, if a heartbeat has arrived.
     pub capacity: Option<u64>,
 }
 
@@ -35,21 +35,21 @@ pub struct DatabaseView {
     pub name: DatabaseName,
     /// How often the name was dropped before.
     pub generation: u64,
-    /// How many holders it should have.
+    /// The database's holder count N.
     pub holders: u8,
-    /// The durability of writes that name none.
+    /// The default durability of writes, which sets the write quorum.
     pub durability: Durability,
     /// The members that should hold it.
     pub desired: Vec<PeerId>,
-    /// The ready and live holders, in the order in which they are asked.
+    /// The live, ready holders in routing order.
     pub ready: Vec<PeerId>,
-    /// The members that have no room for it.
+    /// The members that declined the database for lack of disk space.
     pub declined: Vec<PeerId>,
     /// All claims.
     pub claims: Vec<(PeerId, Claim)>,
 }
 
-/// Figures of a member.
+/// A member's metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is shown by itself")]
 pub struct Figures {
@@ -59,31 +59,31 @@ pub struct Figures {
     pub live: usize,
     /// The digest of the live members.
     pub epoch: Epoch,
-    /// The time after the start in which nothing is moved is over.
+    /// The membership is complete enough for placement.
     pub settled: bool,
     /// Fewer than half of the members are live: nothing is moved.
     pub frozen: bool,
-    /// No other member was heard for as long as it takes to call one dead.
+    /// Every other member has been silent for the dead timeout.
     pub cut_off: bool,
     /// Another process runs under this identity.
     pub twice: bool,
-    /// The registry was compared with enough members: this node knows which databases there are.
+    /// The registry has been synced, so this node knows which databases exist.
     pub checked: bool,
-    /// This node is to hold nothing, or its store takes no writes.
+    /// The member is draining, or its store refuses writes.
     pub draining: bool,
     /// Databases of the fleet.
     pub databases: usize,
-    /// Databases of which this node is a ready holder just now.
+    /// Databases for which this node is a ready holder.
     pub serving: usize,
     /// This node's claims by state.
     pub claims: BTreeMap<ClaimState, usize>,
-    /// Writes that wait for their confirmation here.
+    /// Local writes awaiting confirmation.
     pub waiting: usize,
-    /// Calls under way.
+    /// Calls in progress.
     pub calls: usize,
-    /// What heartbeats were worth.
+    /// Heartbeats received, by result.
     pub heard: BTreeMap<Heard, u64>,
-    /// Entries of the registry that were none of this version.
+    /// The number of invalid registry entries rejected.
     pub refused: u64,
 }
 
@@ -106,26 +106,26 @@ impl Controller {
         members.into_iter().map(view).collect()
     }
 
-    /// Whether the data of a database are at this node, open or not.
+    /// Whether this node has a copy of the database, open or closed.
     #[must_use]
     pub fn has_data(&self, database: &DatabaseId) -> bool {
         self.databases.holding(database).is_some_and(Holding::has_data)
     }
 
-    /// Whether no call and no question at this node waits for a database.
+    /// Whether no call or member request on this node is waiting for the database.
     #[must_use]
     pub fn is_unused(&self, database: &DatabaseId) -> bool {
         let asked = self.databases.get(database).is_some_and(|state| !state.questions.is_empty());
         !asked && !self.calls.uses(database) && self.barrier.waiting(database) == 0
     }
 
-    /// Whether this node is a ready holder that has nothing to catch up in.
+    /// Whether this node is a ready holder with no catch-up pending.
     #[must_use]
     pub fn is_settled(&self, database: &DatabaseId) -> bool {
         self.readiness(database) == Readiness::Ready && !self.databases.get(database).is_some_and(Database::blocks_calls)
     }
 
-    /// The other members with a claim that are not known to have on disk all that this node has, and whether they are live.
+    /// The other claimants that have not acknowledged all of this node's blocks, and whether each is live.
     pub fn lacking(&self, database: &DatabaseId) -> impl Iterator<Item = (PeerId, bool)> {
         let own = self.barrier.acked(database, &self.me);
         let has = move |peer: &PeerId| {
@@ -136,7 +136,7 @@ impl Controller {
         others.filter(move |peer| !has(peer)).map(|peer| (*peer, self.membership.live().contains(peer)))
     }
 
-    /// The databases in which this node is to catch up.
+    /// The databases on which this node must catch up.
     pub fn unready(&self) -> impl Iterator<Item = DatabaseId> {
         let blocked = self.calls.databases().filter(|id| self.databases.get(id).is_some_and(Database::blocks_calls));
         self.databases.joining.iter().copied().chain(blocked)
@@ -166,7 +166,7 @@ impl Controller {
         names.filter_map(|name| self.database_view(name)).collect()
     }
 
-    /// The figures of this node.
+    /// This node's metrics.
     #[must_use]
     pub fn figures(&self, now: Moment) -> Figures {
         let mut claims = BTreeMap::new();

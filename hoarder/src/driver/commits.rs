@@ -1,5 +1,4 @@
-//! Writes of one database that come while others of it are being committed go together after them: one block, one signature and one
-//! message to each holder for all. Decides only.
+//! Group commit, without I/O. Writes that arrive during a commit share the next block, signature and message to each holder.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Streams between members: each side opens one for what it has to say.
+//! Streams between members. Each member opens its own outbound stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,4 @@
-//! Which databases are open, and how many are to be closed for others. Decides only; the driver opens and closes.
+//! Tracks open databases and decides how many to evict. The driver opens and closes them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! The registry as it is here: read as a whole once, and by what changes in it from then on.
+//! Reads the local registry: a full scan at startup, then incremental changes.
 
 use std::collections::BTreeMap;
 

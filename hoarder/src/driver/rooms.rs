@@ -1,8 +1,8 @@
-//! Opening databases when they are used, and closing idle ones for them.
+//! Opens databases on demand and evicts idle ones.
 //!
-//! A database is closed only while nobody at this node uses it, nothing waits for a confirmation, and every live member with
-//! a claim has on disk what is here. So nobody has to ask for what a closed one has; and a holder that has more, since it was
-//! written to there, has it open and asks until the others have opened it too and have it on disk.
+//! A database is closed only when it is unused, no write awaits confirmation, and every live claimant has its blocks on disk. No
+//! member therefore needs blocks from a closed database. A holder with newer writes keeps its copy open and prompts the others
+//! until they have opened theirs and stored the writes.
 
 use crdt::{DatabaseId, DatabaseName, RequestId, VersionVector};
 use kvdb::PeerId;

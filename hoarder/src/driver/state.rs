@@ -1,4 +1,4 @@
-//! The file that names the store, counts its openings, and remembers that the node is to hold nothing.
+//! The `fleet.state` file: the store id, its open count and the drain flag.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};

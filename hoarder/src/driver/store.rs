@@ -1,4 +1,4 @@
-//! What is done to databases.
+//! Performs the controller's storage actions on local databases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

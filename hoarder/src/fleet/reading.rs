@@ -1,4 +1,4 @@
-//! Listings and watches from a ready holder: this node, or another member over a stream of its own.
+//! Listings and watches, served by the local replica or by another holder over a dedicated stream.
 
 mod failover;
 mod liveness;
@@ -34,9 +34,9 @@ const READ: &str = "/kvdb/fleet-read/1";
 /// What is found waits here until there is so much of it, or nothing more just now.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// What a holder finds, as a stream. Only `None` without an error before it says that there is no more: an error is the last item.
+/// The stream of a listing or watch. An error is always the last item; the stream is complete only if it ends without one.
 ///
-/// The holder reads no further ahead than some 400 KiB of what is taken here. Whoever takes nothing for an hour is cut off.
+/// The holder reads about 400 KiB ahead of the consumer, and disconnects a consumer that stalls for an hour.
 pub struct Reading<T> {
     pieces: BoxStream<'static, Result<(Source, Piece), FleetError>>,
     source: Source,
@@ -71,7 +71,7 @@ impl<T> Reading<T> {
         self.source.served_by
     }
 
-    /// Who reads was not ready when it began: something confirmed may be missing.
+    /// Whether the holder was not ready when the stream began, so confirmed writes may be missing.
     #[must_use]
     pub fn is_stale(&self) -> bool {
         self.source.stale
@@ -79,8 +79,8 @@ impl<T> Reading<T> {
 }
 
 impl Reading<WatchEvent> {
-    /// Where to go on if the watch ended now, also while nothing was told; `None` before the first poll, in the middle of a listing,
-    /// and after a reset until the next change.
+    /// The token to resume from, available even if no event has arrived. `None` before the first poll, during a listing, and
+    /// between a reset and the next change.
     #[must_use]
     pub fn token(&self) -> Option<WatchToken> {
         self.token
@@ -141,11 +141,12 @@ impl Readings {
 }
 
 impl Fleet {
-    /// Lists a database from one snapshot of a ready holder. The deadline is for the beginning only.
+    /// Lists a database from one snapshot of a ready holder, with the consistency of [`Fleet::get`]. The deadline applies only to
+    /// opening the stream.
     ///
     /// # Errors
-    /// [`FleetError::NotReady`], [`FleetError::Behind`], and [`FleetError::Refused`] while too many read there; then, as the last
-    /// item, [`FleetError::CutShort`]: the listing is not complete.
+    /// [`FleetError::NotReady`], [`FleetError::Behind`], or [`FleetError::Refused`] if too many streams are open. An incomplete
+    /// listing ends with [`FleetError::CutShort`].
     pub async fn list(
         &self,
         database: &DatabaseName,
@@ -155,7 +156,7 @@ impl Fleet {
         Ok(Reading::new(self.reading(database, Question::List(list), options).await?, item))
     }
 
-    /// All values alive at a key, winner first; more than one is a conflict that a later write resolves.
+    /// All siblings at a key, winner first. Several siblings are a conflict, which a later write resolves.
     ///
     /// # Errors
     /// As [`Fleet::list`].
@@ -187,7 +188,7 @@ impl Fleet {
         Ok(Reading { pieces, source, wanted: event, token: None })
     }
 
-    /// Returns once a ready holder has merged the write, and says which one.
+    /// Waits until a ready holder has merged the write, and returns that holder.
     ///
     /// # Errors
     /// As [`Fleet::get`].

@@ -1,4 +1,4 @@
-//! The heartbeat: what a member says of itself every second.
+//! The heartbeat format.
 
 use bytes::Bytes;
 use crdt::codec::cbor::Writer;
@@ -11,33 +11,33 @@ use crate::limits::{MAX_BEAT_BYTES, MAX_CAPACITY};
 const BEAT: u64 = 0;
 const CONTEXT: &[u8] = b"kvdb/beat/1";
 
-/// A member's word about itself, signed by it.
+/// A member's signed heartbeat, sent every second by default.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Beat {
     /// The member's ed25519 public key, from which its peer id follows.
     pub member: [u8; 32],
-    /// Drawn at each start of the member; below 2^63.
+    /// The boot id: random for each start, below 2^63.
     pub boot: u64,
-    /// Counts the beats since that start, so that an old one is known as old.
+    /// The sequence number within this boot, which exposes replays.
     pub counter: u64,
     /// Its weight in placement, from 1.
     pub capacity: u64,
-    /// It is to hold nothing any more.
+    /// The member is draining.
     pub draining: bool,
-    /// Its store takes no writes: it can neither hold anything new nor let go.
+    /// The member's store refuses writes, so it can neither join nor hand off databases.
     pub stuck: bool,
-    /// It stops now.
+    /// The member is shutting down.
     pub leaving: bool,
     /// The live members as it sees them.
     pub view: Epoch,
-    /// Its wall clock in Unix milliseconds, to be shown only: nothing is decided by it.
+    /// The member's wall clock in Unix milliseconds, for display only.
     pub clock_ms: u64,
-    /// Over all fields before it.
+    /// The signature over all preceding fields.
     pub signature: [u8; 64],
 }
 
 impl Beat {
-    /// Signs the beat in the name of the signer.
+    /// Signs the heartbeat as `signer`.
     #[must_use]
     pub fn signed(mut self, signer: &dyn Signer) -> Self {
         self.member = signer.public_key();
@@ -52,7 +52,7 @@ impl Beat {
         verifier.verify(&[signed]) == [true]
     }
 
-    /// The beat's bytes.
+    /// Encodes the heartbeat.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::with_capacity(256);
@@ -61,10 +61,10 @@ impl Beat {
         writer.into_bytes()
     }
 
-    /// Reads a beat; its signature is not yet checked.
+    /// Decodes a heartbeat without verifying its signature.
     ///
     /// # Errors
-    /// When it is none of this version.
+    /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         if bytes.len() > MAX_BEAT_BYTES {
             return Err(WireError::FrameLength { bytes: bytes.len() as u64 });

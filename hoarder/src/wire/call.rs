@@ -1,4 +1,4 @@
-//! What is asked of a holder, and what it answers: the bodies of `Call` and `Reply`.
+//! The bodies of `Call` and `Reply` frames.
 
 use bytes::Bytes;
 use crdt::Dot;
@@ -10,27 +10,28 @@ use super::{WireError, fields, flag, open, peer, peers};
 use crate::barrier::{Durability, UnconfirmedReason};
 use crate::limits::MAX_CALL_BYTES;
 
-/// What a call asks for. The payload is for the store; nothing here looks into it.
+/// A read or write request. Its payload is opaque to the controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
     /// A read.
     Read {
-        /// A holder that is not ready just now may answer.
+        /// Skip the quorum check, and allow a previously ready holder that is catching up to respond.
         stale: bool,
-        /// The holder first looks whether it has what enough others have: nothing that was confirmed before is missed.
+        /// Check the holder set with other members instead of relying on the registry lease. Overrides `stale`.
         confirmed: bool,
         /// What to read.
         payload: Bytes,
     },
     /// A write.
     Write {
-        /// When it counts as done; the database's own if `None`.
+        /// The acknowledgements to wait for; `None` uses the database's default. A write that asks for fewer than the write
+        /// quorum skips the quorum check, and later reads may miss it.
         durability: Option<Durability>,
-        /// It has a condition, so that only the decider may judge it.
+        /// The write has a condition, so only the decider may execute it.
         conditional: bool,
-        /// Write even if it cannot be confirmed now.
+        /// Commit even if too few holders are available for the quorum check or the confirmation.
         attempt: bool,
-        /// A holder that is not ready just now may take it, if it asks for no holders and has no condition.
+        /// Allow a previously ready holder that is catching up to execute an unconditional `local` or `prefer` write.
         stale: bool,
         /// What to write.
         payload: Bytes,
@@ -55,10 +56,10 @@ impl Operation {
         writer.into_bytes()
     }
 
-    /// Reads a body.
+    /// Decodes a frame body.
     ///
     /// # Errors
-    /// When it is none of this version.
+    /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let (mut reader, count, kind) = open(bytes)?;
         let operation = match kind {
@@ -86,25 +87,25 @@ impl Operation {
     }
 }
 
-/// What a call has come to, in detail.
+/// The body of a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// Who has answered.
+    /// The member that served the call.
     pub served_by: PeerId,
-    /// The one who answered was not ready just then.
+    /// The serving holder was not ready.
     pub stale: bool,
-    /// The write, if one was made.
+    /// The write's dot, if a block was committed.
     pub dot: Option<Dot>,
     /// The holders that have it on disk.
     pub holders: Vec<PeerId>,
-    /// Why fewer holders have it than it asks for; with `Done` that was left to it.
+    /// Why fewer holders than requested acknowledged the write. With `Done`, the durability allowed that.
     pub reason: Option<UnconfirmedReason>,
-    /// What was read, or what the store says of the write.
+    /// The store's encoded result.
     pub payload: Bytes,
 }
 
 impl Answer {
-    /// An answer without details.
+    /// Creates a response with only a payload.
     #[must_use]
     pub fn plain(served_by: PeerId, payload: Bytes) -> Self {
         Self { served_by, stale: false, dot: None, holders: Vec::new(), reason: None, payload }
@@ -130,10 +131,10 @@ impl Answer {
         writer.into_bytes()
     }
 
-    /// Reads a body.
+    /// Decodes a frame body.
     ///
     /// # Errors
-    /// When it is none of this version.
+    /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let (mut reader, count, kind) = open(bytes)?;
         if kind != 0 {

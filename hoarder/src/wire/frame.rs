@@ -1,4 +1,4 @@
-//! The frames of `/kvdb/fleet/1`: questions and answers between members.
+//! The request and response frames of `/kvdb/fleet/1`.
 
 use bytes::Bytes;
 use crdt::codec::cbor::Writer;
@@ -11,97 +11,97 @@ use super::{
 use crate::limits::{MAX_BEAT_BYTES, MAX_CALL_BYTES, MAX_FRAME_BYTES};
 use crate::{Epoch, StoreId};
 
-/// What a member has of a database, asked when somebody is to catch up.
+/// The state of a member's copy of a database, requested for catch-ups and quorum checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// The store it lies in.
+    /// The store that has the copy.
     pub store: StoreId,
     /// The member was a ready holder on this store, at least once.
     pub was_ready: bool,
-    /// It is one now.
+    /// The member is currently a ready holder.
     pub ready: bool,
     /// The write quorum in force at the member; at protocol level 1, its number of holders.
     pub holders: u8,
     /// The creator of the database as the member sees the registry.
     pub creator: Option<PeerId>,
-    /// What it has on disk.
+    /// The version vector on the member's disk.
     pub vv: VersionVector,
 }
 
-/// What the answer to a [`Cover`] is for.
+/// The purpose of a [`Cover`] request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
-    /// The asker wants to let go of the database.
+    /// The sender is handing off the database or evicting a claim.
     HandOver,
-    /// The asker wants to confirm a conditional write.
+    /// The sender needs agreement that it is the decider of conditional writes.
     Confirm,
 }
 
-/// The question: do you cover this on disk?
+/// A request to confirm that a version vector is on the recipient's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cover {
-    /// Drawn at random for each attempt: an answer to an earlier one says nothing.
+    /// A random id per attempt, so that responses to earlier attempts are ignored.
     pub attempt: u64,
     /// The database.
     pub database: DatabaseId,
-    /// What for.
+    /// The purpose of a [`Cover`] request.
     pub purpose: Purpose,
     /// The set of blocks.
     pub vv: VersionVector,
 }
 
-/// What is said to a [`Cover`].
+/// The result of a [`Cover`] request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// All of it is on disk with a ready holder that stays.
+    /// The responder is a ready holder that is not leaving and has all the blocks on disk.
     Yes,
-    /// The one asked is not ready.
+    /// The responder is not ready.
     NotReady,
-    /// The one asked lets go of the database itself.
+    /// The responder is itself handing off the database.
     Leaving,
-    /// The one asked does not have the database.
+    /// The responder has no copy.
     Unknown,
 }
 
-/// The answer to a [`Cover`].
+/// The response to a [`Cover`] request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CoverAnswer {
-    /// Of the question.
+    /// Copied from the request.
     pub attempt: u64,
     /// The database.
     pub database: DatabaseId,
-    /// Yes, or why not.
+    /// The result of a [`Cover`] request.
     pub verdict: Verdict,
-    /// The live members as the answering one sees them.
+    /// The responder's membership epoch.
     pub epoch: Epoch,
-    /// Who decides conditional writes, as the answering one sees it.
+    /// The decider in the responder's view.
     pub decider: Option<PeerId>,
 }
 
-/// What a forwarded call has come to. A closed set: whoever retries knows which.
+/// The status of a forwarded call, which determines whether to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Code {
-    /// Done; the body says what.
+    /// Success; the body has the result.
     Done,
-    /// Committed, but not confirmed by the deadline; the body says where it is.
+    /// Committed, but not confirmed by the deadline; the body lists the holders that have the write.
     Unconfirmed,
-    /// The key is not there.
+    /// The key does not exist.
     Absent,
-    /// The database is not there, or was dropped.
+    /// The database does not exist or was dropped.
     NoDatabase,
     /// Refused: a condition or a limit; nothing was written.
     Refused,
     /// Too few holders; nothing was written.
     NotEnoughHolders,
-    /// The one asked is no ready holder and knows none; nothing was written. To be retried.
+    /// The responder is not a ready holder or cannot reach a read quorum; nothing was written. Retryable.
     NotReady,
-    /// The asker's view is old; the answer brings a newer one. To be retried.
+    /// The sender's view is outdated, and the responder sends a newer one. Retryable.
     StaleView,
-    /// No answer: the outcome is unknown. To be retried with the same request id.
+    /// No response, so the outcome is unknown. Retry with the same request id.
     Broken,
-    /// The one asked has not merged the dot that was to be read at.
+    /// The responder has not merged the read's `at` dot.
     Behind,
-    /// Committed, and waiting for other holders: no answer yet, and no reason to ask somebody else.
+    /// A progress notice: the write is waiting for its quorum check or for acknowledgements. Keep waiting.
     Underway,
 }
 
@@ -126,7 +126,7 @@ impl Code {
         matches!(self, Self::NotReady | Self::StaleView | Self::Broken)
     }
 
-    /// Whether it says that nothing was written.
+    /// Whether the code guarantees that nothing was written.
     #[must_use]
     pub fn is_unwritten(self) -> bool {
         matches!(self, Self::NoDatabase | Self::Refused | Self::NotEnoughHolders | Self::NotReady | Self::StaleView)
@@ -140,94 +140,94 @@ impl Code {
 /// One message between two members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// Are you there?
+    /// A liveness probe.
     Probe {
-        /// For the answer.
+        /// Echoed in the response.
         id: u64,
     },
-    /// Yes, in this start.
+    /// The response to a direct or indirect probe.
     Alive {
-        /// Of the question.
+        /// Copied from the request.
         id: u64,
-        /// Who answers, or who was asked for the asker.
+        /// The probed member.
         member: PeerId,
-        /// Its start.
+        /// The member's boot id.
         boot: u64,
     },
-    /// Is that one there, for you?
+    /// A request to probe another member on the sender's behalf.
     ProbeFor {
-        /// For the answer.
+        /// Echoed in the response.
         id: u64,
-        /// The one to probe.
+        /// The member to probe.
         target: PeerId,
     },
-    /// Whom do you see?
+    /// A request for the recipient's live members.
     Lookup {
-        /// For the answer.
+        /// Echoed in the response.
         id: u64,
-        /// The asker's view.
+        /// The sender's membership epoch.
         epoch: Epoch,
     },
-    /// These; also sent to whoever used another view.
+    /// The sender's live members, in response to `Lookup` or to a request with a different epoch.
     View {
-        /// Of the question, or 0.
+        /// The request's id, or 0 if unsolicited.
         id: u64,
         /// The digest of the live members.
         epoch: Epoch,
         /// The live members, ascending.
         live: Vec<PeerId>,
     },
-    /// What do you have of this database?
+    /// A request for a [`Report`] on a database.
     State {
-        /// For the answer.
+        /// Echoed in the response.
         id: u64,
         /// The database.
         database: DatabaseId,
     },
-    /// This, or nothing.
+    /// The response to `State`.
     StateIs {
-        /// Of the question.
+        /// Copied from the request.
         id: u64,
         /// The database.
         database: DatabaseId,
-        /// `None` if it is not there.
+        /// `None` if the member has no copy.
         report: Option<Report>,
     },
-    /// Do you cover this on disk?
+    /// A request to confirm that a version vector is on the recipient's disk.
     Cover(Cover),
-    /// The answer.
+    /// The response to a [`Cover`] request.
     Covered(CoverAnswer),
-    /// You have less on disk than you once said: this store is older than it should be.
+    /// A notice that the recipient's store was rolled back: it has less on disk than it acknowledged.
     Fallen {
         /// The database.
         database: DatabaseId,
-        /// The store that was spoken of.
+        /// The affected store.
         store: StoreId,
     },
-    /// Do this for me.
+    /// A forwarded read or write.
     Call {
-        /// For the answer.
+        /// Echoed in the response.
         call: u64,
-        /// The asker's view.
+        /// The sender's membership epoch.
         epoch: Epoch,
         /// Time left, in milliseconds.
         deadline_ms: u64,
-        /// The client's request id; a retry has the same.
+        /// The request id, which retries reuse.
         request: [u8; 16],
         /// The database.
         database: DatabaseId,
-        /// The operation, not looked into here.
+        /// The encoded operation.
         body: Bytes,
     },
-    /// A heartbeat.
+    /// An encoded heartbeat.
     Beat(Bytes),
-    /// It came to this.
+    /// The response to `Call`.
     Reply {
-        /// Of the call.
+        /// Copied from the request.
         call: u64,
-        /// In one word.
+        /// The status.
         code: Code,
-        /// In detail, not looked into here.
+        /// The encoded result.
         body: Bytes,
     },
 }
@@ -244,10 +244,10 @@ pub fn header(body: &[u8]) -> Result<[u8; 4], WireError> {
     }
 }
 
-/// The length in a header.
+/// Decodes the length in a header.
 ///
 /// # Errors
-/// When no frame has this length.
+/// If the length is out of range.
 pub fn frame_len(header: [u8; 4]) -> Result<usize, WireError> {
     let bytes = u32::from_be_bytes(header);
     match usize::try_from(bytes) {
@@ -314,10 +314,10 @@ impl Frame {
         w.into_bytes()
     }
 
-    /// Reads a frame's body.
+    /// Decodes a frame body.
     ///
     /// # Errors
-    /// When it is none of this version.
+    /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         if bytes.len() > MAX_FRAME_BYTES {
             return Err(WireError::FrameLength { bytes: bytes.len() as u64 });

@@ -1,4 +1,4 @@
-//! The bytes between members: heartbeats, the frames of `/kvdb/fleet/1`, and those of `/kvdb/fleet-read/1`, in deterministic CBOR. This module owns them.
+//! Wire formats in deterministic CBOR: heartbeats, `/kvdb/fleet/1` and `/kvdb/fleet-read/1`.
 
 mod beat;
 mod call;
@@ -24,11 +24,11 @@ pub(crate) use reading::{Ask, Failure, Piece, Question, Reply};
 use crate::limits::{MAX_FRAME_BYTES, MAX_FRAME_ENTRIES, MAX_MEMBERS, MAX_PEER_BYTES};
 use crate::{Epoch, StoreId};
 
-/// Why bytes are no frame or heartbeat of this protocol.
+/// Why a frame or heartbeat could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum WireError {
-    /// Not the CBOR that the kind asks for.
+    /// The CBOR is malformed or does not match the frame kind.
     #[error("malformed: {0}")]
     Cbor(#[from] CborError),
     /// A kind that this version does not know.
@@ -37,13 +37,13 @@ pub enum WireError {
         /// The number found.
         kind: u64,
     },
-    /// A length that no frame has.
+    /// The frame length is out of range.
     #[error("a frame of {bytes} bytes, allowed are 1 to {MAX_FRAME_BYTES}")]
     FrameLength {
         /// The length found.
         bytes: u64,
     },
-    /// A field that has no meaning.
+    /// A field has an invalid value.
     #[error("{what} has no such value")]
     Value {
         /// The field.

@@ -1,4 +1,4 @@
-//! The payloads of calls: what a holder's store is asked for, and what it says.
+//! Call payloads: the requests to a holder's store and their results.
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
@@ -14,13 +14,13 @@ use crate::limits::{MAX_HOLDERS, MAX_REASON_BYTES};
 /// Why a write was refused. Nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Refusal {
-    /// As a store refuses it that no fleet is around.
+    /// The store refused the write, as it would on a standalone node.
     #[error(transparent)]
     Write(#[from] WriteRefusal),
-    /// Too much waits already; later it may succeed.
+    /// A queue is full; retry later.
     #[error("{cause}")]
     Busy {
-        /// What waits, with the limit.
+        /// The queue and its limit.
         cause: String,
     },
     /// Too few holders are ready, and none is joining.
@@ -28,24 +28,24 @@ pub enum Refusal {
     NotEnoughHolders {
         /// Ready holders.
         ready: u64,
-        /// What was asked for.
+        /// The number of acknowledgements requested.
         needed: u8,
     },
-    /// More holders than the database is to have.
+    /// The write requires more acknowledgements than the database has holders.
     #[error("the write asks for {needed} holders, the database has {holders}")]
     MoreThanHolders {
-        /// What was asked for.
+        /// The number of acknowledgements requested.
         needed: u8,
-        /// What the database has.
+        /// The database's holder count N.
         holders: u8,
     },
-    /// There is no room for more history.
+    /// There is no capacity for more history.
     #[error("{cause}")]
     Full {
         /// What is full, with the limit.
         cause: String,
     },
-    /// It cannot be read.
+    /// The request could not be decoded.
     #[error("{cause}")]
     Malformed {
         /// What is wrong with it.
@@ -54,7 +54,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// What the store says, if it says that nothing was written and that another holder would say the same.
+    /// Converts a store error if it guarantees that nothing was written and that other holders would also refuse.
     #[must_use]
     pub fn of(error: &WriteError) -> Option<Self> {
         let cause = error.to_string();
@@ -87,10 +87,10 @@ impl Refusal {
         writer.into_bytes()
     }
 
-    /// Reads a payload.
+    /// Decodes a payload.
     ///
     /// # Errors
-    /// When it is none of this version.
+    /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let (mut reader, count, kind) = open(bytes)?;
         fields(

@@ -1,4 +1,4 @@
-//! The bytes of `/kvdb/fleet-read/1`: a stream for each reading, with one question and what a holder finds, piece by piece.
+//! The wire format of `/kvdb/fleet-read/1`: one stream per listing or watch, with one request and a sequence of result frames.
 
 use std::time::Duration;
 
