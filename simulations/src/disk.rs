@@ -21,10 +21,10 @@ pub enum DiskError {
     #[error(transparent)]
     Memory(#[from] MemoryStoreError),
     /// A read failed.
-    #[error("the disk could not read")]
+    #[error("disk read error")]
     Read,
     /// A record does not match its checksum.
-    #[error("a record is damaged")]
+    #[error("corrupt record")]
     Damaged,
     /// No space is left; nothing was written.
     #[error("no space left on the disk")]
@@ -33,7 +33,7 @@ pub enum DiskError {
     #[error("the sync failed")]
     Sync,
     /// The process ends in the middle of the commit.
-    #[error("the process ends here")]
+    #[error("injected crash")]
     Ended,
 }
 

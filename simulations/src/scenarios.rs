@@ -42,10 +42,8 @@ pub fn load(name: &str) -> Result<Scenario, String> {
         return parse(name, &text);
     }
     let like: Vec<&str> = BUILT_IN.iter().map(|(known, _)| *known).filter(|known| is_like(known, name)).collect();
-    let like = if like.is_empty() { String::new() } else { format!(", but {}", like.join(", ")) };
-    Err(format!(
-        "there is no scenario {name}{like}; `simulations scenarios` lists all, and a path that ends in .toml names any other"
-    ))
+    let like = if like.is_empty() { String::new() } else { format!("; similar names: {}", like.join(", ")) };
+    Err(format!("unknown scenario {name}{like}; run `simulations scenarios` for the list, or pass a path ending in .toml"))
 }
 
 /// Whether somebody who wrote one may have meant the other: one in the other, or the same beginning.
@@ -58,12 +56,14 @@ fn parse(name: &str, text: &str) -> Result<Scenario, String> {
     let scenario: Scenario = toml::from_str(text).map_err(|error| format!("{name}: {error}"))?;
     let script = Script::parse(&scenario.script).map_err(|what| format!("{name}: {what}"))?;
     if let Some(node) = script.stranger(scenario.nodes) {
-        return Err(format!("{name}: the script names node {node}, and there are 0 to {}", scenario.nodes.saturating_sub(1)));
+        return Err(format!("{name}: the script names node {node}, but the nodes are 0 to {}", scenario.nodes.saturating_sub(1)));
     }
     let FleetSpec { members, holders, .. } = scenario.fleet;
     if members > scenario.nodes || !(1..=hoarder::limits::MAX_HOLDERS).contains(&holders) {
         let most = hoarder::limits::MAX_HOLDERS;
-        return Err(format!("{name}: {members} members with {holders} holders each: members are nodes, and 1 to {most} hold"));
+        return Err(format!(
+            "{name}: invalid fleet of {members} members and {holders} holders; members must not exceed nodes, and holders must be 1 to {most}"
+        ));
     }
     let directives = Directives::of(&scenario.script);
     if let Some(quorum) = directives.quorum.filter(|quorum| !(1..=holders).contains(quorum)) {
@@ -74,7 +74,7 @@ fn parse(name: &str, text: &str) -> Result<Scenario, String> {
     }
     for kind in scenario.faults.kinds.iter().chain(&scenario.faults.without) {
         if crate::faults::number_of(kind).is_none() {
-            return Err(format!("{name}: there is no fault {kind}"));
+            return Err(format!("{name}: unknown fault {kind}; run `simulations faults` for the list"));
         }
     }
     if scenario.nodes == 0 || scenario.nodes > MAX_NODES {
@@ -184,7 +184,7 @@ mod tests {
             assert_ne!(drawn(&swarm, 3), drawn(&swarm, 4));
         }
         assert!(load("none").unwrap_err().contains("`simulations scenarios`"));
-        assert!(load("swarms").unwrap_err().contains("but swarm, swarm-fleet"));
+        assert!(load("swarms").unwrap_err().contains("similar names: swarm, swarm-fleet"));
     }
 
     #[test]
@@ -194,7 +194,7 @@ mod tests {
             ("nodes = 2\n[fleet]\nmembers = 5", "5 members"),
             ("nodes = 2\n[fleet]\nmembers = 2\nholders = 0", "0 holders"),
             ("nodes = 0", "1 to 1000 nodes"),
-            ("[faults]\nkinds = [\"flood\"]", "no fault flood"),
+            ("[faults]\nkinds = [\"flood\"]", "unknown fault flood"),
             ("script = 'quorum 3'", "must be 1 to 2"),
             ("script = 'drill kill 10'", "swarm = true"),
             ("script = 'expect plain soon'", "expect plain soon"),

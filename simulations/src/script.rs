@@ -116,7 +116,7 @@ impl Script {
         for line in text.lines() {
             let words = words(line);
             if !words.is_empty() && !Directives::is_directive(&words) {
-                script.line(&words).ok_or_else(|| format!("this line of a script is not understood: {line}"))?;
+                script.line(&words).ok_or_else(|| format!("invalid script line: {line}"))?;
             }
         }
         Ok(script)

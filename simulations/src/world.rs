@@ -582,7 +582,7 @@ impl World {
     /// The time for becoming equal is over.
     pub(crate) fn must_be_equal(&mut self) {
         let picture = self.fleet_picture();
-        let what = format!("not equal within the time that the scenario gives\n{picture}");
+        let what = format!("the replicas did not converge within the scenario's time limit\n{picture}");
         self.note_violation("convergence", Err(what.trim_end().to_owned()));
     }
 }

@@ -36,7 +36,7 @@ impl Check for Acks {
             let dot = Dot { replica: *replica, seq: *seq };
             let queued = deleted.is_some_and(|(_, synced)| synced.contains(&dot));
             if !queued && !copy.order.iter().take(copy.said_synced).rev().any(|known| *known == dot) {
-                return Err(format!("n{node} acknowledges {dot} as durable before its disk has said so"));
+                return Err(format!("n{node} acknowledges {dot} as durable before the fsync completed"));
             }
         }
         Ok(())

@@ -26,7 +26,9 @@ impl Check for Agreement {
                 for database in world.databases() {
                     let (Some(a), Some(b)) = (world.replica(*one, database), world.replica(*other, database)) else { continue };
                     if a.vv() == b.vv() && a.meta().digest != b.meta().digest && self.reports == 0 {
-                        return Err(format!("n{one} and n{other} have the same vector and other digests, and nobody says so"));
+                        return Err(format!(
+                            "n{one} and n{other} have equal version vectors but different digests, and neither reports it"
+                        ));
                     }
                 }
             }

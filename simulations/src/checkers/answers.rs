@@ -19,7 +19,7 @@ impl Check for Answers {
         let sure = block.answers().iter().filter(|answer| local && !before.unsure.contains(&answer.request));
         let again = sure.into_iter().find_map(|answer| before.answers.get(&answer.request));
         match again {
-            Some(first) => Err(format!("n{node} applies a request in {} that {first} has answered there", block.dot())),
+            Some(first) => Err(format!("n{node} applies a request in {} that it already applied in {first}", block.dot())),
             None => Ok(()),
         }
     }
@@ -56,21 +56,18 @@ impl Check for Answers {
             }
             let first = unsure || first.is_none_or(|first| *first == record.dot);
             if says != Some(true) || !first {
-                return Err(format!(
-                    "n{node} keeps {record:?} of {request:?}, it was answered by {:?}",
-                    copy.answers.get(&request)
-                ));
+                return Err(format!("n{node} stores {record:?} for {request:?}, expected {:?}", copy.answers.get(&request)));
             }
         }
         let must = copy.answers.keys().filter(|request| !copy.unsure.contains(*request)).count();
-        if known == must { Ok(()) } else { Err(format!("n{node} keeps the outcomes of {known} requests, there are {must}")) }
+        if known == must { Ok(()) } else { Err(format!("n{node} stores {known} request outcomes, expected {must}")) }
     }
 }
 
 fn first_outcome(node: NodeId, said: Option<Dot>, first: Option<&Dot>) -> Verdict {
     match (said, first) {
         (Some(said), Some(first)) if said != *first => {
-            Err(format!("n{node} answers a request with {said}, but {first} was first"))
+            Err(format!("n{node} returns {said} for a request whose first outcome was {first}"))
         }
         _ => Ok(()),
     }

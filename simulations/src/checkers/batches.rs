@@ -35,13 +35,13 @@ impl Check for Batches {
                 for (asked, outcome) in ops.iter().zip(&written.ops) {
                     if matches!(outcome, OpOutcome::Put | OpOutcome::Deleted) && !block.ops().iter().any(|op| op.key == asked.key)
                     {
-                        return Err(format!("a batch was answered by {dot}, which has nothing at {}", asked.key));
+                        return Err(format!("a batch was committed as {dot}, which has no op for {}", asked.key));
                     }
                 }
                 for op in block.ops() {
                     let Change::Put { value, .. } = &op.change else { continue };
                     if !self.values.get(&op.key).is_some_and(|values| values.contains(value)) {
-                        return Err(format!("{dot} puts a value at {} that nobody asked for", op.key));
+                        return Err(format!("{dot} puts a value at {} that no client wrote", op.key));
                     }
                 }
             }

@@ -133,7 +133,7 @@ fn a_node_that_dials_in_vain_without_a_pause_is_noticed() {
         check.seen(&Observation::StrayDial { node: 0, address: &address, stray }, &truth)
     };
     assert!(dial(0, Stray::Nobody).is_ok() && dial(1_000, Stray::Nobody).is_ok() && dial(3_000, Stray::Nobody).is_ok());
-    assert!(dial(4_000, Stray::Nobody).unwrap_err().contains("are due"));
+    assert!(dial(4_000, Stray::Nobody).unwrap_err().contains("expected a backoff"));
     assert!(dial(90_000, Stray::Itself).unwrap_err().contains("itself"));
 }
 

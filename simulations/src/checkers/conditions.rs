@@ -42,7 +42,7 @@ impl Check for Conditions {
             let found = block.ops().iter().map(|op| (op.key.clone(), before.winner(&op.key, wall))).collect();
             self.found.insert((merging.database, block.dot()), found);
             if let Some(answer) = block.answers().iter().find(|answer| self.refused.contains(&(node, answer.request))) {
-                return Err(format!("{} of n{node} has the write {:?}, which was refused", block.dot(), answer.request));
+                return Err(format!("{} of n{node} contains the refused write {:?}", block.dot(), answer.request));
             }
         }
         Ok(())
@@ -100,7 +100,11 @@ impl Conditions {
             Condition::IfAbsent => found.is_none(),
             Condition::IfMatch(must) => *found == Some(must),
         };
-        if holds { Ok(()) } else { Err(format!("n{node} did a write at {key} under {condition:?}, where {found:?} was")) }
+        if holds {
+            Ok(())
+        } else {
+            Err(format!("n{node} applied a write at {key} under {condition:?}, but the winner was {found:?}"))
+        }
     }
 
     fn failed(
@@ -115,14 +119,14 @@ impl Conditions {
             Condition::IfMatch(must) => winner == Some(must),
         };
         if holds(current) {
-            return Err(format!("n{node} refuses a write under {condition:?} and says that {current:?} is there"));
+            return Err(format!("n{node} refuses a write under {condition:?}, but reports the winner {current:?}"));
         }
         let untouched = |(key, touched, _): &&(Key, u64, Option<Dot>)| {
             self.touched.get(&(node, key.clone())).copied().unwrap_or(0) == *touched
         };
         match asked.filter(untouched) {
             Some((key, _, winner)) if *winner != current => {
-                Err(format!("n{node} refuses a write at {key} since {current:?} is there, all the time {winner:?} was"))
+                Err(format!("n{node} refuses a write at {key} because of {current:?}, but the winner was {winner:?} throughout"))
             }
             _ => Ok(()),
         }

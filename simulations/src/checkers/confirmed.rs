@@ -28,7 +28,7 @@ impl Check for Confirmed {
             if on_disk(copy.synced) {
                 self.confirmed.entry((*node, *database)).or_default().insert(dot);
             } else if !on_disk(copy.said_synced) {
-                return Err(format!("n{node} confirms {dot} as synced before its disk has said so"));
+                return Err(format!("n{node} confirms {dot} as synced before the fsync completed"));
             }
         }
         Ok(())
@@ -53,7 +53,7 @@ impl Check for Confirmed {
             for dot in dots.iter().filter(|_| world.is_up(*by)) {
                 let keeps = |node: &NodeId| world.is_up(*node) && world.keeps(*node, database);
                 if let Some(node) = (0..world.nodes()).filter(keeps).find(|node| !truth.copy(*node, *database).covers(dot)) {
-                    return Err(format!("{dot}, confirmed by n{by}, never came to n{node}"));
+                    return Err(format!("{dot}, confirmed by n{by}, never reached n{node}"));
                 }
             }
         }

@@ -33,10 +33,13 @@ impl Check for Dials {
                 let place = (*node, address.to_string());
                 let Some((_, before, wait)) = self.last.insert(place.clone(), (*stray, now, first)) else { return Ok(()) };
                 if *stray == Stray::Itself {
-                    return Err(format!("n{node} dials itself once more, {} s after the last time", now.since(before)));
+                    return Err(format!("n{node} dials itself again after {} s", now.since(before)));
                 }
                 if now.since(before) < wait {
-                    return Err(format!("n{node} dials in vain after {} s, {wait} s are due", now.since(before)));
+                    return Err(format!(
+                        "n{node} redials a failing address after {} s, expected a backoff of {wait} s",
+                        now.since(before)
+                    ));
                 }
                 self.last.insert(place, (*stray, now, Time((wait.0 * 2).min(MOST.0))));
             }

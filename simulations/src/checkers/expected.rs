@@ -23,7 +23,7 @@ impl Check for Expected {
                 let value = row.and_then(<[_]>::first).and_then(|winner| winner.value.as_deref());
                 if value != must.as_deref().map(str::as_bytes) {
                     let found = value.map(String::from_utf8_lossy);
-                    return Err(format!("n{node} has {found:?} at {key}, the script says {must:?}"));
+                    return Err(format!("n{node} has {found:?} at {key}, the script expects {must:?}"));
                 }
             }
         }

@@ -25,14 +25,14 @@ impl Check for Figures {
             (set.meta.log_floor, copy.floor, "floor"),
         ] {
             if says != must {
-                return Err(format!("n{node} says {what} {says}, it must be {must}"));
+                return Err(format!("n{node} reports {what} {says}, expected {must}"));
             }
         }
         for (replica, entry) in &set.vv {
             let dot = crdt::Dot { replica: *replica, seq: entry.seq };
             let next = crdt::Dot { replica: *replica, seq: entry.seq + 1 };
             if !copy.covers(&dot) || copy.covers(&next) {
-                return Err(format!("n{node} says it has {replica} up to {}, which is not so", entry.seq));
+                return Err(format!("n{node} wrongly reports having {replica} up to seq {}", entry.seq));
             }
         }
         Ok(())
@@ -46,6 +46,6 @@ impl Check for Figures {
             *entry = (*entry).max(dot.seq);
         }
         let says: BTreeMap<ReplicaId, u64> = state.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect();
-        if says == must { Ok(()) } else { Err(format!("n{node} says version vector {says:?}, it must be {must:?}")) }
+        if says == must { Ok(()) } else { Err(format!("n{node} reports version vector {says:?}, expected {must:?}")) }
     }
 }

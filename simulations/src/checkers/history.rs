@@ -55,7 +55,7 @@ impl Check for History {
                 self.unsure.contains(other) || on_disk(truth.copy(*other, set.database), &entry.dot) || let_go(*other)
             };
             if others().filter(holds).count() < self.holders {
-                return Err(format!("n{node} drops {} of its history, which too few others have on disk", entry.dot));
+                return Err(format!("n{node} compacts {}, which too few other nodes have on disk", entry.dot));
             }
         }
         self.dropped += set.truncation.entries.len() as u64;

@@ -41,7 +41,7 @@ impl Check for Memory {
                 let Some(replica) = world.replica(node, database) else { continue };
                 // What is on no honest disk may be waited for; what is here may not.
                 if let Some(dot) = replica.wanted().find(|dot| truth.copy(node, *database).covers(dot)) {
-                    return Err(format!("n{node} still keeps blocks that wait for {dot}, which it has"));
+                    return Err(format!("n{node} has blocks pending on {dot}, which it has already merged"));
                 }
             }
         }

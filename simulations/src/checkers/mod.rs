@@ -362,12 +362,12 @@ fn stored_log(node: NodeId, database: &DatabaseId, truth: &Truth, world: &WorldV
         let crdt::LogEntry { revision, dot, .. } = entry.map_err(|error| error.to_string())?;
         let taken = usize::try_from(revision - 1).ok().and_then(|at| copy.log.get(at)).copied();
         let Some(taken) = taken.filter(|taken| revision == next && taken.is_none_or(|taken| taken == dot)) else {
-            return Err(format!("n{node} has {dot} at revision {revision} of its log, {next} comes next, there was {taken:?}"));
+            return Err(format!("n{node} logs {dot} at revision {revision}, expected revision {next} with {taken:?}"));
         };
         let stored = if taken.is_some() { view.block(&dot).map_err(|error| error.to_string())? } else { None };
         let must = truth.blocks.get(&(*database, dot)).map(Block::hash);
         if taken.is_some() && stored.map(|stored| stored.hash) != must {
-            return Err(format!("n{node} has {dot} in its log and not the block of it"));
+            return Err(format!("n{node} has {dot} in its log, but not the matching block"));
         }
         next += 1;
     }

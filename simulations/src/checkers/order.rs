@@ -25,7 +25,7 @@ impl Check for Callers {
                 let Some(dot) = written.dot.filter(|_| !written.ops.contains(&OpOutcome::Repeated)) else { return Ok(()) };
                 let before = self.last.insert((*node, *client, *database), dot);
                 if let Some(before) = before.filter(|before| before.replica == dot.replica && before.seq > dot.seq) {
-                    return Err(format!("n{node} answers client {client} with {dot} after {before}"));
+                    return Err(format!("n{node} responds to client {client} out of order: {dot} after {before}"));
                 }
             }
             _ => {}

@@ -20,7 +20,7 @@ impl Check for Rows {
             let row: Vec<Dot> = write.row.dots().collect();
             let must = copy.row(&write.key);
             if row != must {
-                return Err(format!("n{node} has {row:?} at {}, must have {must:?}", write.key));
+                return Err(format!("n{node} has {row:?} at {}, expected {must:?}", write.key));
             }
         }
         Ok(())
@@ -30,7 +30,7 @@ impl Check for Rows {
         let fold = truth.fold(node, database).map_err(|what| format!("n{node}: {what}"))?;
         let rows = stored_rows(node, &database, world)?;
         if rows.len() != fold.rows.len() {
-            return Err(format!("n{node} has {} keys, the fold of its blocks {}", rows.len(), fold.rows.len()));
+            return Err(format!("n{node} has {} keys, but replaying its blocks gives {}", rows.len(), fold.rows.len()));
         }
         for ((key, row), (must_key, must)) in rows.iter().zip(&fold.rows) {
             let same = row.siblings().iter().zip(must).all(|(one, must)| {
@@ -38,13 +38,16 @@ impl Check for Rows {
                     && (one.value.is_none() || one.value == must.value)
             });
             if key != must_key || row.siblings().len() != must.len() || !same {
-                return Err(format!("n{node} has {:?} at {key}, the fold of its blocks {must:?} at {must_key}", row.siblings()));
+                return Err(format!(
+                    "n{node} has {:?} at {key}, but replaying its blocks gives {must:?} at {must_key}",
+                    row.siblings()
+                ));
             }
         }
         if let Some(state) = stored_state(node, &database, world)
             && state.meta.digest != fold.digest
         {
-            return Err(format!("n{node} says digest {}, the fold of its blocks {}", state.meta.digest, fold.digest));
+            return Err(format!("n{node} reports digest {}, but replaying its blocks gives {}", state.meta.digest, fold.digest));
         }
         Ok(())
     }

@@ -46,7 +46,7 @@ impl Check for Seen {
             let lost = |own: &&Dot| own.replica == block.dot().replica && !named.contains(own) && !op.kept.contains(&own.seq);
             if let Some(dot) = had.iter().find(lost).filter(|_| op.change != Change::Tombstone && had.len() <= MAX_OP_SUPERSEDED)
             {
-                return Err(format!("{} of n{node} takes {dot} away at {}, and does not name it", block.dot(), op.key));
+                return Err(format!("{} of n{node} removes {dot} at {} without listing it as superseded", block.dot(), op.key));
             }
             if let Some(sets) = self.named.get_mut(&(node, op.key.clone()))
                 && let Some(at) = sets.iter().position(|set| named.iter().eq(set.intersection(&had)))
@@ -60,13 +60,13 @@ impl Check for Seen {
             // A put of the same group may have been there to delete.
             let alone = self.open.get(&(node, op.key.clone())).is_none_or(|open| *open == 0);
             if op.change == Change::Tombstone && alone && before.winner(&op.key, wall).is_none() {
-                return Err(format!("{} of n{node} deletes {}, at which nothing was to be seen", block.dot(), op.key));
+                return Err(format!("{} of n{node} deletes {}, which had no visible value", block.dot(), op.key));
             }
             if had.len() > MAX_OP_SUPERSEDED {
                 continue;
             }
             if let Some(dot) = named.symmetric_difference(&had).next() {
-                let what = if had.contains(dot) { "did not supersede" } else { "superseded without having it" };
+                let what = if had.contains(dot) { "did not supersede" } else { "superseded the unseen sibling" };
                 return Err(format!("{} of n{node} {what} {dot} at {}", block.dot(), op.key));
             }
         }

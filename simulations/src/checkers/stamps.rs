@@ -21,7 +21,7 @@ impl Check for Stamps {
         let (stamp, dot) = (block.stamp().0, block.dot());
         let ceiling = (wall.0 + MAX_CLOCK_DRIFT_MS) << 16;
         if stamp > ceiling + 1 {
-            return Err(format!("{dot} of n{node} is stamped {} ms, its clock says {} ms", stamp >> 16, wall.0));
+            return Err(format!("{dot} of n{node} is stamped {} ms, too far ahead of its clock at {} ms", stamp >> 16, wall.0));
         }
         if stamp < wall.0 << 16 {
             return Err(format!("{dot} of n{node} is stamped {} ms, before its clock of {} ms", stamp >> 16, wall.0));

@@ -46,10 +46,12 @@ impl Check for Tidy {
         let named: BTreeSet<(Key, Dot)> =
             ops.iter().flat_map(|op| seen(op).into_iter().map(|dot| (op.key.clone(), dot))).collect();
         if let Some((key, dot)) = named.difference(&due).next() {
-            return Err(format!("n{node} is about to delete {dot} at {key}, which is not its to delete at {} ms", now.0));
+            return Err(format!("n{node} is about to expire {dot} at {key}, which it may not do at {} ms", now.0));
         }
         match due.difference(&named).next() {
-            Some((key, dot)) if ops.len() < UPKEEP_KEYS => Err(format!("n{node} leaves {dot} at {key}, which has expired")),
+            Some((key, dot)) if ops.len() < UPKEEP_KEYS => {
+                Err(format!("n{node} does not delete the expired sibling {dot} at {key}"))
+            }
             _ => Ok(()),
         }
     }
@@ -70,11 +72,11 @@ impl Check for Tidy {
         };
         let mut kept = copy.answers.iter().filter(|(request, dot)| sure(request, dot));
         if let Some((request, dot)) = kept.find(|(_, dot)| stamp(dot) < last) {
-            return Err(format!("n{node} forgets a request of {last:?} before {request:?} of {dot}, which is older"));
+            return Err(format!("n{node} discards a request stamped {last:?} before {request:?} of {dot}, which is older"));
         }
         let left = set.meta.requests;
         if last >= before && left < keep {
-            return Err(format!("n{node} forgets a request of {last:?} before its time, with {left} left"));
+            return Err(format!("n{node} discards a request stamped {last:?} too early, with {left} left"));
         }
         Ok(())
     }

@@ -230,7 +230,7 @@ impl Truth {
             for seq in copy.vv.get(replica).copied().unwrap_or(0) + 1..=entry.seq {
                 let dot = Dot { replica: *replica, seq };
                 let known = self.blocks.get(&(set.database, dot));
-                brought.push(known.ok_or_else(|| format!("claims {dot} by a snapshot, which no disk ever had"))?);
+                brought.push(known.ok_or_else(|| format!("takes {dot} from a snapshot, but no disk ever had that block"))?);
             }
         }
         copy.switch(&brought, &self.forgotten);

@@ -26,7 +26,7 @@ impl Check for Unchanged {
         self.quiet += 1;
         match set.rows.first() {
             Some(write) => Err(format!("n{node} changes {} while it drops history or stages a snapshot", write.key)),
-            None if !set.vv.is_empty() => Err(format!("n{node} changes what it has merged without a block")),
+            None if !set.vv.is_empty() => Err(format!("n{node} changes its version vector without merging a block")),
             None => Ok(()),
         }
     }

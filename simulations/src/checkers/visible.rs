@@ -36,7 +36,7 @@ impl Check for Visible {
         let made = *self.made.entry((merging.database, dot)).or_insert(at);
         if made >= BEGINNING && at.since(made) > limit {
             return Err(format!(
-                "{dot} came to n{} {} s after it was made, the limit is {limit} s",
+                "{dot} reached n{} {} s after its creation, the limit is {limit} s",
                 merging.node,
                 at.since(made)
             ));

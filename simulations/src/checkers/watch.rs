@@ -54,18 +54,18 @@ impl Check for Watching {
                 if **map == must {
                     Ok(())
                 } else {
-                    said(format!("is given a list of {} keys, there are {}", map.len(), must.len()))
+                    said(format!("receives a listing of {} keys, expected {}", map.len(), must.len()))
                 }
             }
             Watched::Resumed(token) => {
                 let (revision, dot) = (token.revision(), token.dot());
                 (*told, *compared) = (revision, None);
-                if has(copy, revision, dot) { Ok(()) } else { said(format!("goes on from {token}, which the log does not have")) }
+                if has(copy, revision, dot) { Ok(()) } else { said(format!("resumes from {token}, which is not in the log")) }
             }
             Watched::TooOld(token) => {
                 let (revision, dot) = (token.revision(), token.dot());
                 let good = !lost && has(copy, revision, dot) && copy.switched_at() <= revision;
-                if good { said(format!("may not go on from {token}, though all that came after it is kept")) } else { Ok(()) }
+                if good { said(format!("cannot resume from {token}, although all later history is retained")) } else { Ok(()) }
             }
             Watched::Ready(event, wall) => ready(*told, event, copy, *wall).or_else(said),
             Watched::Event(event) => {
@@ -95,19 +95,19 @@ impl Check for Watching {
 fn ready(told: u64, event: &WatchEvent, copy: &Copy, wall: WallTime) -> Verdict {
     let (key, says) = match &event.change {
         WatchChange::Reset if copy.switched_at() > told || copy.floor > told => return Ok(()),
-        WatchChange::Reset => return Err(format!("is told to begin anew at {told}, though nothing after it is gone")),
+        WatchChange::Reset => return Err(format!("is reset at {told}, although all later history is retained")),
         WatchChange::Listed => return Ok(()),
         WatchChange::Put(put) => (&put.key, Some(put.dot)),
         WatchChange::Deleted(key) => (key, None),
     };
     let must = copy.winner(key, wall);
-    if says == must { Ok(()) } else { Err(format!("is told of {says:?} at {key}, a read finds {must:?}")) }
+    if says == must { Ok(()) } else { Err(format!("receives {says:?} at {key}, but a read returns {must:?}")) }
 }
 
 /// Nothing is left to tell: what was told is what is there. What has expired is told only with its tombstone.
 fn caught_up<'a>(told: u64, map: &BTreeMap<Key, Dot>, keys: impl Iterator<Item = &'a Key>, copy: &Copy) -> Verdict {
     if copy.switched_at() > told {
-        return Err(format!("hears nothing of a snapshot's rows at {}, it has been told up to {told}", copy.switched_at()));
+        return Err(format!("misses the snapshot switch at revision {}; its position is {told}", copy.switched_at()));
     }
     for key in keys {
         let puts = copy.alive.get(key);
@@ -116,7 +116,7 @@ fn caught_up<'a>(told: u64, map: &BTreeMap<Key, Dot>, keys: impl Iterator<Item =
         }
         let (has, must) = (map.get(key).copied(), copy.winner(key, WallTime(0)));
         if has != must {
-            return Err(format!("has {has:?} at {key} and nothing more to hear, there is {must:?}"));
+            return Err(format!("has {has:?} at {key} with no events pending, expected {must:?}"));
         }
     }
     Ok(())

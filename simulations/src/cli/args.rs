@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-/// Whole clusters of kvdb in one thread, under virtual time and seeded faults.
+/// Deterministic simulation of kvdb clusters in one thread, with virtual time and seeded fault injection.
 ///
-/// Each run follows from its scenario and its seed alone. Exit codes: 0 all is well; 1 a violation, a mark that was not
-/// reached or a mutation that was missed; 2 bad input.
+/// A scenario and a seed determine each run. Exit codes: 0 success; 1 a violation, an unreached coverage mark or an undetected
+/// mutation; 2 invalid input.
 #[derive(Debug, Parser)]
 #[command(name = "simulations", version)]
 pub struct Cli {
@@ -22,15 +22,15 @@ pub struct Cli {
 pub enum Command {
     /// Run a scenario under many seeds
     Run(RunArgs),
-    /// Run one seed again and show what happened
+    /// Replay one seed and print its trace
     Replay(ReplayArgs),
-    /// Make a failing seed's faults and workload as small as they can be
+    /// Minimize the faults and workload of a failing seed
     Shrink(ShrinkArgs),
     /// Run many seeds and write report.json and report.html
     Report(ReportArgs),
-    /// See how time, bytes, memory and placement grow with the number of nodes, databases or members of a fleet
+    /// Measure how time, traffic, memory and placement scale with nodes, databases or fleet members
     Scale(ScaleArgs),
-    /// Switch small faults into the engine, one at a time, and see that a checker finds each
+    /// Inject bugs one at a time and verify that a checker detects each
     Mutations(MutationArgs),
     /// List the scenarios
     Scenarios,
@@ -41,7 +41,7 @@ pub enum Command {
 /// Which scenario.
 #[derive(Debug, Clone, Args)]
 pub struct Which {
-    /// A scenario by its name, or a TOML file; `swarm` draws another profile for each seed
+    /// Scenario name or TOML file; `swarm` draws a different profile for each seed
     #[arg(long, default_value = "chaos")]
     pub scenario: String,
 }
@@ -51,16 +51,16 @@ pub struct Which {
 pub struct RunArgs {
     #[command(flatten)]
     pub which: Which,
-    /// From the first to before the last
+    /// One seed, or a range START..END (END is exclusive)
     #[arg(long, default_value = "0..100", value_parser = seeds)]
     pub seeds: Range<u64>,
-    /// Runs side by side; as many as there are cores by default
+    /// Number of parallel runs (default: one per core)
     #[arg(long)]
     pub jobs: Option<usize>,
-    /// Go on after a violation
+    /// Continue after a violation
     #[arg(long)]
     pub keep_going: bool,
-    /// So many seeds that nobody has chosen instead; which, is printed
+    /// Run this many random seeds instead, and print their range
     #[arg(long)]
     pub fresh: Option<u64>,
 }
@@ -72,28 +72,29 @@ pub struct ReplayArgs {
     pub seed: u64,
     #[command(flatten)]
     pub which: Which,
-    /// What happens at these nodes only
+    /// Show only events on these nodes
     #[arg(long)]
     pub node: Vec<usize>,
-    /// What names this key only
+    /// Show only events that mention this key
     #[arg(long)]
     pub key: Option<String>,
-    /// Of this kind only: ask, answer, commit, sync, send, ack, publish, take, watch, dial, fleet, boot, end, fault, alarm, world
+    /// Show only these event kinds: ask, answer, commit, sync, send, ack, publish, take, watch, dial, fleet, boot, end, fault,
+    /// alarm, world
     #[arg(long)]
     pub kind: Vec<String>,
-    /// From this virtual second on
+    /// Show events from this virtual time, in seconds
     #[arg(long, default_value_t = 0.0)]
     pub from: f64,
-    /// Up to this virtual second
+    /// Show events up to this virtual time, in seconds
     #[arg(long)]
     pub until: Option<f64>,
-    /// As a sequence diagram
+    /// Print a sequence diagram
     #[arg(long)]
     pub diagram: bool,
     /// Write the sequence diagram as SVG to this file
     #[arg(long)]
     pub svg: Option<PathBuf>,
-    /// Only the faults and writes of this file, which `shrink` has written
+    /// Replay only the faults and writes in this file, written by `shrink`
     #[arg(long)]
     pub only: Option<PathBuf>,
 }
@@ -105,10 +106,10 @@ pub struct ShrinkArgs {
     pub seed: u64,
     #[command(flatten)]
     pub which: Which,
-    /// Most runs
+    /// Maximum number of runs
     #[arg(long, default_value_t = 2_000)]
     pub tries: usize,
-    /// Where the faults and writes that are left go; seed-SEED.json by default
+    /// Output file for the remaining faults and writes (default: seed-SEED.json)
     #[arg(long)]
     pub out: Option<PathBuf>,
 }
@@ -118,16 +119,16 @@ pub struct ShrinkArgs {
 pub struct ReportArgs {
     #[command(flatten)]
     pub which: Which,
-    /// From the first to before the last
+    /// One seed, or a range START..END (END is exclusive)
     #[arg(long, default_value = "0..100", value_parser = seeds)]
     pub seeds: Range<u64>,
-    /// Runs side by side; as many as there are cores by default
+    /// Number of parallel runs (default: one per core)
     #[arg(long)]
     pub jobs: Option<usize>,
-    /// Where report.json and report.html go
+    /// Output directory for report.json and report.html
     #[arg(long, default_value = ".")]
     pub out: PathBuf,
-    /// An earlier report.json to compare with; exit code 1 if a figure is worse by a quarter
+    /// An earlier report.json to compare with; exit with 1 if a metric regresses by 25%
     #[arg(long)]
     pub baseline: Option<PathBuf>,
 }
@@ -135,19 +136,19 @@ pub struct ReportArgs {
 /// Options of `scale`.
 #[derive(Debug, Args)]
 pub struct ScaleArgs {
-    /// Numbers of nodes, up to 1,000
+    /// Node counts, up to 1,000
     #[arg(long, value_delimiter = ',')]
     pub nodes: Vec<usize>,
-    /// Numbers of databases, up to 10,000
+    /// Database counts, up to 10,000
     #[arg(long, value_delimiter = ',')]
     pub databases: Vec<usize>,
-    /// Numbers of members of a fleet that places its databases, up to 100
+    /// Fleet sizes, up to 100 members
     #[arg(long, value_delimiter = ',')]
     pub members: Vec<usize>,
     /// The seed
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Writes the table as JSON to this file too
+    /// Also write the table as JSON to this file
     #[arg(long)]
     pub out: Option<PathBuf>,
 }
@@ -155,27 +156,31 @@ pub struct ScaleArgs {
 /// Options of `mutations`.
 #[derive(Debug, Args)]
 pub struct MutationArgs {
-    /// Most seeds tried per scenario and mutation
+    /// Maximum seeds per scenario and mutation
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     pub seeds: u64,
-    /// Only these
+    /// Test only these mutations
     #[arg(long)]
     pub only: Vec<String>,
-    /// Looked for under these scenarios only
+    /// Use only these scenarios
     #[arg(long)]
     pub scenario: Vec<String>,
-    /// Runs side by side; as many as there are cores by default
+    /// Number of parallel runs (default: one per core)
     #[arg(long)]
     pub jobs: Option<usize>,
 }
 
 /// `10..20`, or `7` for that one alone.
 fn seeds(text: &str) -> Result<Range<u64>, String> {
-    let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is no number"));
+    let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number"));
     match text.split_once("..") {
         Some((first, last)) => {
             let seeds = number(first)?..number(last)?;
-            if seeds.is_empty() { Err(format!("there is no seed in {text}; it is `first..behind the last`")) } else { Ok(seeds) }
+            if seeds.is_empty() {
+                Err(format!("there is no seed in {text}; use START..END, where END is exclusive"))
+            } else {
+                Ok(seeds)
+            }
         }
         None => number(text).map(|seed| seed..seed.saturating_add(1)),
     }

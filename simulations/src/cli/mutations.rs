@@ -8,26 +8,26 @@ use super::args::MutationArgs;
 pub(super) fn mutations(_: &MutationArgs) -> Result<(), Failure> {
     use std::process::Command;
 
-    let program = std::env::current_exe().map_err(|error| Failure::Input(format!("this program is not found: {error}")))?;
+    let program = std::env::current_exe().map_err(|error| Failure::Input(format!("cannot locate this executable: {error}")))?;
     // By the environment that everything here is built with: in another one RocksDB and libp2p are built anew.
     let workspace = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     // The whole workspace, as everywhere, so that nothing but its own crates is built a second time.
     let build = ["build", "--release", "--workspace", "--features", "simulations/mutations", "--bin", "simulations"];
-    let failed = |what: &str| Failure::Input(format!("{what}; build it with `--features simulations/mutations` by hand"));
+    let failed = |what: &str| Failure::Input(format!("{what}; build manually with `--features simulations/mutations`"));
     let ended = Command::new(format!("{workspace}/scripts/cargo"))
         .args(build)
         .current_dir(workspace)
         .status()
-        .map_err(|error| failed(&format!("cargo cannot be run: {error}")))?;
+        .map_err(|error| failed(&format!("cannot run cargo: {error}")))?;
     if !ended.success() {
         return Err(failed("the build failed"));
     }
     let ran = Command::new(program).args(std::env::args_os().skip(1)).env("SIMULATIONS_REBUILT", "1").status();
     match ran {
         Ok(status) if status.success() => Ok(()),
-        Ok(_) if std::env::var_os("SIMULATIONS_REBUILT").is_some() => Err(failed("the build is not where it must be")),
+        Ok(_) if std::env::var_os("SIMULATIONS_REBUILT").is_some() => Err(failed("cannot find the built executable")),
         Ok(_) => Err(Failure::Found("see above".to_owned())),
-        Err(error) => Err(failed(&format!("the build cannot be run: {error}"))),
+        Err(error) => Err(failed(&format!("cannot run the built executable: {error}"))),
     }
 }
 
@@ -157,7 +157,7 @@ mod switched {
     pub(in crate::cli) fn mutations(args: &MutationArgs) -> Result<(), Failure> {
         let names: Vec<&str> = Bug::all().map(Bug::name).collect();
         if let Some(name) = args.only.iter().find(|name| !names.contains(&name.as_str())) {
-            return Err(Failure::Input(format!("there is no mutation {name}; there are {}", names.join(", "))));
+            return Err(Failure::Input(format!("unknown mutation {name}; choose from {}", names.join(", "))));
         }
         let chosen = |one: &Bug| args.only.is_empty() || args.only.iter().any(|name| name == one.name());
         // A panic of mutated code is expected here, and reported in the table.
@@ -181,7 +181,7 @@ mod switched {
         match (missed.is_empty(), spoilt.is_empty()) {
             (true, true) => Ok(()),
             (false, _) => Err(Failure::Found(format!("missed: {}", missed.join(", ")))),
-            _ => Err(Failure::Found(format!("found without any fault too: {}", spoilt.join("; ")))),
+            _ => Err(Failure::Found(format!("violations also occur without a mutation: {}", spoilt.join("; ")))),
         }
     }
 

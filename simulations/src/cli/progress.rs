@@ -61,6 +61,13 @@ impl Progress {
             #[expect(clippy::cast_precision_loss, reason = "an estimate")]
             done => format!(", {:.0} s left", self.seconds() / done as f64 * self.all.saturating_sub(done) as f64),
         };
-        format!("{} [{bar}] {}/{}, {} bad, {} M events{left} ", self.what, self.done, self.all, self.bad, self.events / 1_000_000)
+        format!(
+            "{} [{bar}] {}/{}, {} failed, {} M events{left} ",
+            self.what,
+            self.done,
+            self.all,
+            self.bad,
+            self.events / 1_000_000
+        )
     }
 }

@@ -15,10 +15,10 @@ pub(super) fn replay(args: &ReplayArgs) -> Result<(), Failure> {
     // Of a swarm the seed's own profile has the number of nodes.
     let nodes = scenarios::drawn(&scenario, args.seed).nodes;
     if let Some(node) = args.node.iter().find(|node| **node >= nodes) {
-        return Err(Failure::Input(format!("there is no node {node}; there are 0 to {}", nodes - 1)));
+        return Err(Failure::Input(format!("unknown node {node}; choose from 0 to {}", nodes - 1)));
     }
     if let Some(kind) = args.kind.iter().find(|kind| !KINDS.contains(&kind.as_str())) {
-        return Err(Failure::Input(format!("there is no kind {kind}; there are {}", KINDS.join(", "))));
+        return Err(Failure::Input(format!("unknown event kind {kind}; choose from {}", KINDS.join(", "))));
     }
     let filter = Filter {
         nodes: args.node.clone(),

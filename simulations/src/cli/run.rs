@@ -66,9 +66,11 @@ fn verdict(scenario: &Scenario, name: &str, report: &Report) -> Result<(), Failu
     }
     match scenario.missed(&report.marks).as_slice() {
         [] => Ok(()),
-        missed => {
-            Err(Failure::Found(format!("none of {} seeds took the ways that {name} is for: {}", report.runs, missed.join(", "))))
-        }
+        missed => Err(Failure::Found(format!(
+            "none of {} seeds reached these coverage marks of {name}: {}",
+            report.runs,
+            missed.join(", ")
+        ))),
     }
 }
 

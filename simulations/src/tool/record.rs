@@ -107,7 +107,7 @@ type Described = (Option<NodeId>, Option<NodeId>, &'static str, String);
 fn describe(seen: &Observation<'_>) -> Described {
     match seen {
         Observation::Booted { node } => (Some(*node), None, "boot", "starts".to_owned()),
-        Observation::Ended { node, how, lost } => (Some(*node), None, "end", format!("ends: {how:?}, {lost} batches lost")),
+        Observation::Ended { node, how, lost } => (Some(*node), None, "end", format!("stops: {how:?}, {lost} batches lost")),
         Observation::Committed { node, writes, durability } => {
             let mut text = if *durability == Durability::Sync { "commits and syncs" } else { "commits" }.to_owned();
             for (_, block) in writes.iter().flat_map(|set| &set.blocks) {
@@ -125,22 +125,22 @@ fn describe(seen: &Observation<'_>) -> Described {
             (Some(*node), None, "commit", text)
         }
         Observation::Switched { node, .. } => (Some(*node), None, "commit", "switches to a snapshot's rows".to_owned()),
-        Observation::Tidies { node, ops, .. } => (Some(*node), None, "ask", format!("tidies up: {}", ops_text(ops))),
+        Observation::Tidies { node, ops, .. } => (Some(*node), None, "ask", format!("cleans up: {}", ops_text(ops))),
         Observation::Watch { watcher, node, what, .. } => {
             (Some(*node), None, "watch", format!("watcher {watcher}: {}", watched_text(what)))
         }
         Observation::Synced { node, lied, .. } => {
-            (Some(*node), None, "sync", if *lied { "syncs, the disk lies" } else { "syncs" }.to_owned())
+            (Some(*node), None, "sync", if *lied { "syncs, but the disk does not persist" } else { "syncs" }.to_owned())
         }
         Observation::Asked { client, node, ops, durability, .. } => {
-            (Some(*node), None, "ask", format!("{} asks, {durability:?}: {}", who(*client), ops_text(ops)))
+            (Some(*node), None, "ask", format!("{} requests, {durability:?}: {}", who(*client), ops_text(ops)))
         }
         Observation::Answered { client, node, ops, answer, .. } => {
             let what = match answer {
                 Ok(written) => format!("{} {:?}", written.dot.map_or("nothing".to_owned(), short_dot), written.ops),
                 Err(error) => error.to_string(),
             };
-            (Some(*node), None, "answer", format!("answers {}: {what}, for {}", who(*client), ops_text(ops)))
+            (Some(*node), None, "answer", format!("responds to {}: {what}, for {}", who(*client), ops_text(ops)))
         }
         Observation::Published { node, message, .. } => {
             (Some(*node), None, "publish", format!("publishes {} bytes", message.len()))
@@ -167,9 +167,9 @@ fn describe(seen: &Observation<'_>) -> Described {
         Observation::Disagreement { node, with, dots, .. } => {
             (Some(*node), None, "alarm", format!("disagrees with n{with} about {dots:?}"))
         }
-        Observation::CutOff { node, what } => (Some(*node), None, "alarm", format!("cuts a peer off: {what}")),
+        Observation::CutOff { node, what } => (Some(*node), None, "alarm", format!("disconnects a peer: {what}")),
         Observation::StrayDial { node, address, stray } => {
-            (Some(*node), None, "dial", format!("dials {address} in vain: {stray:?}"))
+            (Some(*node), None, "dial", format!("fails to dial {address}: {stray:?}"))
         }
         Observation::Fault { number, node } => {
             (*node, None, "fault", FAULTS.get(*number).map_or("?", |fault| fault.name).to_owned())
@@ -178,8 +178,8 @@ fn describe(seen: &Observation<'_>) -> Described {
             let (node, text) = seen.described();
             (node, None, "fleet", text)
         }
-        Observation::Healed => (None, None, "world", "all faults are over".to_owned()),
-        Observation::Equal => (None, None, "world", "all are equal".to_owned()),
+        Observation::Healed => (None, None, "world", "fault injection has ended".to_owned()),
+        Observation::Equal => (None, None, "world", "all replicas have converged".to_owned()),
     }
 }
 
@@ -190,7 +190,7 @@ fn snapshot_text(write: &SnapshotWrite) -> &'static str {
         SnapshotWrite::Chunk { .. } => " stages a chunk",
         SnapshotWrite::Build => " begins a join",
         SnapshotWrite::Append(_) | SnapshotWrite::Patch(_) => " joins",
-        SnapshotWrite::Seal => " has joined all",
+        SnapshotWrite::Seal => " finishes the join",
         SnapshotWrite::Switch { .. } => " switches",
         SnapshotWrite::Replace { .. } => " is replaced",
         SnapshotWrite::Value { .. } | SnapshotWrite::Copy { .. } => "",
@@ -200,13 +200,13 @@ fn snapshot_text(write: &SnapshotWrite) -> &'static str {
 fn watched_text(what: &Watched<'_>) -> String {
     match what {
         Watched::Listed { map, at, .. } => format!("lists {} keys at revision {at}", map.len()),
-        Watched::Resumed(token) => format!("goes on from {token}"),
+        Watched::Resumed(token) => format!("resumes from {token}"),
         Watched::TooOld(token) => format!("{token} is too old"),
-        Watched::CaughtUp { map } => format!("has all, {} keys", map.len()),
+        Watched::CaughtUp { map } => format!("caught up, {} keys", map.len()),
         Watched::Ready(event, _) => format!("event ready, token {:?}", event.token),
         Watched::Event(event) => match &event.change {
             WatchChange::Put(put) => format!("{} is {}", put.key, short_dot(put.dot)),
-            WatchChange::Deleted(key) => format!("{key} is gone"),
+            WatchChange::Deleted(key) => format!("{key} is deleted"),
             WatchChange::Listed => "listed".to_owned(),
             WatchChange::Reset => "must list again".to_owned(),
         },

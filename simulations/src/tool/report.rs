@@ -15,10 +15,10 @@ pub type Figures = BTreeMap<&'static str, Vec<f64>>;
 
 /// What is measured: name, unit, heading. Of all of them less is better.
 pub const METRICS: &[(&str, &str, &str)] = &[
-    ("time_to_equality", "ms", "Time from the last fault to equality"),
+    ("time_to_equality", "ms", "Time from the last fault to convergence"),
     ("bytes_per_write", "bytes", "Bytes on the network per replicated write"),
-    ("ack_latency", "ms", "Time from a write to its answer"),
-    ("memory", "bytes", "Most bytes that one node kept waiting"),
+    ("ack_latency", "ms", "Write latency"),
+    ("memory", "bytes", "Peak bytes queued on one node"),
 ];
 
 /// Many runs of one scenario.
@@ -171,7 +171,7 @@ impl Report {
         }
         out.push_str("</table>");
         if baseline.is_some() {
-            out.push_str("<p>In brackets, and grey in the plots: the baseline.</p>");
+            out.push_str("<p>The baseline is shown in brackets, and in grey in the plots.</p>");
         }
         for (name, unit, heading) in METRICS {
             let Some(metric) = self.metrics.get(*name) else { continue };
@@ -181,7 +181,7 @@ impl Report {
             }
             out.push_str(&svg(heading, unit, &lines));
         }
-        out.push_str("<h2>Paths taken</h2><table><tr><th>mark<th>times</tr>");
+        out.push_str("<h2>Coverage</h2><table><tr><th>mark<th>times</tr>");
         for (mark, count) in &self.marks {
             let _ = write!(out, "<tr><td>{}<td>{count}</tr>", escape(mark));
         }

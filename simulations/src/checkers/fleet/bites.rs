@@ -83,7 +83,7 @@ fn a_request_with_two_outcomes_is_noticed() {
     assert!(answered(&mut check, &asked, Some(dot(1)), false).is_ok(), "asked again");
     assert!(answered(&mut check, &asked, Some(dot(2)), false).unwrap_err().contains("for one request"));
     // A holder that confirms what no block of its own answers.
-    assert!(served(&mut check, &Truth::default(), &asked, dot(5), 1).unwrap_err().contains("was first there"));
+    assert!(served(&mut check, &Truth::default(), &asked, dot(5), 1).unwrap_err().contains("its first outcome was"));
 }
 
 #[test]
@@ -99,8 +99,8 @@ fn a_confirmed_value_that_is_not_there_is_noticed_and_so_is_a_stale_answer_that_
     };
     assert!(looks(&mut check, None).is_ok(), "one that is not ready says nothing about what was confirmed");
     assert!(looks(&mut check, Some(Time::secs(5))).is_ok(), "confirmed after it began to catch up");
-    assert!(looks(&mut check, Some(Time::secs(15))).unwrap_err().contains("is not there"));
+    assert!(looks(&mut check, Some(Time::secs(15))).unwrap_err().contains("as absent"));
     assert!(answered(&mut check, &read("/kept/1"), None, false).is_ok());
     assert!(answered(&mut check, &Asked { stale: true, ..read("/kept/1") }, None, true).is_ok());
-    assert!(answered(&mut check, &read("/kept/1"), None, true).unwrap_err().contains("nobody allowed"));
+    assert!(answered(&mut check, &read("/kept/1"), None, true).unwrap_err().contains("did not allow"));
 }

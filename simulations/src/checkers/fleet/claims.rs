@@ -45,7 +45,7 @@ impl Check for Claims {
         let Observation::Fleet(FleetSeen::Claims { node, database, joins, up_for, alone_for, dropped, wanted }) = seen else {
             return Ok(());
         };
-        let what = if *joins { "claims" } else { "takes back its claim to" };
+        let what = if *joins { "claims" } else { "withdraws its claim to" };
         if *dropped {
             return Ok(());
         }

@@ -23,11 +23,11 @@ impl Check for Copies {
         match seen {
             Observation::Fleet(FleetSeen::Served { node, database, dot, durability, done, named, .. }) => {
                 if let Some(other) = named.iter().find(|other| !self.0.ever_had(**other, *database, dot, truth)) {
-                    return Err(format!("n{node} says that n{other} has {dot} on disk, which never had it"));
+                    return Err(format!("n{node} reports {dot} as durable on n{other}, which never had it"));
                 }
                 let hoarder::Durability::Require(k) = durability else { return Ok(()) };
                 if *done && named.len() < usize::from(*k) {
-                    return Err(format!("n{node} confirms {dot} with {} holders, asked for {k}", named.len()));
+                    return Err(format!("n{node} confirms {dot} with {} holders, but the write requires {k}", named.len()));
                 }
                 Ok(())
             }
@@ -36,7 +36,7 @@ impl Check for Copies {
                 let Some(hoarder::Durability::Require(k)) = asked.durability else { return Ok(()) };
                 let named = answer.holders.len();
                 if named < usize::from(k) {
-                    return Err(format!("n{node} tells client {} that {k} holders have it, and names {named}", asked.client));
+                    return Err(format!("n{node} confirms require({k}) to client {}, but lists {named} holders", asked.client));
                 }
                 Ok(())
             }
@@ -59,7 +59,7 @@ impl Check for Copies {
                 let keeps = |node: &NodeId| world.is_up(*node) && world.keeps(*node, database);
                 if let Some(node) = (0..world.nodes()).filter(keeps).find(|node| !truth.copy(*node, *database).covers(&write.dot))
                 {
-                    return Err(format!("{} was confirmed, and n{node} has not got it in the end", write.dot));
+                    return Err(format!("{} was confirmed, but n{node} lacks it at the end of the run", write.dot));
                 }
             }
         }

@@ -33,7 +33,7 @@ impl Check for Once {
                 // told here too. Which that was does not follow from what is merged here; that it is one of them does.
                 let one_of_them = copy.unsure.contains(&asked.request) && answers(truth, *database, dot, &asked.request);
                 if !one_of_them && (first.is_some_and(|first| first != dot) || (first.is_none() && *done)) {
-                    return Err(format!("n{node} answers #{} with {dot}, but {first:?} was first there", asked.number));
+                    return Err(format!("n{node} responds to #{} with {dot}, but its first outcome was {first:?}", asked.number));
                 }
             }
             Observation::Fleet(FleetSeen::Answered { asked, code: Code::Done, answer, .. }) => {
@@ -43,7 +43,7 @@ impl Check for Once {
                 if outcomes.len() > 1 {
                     self.twice += 1;
                     if !self.faults {
-                        return Err(format!("client {} was told {outcomes:?} for one request", asked.client));
+                        return Err(format!("client {} received {outcomes:?} for one request", asked.client));
                     }
                 }
             }
@@ -62,7 +62,7 @@ impl Check for Once {
         for block in truth.blocks.values() {
             for answer in block.answers() {
                 if let Some(other) = answers.insert(answer.request, block.dot()) {
-                    return Err(format!("{other} and {} answer one request", block.dot()));
+                    return Err(format!("{other} and {} apply the same request", block.dot()));
                 }
             }
         }

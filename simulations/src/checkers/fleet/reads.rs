@@ -41,7 +41,7 @@ impl Check for Reads {
                 let mut due = writes.filter(|write| write.full && write.at < *since && write.losses < usize::from(write.k));
                 match due.find(|write| puts.contains(&write.dot)) {
                     Some(write) if !self.ledger.dropped.contains(database) => {
-                        Err(format!("n{node} says that {key} is not there, which {} put, confirmed at {}", write.dot, write.at))
+                        Err(format!("n{node} reports {key} as absent, but the put {} was confirmed at {}", write.dot, write.at))
                     }
                     _ => Ok(()),
                 }
@@ -49,7 +49,7 @@ impl Check for Reads {
             Observation::Fleet(FleetSeen::Answered { node, asked, code: Code::Done | Code::Absent, answer, .. })
                 if asked.read.is_some() && answer.stale && !asked.stale =>
             {
-                Err(format!("n{node} answers a read from a holder that is not ready, which nobody allowed"))
+                Err(format!("n{node} serves a stale read that the client did not allow"))
             }
             _ => Ok(()),
         }

@@ -41,7 +41,9 @@ impl Check for Releases {
                 let lately = self.losses.iter().filter(|at| **at >= since).count();
                 let holders = (*holders).min(self.lowest.get(database).copied().unwrap_or(*holders));
                 if !own.is_empty() && covering + lately < usize::from(holders) {
-                    return Err(format!("n{node} deletes {database}, and {covering} others have it all, of {holders}"));
+                    return Err(format!(
+                        "n{node} deletes {database} while only {covering} of {holders} other holders have a full copy"
+                    ));
                 }
                 Ok(())
             }

@@ -44,7 +44,7 @@ impl Check for Winner {
                         other != dot && *request != asked.request && (seen == epoch || !self.faults || self.across_views)
                     });
                     if let Some((other, _, _)) = other {
-                        return Err(format!("n{node} lets {dot} win at {}, where {other} has won", op.key));
+                        return Err(format!("n{node} lets {dot} win at {}, where {other} has won already", op.key));
                     }
                     won.push((*dot, asked.request, *epoch));
                 }
