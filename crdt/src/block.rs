@@ -49,7 +49,7 @@ impl BlockHash {
 
 /// The text is not a valid block CID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a block's address is a content id of version 1 with DAG-CBOR and sha2-256, such as bafyrei…")]
+#[error("invalid block address; expected a version 1 CID with DAG-CBOR and sha2-256, such as bafyrei…")]
 pub struct BlockHashError;
 
 impl std::str::FromStr for BlockHash {
@@ -180,7 +180,7 @@ pub enum BlockError {
     #[error("malformed block: {0}")]
     Cbor(#[from] CborError),
     /// The format version is unsupported.
-    #[error("block format version {found}, this node knows 1")]
+    #[error("unsupported block format version {found}; this node supports version 1")]
     Version {
         /// The version found.
         found: u64,
@@ -215,7 +215,7 @@ pub enum BlockError {
     #[error("invalid block: {0}")]
     Rule(Rule),
     /// The signature does not match the author's key.
-    #[error("the signature is not the author's")]
+    #[error("the signature does not match the author's key")]
     Signature,
 }
 
@@ -230,19 +230,19 @@ pub enum Rule {
     #[error("an integer is 2^63 or more")]
     IntegerTooLarge,
     /// References to the author's own blocks have smaller seqs.
-    #[error("the block names a seq of its own author that is not smaller than its own")]
+    #[error("the block references a seq of its own author that is not below its own seq")]
     OwnSeqNotSmaller,
     /// The replica table ascends.
     #[error("the replica table is not strictly ascending")]
     TableOrder,
     /// The author is index 0 and not in the table.
-    #[error("the replica table names the author")]
+    #[error("the replica table contains the author")]
     TableHasAuthor,
     /// Each replica of the table is used.
-    #[error("a replica of the table is not used")]
+    #[error("the replica table has an unused entry")]
     TableUnused,
     /// Replica indexes are within the table.
-    #[error("a replica index is beyond the table")]
+    #[error("a replica index is out of range")]
     ReplicaIndex,
     /// Parents ascend, at most one per replica.
     #[error("the parents are not strictly ascending by replica")]
@@ -269,10 +269,10 @@ pub enum Rule {
     #[error("kept seqs are not strictly ascending")]
     KeptOrder,
     /// A list of kept seqs is not empty.
-    #[error("an op of 5 items keeps nothing")]
+    #[error("an op of 5 items has no kept seqs")]
     NothingKept,
     /// Tombstones have no kept seqs.
-    #[error("a tombstone keeps something")]
+    #[error("a tombstone has kept seqs")]
     TombstoneKeeps,
     /// An expiry is at least 1.
     #[error("an expiry is 0")]

@@ -46,8 +46,7 @@ pub struct DatabaseName(String);
 /// The text is not a valid database name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
-    "a database name has 1 to {MAX_DATABASE_NAME_BYTES} characters of A-Z a-z 0-9 . _ - and does not start with a dot; \
-     this one has {bytes} bytes"
+    "invalid database name ({bytes} bytes); use 1 to {MAX_DATABASE_NAME_BYTES} characters of A-Z a-z 0-9 . _ - with no leading dot"
 )]
 pub struct DatabaseNameError {
     /// Length of the refused text.

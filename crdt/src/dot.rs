@@ -92,7 +92,7 @@ impl fmt::Debug for Dot {
 
 /// The text is not a valid dot.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("a dot is written as 32 hex digits, a dash and a number from 1")]
+#[error("invalid dot; expected 32 hex digits, a dash and a positive integer")]
 pub struct DotParseError;
 
 impl FromStr for Dot {

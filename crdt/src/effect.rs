@@ -145,14 +145,14 @@ pub enum WriteRefusal {
         bytes: usize,
     },
     /// An op lists more seen dots than it may supersede.
-    #[error("an op names {dots} dots as seen, the limit is {MAX_OP_SUPERSEDED}")]
+    #[error("an op lists {dots} dots as seen, the limit is {MAX_OP_SUPERSEDED}")]
     TooManySeen {
         /// The number of dots listed.
         dots: usize,
     },
     /// A put with seen dots would exceed the limit of siblings that one writer may have at a key.
     #[error(
-        "{MAX_WRITER_SIBLINGS} values written here stand beside each other at {key}, which is the limit: read them and name some as seen"
+        "{key} has reached the limit of {MAX_WRITER_SIBLINGS} siblings written by this node; read them and pass their dots as seen"
     )]
     TooManySiblings {
         /// The key.
@@ -167,7 +167,7 @@ pub enum WriteRefusal {
         current: Option<Dot>,
     },
     /// Another node committed the request, and its result is in a snapshot that is still being joined. Retry after the join.
-    #[error("the request was answered by {dot}, which is still arriving here; ask again")]
+    #[error("the request was already committed as {dot}, which this node is still receiving; retry with the same request id")]
     Arriving {
         /// The block that applied the request.
         dot: Dot,
@@ -199,5 +199,5 @@ impl WriteRefusal {
 }
 
 fn at(current: Option<&Dot>) -> String {
-    current.map_or_else(|| "nothing is there".to_owned(), |dot| format!("the value of {dot} is there"))
+    current.map_or_else(|| "the key does not exist".to_owned(), |dot| format!("the current value has dot {dot}"))
 }

@@ -144,7 +144,7 @@ impl TurnRow {
 }
 
 /// A finished turn of one database. Only committing it releases its effects.
-#[must_use = "what a step wrote is lost unless it is committed"]
+#[must_use = "a step's writes are lost unless it is committed"]
 #[derive(Debug)]
 pub struct Step {
     writes: WriteSet,

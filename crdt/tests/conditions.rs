@@ -239,7 +239,7 @@ fn values_written_here_stand_beside_each_other_up_to_a_limit() {
     let effects = node.group(vec![(None, beside())]);
     let refused = refusals(&effects);
     let [(1, refusal @ WriteRefusal::TooManySiblings { key })] = refused.as_slice() else { panic!("{effects:?}") };
-    assert!(key.as_str() == "/k" && refusal.to_string().starts_with("64 values"), "{refusal}");
+    assert!(key.as_str() == "/k" && refusal.to_string().contains("64 siblings"), "{refusal}");
     assert_eq!(node.blocks().len(), blocks, "a refused write leaves no trace");
     // Other writers are not concerned, nor is one that names a value, and a delete of one makes room.
     other.pull(&node);

@@ -66,10 +66,10 @@ pub enum UnconfirmedReason {
     #[error("too few holders had it on disk at the deadline")]
     Deadline,
     /// The database was dropped while the write was waiting.
-    #[error("the database was dropped meanwhile")]
+    #[error("the database was dropped while the write was waiting")]
     Dropped,
     /// The holders disagree on the decider for conditional writes.
-    #[error("the holders do not agree on who decides conditional writes")]
+    #[error("the holders disagree on the decider for conditional writes")]
     Views,
 }
 
@@ -91,7 +91,7 @@ pub struct Outcome {
 #[non_exhaustive]
 pub enum Refused {
     /// Too few holders are ready, and none is joining.
-    #[error("{ready} holders are ready, the write asks for {needed}; nothing was written")]
+    #[error("the write requires {needed} holders, with only {ready} ready; nothing was written")]
     NotEnoughHolders {
         /// Ready holders, this one included.
         ready: usize,
@@ -99,7 +99,7 @@ pub enum Refused {
         needed: u8,
     },
     /// The write requires more acknowledgements than the database has holders.
-    #[error("the write asks for {needed} holders, the database has {holders}; nothing was written")]
+    #[error("the write requires {needed} holders, but the database has {holders}; nothing was written")]
     MoreThanHolders {
         /// The number of acknowledgements requested.
         needed: u8,
@@ -107,7 +107,7 @@ pub enum Refused {
         holders: u8,
     },
     /// Too many writes are awaiting confirmation.
-    #[error("{MAX_WAITING_WRITES} writes wait for their confirmation; nothing was written")]
+    #[error("reached the limit of {MAX_WAITING_WRITES} writes awaiting confirmation; retry later; nothing was written")]
     TooManyWaiting,
 }
 

@@ -84,7 +84,7 @@ pub struct Context<'a> {
     pub may_join: bool,
     /// This node may start another hand-off.
     pub may_leave: bool,
-    /// This node is not isolated, and no other process uses its identity.
+    /// This node is fit to serve: for example, it is not isolated and no other process uses its identity.
     pub healthy: bool,
     /// The number of the last completed registry sync with at least half of the members.
     pub compared: u64,

@@ -139,7 +139,7 @@ pub(crate) async fn start(
     let (events, happened) = mpsc::channel(1_024);
     let streams = node.streams().ok_or("the node has no network")?;
     let others = options.members.iter().copied().filter(|peer| *peer != node.peer_id()).collect();
-    let links = Links::start(streams, others, events.clone(), &lost).ok_or("started twice")?;
+    let links = Links::start(streams, others, events.clone(), &lost).ok_or("a fleet is already running on this node")?;
     let told = node.durable_changes().ok_or("the node has no network")?;
     let ended = events.clone();
     let mut driver = Driver::new((node, registry, state), options, links, told, events, room);
@@ -295,7 +295,7 @@ impl Driver {
             };
             if let Some(error) = unreadable {
                 // As if it were not here: it joins from nothing once it can be opened, and the others are served.
-                tracing::error!(name = %info.name, error, "a database cannot be read");
+                tracing::error!(name = %info.name, error, "cannot read a database");
                 continue;
             }
             if offered || registry.name_of(&info.id).is_some() {
@@ -568,7 +568,7 @@ impl Driver {
     async fn read_registry(&mut self) {
         match self.records.changes().await {
             Ok(changes) => self.hand_in(changes).await,
-            Err(error) => tracing::warn!(%error, "the fleet's registry cannot be read; trying again"),
+            Err(error) => tracing::warn!(%error, "cannot read the fleet's registry; retrying"),
         }
     }
 
@@ -579,12 +579,10 @@ impl Driver {
             Box::pin(self.input(Input::RegistryMerged(self.registry.merged()))).await;
             Box::pin(self.input(Input::Registry(changes))).await;
             if was_member && !self.controller.is_member() {
-                tracing::error!(
-                    "this node was declared gone for good: it is no member of the fleet any more, and serves nothing"
-                );
+                tracing::error!("this node was forgotten and is no longer a fleet member; rejoin with a new identity");
             }
             if self.controller.registry().declined_by(&me).count() > declined {
-                tracing::warn!("there is no room here for a database that this node was to take over: others are to hold it");
+                tracing::warn!("not enough free disk space for a database; leaving it to other members");
             }
         }
     }
@@ -690,7 +688,7 @@ impl Driver {
         match open.close_and_tell().await {
             Ok(vv) => vec![Input::Durable(database, self.node.peer_id(), vv), Input::Frozen(database, number)],
             Err(error) => {
-                tracing::warn!(%database, %error, "cannot close a database that is to be let go of");
+                tracing::warn!(%database, %error, "cannot close a database for hand-off");
                 Vec::new()
             }
         }

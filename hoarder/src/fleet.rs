@@ -44,13 +44,13 @@ pub struct Fleet {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FleetError {
     /// There is no such database, or it was dropped; nothing was written.
-    #[error("there is no database of this name in the fleet")]
+    #[error("no such database in the fleet")]
     NoDatabase,
     /// The write is committed on at least one holder and will replicate, but is not confirmed. Retry with the same request id.
     #[error("{0}")]
     Unconfirmed(Box<Unconfirmed>),
     /// Too few holders are ready, and none is joining; nothing was written.
-    #[error("{ready} holders are ready, the write asks for {needed}; nothing was written")]
+    #[error("the write requires {needed} holders, with only {ready} ready; nothing was written")]
     NotEnoughHolders {
         /// Ready holders.
         ready: u64,
@@ -70,16 +70,16 @@ pub enum FleetError {
         dot: Dot,
     },
     /// The watch token predates the holder's log or does not match it. List again.
-    #[error("the watch cannot go on from its token; list again")]
+    #[error("the watch cannot resume from its token; list again")]
     TooOld,
     /// A listing or watch was interrupted. The items already received are valid but incomplete.
-    #[error("cut short: {cause}")]
+    #[error("the listing or watch was interrupted: {cause}")]
     CutShort {
         /// The underlying failure.
         cause: String,
     },
     /// No response arrived, so the write may exist. Retry with the same request id.
-    #[error("no answer came: the write may or may not exist")]
+    #[error("no response; the write may or may not exist; retry with the same request id")]
     Unknown {
         /// The id of the request.
         request: RequestId,
@@ -94,13 +94,13 @@ pub enum FleetError {
     #[error("a call needs a deadline above 0 ms; nothing was written")]
     NoTime,
     /// The number of holders is out of range; nothing was written.
-    #[error("a write waits for 1 to {MAX_HOLDERS} holders, not for {needed}; nothing was written")]
+    #[error("a write must wait for 1 to {MAX_HOLDERS} holders, not {needed}; nothing was written")]
     Durability {
         /// The number of acknowledgements requested.
         needed: u8,
     },
     /// The drain state changed but could not be persisted, so a restart reverts it.
-    #[error("done, but a restart will forget it: {cause}")]
+    #[error("the drain state changed, but was not persisted and will revert on restart: {cause}")]
     Forgetful {
         /// The underlying failure.
         cause: String,
@@ -311,7 +311,7 @@ impl Fleet {
         options.check(node.peer_id())?;
         if node.is_open_to_all() {
             tracing::warn!(
-                "whoever connects to this node can write the fleet's records: `NetworkOptions::allow` should be its members"
+                "any peer that connects can write the fleet's registry; restrict `NetworkOptions::allow` to the members"
             );
         }
         let lost = Arc::new(Lost::default());

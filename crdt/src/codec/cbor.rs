@@ -38,7 +38,7 @@ pub enum CborError {
         at: usize,
     },
     /// A list or string is longer than its limit.
-    #[error("{what} at byte {at} has {len}, the limit is {limit}")]
+    #[error("{what} at byte {at} has length {len}, the limit is {limit}")]
     TooMany {
         /// Offset of the item.
         at: usize,
@@ -50,7 +50,7 @@ pub enum CborError {
         limit: usize,
     },
     /// Bytes follow the last item.
-    #[error("bytes follow the last item at byte {at}")]
+    #[error("trailing data at byte {at}")]
     Trailing {
         /// Offset of the first of them.
         at: usize,

@@ -32,10 +32,10 @@ pub enum JoinError<E: std::error::Error> {
     #[error(transparent)]
     Invalid(SnapshotError),
     /// A replacing snapshot does not cover this locally merged block.
-    #[error("the snapshot does not cover {0}, which is merged here")]
+    #[error("the snapshot does not cover the locally merged block {0}")]
     Lacking(Dot),
     /// Blocks merged during the join were compacted. Restart the join.
-    #[error("blocks merged since the join began are not kept any more")]
+    #[error("blocks merged during the snapshot join were compacted; the join must restart")]
     Stale,
 }
 

@@ -88,16 +88,16 @@ pub enum SnapshotError {
     #[error("malformed: {0}")]
     Cbor(#[from] CborError),
     /// The chunk does not match its hash.
-    #[error("a chunk does not have its hash")]
+    #[error("snapshot chunk hash mismatch")]
     Hash,
     /// A field has an invalid value.
-    #[error("{what} has no such value")]
+    #[error("invalid value for {what}")]
     Value {
         /// The field.
         what: &'static str,
     },
     /// The header announces too many replicas or heads.
-    #[error("a snapshot with {count} {what}, the limit is {limit}", limit = MAX_SNAPSHOT_REPLICAS)]
+    #[error("the snapshot has {count} {what}, the limit is {limit}", limit = MAX_SNAPSHOT_REPLICAS)]
     TooMany {
         /// What it has too many of.
         what: &'static str,
@@ -111,7 +111,7 @@ pub enum SnapshotError {
         what: &'static str,
     },
     /// A sibling's checksum does not match its value.
-    #[error("the sibling {dot} at {key} does not have its check: its value is damaged")]
+    #[error("checksum mismatch for sibling {dot} at {key}: the value is corrupt")]
     Check {
         /// The key.
         key: Key,
@@ -127,7 +127,7 @@ pub enum SnapshotError {
         dot: Dot,
     },
     /// The received data does not match a total in the header.
-    #[error("{what} is not what the snapshot's head says")]
+    #[error("{what} does not match the snapshot header")]
     Total {
         /// What was counted.
         what: &'static str,

@@ -92,7 +92,7 @@ fn conditions_on_the_command_line_exit_with_1_and_name_what_is_there() {
         assert!(code == 1 && line.contains(&first), "{args:?}: {line}");
     }
     let (code, line) = failed(&node.kvdb(&["put", "/b", "2", "--if-match", &first], b""));
-    assert!(code == 1 && line.contains("nothing is there"), "{line}");
+    assert!(code == 1 && line.contains("the key does not exist"), "{line}");
     assert_eq!(node.db("GET", "keys/a", b"").body, b"1");
     assert!(node.kvdb(&["put", "/a", "2", "--if-match", &first], b"").status.success());
     let ops = b"{\"put\":\"/b\",\"value\":\"1\"}\n{\"delete\":\"/a\",\"if_absent\":true}\n";

@@ -80,7 +80,7 @@ impl Controller {
             Begun::New(call) => Some(call),
             Begun::Joined => None,
             Begun::Full => {
-                let cause = format!("{MAX_CALLS} calls are under way, which is the limit");
+                let cause = format!("reached the limit of {MAX_CALLS} concurrent calls; retry later");
                 let refusal = Refusal::Busy { cause }.encode();
                 self.reply(origin, Code::Refused, Answer::plain(self.me, refusal));
                 None

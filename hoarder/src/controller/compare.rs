@@ -146,7 +146,7 @@ impl Controller {
 
     /// What is on disk cannot be relied on: the store gets another name, so that all holdings catch up from nothing.
     pub(super) fn renew_store(&mut self) {
-        tracing::warn!("this store is older than the fleet remembers it; every database must catch up before it serves");
+        tracing::warn!("this store was rolled back; every database must catch up before it serves");
         let (high, low) = ((self.random)(), (self.random)());
         let mut id = [0; 16];
         id.split_at_mut(8).0.copy_from_slice(&high.to_be_bytes());

@@ -49,7 +49,7 @@ impl Controller {
 
     pub(super) fn member_problem(&self, now: Moment) -> Option<&'static str> {
         if !self.is_member() {
-            Some("this node was forgotten and is no member of the fleet any more; rejoin with a new identity")
+            Some("this node was forgotten and is no longer a fleet member; rejoin with a new identity")
         } else if self.membership.is_twice(now) {
             Some("another process runs under this node's identity; stop one of them")
         } else if self.is_isolated(now) {

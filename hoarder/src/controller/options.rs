@@ -57,7 +57,7 @@ impl Default for Options {
 #[non_exhaustive]
 pub enum OptionsError {
     /// This node is not among the members.
-    #[error("this node, {me}, is not among the {members} members")]
+    #[error("this node ({me}) is not among the {members} members; add it to the member list")]
     NoMember {
         /// This node.
         me: PeerId,

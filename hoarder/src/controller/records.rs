@@ -35,22 +35,24 @@ pub enum RecordDone {
 #[non_exhaustive]
 pub enum RecordError {
     /// The name is taken; nothing was written.
-    #[error("a database of this name is there; nothing was written")]
+    #[error("the database already exists; nothing was written")]
     Exists,
     /// The fleet has reached its database limit; nothing was written.
-    #[error("the fleet has {MAX_DATABASES} databases, which is the limit; nothing was written")]
+    #[error("the fleet has reached its limit of {MAX_DATABASES} databases; drop one first; nothing was written")]
     TooMany,
     /// There is no such database or, when forgetting, no such other member; nothing was written.
-    #[error("there is no database of this name; nothing was written")]
+    #[error("no such database or member; nothing was written")]
     NotThere,
     /// The number of holders is out of range; nothing was written.
-    #[error("a database has 1 to {MAX_HOLDERS} holders, not {holders}; nothing was written")]
+    #[error("a database must have 1 to {MAX_HOLDERS} holders, not {holders}; nothing was written")]
     Holders {
         /// The requested holder count N.
         holders: u8,
     },
     /// More holders than the fleet has members; nothing was written.
-    #[error("a fleet of {members} members has no {holders} holders for a database; nothing was written")]
+    #[error(
+        "cannot place {holders} holders in a fleet of {members} members; add members or use fewer holders; nothing was written"
+    )]
     Members {
         /// The requested holder count N.
         holders: u8,
@@ -58,7 +60,7 @@ pub enum RecordError {
         members: usize,
     },
     /// The write quorum is 0 or exceeds the holder count; nothing was written.
-    #[error("a write cannot wait for {needed} of {holders} holders; nothing was written")]
+    #[error("the write quorum must be between 1 and the number of holders ({holders}), not {needed}; nothing was written")]
     Durability {
         /// The requested write quorum W.
         needed: u8,
@@ -71,22 +73,22 @@ pub enum RecordError {
     )]
     Away,
     /// The member was forgotten; nothing was written.
-    #[error("it was declared gone for good, and can come back under another identity only; nothing was written")]
+    #[error("the member was forgotten and can rejoin only with a new identity; nothing was written")]
     Gone,
     /// The peer id is not an ed25519 identity; nothing was written.
-    #[error("a member has an ed25519 identity, as every node makes for itself; nothing was written")]
+    #[error("the peer id is not an ed25519 identity; use the id that the node generated; nothing was written")]
     Identity,
     /// The fleet has reached its member limit; nothing was written.
-    #[error("the fleet has {MAX_MEMBERS} members, which is the limit; nothing was written")]
+    #[error("the fleet has reached its limit of {MAX_MEMBERS} members; forget one first; nothing was written")]
     TooManyMembers,
     /// This node has not synced its registry yet, or cannot reach enough members; nothing was written.
-    #[error("this node does not know the fleet well enough yet; nothing was written")]
+    #[error("this node is not in sync with the fleet's registry; retry, or use another member; nothing was written")]
     NotReady,
     /// The registry could not be written; the change may exist.
     #[error("the registry could not be written; the change may exist")]
     Unknown,
     /// The change is stored locally and will replicate, but did not reach a majority by the deadline.
-    #[error("written here, but not on disk with more than half of the members at the deadline")]
+    #[error("the change is stored on this node and will replicate, but did not reach a majority of the members by the deadline")]
     Unconfirmed,
 }
 

@@ -96,7 +96,7 @@ impl Links {
             let mut readers: BTreeMap<PeerId, tokio::task::AbortHandle> = BTreeMap::new();
             while let Some((peer, stream)) = incoming.next().await {
                 if !known.read().unwrap_or_else(PoisonError::into_inner).contains(&peer) {
-                    tracing::warn!(%peer, "a stream of somebody who is not in the fleet");
+                    tracing::warn!(%peer, "rejecting a stream from a non-member");
                     continue;
                 }
                 // One stream per member: the newest.
@@ -169,7 +169,7 @@ async fn read(peer: PeerId, mut stream: Stream, events: mpsc::Sender<Event>) {
                 }
             }
             Err(error) => {
-                tracing::warn!(%peer, %error, "a member does not speak the fleet's protocol");
+                tracing::warn!(%peer, %error, "fleet protocol error on a member's stream");
                 break;
             }
         }

@@ -130,7 +130,7 @@ impl Driver {
         tokio::spawn(async move {
             let told = open.close_and_tell().await;
             if let Err(error) = &told {
-                tracing::error!(%database, %error, "an idle database was closed, but not everything of it is known to be on disk");
+                tracing::error!(%database, %error, "closed an idle database, but its latest writes may not be on disk");
             }
             let _ = events.send(Event::Closed(database, told.ok())).await;
         });

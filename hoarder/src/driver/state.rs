@@ -32,7 +32,7 @@ impl State {
             Ok(file) => {
                 let mut text = String::new();
                 file.take(MAX_BYTES).read_to_string(&mut text)?;
-                let parsed = parse(&text).ok_or_else(|| std::io::Error::other(format!("{} is damaged", path.display())))?;
+                let parsed = parse(&text).ok_or_else(|| std::io::Error::other(format!("{} is corrupt", path.display())))?;
                 let (store, opening, draining) = parsed;
                 Self { path, store, opening, draining }
             }
@@ -51,7 +51,7 @@ impl State {
         (self.store, self.opening) = (store, 1);
         if let Err(error) = self.keep().await {
             // The next start finds the old name, which the registry does not know any more: it joins from nothing again.
-            tracing::error!(%error, "the new name of the store could not be written down");
+            tracing::error!(%error, "cannot persist the new store id");
         }
     }
 

@@ -79,7 +79,7 @@ pub(super) fn open(node: Node, place: (DatabaseId, DatabaseName, u64), events: m
                     return drop(events.send(Event::NotOpened(database)).await);
                 }
                 Err(error) => {
-                    tracing::error!(%name, %error, "cannot open a database that this node is to hold");
+                    tracing::error!(%name, %error, "cannot open a database assigned to this node");
                     tokio::time::sleep(RETRY).await;
                 }
             }
@@ -100,7 +100,7 @@ pub(super) fn destroy(node: Node, place: (DatabaseName, u64, DatabaseId), droppe
                 }
                 Err(DropError::Closed) => return,
                 Err(error) => {
-                    tracing::error!(%name, %error, "cannot delete a database that is not to be here any more");
+                    tracing::error!(%name, %error, "cannot delete the local copy of a database");
                     tokio::time::sleep(RETRY).await;
                 }
             }
@@ -115,7 +115,7 @@ pub(super) fn measure(node: Node, databases: Vec<(DatabaseId, DatabaseName)>, ev
             let told = match node.free_bytes(&name) {
                 Ok(free) => events.blocking_send(Event::Input(Box::new(Input::Room(database, free)))),
                 Err(error) => {
-                    tracing::warn!(%name, %error, "how much room there is cannot be told");
+                    tracing::warn!(%name, %error, "cannot determine free disk space");
                     continue;
                 }
             };
@@ -136,7 +136,7 @@ pub(super) fn write_registry(registry: Database, token: u64, changes: Vec<(Key, 
         let written: Result<Option<Dot>, WriteError> =
             registry.batch(batch.durability(crdt::Durability::Sync)).await.map(|written| written.dot);
         let dot = written.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the fleet's registry cannot be written");
+            tracing::warn!(%error, "cannot write the fleet's registry");
             None
         });
         Input::RegistryWritten(token, dot)

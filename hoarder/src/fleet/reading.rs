@@ -253,8 +253,7 @@ impl Fleet {
     /// Begins to read at another member.
     async fn at(&self, holder: PeerId, ask: &Ask) -> Result<Begun, FleetError> {
         let place = Arc::clone(&self.readings.places).try_acquire_owned().map_err(|_| {
-            let cause =
-                format!("{MAX_READINGS} listings and watches at other members are open, which is the limit; try again later");
+            let cause = format!("reached the limit of {MAX_READINGS} listings and watches open on other members; retry later");
             FleetError::Refused(Refusal::Busy { cause })
         })?;
         let opened = self.readings.streams.clone().ok_or(FleetError::Closed)?.open(holder, READ).await;
@@ -300,7 +299,8 @@ impl Fleet {
     /// Answers what the other members ask, until the fleet has ended.
     pub(super) fn answer_readers(&self, ended: impl Future<Output = ()> + Send + 'static) -> Result<(), FleetError> {
         let incoming = self.readings.streams.clone().and_then(|mut streams| streams.accept(READ));
-        let incoming = incoming.ok_or_else(|| FleetError::Start { cause: "started twice".to_owned() })?;
+        let incoming =
+            incoming.ok_or_else(|| FleetError::Start { cause: "a fleet is already running on this node".to_owned() })?;
         let fleet = WeakFleet::new(self);
         let places = Arc::new(Semaphore::new(MAX_READERS));
         tokio::spawn(async move {
@@ -309,7 +309,7 @@ impl Fleet {
                 // Those who read do not make this node a member for longer than its users do.
                 let Some(fleet) = fleet.upgrade() else { return };
                 let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-                    tracing::warn!(%peer, "{MAX_READERS} listings and watches of other members are open, which is the limit");
+                    tracing::warn!(%peer, "reached the limit of {MAX_READERS} listings and watches served to other members; retry later");
                     continue;
                 };
                 tokio::spawn(async move {
@@ -376,7 +376,7 @@ async fn answer(fleet: Fleet, peer: PeerId, stream: impl AsyncRead + AsyncWrite)
     let asked = timeout(FORWARD_PATIENCE, receive(&mut reader)).await.ok().flatten();
     let Some(Ok(mut ask)) = asked.map(Ask::decode) else { return Ok(()) };
     if !fleet.look(move |fleet, _| fleet.membership().is_member(&peer)).await.unwrap_or(false) {
-        tracing::warn!(%peer, "a reader who is not in the fleet");
+        tracing::warn!(%peer, "rejecting a read from a non-member");
         return Ok(());
     }
     // He is to hear that a dot is lacking here, not nothing.

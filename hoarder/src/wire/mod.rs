@@ -38,13 +38,13 @@ pub enum WireError {
         kind: u64,
     },
     /// The frame length is out of range.
-    #[error("a frame of {bytes} bytes, allowed are 1 to {MAX_FRAME_BYTES}")]
+    #[error("invalid frame length {bytes}; expected 1 to {MAX_FRAME_BYTES} bytes")]
     FrameLength {
         /// The length found.
         bytes: u64,
     },
     /// A field has an invalid value.
-    #[error("{what} has no such value")]
+    #[error("invalid value for {what}")]
     Value {
         /// The field.
         what: &'static str,

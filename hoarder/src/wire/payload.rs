@@ -24,7 +24,7 @@ pub enum Refusal {
         cause: String,
     },
     /// Too few holders are ready, and none is joining.
-    #[error("{ready} holders are ready, the write asks for {needed}")]
+    #[error("the write requires {needed} holders, with only {ready} ready")]
     NotEnoughHolders {
         /// Ready holders.
         ready: u64,
@@ -32,7 +32,7 @@ pub enum Refusal {
         needed: u8,
     },
     /// The write requires more acknowledgements than the database has holders.
-    #[error("the write asks for {needed} holders, the database has {holders}")]
+    #[error("the write requires {needed} holders, but the database has {holders}")]
     MoreThanHolders {
         /// The number of acknowledgements requested.
         needed: u8,
