@@ -209,6 +209,11 @@ fn so_many_requests_of_members_are_served_at_once_and_the_next_finds_no_place() 
     // Not all at once: one that is not let in within 3 s is sent again, and counted twice. After such a pause all begins anew.
     let (before, mut waiting) = wait_for("no pause", || {
         let (before, mut waiting) = (counted(&fleet, holder, "member"), Vec::<Watching>::new());
+        // Requests of an abandoned attempt may still be arriving.
+        std::thread::sleep(Duration::from_secs(1));
+        if counted(&fleet, holder, "member") != before {
+            return None;
+        }
         while waiting.len() < MAX_MEMBER_REQUESTS {
             let begun = Instant::now();
             waiting.extend((0..64).map(wait));

@@ -4,7 +4,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, header};
@@ -37,6 +37,9 @@ pub(super) const HOLDERS: &str = "kvdb-holders";
 const REQUEST_HEADERS: [HeaderName; 2] = [header::IF_NONE_MATCH, LAST_EVENT_ID];
 /// Headers of an answer that concern one connection only.
 const CONNECTION_HEADERS: [HeaderName; 3] = [header::CONNECTION, header::TRANSFER_ENCODING, header::DATE];
+/// Immediate resends of a read whose stream was reset. libp2p-stream queues one inbound stream and drops the next, so even a
+/// healthy member loses some of a burst.
+const MAX_RESENDS: usize = 2;
 
 /// Passes requests on, and takes those of others.
 pub(super) struct Forwarder {
@@ -89,7 +92,15 @@ impl Forwarder {
     /// As [`Forwarder::pass_on`], with a body.
     pub(super) async fn send(&self, peer: PeerId, call: &Call, body: Body, counters: &Counters) -> Passed {
         let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else { return Passed::Full(MAX_FORWARDED) };
-        let answered = match self.exchange(peer, call, body).await {
+        let began = Instant::now();
+        let mut answered = self.exchange(peer, call, body).await;
+        for _ in 0..MAX_RESENDS {
+            if answered.is_ok() || !call.method.is_safe() || began.elapsed() >= FORWARD_HEAD_TIMEOUT {
+                break;
+            }
+            answered = self.exchange(peer, call, Body::empty()).await;
+        }
+        let answered = match answered {
             Ok(answered) => answered,
             Err(cause) => {
                 counters.count(Counted::Missed);
