@@ -13,19 +13,19 @@ ROWS ?=
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-12s %s\n", $$1, $$2}' Makefile
 
-setup: ## install what the build needs besides Rust (Debian, Ubuntu); does nothing when all is there
+setup: ## install missing build dependencies other than Rust (Debian, Ubuntu)
 	@scripts/setup.sh
 
-demo: setup ## build, run three nodes on this machine, fill them with data, kill one, print the longest write pause
+demo: setup ## start a local three-node fleet, load data, kill a node and print the longest write pause
 	@scripts/demo.sh start
 
-demo-stop: ## stop the three nodes of the demonstration
+demo-stop: ## stop the demo fleet
 	@scripts/demo.sh stop
 
 test: setup ## run all tests
 	$(CARGO) test --release --workspace --locked --no-fail-fast
 
-sim: setup ## simulate clusters under faults: 280 fixed seeds and 50 fresh ones, which are printed
+sim: setup ## simulate clusters under faults: fixed seeds, then random seeds (printed for replay)
 	$(BUILD) --bin simulations
 	$(BIN)/simulations run --scenario chaos --seeds 0..120
 	$(BIN)/simulations run --scenario swarm --seeds 0..80
@@ -36,11 +36,11 @@ sim: setup ## simulate clusters under faults: 280 fixed seeds and 50 fresh ones,
 	$(BIN)/simulations run --scenario chaos --fresh 30
 	$(BIN)/simulations run --scenario swarm --fresh 20
 
-check: check-quick test sim ## everything that must hold before a commit
+check: check-quick test sim ## run all pre-commit checks: lints, tests, simulations and a quick benchmark
 	$(BUILD) --bin bench --bin kvdb
 	$(BIN)/bench --quick --out /dev/null
 
-check-quick: setup ## the gates that run no test: format, lints, documentation, crdt without an operating system
+check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crdt; runs no tests
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --release --workspace --all-targets --locked -- -D warnings
 	RUSTFLAGS='--cfg fuzzing' $(CARGO) check --manifest-path fuzz/Cargo.toml --release --locked
@@ -56,6 +56,6 @@ compat: setup ## check the public API and a rolling upgrade against the last rel
 	scripts/compat.sh api
 	scripts/compat.sh upgrade
 
-bench: setup ## measure speed against bare RocksDB, and failover (make bench ROWS=get,list for some); writes bench-report.json
+bench: setup ## benchmark against plain RocksDB and measure failover (select with ROWS=get,list); writes bench-report.json
 	$(BUILD) --bin bench --bin kvdb
 	$(BIN)/bench $(if $(ROWS),--rows $(ROWS)) --out bench-report.json

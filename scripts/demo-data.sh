@@ -73,6 +73,6 @@ files() {
 if [ -s "$STATUS" ]; then
   packages
 else
-  echo 'demo: no Debian package database here; taking the files below /usr/share instead' >&2
+  echo 'demo: no Debian package database found; using the files in /usr/share instead' >&2
   files
 fi

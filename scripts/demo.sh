@@ -81,7 +81,7 @@ wait_ready() {
   local node=$1 end=$((SECONDS + READY_SECONDS))
   until http_get "$node" /readyz | head -n 1 | grep -q ' 200 '; do
     # Not pid_of: until the new process has called exec, it still has this script's command line.
-    kill -0 "$(cat "$DIR/node-$node.pid")" 2>/dev/null || die "node $node has ended; the reason is at the end of $DIR/node-$node.log"
+    kill -0 "$(cat "$DIR/node-$node.pid")" 2>/dev/null || die "node $node exited; see the end of $DIR/node-$node.log"
     [ "$SECONDS" -lt "$end" ] || die "node $node is not ready after $READY_SECONDS s; see $DIR/node-$node.log"
     sleep 0.1
   done
@@ -98,7 +98,7 @@ stop_nodes() {
       sleep 0.1
     done
     if pid=$(pid_of "$node"); then
-      note "node $node did not stop within 10 s and is killed"
+      note "node $node did not stop within 10 s; killing it"
       kill -KILL "$pid" || true
     fi
     rm -f "$DIR/node-$node.pid"
@@ -165,7 +165,7 @@ wait_equal() {
       note "equal: $expected keys, digest ${state#* }"
       return
     fi
-    [ "$SECONDS" -lt "$end" ] || die "nodes $* are not equal, with $expected keys, after $EQUAL_SECONDS s"
+    [ "$SECONDS" -lt "$end" ] || die "nodes $* did not converge on $expected keys within $EQUAL_SECONDS s"
     sleep 0.2
   done
 }
@@ -200,7 +200,7 @@ prepare() {
   local node port
   for node in $NODES; do
     if pid_of "$node" >/dev/null; then
-      die "a demonstration is running already (node $node, $DIR); stop it with: make demo-stop"
+      die "a demo is already running (node $node, $DIR); stop it with: make demo-stop"
     fi
     for port in "$(http_port "$node")" "$(peer_port "$node")"; do
       if port_is_taken "$port"; then
@@ -234,7 +234,7 @@ create_database() {
   local end=$((SECONDS + READY_SECONDS))
   # A fleet begins once all its members are there.
   until kvdb_at 1 database create "$DATABASE" >"$DIR/create.log" 2>&1; do
-    [ "$SECONDS" -lt "$end" ] || die "the database cannot be made: $(cat "$DIR/create.log")"
+    [ "$SECONDS" -lt "$end" ] || die "cannot create the database: $(cat "$DIR/create.log")"
     sleep 0.2
   done
   note "$(cat "$DIR/create.log")"
@@ -243,7 +243,7 @@ create_database() {
 put_one() {
   local said
   said=$(kvdb_at 3 put /greetings/hello 'Hello, fleet') || die 'the put was not confirmed'
-  note "kvdb put /greetings/hello 'Hello, fleet'   at node 3 says:"
+  note "kvdb put /greetings/hello 'Hello, fleet'   at node 3 prints:"
   note "$said"
 }
 
@@ -313,16 +313,16 @@ start() {
   create_database
   wait_for_three_holders
 
-  say 'Writing through any node: the answer names the holders that have it on disk'
+  say 'Writing through any node: the response lists the holders that have the write on disk'
   put_one
 
-  say 'Importing what is installed on this machine through node 1, each batch confirmed by two holders'
+  say 'Importing the local software inventory through node 1, each batch confirmed by two holders'
   import_data
 
   say 'Killing the first holder (SIGKILL) while copies of these records are written through all three nodes'
   kill_a_holder_during_writes
 
-  say "Restarting node $VICTIM: it catches up, and all three copies end equal"
+  say "Restarting node $VICTIM: it catches up, and all three copies converge"
   start_node "$VICTIM"
   wait_ready "$VICTIM"
   # The write that the kill interrupted may or may not exist. Repeating it makes the key count exact.

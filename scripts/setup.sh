@@ -32,8 +32,8 @@ has_libclang || packages+=(libclang-dev)
 [ "${#packages[@]}" -gt 0 ] || exit 0
 
 if ! has apt-get; then
-  printf 'setup: missing here, under their Debian names: %s\n' "${packages[*]}" >&2
-  echo 'setup: there is no apt-get to install them with; please install them yourself' >&2
+  printf 'setup: missing packages (Debian names): %s\n' "${packages[*]}" >&2
+  echo 'setup: apt-get not found; install the equivalents with your package manager' >&2
   # A compiler cache only saves time.
   [ "${packages[*]}" = ccache ] && exit 0
   exit 1

@@ -1,4 +1,4 @@
-//! The kvdb daemon and its command line: the only place with files, environment, flags, signals, JSON and exit codes.
+//! The kvdb daemon and CLI: configuration, the HTTP API, signal handling and exit codes.
 
 pub mod cli;
 pub mod config;

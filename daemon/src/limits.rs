@@ -1,4 +1,4 @@
-//! Limits of the daemon: what it takes from clients, and how long it waits for them.
+//! Daemon size limits and timeouts.
 
 use std::time::Duration;
 
@@ -11,43 +11,42 @@ pub const MAX_BATCH_BODY_BYTES: usize = 8 << 20;
 pub const MAX_JSON_BODY_BYTES: usize = 16 << 10;
 /// Longest request head, in bytes.
 pub const MAX_HEAD_BYTES: usize = 64 << 10;
-/// Open connections. For a further one idle ones are closed; while all are busy, it waits. More than there can be watches and
-/// listings, which last for as long as their readers like.
+/// Maximum open connections. At the limit, idle ones are closed; if all are busy, new ones wait. Exceeds the combined limits on
+/// watches and listings, which can stay open indefinitely.
 pub const MAX_CONNECTIONS: usize = 2_048;
-/// Files that this process asks the system for: all these connections, those between nodes, and the store.
+/// File descriptor limit that the process requests, for HTTP connections, peers and the store.
 pub const WANTED_FILES: u64 = 4_096;
 /// How long a client may take to send a request head, or stay silent between requests.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client may take to send a body.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a body is read past after its request was refused.
+/// How long the server drains the body of a rejected request.
 pub const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a client may take nothing at all of a listing before it is given up, without an end record. Long, since a slow
-/// reader with large buffers between takes something seldom only: at a hundred bytes a second once in hours.
+/// How long a client may stall a listing before it is closed without an end record. Long, because socket buffers can hide the
+/// progress of a client reading 100 bytes per second for hours.
 pub const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
-/// How long a client may take nothing at all of a watch before it is cut off. Short, since whoever comes back goes on behind the
-/// last event.
+/// How long a client may stall a watch. Short, because it can resume from its last event.
 pub const WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a client may take nothing at all of a listing while others are refused one, as all places are taken. One that reads a key a
-/// second seems to take nothing for minutes, because of the buffers between.
+/// Stall timeout of a listing while others are rejected for lack of slots. Socket buffers can hide the progress of a client
+/// reading one key per second for minutes.
 pub const CROWDED_STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// The same of a watch.
+/// Stall timeout of a watch while others are rejected for lack of slots.
 pub const CROWDED_WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a listing or a watch waits for a place that such a client may leave.
+/// How long a new listing or watch waits for a stalled client's slot.
 pub const PLACE_WAIT: Duration = Duration::from_secs(2);
-/// How long a client may take nothing at all of any other answer before it is cut off.
+/// Stall timeout of all other responses.
 pub const ANSWER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a watch is silent before a comment shows that it lives.
+/// Interval between keep-alive comments on an idle watch.
 pub const WATCH_KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Bytes of a listing that are gathered before they are sent.
 pub const STREAM_CHUNK_BYTES: usize = 32 << 10;
-/// How long what was found waits for more of a slow search before it is sent.
+/// Longest delay before a slow listing flushes a partial chunk.
 pub const STREAM_REST: Duration = Duration::from_secs(2);
 /// Chunks of a listing that wait for the client.
 pub const STREAM_CHUNKS: usize = 2;
 /// Longest that a request may ask to wait for a dot, in milliseconds.
 pub const MAX_WAIT_MS: u64 = 60_000;
-/// Wait for a dot when the request names no time, in milliseconds.
+/// Default wait for a dot, in milliseconds.
 pub const DEFAULT_WAIT_MS: u64 = 5_000;
 /// Longest time to live that a put may ask for, in milliseconds: a hundred years.
 pub const MAX_TTL_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
@@ -61,9 +60,9 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 pub const MIN_TOKEN_BYTES: usize = 16;
 /// Largest sizes that the configuration takes, in MiB.
 pub const MAX_SIZE_MIB: u64 = 1 << 20;
-/// Most other nodes that can be asked to have a block before it is dropped here.
+/// Upper bound of `history.holders`.
 pub const MAX_HISTORY_HOLDERS: u64 = 64;
-/// Longest age of history, and longest time between two looks at it, in seconds: a year.
+/// Maximum history retention and compaction interval, in seconds: one year.
 pub const MAX_HISTORY_SECONDS: u64 = 31_536_000;
 /// Smallest and largest announcement interval, in seconds.
 pub const REBROADCAST_SECONDS: (u64, u64) = (1, 3_600);
@@ -74,47 +73,47 @@ pub const IMPORT_BATCH_OPS: usize = 500;
 pub const IMPORT_BATCH_BYTES: usize = 1 << 20;
 /// Client side: how often an import sends a batch that finds the node's queue full.
 pub const IMPORT_ATTEMPTS: u32 = 20;
-/// Client side: the pause between.
+/// Client side: delay between attempts to send an import batch.
 pub const IMPORT_PAUSE: Duration = Duration::from_millis(500);
-/// Client side: how long one may take that begins when a long work is done.
+/// Client side: response timeout for long-running operations.
 pub const WORK_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
-/// Shortest and longest time that a call of a fleet may wait, in milliseconds.
+/// Range of fleet request deadlines, in milliseconds.
 pub const DEADLINE_MS: (u64, u64) = (100, 60_000);
 /// Shortest and longest time between heartbeats of a fleet, in milliseconds.
 pub const BEAT_MS: (u64, u64) = (50, 60_000);
-/// Shortest time for which an attempt to let go of a database waits, in milliseconds: the others may first have to catch up.
+/// Minimum timeout of a handoff attempt, in milliseconds. The other holders may need to catch up first.
 pub const MIN_LEAVE_ATTEMPT_MS: u64 = 1_000;
 /// Longest silence and longest settle window of a fleet, in milliseconds.
 pub const MAX_FLEET_WAIT_MS: u64 = 600_000;
-/// Longest quiet time of a holder that is no longer wanted, in milliseconds: a day.
+/// Upper bound of `fleet.quiet_ms`: one day.
 pub const MAX_QUIET_MS: u64 = 86_400_000;
-/// Most databases that a member takes over or lets go of at once.
+/// Upper bound of `fleet.max_moving`.
 pub const MAX_MOVING: u64 = 1_024;
-/// Largest room that may be reserved on a disk, in MiB: a PiB.
+/// Upper bound of `fleet.reserve_mib`: 1 PiB.
 pub const MAX_RESERVE_MIB: u64 = 1 << 30;
-/// Longest time for which the claim of a member that is gone is kept, in seconds: a year.
+/// Upper bound of `fleet.dead_claim_seconds`: one year.
 pub const MAX_DEAD_CLAIM_SECONDS: u64 = 31_536_000;
 
-/// Requests that are passed on to other members of a fleet at once.
+/// Maximum concurrent requests forwarded to other members.
 pub const MAX_FORWARDED: usize = 512;
-/// Requests of other members that are served at once.
+/// Maximum concurrent requests served for other members.
 pub const MAX_MEMBER_REQUESTS: usize = 512;
-/// Members that a read is passed on to before this node looks again.
+/// Number of members a read tries before looking up the holders again.
 pub const MAX_FORWARDS: usize = 4;
-/// Pause before it looks again.
+/// Delay before looking up the holders again.
 pub const FORWARD_AGAIN: Duration = Duration::from_millis(100);
-/// How long a member may take to begin its answer, beyond what the request itself lets it wait.
+/// Timeout for the start of a forwarded response, in addition to the request's own wait.
 pub const FORWARD_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the answer of a member may be silent: a listing that finds little is.
+/// Idle timeout within a forwarded response. A listing with few matches can be idle for long periods.
 pub const FORWARD_SILENCE: Duration = Duration::from_secs(300);
 /// How long a forwarded watch looks for another holder before it ends with an error.
 pub const WATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest event of a forwarded watch, in bytes: a key and a value, escaped (six bytes for one), and the other fields.
 pub const MAX_EVENT_BYTES: usize = 6 * (kvdb::limits::MAX_WATCH_VALUE_BYTES + MAX_KEY_BYTES) + 4_096;
-/// Pause between two attempts to make the databases that are configured.
+/// Delay between attempts to create the configured databases.
 pub const CREATE_AGAIN: Duration = Duration::from_millis(500);
-/// How long a stop waits for the good-bye to the fleet.
+/// How long shutdown waits to notify the other members.
 pub const FLEET_GOOD_BYE: Duration = Duration::from_secs(2);
 
 /// Most backups that may be kept in one directory.

@@ -1,4 +1,4 @@
-//! Problem documents (RFC 9457): every error of the HTTP interface, as the server makes them.
+//! Server-side construction of problem documents (RFC 9457).
 
 use std::ops::{Deref, DerefMut};
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 pub use kvdb_client::problem::{Code, Outcome, Whereabouts};
 
-/// One error: what clients read, as a type of this crate, so that the errors of others can become one.
+/// Wraps the client's problem document so that this crate can implement conversions from library errors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Problem(pub kvdb_client::problem::Problem);
@@ -26,33 +26,33 @@ impl DerefMut for Problem {
 }
 
 impl Problem {
-    /// An error with what its code says of limit, outcome and retry.
+    /// Creates a problem with the code's default limit, outcome and retry flag.
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self(kvdb_client::problem::Problem::new(code, detail))
     }
 
-    /// The same error with the limit that was exceeded.
+    /// Sets the limit that was exceeded.
     #[must_use]
     pub fn with_limit(mut self, limit: usize) -> Self {
         self.limit = Some(limit);
         self
     }
 
-    /// The same error with what is at the key.
+    /// Sets the dot of the key's current value.
     #[must_use]
     pub fn with_current(mut self, dot: Option<kvdb::Dot>) -> Self {
         self.current = Some(Box::new(dot.map_or(serde_json::Value::Null, |dot| dot.to_string().into())));
         self
     }
 
-    /// The same error with what is known of the write.
+    /// Attaches the write's replication state.
     #[must_use]
     pub fn with_write(mut self, write: Whereabouts) -> Self {
         self.write = Some(Box::new(write));
         self
     }
 
-    /// The same error with the request id by which a retry is known, if there may be anything to know.
+    /// Attaches the request id to retry with, if the write may exist.
     #[must_use]
     pub fn with_request(mut self, request: String) -> Self {
         if self.retry {
@@ -61,7 +61,7 @@ impl Problem {
         self
     }
 
-    /// The same error where the write may exist.
+    /// Marks the write as possibly committed.
     #[must_use]
     pub fn maybe_written(mut self) -> Self {
         self.outcome = Outcome::MaybeWritten;

@@ -1,4 +1,4 @@
-//! Wires a node to its HTTP interface, and takes them down in order.
+//! Ordered startup and shutdown of a node and its HTTP server.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -23,16 +23,16 @@ pub struct Daemon {
     server: Server,
 }
 
-/// Why a daemon did not start. Nothing was changed, unless the store says so.
+/// A startup failure. Nothing was modified unless the store's error says otherwise.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The HTTP address cannot be had.
+    /// The HTTP address cannot be bound.
     #[error("cannot listen on {address}: {source}; choose another http.listen")]
     Http {
         /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The node cannot be opened.
@@ -44,8 +44,8 @@ pub enum StartError {
     /// The fleet cannot be joined.
     #[error("fleet: {0}")]
     Fleet(#[from] FleetError),
-    /// The members' list does not have this node.
-    #[error("fleet.members does not have this node, {peer}")]
+    /// This node is missing from `fleet.members`.
+    #[error("this node is missing from fleet.members; add its peer id {peer}")]
     NoMember {
         /// This node.
         peer: PeerId,
@@ -55,13 +55,13 @@ pub enum StartError {
     Database {
         /// Its name.
         name: DatabaseName,
-        /// Why.
+        /// The underlying error.
         source: OpenDatabaseError,
     },
 }
 
 impl StartError {
-    /// Whether another process has what is needed: it may go away, while everything else stays wrong until it is changed.
+    /// Whether another process holds a required resource. Other startup errors persist until their cause is fixed.
     pub fn is_taken(&self) -> bool {
         match self {
             Self::Http { source, .. } => source.kind() == ErrorKind::AddrInUse,
@@ -118,7 +118,7 @@ impl Daemon {
         &self.node
     }
 
-    /// Resolves with the reason once this daemon cannot do its work any more, and only a new start helps.
+    /// Resolves with the cause when the daemon has failed and needs a restart.
     pub async fn failed(&self) -> String {
         let fleet = async {
             match &self.fleet {
@@ -128,7 +128,7 @@ impl Daemon {
         };
         tokio::select! {
             cause = self.node.failed() => cause,
-            () = fleet => "this node's part in the fleet has ended".to_owned(),
+            () = fleet => "the fleet controller has stopped".to_owned(),
         }
     }
 
@@ -153,7 +153,7 @@ fn want_files() {
     if allowed.current.is_some_and(|current| current < most)
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(most), ..allowed })
     {
-        tracing::warn!(%error, "the system lets this process have few files, and so few connections");
+        tracing::warn!(%error, "cannot raise the open file limit; fewer connections will be possible");
     }
 }
 
@@ -181,7 +181,7 @@ async fn open_databases(node: &Node, configured: Vec<DatabaseName>) -> Result<()
         match node.database(&name).await {
             Ok(_) => {}
             Err(source @ (OpenDatabaseError::Unavailable { .. } | OpenDatabaseError::Damaged { .. })) => {
-                tracing::error!(%name, error = %source, "a database is not served");
+                tracing::error!(%name, error = %source, "cannot open database; it will not be served");
             }
             // One that is there is opened when it is asked for, if there is room then.
             Err(OpenDatabaseError::TooManyOpen { .. }) if at >= needed => closed += 1,
@@ -189,19 +189,23 @@ async fn open_databases(node: &Node, configured: Vec<DatabaseName>) -> Result<()
         }
     }
     if closed > 0 {
-        tracing::warn!(closed, limit = MAX_OPEN_DATABASES, "databases are not open, and not replicated: too many are there");
+        tracing::warn!(
+            closed,
+            limit = MAX_OPEN_DATABASES,
+            "open database limit reached; the remaining databases are closed and do not replicate"
+        );
     }
     Ok(())
 }
 
-/// Why `kvdb init` made nothing.
+/// A failure of `kvdb init`.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum InitError {
-    /// There is a configuration or a node already.
-    #[error("{path} exists already; kvdb init overwrites nothing")]
+    /// A configuration file or node already exists.
+    #[error("{path} already exists and kvdb init overwrites nothing; choose another path")]
     Exists {
-        /// What is there.
+        /// The existing path.
         path: PathBuf,
     },
     /// A file cannot be written.
@@ -209,15 +213,15 @@ pub enum InitError {
     Write {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The node cannot be made.
+    /// The node cannot be created.
     #[error(transparent)]
     Open(#[from] OpenError),
 }
 
-/// Makes a node: its directory with identity and empty store, and a commented configuration.
+/// Creates a data directory with an identity and an empty store, and writes a commented configuration file.
 ///
 /// # Errors
 /// See [`InitError`].

@@ -1,4 +1,4 @@
-//! Requests to nodes, and which of them is asked.
+//! HTTP requests and failover between servers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use crate::limits::{ANSWER_SILENCE, ANSWER_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOU
 use crate::problem::{Outcome, Problem};
 use crate::transport::{Timeouts, agent, unsent_cause};
 
-/// The HTTP interface of a node, or of several that serve the same. Cheap to clone; the clones ask the same node.
+/// A blocking HTTP client for one node or several interchangeable nodes. Clones are cheap and share the current server.
 #[derive(Debug, Clone)]
 pub struct Client {
     agent: Agent,
@@ -36,10 +36,10 @@ struct Ask<'a> {
 }
 
 impl Client {
-    /// A client of the nodes at these addresses, such as `http://127.0.0.1:7070`. Nothing is connected to yet.
+    /// Creates a client for the given URLs, such as `http://127.0.0.1:7070`. Connections open on first use.
     ///
     /// # Errors
-    /// When there is none, or one that does not begin with `http://`.
+    /// If `servers` is empty or a URL does not start with `http://`.
     pub fn new<S: AsRef<str>>(servers: impl IntoIterator<Item = S>) -> Result<Self, ClientError> {
         let servers: Arc<[String]> =
             servers.into_iter().map(|server| server.as_ref().trim().trim_end_matches('/').to_owned()).collect();
@@ -47,31 +47,31 @@ impl Client {
             return Err(ClientError::bad_input(format!("the server {server:?} must start with http://")));
         }
         if servers.is_empty() {
-            return Err(ClientError::bad_input("no server is named"));
+            return Err(ClientError::bad_input("no server given; specify a URL such as http://127.0.0.1:7070"));
         }
         let probe = Some(if servers.len() > 1 { PROBE_TIMEOUT } else { SOLE_SERVER_PROBE_TIMEOUT });
         let timeouts = Timeouts { response: ANSWER_TIMEOUT, silence: ANSWER_SILENCE, probe };
         Ok(Self { agent: agent(timeouts), timeouts, servers, at: Arc::default(), token: None })
     }
 
-    /// The same client with a token for its requests.
+    /// Sets the bearer token sent with each request.
     #[must_use]
     pub fn with_token(self, token: &str) -> Self {
         Self { token: Some(token.into()), ..self }
     }
 
-    /// The same client with another patience: an answer that does not begin in time does not come, and one that is silent for so
-    /// long has broken off. A frozen server is detected sooner: see [`Self::with_probe_timeout`].
+    /// Sets the timeouts for the start of a response and for a pause within it. A frozen server is detected sooner: see
+    /// [`Self::with_probe_timeout`].
     #[must_use]
     pub fn with_patience(self, answer: Duration, silence: Duration) -> Self {
         let timeouts = Timeouts { response: answer, silence, ..self.timeouts };
         Self { agent: agent(timeouts), timeouts, ..self }
     }
 
-    /// The same client with another timeout for health probes; `None` disables them.
+    /// Sets the timeout of health probes; `None` disables them.
     ///
-    /// While a call makes no progress, the client requests `/healthz` on a second connection and abandons the server if that times
-    /// out. The default is [`PROBE_TIMEOUT`], or [`SOLE_SERVER_PROBE_TIMEOUT`] with one server.
+    /// While a call makes no progress, the client requests `/healthz` on a second connection and abandons the server if that
+    /// times out. The default is [`PROBE_TIMEOUT`], or [`SOLE_SERVER_PROBE_TIMEOUT`] with one server.
     #[must_use]
     pub fn with_probe_timeout(self, probe: Option<Duration>) -> Self {
         let timeouts = Timeouts { probe, ..self.timeouts };
@@ -88,18 +88,19 @@ impl Client {
         let _ = self.at.compare_exchange(failed, (failed + 1) % self.servers.len(), Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// One database. Nothing is asked for yet.
+    /// Returns a handle to a database without contacting a server.
     #[must_use]
     pub fn database(&self, name: &DatabaseName) -> Database {
         Database::new(self.clone(), name)
     }
 
-    /// Sends a request to any route, with the type of its body. Of several nodes the one that answered last is asked, and the next
-    /// when it fails; a write of which nobody knows whether it happened only if it has a name by which it is known again
-    /// (`request=`).
+    /// Sends a request with the given content type and body to any route.
+    ///
+    /// The client starts with the server that last responded and fails over to the others. A write with an unknown outcome is
+    /// retried only if it carries a request id (`request=`).
     ///
     /// # Errors
-    /// When no node does what was asked. The error says whether a write may have happened.
+    /// If no server completes the request. [`ClientError::outcome`] says whether a write may exist.
     pub fn send(&self, method: Method, path: &str, kind: &str, body: &[u8]) -> Result<Response<Body>, ClientError> {
         self.send_with(method, path, kind, None, body)
     }
@@ -157,15 +158,15 @@ impl Client {
     /// Gets a JSON document.
     ///
     /// # Errors
-    /// As [`Self::send`], and when the answer is none.
+    /// As [`Self::send`], or if the response does not deserialize as `T`.
     pub fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         read_json(self.send(Method::GET, path, "", &[])?, true)
     }
 
-    /// Posts a JSON document and reads the answer.
+    /// Posts a JSON document and parses the response.
     ///
     /// # Errors
-    /// As [`Self::send`], and when the answer is none.
+    /// As [`Self::send`], or if the response does not deserialize as `T`.
     pub fn post_json<T: DeserializeOwned>(&self, path: &str, document: &serde_json::Value) -> Result<T, ClientError> {
         read_json(self.send(Method::POST, path, "application/json", document.to_string().as_bytes())?, false)
     }
@@ -181,7 +182,7 @@ fn unreached(server: &str, error: &Error, reads: bool) -> ClientError {
         let outcome = if reads { "" } else { "; the request was not sent" };
         return ClientError::retry(format!("cannot reach {server}: {error}{outcome}"));
     }
-    ClientError::unanswered(false, format!("no answer from {server}, so the write may or may not have happened: {error}"))
+    ClientError::unanswered(false, format!("no response from {server}, so the write may or may not have happened: {error}"))
 }
 
 fn refused(response: Response<Body>, reads: bool) -> ClientError {
@@ -190,29 +191,29 @@ fn refused(response: Response<Body>, reads: bool) -> ClientError {
     match serde_json::from_slice::<Problem>(&body) {
         Ok(problem) => problem.into(),
         // A proxy, which may have passed it on.
-        Err(_) if status.is_server_error() && !reads => ClientError::unanswered(
-            false,
-            format!("something before the node answers {status}, so the write may or may not have happened"),
-        ),
-        Err(_) => ClientError::retry(format!("the server answers {status}; is it a kvdb node?")),
+        Err(_) if status.is_server_error() && !reads => {
+            ClientError::unanswered(false, format!("a proxy returned {status}, so the write may or may not have happened"))
+        }
+        Err(_) => ClientError::retry(format!("unexpected HTTP status {status}; check that the server is a kvdb node")),
     }
 }
 
-/// The body of an answer that is known to be small.
+/// Reads a small response body into memory. Set `reads` if the request was read-only.
 ///
 /// # Errors
-/// When it breaks off, after which a write may exist unless the request only `reads`.
+/// If the response is interrupted. Unless `reads` is set, the write may exist.
 pub fn read_body(response: Response<Body>, reads: bool) -> Result<Vec<u8>, ClientError> {
     let body = response.into_body().into_with_config().limit(MAX_LINE_BYTES as u64).read_to_vec();
-    body.map_err(|error| ClientError::unanswered(reads, format!("the answer broke off: {error}")))
+    body.map_err(|error| ClientError::unanswered(reads, format!("the response was interrupted: {error}")))
 }
 
-/// The same as JSON.
+/// Reads a small response body and parses it as JSON.
 ///
 /// # Errors
-/// As [`read_body`], and when it is none.
+/// As [`read_body`], or if the body does not deserialize as `T`.
 pub fn read_json<T: DeserializeOwned>(response: Response<Body>, reads: bool) -> Result<T, ClientError> {
     let body = read_body(response, reads)?;
-    let none = |error| ClientError::unanswered(reads, format!("this is no kvdb node: its answer is {error}"));
+    let none =
+        |error| ClientError::unanswered(reads, format!("invalid response ({error}); check that the server is a kvdb node"));
     serde_json::from_slice(&body).map_err(none)
 }

@@ -25,24 +25,24 @@ pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-/// A name for a write, by which a second try of it is known.
+/// Generates a request id, which lets the server deduplicate retries of a write.
 #[must_use]
 pub fn new_request() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-/// When a write is answered.
+/// How durable a write must be before the server acknowledges it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Once it is on the disk of the node that takes it.
+    /// Synced to disk on the node that accepts the write.
     Sync,
-    /// Before that: it may be lost when that machine loses power.
+    /// Not yet synced; a power failure on that node can lose the write.
     Buffered,
-    /// In a fleet: once so many holders have it on disk; else the answer is [`Code::Unconfirmed`].
+    /// Fleet only: on disk on this many holders, or the write fails with [`Code::Unconfirmed`].
     Require(u8),
-    /// In a fleet: once so many have it, or at the deadline with those that do.
+    /// Fleet only: waits for this many holders, but succeeds with fewer at the deadline.
     Prefer(u8),
-    /// In a fleet: once one holder has it on disk.
+    /// Fleet only: on disk on one holder.
     Local,
 }
 
@@ -58,36 +58,37 @@ impl std::fmt::Display for Durability {
     }
 }
 
-/// What must be at the key for a write to happen.
+/// The precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// Nothing.
+    /// The key has no value.
     IfAbsent,
-    /// What this write put there.
+    /// The key's current value has this dot.
     IfMatch(Dot),
 }
 
-/// How to write.
+/// Options for puts, deletes and batches.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteOptions {
-    /// When it is answered; without, as the node or the database has it.
+    /// Overrides the default durability of the node or database.
     pub durability: Option<Durability>,
-    /// In a fleet: how long it may take to be confirmed.
+    /// Fleet only: how long to wait for confirmation.
     pub deadline: Option<Duration>,
-    /// In a fleet: write also where too few holders are ready to confirm it.
+    /// Fleet only: write even if too few holders are ready to confirm.
     pub attempt: bool,
-    /// What must be there, or nothing is written.
+    /// A precondition; nothing is written if it fails.
     pub condition: Option<Condition>,
-    /// The writes that it replaces; without, all that the node has at the key.
+    /// The siblings to replace. If empty, the write replaces every value the node has at the key.
     pub seen: Vec<Dot>,
-    /// How long the value lives; for puts.
+    /// Time to live; applies to puts.
     pub ttl: Option<Duration>,
-    /// Its name, 32 hex digits; without, one is drawn ([`new_request`]). The same write with the same name happens once.
+    /// The request id that deduplicates retries: 32 hex digits. Defaults to [`new_request`].
     pub request: Option<String>,
 }
 
 impl WriteOptions {
-    /// The parameters that say all this but the condition, for [`Database::send`]. The name is among them, given or drawn.
+    /// Encodes all options except the condition as query parameters for [`Database::send`], generating a request id if none is
+    /// set.
     #[must_use]
     pub fn query(&self) -> String {
         let request = self.request.clone().unwrap_or_else(new_request);
@@ -112,14 +113,14 @@ impl WriteOptions {
     }
 }
 
-/// How to read.
+/// Options for reads, listings and watches.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// Not before this write can be read there.
+    /// Wait until this write is visible on the serving node.
     pub at: Option<Dot>,
-    /// How long to wait for it.
+    /// How long to wait for [`Self::at`].
     pub wait: Option<Duration>,
-    /// In a fleet: how long a holder may take to be reached and to answer; without, as the node has it.
+    /// Fleet only: timeout for reaching a holder and getting its response. Defaults to the node's setting.
     pub deadline: Option<Duration>,
     /// In a fleet: check the set of holders with the other members instead of relying on a lease.
     pub confirmed: bool,
@@ -128,7 +129,7 @@ pub struct ReadOptions {
 }
 
 impl ReadOptions {
-    /// The parameters that say all this, each after a `&`.
+    /// Encodes the options as query parameters, each preceded by `&`.
     #[must_use]
     pub fn query(&self) -> String {
         let said = [
@@ -142,16 +143,16 @@ impl ReadOptions {
     }
 }
 
-/// What is at a key.
+/// A key's value and its metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
     /// The bytes.
     pub bytes: Vec<u8>,
-    /// The write that put them, for [`Condition::IfMatch`].
+    /// The dot of the write, for use with [`Condition::IfMatch`].
     pub dot: String,
-    /// When it was put, by its writer's clock.
+    /// The writer's hybrid logical clock at the time of the write.
     pub stamp: String,
-    /// In a fleet: the holder that answered.
+    /// Fleet only: the holder that served the read.
     pub served_by: Option<String>,
 }
 
@@ -160,7 +161,7 @@ pub struct Value {
 pub enum Op {
     /// Puts a value.
     Put(Key, Vec<u8>),
-    /// Deletes what is there.
+    /// Deletes a key.
     Delete(Key),
 }
 
@@ -176,38 +177,38 @@ impl Op {
     }
 }
 
-/// What became of a write.
+/// The result of a successful write.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Written {
-    /// The write; none if there was nothing to write, as where nothing is to be deleted.
+    /// The dot of the write, or `None` if nothing was written, as when deleting an absent key.
     pub dot: Option<String>,
-    /// What was done: `put`, `deleted`, `absent`, `repeated` and others.
+    /// The effect, such as `put`, `deleted`, `absent` or `repeated`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub op: Option<String>,
-    /// The same of each op of a batch.
+    /// The effect of each op of a batch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ops: Option<Vec<String>>,
-    /// In a fleet: the nodes that have it on disk.
+    /// Fleet only: the holders that have the write on disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holders: Option<Vec<String>>,
-    /// In a fleet: as many as were asked for.
+    /// Fleet only: whether the requested number of holders acknowledged the write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirmed: Option<bool>,
-    /// In a fleet: a condition was judged by a holder that may have lacked something.
+    /// Fleet only: whether the holder that evaluated the condition may have been out of date.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stale: Option<bool>,
-    /// In a fleet: the holder that took it.
+    /// Fleet only: the holder that accepted the write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub served_by: Option<String>,
-    /// In a fleet: the name by which it is known again.
+    /// Fleet only: the request id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<String>,
-    /// In a fleet: how long that took, in milliseconds.
+    /// Fleet only: the write's latency in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took_ms: Option<f64>,
 }
 
-/// One database of a node, or of a fleet.
+/// A handle to a database on a node or in a fleet.
 #[derive(Debug, Clone)]
 pub struct Database {
     client: Client,
@@ -220,10 +221,10 @@ impl Database {
         Self { client, path: format!("/v1/databases/{name}") }
     }
 
-    /// What is at a key, or `None` where nothing is.
+    /// Returns a key's value, or `None` if the key is absent.
     ///
     /// # Errors
-    /// When no node answers. That is never taken for an absence.
+    /// If no server completes the read. A failure is never reported as `None`.
     pub fn get(&self, key: &Key, options: &ReadOptions) -> Result<Option<Value>, ClientError> {
         let response = match self.send(Method::GET, &format!("{}?{}", key_path(key), options.query()), "", &[]) {
             Ok(response) => response,
@@ -239,13 +240,13 @@ impl Database {
     /// Puts a value.
     ///
     /// # Errors
-    /// When it was not written, or is not known to be written as durably as asked: [`ClientError::outcome`] tells. A second try with
-    /// the same [`WriteOptions::request`] does not write twice.
+    /// If the write fails or the requested durability is not confirmed. [`ClientError::outcome`] says whether the write may
+    /// exist. Retry with the same [`WriteOptions::request`] so that the server can deduplicate it.
     pub fn put(&self, key: &Key, value: &[u8], options: &WriteOptions) -> Result<Written, ClientError> {
         self.write(Method::PUT, key, "application/octet-stream", value, options)
     }
 
-    /// Deletes what is at a key. Where nothing is, nothing is written, which is no error.
+    /// Deletes a key. Deleting an absent key succeeds and writes nothing.
     ///
     /// # Errors
     /// As [`Self::put`].
@@ -253,15 +254,14 @@ impl Database {
         self.write(Method::DELETE, key, "", &[], options)
     }
 
-    /// Does several things at once: all of them can be read at the same moment, and are lost or kept together. The last op on a key
-    /// counts.
+    /// Applies ops atomically: they become visible and durable together. The last op on a key wins.
     ///
     /// # Errors
-    /// As [`Self::put`], and for options that are about one key: a condition, `seen` and `ttl`.
+    /// As [`Self::put`], or if a single-key option is set: `condition`, `seen` or `ttl`.
     pub fn batch(&self, ops: &[Op], options: &WriteOptions) -> Result<Written, ClientError> {
         // The node would not look at it. What else is about one key it refuses.
         if options.condition.is_some() {
-            return Err(ClientError::bad_input("a batch has no condition: it would be about one key"));
+            return Err(ClientError::bad_input("a condition applies to one key and cannot be set on a batch"));
         }
         let body = serde_json::json!({ "ops": ops.iter().map(Op::document).collect::<Vec<_>>() }).to_string();
         let below = format!("batch?{}", options.query());
@@ -275,10 +275,10 @@ impl Database {
         read_json(self.client.send_with(method, &path, kind, header, body)?, false)
     }
 
-    /// All entries below a prefix such as `/rack`, or all there are with an empty one, as they were at one moment.
+    /// Lists the entries below a prefix such as `/rack` from one snapshot. An empty prefix lists all entries.
     ///
     /// # Errors
-    /// When no node answers; and as an item when the listing breaks off.
+    /// If no server starts the listing. The iterator yields an error if the listing is interrupted.
     pub fn list(&self, prefix: &str) -> Result<Listing<impl Read + use<>>, ClientError> {
         self.list_with(prefix, &ReadOptions::default())
     }
@@ -291,16 +291,16 @@ impl Database {
         self.records(&format!("list?prefix={}{}", encode(prefix), options.query())).map(Listing::new)
     }
 
-    /// The records of a listing from any route below the database, such as `list?prefix=%2Frack&keys_only=true`.
+    /// Streams a listing from a route relative to the database, such as `list?prefix=%2Frack&keys_only=true`.
     ///
     /// # Errors
-    /// When no node answers.
+    /// If no server starts the listing.
     pub fn records(&self, below: &str) -> Result<Records<impl Read + use<>>, ClientError> {
         Ok(Records::new(self.send(Method::GET, below, "", &[])?.into_body().into_reader()))
     }
 
-    /// Follows the keys below a prefix, over broken connections. `from` is `now`, `list` (all that is there comes first), or the
-    /// token of an earlier event.
+    /// Watches the keys below a prefix, reconnecting as needed. `from` is `now`, `list` (current entries first), or the token of
+    /// an earlier event.
     #[must_use]
     pub fn watch(&self, prefix: &str, from: &str, keys_only: bool) -> Watch {
         self.watch_with(prefix, from, keys_only, &ReadOptions::default())
@@ -312,10 +312,10 @@ impl Database {
         Watch::new(self.clone(), prefix, from, keys_only, options)
     }
 
-    /// Sends a request to any route below the database; see [`Client::send`].
+    /// Sends a request to a route relative to the database.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Client::send`].
     pub fn send(&self, method: Method, below: &str, kind: &str, body: &[u8]) -> Result<Response<Body>, ClientError> {
         self.client.send(method, &format!("{}/{below}", self.path), kind, body)
     }

@@ -1,11 +1,11 @@
-//! Bytes in JSON: text as it is when it is UTF-8, base64 otherwise, and always saying which.
+//! Byte strings in JSON: UTF-8 text or base64, always tagged with the encoding.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// How a JSON string stands for bytes.
+/// The encoding of bytes in a JSON string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Encoding {
@@ -15,7 +15,7 @@ pub enum Encoding {
     Base64,
 }
 
-/// A string that is not what its encoding says.
+/// A string tagged as base64 is not valid base64.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("the value is not base64 (standard alphabet, with padding)")]
 pub struct EncodingError;
@@ -34,10 +34,10 @@ impl Encoding {
         STANDARD.encode(bytes)
     }
 
-    /// The bytes that the string stands for.
+    /// Decodes a string into bytes.
     ///
     /// # Errors
-    /// When it is not base64 but should be.
+    /// If the encoding is base64 and the string is invalid.
     pub fn decode(self, text: String) -> Result<Vec<u8>, EncodingError> {
         match self {
             Self::Utf8 => Ok(text.into_bytes()),

@@ -1,4 +1,4 @@
-//! Why a request did not do what was asked.
+//! The client's error type.
 
 use std::fmt::Display;
 
@@ -6,7 +6,7 @@ use thiserror::Error;
 
 use crate::problem::{Code, Outcome, Problem};
 
-/// Why a request did not do what was asked, and what became of its write.
+/// A failed request, with the outcome of its write and whether to retry.
 #[derive(Debug, Clone, Error)]
 #[error("{message}")]
 pub struct ClientError {
@@ -15,7 +15,7 @@ pub struct ClientError {
     pub outcome: Outcome,
     /// Whether the same request may succeed later.
     pub retry: bool,
-    /// What the node said, if it was the node.
+    /// The node's problem document, if it sent one.
     pub problem: Option<Box<Problem>>,
 }
 
@@ -39,7 +39,7 @@ impl ClientError {
         Self::new(message, if reads { Outcome::NotWritten } else { Outcome::MaybeWritten }, true)
     }
 
-    /// What the node said.
+    /// The node's error code, if it sent one.
     pub fn code(&self) -> Option<Code> {
         self.problem.as_ref().map(|problem| problem.code)
     }
@@ -49,7 +49,7 @@ impl ClientError {
         self.code().map_or(self.retry, |code| matches!(code, Code::NotReady | Code::Closed))
     }
 
-    /// The same error after an attempt of which nobody knows: that a later one was refused does not say that nothing was written.
+    /// Records that an earlier attempt had an unknown outcome, so the write may exist even if this attempt was rejected.
     #[must_use]
     pub fn after_unknown(mut self) -> Self {
         if self.outcome == Outcome::NotWritten {

@@ -1,11 +1,10 @@
-//! A client of kvdb for programs that hold nothing themselves: a small library without a store and without a runtime, over the HTTP
-//! interface of any node.
+//! A blocking client for the kvdb HTTP API. It needs no local store or async runtime.
 //!
 //! ```no_run
 //! use kvdb_client::{Client, Durability, Key, ReadOptions, WriteOptions};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // Of several members of a fleet the next one is asked when one fails.
+//! // The client fails over between these fleet members.
 //! let client = Client::new(["http://127.0.0.1:7101", "http://127.0.0.1:7102"])?;
 //! let database = client.database(&"inventory".parse()?);
 //! let key = Key::parse("/rack/7")?;
@@ -18,8 +17,8 @@
 //! # }
 //! ```
 //!
-//! Calls block; in an async program they belong on a thread for blocking work. The same types are the other side's:
-//! [`problem`] and [`encoding`] are what the daemon answers with.
+//! In an async program, run calls on a blocking thread, for example with `spawn_blocking`. The types in
+//! [`problem`] and [`encoding`] are shared with the daemon.
 
 mod client;
 mod database;

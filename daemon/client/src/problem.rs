@@ -1,40 +1,40 @@
-//! Problem documents (RFC 9457): every error of the HTTP interface, for the server that writes them and the client that reads them.
+//! Problem documents (RFC 9457): the error format of the HTTP API, shared by server and client.
 
 use serde::{Deserialize, Serialize};
 
 use crate::limits;
 
-/// What went wrong: a closed list, stable for clients.
+/// The fixed set of stable, machine-readable error codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Code {
-    /// The path, query or body is not what the route takes.
+    /// The path, query or body is invalid for the route.
     BadRequest,
-    /// Percent-encoding that is broken, or that does not give UTF-8.
+    /// The percent-encoding is malformed or does not decode to UTF-8.
     BadEncoding,
-    /// A key or prefix that is none.
+    /// The key or prefix is invalid.
     BadKey,
-    /// A regular expression that is none, or too large.
+    /// The regular expression is invalid or too large.
     BadPattern,
-    /// A database name that is none.
+    /// The database name is invalid.
     BadDatabaseName,
-    /// A condition on a write that this server does not have.
+    /// The server does not support this precondition.
     ConditionUnsupported,
-    /// A condition does not hold; `current` is the dot that is there.
+    /// The precondition failed; `current` is the dot of the key's current value.
     ConditionFailed,
-    /// No token, or one that is not known.
+    /// The bearer token is missing or unknown.
     Unauthorized,
     /// The token lacks the scope.
     Forbidden,
-    /// A `Host` that is not this server's.
+    /// The `Host` header does not name this server.
     HostRefused,
-    /// A web page's `Origin` that is not this machine.
+    /// The `Origin` header names another machine.
     OriginRefused,
     /// No such route.
     RouteNotFound,
     /// No such database.
     DatabaseNotFound,
-    /// Nothing at this key.
+    /// The key is absent.
     KeyNotFound,
     /// The route does not take this method.
     MethodNotAllowed,
@@ -48,7 +48,7 @@ pub enum Code {
     BatchTooLarge,
     /// An op names too many dots as seen.
     TooManySeen,
-    /// Too many values that were written here stand beside each other at a key.
+    /// The key has too many siblings written by this node.
     TooManySiblings,
     /// The body is too long for the route.
     BodyTooLong,
@@ -62,71 +62,71 @@ pub enum Code {
     TooManyDatabases,
     /// Too many watches at once.
     TooManyWatchers,
-    /// The log does not reach back to the token.
+    /// The watch token is older than the retained history.
     TooOld,
     /// A read failed.
     ReadFailed,
-    /// What is stored of the database cannot be read; others are not concerned.
+    /// The database is corrupt. Other databases are unaffected.
     DatabaseDamaged,
     /// Another part of the server failed.
     Internal,
     /// The peer is not connected, or does not have the database open.
     PeerNotConnected,
-    /// A repair would lose what only this node has.
+    /// The repair would discard writes that exist only on this node.
     WouldLose,
-    /// A repair did not come about; the replica is as it was.
+    /// The repair failed and left the replica unchanged.
     RepairFailed,
     /// The replica is being replaced by a peer's.
     Repairing,
-    /// The request was answered elsewhere, and its block is still arriving.
+    /// Another node already committed this request, and its block is still replicating.
     RequestArriving,
     /// A peer could not be dialled.
     DialFailed,
     /// The database or the node is closed.
     Closed,
-    /// An earlier commit failed; the store refuses writes until it is opened anew.
+    /// An earlier commit failed; the store rejects writes until it is reopened.
     Poisoned,
     /// The commit failed: the write may exist.
     CommitFailed,
-    /// The dot was not covered in time.
+    /// The awaited write did not reach this node before the timeout.
     NotCovered,
-    /// Fewer nodes than asked for had it on disk in time.
+    /// Too few nodes had the write on disk before the timeout.
     NotHeld,
-    /// Other nodes are needed, and this one has no network.
+    /// The operation needs peers, but networking is disabled.
     NoNetwork,
-    /// A peer has what is lacking here, or none has been compared with yet.
+    /// This node is behind a peer, or has not completed an anti-entropy round yet.
     NotCaughtUp,
-    /// The database was dropped meanwhile.
+    /// The database was dropped during the request.
     Dropped,
     /// The disk is full.
     DiskFull,
-    /// Too much history is on no other node, and cannot be dropped.
+    /// Under-replicated history, which cannot be compacted, has reached its limit.
     HistoryFull,
-    /// It is in a data directory that could not be opened.
+    /// The database's data directory could not be opened.
     DirectoryUnavailable,
     /// Another backup is under way.
     BackupBusy,
-    /// A backup could not be made; earlier ones are as they were.
+    /// The backup failed. Earlier backups are intact.
     BackupFailed,
-    /// This node is in no fleet.
+    /// This node is not a fleet member.
     NoFleet,
     /// There is no such member.
     NoMember,
-    /// The database is there already, otherwise.
+    /// The database already exists with different settings.
     DatabaseExists,
-    /// This is done on one node that holds the database, and this one does not.
+    /// The operation must run on a holder of the database, and this node is not one.
     NotHeldHere,
-    /// Committed, and not on the disks of so many holders in time.
+    /// The write is committed, but too few holders acknowledged it before the deadline.
     Unconfirmed,
     /// Too few holders are ready.
     NotEnoughHolders,
     /// No ready holder was reached, or this node does not know the fleet yet.
     NotReady,
-    /// Between members: who asked has an old view.
+    /// Between members: the sender's view of the fleet is out of date.
     StaleView,
-    /// No answer came from whoever took the write.
+    /// The holder did not respond; the write may exist.
     NoAnswer,
-    /// A change of the fleet's records is written, and was not with more than half of the members in time.
+    /// A registry change is committed, but did not reach a majority before the deadline.
     RegistryUnconfirmed,
 }
 
@@ -134,23 +134,23 @@ pub enum Code {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It does not.
+    /// Nothing was written.
     NotWritten,
-    /// It may.
+    /// The write may exist.
     MaybeWritten,
-    /// It does.
+    /// The write exists.
     Written,
 }
 
 impl Code {
-    /// The status and a title that does not change with the case.
+    /// The HTTP status and fixed title of this code.
     pub fn status(self) -> (u16, &'static str) {
         match self {
             Self::BadRequest => (400, "Malformed request"),
             Self::BadEncoding => (400, "Malformed percent-encoding"),
-            Self::BadKey => (400, "Not a key"),
-            Self::BadPattern => (400, "Not a usable regular expression"),
-            Self::BadDatabaseName => (400, "Not a database name"),
+            Self::BadKey => (400, "Invalid key"),
+            Self::BadPattern => (400, "Invalid regular expression"),
+            Self::BadDatabaseName => (400, "Invalid database name"),
             Self::ConditionUnsupported => (501, "The condition is not supported"),
             Self::ConditionFailed => (412, "The condition does not hold"),
             Self::Unauthorized => (401, "A token is needed"),
@@ -165,7 +165,7 @@ impl Code {
             Self::KeyTooLong => (413, "The key is too long"),
             Self::ValueTooLong => (413, "The value is too long"),
             Self::BatchTooLarge => (413, "The batch is too large"),
-            Self::TooManySeen => (413, "Too many dots are named"),
+            Self::TooManySeen => (413, "Too many seen dots"),
             Self::TooManySiblings => (409, "Too many values at one key"),
             Self::BodyTooLong => (413, "The body is too long"),
             Self::QueryTooLong => (414, "The query is too long"),
@@ -175,13 +175,13 @@ impl Code {
             Self::TooManyWatchers => (429, "Too many watches at once"),
             Self::TooOld => (410, "The token is too old"),
             Self::ReadFailed => (500, "A read failed"),
-            Self::DatabaseDamaged => (500, "The database is damaged"),
+            Self::DatabaseDamaged => (500, "The database is corrupt"),
             Self::Internal => (500, "Internal error"),
             Self::PeerNotConnected => (503, "The peer is not connected"),
-            Self::WouldLose => (409, "Something would be lost"),
-            Self::RepairFailed => (503, "The repair did not come about"),
+            Self::WouldLose => (409, "The repair would lose writes"),
+            Self::RepairFailed => (503, "The repair failed"),
             Self::Repairing => (503, "The database is being repaired"),
-            Self::RequestArriving => (503, "The answer to the request is still arriving"),
+            Self::RequestArriving => (503, "The original write is still replicating"),
             Self::DialFailed => (502, "The peer cannot be reached"),
             Self::Closed => (503, "Closed"),
             Self::BackupBusy => (409, "Another backup is under way"),
@@ -190,26 +190,26 @@ impl Code {
             Self::NotCaughtUp => (503, "Not caught up"),
             Self::Poisoned => (503, "The store refuses writes"),
             Self::CommitFailed => (503, "The commit failed"),
-            Self::NotCovered => (503, "Not covered in time"),
+            Self::NotCovered => (503, "Timed out waiting for the write"),
             Self::Dropped => (410, "The database was dropped"),
-            Self::NotHeld => (503, "Not on the disks of so many nodes in time"),
+            Self::NotHeld => (503, "Timed out waiting for replication"),
             Self::NoNetwork => (409, "No network"),
             Self::DiskFull => (507, "The disk is full"),
-            Self::HistoryFull => (507, "Too much history is on no other node"),
-            Self::NoFleet => (409, "This node is in no fleet"),
+            Self::HistoryFull => (507, "Too much under-replicated history"),
+            Self::NoFleet => (409, "This node is not in a fleet"),
             Self::NoMember => (404, "No such member"),
-            Self::DatabaseExists => (409, "The database is there already"),
+            Self::DatabaseExists => (409, "The database already exists"),
             Self::NotHeldHere => (409, "Not held by this node"),
             Self::Unconfirmed => (503, "Written, not confirmed"),
             Self::NotEnoughHolders => (503, "Too few holders are ready"),
             Self::NotReady => (503, "No ready holder was reached"),
             Self::StaleView => (503, "Not served by this member"),
-            Self::NoAnswer => (503, "No answer from the holder"),
-            Self::RegistryUnconfirmed => (503, "Written, not known to enough members"),
+            Self::NoAnswer => (503, "No response from the holder"),
+            Self::RegistryUnconfirmed => (503, "Written, not confirmed by a majority"),
         }
     }
 
-    /// The number that was exceeded.
+    /// The limit that this code reports as exceeded, if it is fixed.
     pub fn limit(self) -> Option<usize> {
         match self {
             Self::KeyTooLong => Some(limits::MAX_KEY_BYTES),
@@ -255,41 +255,41 @@ impl Code {
     }
 }
 
-/// Where a write is that was not confirmed.
+/// The replication state of an unconfirmed write.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Whereabouts {
-    /// The write, if it is known.
+    /// The dot of the write, if known.
     pub dot: Option<String>,
     /// The nodes that have it on disk.
     pub holders: Vec<String>,
     /// The request id with which a retry is safe.
     pub request: Option<String>,
-    /// How long it was waited for, in whole milliseconds.
+    /// Time spent waiting for confirmation, in milliseconds.
     pub took_ms: Option<u64>,
 }
 
-/// One error, as sent.
+/// The body of an error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// A URN made of the code.
+    /// A URN derived from the code.
     #[serde(rename = "type")]
     pub kind: String,
-    /// What kind of error it is.
+    /// A short, human-readable summary of the code.
     pub title: String,
     /// The HTTP status.
     pub status: u16,
-    /// What kind of error it is, for programs.
+    /// The machine-readable error code.
     pub code: Code,
-    /// What happened, in this case.
+    /// A human-readable explanation of this occurrence.
     pub detail: String,
     /// The limit that was exceeded.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub limit: Option<usize>,
-    /// Where a condition does not hold: the dot of what is there, null when nothing is.
+    /// After a failed precondition: the dot of the current value, or null if the key is absent.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub current: Option<Box<serde_json::Value>>,
-    /// Of a write in a fleet that may exist: where it is, and by which name a retry is safe.
+    /// For a fleet write that may exist: its holders and the request id to retry with.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub write: Option<Box<Whereabouts>>,
     /// Whether the request's write exists.
@@ -299,7 +299,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// An error with what its code says of limit, outcome and retry.
+    /// Creates a problem with the code's default limit, outcome and retry flag.
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         let (status, title) = code.status();
         let (outcome, retry) = code.usual();

@@ -1,4 +1,4 @@
-//! Answers that are read line by line: listings.
+//! Streaming parser for NDJSON listings.
 
 use std::io::{BufRead, BufReader, Read};
 
@@ -9,7 +9,7 @@ use crate::error::ClientError;
 use crate::limits::MAX_LINE_BYTES;
 use crate::problem::Problem;
 
-/// Lines of bounded length, without their ends.
+/// Reads lines of bounded length and strips their terminators.
 #[derive(Debug)]
 pub struct Lines<R> {
     input: BufReader<R>,
@@ -31,28 +31,28 @@ impl<R: Read> Lines<R> {
         self.line.clear();
         let read = (&mut self.input).take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut self.line)?;
         if read > MAX_LINE_BYTES {
-            let message = format!("the line has more than {MAX_LINE_BYTES} bytes, which is the limit");
+            let message = format!("the line exceeds the limit of {MAX_LINE_BYTES} bytes");
             return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, message));
         }
         Ok((read > 0).then(|| self.line.strip_suffix(b"\n").unwrap_or(&self.line)))
     }
 }
 
-/// One record of a listing, or of an event about a key; which fields there are depends on what was asked for.
+/// A listing record or key event. The request determines which fields are present.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Record {
     /// The key, in normal form.
     pub key: Option<String>,
-    /// In its place, with a delimiter: what several keys have in common.
+    /// In a delimited listing: a common prefix, in place of a key.
     pub prefix: Option<String>,
-    /// The write that put it.
+    /// The dot of the write.
     pub dot: Option<String>,
-    /// How many values are alive there.
+    /// The number of live values at the key.
     pub siblings: Option<usize>,
     /// When it expires, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
-    /// How `value` stands for bytes.
+    /// The encoding of `value`.
     pub encoding: Option<Encoding>,
     /// The value, unless only keys were asked for or it is too long for an event.
     pub value: Option<String>,
@@ -66,21 +66,21 @@ struct Line {
     error: Option<Box<Problem>>,
 }
 
-/// The last record of a whole listing.
+/// The record that marks a listing as complete.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct End {
-    /// How many records came before.
+    /// The number of preceding records.
     pub count: usize,
-    /// Where to go on, if there is more.
+    /// The cursor for the next page, if there is one.
     pub next: Option<String>,
 }
 
-/// What comes next in a listing.
+/// An item of a listing.
 #[derive(Debug)]
 pub enum Next<'a> {
     /// A record, parsed and as it was sent.
     Record(Record, &'a [u8]),
-    /// The listing is whole.
+    /// The listing is complete.
     End(End),
 }
 
@@ -97,28 +97,28 @@ impl<R: Read> Records<R> {
         Self { lines: Lines::new(input), count: 0, done: false }
     }
 
-    /// The next record.
+    /// Reads the next record.
     ///
     /// # Errors
-    /// When the listing stops without its end, or has not as many records as that says: it is never taken for a short one.
+    /// If the end record is missing or its count is wrong. A truncated listing is never reported as complete.
     #[expect(clippy::should_implement_trait, reason = "it lends what it has read")]
     pub fn next(&mut self) -> Result<Next<'_>, ClientError> {
         if self.done {
             return Err(ClientError::retry("the listing has ended"));
         }
         let cut = |why: &dyn std::fmt::Display| {
-            ClientError::retry(format!("the listing was cut short ({why}); what was shown is not all"))
+            ClientError::retry(format!("the listing was cut short ({why}); the output is incomplete, so retry"))
         };
         let text = self.lines.next().map_err(|error| cut(&error))?.ok_or_else(|| cut(&"no end record"))?;
-        let line: Line = serde_json::from_slice(text).map_err(|_| cut(&"half a record"))?;
+        let line: Line = serde_json::from_slice(text).map_err(|_| cut(&"truncated record"))?;
         if let Some(problem) = line.error {
             let detail = problem.detail;
-            return Err(ClientError::retry(format!("the listing failed half way: {detail}; what was shown is not all")));
+            return Err(ClientError::retry(format!("the listing failed: {detail}; the output is incomplete")));
         }
         if let Some(end) = line.end {
             self.done = true;
             let (sent, came) = (end.count, self.count);
-            return if sent == came { Ok(Next::End(end)) } else { Err(cut(&format!("{sent} records, {came} arrived"))) };
+            return if sent == came { Ok(Next::End(end)) } else { Err(cut(&format!("received {came} of {sent} records"))) };
         }
         self.count += 1;
         Ok(Next::Record(line.record, text))
@@ -132,21 +132,21 @@ pub struct Entry {
     pub key: String,
     /// The value.
     pub value: Vec<u8>,
-    /// The write that put it.
+    /// The dot of the write.
     pub dot: String,
-    /// How many values are alive there.
+    /// The number of live values at the key.
     pub siblings: usize,
 }
 
 impl Record {
-    /// The entry, if the record has all of one.
+    /// Converts the record to an entry, if it has all required fields.
     pub fn entry(self) -> Option<Entry> {
         let value = self.encoding?.decode(self.value?).ok()?;
         Some(Entry { key: self.key?, value, dot: self.dot?, siblings: self.siblings? })
     }
 }
 
-/// The entries of a listing. It has ended well only if no item was an error.
+/// An iterator over entries. The listing is complete only if no item is an error.
 #[derive(Debug)]
 pub struct Listing<R>(Option<Records<R>>);
 
@@ -162,7 +162,7 @@ impl<R: Read> Iterator for Listing<R> {
     fn next(&mut self) -> Option<Self::Item> {
         let item = match self.0.as_mut()?.next() {
             Ok(Next::Record(record, _)) => {
-                record.entry().ok_or_else(|| ClientError::retry("the listing holds a record that is no entry"))
+                record.entry().ok_or_else(|| ClientError::retry("the listing contains an invalid entry"))
             }
             Ok(Next::End(_)) => {
                 self.0 = None;

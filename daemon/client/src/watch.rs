@@ -1,4 +1,4 @@
-//! Watches: server-sent events, over broken connections.
+//! Watches over server-sent events, with automatic reconnection.
 
 use std::io::{ErrorKind, Read};
 
@@ -63,34 +63,34 @@ impl<R: Read> Events<R> {
     }
 }
 
-/// What a watch tells.
+/// A notification from a [`Watch`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Told {
-    /// Something has happened.
+    /// An event from the server.
     Event {
-        /// `put` and `delete` of a key; `listed` once all that was there has been told.
+        /// `put` or `delete` for a key, or `listed` at the end of the initial listing.
         kind: String,
-        /// By this a later watch goes on behind it; empty where none can, as within a listing.
+        /// The token that resumes a watch after this event. Empty where resuming is impossible, as within a listing.
         token: String,
-        /// Its fields. [`Record`] reads those about a key.
+        /// The payload. For key events it deserializes as a [`Record`].
         data: Value,
     },
-    /// The connection broke, or the node ended it. The watch goes on from there and misses nothing.
+    /// The connection failed or the server closed it. The watch resumes without missing changes.
     BrokeOff {
-        /// Why.
+        /// The reason for the disconnection.
         cause: String,
-        /// From where.
+        /// The position from which the watch resumes.
         from: String,
     },
-    /// Changes were missed: what was told before is void, and all that is there is told anew.
+    /// Changes were missed. Discard all state built from earlier events; a full listing follows.
     Reset {
-        /// Why.
+        /// The reason for the reset.
         cause: String,
     },
 }
 
 impl Told {
-    /// What an event says of a key.
+    /// Parses the payload of a key event.
     pub fn record(&self) -> Option<Record> {
         match self {
             Self::Event { data, .. } => Record::deserialize(data).ok().filter(|record| record.key.is_some()),
@@ -99,7 +99,7 @@ impl Told {
     }
 }
 
-/// Follows changes for as long as it is asked.
+/// A blocking stream of changes that reconnects as needed.
 pub struct Watch {
     database: Database,
     query: String,
@@ -123,10 +123,10 @@ impl Watch {
         Self { database, query, from, events: None, server: 0, connected: false, pause: false, reset: None }
     }
 
-    /// What has happened next. Waits for it for as long as it takes.
+    /// Blocks until the next notification, without a timeout.
     ///
     /// # Errors
-    /// When the node was never reached, or refuses for good.
+    /// If no server was ever reached, or a server rejects the watch permanently.
     #[expect(clippy::should_implement_trait, reason = "it has no end but errors")]
     pub fn next(&mut self) -> Result<Told, ClientError> {
         if let Some(cause) = self.reset.take() {
@@ -138,20 +138,20 @@ impl Watch {
         let Some(events) = &mut self.events else { return self.connect() };
         let event = match events.next() {
             Ok(Some(event)) => event,
-            Ok(None) => return Ok(self.broke_off("the watch broke off".to_owned())),
+            Ok(None) => return Ok(self.broke_off("the watch was interrupted".to_owned())),
             Err(error) => {
                 if error.kind() == ErrorKind::TimedOut {
                     self.database.client().fail_over(self.server);
                 }
-                return Ok(self.broke_off(format!("the watch broke off: {error}")));
+                return Ok(self.broke_off(format!("the watch was interrupted: {error}")));
             }
         };
         let token = events.id.clone();
-        let data: Value =
-            serde_json::from_str(&event.data).map_err(|_| ClientError::retry("this is no kvdb node: its event is not JSON"))?;
+        let data: Value = serde_json::from_str(&event.data)
+            .map_err(|_| ClientError::retry("the event is not JSON; check that the server is a kvdb node"))?;
         match event.kind.as_str() {
             "reset" => Ok(self.list_again("changes were missed".to_owned())),
-            "end" => Ok(self.broke_off("the node has ended the watch".to_owned())),
+            "end" => Ok(self.broke_off("the node closed the watch".to_owned())),
             "error" => {
                 let problem = data.get("error").and_then(|error| Problem::deserialize(error).ok());
                 // The server is cut off from its fleet: asking it again would cost a whole deadline.
@@ -191,7 +191,7 @@ impl Watch {
         } else if ["now", "list"].contains(&self.from.as_str()) {
             // Nowhere to resume from, or in the middle of a listing.
             "list".clone_into(&mut self.from);
-            self.reset = Some("the listing begins anew".to_owned());
+            self.reset = Some("no token to resume from".to_owned());
         }
         Told::BrokeOff { cause, from: self.from.clone() }
     }

@@ -1,4 +1,4 @@
-//! What the command line takes.
+//! Command-line arguments.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -9,16 +9,13 @@ use kvdb::{DatabaseName, Dot};
 use kvdb_client::{Client, Condition, Database, Durability, ReadOptions, WriteOptions};
 
 use super::failure::Failure;
+use super::help;
 use crate::config::RunFlags;
 use crate::limits::WORK_TIMEOUT;
 
 /// kvdb: a replicated key-value store for path-shaped keys
 #[derive(Parser)]
-#[command(
-    name = "kvdb",
-    version,
-    after_help = "Exit codes: 0 done; 1 absent, or a condition does not hold; 2 bad input; 3 not reached, retry; 4 outcome unknown."
-)]
+#[command(name = "kvdb", version, after_help = help::ROOT)]
 pub(super) struct Cli {
     #[command(subcommand)]
     pub(super) command: Command,
@@ -26,117 +23,85 @@ pub(super) struct Cli {
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Make a node: data directory, identity, commented configuration
+    /// Create a node's data directory, identity and configuration file
     Init(InitArgs),
-    /// Run a node; flags win over KVDB_ variables, these over the file
+    /// Run a node
+    #[command(after_help = help::RUN)]
     Run(Box<RunArgs>),
-    /// Put a value: from the argument, a file, or standard input
+    /// Write a value from an argument, a file or standard input
+    #[command(after_help = help::PUT)]
     Put(PutArgs),
-    /// Write a key's value to standard output, byte by byte
+    /// Print the exact bytes of a key's value
+    #[command(after_help = help::GET)]
     Get(GetArgs),
     /// Delete a key
     Rm(RmArgs),
     /// List keys below a prefix
-    #[command(after_help = LS_HELP)]
+    #[command(after_help = help::LS)]
     Ls(LsArgs),
-    /// Show changes as they come, one a line, until stopped
-    #[command(after_help = WATCH_HELP)]
+    /// Stream changes below a prefix, one per line
+    #[command(after_help = help::WATCH)]
     Watch(WatchArgs),
-    /// Write several ops, visible together: one JSON op a line
-    #[command(after_help = BATCH_HELP)]
+    /// Apply JSON ops atomically, one op per input line
+    #[command(after_help = help::BATCH)]
     Batch(BatchArgs),
-    /// Show all values alive at a key, the winner first
+    /// Show all live values of a key, winner first
     Siblings(SiblingsArgs),
-    /// List keys with more than one value alive: concurrent writes that nobody has resolved yet
+    /// List keys with unresolved concurrent writes
     Conflicts(ConflictsArgs),
-    /// Show the node: addresses, databases, peers
+    /// Show the node's addresses, databases and peers
     Status(ShowArgs),
-    /// Show the peers, or connect to one
+    /// List peers or connect to one
     Peers(PeersArgs),
-    /// Show the blocks of a database that cannot be merged, each with the reason, or forget them
+    /// Show or discard blocks that cannot be merged
     Quarantine(QuarantineArgs),
-    /// Show the nodes for which a database's history is kept, or forget one that will not come back
+    /// List or forget the peers that history is kept for
     KnownPeers(KnownPeersArgs),
-    /// Drop history that no node needs any more, and give its space back
+    /// Discard unneeded history and reclaim disk space
     Compact(CompactArgs),
-    /// Back a running node up into a directory of its machine, or check the backups there
-    #[command(after_help = BACKUP_HELP)]
+    /// Back up a running node, or verify backups
+    #[command(after_help = help::BACKUP)]
     Backup(BackupArgs),
-    /// Make data directories from a backup
-    #[command(after_help = BACKUP_HELP)]
+    /// Restore data directories from a backup
+    #[command(after_help = help::BACKUP)]
     Restore(RestoreArgs),
-    /// Look at everything that is stored, and name what is damaged; exit code 1 if anything is
+    /// Check stored data for corruption (exit code 1 if found)
+    #[command(after_help = help::VERIFY)]
     Verify(VerifyArgs),
-    /// Drop a database with all its data: on this node, or in its fleet
+    /// Delete a database from the node, or from its whole fleet
     Drop(DropArgs),
-    /// Make, list, change, drop or move databases
-    #[command(visible_alias = "database")]
+    /// Create, list, configure, drop or move databases
+    #[command(visible_alias = "database", after_help = help::DB)]
     Db(DbArgs),
-    /// Show all databases of the node, or of its fleet: open or closed, keys, digest, id
+    /// List databases with their state, key count, digest and id
     Databases(ShowArgs),
-    /// Show the members of the fleet, or declare one gone for good
+    /// List, add or forget fleet members
+    #[command(after_help = help::MEMBERS)]
     Members(MembersArgs),
-    /// Show who should hold a database of the fleet, and who does
+    /// Show the desired and actual holders of databases
     Placement(PlacementArgs),
     /// Show which member claims which database
     Claims(ClaimsArgs),
-    /// Let a member hold nothing any more: its databases move to others
+    /// Move all databases off a member
+    #[command(after_help = help::MEMBERS)]
     Drain(DrainArgs),
     /// Recover a fleet that has lost members or disks
     #[command(subcommand, arg_required_else_help = false)]
     Fleet(super::recover::FleetCommand),
-    /// Wait until the node has a write, until several nodes have it on disk, or until one has all that this one has
-    #[command(after_help = WAIT_HELP)]
+    /// Wait for a write to replicate or a peer to catch up
+    #[command(after_help = help::WAIT)]
     Wait(WaitArgs),
-    /// Put what a file holds, one JSON record a line, as `kvdb export` writes it
-    #[command(after_help = TRANSFER_HELP)]
+    /// Load NDJSON records written by `kvdb export`
+    #[command(after_help = help::TRANSFER)]
     Import(ImportArgs),
-    /// Write all keys and values below a prefix, one JSON record a line
-    #[command(after_help = TRANSFER_HELP)]
+    /// Print the keys and values below a prefix as NDJSON
+    #[command(after_help = help::TRANSFER)]
     Export(ExportArgs),
 }
 
-const LS_HELP: &str = "\
-A prefix is made of whole segments. With the keys /foo, /foo/1, /foobar, /foo-1:
-  kvdb ls /foo     lists /foo/1        (not /foo itself, not /foobar, not /foo-1)
-  kvdb ls /foo/    lists /foo/1
-  kvdb ls /fo      lists nothing
-  kvdb ls          lists all four, in byte order: /foo /foo-1 /foo/1 /foobar
-  kvdb ls --delimiter   lists /foo /foo-1 /foo/ /foobar: what lies below /foo is folded into /foo/
-The same rule holds for export.";
-
-const WATCH_HELP: &str = "\
-A line is `put KEY DOT` or `delete KEY`; after the listing of --list comes `listed`. The prefix is as for ls.
-Several changes of one key may become one line. When the connection breaks off the watch goes on from where it was; if the
-node no longer knows what happened since, it prints `reset` and lists again: forget what was shown before.
-What has expired is shown as deleted only once something else changes the key.";
-
-const BACKUP_HELP: &str = "\
-A backup copies only files that the last one in the directory has not. It holds the node's identity, a secret. Restored data
-directories are another copy: the node joins like one that was away, under an identity of its own unless --keep-identity.
-  kvdb backup /backups && kvdb backup verify /backups
-  kvdb restore /backups /var/lib/restored && kvdb run --data-dir /var/lib/restored --p2p-bootstrap ...
-To restore a fleet, restore and start every member. Without --keep-identity, `kvdb init --data-dir DIR` prints the new peer id
-for --fleet-members. If members or their backups are missing, run `kvdb fleet recover`.";
-
-const WAIT_HELP: &str = "\
-To know that a node which has just joined has everything, ask one that has it, with the new node's peer id:
-  kvdb wait --peer PEER --wait 1m
-With --holders nodes are counted that are connected to this one, have the database open and say that they have the write on
-disk; this one counts too. It is no promise about who keeps it, and no barrier of a fleet.";
-
-const TRANSFER_HELP: &str = "\
-A record is {\"key\": \"/a\", \"encoding\": \"utf8\" or \"base64\", \"value\": \"...\"}; an export ends with {\"end\": {\"count\": n}}.
-A value that expires has \"expires_ms\", and is not imported once it has. An import writes: what it puts replaces what is there.
-It may be repeated: it puts the same values again.";
-
-const BATCH_HELP: &str = "\
-An op is {\"put\": key, \"value\": text} or {\"delete\": key}. A put may have \"encoding\": \"base64\" and \"ttl_ms\": n; both may
-have \"if_absent\": true, \"if_match\": dot, \"seen\": [dot, ...]. A condition that does not hold refuses all ops (exit code 1).";
-
 #[derive(Args)]
 pub(super) struct InitArgs {
-    /// Where the data and the node's identity will be
+    /// Directory for the node's data and identity
     #[arg(long, env = "KVDB_DATA_DIR")]
     pub(super) data_dir: PathBuf,
     /// The configuration file to write [default: kvdb.toml in the data directory]
@@ -146,7 +111,7 @@ pub(super) struct InitArgs {
 
 #[derive(Args, Clone)]
 pub(super) struct RunArgs {
-    /// The configuration file [default: kvdb.toml in the data directory, if it is there]
+    /// The configuration file [default: kvdb.toml in the data directory, if present]
     #[arg(long, env = "KVDB_CONFIG")]
     pub(super) config: Option<PathBuf>,
     #[command(flatten)]
@@ -156,10 +121,10 @@ pub(super) struct RunArgs {
 /// Where the node is.
 #[derive(Args)]
 pub(super) struct ServerArgs {
-    /// The node's HTTP address; of several, separated by commas, the next is asked when one fails
+    /// The node's URL, or several separated by commas for failover
     #[arg(long, env = "KVDB_SERVER", default_value = "http://127.0.0.1:7070", value_name = "URL,...")]
     pub(super) server: String,
-    /// A token of the node; other users of the machine see flags, so prefer the variable
+    /// Bearer token; prefer the variable, because other local users can see flags
     #[arg(long, env = "KVDB_TOKEN", hide_env_values = true)]
     pub(super) token: Option<String>,
 }
@@ -167,7 +132,7 @@ pub(super) struct ServerArgs {
 impl ServerArgs {
     /// For what is done on one node and changes it: another one must not take its place.
     pub(super) fn one(&self) -> Result<&Self, Failure> {
-        let several = || Failure::bad_input("this is done on one node, and --server names several; say which");
+        let several = || Failure::bad_input("this command acts on one node; pass a single URL to --server");
         if self.server.contains(',') { Err(several()) } else { Ok(self) }
     }
 
@@ -201,7 +166,7 @@ impl ClientArgs {
 /// How to write.
 #[derive(Args)]
 pub(super) struct WriteArgs {
-    /// When the write is answered: on disk, or before that [default: as the node is configured]
+    /// Acknowledge after (sync) or before (buffered) syncing to disk [default: the node's setting]
     #[arg(long, value_parser = ["sync", "buffered"])]
     pub(super) durability: Option<String>,
     #[command(flatten)]
@@ -226,19 +191,19 @@ impl WriteArgs {
 /// How to write in a fleet.
 #[derive(Args)]
 pub(super) struct FleetWriteArgs {
-    /// In a fleet: once K holders have it on disk, else exit code 4 [default: as many as the database has]
+    /// In a fleet: wait until K holders have the write on disk; exit code 4 on timeout [default: the database's durability]
     #[arg(long, value_name = "K", conflicts_with_all = ["prefer", "local", "durability"], value_parser = clap::value_parser!(u8).range(1..))]
     pub(super) require: Option<u8>,
-    /// In a fleet: once K holders have it on disk, or at the deadline
+    /// In a fleet: wait for K holders, but succeed with fewer at the deadline
     #[arg(long, value_name = "K", conflicts_with_all = ["local", "durability"], value_parser = clap::value_parser!(u8).range(1..))]
     pub(super) prefer: Option<u8>,
-    /// In a fleet: once one holder has it on disk
+    /// In a fleet: wait only until one holder has the write on disk
     #[arg(long, conflicts_with = "durability")]
     pub(super) local: bool,
     /// In a fleet: write even if too few holders are ready to confirm it
     #[arg(long)]
     pub(super) attempt: bool,
-    /// In a fleet: how long to wait for the holders, at most 1m [default: as the node is configured]
+    /// In a fleet: timeout for confirmation, at most 1m [default: the node's setting]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(super) deadline: Option<Duration>,
 }
@@ -246,13 +211,13 @@ pub(super) struct FleetWriteArgs {
 /// What must hold for a write, and what it replaces.
 #[derive(Args)]
 pub(super) struct TermsArgs {
-    /// Only if nothing is at the key
+    /// Write only if the key is absent
     #[arg(long, conflicts_with = "if_match")]
     pub(super) if_absent: bool,
-    /// Only if this is the dot of what is at the key
+    /// Write only if the current value has this dot
     #[arg(long, value_name = "DOT")]
     pub(super) if_match: Option<Dot>,
-    /// Replace only these of the values at the key; what else is there stays as a sibling
+    /// Replace only the values with these dots; others remain as siblings
     #[arg(long, value_name = "DOT,...", value_delimiter = ',')]
     pub(super) seen: Vec<Dot>,
     #[command(flatten)]
@@ -270,7 +235,7 @@ impl TermsArgs {
 /// Which write this is.
 #[derive(Args)]
 pub(super) struct RequestArgs {
-    /// The id of this write, 32 hex digits: a retry with the same id returns the first outcome
+    /// Request id, 32 hex digits; a retry with the same id returns the original result
     #[arg(long, value_name = "ID", value_parser = request_id)]
     pub(super) request: Option<String>,
 }
@@ -285,7 +250,7 @@ impl RequestArgs {
 
 fn request_id(text: &str) -> Result<String, String> {
     let is_id = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_id.then(|| text.to_ascii_lowercase()).ok_or_else(|| "32 hex digits are needed".to_owned())
+    is_id.then(|| text.to_ascii_lowercase()).ok_or_else(|| "expected 32 hex digits".to_owned())
 }
 
 /// A whole number with a unit.
@@ -298,24 +263,25 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
         "m" => 60_000,
         "h" => 3_600_000,
         "d" => 86_400_000,
-        _ => return Err("a whole number with a unit is needed: ms, s, m, h or d".to_owned()),
+        _ => return Err("expected a whole number with a unit: ms, s, m, h or d".to_owned()),
     };
-    let number: u64 = number.parse().map_err(|_| "a whole number is needed before the unit".to_owned())?;
-    number.checked_mul(unit).map(Duration::from_millis).ok_or_else(|| "it is too long".to_owned())
+    let number: u64 = number.parse().map_err(|_| "expected a whole number before the unit".to_owned())?;
+    number.checked_mul(unit).map(Duration::from_millis).ok_or_else(|| "the duration is too long".to_owned())
 }
 
 #[derive(Args)]
 pub(super) struct PutArgs {
+    /// The key, a path such as /rack/7
     pub(super) key: String,
-    /// The value; `-` is standard input, as is no value at all
+    /// The value; read from standard input if omitted or `-`
     pub(super) value: Option<OsString>,
-    /// A file with the value; `-` is standard input
+    /// Read the value from this file; `-` is standard input
     #[arg(long, conflicts_with = "value")]
     pub(super) file: Option<PathBuf>,
-    /// How long the value is to live, as 90s, 15m, 12h, 7d or 250ms
+    /// Time to live, such as 250ms, 90s, 15m, 12h or 7d
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(super) ttl: Option<Duration>,
-    /// The node's answer as JSON, with the dot
+    /// Print the response as JSON, including the dot
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
@@ -328,8 +294,9 @@ pub(super) struct PutArgs {
 
 #[derive(Args)]
 pub(super) struct GetArgs {
+    /// The key, a path such as /rack/7
     pub(super) key: String,
-    /// A JSON record with key, dot, stamp, encoding and value, instead of the bytes
+    /// Print a JSON record with key, dot, stamp, encoding and value
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
@@ -349,7 +316,7 @@ pub(super) struct ReadArgs {
     /// In a fleet: read the nearest copy without a quorum check; it may lack confirmed writes
     #[arg(long)]
     stale: bool,
-    /// In a fleet: how long a holder may take to be reached and to answer, at most 1m [default: as the node is configured]
+    /// In a fleet: timeout for a holder's response, at most 1m [default: the node's setting]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     deadline: Option<Duration>,
 }
@@ -363,10 +330,10 @@ impl ReadArgs {
 /// Which writes a read must see.
 #[derive(Args)]
 pub(super) struct AtArgs {
-    /// Only once the node has the write of this dot, wherever it was made
+    /// Wait until the node has the write with this dot
     #[arg(long, value_name = "DOT")]
     pub(super) at: Option<Dot>,
-    /// How long to wait for it [default: 5s]
+    /// Timeout for --at [default: 5s]
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "at")]
     pub(super) wait: Option<Duration>,
 }
@@ -379,8 +346,9 @@ impl AtArgs {
 
 #[derive(Args)]
 pub(super) struct SiblingsArgs {
+    /// The key, a path such as /rack/7
     pub(super) key: String,
-    /// A JSON document with values, instead of one line for each
+    /// Print a JSON document that includes the values
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
@@ -396,13 +364,13 @@ pub(super) struct ConflictsArgs {
     /// Only keys below this prefix
     #[arg(default_value = "/")]
     pub(super) prefix: String,
-    /// At most this many lines
+    /// Print at most this many lines
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) limit: Option<u32>,
-    /// Only what comes after this line of an earlier listing
+    /// Resume after this line of an earlier listing
     #[arg(long, value_name = "LINE")]
     pub(super) after: Option<String>,
-    /// JSON records with dots and the winners' values, one a line, instead of keys
+    /// Print NDJSON records with dots and winning values
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
@@ -426,8 +394,9 @@ pub(super) struct BatchArgs {
 
 #[derive(Args)]
 pub(super) struct RmArgs {
+    /// The key, a path such as /rack/7
     pub(super) key: String,
-    /// The node's answer as JSON, with the dot
+    /// Print the response as JSON, including the dot
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
@@ -444,25 +413,25 @@ pub(super) struct LsArgs {
     /// Only keys below this prefix
     #[arg(default_value = "/")]
     pub(super) prefix: String,
-    /// Only keys that this regular expression matches anywhere; may be repeated, any match counts
+    /// Only keys matching this unanchored regular expression; repeat to match any of several
     #[arg(long, value_name = "PATTERN")]
     pub(super) regex: Vec<String>,
-    /// Fold everything below the next segment into one line that ends with a slash
+    /// Collapse nested keys into one line per segment, ending in a slash
     #[arg(long)]
     pub(super) delimiter: bool,
-    /// At most this many lines
+    /// Print at most this many lines
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) limit: Option<u32>,
-    /// Only what comes after this line of an earlier listing
+    /// Resume after this line of an earlier listing
     #[arg(long, value_name = "LINE")]
     pub(super) after: Option<String>,
     /// In descending order
     #[arg(long)]
     pub(super) reverse: bool,
-    /// JSON records with dots and values, one a line, instead of keys
+    /// Print NDJSON records with dots and values
     #[arg(long)]
     pub(super) json: bool,
-    /// With --json: without values
+    /// Omit values from --json output
     #[arg(long)]
     pub(super) keys_only: bool,
     /// End each key with a NUL byte instead of a new line
@@ -479,16 +448,16 @@ pub(super) struct WatchArgs {
     /// Only keys below this prefix
     #[arg(default_value = "/")]
     pub(super) prefix: String,
-    /// Begin behind this token of an earlier watch of the same node or fleet, instead of now
+    /// Resume after this token from an earlier watch of the same node or fleet [default: now]
     #[arg(long, value_name = "TOKEN", conflicts_with = "list")]
     pub(super) from: Option<String>,
-    /// Begin with everything that is there
+    /// List the current keys first
     #[arg(long)]
     pub(super) list: bool,
-    /// End after this many lines
+    /// Exit after this many lines
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) limit: Option<u64>,
-    /// JSON records with tokens, dots and values up to 64 KiB
+    /// Print NDJSON records with tokens, dots and values up to 64 KiB
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
@@ -499,7 +468,7 @@ pub(super) struct WatchArgs {
 
 #[derive(Args)]
 pub(super) struct ShowArgs {
-    /// The answer as JSON
+    /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
@@ -508,13 +477,13 @@ pub(super) struct ShowArgs {
 
 #[derive(Args)]
 pub(super) struct WaitArgs {
-    /// The write, as put with --json or get with --json names it
+    /// The dot to wait for, as printed by `put --json` or `get --json`
     #[arg(required_unless_present = "peer")]
     pub(super) dot: Option<Dot>,
-    /// Instead of a write: until this peer has on disk all that the node has now
+    /// Instead of a dot, wait until this peer has all of the node's current writes on disk
     #[arg(long, value_name = "PEER", conflicts_with_all = ["dot", "holders"])]
     pub(super) peer: Option<String>,
-    /// How many nodes must have it on disk
+    /// Number of nodes that must have the write on disk
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) holders: Option<u32>,
     /// How long to wait, at most 1m
@@ -535,18 +504,18 @@ pub(super) struct MembersArgs {
 
 #[derive(Subcommand)]
 pub(super) enum MembersCommand {
-    /// Add a member to the fleet, which may start then; several may be added at once
+    /// Add a member before starting it; several additions can be pending at once
     Add {
-        /// Its peer id
+        /// The member's peer id
         peer: String,
         #[command(flatten)]
         server: ServerArgs,
     },
-    /// Declare a member gone for good: it counts no more, and its claims are removed
+    /// Remove a member and its claims permanently
     Forget {
-        /// Its peer id
+        /// The member's peer id
         peer: String,
-        /// Yes, it never comes back
+        /// Confirm that the member will never return
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
@@ -570,13 +539,13 @@ pub(super) struct ClaimsArgs {
 
 #[derive(Args)]
 pub(super) struct DrainArgs {
-    /// The member's peer id [default: the node that is asked]
+    /// The member's peer id [default: the node at --server]
     #[arg(value_name = "PEER_ID")]
     pub(super) node: Option<String>,
-    /// It may hold databases again
+    /// Allow the member to hold databases again
     #[arg(long, conflicts_with = "wait")]
     pub(super) undo: bool,
-    /// Return once others have all that it held, so that it can be taken away; exit code 3 if that takes longer
+    /// Wait up to this long until the member is safe to remove; exit code 3 on timeout
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(super) wait: Option<Duration>,
     #[command(flatten)]
@@ -585,7 +554,7 @@ pub(super) struct DrainArgs {
 
 #[derive(Args)]
 pub(super) struct PeersArgs {
-    /// Connect to this peer first; data come after that, see `kvdb wait --help`
+    /// Connect to this peer first; data syncs in the background, see `kvdb wait --help`
     #[arg(long, value_name = "MULTIADDR")]
     pub(super) dial: Option<String>,
     #[command(flatten)]
@@ -594,19 +563,19 @@ pub(super) struct PeersArgs {
 
 #[derive(Args)]
 pub(super) struct VerifyArgs {
-    /// A data directory that no node has open, instead of a running node
+    /// Verify the data directory of a stopped node
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
     /// Only this database [default: all]
     #[arg(long, value_name = "NAME")]
     pub(super) db: Option<DatabaseName>,
-    /// Compare with this connected peer, and tell the keys at which both differ
+    /// Compare with this connected peer and list the keys that differ
     #[arg(long, value_name = "PEER", conflicts_with = "data_dir")]
     pub(super) from: Option<String>,
-    /// Replace this node's copy by that peer's; values that go are saved to a file first
+    /// Replace this node's replica with the peer's; discarded values are saved to a file first
     #[arg(long, requires = "from", requires = "db")]
     pub(super) repair: bool,
-    /// Even if this loses what the peer does not have
+    /// Repair even if writes that the peer lacks are lost
     #[arg(long, requires = "repair")]
     pub(super) lose: bool,
     #[command(flatten)]
@@ -615,13 +584,13 @@ pub(super) struct VerifyArgs {
 
 #[derive(Args)]
 pub(super) struct CompactArgs {
-    /// Keep history of at least this age [default: as the node is configured]
+    /// Keep history younger than this [default: the node's setting]
     #[arg(long, value_name = "SECONDS")]
     pub(super) min_age_seconds: Option<u32>,
-    /// Keep at most so much history [default: as the node is configured]
+    /// Keep at most this many bytes of history [default: the node's setting]
     #[arg(long, value_name = "BYTES")]
     pub(super) max_bytes: Option<u64>,
-    /// Drop also what no other node has: whoever joins later needs a snapshot
+    /// Also discard history that no other node has; nodes that join later need a snapshot
     #[arg(long)]
     pub(super) alone: bool,
     #[command(flatten)]
@@ -632,13 +601,13 @@ pub(super) struct CompactArgs {
 pub(super) struct QuarantineArgs {
     /// The database
     pub(super) name: DatabaseName,
-    /// Forget this block
+    /// Discard this block
     #[arg(long, value_name = "CID", conflicts_with = "all")]
     pub(super) forget: Option<String>,
-    /// Forget all of them
+    /// Discard all quarantined blocks
     #[arg(long)]
     pub(super) all: bool,
-    /// As JSON
+    /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
@@ -649,10 +618,10 @@ pub(super) struct QuarantineArgs {
 pub(super) struct KnownPeersArgs {
     /// The database
     pub(super) name: DatabaseName,
-    /// No longer keep history for this node
+    /// Stop keeping history for a peer that will not return
     #[arg(long, value_name = "PEER")]
     pub(super) forget: Option<String>,
-    /// As JSON
+    /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
@@ -663,7 +632,7 @@ pub(super) struct KnownPeersArgs {
 pub(super) struct DropArgs {
     /// The database
     pub(super) name: DatabaseName,
-    /// Yes, drop it: there is no way back
+    /// Confirm the deletion, which cannot be undone
     #[arg(long)]
     pub(super) yes: bool,
     #[command(flatten)]
@@ -678,21 +647,25 @@ pub(super) struct DbArgs {
 
 #[derive(Subcommand)]
 pub(super) enum DbCommand {
-    /// Make a database, unless it is there
+    /// Create a database if it does not exist
     Create {
+        /// The database
         name: DatabaseName,
-        /// In a fleet: how many members hold it, 1 to 5 [default: fleet.holders; with no settings at all, 3 with require(2)]
+        /// In a fleet: number of holders, 1 to 5 [default: fleet.holders; with no settings and three or more members, 3 with
+        /// require(2)]
         #[arg(long, value_name = "K", value_parser = clap::value_parser!(u8).range(1..))]
         holders: Option<u8>,
-        /// In a fleet: when writes that do not say it are answered: require(k), prefer(k) or local [default: require of all holders]
+        /// In a fleet: default write durability: require(k), prefer(k) or local [default: require all holders, but see --holders]
         #[arg(long)]
         durability: Option<String>,
         #[command(flatten)]
         server: ServerArgs,
     },
-    /// Give a database of a fleet another number of holders, while it is in use
+    /// Change a fleet database's number of holders online
     Holders {
+        /// The database
         name: DatabaseName,
+        /// The new number of holders
         #[arg(value_name = "K", value_parser = clap::value_parser!(u8).range(1..))]
         holders: u8,
         /// Change the default durability in the same step, e.g. require(2)
@@ -701,19 +674,20 @@ pub(super) enum DbCommand {
         #[command(flatten)]
         server: ServerArgs,
     },
-    /// Say when writes to a database of a fleet are answered that do not say it themselves
+    /// Change a fleet database's default write durability
     Durability {
+        /// The database
         name: DatabaseName,
         /// require(K), prefer(K) or local
         durability: String,
         #[command(flatten)]
         server: ServerArgs,
     },
-    /// Drop a database with all its data
+    /// Delete a database from the node, or from its whole fleet
     Drop(DropArgs),
     /// List the databases
     List(ShowArgs),
-    /// Move a database to another data directory of a node that does not run
+    /// Move a database between the data directories of a stopped node
     Move(Box<MoveArgs>),
 }
 
@@ -722,10 +696,10 @@ pub(super) enum DbCommand {
 pub(super) struct BackupArgs {
     #[command(subcommand)]
     pub(super) command: Option<BackupCommand>,
-    /// The directory of backups, on the machine of the node; made if it is empty or not there
+    /// Backup directory on the node's machine; initialized if empty or missing
     #[arg(required = true)]
     pub(super) dir: Option<PathBuf>,
-    /// Backups that are kept in it, this one included [default: 7]
+    /// Number of backups to keep, including this one [default: 7]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) keep: Option<u32>,
     #[command(flatten)]
@@ -734,24 +708,24 @@ pub(super) struct BackupArgs {
 
 #[derive(Subcommand)]
 pub(super) enum BackupCommand {
-    /// Check every file of every backup by its hash; exit code 1 if any is damaged
+    /// Check the hash of every file in every backup; exit code 1 if any is corrupt
     Verify {
-        /// The directory of backups
+        /// The backup directory
         dir: PathBuf,
     },
 }
 
 #[derive(Args)]
 pub(super) struct RestoreArgs {
-    /// The directory of backups
+    /// The backup directory
     pub(super) backup: PathBuf,
-    /// Empty directories, one for each data directory of the node that was backed up, its first one first
+    /// One empty directory for each data directory in the backup, the primary one first
     #[arg(required = true, value_name = "DIR")]
     pub(super) directories: Vec<PathBuf>,
-    /// Which backup [default: the last one]
+    /// Number of the backup to restore [default: the latest]
     #[arg(long, value_name = "N")]
     pub(super) number: Option<u64>,
-    /// Restore the node's identity as well: only if that node is gone for good
+    /// Also restore the node's identity; use only if the original node will never run again
     #[arg(long)]
     pub(super) keep_identity: bool,
 }
@@ -772,7 +746,7 @@ pub(super) struct ImportArgs {
     /// The file; `-` is standard input
     #[arg(default_value = "-")]
     pub(super) file: PathBuf,
-    /// Show progress even when standard error is no terminal
+    /// Show progress even if standard error is not a terminal
     #[arg(long)]
     pub(super) progress: bool,
     #[command(flatten)]
@@ -786,7 +760,7 @@ pub(super) struct ExportArgs {
     /// Only keys below this prefix
     #[arg(default_value = "/")]
     pub(super) prefix: String,
-    /// All values alive at each key with their dots, stamps and expiry, not the winner only; an import makes siblings of them again
+    /// Export all siblings with their dots, stamps and expiry; importing recreates them as siblings
     #[arg(long)]
     pub(super) siblings: bool,
     #[command(flatten)]

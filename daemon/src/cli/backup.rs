@@ -1,4 +1,4 @@
-//! `backup`, `restore`.
+//! The `backup` and `restore` commands.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
@@ -17,7 +17,7 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
     if let Some(BackupCommand::Verify { dir }) = &args.command {
         return verify(dir);
     }
-    let dir = args.dir.as_deref().ok_or_else(|| Failure::bad_input("a directory is needed"))?;
+    let dir = args.dir.as_deref().ok_or_else(|| Failure::bad_input("missing backup directory; run `kvdb backup DIR`"))?;
     let dir = std::path::absolute(dir).map_err(Failure::bad_input)?;
     let to = dir.to_str().ok_or_else(|| Failure::bad_input("the directory's name is not UTF-8"))?;
     let keep = args.keep.map(|keep| format!("&keep={keep}")).unwrap_or_default();
@@ -38,7 +38,7 @@ fn verify(dir: &Path) -> Result<(), Failure> {
     verified.damages.iter().try_for_each(|damage| print(&format!("  {damage}")))?;
     match verified.damages.len() {
         0 => print(&format!("sound: files={} bytes={}", verified.files, verified.bytes)),
-        some => Err(Failure::new(Exit::Absent, format!("{some} of {} files are damaged", verified.files))),
+        some => Err(Failure::new(Exit::Absent, format!("{some} of {} files are corrupt", verified.files))),
     }
 }
 

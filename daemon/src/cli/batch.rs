@@ -1,4 +1,4 @@
-//! `batch`
+//! The `batch` command.
 
 use std::fs::File;
 use std::io::{Read, Write as _};
@@ -21,7 +21,7 @@ pub(super) fn batch(args: &BatchArgs) -> Result<(), Failure> {
     let read = input.take(MAX_BATCH_BODY_BYTES as u64 + 1).read_to_end(&mut ops);
     read.map_err(|error| Failure::bad_input(format!("cannot read the ops: {error}")))?;
     if ops.len() > MAX_BATCH_BODY_BYTES {
-        return Err(Failure::bad_input(format!("the ops have more than {MAX_BATCH_BODY_BYTES} bytes, which is the limit")));
+        return Err(Failure::bad_input(format!("the ops exceed the limit of {MAX_BATCH_BODY_BYTES} bytes; split the batch")));
     }
     let id = args.request.id();
     let query = args.write.options(Some(id.clone())).query();

@@ -1,4 +1,4 @@
-//! `compact`
+//! The `compact` command.
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -26,10 +26,11 @@ pub(super) fn compact(args: &CompactArgs) -> Result<(), Failure> {
 /// Reads records to their end, which is returned; shows those before it.
 pub(super) fn follow(response: Response<Body>) -> Result<Value, Failure> {
     let mut lines = Lines::new(response.into_body().into_reader());
-    let broken = |why: &dyn std::fmt::Display| Failure::retry(format!("the answer broke off, repeat the command: {why}"));
+    let broken =
+        |why: &dyn std::fmt::Display| Failure::retry(format!("the response was interrupted ({why}); run the command again"));
     let show = std::io::stderr().is_terminal();
     loop {
-        let line = lines.next().map_err(|error| broken(&error))?.ok_or_else(|| broken(&"no end"))?;
+        let line = lines.next().map_err(|error| broken(&error))?.ok_or_else(|| broken(&"no end record"))?;
         let record: Value = serde_json::from_slice(line).map_err(|error| broken(&error))?;
         if let Some(problem) = record.get("error") {
             let problem: Problem = serde_json::from_value(problem.clone()).map_err(|error| broken(&error))?;

@@ -1,4 +1,4 @@
-//! Why a command ends without what was asked, as exit code and one line.
+//! Command failures: an exit code and a one-line message.
 
 use std::fmt::Display;
 use std::io;
@@ -61,7 +61,7 @@ impl Failure {
     /// The same failure of a write that has a name; says by which one it is known again.
     pub(super) fn of_request(self, id: &str) -> Self {
         match self.exit {
-            Exit::Unknown => self.and(&format!("; the same again with --request {id} writes once")),
+            Exit::Unknown => self.and(&format!("; retry with --request {id} to avoid a duplicate write")),
             _ => self,
         }
     }

@@ -23,7 +23,7 @@ pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {
     if let Some(MembersCommand::Forget { peer, yes, server }) = &args.command {
         let client = server.client()?;
         if !yes {
-            let detail = format!("this declares {peer} gone for good, with all that only it has; say --yes");
+            let detail = format!("this permanently removes {peer} and any writes that only it has; confirm with --yes");
             return Err(Failure::bad_input(detail));
         }
         let _: Value = client.post_json(&format!("/v1/fleet/members/{}/forget", encode(peer)), &json!({}))?;
@@ -108,7 +108,7 @@ fn wait_until_empty(client: &Client, peer: &str, patience: Duration) -> Result<(
             return print(&format!("member {peer} holds nothing any more"));
         }
         if Instant::now() >= end {
-            let detail = "they go once enough other members have all of them: see kvdb claims";
+            let detail = "each is released once enough other members have a full copy; see `kvdb claims`";
             return Err(Failure::retry(format!("member {peer} still holds {left} databases after {patience:?}; {detail}")));
         }
         std::thread::sleep(LOOK_AGAIN);

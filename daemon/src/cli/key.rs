@@ -17,7 +17,7 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
     let value = value(args)?;
     if value.len() > MAX_VALUE_BYTES {
-        return Err(Failure::bad_input(format!("the value has more than {MAX_VALUE_BYTES} bytes, which is the limit")));
+        return Err(Failure::bad_input(format!("the value exceeds the limit of {MAX_VALUE_BYTES} bytes")));
     }
     let id = args.terms.request.id();
     let options = args.terms.apply(args.write.options(Some(id.clone())));
@@ -44,7 +44,7 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
     let options = args.at.apply(&args.read);
     let found = args.client.database()?.get(&key, &options)?;
-    let absent = || Failure::new(Exit::Absent, format!("there is nothing at {key}"));
+    let absent = || Failure::new(Exit::Absent, format!("key {key} not found"));
     let kvdb_client::Value { bytes: value, dot, stamp, served_by } = found.ok_or_else(absent)?;
     let output = if args.json {
         let (encoding, value) = Encoding::encode(&value);
@@ -68,7 +68,7 @@ pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
     let written = args.client.database()?.delete(&key, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     if written.dot.is_none() {
-        return Err(Failure::new(Exit::Absent, format!("there is nothing at {key}")));
+        return Err(Failure::new(Exit::Absent, format!("key {key} not found")));
     }
     show(&written, args.json)
 }
@@ -80,7 +80,7 @@ pub(super) fn siblings(args: &SiblingsArgs) -> Result<(), Failure> {
     let answer: Value = read_json(args.client.database()?.send(Method::GET, &below, "", &[])?, true)?;
     let siblings = answer.get("siblings").and_then(Value::as_array).cloned().unwrap_or_default();
     if siblings.is_empty() {
-        return Err(Failure::new(Exit::Absent, format!("there is nothing at {key}")));
+        return Err(Failure::new(Exit::Absent, format!("key {key} not found")));
     }
     let text = if args.json { format!("{answer}\n") } else { siblings.iter().map(line).collect() };
     let mut stdout = std::io::stdout().lock();
@@ -102,7 +102,7 @@ fn parse(text: &str) -> Result<Key, Failure> {
 fn value(args: &PutArgs) -> Result<Vec<u8>, Failure> {
     let stdin = || {
         if std::io::stdin().is_terminal() {
-            return Err(Failure::bad_input("no value: give one, or --file, or pipe it in"));
+            return Err(Failure::bad_input("no value given; pass it as an argument, with --file, or on standard input"));
         }
         bounded(std::io::stdin().lock(), &"standard input")
     };

@@ -1,4 +1,4 @@
-//! `ls`, `conflicts`
+//! The `ls` and `conflicts` commands.
 
 use std::io::{BufWriter, IsTerminal as _, Write as _};
 
@@ -50,7 +50,7 @@ fn show(client: &Database, below: &str, json: bool, null: bool) -> Result<(), Fa
     };
     output.flush().map_err(|error| Failure::output(&error))?;
     if let Some(next) = end.next {
-        drop(writeln!(std::io::stderr(), "kvdb: there is more: --after {next:?}"));
+        drop(writeln!(std::io::stderr(), "kvdb: more results; continue with --after {next:?}"));
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The command line.
 //!
-//! Exit codes: 0 done; 1 absent, or a condition does not hold; 2 bad input; 3 not reached or refused for now, retry; 4 the outcome of a write is not
-//! known. An error is one line on standard error.
+//! Exit codes: 0 success; 1 not found or condition failed; 2 invalid input; 3 unavailable, retry; 4 the write may exist. Errors
+//! are printed as one line on standard error.
 
 mod args;
 mod backup;
@@ -9,6 +9,7 @@ mod batch;
 mod compact;
 mod failure;
 mod fleet;
+mod help;
 mod key;
 mod list;
 mod node;
@@ -23,14 +24,15 @@ mod watch;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, FromArgMatches as _};
 
 use args::{Cli, Command};
 use failure::{Exit, Failure};
 
 /// Runs a command line.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli = match Cli::try_parse_from(args) {
+    let matches = help::grouped(Cli::command()).try_get_matches_from(args);
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) if !error.use_stderr() => {
             drop(error.print());
@@ -96,8 +98,6 @@ fn first_paragraph(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-
-    use clap::CommandFactory as _;
 
     use super::*;
 

@@ -101,7 +101,7 @@ pub(super) fn drop_database(args: &DropArgs) -> Result<(), Failure> {
     let name = &args.name;
     if !args.yes {
         return Err(Failure::bad_input(format!(
-            "this drops database {name} with all its data, on that node or in its whole fleet; say --yes"
+            "this deletes database {name} and its data from the node, or from its whole fleet; confirm with --yes"
         )));
     }
     let client = args.server.client()?;

@@ -1,4 +1,4 @@
-//! What is done to the directories of a node that does not run: `db move`.
+//! The `db move` command, which works on the directories of a stopped node.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::ops::ControlFlow;

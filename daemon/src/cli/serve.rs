@@ -36,7 +36,7 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
     let mut config = resolve(raw)?;
     start_log(&config.log);
     for name in unknown_variables() {
-        tracing::warn!(name, "kvdb knows no such environment variable");
+        tracing::warn!(name, "ignoring unknown environment variable");
     }
     let (runtime, for_peers) = (runtime()?, runtime_for_peers()?);
     if let Some(network) = &mut config.node.network {
@@ -144,7 +144,7 @@ async fn serve(config: Config, defaults: DatabaseDefaults) -> Result<(), Failure
 }
 
 fn stopped_at_once() -> Failure {
-    Failure::new(Exit::Unknown, "a second signal: stopped at once, requests under way were cut off")
+    Failure::new(Exit::Unknown, "stopped immediately on a second signal; requests in progress were aborted")
 }
 
 fn not_started(error: &StartError) -> Failure {

@@ -1,4 +1,4 @@
-//! `import` and `export`: one JSON record a line, byte-exact both ways.
+//! The `import` and `export` commands: lossless NDJSON transfer.
 
 use std::fs::File;
 use std::io::{BufWriter, IsTerminal as _, Read, Write as _};
@@ -90,7 +90,7 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
                 (Some(key), Some(encoding), Some(value)) => {
                     json!(ValueLine { key, encoding, value, expires_ms: record.expires_ms })
                 }
-                _ => return Err(Failure::retry("the listing holds a record without key or value")),
+                _ => return Err(Failure::retry("the listing contains a record without a key or value")),
             },
             Ok(Next::End(_)) => break,
             Err(error) => {
@@ -113,7 +113,7 @@ fn siblings(
     count: Option<usize>,
     line: &[u8],
 ) -> Result<serde_json::Value, Failure> {
-    let malformed = |error| Failure::retry(format!("the listing holds a record that is none: {error}"));
+    let malformed = |error| Failure::retry(format!("the listing contains an invalid record: {error}"));
     let mut winner: serde_json::Value = serde_json::from_slice(line).map_err(malformed)?;
     if let Some(fields) = winner.as_object_mut() {
         fields.retain(|field, _| ["dot", "stamp", "expires_ms", "encoding", "value"].contains(&field.as_str()));
@@ -149,9 +149,9 @@ pub(super) fn import(args: &ImportArgs) -> Result<(), Failure> {
     };
     let ended = import.read(input);
     import.progress.finish();
-    let ended = ended.map_err(|failure| failure.and(&format!("; {} keys were imported before", import.imported)))?;
+    let ended = ended.map_err(|failure| failure.and(&format!("; {} keys were imported before the error", import.imported)))?;
     if !ended {
-        drop(writeln!(std::io::stderr(), "kvdb: the input has no end record, so it cannot be told whether it is whole"));
+        drop(writeln!(std::io::stderr(), "kvdb: the input has no end record and may be incomplete"));
     }
     drop(writeln!(std::io::stderr(), "kvdb: imported {} keys", import.imported));
     Ok(())
@@ -183,7 +183,7 @@ impl Import {
                 continue;
             }
             if ended {
-                return Err(at_line(&"there is more after the end record"));
+                return Err(at_line(&"unexpected data after the end record"));
             }
             let line = serde_json::from_slice(line).map_err(|_| at_line(&NO_RECORD))?;
             match line {
@@ -196,7 +196,7 @@ impl Import {
                     if line.siblings.len() > MAX_WRITER_SIBLINGS {
                         let (key, count) = (&line.key, line.siblings.len());
                         return Err(at_line(&format!(
-                            "{key} has {count} values, and at most {MAX_WRITER_SIBLINGS} written by one node can stand beside each other"
+                            "{key} has {count} values; the limit is {MAX_WRITER_SIBLINGS} siblings per writer"
                         )));
                     }
                     let ops = line.values().filter_map(|value| check(value).transpose()).collect::<Result<_, _>>();
@@ -266,7 +266,7 @@ impl Import {
 }
 
 /// What a line must be.
-const NO_RECORD: &str = "not a record: {\"key\": text, \"encoding\": \"utf8\" or \"base64\", \"value\": text} is needed";
+const NO_RECORD: &str = "invalid record; expected {\"key\": text, \"encoding\": \"utf8\" or \"base64\", \"value\": text}";
 
 /// Checks a record here, so that a fault is named by its line. `None` when it has expired.
 fn check(line: ValueLine) -> Result<Option<(serde_json::Value, usize)>, String> {

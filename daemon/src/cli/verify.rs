@@ -46,11 +46,11 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         }
     }
     if let Some((name, _)) = reports.iter().find(|(_, report)| report.compared.as_ref().is_some_and(|found| !is_equal(found))) {
-        return Err(Failure::new(Exit::Absent, format!("{name} is not equal to the peer's")));
+        return Err(Failure::new(Exit::Absent, format!("database {name} does not match the peer's replica")));
     }
     match reports.iter().filter(|(_, report)| !report.damages.is_empty()).count() {
         0 => failed.map_or(Ok(()), Err),
-        damaged => Err(Failure::new(Exit::Absent, format!("{damaged} of {} databases are damaged", reports.len()))),
+        damaged => Err(Failure::new(Exit::Absent, format!("{damaged} of {} databases are corrupt", reports.len()))),
     }
 }
 
@@ -90,7 +90,9 @@ fn differences(compared: &Value) -> Vec<String> {
 /// `kvdb verify --repair`
 fn repair(args: &VerifyArgs) -> Result<(), Failure> {
     // Both are required by the arguments.
-    let (Some(name), Some(from)) = (&args.db, &args.from) else { return Err(Failure::bad_input("--db and --from are needed")) };
+    let (Some(name), Some(from)) = (&args.db, &args.from) else {
+        return Err(Failure::bad_input("--repair requires --db and --from"));
+    };
     let path = format!("/v1/databases/{name}/repair?from={}&lose={}", encode(from), args.lose);
     let done: Value = args.server.work_client()?.post_json(&path, &Value::Null)?;
     let word = |field: &str| done.get(field).map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
@@ -112,7 +114,7 @@ fn offline(dir: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
     let path = dir.join("store");
     // Opening would make one.
     if !path.join("kvdb.format").exists() {
-        return Err(Failure::bad_input(format!("there is no store at {}", path.display())));
+        return Err(Failure::bad_input(format!("no store at {}; check --data-dir", path.display())));
     }
     let store = RocksStore::open(&path, &StoreOptions::default()).map_err(Failure::bad_input)?;
     let wanted = |record: &DatabaseRecord| args.db.as_ref().is_none_or(|name| *name == record.name);

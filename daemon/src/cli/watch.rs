@@ -1,4 +1,4 @@
-//! `watch`: server-sent events as lines, over broken connections.
+//! The `watch` command: prints one line per event and reconnects as needed.
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -18,7 +18,7 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
     while output.left > 0 {
         match watch.next()? {
             Told::Event { kind, token, data } => output.line(&kind, &token, &data)?,
-            Told::BrokeOff { cause, from } => drop(writeln!(std::io::stderr(), "kvdb: {cause}; going on from {from}")),
+            Told::BrokeOff { cause, from } => drop(writeln!(std::io::stderr(), "kvdb: {cause}; resuming from {from}")),
             Told::Reset { cause } => {
                 drop(writeln!(std::io::stderr(), "kvdb: {cause}; listing again"));
                 output.line("reset", "", &Value::Null)?;

@@ -1,4 +1,4 @@
-//! The part of the configuration about the fleet.
+//! Validation of the `[fleet]` section.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::limits::{
     MIN_LEAVE_ATTEMPT_MS,
 };
 
-/// How this node takes part in a fleet.
+/// Validated fleet settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FleetConfig {
-    /// What the fleet's library takes. Without members this node is a fleet of its own.
+    /// Options for the fleet library. An empty member list means a single-node fleet.
     pub options: Options,
-    /// Holders of a database that names no number.
+    /// Default number of holders for a new database.
     pub holders: u8,
-    /// How long a call waits that names no time.
+    /// Default request deadline.
     pub deadline: Duration,
 }
 
@@ -42,12 +42,16 @@ impl FleetConfig {
         let single = raw.single == Some(true);
         if texts.is_empty() && !single {
             if *raw != (RawFleet { members: raw.members.clone(), single: raw.single, ..RawFleet::default() }) {
-                faults.add("fleet.members", "[]", "other keys of [fleet] are set: give the members' peer ids, or single = true");
+                faults.add(
+                    "fleet.members",
+                    "[]",
+                    "required by the other [fleet] keys; list the members' peer ids, or set single = true",
+                );
             }
             return None;
         }
         if single && !texts.is_empty() {
-            faults.add("fleet.single", true, "fleet.members is set too; one of them is enough");
+            faults.add("fleet.single", true, "conflicts with fleet.members; set only one");
         }
         let members: BTreeSet<PeerId> = faults.parse_all("fleet.members", &texts, "must be a peer id").into_iter().collect();
         if members.len() > limits::MAX_MEMBERS {

@@ -1,4 +1,4 @@
-//! Configuration: what was written down ([`Raw`]) becomes what is run ([`Config`]).
+//! Configuration: [`Raw`] layers from the file, environment and flags resolve to a validated [`Config`].
 
 mod fleet;
 mod raw;
@@ -10,7 +10,7 @@ pub use raw::{Raw, RawFleet, RawHistory, RawHttp, RawP2p, RawStore, RawToken, Ru
 pub(crate) use resolve::default_file;
 pub use resolve::{Config, ConfigError, Fault, HttpConfig, Scope, Token};
 
-/// What `kvdb init` writes: every key with its meaning, bounds and default.
+/// The configuration file that `kvdb init` writes, with each key's meaning, range and default.
 pub fn template(data_dir: &std::path::Path) -> String {
     let data_dir = toml::Value::String(data_dir.to_string_lossy().into_owned());
     include_str!("template.toml").replace("{data_dir}", &data_dir.to_string())

@@ -1,4 +1,4 @@
-//! Configuration as written: every key optional, nothing checked but its type.
+//! Unvalidated configuration: every key is optional and only types are checked.
 
 use std::path::{Path, PathBuf};
 
@@ -10,13 +10,13 @@ use serde::{Deserialize, Deserializer};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Raw {
-    /// Where the data are.
+    /// Directory for the node's data and identity.
     pub data_dir: Option<PathBuf>,
     /// Databases to open at the start.
     pub databases: Option<Vec<String>>,
     /// Default durability.
     pub durability: Option<String>,
-    /// How long after its time an expired value is deleted.
+    /// Delay between hiding and deleting an expired value.
     pub expiry_grace_seconds: Option<u64>,
     /// Log filter.
     pub log: Option<String>,
@@ -32,7 +32,7 @@ pub struct Raw {
     pub fleet: RawFleet,
 }
 
-/// The HTTP part.
+/// The `[http]` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawHttp {
@@ -48,7 +48,7 @@ pub struct RawHttp {
 pub struct RawToken {
     /// The secret.
     pub token: String,
-    /// What it allows.
+    /// The scopes that the token grants.
     pub scopes: Vec<String>,
 }
 
@@ -58,7 +58,7 @@ impl std::fmt::Debug for RawToken {
     }
 }
 
-/// The replication part.
+/// The `[p2p]` section.
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawP2p {
@@ -74,7 +74,7 @@ pub struct RawP2p {
     pub network_key_file: Option<PathBuf>,
     /// The allowed peers.
     pub allow: Option<Vec<String>>,
-    /// Whether to find nodes of the local network.
+    /// Whether to discover local peers with mDNS.
     pub mdns: Option<bool>,
     /// Seconds between announcements.
     pub rebroadcast_seconds: Option<u64>,
@@ -87,7 +87,7 @@ impl std::fmt::Debug for RawP2p {
     }
 }
 
-/// The storage part.
+/// The `[store]` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawStore {
@@ -99,7 +99,7 @@ pub struct RawStore {
     pub write_buffer_mib: Option<u64>,
     /// Write-ahead log.
     pub max_wal_mib: Option<u64>,
-    /// The damage to the log whose loss is accepted.
+    /// Id of a write-ahead log corruption whose data loss is accepted.
     #[serde(deserialize_with = "accepted_loss")]
     pub accept_loss: Option<u32>,
 }
@@ -115,39 +115,39 @@ fn accepted_loss<'de, D: Deserializer<'de>>(value: D) -> Result<Option<u32>, D::
     match Value::deserialize(value) {
         Ok(Value::Number(number)) => Ok(Some(number)),
         Ok(Value::Switch(false)) => Ok(None),
-        _ => Err(D::Error::custom("accept_loss is the number of a damage, as the refused start names it")),
+        _ => Err(D::Error::custom("accept_loss must be the number shown in the startup error")),
     }
 }
 
-/// The part about history.
+/// The `[history]` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawHistory {
-    /// Other nodes that must have a block.
+    /// Number of other nodes that must have a block before it is compacted.
     pub holders: Option<u64>,
-    /// Age that is kept.
+    /// History retention time.
     pub min_age_seconds: Option<u64>,
-    /// Size that is kept.
+    /// History size per database that overrides the retention time.
     pub max_mib: Option<u64>,
-    /// Size at which writes are refused.
+    /// Size of under-replicated history at which writes fail.
     pub hard_mib: Option<u64>,
-    /// How often it is looked at; 0 for never.
+    /// Compaction interval; 0 disables periodic compaction.
     pub interval_seconds: Option<u64>,
 }
 
-/// The part about the fleet.
+/// The `[fleet]` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawFleet {
     /// The peer ids of all members.
     pub members: Option<Vec<String>>,
-    /// Whether this node is a fleet of its own.
+    /// Whether to run a single-node fleet.
     pub single: Option<bool>,
-    /// Holders of a database that names no number.
+    /// Default number of holders for a new database.
     pub holders: Option<u64>,
     /// This node's weight in placement.
     pub capacity: Option<u64>,
-    /// How long a call waits that names no time.
+    /// Default request deadline.
     pub deadline_ms: Option<u64>,
     /// Time between heartbeats.
     pub beat_ms: Option<u64>,
@@ -157,50 +157,50 @@ pub struct RawFleet {
     pub indirect_ms: Option<u64>,
     /// Silence after which a member is dead.
     pub dead_ms: Option<u64>,
-    /// Time after which a question that brought no answer is asked again.
+    /// Retry interval for requests between members.
     pub ask_again_ms: Option<u64>,
-    /// Time after the start in which nothing is moved.
+    /// Longest wait for all members at startup before databases move.
     pub settle_ms: Option<u64>,
-    /// Time for which a holder that is no longer wanted goes on, unused.
+    /// Delay before a surplus holder hands off a database.
     pub quiet_ms: Option<u64>,
-    /// How long one attempt to let go of a database waits for the other holders.
+    /// Timeout of one handoff or eviction attempt.
     pub leave_attempt_ms: Option<u64>,
-    /// Time after which the claim of a member that is gone may be removed.
+    /// Absence after which a holder is replaced and its claim evicted.
     pub dead_claim_seconds: Option<u64>,
-    /// Databases that are open at once.
+    /// Maximum number of open databases.
     pub max_open_databases: Option<u64>,
-    /// Databases that this node takes over at once, and lets go of at once.
+    /// Maximum concurrent joins, and maximum concurrent handoffs.
     pub max_moving: Option<u64>,
-    /// Free room below which this node takes over no database.
+    /// Free disk space below which this node declines new databases.
     pub reserve_mib: Option<u64>,
 }
 
-/// What `kvdb run` takes from flags and environment.
+/// The flags and environment variables of `kvdb run`.
 #[derive(Clone, Default, Args)]
-#[command(next_help_heading = "Configuration (each also as a key of the file)")]
+#[command(next_help_heading = "Node settings (override the configuration file)")]
 pub struct RunFlags {
-    /// Where the data and the node's identity are
+    /// Directory for the node's data and identity
     #[arg(long, env = "KVDB_DATA_DIR")]
     data_dir: Option<PathBuf>,
     /// Databases to open at the start, separated by commas
     #[arg(long, env = "KVDB_DATABASES", value_delimiter = ',')]
     databases: Option<Vec<String>>,
-    /// When a write is answered: sync or buffered
+    /// Default write durability: sync or buffered
     #[arg(long, env = "KVDB_DURABILITY")]
     durability: Option<String>,
-    /// How long after its time an expired value, which nobody sees any more, is deleted
+    /// Delay between hiding and deleting an expired value
     #[arg(long, env = "KVDB_EXPIRY_GRACE_SECONDS")]
     expiry_grace_seconds: Option<u64>,
-    /// Log filter
+    /// Log filter, such as info,kvdb=debug
     #[arg(long, env = "KVDB_LOG")]
     log: Option<String>,
     /// Address of the HTTP interface
     #[arg(long, env = "KVDB_HTTP_LISTEN", value_name = "IP:PORT")]
     http_listen: Option<String>,
-    /// HTTP tokens, separated by commas: `read+write=SECRET`; other users of the machine see flags, so prefer the variable
+    /// Comma-separated tokens, each like `read+write=SECRET`; prefer the variable, because other local users can see flags
     #[arg(long, env = "KVDB_HTTP_TOKENS", value_delimiter = ',', hide_env_values = true, value_name = "SCOPES=SECRET")]
     http_tokens: Option<Vec<String>>,
-    /// Whether to replicate at all
+    /// Enable replication
     #[arg(long, env = "KVDB_P2P_ENABLED", value_name = "true|false")]
     p2p_enabled: Option<bool>,
     /// Addresses to listen on for other nodes, separated by commas
@@ -209,16 +209,16 @@ pub struct RunFlags {
     /// Nodes to connect to, separated by commas
     #[arg(long, env = "KVDB_P2P_BOOTSTRAP", value_delimiter = ',', value_name = "MULTIADDR")]
     p2p_bootstrap: Option<Vec<String>>,
-    /// The network key in hex; other users of the machine see flags, so prefer the file
+    /// Pre-shared network key in hex; prefer the key file, because other local users can see flags
     #[arg(long, env = "KVDB_P2P_NETWORK_KEY", hide_env_values = true, value_name = "HEX")]
     p2p_network_key: Option<String>,
     /// A file with the network key
     #[arg(long, env = "KVDB_P2P_NETWORK_KEY_FILE", value_name = "FILE")]
     p2p_network_key_file: Option<PathBuf>,
-    /// Only these peers connect, separated by commas
+    /// Peer ids allowed to connect, separated by commas
     #[arg(long, env = "KVDB_P2P_ALLOW", value_delimiter = ',', value_name = "PEER_ID")]
     p2p_allow: Option<Vec<String>>,
-    /// Whether to find nodes of the local network by mDNS, and to be found
+    /// Discover peers and advertise this node on the local network with mDNS
     #[arg(long, env = "KVDB_P2P_MDNS", value_name = "true|false")]
     p2p_mdns: Option<bool>,
     /// Seconds between announcements
@@ -227,31 +227,31 @@ pub struct RunFlags {
     /// Further data directories on other disks, separated by commas
     #[arg(long, env = "KVDB_STORE_DIRECTORIES", value_delimiter = ',', value_name = "DIR")]
     store_directories: Option<Vec<PathBuf>>,
-    /// Memory for recently read data
+    /// Read cache size
     #[arg(long, env = "KVDB_STORE_BLOCK_CACHE_MIB", value_name = "MIB")]
     store_block_cache_mib: Option<u64>,
-    /// Memory for writes
+    /// Memtable budget for all databases
     #[arg(long, env = "KVDB_STORE_WRITE_BUFFER_MIB", value_name = "MIB")]
     store_write_buffer_mib: Option<u64>,
-    /// Write-ahead log before it is flushed
+    /// Write-ahead log size that triggers a flush
     #[arg(long, env = "KVDB_STORE_MAX_WAL_MIB", value_name = "MIB")]
     store_max_wal_mib: Option<u64>,
-    /// Open a store whose log is damaged without the writes behind that damage: its number, as the refused start names it
+    /// Open a corrupt write-ahead log, losing the writes after the corruption; takes the number from the startup error
     #[arg(long, env = "KVDB_STORE_ACCEPT_LOSS", value_name = "NUMBER")]
     store_accept_loss: Option<u32>,
-    /// Other nodes that must have a block before it is dropped here; 0 for a node that stays alone
+    /// Number of other nodes that must have a block before it is compacted; 0 for a lone node
     #[arg(long, env = "KVDB_HISTORY_HOLDERS", value_name = "NODES")]
     history_holders: Option<u64>,
-    /// Age of history that is kept
+    /// History retention time
     #[arg(long, env = "KVDB_HISTORY_MIN_AGE_SECONDS", value_name = "SECONDS")]
     history_min_age_seconds: Option<u64>,
-    /// History that is kept at most, for each database
+    /// History size per database that overrides the retention time
     #[arg(long, env = "KVDB_HISTORY_MAX_MIB", value_name = "MIB")]
     history_max_mib: Option<u64>,
-    /// History that no other node has at which writes to the database are refused
+    /// Size of under-replicated history at which writes to a database fail
     #[arg(long, env = "KVDB_HISTORY_HARD_MIB", value_name = "MIB")]
     history_hard_mib: Option<u64>,
-    /// How often history is looked at; 0 for never
+    /// Compaction interval; 0 disables periodic compaction
     #[arg(long, env = "KVDB_HISTORY_INTERVAL_SECONDS", value_name = "SECONDS")]
     history_interval_seconds: Option<u64>,
     #[command(flatten)]
@@ -260,9 +260,9 @@ pub struct RunFlags {
 
 /// The part of [`RunFlags`] about the fleet.
 #[derive(Clone, Default, Args)]
-#[command(next_help_heading = "Fleet (each also as a key of the file)")]
+#[command(next_help_heading = "Fleet settings (override the configuration file)")]
 struct FleetFlags {
-    /// The peer ids of all members of the fleet, this node among them, separated by commas
+    /// Peer ids of all members, including this node, separated by commas
     #[arg(
         long = "fleet-members",
         id = "fleet_members",
@@ -271,16 +271,16 @@ struct FleetFlags {
         value_name = "PEER_ID"
     )]
     members: Option<Vec<String>>,
-    /// A fleet of this node alone: every database has one holder, and losing it loses them
+    /// Run a single-node fleet, with no redundancy
     #[arg(long = "single", id = "fleet_single", env = "KVDB_FLEET_SINGLE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
     single: Option<bool>,
-    /// Holders of a database that names no number
+    /// Default number of holders for a new database
     #[arg(long = "fleet-holders", id = "fleet_holders", env = "KVDB_FLEET_HOLDERS", value_name = "NODES")]
     holders: Option<u64>,
     /// This node's weight in placement
     #[arg(long = "fleet-capacity", id = "fleet_capacity", env = "KVDB_FLEET_CAPACITY", value_name = "WEIGHT")]
     capacity: Option<u64>,
-    /// How long a call waits that names no time
+    /// Default request deadline
     #[arg(long = "fleet-deadline-ms", id = "fleet_deadline_ms", env = "KVDB_FLEET_DEADLINE_MS", value_name = "MS")]
     deadline_ms: Option<u64>,
     /// Time between heartbeats
@@ -295,16 +295,16 @@ struct FleetFlags {
     /// Silence after which a member is dead
     #[arg(long = "fleet-dead-ms", id = "fleet_dead_ms", env = "KVDB_FLEET_DEAD_MS", value_name = "MS")]
     dead_ms: Option<u64>,
-    /// Time after which a question between members that brought no answer is asked again
+    /// Retry interval for requests between members
     #[arg(long = "fleet-ask-again-ms", id = "fleet_ask_again_ms", env = "KVDB_FLEET_ASK_AGAIN_MS", value_name = "MS")]
     ask_again_ms: Option<u64>,
-    /// Time after the start in which no database moves
+    /// Longest wait for all members at startup before databases move
     #[arg(long = "fleet-settle-ms", id = "fleet_settle_ms", env = "KVDB_FLEET_SETTLE_MS", value_name = "MS")]
     settle_ms: Option<u64>,
-    /// Time for which a holder that is no longer wanted goes on, unused
+    /// Delay before a surplus holder hands off a database
     #[arg(long = "fleet-quiet-ms", id = "fleet_quiet_ms", env = "KVDB_FLEET_QUIET_MS", value_name = "MS")]
     quiet_ms: Option<u64>,
-    /// How long one attempt to let go of a database waits for the other holders
+    /// Timeout of one handoff or eviction attempt
     #[arg(
         long = "fleet-leave-attempt-ms",
         id = "fleet_leave_attempt_ms",
@@ -312,7 +312,7 @@ struct FleetFlags {
         value_name = "MS"
     )]
     leave_attempt_ms: Option<u64>,
-    /// Time after which the claim of a member that is gone may be removed
+    /// Absence after which a holder is replaced and its claim evicted
     #[arg(
         long = "fleet-dead-claim-seconds",
         id = "fleet_dead_claim_seconds",
@@ -320,7 +320,7 @@ struct FleetFlags {
         value_name = "SECONDS"
     )]
     dead_claim_seconds: Option<u64>,
-    /// Databases that are open at once, at most
+    /// Maximum number of open databases
     #[arg(
         long = "fleet-max-open-databases",
         id = "fleet_max_open_databases",
@@ -328,10 +328,10 @@ struct FleetFlags {
         value_name = "DATABASES"
     )]
     max_open_databases: Option<u64>,
-    /// Databases that this node takes over at once, at most, and lets go of at once
+    /// Maximum concurrent joins, and maximum concurrent handoffs
     #[arg(long = "fleet-max-moving", id = "fleet_max_moving", env = "KVDB_FLEET_MAX_MOVING", value_name = "DATABASES")]
     max_moving: Option<u64>,
-    /// Free room on a disk below which this node takes over no database there: others do
+    /// Free disk space below which this node declines new databases
     #[arg(long = "fleet-reserve-mib", id = "fleet_reserve_mib", env = "KVDB_FLEET_RESERVE_MIB", value_name = "MIB")]
     reserve_mib: Option<u64>,
 }
@@ -457,10 +457,10 @@ fn without_value(message: &str) -> String {
 }
 
 impl Raw {
-    /// Reads a file; relative paths in it count from its directory.
+    /// Reads a configuration file, resolving relative paths against its directory.
     ///
     /// # Errors
-    /// One line: the file and what is wrong with it.
+    /// If the file cannot be read or parsed. The one-line message names the file and the cause.
     pub fn read(path: &Path) -> Result<Self, String> {
         let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         let base = path.parent().unwrap_or(Path::new(""));
@@ -479,7 +479,7 @@ impl Raw {
         Ok(raw)
     }
 
-    /// This layer over a lower one: what is given here wins, lists as a whole.
+    /// Merges two layers. Values in `self` override `lower`; lists are replaced as a whole.
     #[must_use]
     pub fn over(self, lower: Self) -> Self {
         // A key and a file with a key exclude each other, so the upper layer's choice replaces both.

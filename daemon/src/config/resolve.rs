@@ -1,4 +1,4 @@
-//! Configuration as run: checked, with its defaults; all faults are reported at once.
+//! Applies defaults and validates the configuration, reporting all errors together.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -20,7 +20,7 @@ const DEFAULT_HTTP: &str = "127.0.0.1:7070";
 const DEFAULT_TCP: &str = "/ip4/0.0.0.0/tcp/7071";
 const DEFAULT_QUIC: &str = "/ip4/0.0.0.0/udp/7071/quic-v1";
 
-/// What a node runs with.
+/// A node's validated configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The node.
@@ -40,7 +40,7 @@ pub struct Config {
 pub struct HttpConfig {
     /// Its address.
     pub listen: SocketAddr,
-    /// Its tokens; without any, it is open, and on loopback.
+    /// Bearer tokens. If empty, the API is unauthenticated and restricted to loopback.
     pub tokens: Vec<Token>,
 }
 
@@ -49,7 +49,7 @@ pub struct HttpConfig {
 pub struct Token {
     /// The secret.
     pub secret: String,
-    /// What it allows.
+    /// The scopes that the token grants.
     pub scopes: BTreeSet<Scope>,
 }
 
@@ -59,30 +59,30 @@ impl fmt::Debug for Token {
     }
 }
 
-/// What a token may allow; none includes another.
+/// A permission granted by a token. No scope implies another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
-    /// Read keys, listings, figures.
+    /// Read keys, listings and metrics.
     Read,
     /// Put, delete, batch.
     Write,
-    /// Make databases, dial peers.
+    /// Administer the node, for example create databases and dial peers.
     Admin,
 }
 
-/// One thing wrong with the configuration.
+/// One invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{key} = {value}: {problem}")]
 pub struct Fault {
     /// The key, as in the file.
     pub key: &'static str,
-    /// The value, or what stands for a secret one.
+    /// The value, or a placeholder if it is secret.
     pub value: String,
-    /// What is wrong, and what would be right.
+    /// Why the value is invalid and what is expected.
     pub problem: String,
 }
 
-/// Everything that is wrong with the configuration.
+/// All invalid settings of a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub struct ConfigError(pub Vec<Fault>);
 
@@ -125,10 +125,10 @@ impl Faults {
 }
 
 impl Config {
-    /// Checks the layers' sum.
+    /// Applies defaults to the merged layers and validates the result.
     ///
     /// # Errors
-    /// Every fault, each with its key, value and bounds.
+    /// Lists every invalid setting with its key, value and valid range.
     pub fn resolve(raw: Raw) -> Result<Self, ConfigError> {
         let mut faults = Faults::default();
         let data_dir = raw.data_dir.unwrap_or_default();
@@ -166,11 +166,7 @@ impl Config {
                 || *directory == data_dir
                 || directories.iter().take(at).any(|other| other == directory)
             {
-                faults.add(
-                    "store.directories",
-                    directory.display(),
-                    "empty, or given twice; data_dir is one of the directories anyway",
-                );
+                faults.add("store.directories", directory.display(), "must be non-empty, unique and different from data_dir");
             }
         }
         let history = history(&raw.history, &mut faults);
@@ -192,7 +188,7 @@ fn http(raw: RawHttp, faults: &mut Faults) -> HttpConfig {
         let visible = secret.bytes().all(|byte| byte.is_ascii_graphic());
         if secret.len() < MIN_TOKEN_BYTES || !visible {
             let wanted =
-                format!("a token has at least {MIN_TOKEN_BYTES} bytes, all visible ASCII; this one has {}", secret.len());
+                format!("a token must have at least {MIN_TOKEN_BYTES} bytes, all visible ASCII; this one has {}", secret.len());
             faults.add("http.tokens", "(hidden)", wanted);
         }
         if tokens.iter().any(|other| other.secret == secret) {
@@ -205,11 +201,11 @@ fn http(raw: RawHttp, faults: &mut Faults) -> HttpConfig {
                 "write" => _ = scopes.insert(Scope::Write),
                 "admin" => _ = scopes.insert(Scope::Admin),
                 // A part of the secret, if somebody has mixed up the two.
-                _ => faults.add("http.tokens", "(hidden)", "a scope is read, write or admin"),
+                _ => faults.add("http.tokens", "(hidden)", "a scope must be read, write or admin"),
             }
         }
         if words.is_empty() {
-            faults.add("http.tokens", "[]", "a token needs at least one scope out of read, write, admin");
+            faults.add("http.tokens", "[]", "a token needs at least one scope: read, write or admin");
         }
         tokens.push(Token { secret, scopes });
     }
@@ -241,10 +237,10 @@ fn network(raw: RawP2p, faults: &mut Faults) -> Option<NetworkOptions> {
 fn admit_members(fleet: &FleetConfig, network: Option<&mut NetworkOptions>, faults: &mut Faults) {
     let members = &fleet.options.members;
     match network {
-        None => faults.add("p2p.enabled", false, "a fleet needs the network"),
+        None => faults.add("p2p.enabled", false, "must be true in a fleet"),
         Some(NetworkOptions { allow: Some(allow), .. }) => {
             for peer in members.iter().filter(|peer| !allow.contains(*peer)) {
-                faults.add("p2p.allow", peer, "is among fleet.members and is missing here");
+                faults.add("p2p.allow", peer, "this peer is in fleet.members; add it to p2p.allow");
             }
         }
         // A fleet of one lets nobody in; its own id is not known yet, and is not needed.
@@ -256,7 +252,7 @@ fn network_key(key: Option<String>, file: Option<&Path>, faults: &mut Faults) ->
     let text = match (key, file) {
         (None, None) => return None,
         (Some(_), Some(file)) => {
-            faults.add("p2p.network_key_file", file.display(), "p2p.network_key is set too; one of them is enough");
+            faults.add("p2p.network_key_file", file.display(), "conflicts with p2p.network_key; set only one");
             return None;
         }
         (Some(key), None) => key,

@@ -1,4 +1,4 @@
-//! What every handler shares, and the way from a request to its answer.
+//! Shared handler state and request dispatch.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,7 +22,7 @@ use crate::config::{DatabaseDefaults, FleetConfig, HttpConfig};
 use crate::limits::PLACE_WAIT;
 use crate::problem::{Code, Problem};
 
-/// The running node as HTTP serves it. Cloning is cheap.
+/// The HTTP API of a running node. Cloning is cheap.
 #[derive(Clone)]
 pub struct App(Arc<Inner>);
 
@@ -53,7 +53,7 @@ pub(super) struct Call {
 }
 
 impl App {
-    /// Serves this node, and with a fleet what its other members hold.
+    /// Creates the API for a node. A fleet member also serves the databases of other members.
     pub fn new(node: Node, http: &HttpConfig, fleet: Option<(hoarder::Fleet, &FleetConfig)>) -> Self {
         Self::with_defaults(node, http, fleet, DatabaseDefaults::Configured)
     }
@@ -75,7 +75,7 @@ impl App {
         app
     }
 
-    /// Makes the databases that are configured and not there, as soon as the fleet can; nothing without a fleet.
+    /// Creates missing databases as soon as the fleet is ready. Does nothing on a standalone node.
     pub fn create_databases(&self, databases: Vec<DatabaseName>) {
         if let Some(member) = self.member() {
             tokio::spawn(fleet::create_configured(member.clone(), databases));
@@ -132,7 +132,7 @@ impl App {
         self.0.started.elapsed().as_secs()
     }
 
-    /// Answers one request; every error is a problem document.
+    /// Handles one request. Errors are returned as problem documents.
     pub async fn answer(&self, request: Request<Body>) -> Response {
         let (head, body) = request.into_parts();
         let route = Route::find(&head.method, head.uri.path());
@@ -208,7 +208,7 @@ impl App {
             (Route::DropDatabase(name), _) => database::drop(self, &name, call).await,
             (Route::CreateDatabase(name), _) => database::create(self, &name, call).await,
             (route, _) if route.is_of_fleet() => {
-                let detail = "this node is in no fleet; [fleet] in its configuration makes it a member";
+                let detail = "this node is not in a fleet; set fleet.members or fleet.single to enable fleet mode";
                 Err(Problem::new(Code::NoFleet, detail))
             }
             (Route::Database(_), Some(database)) => database::one(database, call).await,
@@ -231,7 +231,7 @@ impl App {
             (Route::Siblings(_), Some(database)) => keys::siblings(database, call).await,
             (Route::Wait(_), Some(database)) => database::wait(self, &database, call).await,
             (Route::Watch(_), Some(database)) => watch::watch(self, database, call).await,
-            _ => Err(Problem::new(Code::Internal, "a route without its database")),
+            _ => Err(Problem::new(Code::Internal, "the route is missing its database name")),
         }
     }
 

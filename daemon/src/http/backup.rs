@@ -1,4 +1,4 @@
-//! Backing up the node, into a directory of the machine that it runs on: progress as records, and at the end what was done.
+//! Backs up the node to a local directory, streaming progress records and a final result.
 
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ pub(super) fn backup(app: &App, mut call: Call) -> Result<Response, Problem> {
     let keep = call.query.take_number("keep", 1..=MAX_BACKUPS_KEPT)?;
     call.query.finish()?;
     if !to.is_absolute() {
-        return Err(Problem::new(Code::BadRequest, "to= must be an absolute path on the machine of the node"));
+        return Err(Problem::new(Code::BadRequest, "to= must be an absolute path on the node's machine"));
     }
     let mut options = BackupOptions::default();
     options.keep = keep.and_then(|keep| usize::try_from(keep).ok()).unwrap_or(options.keep);

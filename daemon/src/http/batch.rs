@@ -23,7 +23,7 @@ pub(super) async fn batch(target: &Target, mut call: Call) -> Result<Response, P
         Some(kind) if kind.starts_with("application/json") => false,
         Some(kind) if kind.starts_with("application/x-ndjson") => true,
         Some(kind) => {
-            let detail = format!("content-type {kind:?}: application/json or application/x-ndjson is needed");
+            let detail = format!("unsupported content-type {kind:?}; use application/json or application/x-ndjson");
             return Err(Problem::new(Code::BadRequest, detail));
         }
     };
@@ -32,7 +32,7 @@ pub(super) async fn batch(target: &Target, mut call: Call) -> Result<Response, P
     if let Some(word) = &document.durability {
         let asked = durability(word)?;
         if way.asked.is_some_and(|other| other != asked) {
-            let detail = format!("the body says durability {word:?}, and header or parameter say another one");
+            let detail = format!("durability {word:?} in the body conflicts with the header or query parameter");
             return Err(Problem::new(Code::BadRequest, detail));
         }
         way.asked = Some(asked);

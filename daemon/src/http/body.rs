@@ -1,4 +1,4 @@
-//! Reading bodies within bounds of size and time.
+//! Reads request bodies with a size limit and a timeout.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -49,7 +49,7 @@ impl Upload {
 /// When it is longer (without reading on), slow, or breaks off.
 pub(super) async fn read(body: Upload, headers: &HeaderMap, limit: usize, code: Code) -> Result<Bytes, Problem> {
     let too_long = || {
-        let detail = format!("the body has more than {limit} bytes, which is the limit");
+        let detail = format!("the body exceeds the limit of {limit} bytes");
         Problem::new(code, detail).with_limit(limit)
     };
     let announced = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
@@ -60,7 +60,7 @@ pub(super) async fn read(body: Upload, headers: &HeaderMap, limit: usize, code: 
     match tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, limit)).await {
         Ok(Ok(bytes)) => Ok(bytes),
         Ok(Err(error)) if is_length_limit(&error) => Err(too_long()),
-        Ok(Err(_)) => Err(Problem::new(Code::BadRequest, "the body broke off")),
+        Ok(Err(_)) => Err(Problem::new(Code::BadRequest, "the request body is truncated")),
         Err(_) => Err(Problem::new(Code::BodyTimeout, format!("the body took longer than {} s", BODY_TIMEOUT.as_secs()))),
     }
 }

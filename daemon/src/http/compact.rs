@@ -1,4 +1,4 @@
-//! Compacting a database: progress as records, one a line, and at the end what was done.
+//! Compacts a database, streaming progress records and a final result.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Whole databases: making, figures, waiting.
+//! Database routes: creation, stats and waiting for replication.
 
 use std::time::Duration;
 
@@ -84,7 +84,7 @@ pub(super) async fn create(app: &App, name: &DatabaseName, call: Call) -> Result
     let body = body::read(call.body, &call.headers, MAX_JSON_BODY_BYTES, Code::BodyTooLong).await?;
     // Whoever sends a body meant something by it, most likely a value for a key that a client has cut from the path.
     if !body.is_empty() {
-        return Err(Problem::new(Code::BadRequest, "making a database takes no body; a key goes to …/keys/{key}"));
+        return Err(Problem::new(Code::BadRequest, "creating a database takes no body; to write a key, use …/keys/{key}"));
     }
     let status = if app.has(name).await? { StatusCode::OK } else { StatusCode::CREATED };
     let database = app.open(name).await?;
@@ -129,12 +129,12 @@ pub(super) async fn wait(app: &App, database: &Database, mut call: Call) -> Resu
 fn other_peer(app: &App, text: &str, rest: Query) -> Result<PeerId, Problem> {
     let bad = |detail: String| Problem::new(Code::BadRequest, detail);
     if rest.peek("dot").is_some() || rest.peek("holders").is_some() {
-        return Err(bad("peer= waits for all that is here now; dot= and holders= wait for one write".to_owned()));
+        return Err(bad("peer= waits for all current writes and cannot be combined with dot= or holders=".to_owned()));
     }
     rest.finish()?;
     let peer: PeerId = text.parse().map_err(|error| bad(format!("peer={text:?} is not a peer id: {error}")))?;
     if peer == app.node().peer_id() {
-        return Err(bad(format!("peer={text} is this node itself; another one is to have what is here")));
+        return Err(bad(format!("peer={text} is this node itself; give the id of the peer to wait for")));
     }
     Ok(peer)
 }

@@ -1,4 +1,4 @@
-//! The library's errors as problems, and problems as answers.
+//! Maps library errors to problem documents and HTTP responses.
 
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -127,7 +127,7 @@ impl From<OpenDatabaseError> for Problem {
         let detail = error.to_string();
         match error {
             OpenDatabaseError::NotFound(name) => {
-                Self::new(Code::DatabaseNotFound, format!("{detail}; PUT /v1/databases/{name} makes it"))
+                Self::new(Code::DatabaseNotFound, format!("{detail}; create it with PUT /v1/databases/{name}"))
             }
             OpenDatabaseError::Name(_) => Self::new(Code::BadDatabaseName, detail),
             OpenDatabaseError::TooManyOpen { limit } => Self::new(Code::TooManyDatabases, detail).with_limit(limit),

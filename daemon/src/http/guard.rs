@@ -1,4 +1,4 @@
-//! Who may ask: tokens with scopes, and on an open loopback address no web page.
+//! Access control: scoped bearer tokens, or `Host` and `Origin` checks when there are no tokens.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -31,14 +31,14 @@ impl Guard {
         let hosts = headers.get_all(header::HOST).iter().map(|host| host.to_str().unwrap_or("?"));
         for host in hosts.chain(uri.authority().map(Authority::as_str)) {
             if !self.is_ours(host) {
-                let detail = "without tokens only the hosts localhost, 127.0.0.1 and [::1] are answered";
+                let detail = "Host must be localhost, 127.0.0.1 or [::1] unless http.tokens is set";
                 return Err(Problem::new(Code::HostRefused, detail));
             }
         }
         for origin in headers.get_all(header::ORIGIN) {
             let host = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map_or("?", |(_, host)| host);
             if !self.is_ours(host) {
-                return Err(Problem::new(Code::OriginRefused, "without tokens only pages of this machine are answered"));
+                return Err(Problem::new(Code::OriginRefused, "Origin must be this machine unless http.tokens is set"));
             }
         }
         Ok(())
@@ -63,7 +63,10 @@ impl Guard {
         let sent = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let sent = sent.and_then(|value| value.split_once(' ')).filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
         let Some((_, secret)) = sent else {
-            return Err(Problem::new(Code::Unauthorized, "an Authorization: Bearer header is needed"));
+            return Err(Problem::new(
+                Code::Unauthorized,
+                "missing token; send an Authorization: Bearer header, or set KVDB_TOKEN for the CLI",
+            ));
         };
         // Every token is compared, and in full, so that the time tells nothing.
         let mut known = None;
@@ -73,7 +76,7 @@ impl Guard {
             }
         }
         match known {
-            None => Err(Problem::new(Code::Unauthorized, "the token is not known")),
+            None => Err(Problem::new(Code::Unauthorized, "unknown token; use one from the node's http.tokens")),
             Some(token) if !token.scopes.contains(&scope) => {
                 Err(Problem::new(Code::Forbidden, format!("the token lacks the scope {scope:?}").to_lowercase()))
             }

@@ -1,4 +1,4 @@
-//! Single keys.
+//! Single-key routes.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -28,7 +28,7 @@ pub(super) async fn get(database: Database, text: Option<String>, mut call: Call
 
 /// What was found at a key, as an answer.
 pub(super) fn found(entry: Option<Entry>, key: &Key, headers: &HeaderMap) -> Result<Response, Problem> {
-    let entry = entry.ok_or_else(|| Problem::new(Code::KeyNotFound, format!("there is nothing at {key}")))?;
+    let entry = entry.ok_or_else(|| Problem::new(Code::KeyNotFound, format!("key {key} not found")))?;
     let known = is_known(headers, &entry.dot);
     let mut response = Response::new(if known { Body::empty() } else { Body::from(entry.value.clone()) });
     let headers = response.headers_mut();
@@ -61,7 +61,7 @@ fn is_known(headers: &HeaderMap, dot: &Dot) -> bool {
 pub(super) async fn put(target: &Target, text: Option<String>, mut call: Call) -> Result<Response, Problem> {
     // As `curl -C` sends it: what comes is the rest of a value, and would replace the whole.
     if call.headers.contains_key(header::CONTENT_RANGE) {
-        return Err(Problem::new(Code::BadRequest, "content-range: a value is put as a whole"));
+        return Err(Problem::new(Code::BadRequest, "content-range is not supported; put the whole value"));
     }
     let terms = Terms::take(&call.headers, &mut call.query)?;
     let key = key(text, &mut call.query)?;
@@ -111,7 +111,7 @@ fn sibling(database: &Database, entry: &Entry) -> Result<Value, Problem> {
 /// The key from the path, or from `?key=`: never from both.
 pub(super) fn key(path: Option<String>, query: &mut Query) -> Result<Key, Problem> {
     let text = match (path, query.take("key")) {
-        (Some(_), Some(_)) => return Err(Problem::new(Code::BadRequest, "the key is in the path and in ?key=; one is enough")),
+        (Some(_), Some(_)) => return Err(Problem::new(Code::BadRequest, "give the key in the path or in ?key=, not both")),
         (Some(text), None) | (None, Some(text)) => text,
         (None, None) => return Err(Problem::new(Code::BadRequest, "no key: give it in the path after keys/, or as ?key=")),
     };

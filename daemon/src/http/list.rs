@@ -1,4 +1,4 @@
-//! Listings: one record a line, streamed, and at the end a record that says that this is the end.
+//! Streams listings as NDJSON, terminated by an end record.
 
 use std::time::Duration;
 
@@ -168,7 +168,7 @@ async fn send(sender: &mpsc::Sender<Result<Bytes, std::io::Error>>, stall: Durat
     match sent {
         Ok(sent) => sent.is_ok(),
         Err(_) => {
-            tracing::info!("a listing was left unread for {stall:?} and was cut off");
+            tracing::info!("closed a listing that the client left unread for {stall:?}");
             false
         }
     }

@@ -24,7 +24,7 @@ pub(super) async fn ready(app: &App, call: Call) -> Result<Response, Problem> {
     let status = app.node().status();
     let lost = status.shards.iter().find_map(|shard| Some((&shard.directory, shard.unavailable.as_ref()?)));
     if let Some((directory, cause)) = lost {
-        let detail = format!("{} could not be opened, the other data directories are served: {cause}", directory.display());
+        let detail = format!("cannot open {}: {cause}; the other data directories remain available", directory.display());
         return Err(Problem::new(Code::DirectoryUnavailable, detail));
     }
     match status.poisoned {

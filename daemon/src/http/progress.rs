@@ -1,4 +1,4 @@
-//! Long works: records of progress, one a line, and at the end one that says what was done or why not.
+//! Streams NDJSON progress for long operations, ending with the result or error.
 
 use std::future::Future;
 

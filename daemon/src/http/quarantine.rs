@@ -1,4 +1,4 @@
-//! What a database keeps for the sake of others: blocks that cannot be merged, and peers for which history is kept.
+//! Routes for quarantined blocks and the peers that history is kept for.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -44,7 +44,7 @@ pub(super) async fn forget(database: Database, mut call: Call) -> Result<Respons
     let all = call.query.take_flag("all")?;
     call.query.finish()?;
     if which.is_some() == all {
-        return Err(Problem::new(Code::BadRequest, "either cid=CID or all=true is needed"));
+        return Err(Problem::new(Code::BadRequest, "specify either cid=CID or all=true"));
     }
     let forgotten = blocking(move || Ok(database.forget_quarantined(which)?)).await?;
     json(StatusCode::OK, &json!({ "forgotten": forgotten }))

@@ -1,4 +1,4 @@
-//! Replicas that disagree or are damaged: where, and replacing this node's by a peer's.
+//! Verifies and compares replicas, and replaces a corrupt or divergent replica with a peer's.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -45,7 +45,7 @@ pub(super) async fn repair(app: &App, database: &Database, mut call: Call) -> Re
     call.query.finish()?;
     if loss == RepairLoss::Accept && app.member().is_some() {
         let detail =
-            "the fleet relies on what this holder has; `kvdb drain --wait 10m` and `kvdb drain --undo` give it a new copy";
+            "cannot repair a fleet holder in place; run `kvdb drain --wait 10m`, then `kvdb drain --undo` to get a new copy";
         return Err(Problem::new(Code::BadRequest, detail));
     }
     let (file, path) = SalvageFile::create(app, database.name())?;

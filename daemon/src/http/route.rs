@@ -1,5 +1,4 @@
-//! The routes: one table, matched on the path as it was sent. Nothing is cleaned, collapsed or redirected, so that every
-//! key can be named byte by byte.
+//! The route table. Paths are matched without normalization or redirects, so every key can be addressed exactly.
 
 use axum::http::Method;
 use kvdb::{DatabaseName, PeerId};
@@ -175,7 +174,7 @@ impl Route {
                 if peer.contains('/') {
                     return Err(no_route(path));
                 }
-                let bad = |error| Problem::new(Code::BadRequest, format!("{peer:?} is no peer id: {error}"));
+                let bad = |error| Problem::new(Code::BadRequest, format!("{peer:?} is not a peer id: {error}"));
                 let peer = peer.parse().map_err(bad)?;
                 if forget { only(&Method::POST, Self::Forget(peer)) } else { only(&Method::PUT, Self::AddMember(peer)) }
             }
@@ -399,7 +398,7 @@ impl Query {
             return Ok(Some(*value));
         }
         let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-        Err(Problem::new(Code::BadRequest, format!("{name}={text:?}: one of {} is needed", known.join(", "))))
+        Err(Problem::new(Code::BadRequest, format!("{name}={text:?}: expected one of {}", known.join(", "))))
     }
 
     /// Takes `true` or `false`; absent is `false`.
@@ -428,7 +427,7 @@ impl Query {
 /// When it is none, or out of bounds.
 pub(super) fn whole_number(name: &str, text: &str, bounds: std::ops::RangeInclusive<u64>) -> Result<u64, Problem> {
     text.parse().ok().filter(|number| bounds.contains(number)).ok_or_else(|| {
-        let detail = format!("{name}={text:?}: a whole number from {} to {} is needed", bounds.start(), bounds.end());
+        let detail = format!("{name}={text:?}: expected a whole number from {} to {}", bounds.start(), bounds.end());
         Problem::new(Code::BadRequest, detail)
     })
 }

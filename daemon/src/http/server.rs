@@ -1,4 +1,4 @@
-//! The accept loop: bounded connections, bounded heads, and a stop that lets requests under way finish.
+//! The accept loop, with connection and header limits and graceful shutdown.
 
 use std::convert::Infallible;
 use std::io;
@@ -37,10 +37,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Serves on a bound listener.
+    /// Starts serving on a bound listener.
     ///
     /// # Errors
-    /// When the listener does not know its address.
+    /// If the listener's local address cannot be read.
     pub fn start(listener: TcpListener, app: App) -> io::Result<Self> {
         Self::with(listener, app, patience)
     }
@@ -53,12 +53,12 @@ impl Server {
         Ok(Self { address, stop, accepting, app, places })
     }
 
-    /// Where it listens.
+    /// The listening address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Accepts no more, lets requests under way finish for a bounded time, then cuts the rest off.
+    /// Stops accepting connections, waits a bounded time for requests in progress, then aborts the rest.
     pub async fn stop(self) {
         self.stop.send_replace(true);
         self.app.stop_streams();
@@ -66,7 +66,7 @@ impl Server {
         let all = u32::try_from(MAX_CONNECTIONS).unwrap_or(u32::MAX);
         if tokio::time::timeout(DRAIN_TIMEOUT, self.places.acquire_many(all)).await.is_err() {
             let open = MAX_CONNECTIONS.saturating_sub(self.places.available_permits());
-            tracing::warn!(open, "requests were still under way after {} s and are cut off", DRAIN_TIMEOUT.as_secs());
+            tracing::warn!(open, "aborting requests still in progress {} s after shutdown began", DRAIN_TIMEOUT.as_secs());
         }
     }
 }
@@ -106,7 +106,7 @@ async fn place(places: &Arc<Semaphore>, crowded: &watch::Sender<()>, app: &App) 
         if times.is_power_of_two() {
             tracing::warn!(
                 times,
-                "all {MAX_CONNECTIONS} HTTP connections are taken: idle ones are closed, and further ones wait"
+                "reached the limit of {MAX_CONNECTIONS} HTTP connections; closing idle ones and queuing new ones"
             );
         }
         crowded.send_replace(());

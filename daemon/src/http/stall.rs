@@ -1,4 +1,4 @@
-//! Clients that take nothing of their answer. TCP waits for them without end, and each would keep its connection for ever.
+//! Write timeouts for clients that stop reading, which TCP would otherwise keep connected indefinitely.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -77,7 +77,7 @@ impl<S> Impatient<S> {
         }
         let stalled = self.stalled.get_or_insert_with(|| Box::pin(given_up(*self.patience.borrow(), self.wanted.clone())));
         ready!(stalled.as_mut().poll(context));
-        tracing::info!(patience = ?*self.patience.borrow(), "an answer was left unread for too long and was cut off");
+        tracing::info!(patience = ?*self.patience.borrow(), "closing connection: the client stopped reading the response");
         Poll::Ready(Err(ErrorKind::TimedOut.into()))
     }
 }

@@ -1,4 +1,4 @@
-//! What a write asks for beyond its change: conditions, dots seen, an expiry, a request id; and reads that wait for a dot.
+//! Parses preconditions, seen dots, TTLs and request ids for writes, and the dot that a read waits for.
 
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ pub(super) fn either(headers: &HeaderMap, query: &mut Query, header: &str, name:
     match (headers.get(header), query.take(name)) {
         (None, said) => Ok(said),
         (Some(_), Some(_)) => {
-            Err(Problem::new(Code::BadRequest, format!("the header {header} and the parameter {name} are given; one is enough")))
+            Err(Problem::new(Code::BadRequest, format!("give the header {header} or the parameter {name}, not both")))
         }
         (Some(value), None) => match value.to_str() {
             Ok(text) => Ok(Some(text.trim().to_owned())),
@@ -72,7 +72,7 @@ pub(super) fn either(headers: &HeaderMap, query: &mut Query, header: &str, name:
 pub(super) fn request_id(text: &str) -> Result<RequestId, Problem> {
     let digits = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
     let id = if digits { u128::from_str_radix(text, 16).ok() } else { None };
-    let bad = || Problem::new(Code::BadRequest, format!("request={text:?}: 32 lower-case hex digits are needed"));
+    let bad = || Problem::new(Code::BadRequest, format!("request={text:?}: expected 32 lower-case hex digits"));
     id.map(|id| RequestId(id.to_be_bytes())).ok_or_else(bad)
 }
 
@@ -93,7 +93,7 @@ pub(super) fn at(query: &mut Query) -> Result<Option<(Dot, Duration)>, Problem> 
     let wait = query.take_number("wait", 0..=MAX_WAIT_MS)?;
     match (at, wait) {
         (None, None) => Ok(None),
-        (None, Some(_)) => Err(Problem::new(Code::BadRequest, "wait= is how long to wait for at=, which is missing")),
+        (None, Some(_)) => Err(Problem::new(Code::BadRequest, "wait= requires at=")),
         (Some(dot), wait) => Ok(Some((dot, Duration::from_millis(wait.unwrap_or(DEFAULT_WAIT_MS))))),
     }
 }
@@ -115,12 +115,12 @@ fn condition(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
     }
     match (only(headers, &header::IF_MATCH)?, only(headers, &header::IF_NONE_MATCH)?) {
         (None, None) => Ok(None),
-        (Some(_), Some(_)) => Err(Problem::new(Code::BadRequest, "if-match and if-none-match cannot both hold")),
+        (Some(_), Some(_)) => Err(Problem::new(Code::BadRequest, "if-match and if-none-match are mutually exclusive")),
         (None, Some("*")) => Ok(Some(Condition::IfAbsent)),
-        (None, Some(_)) => Err(unsupported(&header::IF_NONE_MATCH, "of a write can be * only")),
+        (None, Some(_)) => Err(unsupported(&header::IF_NONE_MATCH, "must be * on a write")),
         (Some(tag), None) => match tag.strip_prefix('"').and_then(|tag| tag.strip_suffix('"')) {
             Some(tag) if !tag.contains('"') => Ok(Some(Condition::IfMatch(dot(tag)?))),
-            _ => Err(unsupported(&header::IF_MATCH, "can be one ETag only, with its quotes")),
+            _ => Err(unsupported(&header::IF_MATCH, "must be a single quoted ETag")),
         },
     }
 }
@@ -131,7 +131,7 @@ fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>
     let Some(value) = values.next() else { return Ok(None) };
     match value.to_str() {
         Ok(text) if values.next().is_none() => Ok(Some(text.trim())),
-        _ => Err(unsupported(name, "can be given once, in ASCII")),
+        _ => Err(unsupported(name, "must be ASCII and appear only once")),
     }
 }
 

@@ -115,7 +115,8 @@ struct EventId {
 impl EventId {
     fn parse(name: &str, text: &str) -> Result<Self, Problem> {
         let cursor = text.rsplit_once('@').map_or(text, |(cursor, _)| cursor);
-        let malformed = |error| Problem::new(Code::BadRequest, format!("{name} {text:?}: {error}; or now, or list"));
+        let malformed =
+            |error| Problem::new(Code::BadRequest, format!("{name} {text:?}: {error}; expected a watch token, now or list"));
         Ok(Self { cursor: cursor.parse().map_err(malformed)?, from_fleet: text.contains('@') })
     }
 

@@ -129,7 +129,7 @@ fn of_several_nodes_the_next_is_asked_when_one_fails_and_nothing_is_written_twic
         &["peers", "--dial", "/ip4/127.0.0.1/tcp/1"],
     ] {
         let (code, line) = failed(&kvdb(&format!("{gone},{url}"), args, b""));
-        assert!(code == 2 && line.contains("names several"), "{args:?}: {code} {line}");
+        assert!(code == 2 && line.contains("pass a single URL"), "{args:?}: {code} {line}");
     }
 }
 
@@ -186,7 +186,7 @@ fn a05_a_listing_cut_short_is_told_from_a_whole_one() {
         let answer: &'static str = Box::leak(cut.into_boxed_str());
         for args in [&["ls"][..], &["ls", "--json"], &["export"]] {
             let (code, line) = failed(&kvdb(&answer_once(answer.as_bytes()), args, b""));
-            assert!(code == 3 && line.contains("is not all"), "{args:?}: {line}");
+            assert!(code == 3 && line.contains("is incomplete"), "{args:?}: {line}");
         }
     }
 }

@@ -73,7 +73,7 @@ fn a04_an_export_imports_to_the_same_and_a_cut_one_says_so() {
     assert!(code == 2 && line.contains("line 5") && line.contains("counts 5"), "{line}");
     let cut = &export[..export.len() / 2];
     let (code, line) = failed(&other.kvdb(&["import"], cut));
-    assert!(code == 2 && line.contains("not a record"), "{line}");
+    assert!(code == 2 && line.contains("invalid record"), "{line}");
     let whole_lines = other.kvdb(&["import"], &lines[..2].concat());
     assert!(whole_lines.status.success() && String::from_utf8_lossy(&whole_lines.stderr).contains("no end record"));
 }

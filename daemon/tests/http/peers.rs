@@ -38,8 +38,8 @@ fn a_wait_for_a_peer_ends_in_time_and_goes_with_nothing_else() {
     for (query, said) in [
         ("peer=x".to_owned(), "not a peer id"),
         (format!("peer={me}"), "this node itself"),
-        (format!("peer={peer}&dot={dot}"), "one write"),
-        (format!("peer={peer}&holders=1"), "one write"),
+        (format!("peer={peer}&dot={dot}"), "cannot be combined"),
+        (format!("peer={peer}&holders=1"), "cannot be combined"),
         (format!("peer={peer}&timeout_ms=60001"), "from 0 to 60000"),
         (format!("peer={peer}&at={dot}"), "unknown parameter"),
     ] {

@@ -65,7 +65,7 @@ fn init_run_stop_and_run_again() {
     assert!(made.status.success() && said.contains("peer ") && said.contains("next: kvdb run --config "), "{said}");
     let config = std::fs::read_to_string(data.join("kvdb.toml")).unwrap();
     let (code, line) = refused(&["init", "--data-dir", text(&data)]);
-    assert!(code == 2 && line.contains("exists already"), "{line}");
+    assert!(code == 2 && line.contains("already exists"), "{line}");
     assert_eq!(std::fs::read_to_string(data.join("kvdb.toml")).unwrap(), config);
     // The file names the database default, the environment wins over it, the flag over both.
     let node = run(&["--data-dir", text(&data)], &[]);

@@ -66,7 +66,7 @@ fn a_condition_that_fails_answers_412_with_what_is_there_and_leaves_no_trace() {
     let kind = ("content-type", "application/x-ndjson");
     assert_eq!(write(&node, "POST", "batch", kind, lines.as_bytes()).json()["ops"], json!(["deleted", "put"]));
     for (ops, said) in [
-        ("{\"ops\":[{\"put\":\"/a\",\"value\":\"\",\"if_absent\":true,\"if_match\":\"x\"}]}", "cannot both"),
+        ("{\"ops\":[{\"put\":\"/a\",\"value\":\"\",\"if_absent\":true,\"if_match\":\"x\"}]}", "mutually exclusive"),
         ("{\"ops\":[{\"put\":\"/a\",\"value\":\"\",\"if_match\":\"x\"}]}", "32 hex digits"),
         ("{\"ops\":[{\"delete\":\"/a\",\"ttl_ms\":1}]}", "a delete without"),
         ("{\"ops\":[{\"put\":\"/a\",\"value\":\"\",\"ttl_ms\":0}]}", "from 1 to"),
@@ -198,7 +198,7 @@ fn conflicts_are_listed_in_pages_and_as_a_stream_and_only_while_more_than_one_va
     assert_eq!((folded.len(), &folded[0]["prefix"]), (2, &json!("/c")));
     let shown = node.kvdb(&["conflicts", "--limit", "2", "--after", "/c/03"], b"");
     assert_eq!(shown.stdout, b"/c/06\n/c/09\n");
-    assert!(String::from_utf8_lossy(&shown.stderr).contains("there is more"));
+    assert!(String::from_utf8_lossy(&shown.stderr).contains("more results"));
 }
 
 #[test]

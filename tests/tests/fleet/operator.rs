@@ -114,11 +114,11 @@ fn lose_for_good(fleet: &mut Fleet, asked: usize, gone: usize) {
     wait_for("it is forgotten", || {
         let (code, said) = say(fleet, asked, &["members", "forget", &id, "--yes"]);
         // An attempt that came too late to be confirmed may have done it.
-        (code == Some(0) || said.contains("is no member")).then_some(())
+        (code == Some(0) || said.contains("is not a fleet member")).then_some(())
     });
     wait_standing(fleet, asked, gone, None);
     let (code, said) = say(fleet, asked, &["database", "holders", "stock", "4"]);
-    assert!(code == Some(2) && said.contains("more than the fleet has members, 3"), "{code:?} {said}");
+    assert!(code == Some(2) && said.contains("holders in a fleet of 3"), "{code:?} {said}");
     done(fleet, asked, &["database", "holders", "stock", "2"]);
     assert!(!holders(fleet, asked, 2).contains(&gone));
     for at in fleet.running() {

@@ -1,4 +1,4 @@
-//! A batch as clients write it: JSON, as one document or a line for each op.
+//! Parses a batch from one JSON document, or from NDJSON with one op per line.
 
 use std::fmt;
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl BatchDocument {
     /// The batch that it describes, if it is one.
     pub(super) fn batch(self) -> Result<Batch, Problem> {
         if self.ops.len() > MAX_BLOCK_OPS {
-            let detail = format!("the batch has more than {MAX_BLOCK_OPS} ops, which is the limit");
+            let detail = format!("the batch exceeds the limit of {MAX_BLOCK_OPS} ops; split it");
             return Err(Problem::new(Code::BatchTooLarge, detail).with_limit(MAX_BLOCK_OPS));
         }
         self.ops.into_iter().zip(1..).try_fold(Batch::new(), |batch, (document, number)| {
@@ -98,7 +98,7 @@ fn parse<T: for<'de> Deserialize<'de>>(json: &[u8], place: &str) -> Result<T, Pr
         // The parser's message quotes a mistyped value, which may be a secret: say where, and the kind of error.
         let what = match error.classify() {
             serde_json::error::Category::Syntax => "is not JSON",
-            serde_json::error::Category::Eof => "breaks off",
+            serde_json::error::Category::Eof => "is truncated",
             _ => "is not a batch: {\"ops\": [{\"put\": key, \"encoding\": \"utf8\" or \"base64\", \"value\": text}, {\"delete\": key}]}",
         };
         Problem::new(Code::BadRequest, format!("{place}the body {what} (line {}, column {})", error.line(), error.column()))
@@ -115,14 +115,14 @@ fn op(document: OpDocument) -> Result<Op, Problem> {
             match ttl_ms {
                 None => Op::put(key, value),
                 Some(ms) if (1..=MAX_TTL_MS).contains(&ms) => Op::put_for(key, value, Duration::from_millis(ms)),
-                Some(ms) => return Err(bad(&format!("ttl_ms {ms}: a whole number from 1 to {MAX_TTL_MS} is needed"))),
+                Some(ms) => return Err(bad(&format!("ttl_ms {ms}: expected a whole number from 1 to {MAX_TTL_MS}"))),
             }
         }
         (None, Some(key), None) if encoding.is_none() && ttl_ms.is_none() => Op::delete(Key::parse(&key)?),
-        _ => return Err(bad("an op is a put with a value, or a delete without one")),
+        _ => return Err(bad("an op must be a put with a value, or a delete without one")),
     };
     op = match (if_absent, if_match) {
-        (true, Some(_)) => return Err(bad("if_absent and if_match cannot both hold")),
+        (true, Some(_)) => return Err(bad("if_absent and if_match are mutually exclusive")),
         (true, None) => op.if_absent(),
         (false, Some(text)) => op.if_match(dot(&text)?),
         (false, None) => op,

@@ -1,4 +1,4 @@
-//! The fleet itself: members, who holds what, making, changing and dropping databases, draining.
+//! Fleet administration routes: members, placement, database lifecycle and draining.
 
 use std::collections::BTreeMap;
 
@@ -55,11 +55,11 @@ pub(super) async fn add_member(member: &Member, peer: PeerId, call: Call) -> Res
 pub(super) async fn forget(member: &Member, peer: PeerId, call: Call) -> Result<Response, Problem> {
     call.query.finish()?;
     if peer == member.0.me {
-        return Err(Problem::new(Code::BadRequest, "a node cannot forget itself; ask another member"));
+        return Err(Problem::new(Code::BadRequest, "a node cannot forget itself; send the request to another member"));
     }
     member.fleet().forget(peer).await.map_err(|error| match error {
         FleetError::Registry(hoarder::controller::RegistryError::NotThere) => {
-            Problem::new(Code::NoMember, format!("{peer} is no member of this fleet"))
+            Problem::new(Code::NoMember, format!("{peer} is not a fleet member; see `kvdb members`"))
         }
         error => error.into(),
     })?;
@@ -175,12 +175,12 @@ pub(super) async fn create(member: &Member, name: &DatabaseName, call: Call) -> 
     };
     let view = member.view(name.clone()).await?;
     if let Some(asked) = asked.filter(|asked| *asked != view.holders) {
-        let detail = format!("{name} is there already, with {} holders, not {asked}; PATCH changes that", view.holders);
+        let detail = format!("{name} already exists with {} holders, not {asked}; use `kvdb db holders` or PATCH", view.holders);
         return Err(Problem::new(Code::DatabaseExists, detail));
     }
     if let Some(asked) = durability.filter(|asked| *asked != view.durability) {
         let (found, asked) = (durability_word(view.durability), durability_word(asked));
-        let detail = format!("{name} is there already, with durability {found}, not {asked}; PATCH changes that");
+        let detail = format!("{name} already exists with durability {found}, not {asked}; use `kvdb db durability` or PATCH");
         return Err(Problem::new(Code::DatabaseExists, detail));
     }
     json(status, &json!({ "name": name.as_str(), "id": view.database.to_string(), "holders": view.holders }))
@@ -209,7 +209,7 @@ fn usual_durability(word: &str) -> Result<hoarder::Durability, Problem> {
     match durability(word)? {
         Asked::Fleet(durability) => Ok(durability),
         Asked::Store(_) => {
-            Err(Problem::new(Code::BadRequest, "a database of a fleet has durability require(k), prefer(k) or local"))
+            Err(Problem::new(Code::BadRequest, "a fleet database's durability must be require(k), prefer(k) or local"))
         }
     }
 }
@@ -219,7 +219,7 @@ async fn enough_members(member: &Member, holders: u8) -> Result<(), Problem> {
     if usize::from(holders) <= members {
         return Ok(());
     }
-    let detail = format!("{holders} holders are more than the fleet has members, {members}");
+    let detail = format!("cannot place {holders} holders in a fleet of {members}; add members or use fewer holders");
     Err(Problem::new(Code::BadRequest, detail).with_limit(members))
 }
 
@@ -258,14 +258,17 @@ pub(super) async fn drain(member: &Member, call: Call, asker: Asker) -> Result<R
         return json(StatusCode::OK, &json!({ "peer_id": peer.to_string(), "draining": draining }));
     }
     if asker == Asker::Member {
-        return Err(Problem::new(Code::BadRequest, "a drain is not passed on twice"));
+        return Err(Problem::new(Code::BadRequest, "a drain request cannot be forwarded twice"));
     }
     if !member.fleet().look(move |fleet, _| fleet.membership().is_member(&peer)).await? {
-        return Err(Problem::new(Code::NoMember, format!("{peer} is no member of this fleet")));
+        return Err(Problem::new(Code::NoMember, format!("{peer} is not a fleet member; see `kvdb members`")));
     }
     match member.0.forwarder.send(peer, &call, Body::from(body), member.counters()).await {
         Passed::Answer(response) => Ok(response),
-        _ => Err(Problem::new(Code::NotReady, format!("{peer} is not reached"))),
+        _ => Err(Problem::new(
+            Code::NotReady,
+            format!("member {peer} is unreachable; it must be online to change its drain state"),
+        )),
     }
 }
 
@@ -287,7 +290,7 @@ pub(in super::super) async fn create_configured(member: Member, databases: Vec<D
                     match create.await {
                         Ok(_) => break,
                         Err(FleetError::Closed) => return,
-                        Err(error) => tracing::debug!(%name, %error, "a database that is configured is not made yet"),
+                        Err(error) => tracing::debug!(%name, %error, "cannot create configured database yet; retrying"),
                     }
                 }
                 Ok((false, false)) => {}

@@ -1,4 +1,4 @@
-//! The fleet's errors as problems.
+//! Maps fleet errors to problem documents.
 
 use hoarder::controller::RegistryError;
 use hoarder::{FleetError, Refusal};
@@ -14,7 +14,8 @@ impl From<FleetError> for Problem {
                 let holders = unconfirmed.holders.iter().map(ToString::to_string).collect();
                 let took_ms = u64::try_from(unconfirmed.took.as_millis()).ok();
                 let write = Whereabouts { dot: unconfirmed.dot.map(|dot| dot.to_string()), holders, request: None, took_ms };
-                Self::new(Code::Unconfirmed, format!("{detail}; it is committed and will spread")).with_write(write)
+                Self::new(Code::Unconfirmed, format!("{detail}; the write is committed and will keep replicating"))
+                    .with_write(write)
             }
             FleetError::NotEnoughHolders { .. } => Self::new(Code::NotEnoughHolders, detail),
             FleetError::Refused(refusal) => {

@@ -1,4 +1,4 @@
-//! What a member counts and shows: for `/metrics`, `/v1/status` and `/readyz`.
+//! Fleet metrics and state for `/metrics`, `/v1/status` and `/readyz`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -95,9 +95,9 @@ impl Counters {
 
     fn render(&self, text: &mut Text) {
         for (metric, help) in [
-            (WRITES, "Writes by what they came to."),
-            (FORWARDED, "Requests passed on to other members, by what became of them."),
-            (TAKEN, "Requests that came from other nodes, by who sent them."),
+            (WRITES, "Fleet writes, by outcome."),
+            (FORWARDED, "Requests forwarded to other members, by outcome."),
+            (TAKEN, "Requests received from other nodes, by kind of sender."),
         ] {
             text.metric(metric, "counter", help);
             for ((_, _, label), counter) in COUNTED.iter().zip(&self.counts).filter(|((_, of, _), _)| *of == metric) {
@@ -105,7 +105,7 @@ impl Counters {
             }
         }
         let name = "kvdb_fleet_write_seconds";
-        text.metric(name, "histogram", "Time from a write's arrival to its answer.");
+        text.metric(name, "histogram", "Write latency in seconds, from request to response.");
         for (bound, bucket) in BUCKETS_MS.iter().zip(&self.buckets) {
             let bound = Duration::from_millis(*bound).as_secs_f64();
             text.sample(&format!("{name}_bucket"), &format!("le=\"{bound}\""), bucket.load(Ordering::Relaxed));
@@ -142,35 +142,35 @@ impl Member {
                 "1 while fewer than half of the members are live: no database moves.",
                 usize::from(figures.frozen),
             ),
-            ("kvdb_fleet_draining", "1 while this node is to hold nothing.", usize::from(figures.draining)),
+            ("kvdb_fleet_draining", "1 while this member is draining.", usize::from(figures.draining)),
             ("kvdb_fleet_databases", "Databases of the fleet.", figures.databases),
             ("kvdb_fleet_serving", "Databases of which this node is a ready holder.", figures.serving),
-            ("kvdb_fleet_waiting_writes", "Writes that wait for their confirmation here.", figures.waiting),
-            ("kvdb_fleet_calls", "Calls under way.", figures.calls),
+            ("kvdb_fleet_waiting_writes", "Writes awaiting confirmation on this member.", figures.waiting),
+            ("kvdb_fleet_calls", "Fleet calls in progress.", figures.calls),
         ] {
             text.metric(name, "gauge", help);
             text.sample(name, "", value);
         }
-        text.metric("kvdb_fleet_claims", "gauge", "Databases that this node claims, by the state of the claim.");
+        text.metric("kvdb_fleet_claims", "gauge", "Claims of this member, by state.");
         for state in [ClaimState::Joining, ClaimState::Ready, ClaimState::Leaving] {
             let count = figures.claims.get(&state).copied().unwrap_or(0);
             text.sample("kvdb_fleet_claims", &format!("state=\"{}\"", claim_state(state)), count);
         }
-        text.metric("kvdb_fleet_heartbeats_total", "counter", "Heartbeats heard, by what they were worth.");
+        text.metric("kvdb_fleet_heartbeats_total", "counter", "Heartbeats received, by validity.");
         for heard in [Heard::Counted, Heard::Unconfirmed, Heard::Old, Heard::Stranger, Heard::Forged, Heard::Malformed] {
             let count = figures.heard.get(&heard).copied().unwrap_or(0);
             text.sample("kvdb_fleet_heartbeats_total", &format!("worth=\"{}\"", worth(heard)), count);
         }
-        text.metric("kvdb_fleet_refused_records_total", "counter", "Entries of the registry that were no such entries.");
+        text.metric("kvdb_fleet_refused_records_total", "counter", "Invalid registry entries rejected.");
         text.sample("kvdb_fleet_refused_records_total", "", figures.refused);
         let (open, closed) = self.fleet().open_databases();
-        text.metric("kvdb_fleet_open_databases", "gauge", "Databases of the fleet that are open here.");
+        text.metric("kvdb_fleet_open_databases", "gauge", "Fleet databases open on this member.");
         text.sample("kvdb_fleet_open_databases", "", open);
         let name = "kvdb_fleet_closed_databases_total";
-        text.metric(name, "counter", "Idle databases that were closed to make room for others.");
+        text.metric(name, "counter", "Idle databases closed to stay within the open database limit.");
         text.sample(name, "", closed);
         let name = "kvdb_fleet_lost_frames_total";
-        text.metric(name, "counter", "Frames to members that were lost, because too many waited or the member was not reached.");
+        text.metric(name, "counter", "Outgoing frames dropped because the queue was full or the member was unreachable.");
         let (full, unreached) = self.fleet().lost_frames();
         text.sample(name, "why=\"full\"", full);
         text.sample(name, "why=\"unreached\"", unreached);

@@ -1,6 +1,6 @@
-//! Requests that one member passes on to another: HTTP/1.1 over a stream between them, one request each.
+//! Request forwarding between members: one HTTP/1.1 request per peer stream.
 //!
-//! The one who passes on has judged token and scope; the other one lets members in only, and passes nothing on a second time.
+//! The sender checks the token and scope. The receiver accepts only members and never forwards a request again.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ impl Forwarder {
     pub(super) fn accept(&self, app: App, member: Member) {
         let mut streams = self.streams.clone();
         let Some(mut incoming) = streams.accept(PROTOCOL) else {
-            tracing::error!("requests of other members are taken by somebody else already");
+            tracing::error!("cannot accept forwarded requests: the protocol already has a handler");
             return;
         };
         let places = Arc::new(Semaphore::new(MAX_MEMBER_REQUESTS));
@@ -104,7 +104,7 @@ impl Forwarder {
             Ok(answered) => answered,
             Err(cause) => {
                 counters.count(Counted::Missed);
-                tracing::debug!(%peer, cause, "a member did not answer a request that was passed on");
+                tracing::debug!(%peer, cause, "forwarded request failed");
                 return Passed::Missed;
             }
         };
@@ -124,7 +124,7 @@ impl Forwarder {
 
     async fn exchange(&self, peer: PeerId, call: &Call, body: Body) -> Result<Response<hyper::body::Incoming>, String> {
         let opened = timeout(FORWARD_HEAD_TIMEOUT, self.streams.clone().open(peer, PROTOCOL)).await;
-        let stream = opened.map_err(|_| "no stream in time".to_owned())??;
+        let stream = opened.map_err(|_| "timed out opening a stream".to_owned())??;
         let io = TokioIo::new(stream.compat());
         let shaken = hyper::client::conn::http1::handshake(io).await;
         let (mut sender, connection) = shaken.map_err(|error| error.to_string())?;
@@ -140,7 +140,7 @@ impl Forwarder {
         let request = request.body(body).map_err(|error| error.to_string())?;
         let patience = FORWARD_HEAD_TIMEOUT + waits(call);
         let answered = timeout(patience, sender.send_request(request)).await;
-        answered.map_err(|_| "no answer in time".to_owned())?.map_err(|error| error.to_string())
+        answered.map_err(|_| "timed out waiting for a response".to_owned())?.map_err(|error| error.to_string())
     }
 }
 
@@ -171,7 +171,7 @@ impl Kind {
 
     /// The last words about an answer that broke off.
     fn last_words(self, cause: &str) -> Result<Bytes, std::io::Error> {
-        let detail = format!("the member that served this stopped half way: {cause}");
+        let detail = format!("the serving member failed during the response: {cause}");
         let record = json!({ "error": Problem::new(Code::NotReady, detail.clone()) });
         match self {
             // The line before it may be half a one, which is no record.
@@ -195,7 +195,7 @@ fn relay(body: hyper::body::Incoming, kind: Kind, fleet: Fleet, peer: PeerId, pl
             Ok(None) => None,
             Ok(Some(Ok(chunk))) => Some((Ok(chunk), Some((data, fleet, place)))),
             Ok(Some(Err(error))) => Some((kind.last_words(&error.to_string()), None)),
-            Err(_) => Some((kind.last_words("it was silent for too long"), None)),
+            Err(_) => Some((kind.last_words("idle timeout"), None)),
         }
     }))
 }
@@ -207,7 +207,7 @@ async fn admit(peer: PeerId, stream: Stream, app: App, member: Member, place: Ow
         serve(stream, app, place).await;
     } else {
         member.counters().count(Counted::Stranger);
-        tracing::warn!(%peer, "a request of somebody who is not in the fleet");
+        tracing::warn!(%peer, "rejected a forwarded request from a non-member");
     }
 }
 
@@ -231,7 +231,7 @@ async fn serve(stream: Stream, app: App, place: OwnedSemaphorePermit) {
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {
-        tracing::debug!(%error, "a request of a member broke off");
+        tracing::debug!(%error, "request from a member was interrupted");
     }
     drop(place);
 }

@@ -1,8 +1,7 @@
-//! A member of a fleet as HTTP serves it: every database of the fleet at every node.
+//! HTTP handlers that serve every fleet database through any member.
 //!
-//! Writes, and most reads of one key, go through [`Fleet`], which routes, repeats and confirms them. Whatever else is read is answered
-//! here if this node is a ready holder; else the request is passed on to one as it is, over a stream between members ([`forward`]), so
-//! that there is one implementation of each.
+//! Writes and most single-key reads use [`Fleet`], which routes, retries and confirms them. Other reads run locally on a ready
+//! holder or are forwarded unchanged to one ([`forward`]), so each has a single implementation.
 
 mod admin;
 mod errors;
@@ -90,7 +89,7 @@ impl Member {
 /// Answers one request of a client of a fleet, or of another member.
 pub(super) async fn dispatch(app: &App, member: &Member, route: Route, call: Call, asker: Asker) -> Result<Response, Problem> {
     if asker == Asker::Member && !is_forwarded(&route) {
-        return Err(Problem::new(Code::Forbidden, "members pass on reads and drains only"));
+        return Err(Problem::new(Code::Forbidden, "only reads and drain requests can be forwarded"));
     }
     let answered = match route {
         Route::Members => admin::members(member, call).await,

@@ -1,4 +1,4 @@
-//! Reads: here, by a call to a holder, or passed on to one as they are.
+//! Routes a read to the local replica, a fleet call or a forwarded HTTP request.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -44,7 +44,7 @@ impl Member {
 }
 
 pub(super) fn no_database(name: &DatabaseName) -> Problem {
-    let detail = format!("there is no database {name} in the fleet; PUT /v1/databases/{name} makes it");
+    let detail = format!("there is no database {name} in the fleet; create it with PUT /v1/databases/{name}");
     Problem::new(Code::DatabaseNotFound, detail)
 }
 
@@ -54,10 +54,14 @@ pub(super) async fn held_here(member: &Member, name: &DatabaseName) -> Result<Da
         Serving::Here(database) => Ok(database),
         Serving::There(holders) => {
             let holders: Vec<String> = holders.iter().map(ToString::to_string).collect();
-            let held = if holders.is_empty() { "by nobody just now".to_owned() } else { format!("by {}", holders.join(", ")) };
-            Err(Problem::new(Code::NotHeldHere, format!("this is done at a holder of {name}, which is held {held}")))
+            let held =
+                if holders.is_empty() { "by no member at present".to_owned() } else { format!("by {}", holders.join(", ")) };
+            Err(Problem::new(Code::NotHeldHere, format!("send this request to a holder of {name}, which is held {held}")))
         }
-        Serving::Stale(..) => Err(Problem::new(Code::NotReady, format!("this node is no ready holder of {name} just now"))),
+        Serving::Stale(..) => Err(Problem::new(
+            Code::NotReady,
+            format!("this node is not a ready holder of {name}; retry, or see `kvdb placement`"),
+        )),
     }
 }
 
@@ -213,7 +217,7 @@ async fn pass_on(member: &Member, holders: Vec<PeerId>, call: &Call, end: Instan
             Passed::StaleView(named) => named.into_iter().rev().for_each(|peer| holders.push_front(peer)),
             Passed::Missed => {}
             Passed::Full(limit) => {
-                let detail = format!("{limit} requests are passed on to other members at once, which is the limit");
+                let detail = format!("reached the limit of {limit} concurrent forwarded requests; retry later");
                 return Err(Problem::new(Code::TooManyStreams, detail).with_limit(limit));
             }
         }

@@ -1,4 +1,4 @@
-//! Writes: how one is to be done, through the fleet or here, and what it came to.
+//! Parses write durability, runs the write locally or through the fleet, and reports the result.
 
 use std::time::{Duration, Instant};
 
@@ -70,7 +70,7 @@ pub(super) async fn write(member: &Member, route: Route, call: Call) -> Result<R
         Route::Key(name, KeyMethod::Put, text) => keys::put(&Target::Fleet(member.clone(), name), text, call).await,
         Route::Key(name, _, text) => keys::delete(&Target::Fleet(member.clone(), name), text, call).await,
         Route::Batch(name) => batch::batch(&Target::Fleet(member.clone(), name), call).await,
-        _ => Err(Problem::new(Code::Internal, "this is no write")),
+        _ => Err(Problem::new(Code::Internal, "the route is not a write route")),
     }
 }
 
@@ -112,8 +112,8 @@ pub(in super::super) fn durability(text: &str) -> Result<Asked, Problem> {
     let prefer = || Some(Asked::Fleet(hoarder::Durability::Prefer(holders(text.strip_prefix("prefer")?)?)));
     asked.or_else(require).or_else(prefer).ok_or_else(|| {
         let most = hoarder::limits::MAX_HOLDERS;
-        let words = "one of sync, buffered; in a fleet require(k), prefer(k), local";
-        Problem::new(Code::BadRequest, format!("durability={text:?}: {words} is needed, with k from 1 to {most}"))
+        let words = "sync or buffered, or in a fleet local, require(k) or prefer(k)";
+        Problem::new(Code::BadRequest, format!("durability={text:?}: expected {words}, with k from 1 to {most}"))
     })
 }
 
@@ -136,7 +136,7 @@ impl Target {
             Self::Here(database) => {
                 let batch = match way {
                     Way { asked: Some(Asked::Fleet(_)), .. } | Way { deadline: Some(_), .. } | Way { attempt: true, .. } => {
-                        let detail = "this node is in no fleet: a write takes durability sync or buffered, and no deadline";
+                        let detail = "this node is not in a fleet; use durability sync or buffered, without deadline or attempt";
                         return Err(Problem::new(Code::NoFleet, detail));
                     }
                     Way { asked: Some(Asked::Store(durability)), .. } => batch.durability(durability),

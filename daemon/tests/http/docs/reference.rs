@@ -32,7 +32,9 @@ fn commands() -> BTreeMap<String, String> {
     let mut pending = vec!["kvdb".to_owned()];
     while let Some(name) = pending.pop() {
         let text = help(&name);
-        let listed = text.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+        let sections = text.split("\n\n").filter_map(|section| section.split_once(":\n"));
+        let listed =
+            sections.filter(|(heading, _)| heading.to_lowercase().ends_with("commands")).flat_map(|(_, list)| list.lines());
         let children = listed.filter_map(|line| line.split_whitespace().next()).filter(|child| *child != "help");
         pending.extend(children.map(|child| format!("{name} {child}")));
         commands.insert(name, text);

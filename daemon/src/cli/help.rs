@@ -1,0 +1,174 @@
+//! Help pages: the command list grouped by task, and each command's notes and examples.
+
+use clap::Command;
+
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Node", &["init", "run", "status", "peers"]),
+    ("Key", &["put", "get", "rm", "ls", "watch", "batch", "siblings", "conflicts", "wait"]),
+    ("Database", &["db", "databases", "drop"]),
+    ("Fleet", &["members", "placement", "claims", "drain", "fleet"]),
+    ("Backup", &["backup", "restore", "export", "import"]),
+    ("Maintenance", &["verify", "compact", "quarantine", "known-peers"]),
+];
+
+/// Replaces the flat command list with [`GROUPS`]. Clap itself supports only one heading for subcommands.
+pub(super) fn grouped(root: Command) -> Command {
+    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut lines = vec!["{about}\n\n{usage-heading} {usage}".to_owned()];
+    for (task, names) in GROUPS {
+        lines.push(format!("\n{header}{task} commands:{header:#}"));
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            let mut summary: Vec<_> = command.get_about().iter().map(ToString::to_string).collect();
+            summary.extend(command.get_visible_aliases().map(|alias| format!("[alias: {alias}]")));
+            lines.push(format!("  {literal}{:width$}{literal:#}  {}", command.get_name(), summary.join(" ")));
+        }
+    }
+    lines.push(format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}"));
+    root.help_template(lines.join("\n"))
+}
+
+pub(super) const ROOT: &str = "\
+Examples:
+  kvdb run --data-dir data   # then, in another terminal:
+  kvdb put /rack/7 up
+  kvdb get /rack/7
+  kvdb ls /rack
+
+Set KVDB_SERVER, KVDB_DB and KVDB_TOKEN to select a node and database.
+Run `kvdb help COMMAND` for a command's options.
+
+Exit codes:
+  0  success
+  1  not found, condition failed, or corruption found
+  2  invalid input
+  3  unavailable; retry
+  4  the write may exist; retry with the same --request id";
+
+pub(super) const RUN: &str = "\
+Flags override KVDB_ environment variables, which override the configuration file.
+The file that `kvdb init` writes lists each setting's default and range.
+
+Examples:
+  kvdb run --data-dir data
+  kvdb run --data-dir data --p2p-bootstrap /ip4/10.0.0.2/tcp/7071";
+
+pub(super) const PUT: &str = "\
+Examples:
+  kvdb put /rack/7 up
+  kvdb put /images/logo --file logo.png
+  kvdb put /jobs/42/owner worker-1 --if-absent --ttl 90s";
+
+pub(super) const GET: &str = "\
+Examples:
+  kvdb get /rack/7
+  kvdb get /rack/7 --json    # includes the dot for --if-match
+  kvdb get /rack/7 --stale   # works without a quorum";
+
+pub(super) const LS: &str = "\
+A prefix matches whole path segments, here and in `watch` and `export`.
+
+Examples, given the keys /foo, /foo/1, /foobar and /foo-1:
+  kvdb ls /foo          # only /foo/1
+  kvdb ls /foo/         # only /foo/1
+  kvdb ls /fo           # nothing
+  kvdb ls               # /foo /foo-1 /foo/1 /foobar, in byte order
+  kvdb ls --delimiter   # /foo /foo-1 /foo/ /foobar";
+
+pub(super) const WATCH: &str = "\
+Prints `put KEY DOT` or `delete KEY`, and `listed` at the end of a listing. Changes to one key may
+be coalesced. An expired value appears as deleted only once something else changes the key.
+
+After a disconnection the watch resumes where it stopped. If that history is gone, it prints
+`reset` and lists all keys again: discard the earlier output.
+
+Examples:
+  kvdb watch /rack
+  kvdb watch /rack --list --json";
+
+pub(super) const BATCH: &str = r#"Each line is {"put": key, "value": text} or {"delete": key}, with these optional fields:
+  put only   "encoding": "base64", "ttl_ms": n
+  both       "if_absent": true, "if_match": dot, "seen": [dot, ...]
+If any condition fails, nothing is written and the exit code is 1.
+
+Example:
+  kvdb batch ops.ndjson"#;
+
+pub(super) const WAIT: &str = "\
+--holders counts this node and connected peers that have the database open and report the write
+on disk. Unlike a fleet's write barrier, it does not guarantee that they keep the write.
+
+Example, run against an up-to-date node to wait for a new peer:
+  kvdb wait --peer PEER --wait 1m";
+
+pub(super) const DB: &str = "\
+Examples:
+  kvdb db create inventory
+  kvdb db holders inventory 3 --durability 'require(2)'";
+
+pub(super) const MEMBERS: &str = "\
+Example, replacing a running member:
+  kvdb members add NEW_PEER        # then start the new node
+  kvdb drain OLD_PEER --wait 10m   # then stop the old node
+  kvdb members forget OLD_PEER --yes";
+
+pub(super) const BACKUP: &str = "\
+Backups are incremental. They contain the node's private identity key, so keep them secret.
+A restored node catches up from its peers, under a new identity unless --keep-identity is given.
+
+To restore a fleet, restore and start every member. Without --keep-identity,
+`kvdb init --data-dir DIR` prints the new peer id for --fleet-members. If members or their backups
+are missing, run `kvdb fleet recover`.
+
+Examples:
+  kvdb backup /backups
+  kvdb backup verify /backups
+  kvdb restore /backups restored
+  kvdb run --data-dir restored --p2p-bootstrap /ip4/10.0.0.2/tcp/7071";
+
+pub(super) const TRANSFER: &str = r#"Each line is {"key": "/a", "encoding": "utf8" or "base64", "value": "..."}.
+A value with a TTL also has "expires_ms". An export ends with {"end": {"count": n}}.
+An import overwrites existing keys, skips expired values, and is safe to repeat.
+
+Examples:
+  kvdb export /rack > rack.ndjson
+  kvdb import rack.ndjson --db inventory"#;
+
+pub(super) const VERIFY: &str = "\
+Examples:
+  kvdb verify
+  kvdb verify --data-dir data              # check a stopped node
+  kvdb verify --db inventory --from PEER   # compare two replicas";
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::cli::args::Cli;
+
+    #[test]
+    fn every_command_is_in_exactly_one_group() {
+        let root = Cli::command();
+        let mut commands: Vec<_> = root.get_subcommands().map(Command::get_name).collect();
+        let mut listed: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        commands.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(listed, commands);
+    }
+
+    #[test]
+    fn every_example_parses() {
+        let root = Cli::command();
+        let pages: Vec<_> =
+            root.get_subcommands().chain([&root]).filter_map(Command::get_after_help).map(ToString::to_string).collect();
+        let examples: Vec<_> = pages.iter().flat_map(|page| page.lines()).filter(|line| line.starts_with("  kvdb ")).collect();
+        assert!(!examples.is_empty());
+        for example in examples {
+            let words = example.split_whitespace().take_while(|word| !["#", ">"].contains(word));
+            if let Err(error) = root.clone().try_get_matches_from(words.map(|word| word.trim_matches('\''))) {
+                panic!("{example}: {error}");
+            }
+        }
+    }
+}
