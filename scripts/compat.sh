@@ -5,8 +5,8 @@
 #   compat.sh upgrade   a running fleet of the release is upgraded under writes and loses no confirmed write
 #
 # KVDB_OLD_BINARY names the release's `kvdb`; without it the binary is built from git.
-# The release is built in the usual target directory, so that it shares RocksDB and the other dependencies. Its sources,
-# binary and API description are cached there under compat/.
+# The release is built in the usual target directory, so that it shares RocksDB and the other dependencies. Its binary
+# and API description are cached there under compat/.
 set -euo pipefail
 
 readonly RELEASE=d7badaa
@@ -21,12 +21,14 @@ die() { printf 'compat: %s\n' "$*" >&2; exit 1; }
 # Each checkout's own scripts/cargo invalidates what the other checkout left in the shared target directory.
 cargo_in() { (cd "$1" && scripts/cargo "${@:2}"); }
 
+# The sources must lie outside the target directory. Cargo tracks files inside it by their path from there, and would go on
+# taking the release's artifacts for up-to-date builds of this checkout.
 extract_release() {
-  [ ! -d "$CACHE/source" ] || return 0
   git -C "$ROOT" cat-file -e "$RELEASE^{commit}" || die "commit $RELEASE is not in this clone; run: git fetch --unshallow"
-  mkdir -p "$CACHE/source.partial"
-  git -C "$ROOT" archive "$RELEASE" | tar -x -m -C "$CACHE/source.partial"
-  mv "$CACHE/source.partial" "$CACHE/source"
+  SOURCE=$(mktemp -d)
+  trap 'rm -rf "$SOURCE"' EXIT
+  git -C "$ROOT" archive "$RELEASE" | tar -x -m -C "$SOURCE"
+  mkdir -p "$CACHE"
 }
 
 # Writes doc/CRATE.json in the target directory. Left to itself, cargo-semver-checks would build RocksDB for each version.
@@ -44,7 +46,7 @@ api() {
   baseline="$CACHE/api-$(cargo_in "$ROOT" --version | cut -d' ' -f2)"
   if [ ! -d "$baseline" ]; then
     extract_release
-    describe_api "$CACHE/source"
+    describe_api "$SOURCE"
     mkdir -p "$baseline.partial"
     cp "$CARGO_TARGET_DIR"/doc/*.json "$baseline.partial"
     mv "$baseline.partial" "$baseline"
@@ -62,7 +64,7 @@ api() {
 build_release() {
   [ ! -x "$CACHE/kvdb" ] || return 0
   extract_release
-  cargo_in "$CACHE/source" build --release --workspace --locked --bin kvdb
+  cargo_in "$SOURCE" build --release --workspace --locked --bin kvdb
   cp "$CARGO_TARGET_DIR/release/kvdb" "$CACHE/kvdb.partial"
   mv "$CACHE/kvdb.partial" "$CACHE/kvdb"
 }
