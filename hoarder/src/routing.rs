@@ -50,6 +50,8 @@ pub struct Call {
     pub deadline: Moment,
     /// Members that were asked in vain.
     tried: BTreeSet<PeerId>,
+    /// The last member that timed out with its connection still open, and may yet execute the call.
+    silent: Option<PeerId>,
     /// Whom it was passed on to, and when that is taken for lost.
     sent: Option<(PeerId, Moment)>,
     /// One of the attempts may have been carried out.
@@ -137,6 +139,7 @@ impl Calls {
             operation,
             deadline,
             tried: BTreeSet::new(),
+            silent: None,
             sent: None,
             unknown: false,
             here: false,
@@ -268,7 +271,7 @@ impl Calls {
     /// Stops waiting for the member that a call was forwarded to.
     pub(crate) fn abandon(&mut self, number: u64) {
         if let Some(call) = self.open.get_mut(&number) {
-            call.broken(number, &mut self.choice);
+            call.timed_out(number, &mut self.choice);
         }
     }
 
@@ -321,7 +324,7 @@ impl Calls {
         let over = |call: &Call| now >= call.deadline;
         let ended = self.open.iter().filter(|(_, call)| over(call)).map(|(number, _)| *number).collect();
         let late = self.open.iter_mut().filter(|(_, call)| !over(call) && call.sent.is_some_and(|(_, until)| now >= until));
-        (late.map(|(number, call)| call.broken(*number, &mut self.choice)).collect(), ended)
+        (late.map(|(number, call)| call.timed_out(*number, &mut self.choice)).collect(), ended)
     }
 
     /// Removes a call and returns its waiting callers.
@@ -400,6 +403,16 @@ impl Call {
     /// The members that may still execute an earlier attempt.
     pub(crate) fn abandoned(&self) -> impl Iterator<Item = PeerId> {
         self.tried.iter().copied().filter(|_| self.unknown)
+    }
+
+    /// Whether this is a write of which an earlier attempt may still be executed.
+    pub(crate) fn may_be_written_late(&self) -> bool {
+        self.silent.is_some() && matches!(self.operation, Operation::Write { .. })
+    }
+
+    fn timed_out(&mut self, number: u64, choice: &mut Choice) -> u64 {
+        self.silent = self.sent.map(|(peer, _)| peer).or(self.silent);
+        self.broken(number, choice)
     }
 
     fn is_executing(&self) -> bool {

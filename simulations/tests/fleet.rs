@@ -49,6 +49,14 @@ fn liveness_checker_reports_outages_copies_and_flapping() {
     }
 }
 
+#[test]
+fn delayed_delete_is_unconfirmed_and_does_not_remove_a_later_put() {
+    let outcome = run(&load("failover-late-delete").unwrap(), 0, Extras::default());
+    assert_eq!(outcome.violation, None);
+    // The put is confirmed, and the read finds it.
+    assert_eq!((outcome.marks["script_unconfirmed"], outcome.marks["script_done"]), (1, 2));
+}
+
 macro_rules! cases {
     ($($name:ident $scenario:literal)*) => {
         $(#[test]
@@ -74,7 +82,6 @@ cases! {
     confirmed_writes_stay_visible_while_quorums_change "quorum-changes"
     lagging_holder_confirms_no_second_if_absent_put "quorum-two-winners"
     isolated_holder_stops_reading_when_its_lease_expires "quorum-lease"
-    delayed_delete_does_not_remove_a_later_put "failover-late-delete"
     deposed_decider_confirms_no_second_winner "failover-decider"
     read_quorum_stays_high_until_earlier_writes_have_spread "quorum-raise"
     joiner_acknowledges_only_after_readers_know_it "quorum-joiner"

@@ -7,18 +7,19 @@ use kvdb::PeerId;
 
 use super::quorum::Need;
 use super::{Controller, Output};
-use crate::Moment;
 use crate::barrier::{Agreement, Durability, Outcome, Refused, UnconfirmedReason, admit, left};
 use crate::claims::{Holding, Readiness};
-use crate::limits::{MAX_CALLS, WAY_BACK};
+use crate::limits::{CHECK_RETRY, MAX_CALLS, WAY_BACK};
 use crate::registry::{Claim, ClaimState};
 use crate::routing::{Begun, Call, NOTHING, Origin, Route};
 use crate::wire::{Answer, Code, Cover, Frame, Operation, Purpose, Refusal};
+use crate::{Epoch, Moment};
 
 /// A committed conditional write that waits for the other holders to agree.
 #[derive(Debug)]
 pub(super) struct Agreeing {
     cover: Cover,
+    epoch: Epoch,
     committed: Moment,
     asked: Moment,
 }
@@ -318,14 +319,16 @@ impl Controller {
         for peer in self.ready_holders(&cover.database).into_iter().filter(|peer| *peer != self.me) {
             self.out.push(Output::Send(peer, Frame::Cover(cover.clone())));
         }
-        self.agreeing.entry(call).or_insert(Agreeing { cover, committed: now, asked: now }).asked = now;
+        self.agreeing.entry(call).or_insert(Agreeing { cover, epoch: self.epoch, committed: now, asked: now }).asked = now;
     }
 
     /// Asks again whoever is to agree to conditional writes that still wait: a frame may be lost, and who was not ready may be
     /// by now.
     pub(super) fn ask_again_to_agree(&mut self, now: Moment) {
-        let again = self.options.claims.ask_again;
-        let due = self.agreeing.iter().filter(|(_, write)| now >= write.asked + again);
+        // A write of a term that has ended cannot be retried until the remaining holders have responded.
+        let current = |write: &Agreeing| write.epoch == self.epoch && self.decides(&write.cover.database);
+        let again = |write| if current(write) { self.options.claims.ask_again } else { CHECK_RETRY };
+        let due = self.agreeing.iter().filter(|(_, write)| now >= write.asked + again(write));
         for (call, cover) in due.map(|(call, write)| (*call, write.cover.clone())).collect::<Vec<_>>() {
             self.ask_to_agree(call, cover, now);
         }
@@ -414,6 +417,16 @@ impl Controller {
         if unknown {
             answer.payload = NOTHING;
         }
+        // A delete that found nothing leaves no request record to stop its earlier attempt, so its outcome is still open.
+        let open = code == Code::Done && answer.dot.is_none() && call.may_be_written_late();
+        if open {
+            answer.reason = Some(UnconfirmedReason::Deadline);
+        }
+        let strict = |asked| matches!(self.durability(&call.database, asked), Durability::Require(_));
+        let code = match call.operation {
+            Operation::Write { durability, .. } if open && strict(durability) => Code::Unconfirmed,
+            _ => code,
+        };
         answer.stale |= call.here && answer.served_by == self.me && self.readiness(&call.database) != Readiness::Ready;
         self.withdraw(number);
         for origin in self.calls.end(number) {
