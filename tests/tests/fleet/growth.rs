@@ -31,7 +31,7 @@ fn situation_06_three_join_a_fleet_of_three_and_replace_it_under_writes() {
     for node in &mut fleet.nodes[..3] {
         node.spawn(&ports[..3]);
     }
-    fleet.wait_holders(2);
+    fleet.wait_holders(3);
     let writers = Writers::start(&fleet);
     writers.wait_more(20);
     for at in 3..6 {
@@ -52,7 +52,7 @@ fn situation_06_three_join_a_fleet_of_three_and_replace_it_under_writes() {
     for at in 0..3 {
         let answer = drain(&fleet, 5, &serde_json::json!({ "peer_id": fleet.ids[at] }));
         assert_eq!(answer.status, 200, "{answer:?}");
-        fleet.wait_ready(|ready| ready.len() == 2 && !ready.contains(&at));
+        fleet.wait_ready(|ready| ready.len() == 3 && !ready.contains(&at));
         wait_for("its claim is gone", || {
             let claims = fleet.ask(5, "GET", "/v1/fleet/claims", &[])?.json();
             claims["claims"].as_array()?.iter().all(|claim| claim["peer_id"] != fleet.ids[at].as_str()).then_some(())

@@ -125,12 +125,17 @@ impl Fleet {
         Self { nodes, ids }
     }
 
-    /// All of them running, with a database `demo` of so many holders, all of them ready.
-    fn start(count: usize, holders: usize, times: Times) -> Self {
-        let mut fleet = Self::new(count, times);
-        for node in &mut fleet.nodes {
+    /// Sets `fleet.holders`, so that every holder must acknowledge a write.
+    fn with_holders(mut self, holders: usize) -> Self {
+        for node in &mut self.nodes {
             node.env.push(("KVDB_FLEET_HOLDERS", holders.to_string().into()));
         }
+        self
+    }
+
+    /// All of them running, with a database `demo` of so many holders, all of them ready.
+    fn start(count: usize, holders: usize, times: Times) -> Self {
+        let mut fleet = Self::new(count, times).with_holders(holders);
         for at in 0..count {
             fleet.spawn(at);
         }

@@ -8,7 +8,7 @@ use super::{Fleet, Times, strings, wait_for};
 use crate::cluster::program;
 
 /// Gives a member a command: its exit code, and what it says.
-fn say(fleet: &Fleet, at: usize, command: &[&str]) -> (Option<i32>, String) {
+pub(super) fn say(fleet: &Fleet, at: usize, command: &[&str]) -> (Option<i32>, String) {
     let server = format!("http://127.0.0.1:{}", fleet.nodes[at].http);
     let done = Command::new(program()).args(command).env("KVDB_SERVER", server).env("KVDB_DB", "stock").output().unwrap();
     let said = if done.status.success() { done.stdout } else { done.stderr };
@@ -108,7 +108,7 @@ fn lose_for_good(fleet: &mut Fleet, asked: usize, gone: usize) {
     wait_standing(fleet, asked, gone, Some("dead capacity=-"));
     // It might have what the others lack: until it is given up there cannot be fewer holders.
     let (code, said) = say(fleet, asked, &["database", "holders", "stock", "2"]);
-    assert!(code == Some(3) && said.contains("forgotten"), "{code:?} {said}");
+    assert!(code == Some(3) && said.contains("forget"), "{code:?} {said}");
     let (code, said) = say(fleet, asked, &["members", "forget", &id]);
     assert!(code == Some(2) && said.contains("--yes"), "{code:?} {said}");
     wait_for("it is forgotten", || {

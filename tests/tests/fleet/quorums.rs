@@ -23,7 +23,7 @@ fn decided(fleet: &Fleet, at: usize, method: &str, path: &str, body: &str) -> An
 
 fn waiting_for(fleet: &Fleet, at: usize, cause: &str) -> String {
     wait_for(cause, || {
-        let status = String::from_utf8(fleet.nodes[at].client(&["status"], "").stdout).unwrap();
+        let (_, status) = super::operator::say(fleet, at, &["status"]);
         status.lines().find(|line| line.starts_with("waiting demo") && line.contains(cause)).map(str::to_owned)
     })
 }

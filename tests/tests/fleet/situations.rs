@@ -105,7 +105,7 @@ fn situation_02_a_holder_that_ends_at_any_step_between_commit_and_acknowledgemen
 
 /// Has one of two holders end again and again while clients write through all members. What it had not synced is lost.
 fn end_holder(which: usize, ends: u64) {
-    let mut fleet = Fleet::new(3, Times { dead: 1_000, quiet: 500 });
+    let mut fleet = Fleet::new(3, Times { dead: 1_000, quiet: 500 }).with_holders(2);
     let Some(disks) = fleet.nodes.iter_mut().map(Disk::under).collect::<Option<Vec<_>>>() else { return };
     for at in 0..3 {
         fleet.spawn(at);
@@ -162,7 +162,8 @@ fn keys(store: &Path) -> BTreeSet<String> {
 /// from the server's own disk; then the same request is made again.
 fn unconfirmed(fleet: &Fleet, at: usize, key: &str, query: &str) -> Value {
     wait_for("it is written and not confirmed", || {
-        let answer = fleet.put(at, key, "1", query)?;
+        // Without `attempt` nothing is committed once the other holder has missed a probe.
+        let answer = fleet.put(at, key, "1", &format!("{query}&attempt=true"))?;
         assert_eq!(answer.status, 503, "{answer:?}");
         (answer.code() == "unconfirmed").then(|| answer.json())
     })
@@ -213,7 +214,7 @@ fn situation_03_the_only_other_holder_hangs() {
     // The command line says that it is written, where, and exits with 4.
     let request = "b".repeat(32);
     let said = wait_for("it says what was written", || {
-        let put = ["put", "/b", "1", "--require", "2", "--deadline", "500ms", "--request", &request];
+        let put = ["put", "/b", "1", "--require", "2", "--deadline", "500ms", "--attempt", "--request", &request];
         let output = fleet.nodes[server].client(&put, "");
         let said = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(4), "{said}");
@@ -224,9 +225,10 @@ fn situation_03_the_only_other_holder_hangs() {
     // so asks that one first.
     let third = 3 - server - hung;
     assert_eq!(fleet.value(third, "/b"), "1");
-    let answer = fleet.put(third, "/c", "1", "?durability=require(2)&deadline_ms=5000").unwrap();
+    let answer = fleet.put(third, "/c", "1", "?durability=require(2)&deadline_ms=5000&attempt=true").unwrap();
     assert_eq!((answer.status, answer.code().as_str()), (503, "unconfirmed"), "{answer:?}");
     assert_eq!(strings(&answer.json()["write"]["holders"]), [fleet.ids[server].clone()], "{answer:?}");
+    assert_eq!(fleet.put(server, "/d", "1", "?deadline_ms=500").unwrap().json()["outcome"], "not_written");
     fleet.nodes[hung].signal("CONT");
     wait_for("confirmed again", || fleet.put(server, "/a", "2", "?deadline_ms=60000").filter(|answer| answer.status == 200));
 }

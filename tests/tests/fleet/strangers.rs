@@ -94,7 +94,7 @@ async fn x08_who_is_let_into_the_network_but_not_into_the_fleet_is_not_heard() {
 
 #[test]
 fn c11_a_member_with_another_network_key_says_which_setting_and_harms_nobody() {
-    let mut fleet = Fleet::new(3, Times { quiet: 500, ..QUICK });
+    let mut fleet = Fleet::new(3, Times { quiet: 500, ..QUICK }).with_holders(2);
     for node in &mut fleet.nodes {
         node.env.push(("KVDB_P2P_NETWORK_KEY", "1".repeat(64).into()));
     }
