@@ -77,7 +77,8 @@ impl Links {
     /// Whether to probe the member through others now.
     pub(crate) fn take_relay(&mut self, peer: PeerId, now: Moment) -> bool {
         let link = self.0.entry(peer).or_default();
-        let due = link.state == State::Unresponsive && link.relayed.is_none_or(|at| now >= at + PROBE_INTERVAL);
+        // Not on the first timeout: an overloaded member must not look like a cut link, which starts a copy.
+        let due = link.state == State::Unresponsive && now >= *link.relayed.get_or_insert(now) + PROBE_INTERVAL;
         if due {
             link.relayed = Some(now);
         }
@@ -86,7 +87,9 @@ impl Links {
 
     /// Records a response, which proves both directions; whether the member was unresponsive.
     pub(crate) fn responded(&mut self, peer: PeerId) -> bool {
-        std::mem::take(&mut self.0.entry(peer).or_default().state) == State::Unresponsive
+        let link = self.0.entry(peer).or_default();
+        link.relayed = None;
+        std::mem::take(&mut link.state) == State::Unresponsive
     }
 
     pub(crate) fn measured(&mut self, peer: PeerId, round_trip: Duration) {
