@@ -22,7 +22,7 @@ use crate::controller::{Controller, Options, OptionsError, RecordDone, RegistryE
 use crate::driver::{self, AGAIN, Command, Imports, Look, Lost, Room, new_request};
 use crate::limits::{
     ANSWER_GRACE, DEFAULT_DEADLINE, DEFAULT_HOLDERS, DEFAULT_WRITE_QUORUM, DOT_PATIENCE, FAULT_TOLERANT_HOLDERS,
-    LINK_PROBE_INTERVAL, MAX_CALL_BYTES, MAX_DEADLINE, MAX_HOLDERS,
+    LINK_PROBE_INTERVAL, MAX_CALL_BYTES, MAX_DEADLINE, MAX_HOLDERS, WAY_BACK,
 };
 use crate::wire::{Answer, Code, Get, Operation, Refusal, decode_entry, decode_outcomes, encode_ops};
 
@@ -529,6 +529,11 @@ impl Fleet {
         tokio::time::timeout(options.deadline + ANSWER_GRACE, asked).await.map_err(|_| FleetError::NotReady)?
     }
 
+    /// Whether this member has been cut off from all others for so long that retrying a call here is pointless.
+    pub async fn is_deserted(&self) -> bool {
+        tokio::time::timeout(AGAIN, self.look(Controller::is_deserted)).await == Ok(Ok(true))
+    }
+
     /// Probes a member while polled, and resolves once it stops responding or the fleet is closed.
     pub async fn unresponsive(&self, peer: PeerId) {
         while self.ask(|reply| Command::Monitor(peer, reply)).await == Ok(true) {
@@ -663,7 +668,10 @@ impl Fleet {
             }
             unknown |= write && code == Code::Broken;
             behind |= code == Code::Behind;
-            if !(code.is_retried() || code == Code::Behind) || patience.saturating_sub(began.elapsed()) <= AGAIN {
+            // A write forwarded with no time left for its response would turn "not written" into "unknown".
+            let reserve = if write { AGAIN + WAY_BACK.min(patience / 4) } else { AGAIN };
+            let retried = code == Code::Behind || (code.is_retried() && !self.is_deserted().await);
+            if !retried || patience.saturating_sub(began.elapsed()) <= reserve {
                 let code = match code {
                     // Of an earlier attempt nobody knows: a later one that was refused does not say that nothing was written.
                     code if unknown && code.is_unwritten() => Code::Broken,
@@ -767,7 +775,8 @@ mod tests {
         };
         let holders = tokio::spawn(async move {
             let mut code = Code::Behind;
-            while let Some(Command::Call(_, _, Operation::Read { payload, .. }, left, reply)) = asked.recv().await {
+            while let Some(command) = asked.recv().await {
+                let Command::Call(_, _, Operation::Read { payload, .. }, left, reply) = command else { continue };
                 let wait = Duration::from_millis(Get::decode(payload).unwrap().wait_ms);
                 assert!(wait <= left / 2, "{wait:?} of {left:?}: the holder's own time ends first");
                 drop(reply.send((code, Answer::plain(member(1), Bytes::new()))));

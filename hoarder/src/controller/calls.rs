@@ -224,8 +224,9 @@ impl Controller {
         self.dead_since.get(peer).is_some_and(|since| now >= *since + grace)
     }
 
-    /// Whether this node is isolated, and not merely resuming from a pause.
-    fn is_deserted(&self, now: Moment) -> bool {
+    /// Whether this node is isolated, and not merely resuming from a pause. Calls that need a quorum then fail at once.
+    #[must_use]
+    pub fn is_deserted(&self, now: Moment) -> bool {
         self.is_isolated(now) && self.membership.others().all(|peer| self.is_gone(&peer, now))
     }
 

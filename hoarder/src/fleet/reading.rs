@@ -216,7 +216,10 @@ impl Fleet {
                 return Ok(begun);
             }
             ask.patience = patience.saturating_sub(began.elapsed() + AGAIN);
-            if ask.patience.is_zero() || !matches!(failed, FleetError::NotReady | FleetError::Behind { .. }) {
+            if ask.patience.is_zero()
+                || !matches!(failed, FleetError::NotReady | FleetError::Behind { .. })
+                || self.is_deserted().await
+            {
                 return Err(failed);
             }
             tokio::time::sleep(AGAIN).await;

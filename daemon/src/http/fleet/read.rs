@@ -131,6 +131,10 @@ impl Read {
             if !waits && let Route::Key(_, _, text) = &self.route {
                 return get(member, name, text.clone(), call.clone(), ReadOptions { deadline: left()?, ..*options }).await;
             }
+            if member.fleet().is_deserted().await {
+                let detail = format!("cannot read {name}: no other member is reachable; try another member, or a stale read");
+                return Err(Problem::new(Code::NotReady, detail));
+            }
             if let Some(response) = pass_on(member, holders, call, end).await? {
                 return Ok(response);
             }
