@@ -133,7 +133,7 @@ impl Controller {
             Readiness::Ready => tracing::info!(database, reason = "caught up with a read quorum", "holder is ready"),
             Readiness::Leaving => tracing::info!(database, reason = self.why_leaving(&id), "holder is leaving"),
             Readiness::None if !self.has_data(&id) => {
-                tracing::info!(database, reason = self.why_leaving(&id), "local copy removed")
+                tracing::info!(database, reason = self.why_leaving(&id), "local copy removed");
             }
             Readiness::None | Readiness::Stale => {
                 let reason = self.member_problem(now).map(str::to_owned);
