@@ -75,7 +75,7 @@ impl Controller {
         for peer in new.live.intersection(&old.live) {
             match (old.candidates.contains_key(peer), new.candidates.contains_key(peer)) {
                 (true, false) if !new.absent.contains_key(peer) => {
-                    tracing::info!(%peer, "member is draining, or its store refuses writes")
+                    tracing::info!(%peer, "member is draining, or its store refuses writes");
                 }
                 (false, true) => tracing::info!(%peer, "member accepts databases"),
                 _ => {}
