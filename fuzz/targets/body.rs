@@ -11,7 +11,9 @@ mod clock;
 #[path = "../../daemon/src/http/batch/document.rs"]
 mod document;
 #[path = "../../daemon/src/limits.rs"]
-mod limits;
+mod daemon_limits;
+#[path = "../../kvdb/src/limits.rs"]
+mod kvdb_limits;
 #[path = "../../daemon/src/problem.rs"]
 mod problem;
 
@@ -20,6 +22,12 @@ use libfuzzer_sys::fuzz_target;
 pub use batch::{Batch, Op};
 pub use crdt::{Dot, Key};
 pub use kvdb_client::encoding;
+
+/// The limits of both crates.
+mod limits {
+    pub use crate::daemon_limits::*;
+    pub use crate::kvdb_limits::MAX_WATCH_VALUE_BYTES;
+}
 
 /// As the daemon has it.
 mod http {
