@@ -148,7 +148,7 @@ mod tests {
         let (end, ended) = oneshot::channel();
         end.send(()).unwrap();
         let error = bounded(futures::future::pending::<io::Result<()>>(), ended).await.unwrap_err();
-        assert!(error.to_string().contains("64 handshakes"), "{error}");
+        assert!(error.to_string().contains("64 pending handshakes"), "{error}");
         let (end, ended) = oneshot::channel();
         drop(end);
         assert!(bounded(futures::future::ready(Ok::<_, io::Error>(1)), ended).await.is_ok());
