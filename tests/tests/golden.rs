@@ -82,7 +82,9 @@ fn copy(from: &Path, to: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn golden_directories_hold_what_they_held() {
     let mut seen = 0;
-    for format in fs::read_dir(golden()).unwrap().map(Result::unwrap).filter(|entry| entry.path().is_dir()) {
+    // The directories named after a release have another layout; `released.rs` opens those.
+    let is_format = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with('v');
+    for format in fs::read_dir(golden()).unwrap().map(Result::unwrap).filter(is_format) {
         for kept in fs::read_dir(format.path()).unwrap().map(Result::unwrap) {
             let temp = tempfile::tempdir().unwrap();
             copy(&kept.path(), temp.path());
