@@ -41,6 +41,7 @@ const CLOCKS: &[&str] = &[
     "kvdb/src/engine/driver.rs",
     "kvdb/src/net/driver.rs",
     "kvdb/src/net/pace.rs",
+    "daemon/client/src/transport.rs",
     "daemon/src/",
     "daemon/tests/",
     "simulations/src/cli/",
