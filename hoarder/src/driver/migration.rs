@@ -1,6 +1,6 @@
 //! Moves a standalone database into another generation of its name.
 //!
-//! Blocks are bound to their generation, so the values are written anew. A node stores one generation of a name at a time, so they
+//! Blocks are bound to their generation, so the values are rewritten. A node stores one generation of a name at a time, so they
 //! pass through a staging database. Each copy is synced before its source is removed, and each step can be repeated after a crash.
 
 use crdt::limits::MAX_BLOCK_BYTES;

@@ -21,7 +21,7 @@ pub(super) async fn plan(member: &Member, call: Call) -> Result<Response, Proble
     respond(&member.fleet().recovery_plan().await?, State::Planned)
 }
 
-/// `POST`: plans anew and applies the plan.
+/// `POST`: recomputes the plan and applies it.
 pub(super) async fn apply(member: &Member, call: Call) -> Result<Response, Problem> {
     call.query.finish()?;
     let bad = |cause: String| {
