@@ -69,7 +69,11 @@ fn g09_c09_a_member_that_is_not_reached_and_addresses_that_lead_nowhere_hold_up_
     let (far, middle, near) = (0, 1, 2);
     for at in [far, near] {
         assert_eq!(fleet.nodes[at].stop(), Some(0), "{}", fleet.nodes[at].log());
-        std::fs::remove_file(fleet.nodes[at].dir.path().join("data/peers")).unwrap();
+        // A node that stops soon after its start has not saved any addresses yet.
+        let saved = fleet.nodes[at].dir.path().join("data/peers");
+        if saved.exists() {
+            std::fs::remove_file(saved).unwrap();
+        }
     }
     // Where the far one should be, somebody takes connections and never says a word; another address is this node's own, one
     // leads to another member, one to nobody.
