@@ -16,8 +16,8 @@ use crate::database::DatabaseId;
 use crate::dot::{Author, Dot, ReplicaId};
 use crate::key::{Key, KeyError};
 use crate::limits::{
-    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_PARENTS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED, MAX_UINT, MAX_VALUE_BYTES,
-    MAX_WRITER_SIBLINGS,
+    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_PARENTS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED,
+    MAX_UINT, MAX_VALUE_BYTES, MAX_WRITER_SIBLINGS,
 };
 use crate::sign::{Signed, Signer, Verifier};
 
@@ -49,7 +49,9 @@ impl BlockHash {
 
 /// The text is not a valid block CID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("invalid block address; expected a version 1 CID with DAG-CBOR and sha2-256, such as bafyrei…")]
+#[error(
+    "invalid block address; expected a version 1 CID with DAG-CBOR and sha2-256, such as bafyrei…"
+)]
 pub struct BlockHashError;
 
 impl std::str::FromStr for BlockHash {
@@ -58,7 +60,11 @@ impl std::str::FromStr for BlockHash {
     fn from_str(text: &str) -> Result<Self, BlockHashError> {
         let cid = Cid::try_from(text).map_err(|_| BlockHashError)?;
         let digest = <[u8; 32]>::try_from(cid.hash().digest()).map_err(|_| BlockHashError)?;
-        if Self(digest).cid() == cid { Ok(Self(digest)) } else { Err(BlockHashError) }
+        if Self(digest).cid() == cid {
+            Ok(Self(digest))
+        } else {
+            Err(BlockHashError)
+        }
     }
 }
 
@@ -76,7 +82,11 @@ impl Expiry {
     /// Creates an expiry; `None` for 0, which is reserved for "never", and for 2^63 or more.
     #[must_use]
     pub fn at_unix_ms(ms: u64) -> Option<Self> {
-        if ms > crate::limits::MAX_UINT { None } else { std::num::NonZeroU64::new(ms).map(Self) }
+        if ms > crate::limits::MAX_UINT {
+            None
+        } else {
+            std::num::NonZeroU64::new(ms).map(Self)
+        }
     }
 
     /// The time in Unix milliseconds.
@@ -104,8 +114,14 @@ impl std::fmt::Debug for Change {
     // Values never appear in logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Put { value, expiry: None } => write!(f, "Put({} bytes)", value.len()),
-            Self::Put { value, expiry: Some(expiry) } => write!(f, "Put({} bytes, until {})", value.len(), expiry.unix_ms()),
+            Self::Put {
+                value,
+                expiry: None,
+            } => write!(f, "Put({} bytes)", value.len()),
+            Self::Put {
+                value,
+                expiry: Some(expiry),
+            } => write!(f, "Put({} bytes, until {})", value.len(), expiry.unix_ms()),
             Self::Tombstone => f.write_str("Tombstone"),
         }
     }
@@ -319,7 +335,12 @@ impl Block {
             return Err(BlockError::TooLarge { bytes: bytes.len() });
         }
         let hash = BlockHash::of(&bytes);
-        Ok(Self(Arc::new(Inner { bytes, hash, replica, fields: draft })))
+        Ok(Self(Arc::new(Inner {
+            bytes,
+            hash,
+            replica,
+            fields: draft,
+        })))
     }
 
     /// Validates a received block's size, encoding, rules and signature.
@@ -327,19 +348,28 @@ impl Block {
     /// # Errors
     /// When the bytes are not a valid block; the same bytes give the same verdict on every node.
     pub fn verify(bytes: Bytes, verifier: &mut dyn Verifier) -> Result<Self, BlockError> {
-        Self::verify_all(vec![bytes], verifier).pop().unwrap_or(Err(BlockError::Signature))
+        Self::verify_all(vec![bytes], verifier)
+            .pop()
+            .unwrap_or(Err(BlockError::Signature))
     }
 
     /// As [`Block::verify`], with batch signature verification. Returns one result per block, in order.
     #[must_use]
-    pub fn verify_all(blocks: Vec<Bytes>, verifier: &mut dyn Verifier) -> Vec<Result<Self, BlockError>> {
+    pub fn verify_all(
+        blocks: Vec<Bytes>,
+        verifier: &mut dyn Verifier,
+    ) -> Vec<Result<Self, BlockError>> {
         let mut signed = Vec::with_capacity(blocks.len());
         let decoded: Vec<Result<Self, BlockError>> = blocks
             .into_iter()
             .map(|bytes| {
                 let (block, signature, body) = Self::decode(bytes)?;
                 let message = signed_message(block.bytes().get(body).unwrap_or_default());
-                signed.push(Signed { public_key: block.author().public_key, signature, message });
+                signed.push(Signed {
+                    public_key: block.author().public_key,
+                    signature,
+                    message,
+                });
                 Ok(block)
             })
             .collect();
@@ -348,7 +378,11 @@ impl Block {
             .into_iter()
             .map(|block| {
                 let block = block?;
-                if verdicts.next().unwrap_or(false) { Ok(block) } else { Err(BlockError::Signature) }
+                if verdicts.next().unwrap_or(false) {
+                    Ok(block)
+                } else {
+                    Err(BlockError::Signature)
+                }
             })
             .collect()
     }
@@ -371,13 +405,25 @@ impl Block {
         let fields = decoded.draft;
         check(&fields, decoded.replica)?;
         let hash = BlockHash::of(&bytes);
-        Ok((Self(Arc::new(Inner { bytes, hash, replica: decoded.replica, fields })), decoded.signature, decoded.body))
+        Ok((
+            Self(Arc::new(Inner {
+                bytes,
+                hash,
+                replica: decoded.replica,
+                fields,
+            })),
+            decoded.signature,
+            decoded.body,
+        ))
     }
 
     /// The block's dot.
     #[must_use]
     pub fn dot(&self) -> Dot {
-        Dot { replica: self.0.replica, seq: self.0.fields.seq }
+        Dot {
+            replica: self.0.replica,
+            seq: self.0.fields.seq,
+        }
     }
 
     /// The block's address.
@@ -425,7 +471,11 @@ impl Block {
     /// The block's dependencies on other writers: its parents and the dots that its ops supersede.
     pub fn builds_on(&self) -> impl Iterator<Item = Dot> + '_ {
         let parents = self.parents().iter().map(|parent| parent.dot);
-        parents.chain(self.ops().iter().flat_map(|op| op.superseded.iter().copied()))
+        parents.chain(
+            self.ops()
+                .iter()
+                .flat_map(|op| op.superseded.iter().copied()),
+        )
     }
 
     /// The requests that the block applies, ascending.
@@ -438,7 +488,13 @@ impl Block {
 impl std::fmt::Debug for Block {
     // Values never appear in logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Block({}, {} ops, {} bytes)", self.dot(), self.ops().len(), self.0.bytes.len())
+        write!(
+            f,
+            "Block({}, {} ops, {} bytes)",
+            self.dot(),
+            self.ops().len(),
+            self.0.bytes.len()
+        )
     }
 }
 
@@ -463,7 +519,12 @@ fn check(draft: &Draft, own: ReplicaId) -> Result<(), BlockError> {
         check_dot(&parent.dot, own, draft.seq)?;
     }
     let position = |dot: &Dot| codec::index_order(dot, own);
-    if !ascending(draft.parents.iter().map(|parent| codec::index_order(&parent.dot, own).0)) {
+    if !ascending(
+        draft
+            .parents
+            .iter()
+            .map(|parent| codec::index_order(&parent.dot, own).0),
+    ) {
         return Err(Rule::ParentOrder.into());
     }
     if draft.ops.is_empty() {
@@ -483,9 +544,14 @@ fn check(draft: &Draft, own: ReplicaId) -> Result<(), BlockError> {
         check_kept(op, own, draft.seq)?;
         match &op.change {
             Change::Put { value, .. } if value.len() > MAX_VALUE_BYTES => {
-                return Err(BlockError::ValueTooLarge { op: index, bytes: value.len() });
+                return Err(BlockError::ValueTooLarge {
+                    op: index,
+                    bytes: value.len(),
+                });
             }
-            Change::Tombstone if op.superseded.is_empty() => return Err(Rule::EmptyTombstone.into()),
+            Change::Tombstone if op.superseded.is_empty() => {
+                return Err(Rule::EmptyTombstone.into());
+            }
             Change::Put { .. } | Change::Tombstone => {}
         }
     }
@@ -503,11 +569,24 @@ fn check(draft: &Draft, own: ReplicaId) -> Result<(), BlockError> {
 
 fn check_kept(op: &Op, own: ReplicaId, seq: u64) -> Result<(), BlockError> {
     count("kept seqs", op.kept.len(), MAX_WRITER_SIBLINGS - 1)?;
-    op.kept.iter().try_for_each(|kept| check_dot(&Dot { replica: own, seq: *kept }, own, seq))?;
+    op.kept.iter().try_for_each(|kept| {
+        check_dot(
+            &Dot {
+                replica: own,
+                seq: *kept,
+            },
+            own,
+            seq,
+        )
+    })?;
     if !ascending(op.kept.iter()) {
         return Err(Rule::KeptOrder.into());
     }
-    if op.change == Change::Tombstone && !op.kept.is_empty() { Err(Rule::TombstoneKeeps.into()) } else { Ok(()) }
+    if op.change == Change::Tombstone && !op.kept.is_empty() {
+        Err(Rule::TombstoneKeeps.into())
+    } else {
+        Ok(())
+    }
 }
 
 fn check_dot(dot: &Dot, own: ReplicaId, seq: u64) -> Result<(), Rule> {
@@ -524,7 +603,11 @@ fn check_dot(dot: &Dot, own: ReplicaId, seq: u64) -> Result<(), Rule> {
 }
 
 fn count(what: &'static str, len: usize, limit: usize) -> Result<(), BlockError> {
-    if len > limit { Err(BlockError::TooMany { what, len, limit }) } else { Ok(()) }
+    if len > limit {
+        Err(BlockError::TooMany { what, len, limit })
+    } else {
+        Ok(())
+    }
 }
 
 fn ascending<T: PartialOrd>(items: impl Iterator<Item = T>) -> bool {

@@ -61,9 +61,15 @@ impl Clock {
 
     /// The stamp of a new block.
     pub fn tick(&mut self, now: WallTime) -> Stamp {
-        let drift = if active(Mutation::ClockUnbounded) { u64::MAX } else { MAX_CLOCK_DRIFT_MS };
+        let drift = if active(Mutation::ClockUnbounded) {
+            u64::MAX
+        } else {
+            MAX_CLOCK_DRIFT_MS
+        };
         let ceiling = WallTime(now.0.saturating_add(drift)).stamp();
-        let next = (self.last.0.min(ceiling) + 1).max(now.stamp()).min(MAX_UINT);
+        let next = (self.last.0.min(ceiling) + 1)
+            .max(now.stamp())
+            .min(MAX_UINT);
         self.last = self.last.max(Stamp(next));
         Stamp(next)
     }

@@ -60,8 +60,14 @@ impl DatabaseName {
     /// When the text breaks the rule above.
     pub fn parse(text: &str) -> Result<Self, DatabaseNameError> {
         let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-        let good = (1..=MAX_DATABASE_NAME_BYTES).contains(&text.len()) && !text.starts_with('.') && text.bytes().all(allowed);
-        if good { Ok(Self(text.to_owned())) } else { Err(DatabaseNameError { bytes: text.len() }) }
+        let good = (1..=MAX_DATABASE_NAME_BYTES).contains(&text.len())
+            && !text.starts_with('.')
+            && text.bytes().all(allowed);
+        if good {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(DatabaseNameError { bytes: text.len() })
+        }
     }
 
     /// The name as text.
@@ -101,7 +107,11 @@ mod tests {
             assert_eq!(DatabaseName::parse(good).unwrap().as_str(), good);
         }
         for bad in ["", ".a", "a/b", "a b", "é", &format!("{longest}n")] {
-            assert_eq!(DatabaseName::parse(bad), Err(DatabaseNameError { bytes: bad.len() }), "{bad:?}");
+            assert_eq!(
+                DatabaseName::parse(bad),
+                Err(DatabaseNameError { bytes: bad.len() }),
+                "{bad:?}"
+            );
         }
     }
 

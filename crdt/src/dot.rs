@@ -100,16 +100,25 @@ impl FromStr for Dot {
 
     fn from_str(text: &str) -> Result<Self, DotParseError> {
         let (hex, seq) = text.split_once('-').ok_or(DotParseError)?;
-        if hex.len() != 32 || !hex.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)) {
+        if hex.len() != 32
+            || !hex
+                .bytes()
+                .all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))
+        {
             return Err(DotParseError);
         }
-        let replica = u128::from_str_radix(hex, 16).map_err(|_| DotParseError)?.to_be_bytes();
+        let replica = u128::from_str_radix(hex, 16)
+            .map_err(|_| DotParseError)?
+            .to_be_bytes();
         // Only the one form that Display writes: no sign, no leading zero.
         let number: u64 = seq.parse().map_err(|_| DotParseError)?;
         if number == 0 || seq.starts_with('+') || seq.starts_with('0') {
             return Err(DotParseError);
         }
-        Ok(Self { replica: ReplicaId(replica), seq: number })
+        Ok(Self {
+            replica: ReplicaId(replica),
+            seq: number,
+        })
     }
 }
 
@@ -148,7 +157,10 @@ impl VersionVector {
     #[must_use]
     pub fn first_beyond(&self, other: &Self) -> Option<Dot> {
         let beyond = self.iter().find(|(replica, seq)| other.get(replica) < *seq);
-        beyond.map(|(replica, _)| Dot { replica, seq: other.get(&replica) + 1 })
+        beyond.map(|(replica, _)| Dot {
+            replica,
+            seq: other.get(&replica) + 1,
+        })
     }
 
     /// The entries in ascending order of replica; no seq is 0.
@@ -196,13 +208,24 @@ mod tests {
 
     #[test]
     fn dots_round_trip_as_text_in_one_form_only() {
-        let dot = Dot { replica: ReplicaId([0xab; 16]), seq: 42 };
+        let dot = Dot {
+            replica: ReplicaId([0xab; 16]),
+            seq: 42,
+        };
         let text = dot.to_string();
         assert_eq!(text, "abababababababababababababababab-42");
         assert_eq!(text.parse(), Ok(dot));
         let hex = "ab".repeat(16);
-        for bad in ["", "-1", "ab-1", &hex, &format!("{hex}-0"), &format!("{hex}-01"), &format!("{hex}-+1"), &format!("{hex}--1")]
-        {
+        for bad in [
+            "",
+            "-1",
+            "ab-1",
+            &hex,
+            &format!("{hex}-0"),
+            &format!("{hex}-01"),
+            &format!("{hex}-+1"),
+            &format!("{hex}--1"),
+        ] {
             assert_eq!(bad.parse::<Dot>(), Err(DotParseError), "{bad:?}");
         }
         assert!(format!("{}-1", hex.to_uppercase()).parse::<Dot>().is_err());

@@ -6,7 +6,9 @@ use crate::block::{Block, BlockError, BlockHash, Change};
 use crate::dot::Dot;
 use crate::input::{LocalOp, Token};
 use crate::key::Key;
-use crate::limits::{MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES, MAX_WRITER_SIBLINGS};
+use crate::limits::{
+    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES, MAX_WRITER_SIBLINGS,
+};
 use crate::pending::Source;
 
 /// One effect of a committed step.
@@ -167,7 +169,9 @@ pub enum WriteRefusal {
         current: Option<Dot>,
     },
     /// Another node committed the request, and its result is in a snapshot that is still being joined. Retry after the join.
-    #[error("the request was already committed as {dot}, which this node is still receiving; retry with the same request id")]
+    #[error(
+        "the request was already committed as {dot}, which this node is still receiving; retry with the same request id"
+    )]
     Arriving {
         /// The block that applied the request.
         dot: Dot,
@@ -199,5 +203,8 @@ impl WriteRefusal {
 }
 
 fn at(current: Option<&Dot>) -> String {
-    current.map_or_else(|| "the key does not exist".to_owned(), |dot| format!("the current value has dot {dot}"))
+    current.map_or_else(
+        || "the key does not exist".to_owned(),
+        |dot| format!("the current value has dot {dot}"),
+    )
 }

@@ -9,7 +9,9 @@ use crate::dot::{Dot, ReplicaId};
 use crate::effect::{OpOutcome, WriteRefusal};
 use crate::input::{LocalOp, LocalWrite, Token};
 use crate::key::Key;
-use crate::limits::{MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED, MAX_WRITER_SIBLINGS};
+use crate::limits::{
+    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED, MAX_WRITER_SIBLINGS,
+};
 use crate::mutation::{Mutation, active};
 use crate::row::Row;
 use crate::step::Turn;
@@ -115,10 +117,21 @@ impl Group {
             return Ok(Judged::Refused(refusal));
         }
         // Where each key stands last; a single op, the common write, needs no such list.
-        let several = if write.ops.len() > 1 { write.ops.as_slice() } else { &[] };
-        let last: BTreeMap<&Key, usize> = several.iter().enumerate().map(|(index, op)| (&op.key, index)).collect();
-        let mut plan =
-            Plan { ops: Vec::with_capacity(last.len().max(1)), outcomes: Vec::with_capacity(write.ops.len()), bytes: 0 };
+        let several = if write.ops.len() > 1 {
+            write.ops.as_slice()
+        } else {
+            &[]
+        };
+        let last: BTreeMap<&Key, usize> = several
+            .iter()
+            .enumerate()
+            .map(|(index, op)| (&op.key, index))
+            .collect();
+        let mut plan = Plan {
+            ops: Vec::with_capacity(last.len().max(1)),
+            outcomes: Vec::with_capacity(write.ops.len()),
+            bytes: 0,
+        };
         let mut added = 0;
         for (index, op) in write.ops.iter().enumerate() {
             let overridden = last.get(&op.key).is_some_and(|at| *at != index);
@@ -139,14 +152,27 @@ impl Group {
                 plan.outcomes.push(OpOutcome::Overridden);
                 continue;
             }
-            let Some((outcome, superseded, kind)) = decide(op, row, mine, now) else { return Ok(Judged::Closes) };
+            let Some((outcome, superseded, kind)) = decide(op, row, mine, now) else {
+                return Ok(Judged::Closes);
+            };
             plan.outcomes.push(outcome);
             if outcome != OpOutcome::Absent {
-                let kept = if kind == Kind::Seen { kept(op, row, own, &superseded) } else { Vec::new() };
+                let kept = if kind == Kind::Seen {
+                    kept(op, row, own, &superseded)
+                } else {
+                    Vec::new()
+                };
                 if kept.len() >= MAX_WRITER_SIBLINGS {
-                    return Ok(Judged::Refused(WriteRefusal::TooManySiblings { key: op.key.clone() }));
+                    return Ok(Judged::Refused(WriteRefusal::TooManySiblings {
+                        key: op.key.clone(),
+                    }));
                 }
-                let op = Op { key: op.key.clone(), change: op.change.clone(), superseded, kept };
+                let op = Op {
+                    key: op.key.clone(),
+                    change: op.change.clone(),
+                    superseded,
+                    kept,
+                };
                 plan.bytes += op_bytes(&op);
                 added += usize::from(mine.is_none());
                 plan.ops.push((index, op, kind));
@@ -164,9 +190,16 @@ impl Group {
             plan.bytes += ANSWER_BYTES + ANSWER_OP_BYTES * plan.ops.len();
         }
         let bytes = EMPTY_BLOCK_BYTES + self.bytes + plan.bytes;
-        if bytes > MAX_BLOCK_BYTES || self.ops.len() + added > MAX_BLOCK_OPS || self.answers.len() >= MAX_BLOCK_REQUESTS {
+        if bytes > MAX_BLOCK_BYTES
+            || self.ops.len() + added > MAX_BLOCK_OPS
+            || self.answers.len() >= MAX_BLOCK_REQUESTS
+        {
             let refused = Judged::Refused(WriteRefusal::BatchTooLarge { bytes });
-            return if self.is_empty() { refused } else { Judged::Closes };
+            return if self.is_empty() {
+                refused
+            } else {
+                Judged::Closes
+            };
         }
         Judged::Joins(plan)
     }
@@ -176,42 +209,84 @@ impl Group {
         // The sizes of overridden ops stay counted: an upper bound is enough.
         self.bytes += plan.bytes;
         if let Some(request) = request {
-            self.answers.insert(request, plan.ops.iter().map(|(_, op, _)| op.key.clone()).collect());
+            self.answers.insert(
+                request,
+                plan.ops.iter().map(|(_, op, _)| op.key.clone()).collect(),
+            );
         }
         let caller = self.callers.len();
         for (index, op, terms) in plan.ops {
             let puts = matches!(op.change, Change::Put { .. });
-            let before = self.ops.insert(op.key.clone(), Joined { op, terms, asked: request.is_some(), caller, index });
+            let before = self.ops.insert(
+                op.key.clone(),
+                Joined {
+                    op,
+                    terms,
+                    asked: request.is_some(),
+                    caller,
+                    index,
+                },
+            );
             // Whoever put the value that is replaced must not take the dot for its own value's.
-            if let Some(Joined { op: Op { change: Change::Put { .. }, .. }, caller, index, .. }) = before
+            if let Some(Joined {
+                op:
+                    Op {
+                        change: Change::Put { .. },
+                        ..
+                    },
+                caller,
+                index,
+                ..
+            }) = before
                 && puts
-                && let Some(outcome) = self.callers.get_mut(caller).and_then(|caller| caller.ops.get_mut(index))
+                && let Some(outcome) = self
+                    .callers
+                    .get_mut(caller)
+                    .and_then(|caller| caller.ops.get_mut(index))
             {
                 *outcome = OpOutcome::Replaced;
             }
         }
-        self.callers.push(Caller { token, ops: plan.outcomes });
+        self.callers.push(Caller {
+            token,
+            ops: plan.outcomes,
+        });
     }
 
     /// Takes the group apart to seal it, leaving an empty one. A request's ops that a later write of the group has
     /// overridden stay its own: the block has one op for the key, and it answers both.
     pub(crate) fn take(&mut self) -> Gathered {
-        let Self { ops, answers, callers, .. } = std::mem::take(self);
+        let Self {
+            ops,
+            answers,
+            callers,
+            ..
+        } = std::mem::take(self);
         let index: BTreeMap<&Key, u32> = ops.keys().zip(0..).collect();
         let answers = answers
             .into_iter()
             .map(|(request, keys)| {
-                let mut ops: Vec<u32> = keys.iter().filter_map(|key| index.get(key).copied()).collect();
+                let mut ops: Vec<u32> = keys
+                    .iter()
+                    .filter_map(|key| index.get(key).copied())
+                    .collect();
                 ops.sort_unstable();
                 Answer { request, ops }
             })
             .collect();
         let crowded = ops
             .values()
-            .filter(|joined| joined.terms != Kind::Seen && joined.op.superseded.len() == MAX_OP_SUPERSEDED)
+            .filter(|joined| {
+                joined.terms != Kind::Seen && joined.op.superseded.len() == MAX_OP_SUPERSEDED
+            })
             .map(|joined| (joined.op.key.clone(), joined.op.change.clone()))
             .collect();
-        Gathered { answers, callers, crowded, ops: ops.into_values().map(|joined| joined.op).collect() }
+        Gathered {
+            answers,
+            callers,
+            crowded,
+            ops: ops.into_values().map(|joined| joined.op).collect(),
+        }
     }
 }
 
@@ -247,14 +322,26 @@ fn in_the_way(op: &LocalOp, row: &Row, mine: Option<&Joined>, now: WallTime) -> 
     }
     let condition = op.terms.as_ref()?.condition?;
     let current = row.winner(now).map(|winner| winner.dot);
-    let refused = || Judged::Refused(WriteRefusal::Condition { key: op.key.clone(), current });
+    let refused = || {
+        Judged::Refused(WriteRefusal::Condition {
+            key: op.key.clone(),
+            current,
+        })
+    };
     (!condition.holds(current) && !active(Mutation::ConditionIgnored)).then(refused)
 }
 
 /// What an op does and what it supersedes; `None` when that is for the next block to say.
-fn decide(op: &LocalOp, row: &Row, mine: Option<&Joined>, now: WallTime) -> Option<(OpOutcome, Vec<Dot>, Kind)> {
+fn decide(
+    op: &LocalOp,
+    row: &Row,
+    mine: Option<&Joined>,
+    now: WallTime,
+) -> Option<(OpOutcome, Vec<Dot>, Kind)> {
     let seen = op.terms.as_ref().and_then(|terms| terms.seen.as_deref());
-    let superseded = seen.filter(|_| !active(Mutation::SeenIgnored)).map_or_else(|| seen_all(row), |dots| seen_among(row, dots));
+    let superseded = seen
+        .filter(|_| !active(Mutation::SeenIgnored))
+        .map_or_else(|| seen_all(row), |dots| seen_among(row, dots));
     let kind = match (&op.terms, seen) {
         (None, _) => Kind::Plain,
         (Some(_), None) => Kind::Conditional,
@@ -266,7 +353,9 @@ fn decide(op: &LocalOp, row: &Row, mine: Option<&Joined>, now: WallTime) -> Opti
     let present = match (seen, mine.map(|joined| &joined.op.change)) {
         // What is named is deleted even when it has expired: only so it ever leaves the rows.
         (Some(_), _) => !superseded.is_empty(),
-        (None, Some(Change::Put { expiry, .. })) => expiry.is_none_or(|expiry| expiry.unix_ms() > now.0),
+        (None, Some(Change::Put { expiry, .. })) => {
+            expiry.is_none_or(|expiry| expiry.unix_ms() > now.0)
+        }
         (None, Some(Change::Tombstone)) => false,
         (None, None) => row.winner(now).is_some(),
     };

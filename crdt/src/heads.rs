@@ -28,15 +28,27 @@ impl Heads {
     /// one head, even if it sends blocks without parents.
     pub fn merge(&mut self, block: &Block) {
         let Dot { replica, seq } = block.dot();
-        let before = (seq > 1).then(|| Dot { replica, seq: seq - 1 });
+        let before = (seq > 1).then(|| Dot {
+            replica,
+            seq: seq - 1,
+        });
         let parents = block.parents().iter().map(|parent| parent.dot);
-        for dot in parents.chain(before).filter(|_| !active(Mutation::HeadsKeepParents)) {
+        for dot in parents
+            .chain(before)
+            .filter(|_| !active(Mutation::HeadsKeepParents))
+        {
             self.0.remove(&dot);
         }
         if active(Mutation::HeadsDropConcurrent) {
             self.0.clear();
         }
-        self.0.insert(block.dot(), Head { hash: block.hash(), stamp: block.stamp() });
+        self.0.insert(
+            block.dot(),
+            Head {
+                hash: block.hash(),
+                stamp: block.stamp(),
+            },
+        );
     }
 
     /// The parents for a new block: the writer's own last block first, then the greatest stamps, 64 at most.
@@ -44,7 +56,12 @@ impl Heads {
     pub fn parents(&self, own: Option<ReplicaId>) -> Vec<Parent> {
         let mut heads: Vec<(&Dot, &Head)> = self.0.iter().collect();
         if heads.len() > MAX_BLOCK_PARENTS {
-            heads.sort_unstable_by_key(|(dot, head)| (Some(dot.replica) != own, std::cmp::Reverse((head.stamp, **dot))));
+            heads.sort_unstable_by_key(|(dot, head)| {
+                (
+                    Some(dot.replica) != own,
+                    std::cmp::Reverse((head.stamp, **dot)),
+                )
+            });
         }
         // A parent list holds one block per replica, and so do heads, unless a snapshot said otherwise.
         let mut newest: BTreeMap<ReplicaId, Parent> = BTreeMap::new();
@@ -52,7 +69,10 @@ impl Heads {
             if newest.len() == MAX_BLOCK_PARENTS && !newest.contains_key(&dot.replica) {
                 continue;
             }
-            let parent = Parent { dot: *dot, hash: head.hash };
+            let parent = Parent {
+                dot: *dot,
+                hash: head.hash,
+            };
             newest
                 .entry(dot.replica)
                 .and_modify(|kept| {
@@ -112,10 +132,20 @@ impl Heads {
         if self == before {
             return HeadsChange::None;
         }
-        let gone = |from: &Self, to: &Self| from.0.keys().filter(|dot| !to.0.contains_key(dot)).copied().collect();
+        let gone = |from: &Self, to: &Self| {
+            from.0
+                .keys()
+                .filter(|dot| !to.0.contains_key(dot))
+                .copied()
+                .collect()
+        };
         if self.packed() {
             let all = self.0.iter().map(|(dot, head)| (*dot, *head)).collect();
-            let unspill = if before.packed() { Vec::new() } else { before.0.keys().copied().collect() };
+            let unspill = if before.packed() {
+                Vec::new()
+            } else {
+                before.0.keys().copied().collect()
+            };
             HeadsChange::Packed { all, unspill }
         } else if before.packed() {
             HeadsChange::Spilled {
@@ -124,8 +154,17 @@ impl Heads {
                 unpack: true,
             }
         } else {
-            let added = self.0.iter().filter(|(dot, _)| !before.0.contains_key(dot)).map(|(dot, head)| (*dot, *head)).collect();
-            HeadsChange::Spilled { added, removed: gone(before, self), unpack: false }
+            let added = self
+                .0
+                .iter()
+                .filter(|(dot, _)| !before.0.contains_key(dot))
+                .map(|(dot, head)| (*dot, *head))
+                .collect();
+            HeadsChange::Spilled {
+                added,
+                removed: gone(before, self),
+                unpack: false,
+            }
         }
     }
 }

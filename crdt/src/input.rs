@@ -70,7 +70,11 @@ impl LocalOp {
     /// Creates an unconditional op that replaces all siblings.
     #[must_use]
     pub fn new(key: Key, change: Change) -> Self {
-        Self { key, change, terms: None }
+        Self {
+            key,
+            change,
+            terms: None,
+        }
     }
 }
 

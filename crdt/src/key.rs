@@ -149,7 +149,9 @@ impl Prefix {
     /// Whether the key lies below this prefix.
     #[must_use]
     pub fn covers(&self, key: &Key) -> bool {
-        key.as_str().strip_prefix(self.0.as_str()).is_some_and(|rest| rest.len() > 1 && rest.starts_with('/'))
+        key.as_str()
+            .strip_prefix(self.0.as_str())
+            .is_some_and(|rest| rest.len() > 1 && rest.starts_with('/'))
     }
 }
 
@@ -178,7 +180,10 @@ impl KeyRange {
     /// All keys below a prefix.
     #[must_use]
     pub fn of(prefix: &Prefix) -> Self {
-        Self { start: prefix.start(), end: prefix.end() }
+        Self {
+            start: prefix.start(),
+            end: prefix.end(),
+        }
     }
 
     /// Narrows the range with a lower bound.
@@ -237,7 +242,11 @@ fn check_normal(text: &str) -> Result<(), KeyError> {
         return Err(KeyError::TooLong { bytes: text.len() });
     }
     let Some(path) = text.strip_prefix('/') else {
-        return Err(if text.is_empty() { KeyError::Empty } else { KeyError::NotNormal });
+        return Err(if text.is_empty() {
+            KeyError::Empty
+        } else {
+            KeyError::NotNormal
+        });
     };
     if path.is_empty() {
         return Err(KeyError::Empty);
@@ -296,7 +305,10 @@ mod tests {
             ("é%2F", "/é%2F"),
         ] {
             assert_eq!(Key::parse(text).unwrap().as_str(), normal, "{text:?}");
-            assert_eq!(Key::from_normal(normal.as_bytes()).unwrap().as_str(), normal);
+            assert_eq!(
+                Key::from_normal(normal.as_bytes()).unwrap().as_str(),
+                normal
+            );
         }
     }
 
@@ -304,21 +316,41 @@ mod tests {
     fn refusals_name_their_reason() {
         assert_eq!(Key::parse(""), Err(KeyError::Empty));
         assert_eq!(Key::parse("//"), Err(KeyError::Empty));
-        assert_eq!(Key::parse("/a/./b"), Err(KeyError::DotSegment { segment: "." }));
-        assert_eq!(Key::parse("../h"), Err(KeyError::DotSegment { segment: ".." }));
+        assert_eq!(
+            Key::parse("/a/./b"),
+            Err(KeyError::DotSegment { segment: "." })
+        );
+        assert_eq!(
+            Key::parse("../h"),
+            Err(KeyError::DotSegment { segment: ".." })
+        );
         assert_eq!(Key::parse("a\0"), Err(KeyError::Nul));
         let longest = format!("/{}", "k".repeat(MAX_KEY_BYTES - 1));
         assert_eq!(Key::parse(&longest).unwrap().as_str(), longest);
         let over = format!("{longest}k");
-        assert_eq!(Key::parse(&over), Err(KeyError::TooLong { bytes: MAX_KEY_BYTES + 1 }));
+        assert_eq!(
+            Key::parse(&over),
+            Err(KeyError::TooLong {
+                bytes: MAX_KEY_BYTES + 1
+            })
+        );
         assert!(Key::parse(&over).unwrap_err().to_string().contains("1024"));
         for bad in ["noslash", "/a//b", "/a/", "//"] {
-            assert_eq!(Key::from_normal(bad.as_bytes()), Err(KeyError::NotNormal), "{bad:?}");
+            assert_eq!(
+                Key::from_normal(bad.as_bytes()),
+                Err(KeyError::NotNormal),
+                "{bad:?}"
+            );
         }
         assert_eq!(Key::from_normal(b""), Err(KeyError::Empty));
         assert_eq!(Key::from_normal(b"/"), Err(KeyError::Empty));
         assert_eq!(Key::from_normal(b"/\xff"), Err(KeyError::NotUtf8));
-        assert_eq!(Key::from_normal(over.as_bytes()), Err(KeyError::TooLong { bytes: MAX_KEY_BYTES + 1 }));
+        assert_eq!(
+            Key::from_normal(over.as_bytes()),
+            Err(KeyError::TooLong {
+                bytes: MAX_KEY_BYTES + 1
+            })
+        );
     }
 
     #[test]
@@ -329,7 +361,8 @@ mod tests {
             let range = KeyRange::of(&prefix);
             keys.iter()
                 .filter(|key| {
-                    let inside = range.start.as_slice() <= key.as_bytes() && key.as_bytes() < range.end.as_slice();
+                    let inside = range.start.as_slice() <= key.as_bytes()
+                        && key.as_bytes() < range.end.as_slice();
                     assert_eq!(inside, prefix.covers(key), "{prefix} {key}");
                     inside
                 })

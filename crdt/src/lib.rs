@@ -27,7 +27,9 @@ pub mod step;
 pub mod store;
 pub mod testing;
 
-pub use block::{Answer, Block, BlockError, BlockHash, Change, Draft, Expiry, Op, Parent, RequestId, Rule};
+pub use block::{
+    Answer, Block, BlockError, BlockHash, Change, Draft, Expiry, Op, Parent, RequestId, Rule,
+};
 pub use clock::{Clock, Stamp, WallTime};
 pub use database::{DatabaseId, DatabaseName, DatabaseNameError};
 pub use dot::{Author, Dot, DotParseError, ReplicaId, VersionVector};
@@ -44,6 +46,6 @@ pub use sign::{Ed25519Signer, Signed, Signer, Verifier, Zip215};
 pub use snapshot::{Cursor, SnapshotHead, SnapshotId};
 pub use step::{Changes, Committed, Step, Turn};
 pub use store::{
-    Dropped, Durability, LogEntry, Meta, Order, Projection, ReplicaState, RequestRecord, RowWrite, SnapshotWrite, Staged, Store,
-    StoredBlock, Truncation, View, VvEntry, WriteSet,
+    Dropped, Durability, LogEntry, Meta, Order, Projection, ReplicaState, RequestRecord, RowWrite,
+    SnapshotWrite, Staged, Store, StoredBlock, Truncation, View, VvEntry, WriteSet,
 };

@@ -178,7 +178,10 @@ mod switch {
 
     /// Enables one mutation for the whole process, or none.
     pub fn switch(mutation: Option<Mutation>) {
-        ACTIVE.store(mutation.map_or(NONE, |mutation| mutation as u8), Ordering::SeqCst);
+        ACTIVE.store(
+            mutation.map_or(NONE, |mutation| mutation as u8),
+            Ordering::SeqCst,
+        );
     }
 }
 
@@ -192,7 +195,10 @@ mod tests {
             assert_eq!(Mutation::named(one.name()), Some(*one));
         }
         for one in Defect::ALL {
-            assert_eq!((Defect::named(one.name()), Mutation::named(one.name())), (Some(*one), None));
+            assert_eq!(
+                (Defect::named(one.name()), Mutation::named(one.name())),
+                (Some(*one), None)
+            );
         }
     }
 }

@@ -70,7 +70,10 @@ fn memory(block: &Block) -> usize {
 
 impl Pending {
     pub(crate) fn new(limits: PendingLimits) -> Self {
-        Self { limits, ..Self::default() }
+        Self {
+            limits,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -83,16 +86,29 @@ impl Pending {
 
     /// The dots that blocks here wait for and that are not here themselves.
     pub(crate) fn wanted(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.waiting.keys().filter(|dot| !self.blocks.contains_key(dot)).copied()
+        self.waiting
+            .keys()
+            .filter(|dot| !self.blocks.contains_key(dot))
+            .copied()
     }
 
     /// The writers of blocks that are here or waited for.
     pub(crate) fn replicas(&self) -> BTreeSet<ReplicaId> {
-        self.waiting.keys().chain(self.blocks.keys()).map(|dot| dot.replica).collect()
+        self.waiting
+            .keys()
+            .chain(self.blocks.keys())
+            .map(|dot| dot.replica)
+            .collect()
     }
 
     /// Keeps a block until `missing` is merged; `false` when there is no room. A block already here stays as it is.
-    pub(crate) fn hold(&mut self, block: Block, source: Source, missing: Dot, since: WallTime) -> bool {
+    pub(crate) fn hold(
+        &mut self,
+        block: Block,
+        source: Source,
+        missing: Dot,
+        since: WallTime,
+    ) -> bool {
         let dot = block.dot();
         if self.blocks.contains_key(&dot) {
             return true;
@@ -113,14 +129,27 @@ impl Pending {
         share.bytes += size;
         self.bytes += size;
         self.waiting.entry(missing).or_default().insert(dot);
-        self.blocks.insert(dot, Held { block, source, missing, since });
+        self.blocks.insert(
+            dot,
+            Held {
+                block,
+                source,
+                missing,
+                since,
+            },
+        );
         true
     }
 
     /// Takes out every block that waits for a dot of this replica up to `seq`, or that is one of them.
     pub(crate) fn release(&mut self, replica: ReplicaId, seq: u64) -> Vec<(Block, Source)> {
         let range = Dot { replica, seq: 0 }..=Dot { replica, seq };
-        let mut dots: BTreeSet<Dot> = self.waiting.range(range.clone()).flat_map(|(_, dots)| dots).copied().collect();
+        let mut dots: BTreeSet<Dot> = self
+            .waiting
+            .range(range.clone())
+            .flat_map(|(_, dots)| dots)
+            .copied()
+            .collect();
         dots.extend(self.blocks.range(range).map(|(dot, _)| *dot));
         dots.retain(|_| !active(Mutation::PendingKept));
         dots.into_iter().filter_map(|dot| self.take(dot)).collect()
@@ -128,21 +157,46 @@ impl Pending {
 
     /// What waits, by name.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Quarantined> + '_ {
-        self.blocks.values().map(|Held { block, missing, since, .. }| {
-            let reason = QuarantineReason::Waits { missing: *missing, bytes: block.bytes().len() };
-            Quarantined { hash: block.hash(), dot: block.dot(), since: *since, reason }
-        })
+        self.blocks.values().map(
+            |Held {
+                 block,
+                 missing,
+                 since,
+                 ..
+             }| {
+                let reason = QuarantineReason::Waits {
+                    missing: *missing,
+                    bytes: block.bytes().len(),
+                };
+                Quarantined {
+                    hash: block.hash(),
+                    dot: block.dot(),
+                    since: *since,
+                    reason,
+                }
+            },
+        )
     }
 
     /// Drops one block, or all. Tells how many.
     pub(crate) fn forget(&mut self, which: Option<BlockHash>) -> usize {
         let unwanted = |block: &Block| which.is_none_or(|which| which == block.hash());
-        let dots: Vec<Dot> = self.blocks.iter().filter(|(_, held)| unwanted(&held.block)).map(|(dot, _)| *dot).collect();
+        let dots: Vec<Dot> = self
+            .blocks
+            .iter()
+            .filter(|(_, held)| unwanted(&held.block))
+            .map(|(dot, _)| *dot)
+            .collect();
         dots.into_iter().filter_map(|dot| self.take(dot)).count()
     }
 
     fn take(&mut self, dot: Dot) -> Option<(Block, Source)> {
-        let Held { block, source, missing, .. } = self.blocks.remove(&dot)?;
+        let Held {
+            block,
+            source,
+            missing,
+            ..
+        } = self.blocks.remove(&dot)?;
         if let Some(dots) = self.waiting.get_mut(&missing) {
             dots.remove(&dot);
             if dots.is_empty() {

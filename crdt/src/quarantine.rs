@@ -67,7 +67,8 @@ impl Conflicts {
     /// Forgets one, or all. Tells how many.
     pub(crate) fn forget(&mut self, which: Option<BlockHash>) -> usize {
         let before = self.0.len();
-        self.0.retain(|hash, _| which.is_some_and(|which| which != *hash));
+        self.0
+            .retain(|hash, _| which.is_some_and(|which| which != *hash));
         before - self.0.len()
     }
 }

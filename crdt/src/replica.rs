@@ -11,7 +11,9 @@ use crate::group::{Gathered, Group, Judged, seen_all};
 use crate::heads::Heads;
 use crate::input::{Input, LocalWrite, Token};
 use crate::key::Key;
-use crate::limits::{MAX_CLOCK_DRIFT_MS, MAX_OP_SUPERSEDED, MAX_UINT, MIN_NAMED_NONCE_GAP_MS, REPEATED_WITHIN_MS};
+use crate::limits::{
+    MAX_CLOCK_DRIFT_MS, MAX_OP_SUPERSEDED, MAX_UINT, MIN_NAMED_NONCE_GAP_MS, REPEATED_WITHIN_MS,
+};
 use crate::mutation::{Mutation, active};
 use crate::pending::{Pending, PendingLimits, Source};
 use crate::quarantine::{Conflicts, QuarantineReason, Quarantined};
@@ -110,15 +112,32 @@ impl Replica {
     ///
     /// # Errors
     /// When the view cannot read; the replica and the turn must then be dropped.
-    pub fn handle<V: View>(&mut self, input: Input, env: &mut Env<'_>, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+    pub fn handle<V: View>(
+        &mut self,
+        input: Input,
+        env: &mut Env<'_>,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
         (self.now, self.public_key) = (env.now, env.signer.public_key());
         match input {
             Input::Write(writes) => self.write(writes, env, view, turn)?,
             Input::Blocks { blocks, source } => {
-                blocks.into_iter().try_for_each(|block| self.receive(block, source, view, turn))?;
+                blocks
+                    .into_iter()
+                    .try_for_each(|block| self.receive(block, source, view, turn))?;
             }
-            Input::Forget { token, before, keep, limit } => return self.forget(token, before, keep, limit, view, turn),
-            Input::Truncate { token, through, limit } => return self.truncate(token, through, limit, view, turn),
+            Input::Forget {
+                token,
+                before,
+                keep,
+                limit,
+            } => return self.forget(token, before, keep, limit, view, turn),
+            Input::Truncate {
+                token,
+                through,
+                limit,
+            } => return self.truncate(token, through, limit, view, turn),
         }
         self.take_back(env, view, turn)
     }
@@ -132,7 +151,10 @@ impl Replica {
     /// The merged set.
     #[must_use]
     pub fn vv(&self) -> VersionVector {
-        self.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect()
+        self.vv
+            .iter()
+            .map(|(replica, entry)| (*replica, entry.seq))
+            .collect()
     }
 
     /// The number of blocks merged since the replica was resumed that were stamped over two minutes ahead of the local clock, and
@@ -196,7 +218,8 @@ impl Replica {
     /// The current author and the seq of its last block.
     #[must_use]
     pub fn writer(&self) -> Option<(Author, u64)> {
-        self.writer.map(|writer| (writer.author, self.seq(&writer.replica)))
+        self.writer
+            .map(|writer| (writer.author, self.seq(&writer.replica)))
     }
 
     /// Resumes the writer used before the database was closed. The store must have stayed open throughout: a reopened store may
@@ -218,7 +241,14 @@ impl Replica {
 
     /// Drops the oldest blocks with their log entries. Merging needs the version vector, the heads' addresses and the rows
     /// only, none of which change; of a block that is gone a second one of its name can no longer be told.
-    fn truncate<V: View>(&mut self, token: Token, through: u64, limit: usize, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+    fn truncate<V: View>(
+        &mut self,
+        token: Token,
+        through: u64,
+        limit: usize,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
         let (mut blocks, mut bytes) = (0, 0);
         for entry in view.log(self.meta.log_floor + 1).take(limit) {
             let entry = entry?;
@@ -235,7 +265,12 @@ impl Replica {
             turn.truncated.push(entry);
         }
         self.meta.history_bytes = self.meta.history_bytes.saturating_sub(bytes);
-        turn.effect(Effect::Truncated { token, blocks, bytes, log_floor: self.meta.log_floor });
+        turn.effect(Effect::Truncated {
+            token,
+            blocks,
+            bytes,
+            log_floor: self.meta.log_floor,
+        });
         Ok(())
     }
 
@@ -265,7 +300,13 @@ impl Replica {
         Ok(())
     }
 
-    fn write<V: View>(&mut self, writes: Vec<LocalWrite>, env: &mut Env<'_>, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+    fn write<V: View>(
+        &mut self,
+        writes: Vec<LocalWrite>,
+        env: &mut Env<'_>,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
         let mut group = Group::default();
         for write in writes {
             if let Some(request) = write.request {
@@ -284,11 +325,20 @@ impl Replica {
             }
             match judged {
                 Judged::Joins(plan) if plan.is_empty() => {
-                    let outcome = WriteOutcome { dot: None, ops: plan.into_outcomes() };
-                    turn.effect(Effect::Written { token: write.token, outcome });
+                    let outcome = WriteOutcome {
+                        dot: None,
+                        ops: plan.into_outcomes(),
+                    };
+                    turn.effect(Effect::Written {
+                        token: write.token,
+                        outcome,
+                    });
                 }
                 Judged::Joins(plan) => group.join(plan, write.token, write.request),
-                Judged::Refused(refusal) => turn.effect(Effect::Refused { token: write.token, refusal }),
+                Judged::Refused(refusal) => turn.effect(Effect::Refused {
+                    token: write.token,
+                    refusal,
+                }),
                 // An empty group closes for nothing: there is no op in the way, a tombstone over an empty row is absent, a
                 // size is refused.
                 Judged::Closes => unreachable!("a write closed an empty group"),
@@ -307,44 +357,81 @@ impl Replica {
         turn: &Turn,
     ) -> Result<Option<Effect>, V::Error> {
         let known = turn.requests.get(&request).cloned();
-        let Some(record) = known.map_or_else(|| view.request(&request), |record| Ok(Some(record)))? else { return Ok(None) };
+        let Some(record) =
+            known.map_or_else(|| view.request(&request), |record| Ok(Some(record)))?
+        else {
+            return Ok(None);
+        };
         if self.covers(&record.dot) {
             return Ok(Some(repeated(write, &record)));
         }
         let arriving = WriteRefusal::Arriving { dot: record.dot };
-        Ok(view.staged()?.map(|_| Effect::Refused { token: write.token, refusal: arriving }))
+        Ok(view.staged()?.map(|_| Effect::Refused {
+            token: write.token,
+            refusal: arriving,
+        }))
     }
 
     /// Makes a block of the group and merges it like any other.
-    fn seal<V: View>(&mut self, group: &mut Group, env: &mut Env<'_>, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+    fn seal<V: View>(
+        &mut self,
+        group: &mut Group,
+        env: &mut Env<'_>,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
         if group.is_empty() {
             return Ok(());
         }
-        let Gathered { mut ops, mut answers, callers, crowded } = group.take();
-        let second = if active(Mutation::BatchTorn) && ops.len() > 1 { ops.pop() } else { None };
+        let Gathered {
+            mut ops,
+            mut answers,
+            callers,
+            crowded,
+        } = group.take();
+        let second = if active(Mutation::BatchTorn) && ops.len() > 1 {
+            ops.pop()
+        } else {
+            None
+        };
         for answer in answers.iter_mut().filter(|_| second.is_some()) {
-            answer.ops.retain(|op| (0_u32..).zip(&ops).any(|(at, _)| at == *op));
+            answer
+                .ops
+                .retain(|op| (0_u32..).zip(&ops).any(|(at, _)| at == *op));
         }
         let draft = self.draft(ops, answers, env);
         let block = match Block::seal(draft, env.signer) {
             Ok(block) => block,
             Err(error) => {
                 for caller in callers {
-                    turn.effect(Effect::Refused { token: caller.token, refusal: error.clone().into() });
+                    turn.effect(Effect::Refused {
+                        token: caller.token,
+                        refusal: error.clone().into(),
+                    });
                 }
                 return Ok(());
             }
         };
         let dot = block.dot();
         self.merge_local(block, view, turn)?;
-        if let Some(Ok(block)) = second.map(|op| Block::seal(self.draft(vec![op], Vec::new(), env), env.signer)) {
+        if let Some(Ok(block)) =
+            second.map(|op| Block::seal(self.draft(vec![op], Vec::new(), env), env.signer))
+        {
             self.merge_local(block, view, turn)?;
         }
         for caller in callers {
-            let outcome = WriteOutcome { dot: Some(dot), ops: caller.ops };
-            turn.effect(Effect::Written { token: caller.token, outcome });
+            let outcome = WriteOutcome {
+                dot: Some(dot),
+                ops: caller.ops,
+            };
+            turn.effect(Effect::Written {
+                token: caller.token,
+                outcome,
+            });
         }
-        crowded.into_iter().try_for_each(|(key, change)| self.fold(&key, &change, env, view, turn))
+        crowded
+            .into_iter()
+            .try_for_each(|(key, change)| self.fold(&key, &change, env, view, turn))
     }
 
     /// Supersedes what one op could not name of a crowded row, by further blocks with the same change.
@@ -362,7 +449,12 @@ impl Replica {
             if row.siblings().len() <= left {
                 return Ok(());
             }
-            let op = Op { key: key.clone(), change: change.clone(), superseded: seen_all(row), kept: Vec::new() };
+            let op = Op {
+                key: key.clone(),
+                change: change.clone(),
+                superseded: seen_all(row),
+                kept: Vec::new(),
+            };
             let draft = self.draft(vec![op], Vec::new(), env);
             match Block::seal(draft, env.signer) {
                 Ok(block) => self.merge_local(block, view, turn)?,
@@ -373,16 +465,31 @@ impl Replica {
     }
 
     /// Supersedes what requests have put a second time.
-    fn take_back<V: View>(&mut self, env: &mut Env<'_>, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+    fn take_back<V: View>(
+        &mut self,
+        env: &mut Env<'_>,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
         while !turn.repeated.is_empty() {
             let mut ops = Vec::new();
             while ops.len() < MAX_TAKEN_BACK
                 && let Some((key, dots)) = turn.repeated.pop_first()
             {
-                let mut superseded: Vec<Dot> = turn.row(view, &key)?.row.dots().filter(|alive| dots.contains(alive)).collect();
+                let mut superseded: Vec<Dot> = turn
+                    .row(view, &key)?
+                    .row
+                    .dots()
+                    .filter(|alive| dots.contains(alive))
+                    .collect();
                 superseded.truncate(MAX_OP_SUPERSEDED);
                 if !superseded.is_empty() {
-                    ops.push(Op { key, change: Change::Tombstone, superseded, kept: Vec::new() });
+                    ops.push(Op {
+                        key,
+                        change: Change::Tombstone,
+                        superseded,
+                        kept: Vec::new(),
+                    });
                 }
             }
             if ops.is_empty() {
@@ -400,19 +507,35 @@ impl Replica {
     /// was silent. If what the request put here was deleted or replaced since, by who did not know of the second put, that one
     /// would bring it back: it is to go as well. Whoever removed the first had not merged this block, or it would have come before
     /// that. A put that has itself replaced something here stays, or nothing would be left of both.
-    fn note_repeated<V: View>(&self, block: &Block, took: &BTreeSet<u32>, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+    fn note_repeated<V: View>(
+        &self,
+        block: &Block,
+        took: &BTreeSet<u32>,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
         let dot = block.dot();
         // By ops: this node's own answers to all of their requests, or nothing if one has none.
         let mut others: BTreeMap<u32, Option<BTreeSet<Dot>>> = BTreeMap::new();
         for answer in block.answers() {
             let known = match turn.requests.get(&answer.request) {
                 Some(record) => Some((record.dot, record.stamp)),
-                None => view.request(&answer.request)?.map(|record| (record.dot, record.stamp)),
+                None => view
+                    .request(&answer.request)?
+                    .map(|record| (record.dot, record.stamp)),
             };
-            let own = |dot: &Dot| self.vv.get(&dot.replica).is_some_and(|it| it.author.public_key == self.public_key);
+            let own = |dot: &Dot| {
+                self.vv
+                    .get(&dot.replica)
+                    .is_some_and(|it| it.author.public_key == self.public_key)
+            };
             // After a while the same id is another request.
-            let retry = |stamp: Stamp| block.stamp().unix_ms().abs_diff(stamp.unix_ms()) <= REPEATED_WITHIN_MS;
-            let known = known.filter(|(other, stamp)| *other != dot && self.covers(other) && own(other) && retry(*stamp));
+            let retry = |stamp: Stamp| {
+                block.stamp().unix_ms().abs_diff(stamp.unix_ms()) <= REPEATED_WITHIN_MS
+            };
+            let known = known.filter(|(other, stamp)| {
+                *other != dot && self.covers(other) && own(other) && retry(*stamp)
+            });
             for op in &answer.ops {
                 let dots = others.entry(*op).or_insert_with(|| Some(BTreeSet::new()));
                 *dots = dots.take().zip(known).map(|(mut dots, (other, _))| {
@@ -427,7 +550,11 @@ impl Replica {
                 continue;
             }
             if let Some(Some(others)) = others.get(&at)
-                && turn.row(view, &op.key)?.row.dots().all(|alive| !others.contains(&alive))
+                && turn
+                    .row(view, &op.key)?
+                    .row
+                    .dots()
+                    .all(|alive| !others.contains(&alive))
             {
                 turn.repeated.entry(op.key.clone()).or_default().insert(dot);
             }
@@ -435,18 +562,32 @@ impl Replica {
         Ok(())
     }
 
-    fn draft(&mut self, ops: Vec<Op>, answers: Vec<crate::block::Answer>, env: &mut Env<'_>) -> Draft {
+    fn draft(
+        &mut self,
+        ops: Vec<Op>,
+        answers: Vec<crate::block::Answer>,
+        env: &mut Env<'_>,
+    ) -> Draft {
         let database = self.database;
         let writer = *self.writer.get_or_insert_with(|| {
-            let mut author = Author { public_key: env.signer.public_key(), nonce: (env.random)() & MAX_UINT };
+            let mut author = Author {
+                public_key: env.signer.public_key(),
+                nonce: (env.random)() & MAX_UINT,
+            };
             if active(Mutation::NonceFixed) {
                 author.nonce = 1;
             }
             if active(Mutation::NonceReadBack) {
-                let known = self.vv.values().find(|entry| entry.author.public_key == author.public_key);
+                let known = self
+                    .vv
+                    .values()
+                    .find(|entry| entry.author.public_key == author.public_key);
                 author = known.map_or(author, |entry| entry.author);
             }
-            Writer { author, replica: author.replica(&database) }
+            Writer {
+                author,
+                replica: author.replica(&database),
+            }
         });
         let mut parents = self.heads.parents(Some(writer.replica));
         if active(Mutation::ParentsForgotten) {
@@ -455,7 +596,8 @@ impl Replica {
         Draft {
             database,
             author: writer.author,
-            seq: self.seq(&writer.replica) + u64::from(!(active(Mutation::SeqReused) && self.seq(&writer.replica) == 2)),
+            seq: self.seq(&writer.replica)
+                + u64::from(!(active(Mutation::SeqReused) && self.seq(&writer.replica) == 2)),
             stamp: self.clock.tick(env.now),
             parents,
             ops,
@@ -463,26 +605,50 @@ impl Replica {
         }
     }
 
-    fn merge_local<V: View>(&mut self, block: Block, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+    fn merge_local<V: View>(
+        &mut self,
+        block: Block,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
         let dot = block.dot();
         debug_assert_eq!(self.missing(&block), None);
         self.merge(&block, view, turn)?;
-        turn.effect(Effect::Sealed { revision: self.meta.revision, block });
+        turn.effect(Effect::Sealed {
+            revision: self.meta.revision,
+            block,
+        });
         self.drain(dot, view, turn)
     }
 
-    fn receive<V: View>(&mut self, block: Block, source: Source, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+    fn receive<V: View>(
+        &mut self,
+        block: Block,
+        source: Source,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
         if block.database() != self.database && !active(Mutation::ForeignBlockTaken) {
             // The caller sorts blocks by database; one of another must not touch this one's rows.
             debug_assert!(false, "a block of another database");
             return Ok(());
         }
         let dot = block.dot();
-        if self.accept(block, source, view, turn)? { self.drain(dot, view, turn) } else { Ok(()) }
+        if self.accept(block, source, view, turn)? {
+            self.drain(dot, view, turn)
+        } else {
+            Ok(())
+        }
     }
 
     /// Merges a ready block, holds one that is not, notes one already merged. Tells whether it was merged.
-    fn accept<V: View>(&mut self, block: Block, source: Source, view: &V, turn: &mut Turn) -> Result<bool, V::Error> {
+    fn accept<V: View>(
+        &mut self,
+        block: Block,
+        source: Source,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<bool, V::Error> {
         let dot = block.dot();
         if self.covers(&dot) {
             if active(Mutation::DuplicateMerged) {
@@ -492,8 +658,18 @@ impl Replica {
                 Some(kept) if kept != block.hash() => {
                     self.leave_writer(dot.replica);
                     let reason = QuarantineReason::SecondOfItsName { kept };
-                    self.conflicts.note(Quarantined { hash: block.hash(), dot, since: self.now, reason });
-                    turn.effect(Effect::Disagreement { dot, kept, other: block.hash(), source });
+                    self.conflicts.note(Quarantined {
+                        hash: block.hash(),
+                        dot,
+                        since: self.now,
+                        reason,
+                    });
+                    turn.effect(Effect::Disagreement {
+                        dot,
+                        kept,
+                        other: block.hash(),
+                        source,
+                    });
                 }
                 _ => turn.effect(Effect::Duplicate { dot, source }),
             }
@@ -502,7 +678,15 @@ impl Replica {
         self.leave_copied_writer(&block);
         if let Some(missing) = self.missing(&block) {
             let held = self.pending.hold(block, source, missing, self.now);
-            turn.effect(if held { Effect::Held { dot, missing, source } } else { Effect::Dropped { dot, source } });
+            turn.effect(if held {
+                Effect::Held {
+                    dot,
+                    missing,
+                    source,
+                }
+            } else {
+                Effect::Dropped { dot, source }
+            });
             return Ok(false);
         }
         for parent in block.parents() {
@@ -510,13 +694,30 @@ impl Replica {
                 && kept != parent.hash
             {
                 self.leave_named_writer(parent.dot.replica);
-                let reason = QuarantineReason::LinkDiffers { kept, by: block.hash() };
-                self.conflicts.note(Quarantined { hash: parent.hash, dot: parent.dot, since: self.now, reason });
-                turn.effect(Effect::Disagreement { dot: parent.dot, kept, other: parent.hash, source });
+                let reason = QuarantineReason::LinkDiffers {
+                    kept,
+                    by: block.hash(),
+                };
+                self.conflicts.note(Quarantined {
+                    hash: parent.hash,
+                    dot: parent.dot,
+                    since: self.now,
+                    reason,
+                });
+                turn.effect(Effect::Disagreement {
+                    dot: parent.dot,
+                    kept,
+                    other: parent.hash,
+                    source,
+                });
             }
         }
         self.merge(&block, view, turn)?;
-        turn.effect(Effect::Merged { revision: self.meta.revision, dot, source });
+        turn.effect(Effect::Merged {
+            revision: self.meta.revision,
+            dot,
+            source,
+        });
         Ok(true)
     }
 
@@ -548,11 +749,19 @@ impl Replica {
     }
 
     /// Adds snapshot writes that leave the replica's visible state unchanged.
-    pub fn stage(&mut self, writes: Vec<SnapshotWrite>, requests: Vec<(RequestId, RequestRecord)>) -> Step {
+    pub fn stage(
+        &mut self,
+        writes: Vec<SnapshotWrite>,
+        requests: Vec<(RequestId, RequestRecord)>,
+    ) -> Step {
         let mut turn = self.begin();
         if active(Mutation::SnapshotUnstaged) {
             for write in &writes {
-                let rows = if let SnapshotWrite::Append(rows) = write { rows.as_slice() } else { &[] };
+                let rows = if let SnapshotWrite::Append(rows) = write {
+                    rows.as_slice()
+                } else {
+                    &[]
+                };
                 for (key, row) in rows {
                     turn.show(key, row);
                 }
@@ -572,7 +781,14 @@ impl Replica {
             return self.replace(joined, writes);
         }
         let mut turn = self.begin();
-        let (mine, theirs) = (self.vv(), joined.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect());
+        let (mine, theirs) = (
+            self.vv(),
+            joined
+                .vv
+                .iter()
+                .map(|(replica, entry)| (*replica, entry.seq))
+                .collect(),
+        );
         self.heads = Heads::join(&self.heads, &mine, &joined.heads, &theirs);
         for (replica, entry) in joined.vv {
             if entry.seq > self.seq(&replica) {
@@ -588,7 +804,9 @@ impl Replica {
         self.meta.digest = joined.digest;
         self.meta.keys = joined.keys;
         self.meta.revision += 1;
-        writes.push(SnapshotWrite::Switch { revision: self.meta.revision });
+        writes.push(SnapshotWrite::Switch {
+            revision: self.meta.revision,
+        });
         turn.snapshot = writes;
         turn.switched = true;
         self.finish(turn)
@@ -601,7 +819,11 @@ impl Replica {
         let mut turn = self.begin();
         self.heads = joined.heads;
         self.writer = None;
-        self.floors = joined.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect();
+        self.floors = joined
+            .vv
+            .iter()
+            .map(|(replica, entry)| (*replica, entry.seq))
+            .collect();
         turn.floors = self.floors.iter().collect();
         turn.vv = joined.vv.clone();
         self.vv = joined.vv;
@@ -612,7 +834,9 @@ impl Replica {
         // All that the log has left is the entry of the switch.
         self.meta.log_floor = self.meta.revision;
         self.meta.revision += 1;
-        writes.push(SnapshotWrite::Replace { revision: self.meta.revision });
+        writes.push(SnapshotWrite::Replace {
+            revision: self.meta.revision,
+        });
         turn.snapshot = writes;
         turn.switched = true;
         self.finish(turn)
@@ -621,11 +845,16 @@ impl Replica {
     /// Draws a new nonce if a block that was not written here bears our id, or names one that does: this disk or memory
     /// was copied, and the copy writes.
     fn leave_copied_writer(&mut self, block: &Block) {
-        let Some(Writer { replica, .. }) = self.writer else { return };
+        let Some(Writer { replica, .. }) = self.writer else {
+            return;
+        };
         let last = self.seq(&replica);
         if block.dot().replica == replica {
             self.leave_writer(replica);
-        } else if block.builds_on().any(|dot| dot.replica == replica && dot.seq > last) {
+        } else if block
+            .builds_on()
+            .any(|dot| dot.replica == replica && dot.seq > last)
+        {
             self.leave_named_writer(replica);
         }
     }
@@ -633,8 +862,12 @@ impl Replica {
     /// The same for a block that names this writer and that anybody may have signed: each new nonce is one more entry in all
     /// version vectors, so not too often. If there is a copy, its own blocks are signed and come as well.
     fn leave_named_writer(&mut self, replica: ReplicaId) {
-        let recent = |at: &WallTime| (at.0..at.0.saturating_add(MIN_NAMED_NONCE_GAP_MS)).contains(&self.now.0);
-        if self.writer.is_some_and(|writer| writer.replica == replica) && !self.named_at.as_ref().is_some_and(recent) {
+        let recent = |at: &WallTime| {
+            (at.0..at.0.saturating_add(MIN_NAMED_NONCE_GAP_MS)).contains(&self.now.0)
+        };
+        if self.writer.is_some_and(|writer| writer.replica == replica)
+            && !self.named_at.as_ref().is_some_and(recent)
+        {
             self.named_at = Some(self.now);
             self.leave_writer(replica);
         }
@@ -649,26 +882,54 @@ impl Replica {
     fn missing(&self, block: &Block) -> Option<Dot> {
         let dot = block.dot();
         if self.seq(&dot.replica) != dot.seq - 1 && !active(Mutation::MergeOutOfSeq) {
-            return Some(Dot { replica: dot.replica, seq: dot.seq - 1 });
+            return Some(Dot {
+                replica: dot.replica,
+                seq: dot.seq - 1,
+            });
         }
         let parents = block.parents().len();
-        let skipped = if active(Mutation::MergeBeforeParents) { parents } else { 0 };
-        let looked_at = if active(Mutation::MergeBeforeSuperseded) { parents } else { usize::MAX };
+        let skipped = if active(Mutation::MergeBeforeParents) {
+            parents
+        } else {
+            0
+        };
+        let looked_at = if active(Mutation::MergeBeforeSuperseded) {
+            parents
+        } else {
+            usize::MAX
+        };
         let own = active(Mutation::MergeOutOfSeq).then_some(dot.replica);
-        let mut needed = block.builds_on().take(looked_at).skip(skipped).filter(|needed| Some(needed.replica) != own);
+        let mut needed = block
+            .builds_on()
+            .take(looked_at)
+            .skip(skipped)
+            .filter(|needed| Some(needed.replica) != own);
         let first = needed.find(|dot| !self.covers(dot))?;
         // The last one of that writer: a block that names a million is not looked at again with each that comes.
-        needed.filter(|dot| dot.replica == first.replica).max().max(Some(first))
+        needed
+            .filter(|dot| dot.replica == first.replica)
+            .max()
+            .max(Some(first))
     }
 
     /// The address of a merged block, if it is still known.
-    fn known_hash<V: View>(&self, dot: &Dot, view: &V, turn: &Turn) -> Result<Option<BlockHash>, V::Error> {
+    fn known_hash<V: View>(
+        &self,
+        dot: &Dot,
+        view: &V,
+        turn: &Turn,
+    ) -> Result<Option<BlockHash>, V::Error> {
         if let Some(head) = self.heads.get(dot) {
             return Ok(Some(head.hash));
         }
         if turn.vv.contains_key(&dot.replica) {
             // Merged in this very turn, perhaps, and so not in the view yet.
-            if let Some((_, block)) = turn.blocks.iter().rev().find(|(_, block)| block.dot() == *dot) {
+            if let Some((_, block)) = turn
+                .blocks
+                .iter()
+                .rev()
+                .find(|(_, block)| block.dot() == *dot)
+            {
                 return Ok(Some(block.hash()));
             }
         }
@@ -706,7 +967,10 @@ impl Replica {
         if stamp.unix_ms() > self.now.0.saturating_add(2 * MAX_CLOCK_DRIFT_MS) {
             self.ahead = (self.ahead.0 + 1, Some(dot.replica));
         }
-        let entry = VvEntry { seq: dot.seq, author: block.author() };
+        let entry = VvEntry {
+            seq: dot.seq,
+            author: block.author(),
+        };
         self.vv.insert(dot.replica, entry);
         self.heads.merge(block);
         turn.vv.insert(dot.replica, entry);
@@ -714,22 +978,41 @@ impl Replica {
         for answer in block.answers() {
             // A retry that was answered elsewhere too does not change the outcome that was given here.
             let stored = view.request(&answer.request)?;
-            let merged = stored.as_ref().is_some_and(|record| self.covers(&record.dot));
+            let merged = stored
+                .as_ref()
+                .is_some_and(|record| self.covers(&record.dot));
             let known = turn.requests.contains_key(&answer.request) || merged;
             repeated |= known;
-            if (!known || active(Mutation::RequestReplaced)) && !active(Mutation::RequestForgotten) {
-                let record = RequestRecord { dot, ops: answer.ops.clone(), stamp };
+            if (!known || active(Mutation::RequestReplaced)) && !active(Mutation::RequestForgotten)
+            {
+                let record = RequestRecord {
+                    dot,
+                    ops: answer.ops.clone(),
+                    stamp,
+                };
                 let new = turn.requests.insert(answer.request, record).is_none();
-                let replaced = stored.is_some_and(|stale| turn.forgotten.insert(answer.request, stale.stamp).is_none());
+                let replaced = stored.is_some_and(|stale| {
+                    turn.forgotten.insert(answer.request, stale.stamp).is_none()
+                });
                 self.meta.requests += u64::from(new && !replaced);
             }
         }
         turn.blocks.push((self.meta.revision, block.clone()));
-        if repeated { self.note_repeated(block, &took, view, turn) } else { Ok(()) }
+        if repeated {
+            self.note_repeated(block, &took, view, turn)
+        } else {
+            Ok(())
+        }
     }
 }
 
 fn repeated(write: &LocalWrite, record: &RequestRecord) -> Effect {
     let ops = vec![OpOutcome::Repeated; write.ops.len()];
-    Effect::Written { token: write.token, outcome: WriteOutcome { dot: Some(record.dot), ops } }
+    Effect::Written {
+        token: write.token,
+        outcome: WriteOutcome {
+            dot: Some(record.dot),
+            ops,
+        },
+    }
 }

@@ -40,21 +40,42 @@ impl Sibling {
         let check = check(key, &dot, stamp, expiry, &value);
         // A value has at most 1 MiB, checked when the block was made.
         let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
-        Self { dot, stamp, expiry, len, check, value: Some(value) }
+        Self {
+            dot,
+            stamp,
+            expiry,
+            len,
+            check,
+            value: Some(value),
+        }
     }
 
     /// Whether it is hidden from reads at this time.
     #[must_use]
     pub fn is_expired(&self, now: WallTime) -> bool {
-        self.expiry.is_some_and(|expiry| expiry.unix_ms() <= now.0) && !active(Mutation::ExpiryIgnored)
+        self.expiry.is_some_and(|expiry| expiry.unix_ms() <= now.0)
+            && !active(Mutation::ExpiryIgnored)
     }
 
     /// The winner among siblings is the one with the greatest rank.
     fn rank(&self) -> (Stamp, Dot) {
         if active(Mutation::TieByArrival) {
-            return (self.stamp, Dot { replica: ReplicaId([0; 16]), seq: 0 });
+            return (
+                self.stamp,
+                Dot {
+                    replica: ReplicaId([0; 16]),
+                    seq: 0,
+                },
+            );
         }
-        (if active(Mutation::WinnerBySeq) { Stamp(self.dot.seq) } else { self.stamp }, self.dot)
+        (
+            if active(Mutation::WinnerBySeq) {
+                Stamp(self.dot.seq)
+            } else {
+                self.stamp
+            },
+            self.dot,
+        )
     }
 }
 
@@ -103,7 +124,9 @@ impl Row {
 
     /// The siblings that reads see at this time, winner first.
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = &Sibling> {
-        self.0.iter().filter(move |sibling| !sibling.is_expired(now))
+        self.0
+            .iter()
+            .filter(move |sibling| !sibling.is_expired(now))
     }
 
     /// The siblings' dots.
@@ -114,21 +137,35 @@ impl Row {
     /// Applies one op of the block `dot`: drops what it supersedes, adds what it puts. Returns the dropped siblings. All of
     /// the writer's earlier blocks must have been applied.
     pub fn apply(&mut self, op: &Op, dot: Dot, stamp: Stamp) -> Vec<Sibling> {
-        let spared = op.superseded.first().filter(|_| active(Mutation::SupersededKept));
+        let spared = op
+            .superseded
+            .first()
+            .filter(|_| active(Mutation::SupersededKept));
         let puts = op.change != Change::Tombstone;
-        let outlived = |other: &Dot| puts && other.replica == dot.replica && !op.kept.contains(&other.seq);
+        let outlived =
+            |other: &Dot| puts && other.replica == dot.replica && !op.kept.contains(&other.seq);
         let dropped = if !puts && active(Mutation::TombstoneTakesAll) {
             std::mem::take(&mut self.0)
         } else if op.superseded.len() <= 8 {
-            let goes = |other: &Dot| (op.superseded.contains(other) || outlived(other)) && Some(other) != spared;
-            self.0.extract_if(.., |sibling| goes(&sibling.dot)).collect()
+            let goes = |other: &Dot| {
+                (op.superseded.contains(other) || outlived(other)) && Some(other) != spared
+            };
+            self.0
+                .extract_if(.., |sibling| goes(&sibling.dot))
+                .collect()
         } else {
             let superseded: BTreeSet<&Dot> = op.superseded.iter().collect();
-            self.0.extract_if(.., |sibling| superseded.contains(&sibling.dot) || outlived(&sibling.dot)).collect()
+            self.0
+                .extract_if(.., |sibling| {
+                    superseded.contains(&sibling.dot) || outlived(&sibling.dot)
+                })
+                .collect()
         };
         if let Change::Put { value, expiry } = &op.change {
             let sibling = Sibling::of(&op.key, dot, stamp, value.clone(), *expiry);
-            let at = self.0.partition_point(|other| other.rank() > sibling.rank());
+            let at = self
+                .0
+                .partition_point(|other| other.rank() > sibling.rank());
             self.0.insert(at, sibling);
         }
         dropped
@@ -139,11 +176,22 @@ impl Row {
     /// This is the rule by which a snapshot is joined. It is commutative, associative and idempotent, and equal to
     /// merging the blocks of both sets.
     #[must_use]
-    pub fn join(mine: &Self, my_vv: &VersionVector, theirs: &Self, their_vv: &VersionVector) -> Self {
+    pub fn join(
+        mine: &Self,
+        my_vv: &VersionVector,
+        theirs: &Self,
+        their_vv: &VersionVector,
+    ) -> Self {
         let my_dots: BTreeSet<Dot> = mine.dots().collect();
         let their_dots: BTreeSet<Dot> = theirs.dots().collect();
-        let kept = mine.0.iter().filter(|sibling| their_dots.contains(&sibling.dot) || !their_vv.covers(&sibling.dot));
-        let added = theirs.0.iter().filter(|sibling| !my_dots.contains(&sibling.dot) && !my_vv.covers(&sibling.dot));
+        let kept = mine
+            .0
+            .iter()
+            .filter(|sibling| their_dots.contains(&sibling.dot) || !their_vv.covers(&sibling.dot));
+        let added = theirs
+            .0
+            .iter()
+            .filter(|sibling| !my_dots.contains(&sibling.dot) && !my_vv.covers(&sibling.dot));
         Self::new(kept.chain(added).cloned().collect())
     }
 }

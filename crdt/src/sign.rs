@@ -74,11 +74,19 @@ impl<R: CryptoRng> Verifier for Zip215<R> {
             }
         }
         // One bad member fails the whole batch: judge each alone.
-        items.into_iter().map(|item| item.verify_single().is_ok()).collect()
+        items
+            .into_iter()
+            .map(|item| item.verify_single().is_ok())
+            .collect()
     }
 }
 
 fn item(signed: &Signed) -> batch::Item {
     let key = VerificationKeyBytes::from(signed.public_key);
-    (key, Signature::from_bytes(&signed.signature), &signed.message).into()
+    (
+        key,
+        Signature::from_bytes(&signed.signature),
+        &signed.message,
+    )
+        .into()
 }

@@ -12,7 +12,8 @@ use crate::key::Key;
 use crate::mutation::{Mutation, active};
 use crate::row::Row;
 use crate::store::{
-    Dropped, Durability, LogEntry, Meta, RequestRecord, RowWrite, SnapshotWrite, Store, Truncation, View, VvEntry, WriteSet,
+    Dropped, Durability, LogEntry, Meta, RequestRecord, RowWrite, SnapshotWrite, Store, Truncation,
+    View, VvEntry, WriteSet,
 };
 
 /// One database's uncommitted changes. Later inputs in a turn see the writes of earlier ones.
@@ -82,8 +83,19 @@ impl Turn {
         if !self.rows.contains_key(key) {
             let row = view.row(key)?;
             let stored = row.siblings().iter().map(Dropped::of).collect();
-            let winner = self.watched.and_then(|now| row.winner(now)).map(|sibling| sibling.dot);
-            self.rows.insert(key.clone(), TurnRow { row, stored, winner, changed: false });
+            let winner = self
+                .watched
+                .and_then(|now| row.winner(now))
+                .map(|sibling| sibling.dot);
+            self.rows.insert(
+                key.clone(),
+                TurnRow {
+                    row,
+                    stored,
+                    winner,
+                    changed: false,
+                },
+            );
         }
         #[expect(clippy::expect_used, reason = "inserted just above")]
         Ok(self.rows.get_mut(key).expect("present"))
@@ -91,7 +103,12 @@ impl Turn {
 
     /// Writes a row as it is, for a mutation.
     pub(crate) fn show(&mut self, key: &Key, row: &Row) {
-        let row = TurnRow { row: row.clone(), stored: Vec::new(), winner: None, changed: true };
+        let row = TurnRow {
+            row: row.clone(),
+            stored: Vec::new(),
+            winner: None,
+            changed: true,
+        };
         self.rows.insert(key.clone(), row);
     }
 
@@ -102,7 +119,10 @@ impl Turn {
     /// Stages part of an incoming snapshot without changing the replica.
     pub fn stage(&mut self, write: SnapshotWrite) {
         debug_assert!(
-            matches!(write, SnapshotWrite::Discard | SnapshotWrite::Begin { .. } | SnapshotWrite::Chunk { .. }),
+            matches!(
+                write,
+                SnapshotWrite::Discard | SnapshotWrite::Begin { .. } | SnapshotWrite::Chunk { .. }
+            ),
             "what is built comes from a join"
         );
         self.snapshot.push(write);
@@ -111,7 +131,10 @@ impl Turn {
     /// Whether nothing was written.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.blocks.is_empty() && self.truncated.is_empty() && self.snapshot.is_empty() && self.forgotten.is_empty()
+        self.blocks.is_empty()
+            && self.truncated.is_empty()
+            && self.snapshot.is_empty()
+            && self.forgotten.is_empty()
     }
 
     /// Effects gathered so far in this turn; they come out of the commit in the same order.
@@ -174,7 +197,11 @@ impl Step {
             }
             let mut dropped = entry.stored;
             dropped.retain(|sibling| entry.row.dots().all(|alive| alive != sibling.dot));
-            rows.push(RowWrite { key, row: entry.row, dropped });
+            rows.push(RowWrite {
+                key,
+                row: entry.row,
+                dropped,
+            });
         }
         let writes = WriteSet {
             database,
@@ -185,10 +212,18 @@ impl Step {
             meta,
             requests: turn.requests.into_iter().collect(),
             forgotten: turn.forgotten.into_iter().collect(),
-            truncation: Truncation { entries: turn.truncated, floors: turn.floors.into_iter().collect() },
+            truncation: Truncation {
+                entries: turn.truncated,
+                floors: turn.floors.into_iter().collect(),
+            },
             snapshot: turn.snapshot,
         };
-        Self { writes, effects: turn.effects, changed, switched: turn.switched }
+        Self {
+            writes,
+            effects: turn.effects,
+            changed,
+            switched: turn.switched,
+        }
     }
 
     pub(crate) fn meta(&self) -> Meta {
@@ -208,28 +243,63 @@ impl Step {
     ///
     /// # Durability
     /// As requested. Steps without writes skip the commit, except under `Sync`, which also covers all earlier commits.
-    pub fn commit_all<S: Store>(steps: Vec<Self>, store: &mut S, durability: Durability) -> Result<Vec<Committed>, S::Error> {
+    pub fn commit_all<S: Store>(
+        steps: Vec<Self>,
+        store: &mut S,
+        durability: Durability,
+    ) -> Result<Vec<Committed>, S::Error> {
         let mut writes = Vec::with_capacity(steps.len());
         let mut committed = Vec::with_capacity(steps.len());
         for step in steps {
             let database = step.writes.database;
             let meta = step.writes.meta;
-            let vv = step.writes.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect();
+            let vv = step
+                .writes
+                .vv
+                .iter()
+                .map(|(replica, entry)| (*replica, entry.seq))
+                .collect();
             let log = step.writes.blocks.first().zip(step.writes.blocks.last());
-            let changes = step.changed.zip(log).map(|(keys, ((first, _), (to, last)))| {
-                // Revisions start at 1.
-                Changes { from: first - 1, to: *to, dot: last.dot(), keys }
-            });
+            let changes = step
+                .changed
+                .zip(log)
+                .map(|(keys, ((first, _), (to, last)))| {
+                    // Revisions start at 1.
+                    Changes {
+                        from: first - 1,
+                        to: *to,
+                        dot: last.dot(),
+                        keys,
+                    }
+                });
             let floors = step.writes.truncation.floors.clone();
-            committed.push(Committed { database, meta, vv, floors, effects: step.effects, changes, switched: step.switched });
+            committed.push(Committed {
+                database,
+                meta,
+                vv,
+                floors,
+                effects: step.effects,
+                changes,
+                switched: step.switched,
+            });
             if !step.writes.is_empty() {
                 writes.push(step.writes);
             }
         }
         if !writes.is_empty() || durability == Durability::Sync {
-            let durability = if active(Mutation::EffectsBeforeSync) { Durability::Buffered } else { durability };
+            let durability = if active(Mutation::EffectsBeforeSync) {
+                Durability::Buffered
+            } else {
+                durability
+            };
             let outcome = store.commit(&writes, durability);
-            outcome.or_else(|error| if active(Mutation::EffectsOfFailedCommit) { Ok(()) } else { Err(error) })?;
+            outcome.or_else(|error| {
+                if active(Mutation::EffectsOfFailedCommit) {
+                    Ok(())
+                } else {
+                    Err(error)
+                }
+            })?;
         }
         Ok(committed)
     }

@@ -54,7 +54,14 @@ impl LogEntry {
     /// The entry for a snapshot switch, which has no block.
     #[must_use]
     pub fn switch(revision: u64) -> Self {
-        Self { revision, dot: Dot { replica: ReplicaId([0; 16]), seq: 0 }, bytes: 0 }
+        Self {
+            revision,
+            dot: Dot {
+                replica: ReplicaId([0; 16]),
+                seq: 0,
+            },
+            bytes: 0,
+        }
     }
 
     /// Whether the entry records a merged block. Otherwise a snapshot replaced all rows, and log readers must list again.
@@ -123,7 +130,10 @@ pub trait View {
     fn request(&self, request: &RequestId) -> Result<Option<RequestRecord>, Self::Error>;
 
     /// The request outcomes after an id, ascending. Ends after the first error.
-    fn requests(&self, after: Option<RequestId>) -> impl Iterator<Item = Result<(RequestId, RequestRecord), Self::Error>>;
+    fn requests(
+        &self,
+        after: Option<RequestId>,
+    ) -> impl Iterator<Item = Result<(RequestId, RequestRecord), Self::Error>>;
 
     /// The snapshot that is being received, or received and not switched to.
     ///
@@ -226,7 +236,11 @@ impl Dropped {
     /// Describes the removal of a sibling.
     #[must_use]
     pub fn of(sibling: &Sibling) -> Self {
-        Self { dot: sibling.dot, len: sibling.len, expiry: sibling.expiry }
+        Self {
+            dot: sibling.dot,
+            len: sibling.len,
+            expiry: sibling.expiry,
+        }
     }
 }
 

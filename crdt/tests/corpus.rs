@@ -8,7 +8,9 @@ use super::walk::walk;
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let files = std::fs::read_dir(super::package().join("../fuzz/corpus").join(target)).unwrap();
-    let files: Vec<Vec<u8>> = files.map(|file| std::fs::read(file.unwrap().path()).unwrap()).collect();
+    let files: Vec<Vec<u8>> = files
+        .map(|file| std::fs::read(file.unwrap().path()).unwrap())
+        .collect();
     assert!(files.len() > 3, "the corpus of {target} is empty");
     files
 }
@@ -21,7 +23,10 @@ fn blocks_from_fuzzing_have_one_verdict_and_one_encoding() {
         let verified = Block::verify(bytes.clone(), &mut Zip215(rand::rng()));
         match Block::from_store(bytes.clone()) {
             Ok(block) => assert_eq!(*block.bytes(), bytes),
-            Err(_) => assert!(verified.is_err(), "verified, but cannot be read from the store"),
+            Err(_) => assert!(
+                verified.is_err(),
+                "verified, but cannot be read from the store"
+            ),
         }
         valid += usize::from(verified.is_ok());
     }

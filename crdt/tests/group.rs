@@ -1,10 +1,13 @@
 //! Group commit: writes that wait together become one block where they can.
 
 use crdt::limits::{
-    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_PARENTS, MAX_BLOCK_REQUESTS, MAX_KEY_BYTES, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES,
-    REPEATED_WITHIN_MS,
+    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_PARENTS, MAX_BLOCK_REQUESTS, MAX_KEY_BYTES,
+    MAX_OP_SUPERSEDED, MAX_VALUE_BYTES, REPEATED_WITHIN_MS,
 };
-use crdt::{Block, Change, Dot, Effect, Input, LocalOp, OpOutcome, RequestId, Source, Stamp, Token, WriteOutcome, WriteRefusal};
+use crdt::{
+    Block, Change, Dot, Effect, Input, LocalOp, OpOutcome, RequestId, Source, Stamp, Token,
+    WriteOutcome, WriteRefusal,
+};
 
 use crate::world::{Node, delete, outcomes, put, put_until, sealed};
 
@@ -44,16 +47,35 @@ fn lone_blocks(count: usize, at: &str) -> Vec<Block> {
 #[test]
 fn writes_that_wait_together_become_one_block_in_their_order() {
     let mut node = Node::new(1);
-    let effects = node.group(alone(vec![put("/b", "1"), put("/a", "1"), put("/b", "2"), put("/c", "1")]));
+    let effects = node.group(alone(vec![
+        put("/b", "1"),
+        put("/a", "1"),
+        put("/b", "2"),
+        put("/c", "1"),
+    ]));
     let blocks = sealed(&effects);
     assert_eq!(blocks.len(), 1);
     let keys: Vec<&str> = blocks[0].ops().iter().map(|op| op.key.as_str()).collect();
     assert_eq!(keys, ["/a", "/b", "/c"]);
     assert_eq!(node.get("/b").unwrap(), "2");
-    assert_eq!(node.row("/b").siblings().len(), 1, "per key only the last write is written");
+    assert_eq!(
+        node.row("/b").siblings().len(),
+        1,
+        "per key only the last write is written"
+    );
     for (token, outcome) in outcomes(&effects) {
-        let expected = if token == 1 { OpOutcome::Replaced } else { OpOutcome::Put };
-        assert_eq!(outcome, WriteOutcome { dot: Some(blocks[0].dot()), ops: vec![expected] });
+        let expected = if token == 1 {
+            OpOutcome::Replaced
+        } else {
+            OpOutcome::Put
+        };
+        assert_eq!(
+            outcome,
+            WriteOutcome {
+                dot: Some(blocks[0].dot()),
+                ops: vec![expected]
+            }
+        );
     }
     assert_eq!(outcomes(&effects).len(), 4);
     node.check();
@@ -63,8 +85,14 @@ fn writes_that_wait_together_become_one_block_in_their_order() {
 fn answers_come_after_the_block_that_they_name() {
     let mut node = Node::new(1);
     let effects = node.group(alone(vec![put("/a", "1"), put("/b", "1")]));
-    let sealed = effects.iter().position(|effect| matches!(effect, Effect::Sealed { .. })).unwrap();
-    let answered = effects.iter().position(|effect| matches!(effect, Effect::Written { .. })).unwrap();
+    let sealed = effects
+        .iter()
+        .position(|effect| matches!(effect, Effect::Sealed { .. }))
+        .unwrap();
+    let answered = effects
+        .iter()
+        .position(|effect| matches!(effect, Effect::Written { .. }))
+        .unwrap();
     assert!(sealed < answered);
 }
 
@@ -88,7 +116,10 @@ fn m02_deletes_of_absent_keys_make_no_block() {
     let mut node = Node::new(1);
     node.put("/other", "1");
     let heads = node.heads();
-    let effects = node.group(vec![(None, vec![delete("/a"), delete("/b")]), (None, vec![delete("/a")])]);
+    let effects = node.group(vec![
+        (None, vec![delete("/a"), delete("/b")]),
+        (None, vec![delete("/a")]),
+    ]);
     assert!(sealed(&effects).is_empty());
     assert_eq!(node.heads(), heads);
     for (_, WriteOutcome { dot, ops }) in outcomes(&effects) {
@@ -96,30 +127,59 @@ fn m02_deletes_of_absent_keys_make_no_block() {
         assert!(ops.iter().all(|op| *op == OpOutcome::Absent));
     }
     let mixed = node.batch(vec![delete("/a"), put("/b", "1"), delete("/other")]);
-    assert_eq!(mixed.ops, [OpOutcome::Absent, OpOutcome::Put, OpOutcome::Deleted]);
-    assert_eq!(node.last_block().ops().len(), 2, "the absent key is not in the block");
+    assert_eq!(
+        mixed.ops,
+        [OpOutcome::Absent, OpOutcome::Put, OpOutcome::Deleted]
+    );
+    assert_eq!(
+        node.last_block().ops().len(),
+        2,
+        "the absent key is not in the block"
+    );
     node.check();
 }
 
 #[test]
 fn a_write_without_ops_writes_nothing() {
     let mut node = Node::new(1);
-    assert_eq!(node.batch(Vec::new()), WriteOutcome { dot: None, ops: Vec::new() });
+    assert_eq!(
+        node.batch(Vec::new()),
+        WriteOutcome {
+            dot: None,
+            ops: Vec::new()
+        }
+    );
     assert!(node.blocks().is_empty());
 }
 
 #[test]
 fn a_delete_of_a_put_of_the_same_group_over_nothing_begins_the_next_block() {
     let mut node = Node::new(1);
-    let effects = node.group(alone(vec![put("/a", "1"), put("/k", "1"), delete("/k"), put("/b", "1")]));
+    let effects = node.group(alone(vec![
+        put("/a", "1"),
+        put("/k", "1"),
+        delete("/k"),
+        put("/b", "1"),
+    ]));
     let blocks = sealed(&effects);
     assert_eq!(blocks.len(), 2);
     assert_eq!(blocks[0].ops().len(), 2);
-    let [b, k] = blocks[1].ops() else { panic!("two ops") };
-    assert_eq!((b.key.as_str(), k.key.as_str(), &k.change), ("/b", "/k", &Change::Tombstone));
+    let [b, k] = blocks[1].ops() else {
+        panic!("two ops")
+    };
+    assert_eq!(
+        (b.key.as_str(), k.key.as_str(), &k.change),
+        ("/b", "/k", &Change::Tombstone)
+    );
     assert_eq!(k.superseded, [blocks[0].dot()]);
     let answers = outcomes(&effects);
-    assert_eq!(answers[&3], WriteOutcome { dot: Some(blocks[1].dot()), ops: vec![OpOutcome::Deleted] });
+    assert_eq!(
+        answers[&3],
+        WriteOutcome {
+            dot: Some(blocks[1].dot()),
+            ops: vec![OpOutcome::Deleted]
+        }
+    );
     assert_eq!(answers[&2].dot, Some(blocks[0].dot()));
     assert_eq!(node.get("/k"), None);
     node.check();
@@ -128,10 +188,13 @@ fn a_delete_of_a_put_of_the_same_group_over_nothing_begins_the_next_block() {
 #[test]
 fn put_and_delete_in_one_group_again_and_again() {
     let mut node = Node::new(1);
-    let writes = (0..20).flat_map(|index| [put("/k", index.to_string()), delete("/k"), delete("/k")]).collect();
+    let writes = (0..20)
+        .flat_map(|index| [put("/k", index.to_string()), delete("/k"), delete("/k")])
+        .collect();
     let effects = node.group(alone(writes));
     for (token, outcome) in outcomes(&effects) {
-        let expected = [OpOutcome::Absent, OpOutcome::Put, OpOutcome::Deleted][usize::try_from(token % 3).unwrap()];
+        let expected = [OpOutcome::Absent, OpOutcome::Put, OpOutcome::Deleted]
+            [usize::try_from(token % 3).unwrap()];
         assert_eq!(outcome.ops, [expected], "write {token}");
     }
     assert_eq!(node.get("/k"), None);
@@ -150,7 +213,12 @@ fn m03_each_delete_names_only_what_is_alive() {
         sizes.push(block.bytes().len());
     }
     // Own seq, parent's seq and superseded seq grow from one byte to three; nothing else does.
-    assert!(sizes[499] <= sizes[0] + 6, "{} bytes, the first {}", sizes[499], sizes[0]);
+    assert!(
+        sizes[499] <= sizes[0] + 6,
+        "{} bytes, the first {}",
+        sizes[499],
+        sizes[0]
+    );
     assert_eq!(sizes[499], sizes[200]);
 }
 
@@ -158,19 +226,55 @@ fn m03_each_delete_names_only_what_is_alive() {
 fn a_batch_is_never_split() {
     let mut node = Node::new(1);
     let half = MAX_BLOCK_OPS / 2 + 1;
-    let batch = |prefix: &str| (None, (0..half).map(|index| put(&format!("/{prefix}/{index}"), "x")).collect::<Vec<_>>());
+    let batch = |prefix: &str| {
+        (
+            None,
+            (0..half)
+                .map(|index| put(&format!("/{prefix}/{index}"), "x"))
+                .collect::<Vec<_>>(),
+        )
+    };
     let effects = node.group(vec![batch("a"), batch("b"), batch("c")]);
     let blocks = sealed(&effects);
-    assert_eq!(blocks.iter().map(|block| block.ops().len()).collect::<Vec<_>>(), [half; 3]);
+    assert_eq!(
+        blocks
+            .iter()
+            .map(|block| block.ops().len())
+            .collect::<Vec<_>>(),
+        [half; 3]
+    );
     for (token, outcome) in outcomes(&effects) {
-        assert_eq!(outcome.dot, Some(blocks[usize::try_from(token).unwrap() - 1].dot()));
+        assert_eq!(
+            outcome.dot,
+            Some(blocks[usize::try_from(token).unwrap() - 1].dot())
+        );
     }
-    assert!(blocks.iter().all(|block| block.bytes().len() <= MAX_BLOCK_BYTES));
-    let values =
-        |prefix: &str| (None, (0..3).map(|index| put(&format!("/{prefix}/{index}"), vec![1; MAX_VALUE_BYTES])).collect());
+    assert!(
+        blocks
+            .iter()
+            .all(|block| block.bytes().len() <= MAX_BLOCK_BYTES)
+    );
+    let values = |prefix: &str| {
+        (
+            None,
+            (0..3)
+                .map(|index| put(&format!("/{prefix}/{index}"), vec![1; MAX_VALUE_BYTES]))
+                .collect(),
+        )
+    };
     let blocks = sealed(&node.group(vec![values("x"), values("y")]));
-    assert_eq!(blocks.iter().map(|block| block.ops().len()).collect::<Vec<_>>(), [3, 3]);
-    assert!(blocks.iter().all(|block| block.bytes().len() <= MAX_BLOCK_BYTES));
+    assert_eq!(
+        blocks
+            .iter()
+            .map(|block| block.ops().len())
+            .collect::<Vec<_>>(),
+        [3, 3]
+    );
+    assert!(
+        blocks
+            .iter()
+            .all(|block| block.bytes().len() <= MAX_BLOCK_BYTES)
+    );
 }
 
 #[test]
@@ -178,10 +282,21 @@ fn values_at_the_limit_and_above() {
     let mut node = Node::new(1);
     node.put("/k", vec![1; MAX_VALUE_BYTES]);
     assert_eq!(node.get("/k").unwrap().len(), MAX_VALUE_BYTES);
-    let over = vec![(None, vec![put("/ok", "1"), put("/k", vec![1; MAX_VALUE_BYTES + 1])])];
+    let over = vec![(
+        None,
+        vec![put("/ok", "1"), put("/k", vec![1; MAX_VALUE_BYTES + 1])],
+    )];
     let refusal = refusal(&node.group(over));
-    assert_eq!(refusal, WriteRefusal::ValueTooLarge { bytes: MAX_VALUE_BYTES + 1 });
-    assert!(refusal.to_string().contains("1048577") && refusal.to_string().contains("1048576"), "{refusal}");
+    assert_eq!(
+        refusal,
+        WriteRefusal::ValueTooLarge {
+            bytes: MAX_VALUE_BYTES + 1
+        }
+    );
+    assert!(
+        refusal.to_string().contains("1048577") && refusal.to_string().contains("1048576"),
+        "{refusal}"
+    );
     assert_eq!(node.blocks().len(), 1, "a refused write leaves no trace");
     assert_eq!(node.get("/ok"), None);
 }
@@ -189,13 +304,25 @@ fn values_at_the_limit_and_above() {
 #[test]
 fn ops_at_the_limit_and_above() {
     let mut node = Node::new(1);
-    let ops = |count: usize| (0..count).map(|index| put(&format!("/{index}"), "x")).collect::<Vec<_>>();
+    let ops = |count: usize| {
+        (0..count)
+            .map(|index| put(&format!("/{index}"), "x"))
+            .collect::<Vec<_>>()
+    };
     let outcome = node.batch(ops(MAX_BLOCK_OPS));
     assert_eq!(outcome.ops.len(), MAX_BLOCK_OPS);
     assert_eq!(node.last_block().ops().len(), MAX_BLOCK_OPS);
     let over = refusal(&node.group(vec![(None, ops(MAX_BLOCK_OPS + 1))]));
-    assert_eq!(over, WriteRefusal::TooManyOps { ops: MAX_BLOCK_OPS + 1 });
-    assert!(over.to_string().contains("16385") && over.to_string().contains("16384"), "{over}");
+    assert_eq!(
+        over,
+        WriteRefusal::TooManyOps {
+            ops: MAX_BLOCK_OPS + 1
+        }
+    );
+    assert!(
+        over.to_string().contains("16385") && over.to_string().contains("16384"),
+        "{over}"
+    );
     // What is overridden within the batch counts too: it is as much to read and to answer.
     let mut twice = ops(MAX_BLOCK_OPS - 1);
     twice.push(put("/0", "last"));
@@ -209,7 +336,9 @@ fn ops_at_the_limit_and_above() {
 fn bytes_of_a_batch_at_the_limit_and_above() {
     let mut node = Node::new(1);
     let batch = |last: usize| {
-        let mut ops: Vec<LocalOp> = (0..3).map(|index| put(&format!("/{index}"), vec![1; MAX_VALUE_BYTES])).collect();
+        let mut ops: Vec<LocalOp> = (0..3)
+            .map(|index| put(&format!("/{index}"), vec![1; MAX_VALUE_BYTES]))
+            .collect();
         ops.push(put("/last", vec![1; last]));
         vec![(None, ops)]
     };
@@ -217,7 +346,11 @@ fn bytes_of_a_batch_at_the_limit_and_above() {
     let (mut fits, mut over) = (0, MAX_VALUE_BYTES);
     while over - fits > 1 {
         let middle = usize::midpoint(fits, over);
-        if outcomes(&node.group(batch(middle))).is_empty() { over = middle } else { fits = middle }
+        if outcomes(&node.group(batch(middle))).is_empty() {
+            over = middle
+        } else {
+            fits = middle
+        }
     }
     let slack = MAX_BLOCK_BYTES - 3 * MAX_VALUE_BYTES - fits;
     assert!(slack < 8 * 1024, "the bound wastes {slack} bytes");
@@ -225,8 +358,16 @@ fn bytes_of_a_batch_at_the_limit_and_above() {
     assert!(node.last_block().bytes().len() <= MAX_BLOCK_BYTES);
     let blocks = node.blocks().len();
     let refusal = refusal(&node.group(batch(over)));
-    assert_eq!(refusal, WriteRefusal::BatchTooLarge { bytes: MAX_BLOCK_BYTES + 1 });
-    assert!(refusal.to_string().contains("4194305") && refusal.to_string().contains("4194304"), "{refusal}");
+    assert_eq!(
+        refusal,
+        WriteRefusal::BatchTooLarge {
+            bytes: MAX_BLOCK_BYTES + 1
+        }
+    );
+    assert!(
+        refusal.to_string().contains("4194305") && refusal.to_string().contains("4194304"),
+        "{refusal}"
+    );
     assert_eq!(node.blocks().len(), blocks);
 }
 
@@ -239,14 +380,29 @@ fn the_bound_on_a_blocks_bytes_is_never_too_low() {
         .map(|index| {
             let mut id = [0; 16];
             id[..8].copy_from_slice(&index.to_be_bytes());
-            (Some(RequestId(id)), vec![put_until(&long(index % 3_000), vec![7; 300], u64::MAX >> 1), put("/k", "x")])
+            (
+                Some(RequestId(id)),
+                vec![
+                    put_until(&long(index % 3_000), vec![7; 300], u64::MAX >> 1),
+                    put("/k", "x"),
+                ],
+            )
         })
         .collect();
     let effects = node.group(writes);
-    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Refused { .. })));
+    assert!(
+        !effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Refused { .. }))
+    );
     let blocks = sealed(&effects);
     assert!(blocks.len() > 1);
-    assert!(blocks.iter().all(|block| block.bytes().len() <= MAX_BLOCK_BYTES && block.answers().len() <= MAX_BLOCK_REQUESTS));
+    assert!(
+        blocks
+            .iter()
+            .all(|block| block.bytes().len() <= MAX_BLOCK_BYTES
+                && block.answers().len() <= MAX_BLOCK_REQUESTS)
+    );
     node.check();
 }
 
@@ -257,7 +413,11 @@ fn r05_a_refused_write_does_not_disturb_its_neighbours() {
     let effects = node.group(alone(vec![put("/a", "1"), big, put("/b", "1")]));
     assert_eq!(sealed(&effects).len(), 1);
     assert_eq!(outcomes(&effects).into_keys().collect::<Vec<_>>(), [1, 3]);
-    assert!(effects.iter().any(|effect| matches!(effect, Effect::Refused { token, .. } if token.0 == 2)));
+    assert!(
+        effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Refused { token, .. } if token.0 == 2))
+    );
     node.check();
 }
 
@@ -267,8 +427,17 @@ fn more_siblings_than_an_op_may_name_are_folded_by_further_blocks() {
         let mut node = with_siblings(MAX_OP_SUPERSEDED + delta);
         let effects = node.group(alone(vec![put("/k", "one")]));
         let row = node.row("/k");
-        assert_eq!((row.siblings().len(), node.get("/k").unwrap()), (1, "one".into()));
-        assert_eq!(sealed(&effects).len(), [1, 2, 3][[0, 1, MAX_OP_SUPERSEDED].iter().position(|d| *d == delta).unwrap()]);
+        assert_eq!(
+            (row.siblings().len(), node.get("/k").unwrap()),
+            (1, "one".into())
+        );
+        assert_eq!(
+            sealed(&effects).len(),
+            [1, 2, 3][[0, 1, MAX_OP_SUPERSEDED]
+                .iter()
+                .position(|d| *d == delta)
+                .unwrap()]
+        );
         node.check();
     }
     let mut node = with_siblings(MAX_OP_SUPERSEDED + 1);
@@ -295,7 +464,10 @@ fn a_block_names_64_parents_and_the_other_heads_stay() {
     assert_eq!(block.parents()[0].dot, own, "index 0 is the author");
     let named: Vec<Dot> = block.parents().iter().map(|parent| parent.dot).collect();
     let (oldest, newest) = others.split_at(7);
-    assert!(newest.iter().all(|block| named.contains(&block.dot())), "the greatest stamps are named");
+    assert!(
+        newest.iter().all(|block| named.contains(&block.dot())),
+        "the greatest stamps are named"
+    );
     let mut left: Vec<Dot> = oldest.iter().map(Block::dot).chain([block.dot()]).collect();
     left.sort();
     assert_eq!(node.heads(), left);
@@ -314,7 +486,13 @@ fn a_retry_is_answered_with_the_first_dot() {
     node.put("/k", "2");
     node.reopen();
     let again = node.group(vec![(request, vec![put("/k", "1"), put("/j", "1")])]);
-    assert_eq!(outcomes(&again)[&1], WriteOutcome { dot, ops: vec![OpOutcome::Repeated; 2] });
+    assert_eq!(
+        outcomes(&again)[&1],
+        WriteOutcome {
+            dot,
+            ops: vec![OpOutcome::Repeated; 2]
+        }
+    );
     assert!(sealed(&again).is_empty());
     assert_eq!(node.get("/k").unwrap(), "2", "the retry wrote nothing");
     // At another node that has the block.
@@ -330,7 +508,11 @@ fn exchange(nodes: &mut [Node]) {
     for _ in 0..nodes.len() {
         for to in 0..nodes.len() {
             for from in 0..nodes.len() {
-                let lacking = nodes[from].blocks().into_iter().filter(|block| !nodes[to].replica.covers(&block.dot())).collect();
+                let lacking = nodes[from]
+                    .blocks()
+                    .into_iter()
+                    .filter(|block| !nodes[to].replica.covers(&block.dot()))
+                    .collect();
                 nodes[to].deliver(lacking, 1);
             }
         }
@@ -341,9 +523,18 @@ fn exchange(nodes: &mut [Node]) {
 
 #[test]
 fn what_a_request_has_put_a_second_time_does_not_come_back_once_the_first_is_gone() {
-    let request = || vec![(Some(RequestId([7; 16])), vec![put("/k", "1"), put("/j", "1")])];
+    let request = || {
+        vec![(
+            Some(RequestId([7; 16])),
+            vec![put("/k", "1"), put("/j", "1")],
+        )]
+    };
     // What happens to it at one node before the others are heard of again.
-    for (later, left) in [(None, Some("1")), (Some(delete("/k")), None), (Some(put("/k", "2")), Some("2"))] {
+    for (later, left) in [
+        (None, Some("1")),
+        (Some(delete("/k")), None),
+        (Some(put("/k", "2")), Some("2")),
+    ] {
         // The clocks of those that fell silent may be ahead.
         for ahead in [0, 5_000] {
             for silent in 1..=2 {
@@ -360,8 +551,15 @@ fn what_a_request_has_put_a_second_time_does_not_come_back_once_the_first_is_gon
                 let before = nodes.iter().map(|node| node.blocks().len()).sum::<usize>();
                 exchange(&mut nodes);
                 let more = nodes[0].blocks().len() - before;
-                assert!(more <= usize::from(silent) && (more > 0) == later.is_some(), "{more}");
-                assert_eq!(nodes[0].get("/k"), left.map(Into::into), "{left:?}, {ahead} ms, {silent}");
+                assert!(
+                    more <= usize::from(silent) && (more > 0) == later.is_some(),
+                    "{more}"
+                );
+                assert_eq!(
+                    nodes[0].get("/k"),
+                    left.map(Into::into),
+                    "{left:?}, {ahead} ms, {silent}"
+                );
                 assert_eq!(nodes[0].get("/j").unwrap(), "1", "nobody removed it");
             }
         }
@@ -370,7 +568,8 @@ fn what_a_request_has_put_a_second_time_does_not_come_back_once_the_first_is_gon
 
 #[test]
 fn of_requests_that_came_in_another_order_the_second_time_one_stays() {
-    let request = |id: u8, value: &'static str| vec![(Some(RequestId([id; 16])), vec![put("/k", value)])];
+    let request =
+        |id: u8, value: &'static str| vec![(Some(RequestId([id; 16])), vec![put("/k", value)])];
     let mut nodes = [Node::new(1), Node::new(2)];
     nodes[0].group(request(1, "1"));
     nodes[0].group(request(2, "2"));
@@ -406,7 +605,12 @@ fn the_same_id_is_another_request_after_a_while_or_for_who_knew_of_the_first() {
     let mut nodes = [Node::new(1), Node::new(2)];
     nodes[0].group(request("1"));
     exchange(&mut nodes);
-    let forget = Input::Forget { token: Token(0), before: Stamp(u64::MAX >> 1), keep: 0, limit: 10 };
+    let forget = Input::Forget {
+        token: Token(0),
+        before: Stamp(u64::MAX >> 1),
+        keep: 0,
+        limit: 10,
+    };
     nodes[1].turn(vec![forget]);
     nodes[1].group(request("2"));
     exchange(&mut nodes);
@@ -417,7 +621,10 @@ fn the_same_id_is_another_request_after_a_while_or_for_who_knew_of_the_first() {
 fn a_write_without_a_request_does_not_go_with_one_that_was_asked_twice() {
     let request = RequestId([7; 16]);
     let (mut silent, mut other) = (Node::new(1), Node::new(2));
-    silent.group(vec![(Some(request), vec![put("/k", "1")]), (None, vec![put("/k", "2")])]);
+    silent.group(vec![
+        (Some(request), vec![put("/k", "1")]),
+        (None, vec![put("/k", "2")]),
+    ]);
     other.group(vec![(Some(request), vec![put("/k", "1")])]);
     other.delete("/k");
     other.pull(&silent);
@@ -436,7 +643,10 @@ fn a_retry_within_one_turn_is_answered_with_the_first_dot() {
     assert_eq!(node.get("/k").unwrap(), "2");
     // Two inputs of one turn.
     let mut node = Node::new(1);
-    let inputs = vec![node.local(vec![write()]), node.local(vec![write(), (None, vec![put("/j", "1")])])];
+    let inputs = vec![
+        node.local(vec![write()]),
+        node.local(vec![write(), (None, vec![put("/j", "1")])]),
+    ];
     let effects = node.turn(inputs).effects;
     let repeated =
         effects.iter().filter(|effect| matches!(effect, Effect::Written { outcome, .. } if outcome.ops == [OpOutcome::Repeated]));
@@ -473,9 +683,15 @@ fn a_block_answers_its_requests_by_op_index() {
     ];
     node.group(writes);
     let block = node.last_block();
-    let answers: Vec<(RequestId, &[u32])> =
-        block.answers().iter().map(|answer| (answer.request, answer.ops.as_slice())).collect();
-    assert_eq!(answers, [(two, [1, 4].as_slice()), (one, [0, 3].as_slice())]);
+    let answers: Vec<(RequestId, &[u32])> = block
+        .answers()
+        .iter()
+        .map(|answer| (answer.request, answer.ops.as_slice()))
+        .collect();
+    assert_eq!(
+        answers,
+        [(two, [1, 4].as_slice()), (one, [0, 3].as_slice())]
+    );
 }
 
 #[test]
@@ -485,9 +701,25 @@ fn a_delete_sees_expiry_as_reads_do() {
     node.batch(vec![put_until("/k", "soon", now)]);
     assert_eq!(node.delete("/k"), None, "an expired value is not there");
     // In a group: an expired put of the group itself is not there either, an unexpired one is.
-    let effects = node.group(alone(vec![put_until("/j", "x", now), delete("/j"), put_until("/j", "x", now + 1), delete("/j")]));
-    let ops: Vec<OpOutcome> = outcomes(&effects).into_values().map(|outcome| outcome.ops[0]).collect();
-    assert_eq!(ops, [OpOutcome::Replaced, OpOutcome::Absent, OpOutcome::Put, OpOutcome::Deleted]);
+    let effects = node.group(alone(vec![
+        put_until("/j", "x", now),
+        delete("/j"),
+        put_until("/j", "x", now + 1),
+        delete("/j"),
+    ]));
+    let ops: Vec<OpOutcome> = outcomes(&effects)
+        .into_values()
+        .map(|outcome| outcome.ops[0])
+        .collect();
+    assert_eq!(
+        ops,
+        [
+            OpOutcome::Replaced,
+            OpOutcome::Absent,
+            OpOutcome::Put,
+            OpOutcome::Deleted
+        ]
+    );
     node.check();
 }
 
@@ -498,9 +730,16 @@ fn local_writes_and_received_blocks_share_a_turn() {
     let mut node = Node::new(1);
     let blocks = other.blocks();
     let mine = node.local(alone(vec![put("/k", "mine")]));
-    let received = Input::Blocks { blocks, source: Source(1) };
+    let received = Input::Blocks {
+        blocks,
+        source: Source(1),
+    };
     node.turn(vec![received, mine]);
-    assert_eq!(node.row("/k").siblings().len(), 1, "the write had seen the block of its own turn");
+    assert_eq!(
+        node.row("/k").siblings().len(),
+        1,
+        "the write had seen the block of its own turn"
+    );
     assert_eq!(node.heads().len(), 1);
     node.check();
 }

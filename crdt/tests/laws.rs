@@ -1,11 +1,15 @@
 //! Laws, over random histories of several nodes. `QUICKCHECK_TESTS` sets how many.
-#![allow(clippy::needless_pass_by_value, reason = "quickcheck hands its values over")]
+#![allow(
+    clippy::needless_pass_by_value,
+    reason = "quickcheck hands its values over"
+)]
 
 use std::collections::BTreeSet;
 
 use crdt::testing::{MemoryStore, Reference};
 use crdt::{
-    Block, Effect, Input, LocalOp, OpOutcome, PendingLimits, RequestId, Row, Sibling, Source, Terms, VersionVector, WallTime,
+    Block, Effect, Input, LocalOp, OpOutcome, PendingLimits, RequestId, Row, Sibling, Source,
+    Terms, VersionVector, WallTime,
 };
 use quickcheck::{Arbitrary, Gen, QuickCheck};
 
@@ -61,9 +65,18 @@ impl Arbitrary for Change {
     fn arbitrary(g: &mut Gen) -> Self {
         let key = u8::arbitrary(g) % 4;
         match u8::arbitrary(g) % 8 {
-            0..3 => Self::Put { key, len: u8::arbitrary(g) % 40 },
-            3 => Self::PutUntil { key, at: 999_990 + u64::from(u8::arbitrary(g) % 20) },
-            4 => Self::Beside { key, len: u8::arbitrary(g) % 40 },
+            0..3 => Self::Put {
+                key,
+                len: u8::arbitrary(g) % 40,
+            },
+            3 => Self::PutUntil {
+                key,
+                at: 999_990 + u64::from(u8::arbitrary(g) % 20),
+            },
+            4 => Self::Beside {
+                key,
+                len: u8::arbitrary(g) % 40,
+            },
             _ => Self::Delete { key },
         }
     }
@@ -71,11 +84,20 @@ impl Arbitrary for Change {
 
 impl Arbitrary for Event {
     fn arbitrary(g: &mut Gen) -> Self {
-        let batch = |g: &mut Gen| (0..=u8::arbitrary(g) % 3).map(|_| Change::arbitrary(g)).collect();
+        let batch = |g: &mut Gen| {
+            (0..=u8::arbitrary(g) % 3)
+                .map(|_| Change::arbitrary(g))
+                .collect()
+        };
         match u8::arbitrary(g) % 16 {
             0..6 => Self::Write((0..=u8::arbitrary(g) % 3).map(|_| batch(g)).collect()),
-            6..10 => Self::Receive { from: u8::arbitrary(g) % NODES, seed: u64::arbitrary(g) },
-            10..12 => Self::Pull { from: u8::arbitrary(g) % NODES },
+            6..10 => Self::Receive {
+                from: u8::arbitrary(g) % NODES,
+                seed: u64::arbitrary(g),
+            },
+            10..12 => Self::Pull {
+                from: u8::arbitrary(g) % NODES,
+            },
             12 => Self::Reopen,
             13 => Self::Save,
             14 => Self::Restore,
@@ -87,7 +109,14 @@ impl Arbitrary for Event {
         match self {
             Self::Write(batches) if batches.len() > 1 || batches[0].len() > 1 => {
                 let one = |change: &Change| Self::Write(vec![vec![change.clone()]]);
-                Box::new(batches.iter().flatten().map(one).collect::<Vec<_>>().into_iter())
+                Box::new(
+                    batches
+                        .iter()
+                        .flatten()
+                        .map(one)
+                        .collect::<Vec<_>>()
+                        .into_iter(),
+                )
             }
             Self::Receive { from, .. } => Box::new(std::iter::once(Self::Pull { from: *from })),
             _ => Box::new(std::iter::empty()),
@@ -101,8 +130,14 @@ impl Change {
             Self::Put { key, len } => put(KEYS[usize::from(*key)], vec![*len; usize::from(*len)]),
             Self::PutUntil { key, at } => put_until(KEYS[usize::from(*key)], "soon", *at),
             Self::Beside { key, len } => {
-                let terms = Terms { condition: None, seen: Some(Vec::new()) };
-                LocalOp { terms: Some(Box::new(terms)), ..put(KEYS[usize::from(*key)], vec![*len; usize::from(*len)]) }
+                let terms = Terms {
+                    condition: None,
+                    seen: Some(Vec::new()),
+                };
+                LocalOp {
+                    terms: Some(Box::new(terms)),
+                    ..put(KEYS[usize::from(*key)], vec![*len; usize::from(*len)])
+                }
             }
             Self::Delete { key } => delete(KEYS[usize::from(*key)]),
         }
@@ -111,7 +146,9 @@ impl Change {
 
 /// Plays a history; after each event the node that it happened to must equal the reference of its own merged set.
 fn play(history: &[(u8, Event)], limits: PendingLimits) -> Vec<Node> {
-    let mut nodes: Vec<Node> = (0..NODES).map(|number| Node::with_limits(number, limits)).collect();
+    let mut nodes: Vec<Node> = (0..NODES)
+        .map(|number| Node::with_limits(number, limits))
+        .collect();
     let mut images: Vec<Option<MemoryStore>> = vec![None; usize::from(NODES)];
     for (number, event) in history {
         let at = usize::from(number % NODES);
@@ -119,7 +156,10 @@ fn play(history: &[(u8, Event)], limits: PendingLimits) -> Vec<Node> {
         let mut falls = false;
         match event {
             Event::Write(batches) => {
-                let writes = batches.iter().map(|batch| (None, batch.iter().map(Change::op).collect())).collect();
+                let writes = batches
+                    .iter()
+                    .map(|batch| (None, batch.iter().map(Change::op).collect()))
+                    .collect();
                 nodes[at].group(writes);
             }
             Event::Receive { from, seed } => {
@@ -140,7 +180,10 @@ fn play(history: &[(u8, Event)], limits: PendingLimits) -> Vec<Node> {
             }
             Event::Clock(now) => nodes[at].now = WallTime(*now),
         }
-        assert!(falls || nodes[at].vv().dominates(&vv_before), "a merged set shrank");
+        assert!(
+            falls || nodes[at].vv().dominates(&vv_before),
+            "a merged set shrank"
+        );
         nodes[at].check();
     }
     nodes
@@ -157,7 +200,10 @@ fn some_of(mut blocks: Vec<Block>, rng: &mut Rng) -> Vec<Block> {
 }
 
 fn quick(times: u64) -> QuickCheck {
-    let times = std::env::var("QUICKCHECK_TESTS").ok().and_then(|text| text.parse().ok()).unwrap_or(times);
+    let times = std::env::var("QUICKCHECK_TESTS")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(times);
     QuickCheck::new().tests(times)
 }
 
@@ -182,7 +228,11 @@ fn any_order_of_delivery_gives_the_state_of_the_reference() {
         let expected = Reference::fold(&all);
         for node in &nodes {
             assert_eq!(node.check(), expected);
-            assert_eq!(node.replica.pending(), (0, 0), "everything has arrived, nothing waits");
+            assert_eq!(
+                node.replica.pending(),
+                (0, 0),
+                "everything has arrived, nothing waits"
+            );
             assert_eq!(node.replica.wanted().count(), 0);
         }
         // One turn for all, from nothing.
@@ -198,7 +248,12 @@ fn any_order_of_delivery_gives_the_state_of_the_reference() {
 #[test]
 fn a_full_pool_drops_blocks_and_a_later_delivery_brings_them() {
     fn law(history: Vec<(u8, Event)>, seed: u64) {
-        let limits = PendingLimits { blocks: 5, bytes: 2_000, source_bytes: 1_500, source_blocks: 4 };
+        let limits = PendingLimits {
+            blocks: 5,
+            bytes: 2_000,
+            source_bytes: 1_500,
+            source_blocks: 4,
+        };
         let nodes = play(&history, limits);
         let mut rng = Rng(seed);
         let all: Vec<Block> = nodes.iter().flat_map(Node::blocks).collect();
@@ -241,11 +296,19 @@ fn no_dot_ever_names_two_blocks() {
     fn law(history: Vec<(u8, Event)>) {
         let mut nodes = play(&history, PendingLimits::default());
         let all: Vec<Block> = nodes.iter().flat_map(Node::blocks).collect();
-        let names: BTreeSet<_> = all.iter().map(|block| (block.dot(), block.hash())).collect();
+        let names: BTreeSet<_> = all
+            .iter()
+            .map(|block| (block.dot(), block.hash()))
+            .collect();
         let dots: BTreeSet<_> = all.iter().map(Block::dot).collect();
         assert_eq!(names.len(), dots.len());
         let effects = nodes[0].deliver(all, 1);
-        assert!(!effects.iter().any(|effect| matches!(effect, crdt::Effect::Disagreement { .. })), "{effects:?}");
+        assert!(
+            !effects
+                .iter()
+                .any(|effect| matches!(effect, crdt::Effect::Disagreement { .. })),
+            "{effects:?}"
+        );
     }
     quick(60).quickcheck(law as fn(Vec<(u8, Event)>));
 }
@@ -253,7 +316,14 @@ fn no_dot_ever_names_two_blocks() {
 #[test]
 fn joining_rows_equals_merging_the_blocks_of_both() {
     fn row(node: &Node, key: &str) -> (Row, VersionVector) {
-        (Row::new(node.rows().remove(&crate::world::key(key)).unwrap_or_default()), node.vv())
+        (
+            Row::new(
+                node.rows()
+                    .remove(&crate::world::key(key))
+                    .unwrap_or_default(),
+            ),
+            node.vv(),
+        )
     }
     fn union(a: &VersionVector, b: &VersionVector) -> VersionVector {
         let mut both = a.clone();
@@ -271,9 +341,16 @@ fn joining_rows_equals_merging_the_blocks_of_both() {
             assert_eq!(Row::join(&ab, &abv, &b, &bv), ab, "what is in is in");
             let bc = Row::join(&b, &bv, &c, &cv);
             let left = Row::join(&ab, &abv, &c, &cv);
-            assert_eq!(left, Row::join(&a, &av, &bc, &union(&bv, &cv)), "associative");
+            assert_eq!(
+                left,
+                Row::join(&a, &av, &bc, &union(&bv, &cv)),
+                "associative"
+            );
             let blocks: Vec<Block> = nodes[..3].iter().flat_map(Node::blocks).collect();
-            let merged: Vec<Sibling> = Reference::fold(&blocks).rows.remove(&crate::world::key(key)).unwrap_or_default();
+            let merged: Vec<Sibling> = Reference::fold(&blocks)
+                .rows
+                .remove(&crate::world::key(key))
+                .unwrap_or_default();
             assert_eq!(left.siblings(), merged, "equal to the merge of the blocks");
         }
     }
@@ -282,7 +359,10 @@ fn joining_rows_equals_merging_the_blocks_of_both() {
 
 /// A node and its twin in the same state, with concurrent siblings, and blocks that neither has.
 fn twins(history: &[(u8, Event)], rng: &mut Rng) -> (Node, Node, Vec<Block>) {
-    let mut all: Vec<Block> = play(history, PendingLimits::default()).iter().flat_map(Node::blocks).collect();
+    let mut all: Vec<Block> = play(history, PendingLimits::default())
+        .iter()
+        .flat_map(Node::blocks)
+        .collect();
     rng.shuffle(&mut all);
     let later = all.split_off(all.len() / 2);
     let (mut one, mut two) = (Node::new(100), Node::new(100));
@@ -293,8 +373,13 @@ fn twins(history: &[(u8, Event)], rng: &mut Rng) -> (Node, Node, Vec<Block>) {
 
 /// Local writes, some of them retries of one another.
 fn writes(batches: &[Vec<Change>], rng: &mut Rng) -> Vec<(Option<RequestId>, Vec<LocalOp>)> {
-    let request = |rng: &mut Rng| (rng.below(3) == 0).then(|| RequestId([u8::try_from(rng.below(3)).unwrap(); 16]));
-    batches.iter().map(|batch| (request(rng), batch.iter().map(Change::op).collect())).collect()
+    let request = |rng: &mut Rng| {
+        (rng.below(3) == 0).then(|| RequestId([u8::try_from(rng.below(3)).unwrap(); 16]))
+    };
+    batches
+        .iter()
+        .map(|batch| (request(rng), batch.iter().map(Change::op).collect()))
+        .collect()
 }
 
 #[test]
@@ -307,9 +392,27 @@ fn a_group_does_what_its_writes_do_one_by_one() {
         for (token, write) in (1..).zip(writes) {
             let alone = outcomes(&single.group(vec![write])).remove(&1).unwrap();
             // Alone nothing shares its block.
-            let replaced = |op: &OpOutcome| if *op == OpOutcome::Replaced { OpOutcome::Put } else { *op };
-            assert_eq!(alone.ops, together[&token].ops.iter().map(replaced).collect::<Vec<_>>(), "write {token}");
-            assert_eq!(alone.dot.is_some(), together[&token].dot.is_some(), "write {token}");
+            let replaced = |op: &OpOutcome| {
+                if *op == OpOutcome::Replaced {
+                    OpOutcome::Put
+                } else {
+                    *op
+                }
+            };
+            assert_eq!(
+                alone.ops,
+                together[&token]
+                    .ops
+                    .iter()
+                    .map(replaced)
+                    .collect::<Vec<_>>(),
+                "write {token}"
+            );
+            assert_eq!(
+                alone.dot.is_some(),
+                together[&token].dot.is_some(),
+                "write {token}"
+            );
         }
         for key in KEYS {
             assert_eq!(grouped.get(key), single.get(key), "{key}");
@@ -331,9 +434,15 @@ fn one_turn_does_what_many_turns_do() {
         for batches in batches.iter().take(12) {
             inputs.push(whole.local(writes(&batches[..batches.len().min(12)], &mut rng)));
             let part = blocks.split_off(blocks.len() - blocks.len().min(rng.below(4)));
-            inputs.push(Input::Blocks { blocks: part, source: Source(rng.next() % 2) });
+            inputs.push(Input::Blocks {
+                blocks: part,
+                source: Source(rng.next() % 2),
+            });
         }
-        let one_by_one: Vec<Effect> = inputs.iter().flat_map(|input| many.turn(vec![input.clone()]).effects).collect();
+        let one_by_one: Vec<Effect> = inputs
+            .iter()
+            .flat_map(|input| many.turn(vec![input.clone()]).effects)
+            .collect();
         assert_eq!(whole.turn(inputs).effects, one_by_one);
         assert_eq!(whole.blocks(), many.blocks());
         assert_eq!(whole.check(), many.check());

@@ -1,5 +1,11 @@
 //! The tests of the crate from outside: laws, golden bytes, scripts, group commit, the store contract.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic, reason = "tests")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    reason = "tests"
+)]
 #![allow(unreachable_pub, reason = "modules of one test binary")]
 
 mod bytes;
@@ -20,5 +26,7 @@ mod world;
 
 /// This package's directory, by the variable of the run, not of the build: one target directory serves several checkouts.
 fn package() -> std::path::PathBuf {
-    std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs these tests").into()
+    std::env::var_os("CARGO_MANIFEST_DIR")
+        .expect("cargo runs these tests")
+        .into()
 }

@@ -42,7 +42,11 @@ impl Item {
             Self::Uint(value) => head(0, *value),
             Self::Bytes(bytes) => [head(2, bytes.len() as u64), bytes.clone()].concat(),
             Self::Text(bytes) => [head(3, bytes.len() as u64), bytes.clone()].concat(),
-            Self::Array(items) => [head(4, items.len() as u64), items.iter().flat_map(Self::encode).collect()].concat(),
+            Self::Array(items) => [
+                head(4, items.len() as u64),
+                items.iter().flat_map(Self::encode).collect(),
+            ]
+            .concat(),
             Self::Null => vec![0xf6],
             Self::Raw(bytes) => bytes.clone(),
         }
@@ -50,7 +54,9 @@ impl Item {
 
     /// The items of a list.
     pub fn items(&mut self) -> &mut Vec<Item> {
-        let Self::Array(items) = self else { panic!("no list: {self:?}") };
+        let Self::Array(items) = self else {
+            panic!("no list: {self:?}")
+        };
         items
     }
 
@@ -60,9 +66,11 @@ impl Item {
             Self::Uint(value) => wide_head(0, *value, width),
             Self::Bytes(bytes) => [wide_head(2, bytes.len() as u64, width), bytes.clone()].concat(),
             Self::Text(bytes) => [wide_head(3, bytes.len() as u64, width), bytes.clone()].concat(),
-            Self::Array(items) => {
-                [wide_head(4, items.len() as u64, width), items.iter().flat_map(Self::encode).collect()].concat()
-            }
+            Self::Array(items) => [
+                wide_head(4, items.len() as u64, width),
+                items.iter().flat_map(Self::encode).collect(),
+            ]
+            .concat(),
             Self::Null | Self::Raw(_) => panic!("no head to widen"),
         };
         Self::Raw(bytes)
@@ -108,7 +116,11 @@ pub fn parent(index: u64, seq: u64) -> Item {
 
 /// A parent whose link begins with these bytes.
 pub fn parent_by(index: u64, seq: u64, link: &[u8]) -> Item {
-    list([uint(index), uint(seq), Item::Raw([link, &[0xcc; 32]].concat())])
+    list([
+        uint(index),
+        uint(seq),
+        Item::Raw([link, &[0xcc; 32]].concat()),
+    ])
 }
 
 pub fn op(key: &str, value: Item, superseded: impl IntoIterator<Item = Item>) -> Item {
@@ -147,9 +159,19 @@ impl Form {
                 op("/b", Item::Null, [dot(1, 2)]),
                 list([text("/c"), bytes(b""), list([]), uint(9_000)]),
             ]),
-            list([list([bytes(&[0x33; 16]), list([uint(0), uint(2)])]), list([bytes(&[0x44; 16]), list([uint(1)])])]),
+            list([
+                list([bytes(&[0x33; 16]), list([uint(0), uint(2)])]),
+                list([bytes(&[0x44; 16]), list([uint(1)])]),
+            ]),
         ];
-        Self { head: vec![0x8a], fields, domain: b"kvdb/block/1".to_vec(), signature: None, tail: Vec::new(), seed }
+        Self {
+            head: vec![0x8a],
+            fields,
+            domain: b"kvdb/block/1".to_vec(),
+            signature: None,
+            tail: Vec::new(),
+            seed,
+        }
     }
 
     /// The rich block with one field replaced.
@@ -187,13 +209,22 @@ impl Form {
 
     pub fn bytes(&self) -> Bytes {
         let body = self.body();
-        let signature = self.signature.clone().unwrap_or_else(|| bytes(&self.sign(&body)));
-        [self.head.as_slice(), &body, &signature.encode(), &self.tail].concat().into()
+        let signature = self
+            .signature
+            .clone()
+            .unwrap_or_else(|| bytes(&self.sign(&body)));
+        [self.head.as_slice(), &body, &signature.encode(), &self.tail]
+            .concat()
+            .into()
     }
 
     /// The id under which the form's author writes.
     pub fn replica(&self) -> ReplicaId {
         let public_key = Ed25519Signer::from_seed(self.seed).public_key();
-        Author { public_key, nonce: 1_000 }.replica(&database())
+        Author {
+            public_key,
+            nonce: 1_000,
+        }
+        .replica(&database())
     }
 }

@@ -45,7 +45,10 @@ fn run(case: &str) {
         }
         found += 1;
         let text = std::fs::read_to_string(&path).unwrap();
-        let lines: Vec<(usize, &str)> = (1..).zip(text.lines().map(strip)).filter(|(_, line)| !line.is_empty()).collect();
+        let lines: Vec<(usize, &str)> = (1..)
+            .zip(text.lines().map(strip))
+            .filter(|(_, line)| !line.is_empty())
+            .collect();
         Play::default().steps(&name, &lines);
     }
     assert!(found > 0, "no script of case {case}");
@@ -61,12 +64,18 @@ impl Play {
         while let Some((number, line)) = lines.get(at) {
             at += 1;
             if let Some(times) = line.strip_prefix("repeat ") {
-                let len = block_len(&lines[at..]).unwrap_or_else(|| panic!("{file}:{number}: no end"));
+                let len =
+                    block_len(&lines[at..]).unwrap_or_else(|| panic!("{file}:{number}: no end"));
                 let body = &lines[at..at + len];
                 for round in 1..=times.trim().parse::<usize>().unwrap() {
-                    let filled: Vec<(usize, String)> =
-                        body.iter().map(|(number, line)| (*number, line.replace("{i}", &round.to_string()))).collect();
-                    let borrowed: Vec<(usize, &str)> = filled.iter().map(|(number, line)| (*number, line.as_str())).collect();
+                    let filled: Vec<(usize, String)> = body
+                        .iter()
+                        .map(|(number, line)| (*number, line.replace("{i}", &round.to_string())))
+                        .collect();
+                    let borrowed: Vec<(usize, &str)> = filled
+                        .iter()
+                        .map(|(number, line)| (*number, line.as_str()))
+                        .collect();
                     self.steps(file, &borrowed);
                 }
                 at += len + 1;
@@ -79,7 +88,9 @@ impl Play {
 
     fn node(&mut self, name: &str) -> &mut Node {
         let number = u8::try_from(self.nodes.len()).unwrap() + 1;
-        self.nodes.entry(name.to_owned()).or_insert_with(|| Node::new(number))
+        self.nodes
+            .entry(name.to_owned())
+            .or_insert_with(|| Node::new(number))
     }
 
     fn step(&mut self, line: &str) {
@@ -104,7 +115,9 @@ impl Play {
                 let wanted = (*wanted != "none").then(|| value(wanted));
                 assert_eq!(self.node(name).get(key), wanted, "{line}");
             }
-            ["siblings", name, key, count] => count_is(self.node(name).row(key).siblings().len(), count, line),
+            ["siblings", name, key, count] => {
+                count_is(self.node(name).row(key).siblings().len(), count, line)
+            }
             ["heads", name, count] => count_is(self.node(name).heads().len(), count, line),
             ["blocks", name, count] => count_is(self.node(name).blocks().len(), count, line),
             ["keys", name, count] => count_is(self.node(name).rows().len(), count, line),
@@ -112,7 +125,11 @@ impl Play {
             ["writers", name, count] => count_is(self.node(name).vv().len(), count, line),
             ["list", name, wanted @ ..] => {
                 let rows = self.node(name).rows();
-                assert_eq!(rows.keys().map(crdt::Key::as_str).collect::<Vec<_>>(), wanted, "{line}");
+                assert_eq!(
+                    rows.keys().map(crdt::Key::as_str).collect::<Vec<_>>(),
+                    wanted,
+                    "{line}"
+                );
             }
             ["equal", names @ ..] => {
                 let first = self.node(names[0]).check();
@@ -122,7 +139,10 @@ impl Play {
             }
             ["same", names @ .., key] => {
                 let first = self.node(names[0]).get(key);
-                assert!(names.iter().all(|name| self.node(name).get(key) == first), "{line}");
+                assert!(
+                    names.iter().all(|name| self.node(name).get(key) == first),
+                    "{line}"
+                );
             }
             _ => panic!("no such step: {line}"),
         }
@@ -130,18 +150,33 @@ impl Play {
     }
 
     fn write(&mut self, name: &str, text: &str) {
-        let writes: Vec<Vec<(LocalOp, Option<OpOutcome>)>> =
-            text.split(" | ").map(|batch| batch.split("; ").map(op).collect()).collect();
-        let ops = writes.iter().map(|batch| (None, batch.iter().map(|(op, _)| op.clone()).collect())).collect();
+        let writes: Vec<Vec<(LocalOp, Option<OpOutcome>)>> = text
+            .split(" | ")
+            .map(|batch| batch.split("; ").map(op).collect())
+            .collect();
+        let ops = writes
+            .iter()
+            .map(|batch| (None, batch.iter().map(|(op, _)| op.clone()).collect()))
+            .collect();
         let node = self.node(name);
         let answers = outcomes(&node.group(ops));
         for (token, batch) in (1..).zip(&writes) {
             let WriteOutcome { dot, ops } = &answers[&token];
             for ((op, wanted), outcome) in batch.iter().zip(ops) {
-                assert!(wanted.is_none_or(|wanted| wanted == *outcome), "{name}: {text}: {} was {outcome:?}", op.key);
+                assert!(
+                    wanted.is_none_or(|wanted| wanted == *outcome),
+                    "{name}: {text}: {} was {outcome:?}",
+                    op.key
+                );
             }
-            let nothing = ops.iter().all(|outcome| matches!(outcome, OpOutcome::Absent | OpOutcome::Overridden));
-            assert_eq!(dot.is_none(), nothing, "{name}: {text}: {ops:?} with {dot:?}");
+            let nothing = ops
+                .iter()
+                .all(|outcome| matches!(outcome, OpOutcome::Absent | OpOutcome::Overridden));
+            assert_eq!(
+                dot.is_none(),
+                nothing,
+                "{name}: {text}: {ops:?} with {dot:?}"
+            );
         }
     }
 
@@ -150,7 +185,9 @@ impl Play {
         match how {
             [] => {}
             ["reversed"] => blocks.reverse(),
-            ["last", count] => blocks.drain(..blocks.len() - count.parse::<usize>().unwrap()).for_each(drop),
+            ["last", count] => blocks
+                .drain(..blocks.len() - count.parse::<usize>().unwrap())
+                .for_each(drop),
             ["first", count] => blocks.truncate(count.parse().unwrap()),
             ["twice"] => blocks.extend(blocks.clone()),
             ["singly"] => {
@@ -196,7 +233,11 @@ fn op(text: &str) -> (LocalOp, Option<OpOutcome>) {
 }
 
 fn value(text: &str) -> Bytes {
-    if text == "\"\"" { Bytes::new() } else { Bytes::copy_from_slice(text.as_bytes()) }
+    if text == "\"\"" {
+        Bytes::new()
+    } else {
+        Bytes::copy_from_slice(text.as_bytes())
+    }
 }
 
 fn count_is(found: usize, wanted: &str, line: &str) {

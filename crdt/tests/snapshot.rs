@@ -6,10 +6,13 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use crdt::codec::cbor::{CborError, Writer};
 use crdt::limits::{MAX_CHUNK_ITEMS, MAX_ROW_VALUE_BYTES, MAX_SNAPSHOT_REPLICAS};
-use crdt::snapshot::{Chunk, JoinError, Joined, SnapshotError, SnapshotJoin, chunk_hash, read_piece, snapshot_head};
+use crdt::snapshot::{
+    Chunk, JoinError, Joined, SnapshotError, SnapshotJoin, chunk_hash, read_piece, snapshot_head,
+};
 use crdt::testing::{MemoryStore, Reference};
 use crdt::{
-    Block, Cursor, Dot, Durability, Effect, RequestId, SnapshotHead, SnapshotId, SnapshotWrite, Step, Store, VersionVector, View,
+    Block, Cursor, Dot, Durability, Effect, RequestId, SnapshotHead, SnapshotId, SnapshotWrite,
+    Step, Store, VersionVector, View,
 };
 use quickcheck::quickcheck;
 
@@ -35,7 +38,12 @@ fn transfer(store: &MemoryStore, max_bytes: usize) -> Transfer {
         // Places survive their bytes, so a transfer can go on from any of them.
         let cursor = Cursor::decode(cursor.encode()).unwrap();
         let piece = read_piece(&view, &state, &cursor, max_bytes).unwrap();
-        assert_eq!(Chunk::verify(&database(), chunk_hash(&piece.bytes), piece.bytes.clone()).unwrap().bytes(), &piece.bytes);
+        assert_eq!(
+            Chunk::verify(&database(), chunk_hash(&piece.bytes), piece.bytes.clone())
+                .unwrap()
+                .bytes(),
+            &piece.bytes
+        );
         let next = piece.next.as_ref().map_or(Bytes::new(), Cursor::encode);
         chunks.push((next, piece.bytes));
         at = piece.next;
@@ -51,18 +59,35 @@ fn stage(node: &mut Node, writes: Vec<SnapshotWrite>) {
 }
 
 fn stage_all(node: &mut Node, transfer: &Transfer) {
-    stage(node, vec![SnapshotWrite::Begin { head: transfer.head.encode() }]);
+    stage(
+        node,
+        vec![SnapshotWrite::Begin {
+            head: transfer.head.encode(),
+        }],
+    );
     for (index, (next, bytes)) in (0..).zip(transfer.chunks.clone()) {
         stage(node, vec![SnapshotWrite::Chunk { index, next, bytes }]);
     }
-    let staged = node.store.view(&database()).unwrap().staged().unwrap().unwrap();
+    let staged = node
+        .store
+        .view(&database())
+        .unwrap()
+        .staged()
+        .unwrap()
+        .unwrap();
     assert!(staged.is_complete());
 }
 
 type Failure = JoinError<<MemoryStore as Store>::Error>;
 
 fn join(node: &Node) -> Result<SnapshotJoin, SnapshotError> {
-    let staged = node.store.view(&database()).unwrap().staged().unwrap().unwrap();
+    let staged = node
+        .store
+        .view(&database())
+        .unwrap()
+        .staged()
+        .unwrap()
+        .unwrap();
     SnapshotJoin::new(database(), staged.head, node.replica.meta().revision)
 }
 
@@ -77,7 +102,9 @@ fn piece(node: &mut Node, join: &mut SnapshotJoin) -> Result<bool, Failure> {
         Some(joined) => (switch(node, joined, piece.writes), true),
         None => (node.replica.stage(piece.writes, requests), false),
     };
-    let committed = Step::commit_all(vec![step], &mut node.store, Durability::Sync).unwrap().remove(0);
+    let committed = Step::commit_all(vec![step], &mut node.store, Durability::Sync)
+        .unwrap()
+        .remove(0);
     assert_eq!(committed.switched, done);
     if done {
         let view = node.store.view(&database()).unwrap();
@@ -107,17 +134,29 @@ fn check(node: &Node, all: &BTreeMap<Dot, Block>) {
     assert_eq!(node.rows(), reference.rows, "rows");
     assert_eq!(*node.replica.heads(), reference.heads, "heads");
     assert_eq!(node.replica.meta().digest, reference.digest, "digest");
-    assert_eq!(node.replica.meta().keys, reference.rows.len() as u64, "number of keys");
+    assert_eq!(
+        node.replica.meta().keys,
+        reference.rows.len() as u64,
+        "number of keys"
+    );
     let state = node.store.view(&database()).unwrap().state().unwrap();
     assert_eq!(state.heads, reference.heads, "stored heads");
     assert_eq!(state.meta, *node.replica.meta(), "stored figures");
     assert_eq!(state.floors, *node.replica.floors(), "stored floors");
     for (replica, entry) in &state.vv {
-        assert_eq!((entry.author.replica(&database()), entry.seq), (*replica, vv.get(replica)));
+        assert_eq!(
+            (entry.author.replica(&database()), entry.seq),
+            (*replica, vv.get(replica))
+        );
     }
     // Whatever is not below a floor can still be served.
     for block in all.values().filter(|block| vv.covers(&block.dot())) {
-        let kept = node.store.view(&database()).unwrap().block(&block.dot()).unwrap();
+        let kept = node
+            .store
+            .view(&database())
+            .unwrap()
+            .block(&block.dot())
+            .unwrap();
         let above = state.floors.get(&block.dot().replica) < block.dot().seq;
         assert!(kept.is_some() || !above, "{} is lost", block.dot());
     }
@@ -132,7 +171,11 @@ struct World {
 
 impl World {
     fn new(nodes: u8, seed: u64) -> Self {
-        Self { nodes: (1..=nodes).map(Node::new).collect(), all: BTreeMap::new(), rng: Rng(seed) }
+        Self {
+            nodes: (1..=nodes).map(Node::new).collect(),
+            all: BTreeMap::new(),
+            rng: Rng(seed),
+        }
     }
 
     fn write(&mut self, n: usize) {
@@ -141,9 +184,14 @@ impl World {
             let at = format!("/k{}", self.rng.below(12));
             let len = [0, 10, 100, 600, 2_000][self.rng.below(5)];
             let fill = u8::try_from(self.rng.below(256)).unwrap();
-            ops.push(if self.rng.below(3) == 0 { delete(&at) } else { put(&at, vec![fill; len]) });
+            ops.push(if self.rng.below(3) == 0 {
+                delete(&at)
+            } else {
+                put(&at, vec![fill; len])
+            });
         }
-        let request = (self.rng.below(4) == 0).then(|| RequestId(u128::from(self.rng.next()).to_be_bytes()));
+        let request =
+            (self.rng.below(4) == 0).then(|| RequestId(u128::from(self.rng.next()).to_be_bytes()));
         for effect in self.nodes[n].group(vec![(request, ops)]) {
             if let Effect::Sealed { block, .. } = effect {
                 self.all.insert(block.dot(), block);
@@ -153,8 +201,12 @@ impl World {
 
     /// Some of what a node lacks, in any order.
     fn deliver(&mut self, n: usize) {
-        let mut blocks: Vec<Block> =
-            self.all.values().filter(|block| !self.nodes[n].replica.covers(&block.dot())).cloned().collect();
+        let mut blocks: Vec<Block> = self
+            .all
+            .values()
+            .filter(|block| !self.nodes[n].replica.covers(&block.dot()))
+            .cloned()
+            .collect();
         self.rng.shuffle(&mut blocks);
         blocks.truncate(self.rng.below(6));
         self.nodes[n].deliver(blocks, 1);
@@ -163,7 +215,11 @@ impl World {
     fn activity(&mut self, steps: usize) {
         for _ in 0..steps {
             let n = self.rng.below(self.nodes.len());
-            if self.rng.below(2) == 0 { self.write(n) } else { self.deliver(n) }
+            if self.rng.below(2) == 0 {
+                self.write(n)
+            } else {
+                self.deliver(n)
+            }
         }
     }
 }
@@ -200,7 +256,15 @@ fn a_snapshot_joined_beside_writes_gives_the_state_of_both_merged_sets() {
                 }
             };
             assert!(world.nodes[to].vv().dominates(&union));
-            assert_eq!(world.nodes[to].store.view(&database()).unwrap().staged().unwrap(), None);
+            assert_eq!(
+                world.nodes[to]
+                    .store
+                    .view(&database())
+                    .unwrap()
+                    .staged()
+                    .unwrap(),
+                None
+            );
             check(&world.nodes[to], &world.all);
             let again = world.rng.below(20);
             world.activity(again);
@@ -222,7 +286,10 @@ fn blocks_that_waited_for_what_a_snapshot_brings_merge_after_it() {
     assert!(matches!(effects.as_slice(), [Effect::Held { .. }]));
     stage_all(&mut node, &transfer);
     join_all(&mut node).unwrap();
-    assert_eq!((node.vv(), node.get("/a").as_deref()), (writer.vv(), Some(b"2".as_slice())));
+    assert_eq!(
+        (node.vv(), node.get("/a").as_deref()),
+        (writer.vv(), Some(b"2".as_slice()))
+    );
     assert_eq!(node.replica.pending(), (0, 0));
 }
 
@@ -242,7 +309,11 @@ fn d08_a_key_deleted_while_a_node_was_away_is_gone_after_its_snapshot() {
     assert_eq!(away.get("/big").unwrap().len(), 3_000);
     assert_eq!(away.get("/own").as_deref(), Some(b"mine".as_slice()));
     // The other way round nothing but the own block is missing, and it is still there.
-    let own: Vec<Block> = away.blocks().into_iter().filter(|block| !one.replica.covers(&block.dot())).collect();
+    let own: Vec<Block> = away
+        .blocks()
+        .into_iter()
+        .filter(|block| !one.replica.covers(&block.dot()))
+        .collect();
     one.deliver(own, 1);
     assert_eq!((one.rows(), one.heads()), (away.rows(), away.heads()));
     // A delete that nobody else has seen survives a snapshot of the state before it.
@@ -261,7 +332,11 @@ fn a_join_whose_history_was_dropped_meanwhile_starts_anew() {
     let mut under_way = join(&two).unwrap();
     piece(&mut two, &mut under_way).unwrap();
     two.put("/b", "1");
-    two.turn(vec![crdt::Input::Truncate { token: crdt::Token(0), through: 1, limit: 10 }]);
+    two.turn(vec![crdt::Input::Truncate {
+        token: crdt::Token(0),
+        through: 1,
+        limit: 10,
+    }]);
     assert_eq!(piece(&mut two, &mut under_way), Err(JoinError::Stale));
     join_all(&mut two).unwrap();
     assert_eq!(two.rows().len(), 2);
@@ -274,7 +349,13 @@ fn requests_answered_elsewhere_come_along() {
     one.group(vec![(Some(request), vec![put("/a", "1")])]);
     stage_all(&mut two, &transfer(&one.store, 1 << 20));
     join_all(&mut two).unwrap();
-    let view = |node: &Node| node.store.view(&database()).unwrap().request(&request).unwrap();
+    let view = |node: &Node| {
+        node.store
+            .view(&database())
+            .unwrap()
+            .request(&request)
+            .unwrap()
+    };
     assert!(view(&one).is_some());
     assert_eq!(view(&one), view(&two));
 }
@@ -317,7 +398,11 @@ fn a_snapshot_that_is_not_what_its_head_says_is_refused_and_changes_nothing() {
     let mut one = Node::new(1);
     (0..20).for_each(|n| _ = one.put(&format!("/k{n}"), vec![1; 700]));
     let good = transfer(&one.store, 2_000);
-    let rows_at = good.chunks.iter().position(|(_, bytes)| bytes[1] == 3).unwrap();
+    let rows_at = good
+        .chunks
+        .iter()
+        .position(|(_, bytes)| bytes[1] == 3)
+        .unwrap();
     let head = |change: &dyn Fn(&mut SnapshotHead)| {
         let mut bad = good.clone();
         change(&mut bad.head);
@@ -335,17 +420,32 @@ fn a_snapshot_that_is_not_what_its_head_says_is_refused_and_changes_nothing() {
         ("fewer replicas", head(&|head| head.replicas -= 1)),
         ("heads", head(&|head| head.heads += 1)),
         ("fewer heads", head(&|head| head.heads -= 1)),
-        ("a chunk is missing", chunks(&|chunks| drop(chunks.remove(rows_at)))),
-        ("a chunk comes twice", chunks(&|chunks| chunks.insert(rows_at, chunks[rows_at].clone()))),
-        ("chunks are swapped", chunks(&|chunks| chunks.swap(rows_at, rows_at + 1))),
-        ("rows before the version vector", chunks(&|chunks| chunks.swap(0, rows_at))),
+        (
+            "a chunk is missing",
+            chunks(&|chunks| drop(chunks.remove(rows_at))),
+        ),
+        (
+            "a chunk comes twice",
+            chunks(&|chunks| chunks.insert(rows_at, chunks[rows_at].clone())),
+        ),
+        (
+            "chunks are swapped",
+            chunks(&|chunks| chunks.swap(rows_at, rows_at + 1)),
+        ),
+        (
+            "rows before the version vector",
+            chunks(&|chunks| chunks.swap(0, rows_at)),
+        ),
     ];
     for (what, bad) in cases {
         let mut node = Node::new(2);
         node.put("/k1", "own");
         let before = (node.rows(), node.vv());
         stage_all(&mut node, &bad);
-        assert!(matches!(join_all(&mut node), Err(JoinError::Invalid(_))), "{what}");
+        assert!(
+            matches!(join_all(&mut node), Err(JoinError::Invalid(_))),
+            "{what}"
+        );
         assert_eq!((node.rows(), node.vv()), before, "{what}");
         stage(&mut node, vec![SnapshotWrite::Discard]);
         stage_all(&mut node, &good);
@@ -362,8 +462,13 @@ fn a_damaged_value_is_named_and_other_damage_of_a_chunk_is_refused() {
     let verify = |bytes: Vec<u8>| Chunk::verify(&database(), chunk_hash(&bytes), bytes.into());
     let mut damaged = bytes.to_vec();
     *damaged.last_mut().unwrap() ^= 1;
-    assert!(matches!(verify(damaged), Err(SnapshotError::Check { key, .. }) if key.as_str() == "/k"));
-    assert_eq!(Chunk::verify(&database(), [0; 32], bytes.clone()), Err(SnapshotError::Hash));
+    assert!(
+        matches!(verify(damaged), Err(SnapshotError::Check { key, .. }) if key.as_str() == "/k")
+    );
+    assert_eq!(
+        Chunk::verify(&database(), [0; 32], bytes.clone()),
+        Err(SnapshotError::Hash)
+    );
     for cut in 0..bytes.len() {
         assert!(verify(bytes[..cut].to_vec()).is_err());
         let mut flipped = bytes.to_vec();
@@ -378,14 +483,27 @@ fn a_chunk_has_so_many_items_and_not_one_more() {
         let mut out = Writer::default();
         out.array(2).uint(1).array(heads);
         for seq in (1..).take(heads) {
-            out.array(4).bytes(&[1; 16]).uint(seq).bytes(&[2; 32]).uint(1);
+            out.array(4)
+                .bytes(&[1; 16])
+                .uint(seq)
+                .bytes(&[2; 32])
+                .uint(1);
         }
         let bytes = out.into_bytes();
         Chunk::verify(&database(), chunk_hash(&bytes), bytes)
     };
     assert!(verify(MAX_CHUNK_ITEMS).is_ok());
     let refused = verify(MAX_CHUNK_ITEMS + 1).unwrap_err();
-    assert!(matches!(refused, SnapshotError::Cbor(CborError::TooMany { limit: MAX_CHUNK_ITEMS, .. })), "{refused}");
+    assert!(
+        matches!(
+            refused,
+            SnapshotError::Cbor(CborError::TooMany {
+                limit: MAX_CHUNK_ITEMS,
+                ..
+            })
+        ),
+        "{refused}"
+    );
 }
 
 #[test]
@@ -395,8 +513,30 @@ fn a_snapshot_has_so_many_writers_and_heads_and_not_one_more() {
     let head = transfer(&one.store, 1 << 20).head;
     let begin = |head: SnapshotHead| SnapshotJoin::new(database(), head.encode(), 0).map(drop);
     let (most, more) = (MAX_SNAPSHOT_REPLICAS, MAX_SNAPSHOT_REPLICAS + 1);
-    assert_eq!(begin(SnapshotHead { replicas: most, heads: most, ..head }), Ok(()));
-    for (what, head) in [("replicas", SnapshotHead { replicas: more, ..head }), ("heads", SnapshotHead { heads: more, ..head })] {
+    assert_eq!(
+        begin(SnapshotHead {
+            replicas: most,
+            heads: most,
+            ..head
+        }),
+        Ok(())
+    );
+    for (what, head) in [
+        (
+            "replicas",
+            SnapshotHead {
+                replicas: more,
+                ..head
+            },
+        ),
+        (
+            "heads",
+            SnapshotHead {
+                heads: more,
+                ..head
+            },
+        ),
+    ] {
         let refused = begin(head).unwrap_err();
         assert_eq!(refused, SnapshotError::TooMany { what, count: more });
         assert!(refused.to_string().contains(&more.to_string()), "{refused}");
@@ -411,7 +551,10 @@ fn values_too_long_for_a_row_are_handed_over_apart() {
     let mut node = Node::new(2);
     stage_all(&mut node, &transfer(&one.store, 1 << 20));
     let view = node.store.view(&database()).unwrap();
-    let begun = join(&node).unwrap().piece(&view, &node.vv(), node.replica.meta().revision).unwrap();
+    let begun = join(&node)
+        .unwrap()
+        .piece(&view, &node.vv(), node.replica.meta().revision)
+        .unwrap();
     let apart = begun.writes.iter().filter_map(|write| match write {
         SnapshotWrite::Value { key, .. } => Some(key.as_str()),
         _ => None,
@@ -443,22 +586,48 @@ fn golden_bytes_of_heads_places_and_chunks() {
     let replica = hex(&dot.replica.0);
     let digest = hex(&made.head.digest.0.to_be_bytes());
     let clock = hex(&made.head.clock.0.to_be_bytes());
-    assert_eq!(hex(&made.head.encode()), format!("8707031b{clock}50{digest}010101"));
+    assert_eq!(
+        hex(&made.head.encode()),
+        format!("8707031b{clock}50{digest}010101")
+    );
     assert_eq!(hex(&Cursor::START.encode()), "8100");
-    assert_eq!(hex(&Cursor::Rows(Some(crate::world::key("/k"))).encode()), "8203622f6b");
-    assert_eq!(hex(&Cursor::Row(crate::world::key("/k"), dot).encode()), format!("8404622f6b50{replica}01"));
-    assert_eq!(hex(&Cursor::Heads(Some(dot)).encode()), format!("830150{replica}01"));
-    assert_eq!(hex(&made.chunks[0].0), "8101", "after the version vector come the heads");
+    assert_eq!(
+        hex(&Cursor::Rows(Some(crate::world::key("/k"))).encode()),
+        "8203622f6b"
+    );
+    assert_eq!(
+        hex(&Cursor::Row(crate::world::key("/k"), dot).encode()),
+        format!("8404622f6b50{replica}01")
+    );
+    assert_eq!(
+        hex(&Cursor::Heads(Some(dot)).encode()),
+        format!("830150{replica}01")
+    );
+    assert_eq!(
+        hex(&made.chunks[0].0),
+        "8101",
+        "after the version vector come the heads"
+    );
     let block = one.last_block();
     let nonce = {
         let state = one.store.view(&database()).unwrap().state().unwrap();
         state.vv[&dot.replica].author.nonce
     };
     let nonce = hex(&nonce.to_be_bytes());
-    assert_eq!(hex(&made.chunks[0].1), format!("82008183 5820{} 1b{nonce} 01", "01".repeat(32)).replace(' ', ""));
+    assert_eq!(
+        hex(&made.chunks[0].1),
+        format!("82008183 5820{} 1b{nonce} 01", "01".repeat(32)).replace(' ', "")
+    );
     assert_eq!(
         hex(&made.chunks[1].1),
-        format!("82018184 50{replica} 01 5820{} 1b{clock}", hex(&block.hash().0)).replace(' ', "")
+        format!(
+            "82018184 50{replica} 01 5820{} 1b{clock}",
+            hex(&block.hash().0)
+        )
+        .replace(' ', "")
     );
-    assert_eq!(hex(&made.chunks[2].1), format!("82038187 622f6b 50{replica} 01 1b{clock} 00 50{digest} 4176").replace(' ', ""));
+    assert_eq!(
+        hex(&made.chunks[2].1),
+        format!("82038187 622f6b 50{replica} 01 1b{clock} 00 50{digest} 4176").replace(' ', "")
+    );
 }

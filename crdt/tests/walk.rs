@@ -10,7 +10,10 @@ const NODES: usize = 3;
 pub fn walk(data: &[u8]) {
     let mut nodes: Vec<Node> = (1..=3).map(Node::new).collect();
     for pair in data.chunks_exact(2).take(200) {
-        let (node, other) = (usize::from(pair[1]) % NODES, usize::from(pair[1] >> 2) % NODES);
+        let (node, other) = (
+            usize::from(pair[1]) % NODES,
+            usize::from(pair[1] >> 2) % NODES,
+        );
         step(&mut nodes, node, other, (pair[0], pair[1] >> 5));
     }
     for _ in 0..2 {
@@ -22,7 +25,10 @@ pub fn walk(data: &[u8]) {
         }
     }
     let states: Vec<_> = nodes.iter().map(Node::check).collect();
-    assert!(states.iter().all(|state| *state == states[0]), "equal sets, different states");
+    assert!(
+        states.iter().all(|state| *state == states[0]),
+        "equal sets, different states"
+    );
 }
 
 fn step(nodes: &mut [Node], node: usize, other: usize, (what, key): (u8, u8)) {
@@ -33,8 +39,17 @@ fn step(nodes: &mut [Node], node: usize, other: usize, (what, key): (u8, u8)) {
         1 => _ = nodes[node].delete(&key),
         // A put that has seen nothing, beside what is there.
         2 if what & 8 != 0 => {
-            let terms = Some(Box::new(Terms { condition: None, seen: Some(Vec::new()) }));
-            nodes[node].group(vec![(None, vec![LocalOp { terms, ..put(&key, "c") }])]);
+            let terms = Some(Box::new(Terms {
+                condition: None,
+                seen: Some(Vec::new()),
+            }));
+            nodes[node].group(vec![(
+                None,
+                vec![LocalOp {
+                    terms,
+                    ..put(&key, "c")
+                }],
+            )]);
         }
         2 => _ = nodes[node].batch(vec![put(&key, "a"), delete("/k0"), put("/k1", "b")]),
         // One block of the other's, whether it is ready or not.

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use crdt::testing::{FakeSigner, MemoryStore, Reference};
 use crdt::{
-    Block, Change, Committed, DatabaseId, DatabaseName, Dot, Durability, Effect, Env, Expiry, Input, Key, KeyRange, LocalOp,
-    LocalWrite, Order, PendingLimits, Prefix, Projection, Replica, RequestId, Row, Sibling, Source, Step, Store, Token,
-    VersionVector, View, WallTime, WriteOutcome,
+    Block, Change, Committed, DatabaseId, DatabaseName, Dot, Durability, Effect, Env, Expiry,
+    Input, Key, KeyRange, LocalOp, LocalWrite, Order, PendingLimits, Prefix, Projection, Replica,
+    RequestId, Row, Sibling, Source, Step, Store, Token, VersionVector, View, WallTime,
+    WriteOutcome,
 };
 
 pub fn database() -> DatabaseId {
@@ -61,7 +62,15 @@ impl Node {
         store.create(database());
         let replica = resume(&store, limits);
         let signer = FakeSigner([number; 32]);
-        Self { store, replica, now: WallTime(1_000_000), limits, signer, random: Rng(u64::from(number)), tokens: 0 }
+        Self {
+            store,
+            replica,
+            now: WallTime(1_000_000),
+            limits,
+            signer,
+            random: Rng(u64::from(number)),
+            tokens: 0,
+        }
     }
 
     /// Takes inputs in one turn and commits it.
@@ -69,13 +78,22 @@ impl Node {
         let mut turn = self.replica.begin();
         let random = &mut self.random;
         let mut random = || random.next();
-        let mut env = Env { now: self.now, signer: &self.signer, random: &mut random };
+        let mut env = Env {
+            now: self.now,
+            signer: &self.signer,
+            random: &mut random,
+        };
         for input in inputs {
             let view = self.store.view(&database()).unwrap();
-            self.replica.handle(input, &mut env, &view, &mut turn).unwrap();
+            self.replica
+                .handle(input, &mut env, &view, &mut turn)
+                .unwrap();
         }
         let step = self.replica.finish(turn);
-        Step::commit_all(vec![step], &mut self.store, Durability::Buffered).unwrap().pop().unwrap()
+        Step::commit_all(vec![step], &mut self.store, Durability::Buffered)
+            .unwrap()
+            .pop()
+            .unwrap()
     }
 
     /// Local writes that wait together.
@@ -89,7 +107,11 @@ impl Node {
         self.tokens = 0;
         let write = |(request, ops)| {
             self.tokens += 1;
-            LocalWrite { token: Token(self.tokens), request, ops }
+            LocalWrite {
+                token: Token(self.tokens),
+                request,
+                ops,
+            }
         };
         Input::Write(writes.into_iter().map(write).collect())
     }
@@ -107,12 +129,20 @@ impl Node {
     }
 
     pub fn deliver(&mut self, blocks: Vec<Block>, source: u64) -> Vec<Effect> {
-        self.turn(vec![Input::Blocks { blocks, source: Source(source) }]).effects
+        self.turn(vec![Input::Blocks {
+            blocks,
+            source: Source(source),
+        }])
+        .effects
     }
 
     /// Delivers what this node lacks of the other's blocks, in the other's merge order.
     pub fn pull(&mut self, from: &Self) -> Vec<Effect> {
-        let blocks = from.blocks().into_iter().filter(|block| !self.replica.covers(&block.dot())).collect();
+        let blocks = from
+            .blocks()
+            .into_iter()
+            .filter(|block| !self.replica.covers(&block.dot()))
+            .collect();
         self.deliver(blocks, 1)
     }
 
@@ -130,9 +160,14 @@ impl Node {
     /// All merged blocks in merge order.
     pub fn blocks(&self) -> Vec<Block> {
         let view = self.store.view(&database()).unwrap();
-        let entries = view.log(0).map(Result::unwrap).filter(crdt::LogEntry::names_block);
+        let entries = view
+            .log(0)
+            .map(Result::unwrap)
+            .filter(crdt::LogEntry::names_block);
         let stored = entries.map(|entry| view.block(&entry.dot).unwrap().unwrap());
-        stored.map(|stored| Block::from_store(stored.bytes).unwrap()).collect()
+        stored
+            .map(|stored| Block::from_store(stored.bytes).unwrap())
+            .collect()
     }
 
     pub fn last_block(&self) -> Block {
@@ -146,10 +181,19 @@ impl Node {
     /// All rows, with their values.
     pub fn rows(&self) -> BTreeMap<Key, Vec<Sibling>> {
         let view = self.store.view(&database()).unwrap();
-        let all = view.scan(KeyRange::of(&Prefix::root()), Order::Ascending, Projection::Rows).map(Result::unwrap);
+        let all = view
+            .scan(
+                KeyRange::of(&Prefix::root()),
+                Order::Ascending,
+                Projection::Rows,
+            )
+            .map(Result::unwrap);
         all.map(|(key, row)| {
             let mut siblings = row.into_siblings();
-            for sibling in siblings.iter_mut().filter(|sibling| sibling.value.is_none()) {
+            for sibling in siblings
+                .iter_mut()
+                .filter(|sibling| sibling.value.is_none())
+            {
                 sibling.value = view.value(&key, &sibling.dot).unwrap();
                 assert!(sibling.value.is_some(), "a lost value at {key}");
             }
@@ -161,7 +205,10 @@ impl Node {
     /// What `get` returns.
     pub fn get(&self, at: &str) -> Option<Bytes> {
         let siblings = self.rows().remove(&key(at))?;
-        siblings.into_iter().find(|sibling| !sibling.is_expired(self.now))?.value
+        siblings
+            .into_iter()
+            .find(|sibling| !sibling.is_expired(self.now))?
+            .value
     }
 
     pub fn heads(&self) -> Vec<Dot> {
@@ -180,19 +227,37 @@ impl Node {
         assert_eq!(*self.replica.heads(), reference.heads, "heads");
         assert_eq!(self.replica.vv(), reference.vv, "version vector");
         assert_eq!(self.replica.meta().digest, reference.digest, "digest");
-        assert_eq!(self.replica.meta().keys, reference.rows.len() as u64, "number of keys");
+        assert_eq!(
+            self.replica.meta().keys,
+            reference.rows.len() as u64,
+            "number of keys"
+        );
         let state = self.store.view(&database()).unwrap().state().unwrap();
         assert_eq!(state.heads, reference.heads, "stored heads");
         assert_eq!(state.meta, *self.replica.meta(), "stored meta");
-        assert_eq!(state.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect::<VersionVector>(), reference.vv);
+        assert_eq!(
+            state
+                .vv
+                .iter()
+                .map(|(replica, entry)| (*replica, entry.seq))
+                .collect::<VersionVector>(),
+            reference.vv
+        );
         let (blocks, bytes) = self.replica.pending();
-        assert!(blocks <= self.limits.blocks && bytes <= self.limits.bytes, "the pool holds {blocks} blocks, {bytes} bytes");
+        assert!(
+            blocks <= self.limits.blocks && bytes <= self.limits.bytes,
+            "the pool holds {blocks} blocks, {bytes} bytes"
+        );
         reference
     }
 }
 
 fn resume(store: &MemoryStore, limits: PendingLimits) -> Replica {
-    Replica::resume(database(), store.view(&database()).unwrap().state().unwrap(), limits)
+    Replica::resume(
+        database(),
+        store.view(&database()).unwrap().state().unwrap(),
+        limits,
+    )
 }
 
 /// The outcome of each write that was answered, by its token.
@@ -218,11 +283,23 @@ pub fn key(text: &str) -> Key {
 }
 
 pub fn put(at: &str, value: impl Into<Bytes>) -> LocalOp {
-    LocalOp::new(key(at), Change::Put { value: value.into(), expiry: None })
+    LocalOp::new(
+        key(at),
+        Change::Put {
+            value: value.into(),
+            expiry: None,
+        },
+    )
 }
 
 pub fn put_until(at: &str, value: impl Into<Bytes>, unix_ms: u64) -> LocalOp {
-    LocalOp::new(key(at), Change::Put { value: value.into(), expiry: Expiry::at_unix_ms(unix_ms) })
+    LocalOp::new(
+        key(at),
+        Change::Put {
+            value: value.into(),
+            expiry: Expiry::at_unix_ms(unix_ms),
+        },
+    )
 }
 
 pub fn delete(at: &str) -> LocalOp {

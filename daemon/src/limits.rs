@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-pub use crdt::limits::{MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_KEY_BYTES, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES, MAX_WRITER_SIBLINGS};
+pub use crdt::limits::{
+    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_KEY_BYTES, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES,
+    MAX_WRITER_SIBLINGS,
+};
 pub use kvdb_client::limits::MAX_QUERY_BYTES;
 
 /// Longest body of a batch, in bytes: a block of 4 MiB in base64, with room for its keys and JSON.
@@ -110,7 +113,8 @@ pub const FORWARD_SILENCE: Duration = Duration::from_secs(300);
 /// How long a forwarded watch looks for another holder before it ends with an error.
 pub const WATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest event of a forwarded watch, in bytes: a key and a value, escaped (six bytes for one), and the other fields.
-pub const MAX_EVENT_BYTES: usize = 6 * (kvdb::limits::MAX_WATCH_VALUE_BYTES + MAX_KEY_BYTES) + 4_096;
+pub const MAX_EVENT_BYTES: usize =
+    6 * (kvdb::limits::MAX_WATCH_VALUE_BYTES + MAX_KEY_BYTES) + 4_096;
 /// Delay between attempts to create the configured databases.
 pub const CREATE_AGAIN: Duration = Duration::from_millis(500);
 /// How long shutdown waits to notify the other members.

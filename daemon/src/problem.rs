@@ -41,7 +41,10 @@ impl Problem {
     /// Sets the dot of the key's current value.
     #[must_use]
     pub fn with_current(mut self, dot: Option<kvdb::Dot>) -> Self {
-        self.current = Some(Box::new(dot.map_or(serde_json::Value::Null, |dot| dot.to_string().into())));
+        self.current =
+            Some(Box::new(dot.map_or(serde_json::Value::Null, |dot| {
+                dot.to_string().into()
+            })));
         self
     }
 

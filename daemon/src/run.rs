@@ -7,7 +7,10 @@ use std::path::{Path, PathBuf};
 use hoarder::{DatabaseSettings, Fleet, FleetError};
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::store::StoreOpenError;
-use kvdb::{CloseError, DatabaseName, NetworkError, Node, NodeOptions, OpenDatabaseError, OpenError, PeerId, ReadError};
+use kvdb::{
+    CloseError, DatabaseName, NetworkError, Node, NodeOptions, OpenDatabaseError, OpenError,
+    PeerId, ReadError,
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 use tokio::net::TcpListener;
@@ -65,9 +68,10 @@ impl StartError {
     pub fn is_taken(&self) -> bool {
         match self {
             Self::Http { source, .. } => source.kind() == ErrorKind::AddrInUse,
-            Self::Open(OpenError::Store(StoreOpenError::Locked { .. }) | OpenError::Network(NetworkError::PortTaken { .. })) => {
-                true
-            }
+            Self::Open(
+                OpenError::Store(StoreOpenError::Locked { .. })
+                | OpenError::Network(NetworkError::PortTaken { .. }),
+            ) => true,
             _ => false,
         }
     }
@@ -82,7 +86,10 @@ impl Daemon {
         Self::start_with(config, DatabaseDefaults::Configured).await
     }
 
-    pub(crate) async fn start_with(config: Config, defaults: DatabaseDefaults) -> Result<Self, StartError> {
+    pub(crate) async fn start_with(
+        config: Config,
+        defaults: DatabaseDefaults,
+    ) -> Result<Self, StartError> {
         want_files();
         // First what others may have taken, so that nothing is made in vain.
         let address = config.http.listen;
@@ -93,7 +100,9 @@ impl Daemon {
         let started = match &config.fleet {
             // What is on disk is opened by the fleet, which knows what this node is to hold.
             Some(fleet) => join(&node, directory, fleet, defaults).await.map(Some),
-            None => open_databases(&node, config.databases.clone()).await.map(|()| None),
+            None => open_databases(&node, config.databases.clone())
+                .await
+                .map(|()| None),
         };
         let fleet = match started {
             Ok(fleet) => fleet,
@@ -102,10 +111,19 @@ impl Daemon {
                 return Err(error);
             }
         };
-        let app = App::with_defaults(node.clone(), &config.http, fleet.clone().zip(config.fleet.as_ref()), defaults);
+        let app = App::with_defaults(
+            node.clone(),
+            &config.http,
+            fleet.clone().zip(config.fleet.as_ref()),
+            defaults,
+        );
         app.create_databases(config.databases);
         let server = Server::start(listener, app).map_err(no_http)?;
-        Ok(Self { node, fleet, server })
+        Ok(Self {
+            node,
+            fleet,
+            server,
+        })
     }
 
     /// The HTTP interface's URL.
@@ -149,16 +167,29 @@ impl Daemon {
 /// Every connection is a file, and many systems let a process have a thousand unless it asks for more.
 fn want_files() {
     let allowed = getrlimit(Resource::Nofile);
-    let most = allowed.maximum.map_or(WANTED_FILES, |maximum| maximum.min(WANTED_FILES));
+    let most = allowed
+        .maximum
+        .map_or(WANTED_FILES, |maximum| maximum.min(WANTED_FILES));
     if allowed.current.is_some_and(|current| current < most)
-        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(most), ..allowed })
+        && let Err(error) = setrlimit(
+            Resource::Nofile,
+            Rlimit {
+                current: Some(most),
+                ..allowed
+            },
+        )
     {
         tracing::warn!(%error, "cannot raise the open file limit; fewer connections will be possible");
     }
 }
 
 /// Becomes a member of the fleet.
-async fn join(node: &Node, directory: PathBuf, config: &FleetConfig, defaults: DatabaseDefaults) -> Result<Fleet, StartError> {
+async fn join(
+    node: &Node,
+    directory: PathBuf,
+    config: &FleetConfig,
+    defaults: DatabaseDefaults,
+) -> Result<Fleet, StartError> {
     let mut options = config.options.clone();
     let peer = node.peer_id();
     // A fleet of its own.
@@ -168,8 +199,10 @@ async fn join(node: &Node, directory: PathBuf, config: &FleetConfig, defaults: D
     if !options.members.contains(&peer) {
         return Err(StartError::NoMember { peer });
     }
-    let settings =
-        (defaults == DatabaseDefaults::Configured).then_some(DatabaseSettings { holders: config.holders, durability: None });
+    let settings = (defaults == DatabaseDefaults::Configured).then_some(DatabaseSettings {
+        holders: config.holders,
+        durability: None,
+    });
     Ok(Fleet::start_exclusive(node.clone(), directory, options, settings).await?)
 }
 
@@ -180,7 +213,10 @@ async fn open_databases(node: &Node, configured: Vec<DatabaseName>) -> Result<()
     for (at, name) in configured.into_iter().chain(there).enumerate() {
         match node.database(&name).await {
             Ok(_) => {}
-            Err(source @ (OpenDatabaseError::Unavailable { .. } | OpenDatabaseError::Damaged { .. })) => {
+            Err(
+                source
+                @ (OpenDatabaseError::Unavailable { .. } | OpenDatabaseError::Damaged { .. }),
+            ) => {
                 tracing::error!(%name, error = %source, "cannot open database; it will not be served");
             }
             // One that is there is opened when it is asked for, if there is room then.
@@ -232,11 +268,17 @@ pub async fn init(data_dir: &Path, file: Option<&Path>) -> Result<(PeerId, PathB
             return Err(InitError::Exists { path: path.clone() });
         }
     }
-    let data_dir = std::path::absolute(data_dir).map_err(|source| InitError::Write { path: data_dir.into(), source })?;
+    let data_dir = std::path::absolute(data_dir).map_err(|source| InitError::Write {
+        path: data_dir.into(),
+        source,
+    })?;
     let node = Node::open(NodeOptions::new(&data_dir)).await?;
     let peer = node.peer_id();
     drop(node.close().await);
-    write_new(&file, &config::template(&data_dir)).map_err(|source| InitError::Write { path: file.clone(), source })?;
+    write_new(&file, &config::template(&data_dir)).map_err(|source| InitError::Write {
+        path: file.clone(),
+        source,
+    })?;
     Ok((peer, file))
 }
 

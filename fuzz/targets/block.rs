@@ -21,7 +21,10 @@ fuzz_target!(|data: &[u8]| {
     let bytes = Bytes::copy_from_slice(data);
     let verified = Block::verify(bytes.clone(), &mut Zip215(rand::rng()));
     let Ok(block) = Block::from_store(bytes) else {
-        assert!(verified.is_err(), "verified, but cannot be read from the store");
+        assert!(
+            verified.is_err(),
+            "verified, but cannot be read from the store"
+        );
         return;
     };
     assert_eq!(block.bytes(), data);
@@ -35,6 +38,7 @@ fuzz_target!(|data: &[u8]| {
         ops: block.ops().to_vec(),
         answers: block.answers().to_vec(),
     };
-    let again = Block::seal(draft, &Same(block.author().public_key, signature)).expect("what is read can be sealed");
+    let again = Block::seal(draft, &Same(block.author().public_key, signature))
+        .expect("what is read can be sealed");
     assert_eq!(again.bytes(), data, "two encodings of one block");
 });

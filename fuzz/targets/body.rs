@@ -8,10 +8,10 @@ extern crate self as kvdb;
 mod batch;
 #[path = "../../kvdb/src/clock.rs"]
 mod clock;
-#[path = "../../daemon/src/http/batch/document.rs"]
-mod document;
 #[path = "../../daemon/src/limits.rs"]
 mod daemon_limits;
+#[path = "../../daemon/src/http/batch/document.rs"]
+mod document;
 #[path = "../../kvdb/src/limits.rs"]
 mod kvdb_limits;
 #[path = "../../daemon/src/problem.rs"]
@@ -34,7 +34,8 @@ mod http {
     pub mod terms {
         use crate::problem::{Code, Problem};
         pub fn dot(text: &str) -> Result<crdt::Dot, Problem> {
-            text.parse().map_err(|error| Problem::new(Code::BadRequest, format!("{text:?}: {error}")))
+            text.parse()
+                .map_err(|error| Problem::new(Code::BadRequest, format!("{text:?}: {error}")))
         }
         impl From<crdt::KeyError> for Problem {
             fn from(error: crdt::KeyError) -> Self {

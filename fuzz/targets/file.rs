@@ -44,7 +44,13 @@ mod identity {
 fuzz_target!(|data: &[u8]| {
     store::judge_log(data);
     let text = String::from_utf8_lossy(data);
-    for read_any in [known::read_any, manifest::read_any, remembered::read_any, shards::read_any, token::read_any] {
+    for read_any in [
+        known::read_any,
+        manifest::read_any,
+        remembered::read_any,
+        shards::read_any,
+        token::read_any,
+    ] {
         read_any(&text);
     }
 });

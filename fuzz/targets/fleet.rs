@@ -41,7 +41,11 @@ fuzz_target!(|data: &[u8]| {
         assert_eq!(Reply::decode(reply.encode()).unwrap(), reply);
     }
     if let Ok(outcomes) = wire::decode_outcomes(bytes()) {
-        assert_eq!(wire::encode_outcomes(&outcomes), data, "two encodings of {outcomes:?}");
+        assert_eq!(
+            wire::encode_outcomes(&outcomes),
+            data,
+            "two encodings of {outcomes:?}"
+        );
     }
     // Ops may say nothing in more than one way.
     if let Ok(ops) = wire::decode_ops(bytes()) {
@@ -53,6 +57,10 @@ fuzz_target!(|data: &[u8]| {
     }
     let key = Key::parse("/k").unwrap();
     if let Ok(entry) = wire::decode_entry(&key, bytes()) {
-        assert_eq!(wire::encode_entry(&entry), data, "two encodings of an entry");
+        assert_eq!(
+            wire::encode_entry(&entry),
+            data,
+            "two encodings of an entry"
+        );
     }
 });

@@ -9,13 +9,18 @@ fuzz_target!(|data: &[u8]| {
         assert_eq!(key.as_bytes(), data);
         assert_eq!(Key::parse(key.as_str()).unwrap(), key);
     }
-    let Ok(text) = std::str::from_utf8(data) else { return };
+    let Ok(text) = std::str::from_utf8(data) else {
+        return;
+    };
     if let Ok(key) = Key::parse(text) {
         assert_eq!(Key::from_normal(key.as_bytes()).unwrap(), key);
         assert_eq!(Key::parse(key.as_str()).unwrap(), key);
     }
     if let Ok(prefix) = Prefix::parse(text) {
-        assert_eq!(Prefix::parse(prefix.as_str()).unwrap().as_str(), prefix.as_str());
+        assert_eq!(
+            Prefix::parse(prefix.as_str()).unwrap().as_str(),
+            prefix.as_str()
+        );
         assert!(prefix.start() < prefix.end());
     }
     if let Ok(name) = DatabaseName::parse(text) {

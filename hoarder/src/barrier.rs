@@ -99,7 +99,9 @@ pub enum Refused {
         needed: u8,
     },
     /// The write requires more acknowledgements than the database has holders.
-    #[error("the write requires {needed} holders, but the database has {holders}; nothing was written")]
+    #[error(
+        "the write requires {needed} holders, but the database has {holders}; nothing was written"
+    )]
     MoreThanHolders {
         /// The number of acknowledgements requested.
         needed: u8,
@@ -107,7 +109,9 @@ pub enum Refused {
         holders: u8,
     },
     /// Too many writes are awaiting confirmation.
-    #[error("reached the limit of {MAX_WAITING_WRITES} writes awaiting confirmation; retry later; nothing was written")]
+    #[error(
+        "reached the limit of {MAX_WAITING_WRITES} writes awaiting confirmation; retry later; nothing was written"
+    )]
     TooManyWaiting,
 }
 
@@ -129,7 +133,12 @@ impl Agreement {
     /// Creates an agreement with no votes.
     #[must_use]
     pub fn new(attempt: u64, epoch: Epoch, decider: PeerId) -> Self {
-        Self { attempt, epoch, decider, answers: BTreeMap::new() }
+        Self {
+            attempt,
+            epoch,
+            decider,
+            answers: BTreeMap::new(),
+        }
     }
 
     fn differs(&self, peer: &PeerId) -> bool {
@@ -138,7 +147,10 @@ impl Agreement {
 
     /// Whether somebody saw it otherwise and k of the others are not there to agree.
     fn is_out_of_reach(&self, k: u8, holders: &BTreeSet<PeerId>, live: &BTreeSet<PeerId>) -> bool {
-        let left = holders.intersection(live).filter(|peer| !self.differs(peer)).count();
+        let left = holders
+            .intersection(live)
+            .filter(|peer| !self.differs(peer))
+            .count();
         left < usize::from(k) && self.answers.values().any(|same| !same)
     }
 }
@@ -157,12 +169,18 @@ struct Wait {
 type Place = (ReplicaId, u64, u64);
 
 fn dot_of(place: &Place) -> Option<Dot> {
-    (place.1 > 0).then_some(Dot { replica: place.0, seq: place.1 })
+    (place.1 > 0).then_some(Dot {
+        replica: place.0,
+        seq: place.1,
+    })
 }
 
 impl Wait {
     fn is_covered(&self, place: &Place, by: &VersionVector) -> bool {
-        self.all.as_ref().map_or_else(|| dot_of(place).is_some_and(|dot| by.covers(&dot)), |all| by.dominates(all))
+        self.all.as_ref().map_or_else(
+            || dot_of(place).is_some_and(|dot| by.covers(&dot)),
+            |all| by.dominates(all),
+        )
     }
 }
 
@@ -184,7 +202,13 @@ pub struct Barrier {
 ///
 /// # Errors
 /// If the write could not be confirmed.
-pub fn admit(durability: Durability, holders: u8, ready: usize, joining: usize, waiting: usize) -> Result<(), Refused> {
+pub fn admit(
+    durability: Durability,
+    holders: u8,
+    ready: usize,
+    joining: usize,
+    waiting: usize,
+) -> Result<(), Refused> {
     let needed = durability.needed();
     if needed > holders {
         return Err(Refused::MoreThanHolders { needed, holders });
@@ -193,7 +217,9 @@ pub fn admit(durability: Durability, holders: u8, ready: usize, joining: usize, 
         return Err(Refused::TooManyWaiting);
     }
     match durability {
-        Durability::Require(k) if ready < usize::from(k) && joining == 0 => Err(Refused::NotEnoughHolders { ready, needed: k }),
+        Durability::Require(k) if ready < usize::from(k) && joining == 0 => {
+            Err(Refused::NotEnoughHolders { ready, needed: k })
+        }
         _ => Ok(()),
     }
 }
@@ -202,12 +228,22 @@ impl Barrier {
     /// Creates an empty barrier.
     #[must_use]
     pub fn new(me: PeerId) -> Self {
-        Self { me, databases: BTreeMap::new(), deadlines: BTreeSet::new() }
+        Self {
+            me,
+            databases: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+        }
     }
 
     /// Records the version vector that a member, possibly this node, has on disk.
     pub fn ack(&mut self, database: DatabaseId, from: PeerId, durable: &VersionVector) {
-        let known = self.databases.entry(database).or_default().durable.entry(from).or_default();
+        let known = self
+            .databases
+            .entry(database)
+            .or_default()
+            .durable
+            .entry(from)
+            .or_default();
         for (replica, seq) in durable.iter() {
             known.raise(replica, seq);
         }
@@ -229,7 +265,9 @@ impl Barrier {
     /// How many writes of a database wait.
     #[must_use]
     pub fn waiting(&self, database: &DatabaseId) -> usize {
-        self.databases.get(database).map_or(0, |acks| acks.waits.len())
+        self.databases
+            .get(database)
+            .map_or(0, |acks| acks.waits.len())
     }
 
     /// Registers a locally committed write under the caller's `token`.
@@ -242,7 +280,12 @@ impl Barrier {
         deadline: Moment,
         agreement: Option<Agreement>,
     ) {
-        let wait = Wait { all: None, durability, deadline, agreement };
+        let wait = Wait {
+            all: None,
+            durability,
+            deadline,
+            agreement,
+        };
         self.insert(database, (dot.replica, dot.seq, token), wait);
     }
 
@@ -258,30 +301,68 @@ impl Barrier {
         deadline: Moment,
     ) {
         // What all ready holders have need not be looked at again: mostly that is everything.
-        let has = |peer, (replica, seq): (ReplicaId, u64)| self.acked(&database, peer).is_some_and(|vv| vv.get(&replica) >= seq);
+        let has = |peer, (replica, seq): (ReplicaId, u64)| {
+            self.acked(&database, peer)
+                .is_some_and(|vv| vv.get(&replica) >= seq)
+        };
         let lacking = |entry| !has(&self.me, entry) || !holders.iter().all(|peer| has(peer, entry));
         let all = Some(merged.iter().filter(|entry| lacking(*entry)).collect());
-        self.insert(database, (ReplicaId([0; 16]), 0, token), Wait { all, durability, deadline, agreement: None });
+        self.insert(
+            database,
+            (ReplicaId([0; 16]), 0, token),
+            Wait {
+                all,
+                durability,
+                deadline,
+                agreement: None,
+            },
+        );
     }
 
     fn insert(&mut self, database: DatabaseId, place: Place, wait: Wait) {
         self.deadlines.insert((wait.deadline, database, place));
-        self.databases.entry(database).or_default().waits.insert(place, wait);
+        self.databases
+            .entry(database)
+            .or_default()
+            .waits
+            .insert(place, wait);
     }
 
     /// Records that a holder has a conditional write, together with that holder's view of the fleet.
-    pub fn agreed(&mut self, database: &DatabaseId, from: PeerId, attempt: u64, epoch: Epoch, decider: Option<PeerId>) {
-        let waits = self.databases.get_mut(database).into_iter().flat_map(|acks| acks.waits.values_mut());
-        for agreement in waits.filter_map(|wait| wait.agreement.as_mut()).filter(|agreement| agreement.attempt == attempt) {
-            let agrees = (agreement.epoch, Some(agreement.decider)) == (epoch, decider) || active(Mutation::FleetAllDecide);
+    pub fn agreed(
+        &mut self,
+        database: &DatabaseId,
+        from: PeerId,
+        attempt: u64,
+        epoch: Epoch,
+        decider: Option<PeerId>,
+    ) {
+        let waits = self
+            .databases
+            .get_mut(database)
+            .into_iter()
+            .flat_map(|acks| acks.waits.values_mut());
+        for agreement in waits
+            .filter_map(|wait| wait.agreement.as_mut())
+            .filter(|agreement| agreement.attempt == attempt)
+        {
+            let agrees = (agreement.epoch, Some(agreement.decider)) == (epoch, decider)
+                || active(Mutation::FleetAllDecide);
             agreement.answers.entry(from).or_insert(agrees);
         }
     }
 
     /// Releases the writes that have enough acknowledgements. `holders` are the ready holders in the local registry, including
     /// this node only while it is ready. A holder that is not `live` may still respond before the deadline.
-    pub fn settle(&mut self, database: &DatabaseId, holders: &BTreeSet<PeerId>, live: &BTreeSet<PeerId>) -> Vec<(u64, Outcome)> {
-        let Some(acks) = self.databases.get_mut(database) else { return Vec::new() };
+    pub fn settle(
+        &mut self,
+        database: &DatabaseId,
+        holders: &BTreeSet<PeerId>,
+        live: &BTreeSet<PeerId>,
+    ) -> Vec<(u64, Outcome)> {
+        let Some(acks) = self.databases.get_mut(database) else {
+            return Vec::new();
+        };
         let (me, nothing) = (self.me, VersionVector::default());
         let mine = acks.durable.get(&me).unwrap_or(&nothing);
         let mut released = Vec::new();
@@ -291,7 +372,9 @@ impl Barrier {
             let reach = (replica, mine.get(&replica), u64::MAX);
             for (place, wait) in acks.waits.range((replica, 0, 0)..=reach) {
                 // Where no ready holder is asked for, this node's disk counts in any case.
-                let counts = |peer: &PeerId| holders.contains(peer) || (*peer == me && wait.durability == Durability::Local);
+                let counts = |peer: &PeerId| {
+                    holders.contains(peer) || (*peer == me && wait.durability == Durability::Local)
+                };
                 let have: Vec<PeerId> = acks
                     .durable
                     .iter()
@@ -300,51 +383,97 @@ impl Barrier {
                     .collect();
                 let count = match &wait.agreement {
                     None => have.len(),
-                    Some(agreement) => {
-                        have.iter().filter(|peer| **peer == me || agreement.answers.get(peer) == Some(&true)).count()
-                    }
+                    Some(agreement) => have
+                        .iter()
+                        .filter(|peer| **peer == me || agreement.answers.get(peer) == Some(&true))
+                        .count(),
                 };
                 let enough = match wait.durability {
                     // On disk here, and this node need not even be ready just now.
                     Durability::Local => wait.is_covered(place, mine),
                     Durability::Require(k) | Durability::Prefer(k) => {
-                        let k = usize::from(k) - usize::from(active(Mutation::FleetOneLess) && k > 1);
+                        let k =
+                            usize::from(k) - usize::from(active(Mutation::FleetOneLess) && k > 1);
                         have.contains(&me) && count >= k
                     }
                 };
                 let hopeless = match (&wait.agreement, wait.durability) {
-                    (Some(agreement), Durability::Require(k)) => agreement.is_out_of_reach(k, holders, live),
+                    (Some(agreement), Durability::Require(k)) => {
+                        agreement.is_out_of_reach(k, holders, live)
+                    }
                     _ => false,
                 };
                 if enough || hopeless {
                     let unconfirmed = (!enough).then_some(UnconfirmedReason::Views);
-                    released.push((*place, Outcome { dot: dot_of(place), holders: have, unconfirmed, short: false }));
+                    released.push((
+                        *place,
+                        Outcome {
+                            dot: dot_of(place),
+                            holders: have,
+                            unconfirmed,
+                            short: false,
+                        },
+                    ));
                 }
             }
-            let after = (Bound::Excluded((replica, u64::MAX, u64::MAX)), Bound::Unbounded);
+            let after = (
+                Bound::Excluded((replica, u64::MAX, u64::MAX)),
+                Bound::Unbounded,
+            );
             writer = acks.waits.range(after).next().map(|(place, _)| place.0);
         }
         self.remove(database, &released);
-        released.into_iter().map(|(place, outcome)| (place.2, outcome)).collect()
+        released
+            .into_iter()
+            .map(|(place, outcome)| (place.2, outcome))
+            .collect()
     }
 
     /// Ends the waits whose deadline has passed.
-    pub fn expire(&mut self, now: Moment, holders: impl Fn(&DatabaseId) -> BTreeSet<PeerId>) -> Vec<(DatabaseId, u64, Outcome)> {
+    pub fn expire(
+        &mut self,
+        now: Moment,
+        holders: impl Fn(&DatabaseId) -> BTreeSet<PeerId>,
+    ) -> Vec<(DatabaseId, u64, Outcome)> {
         let mut expired = Vec::new();
-        while let Some((_, database, place)) = self.deadlines.first().copied().filter(|(at, _, _)| *at <= now) {
+        while let Some((_, database, place)) = self
+            .deadlines
+            .first()
+            .copied()
+            .filter(|(at, _, _)| *at <= now)
+        {
             self.deadlines.pop_first();
-            let Some(acks) = self.databases.get_mut(&database) else { continue };
-            let Some(wait) = acks.waits.remove(&place) else { continue };
+            let Some(acks) = self.databases.get_mut(&database) else {
+                continue;
+            };
+            let Some(wait) = acks.waits.remove(&place) else {
+                continue;
+            };
             let ready = holders(&database);
-            let have = acks.durable.iter().filter(|(peer, vv)| ready.contains(peer) && wait.is_covered(&place, vv));
+            let have = acks
+                .durable
+                .iter()
+                .filter(|(peer, vv)| ready.contains(peer) && wait.is_covered(&place, vv));
             let have: Vec<PeerId> = have.map(|(peer, _)| *peer).collect();
             // Whatever was asked for: what is not even on disk here is not done.
-            let done = !matches!(wait.durability, Durability::Require(_)) && have.contains(&self.me);
-            let split = wait.agreement.is_some_and(|agreement| have.iter().any(|peer| agreement.differs(peer)));
+            let done =
+                !matches!(wait.durability, Durability::Require(_)) && have.contains(&self.me);
+            let split = wait
+                .agreement
+                .is_some_and(|agreement| have.iter().any(|peer| agreement.differs(peer)));
             let enough = have.len() >= usize::from(wait.durability.needed());
-            let reason = if split && enough { UnconfirmedReason::Views } else { UnconfirmedReason::Deadline };
+            let reason = if split && enough {
+                UnconfirmedReason::Views
+            } else {
+                UnconfirmedReason::Deadline
+            };
             let unconfirmed = (!done).then_some(reason);
-            let outcome = Outcome { dot: dot_of(&place), holders: have, unconfirmed, short: done };
+            let outcome = Outcome {
+                dot: dot_of(&place),
+                holders: have,
+                unconfirmed,
+                short: done,
+            };
             expired.push((database, place.2, outcome));
         }
         expired
@@ -352,11 +481,21 @@ impl Barrier {
 
     /// Ends all waits on a dropped database as unconfirmed.
     pub fn dropped(&mut self, database: &DatabaseId) -> Vec<(u64, Outcome)> {
-        let Some(acks) = self.databases.remove(database) else { return Vec::new() };
+        let Some(acks) = self.databases.remove(database) else {
+            return Vec::new();
+        };
         let end = |(place, wait): (Place, Wait)| {
             self.deadlines.remove(&(wait.deadline, *database, place));
             let unconfirmed = Some(UnconfirmedReason::Dropped);
-            (place.2, Outcome { dot: dot_of(&place), holders: Vec::new(), unconfirmed, short: false })
+            (
+                place.2,
+                Outcome {
+                    dot: dot_of(&place),
+                    holders: Vec::new(),
+                    unconfirmed,
+                    short: false,
+                },
+            )
         };
         acks.waits.into_iter().map(end).collect()
     }
@@ -368,7 +507,9 @@ impl Barrier {
     }
 
     fn remove(&mut self, database: &DatabaseId, released: &[(Place, Outcome)]) {
-        let Some(acks) = self.databases.get_mut(database) else { return };
+        let Some(acks) = self.databases.get_mut(database) else {
+            return;
+        };
         for (place, _) in released {
             if let Some(wait) = acks.waits.remove(place) {
                 self.deadlines.remove(&(wait.deadline, *database, *place));
@@ -432,7 +573,11 @@ mod tests {
         assert_eq!(tokens(&released), (1..=40).collect::<Vec<_>>());
         let mut both = vec![member(1), member(2)];
         both.sort();
-        assert!(released.iter().all(|(_, outcome)| outcome.holders == both && outcome.unconfirmed.is_none()));
+        assert!(
+            released
+                .iter()
+                .all(|(_, outcome)| outcome.holders == both && outcome.unconfirmed.is_none())
+        );
         // Acks are cumulative: an old one that comes late takes nothing back.
         barrier.ack(DB, member(2), &upto(3));
         barrier.ack(DB, member(2), &upto(64));
@@ -441,7 +586,8 @@ mod tests {
     }
 
     #[test]
-    fn situation_03_a_hung_holder_beside_a_healthy_one_does_not_matter_and_alone_it_leaves_the_write_unconfirmed() {
+    fn situation_03_a_hung_holder_beside_a_healthy_one_does_not_matter_and_alone_it_leaves_the_write_unconfirmed()
+     {
         let mut barrier = Barrier::new(member(1));
         require(&mut barrier, 1, 2);
         barrier.ack(DB, member(1), &upto(9));
@@ -451,7 +597,10 @@ mod tests {
         barrier.wait(DB, dot(3), 3, Durability::Prefer(2), at(10), None);
         assert!(barrier.expire(at(9), |_| holders(3)).is_empty());
         let expired = barrier.expire(at(10), |_| holders(3));
-        let reasons: Vec<_> = expired.iter().map(|(_, token, outcome)| (*token, outcome.unconfirmed)).collect();
+        let reasons: Vec<_> = expired
+            .iter()
+            .map(|(_, token, outcome)| (*token, outcome.unconfirmed))
+            .collect();
         assert_eq!(reasons, [(2, Some(UnconfirmedReason::Deadline)), (3, None)]);
         assert_eq!(expired[0].2.holders, [member(1)]);
         // What comes after the deadline releases nobody a second time.
@@ -466,29 +615,56 @@ mod tests {
         require(&mut barrier, 1, 2);
         barrier.ack(DB, member(2), &upto(1));
         barrier.ack(DB, member(3), &upto(1));
-        assert!(barrier.settle(&DB, &holders(3), &holders(3)).is_empty(), "not on this disk");
+        assert!(
+            barrier.settle(&DB, &holders(3), &holders(3)).is_empty(),
+            "not on this disk"
+        );
         barrier.ack(DB, member(1), &upto(1));
-        assert!(barrier.settle(&DB, &BTreeSet::from([member(1)]), &holders(3)).is_empty(), "the others are not ready");
-        assert!(barrier.settle(&DB, &BTreeSet::from([member(2), member(3)]), &holders(3)).is_empty(), "this node is not ready");
+        assert!(
+            barrier
+                .settle(&DB, &BTreeSet::from([member(1)]), &holders(3))
+                .is_empty(),
+            "the others are not ready"
+        );
+        assert!(
+            barrier
+                .settle(&DB, &BTreeSet::from([member(2), member(3)]), &holders(3))
+                .is_empty(),
+            "this node is not ready"
+        );
         assert_eq!(tokens(&barrier.settle(&DB, &holders(2), &holders(2))), [1]);
         barrier.wait(DB, dot(2), 2, Durability::Local, at(10), None);
-        assert!(barrier.settle(&DB, &BTreeSet::new(), &BTreeSet::new()).is_empty());
+        assert!(
+            barrier
+                .settle(&DB, &BTreeSet::new(), &BTreeSet::new())
+                .is_empty()
+        );
         barrier.ack(DB, member(1), &upto(2));
         let released = barrier.settle(&DB, &BTreeSet::new(), &BTreeSet::new());
-        assert_eq!((tokens(&released), &released[0].1.holders), (vec![2], &vec![member(1)]));
+        assert_eq!(
+            (tokens(&released), &released[0].1.holders),
+            (vec![2], &vec![member(1)])
+        );
     }
 
     #[test]
     fn what_is_on_no_disk_is_not_done_whatever_was_asked_for() {
         let mut barrier = Barrier::new(member(1));
-        let asked = [Durability::Local, Durability::Prefer(2), Durability::Require(1)];
+        let asked = [
+            Durability::Local,
+            Durability::Prefer(2),
+            Durability::Require(1),
+        ];
         for (token, durability) in (0..).zip(asked) {
             barrier.wait(DB, dot(1), token, durability, at(10), None);
         }
         // Another holder's disk does not count for this node's answer.
         barrier.ack(DB, member(2), &upto(1));
         for (_, _, outcome) in barrier.expire(at(10), |_| holders(2)) {
-            assert_eq!((outcome.unconfirmed, outcome.holders), (Some(UnconfirmedReason::Deadline), vec![member(2)]));
+            assert_eq!(
+                (outcome.unconfirmed, outcome.holders),
+                (Some(UnconfirmedReason::Deadline), vec![member(2)])
+            );
         }
     }
 
@@ -504,11 +680,24 @@ mod tests {
         assert_eq!(tokens(&wait(2, 1, Durability::Require(2))), [1]);
         assert_eq!(tokens(&wait(3, 2, Durability::Local)), [2]);
         assert!(wait(3, 3, Durability::Require(2)).is_empty());
-        assert!(wait(4, 4, Durability::Local).is_empty(), "not even on disk here");
+        assert!(
+            wait(4, 4, Durability::Local).is_empty(),
+            "not even on disk here"
+        );
         barrier.ack(DB, member(2), &upto(3));
         let released = barrier.settle(&DB, &holders(2), &holders(2));
-        assert_eq!((released[0].0, released[0].1.dot, released[0].1.holders.len()), (3, None, 2));
-        assert_eq!(barrier.expire(at(10), |_| holders(2))[0].2.unconfirmed, Some(UnconfirmedReason::Deadline));
+        assert_eq!(
+            (
+                released[0].0,
+                released[0].1.dot,
+                released[0].1.holders.len()
+            ),
+            (3, None, 2)
+        );
+        assert_eq!(
+            barrier.expire(at(10), |_| holders(2))[0].2.unconfirmed,
+            Some(UnconfirmedReason::Deadline)
+        );
         // One that has said nothing yet has nothing.
         barrier.wait_for_all(DB, &upto(3), &holders(3), 5, Durability::Require(3), at(20));
         barrier.ack(DB, member(3), &VersionVector::default());
@@ -521,7 +710,10 @@ mod tests {
             let mut barrier = Barrier::new(member(1));
             require(&mut barrier, 1, k);
             for holder in 1..=k {
-                assert!(barrier.settle(&DB, &holders(5), &holders(5)).is_empty(), "k = {k}, {holder}");
+                assert!(
+                    barrier.settle(&DB, &holders(5), &holders(5)).is_empty(),
+                    "k = {k}, {holder}"
+                );
                 barrier.ack(DB, member(holder), &upto(1));
             }
             assert_eq!(tokens(&barrier.settle(&DB, &holders(5), &holders(5))), [1]);
@@ -533,12 +725,30 @@ mod tests {
     #[test]
     fn too_few_holders_are_told_before_anything_is_written() {
         let require = Durability::Require(2);
-        assert_eq!(admit(require, 2, 1, 0, 0), Err(Refused::NotEnoughHolders { ready: 1, needed: 2 }));
+        assert_eq!(
+            admit(require, 2, 1, 0, 0),
+            Err(Refused::NotEnoughHolders {
+                ready: 1,
+                needed: 2
+            })
+        );
         assert_eq!(admit(require, 2, 1, 1, 0), Ok(()));
-        assert_eq!(admit(require, 1, 2, 0, 0), Err(Refused::MoreThanHolders { needed: 2, holders: 1 }));
+        assert_eq!(
+            admit(require, 1, 2, 0, 0),
+            Err(Refused::MoreThanHolders {
+                needed: 2,
+                holders: 1
+            })
+        );
         assert_eq!(admit(Durability::Prefer(2), 2, 1, 0, 0), Ok(()));
-        assert_eq!(admit(Durability::Local, 2, 0, 0, MAX_WAITING_WRITES), Err(Refused::TooManyWaiting));
-        assert_eq!(admit(Durability::Local, 2, 0, 0, MAX_WAITING_WRITES - 1), Ok(()));
+        assert_eq!(
+            admit(Durability::Local, 2, 0, 0, MAX_WAITING_WRITES),
+            Err(Refused::TooManyWaiting)
+        );
+        assert_eq!(
+            admit(Durability::Local, 2, 0, 0, MAX_WAITING_WRITES - 1),
+            Ok(())
+        );
     }
 
     /// Conditional writes of these durabilities, all on the disks of three holders; the number of each is that of its attempt.
@@ -553,29 +763,56 @@ mod tests {
     }
 
     /// A holder answers, with the view in which all were decided or another one; who is released by that, and why.
-    fn answer(barrier: &mut Barrier, of: u8, attempt: u64, same: bool, ready: u8) -> Vec<(u64, Option<UnconfirmedReason>)> {
-        barrier.agreed(&DB, member(of), attempt, Epoch([if same { 1 } else { 2 }; 16]), Some(member(1)));
+    fn answer(
+        barrier: &mut Barrier,
+        of: u8,
+        attempt: u64,
+        same: bool,
+        ready: u8,
+    ) -> Vec<(u64, Option<UnconfirmedReason>)> {
+        barrier.agreed(
+            &DB,
+            member(of),
+            attempt,
+            Epoch([if same { 1 } else { 2 }; 16]),
+            Some(member(1)),
+        );
         let released = barrier.settle(&DB, &holders(ready), &holders(ready));
-        released.into_iter().map(|(token, outcome)| (token, outcome.unconfirmed)).collect()
+        released
+            .into_iter()
+            .map(|(token, outcome)| (token, outcome.unconfirmed))
+            .collect()
     }
 
     #[test]
     fn r26_a_conditional_write_counts_only_those_that_agree_on_who_decides() {
         let mut barrier = conditional(&[Durability::Require(2); 3]);
-        assert!(barrier.settle(&DB, &holders(3), &holders(3)).is_empty(), "an ack alone does not confirm it");
+        assert!(
+            barrier.settle(&DB, &holders(3), &holders(3)).is_empty(),
+            "an ack alone does not confirm it"
+        );
         assert_eq!(answer(&mut barrier, 2, 1, true, 3), [(1, None)]);
         // Nobody else could agree.
-        assert_eq!(answer(&mut barrier, 2, 2, false, 2), [(2, Some(UnconfirmedReason::Views))]);
+        assert_eq!(
+            answer(&mut barrier, 2, 2, false, 2),
+            [(2, Some(UnconfirmedReason::Views))]
+        );
         // Whoever saw it otherwise may have confirmed what another decided, whatever it sees later.
         assert_eq!(answer(&mut barrier, 2, 3, false, 3), []);
         assert_eq!(answer(&mut barrier, 2, 3, true, 3), []);
-        assert_eq!(barrier.expire(at(10), |_| holders(3))[0].2.unconfirmed, Some(UnconfirmedReason::Views));
+        assert_eq!(
+            barrier.expire(at(10), |_| holders(3))[0].2.unconfirmed,
+            Some(UnconfirmedReason::Views)
+        );
     }
 
     #[test]
     fn a_dead_holder_is_not_waited_for_once_another_one_sees_it_otherwise() {
         let mut barrier = conditional(&[Durability::Require(2)]);
-        assert!(barrier.settle(&DB, &holders(3), &holders(2)).is_empty(), "nobody has said no");
+        assert!(
+            barrier.settle(&DB, &holders(3), &holders(2)).is_empty(),
+            "nobody has said no"
+        );
         barrier.agreed(&DB, member(2), 1, Epoch([2; 16]), Some(member(1)));
         let released = barrier.settle(&DB, &holders(3), &holders(2));
         assert_eq!(released[0].1.unconfirmed, Some(UnconfirmedReason::Views));
@@ -583,15 +820,29 @@ mod tests {
 
     #[test]
     fn one_that_sees_it_otherwise_ends_a_conditional_write_only_if_the_others_are_too_few() {
-        let asked = [Durability::Require(2), Durability::Require(3), Durability::Prefer(2), Durability::Prefer(3)];
+        let asked = [
+            Durability::Require(2),
+            Durability::Require(3),
+            Durability::Prefer(2),
+            Durability::Prefer(3),
+        ];
         let mut barrier = conditional(&asked);
         let all = |barrier: &mut Barrier, of, same| -> Vec<_> {
-            (1..=4).flat_map(|attempt| answer(barrier, of, attempt, same, 3)).collect()
+            (1..=4)
+                .flat_map(|attempt| answer(barrier, of, attempt, same, 3))
+                .collect()
         };
-        assert_eq!(all(&mut barrier, 3, false), [(2, Some(UnconfirmedReason::Views))]);
+        assert_eq!(
+            all(&mut barrier, 3, false),
+            [(2, Some(UnconfirmedReason::Views))]
+        );
         assert_eq!(all(&mut barrier, 2, true), [(1, None), (3, None)]);
         let expired = barrier.expire(at(10), |_| holders(3));
-        assert_eq!((expired.len(), expired[0].1, expired[0].2.unconfirmed), (1, 4, None), "it asked for no certain number");
+        assert_eq!(
+            (expired.len(), expired[0].1, expired[0].2.unconfirmed),
+            (1, 4, None),
+            "it asked for no certain number"
+        );
         assert!(expired[0].2.short);
     }
 

@@ -57,7 +57,10 @@ impl Default for ClaimOptions {
 }
 
 /// The inputs of [`Holding::step`].
-#[expect(clippy::struct_excessive_bools, reason = "independent facts, each named")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent facts, each named"
+)]
 #[derive(Debug, Clone, Copy)]
 pub struct Context<'a> {
     /// The time.
@@ -226,7 +229,8 @@ impl Holding {
     /// While this node is a ready holder, a time before which it has every confirmed write.
     #[must_use]
     pub fn caught_up(&self) -> Option<Moment> {
-        self.caught_up.filter(|_| matches!(self.phase, Phase::Ready))
+        self.caught_up
+            .filter(|_| matches!(self.phase, Phase::Ready))
     }
 
     /// Whether only running calls delay the hand-off. New calls must then go to other holders, or the hand-off would starve.
@@ -244,16 +248,27 @@ impl Holding {
     /// Whether the holding is waiting for its claim to take effect.
     #[must_use]
     pub fn awaits_claim(&self) -> bool {
-        matches!(self.phase, Phase::Joining(Joining::Claiming | Joining::Announcing))
+        matches!(
+            self.phase,
+            Phase::Joining(Joining::Claiming | Joining::Announcing)
+        )
     }
 
     /// What a joining or leaving holder is waiting for.
     pub(crate) fn waiting_for(&self) -> Option<&'static str> {
         match self.phase {
-            Phase::Joining(Joining::Claiming) => Some("a majority of the members to store this node's claim"),
-            Phase::Joining(Joining::Comparing(_)) => Some("this node to sync the registry with half of the members"),
-            Phase::Joining(Joining::Gathering) => Some("this node to catch up with the other holders"),
-            Phase::Joining(Joining::Announcing) => Some("the other members to learn that this node is a holder"),
+            Phase::Joining(Joining::Claiming) => {
+                Some("a majority of the members to store this node's claim")
+            }
+            Phase::Joining(Joining::Comparing(_)) => {
+                Some("this node to sync the registry with half of the members")
+            }
+            Phase::Joining(Joining::Gathering) => {
+                Some("this node to catch up with the other holders")
+            }
+            Phase::Joining(Joining::Announcing) => {
+                Some("the other members to learn that this node is a holder")
+            }
             Phase::Leaving(_) => Some("the other holders to confirm this node's hand-off"),
             _ => None,
         }
@@ -313,11 +328,17 @@ impl Holding {
     #[must_use]
     pub fn judge(&self, asked: &VersionVector, durable: &VersionVector) -> Option<Verdict> {
         match self.readiness() {
-            Readiness::Ready if durable.dominates(asked) || active(Mutation::FleetYesToAll) => Some(Verdict::Yes),
+            Readiness::Ready if durable.dominates(asked) || active(Mutation::FleetYesToAll) => {
+                Some(Verdict::Yes)
+            }
             Readiness::Ready => None,
             Readiness::Leaving => Some(Verdict::Leaving),
             Readiness::Stale => Some(Verdict::NotReady),
-            Readiness::None => Some(if self.open { Verdict::NotReady } else { Verdict::Unknown }),
+            Readiness::None => Some(if self.open {
+                Verdict::NotReady
+            } else {
+                Verdict::Unknown
+            }),
         }
     }
 
@@ -325,7 +346,8 @@ impl Holding {
     pub fn step(&mut self, context: &Context<'_>) -> Vec<Want> {
         let mut wants = Vec::new();
         let own = context.claims.get(&context.me);
-        self.was_ready = self.open && own.is_some_and(|claim| claim.store == context.store && claim.was_ready);
+        self.was_ready =
+            self.open && own.is_some_and(|claim| claim.store == context.store && claim.was_ready);
         if context.desired {
             self.undesired = None;
         } else {
@@ -394,7 +416,9 @@ impl Holding {
             return false;
         }
         let served = context.claims.values().any(|claim| claim.ever_ready);
-        let creator = context.settings.is_some_and(|settings| settings.creator == context.me);
+        let creator = context
+            .settings
+            .is_some_and(|settings| settings.creator == context.me);
         if (context.desired && served) || (creator && !served) {
             if context.may_join {
                 self.begin_joining();
@@ -432,7 +456,8 @@ impl Holding {
     }
 
     fn serve(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
-        let standing = own.is_some_and(|claim| claim.state == ClaimState::Ready && claim.store == context.store);
+        let standing = own
+            .is_some_and(|claim| claim.state == ClaimState::Ready && claim.store == context.store);
         if !standing || !context.healthy {
             // Removed by others while this node was away, overwritten, or cut off: it is to catch up before it serves again.
             self.phase = Phase::Idle;
@@ -441,7 +466,9 @@ impl Holding {
             }
             return true;
         }
-        let quiet = self.undesired.is_some_and(|since| context.now >= since + context.options.quiet_time);
+        let quiet = self
+            .undesired
+            .is_some_and(|since| context.now >= since + context.options.quiet_time);
         let next = quiet && context.may_move && is_next_to_leave(context);
         self.going = next && context.may_leave;
         next && !context.in_use && self.begin_leaving(context, wants)
@@ -451,14 +478,18 @@ impl Holding {
 /// Enough others serve, nobody else is letting go, and of those that want to this node is the last in rank. Views may
 /// differ, so this only makes it rare that two leave at once; that it does no harm is for the protocol to see to.
 fn is_next_to_leave(context: &Context<'_>) -> bool {
-    let leaving = context.claims.iter().any(|(peer, claim)| *peer != context.me && claim.state == ClaimState::Leaving);
+    let leaving = context
+        .claims
+        .iter()
+        .any(|(peer, claim)| *peer != context.me && claim.state == ClaimState::Leaving);
     !leaving && !context.yields && ready_others(context).len() >= usize::from(context.holders)
 }
 
 /// The other members that are ready by their claims, and live.
 fn ready_others(context: &Context<'_>) -> Vec<PeerId> {
     let ready = |(peer, claim): (&PeerId, &Claim)| {
-        let counts = *peer != context.me && claim.state == ClaimState::Ready && context.live.contains(peer);
+        let counts =
+            *peer != context.me && claim.state == ClaimState::Ready && context.live.contains(peer);
         counts.then_some(*peer)
     };
     context.claims.iter().filter_map(ready).collect()

@@ -280,7 +280,10 @@ pub struct Controller {
 
 impl std::fmt::Debug for Controller {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Controller").field("me", &self.me).field("databases", &self.databases).finish_non_exhaustive()
+        f.debug_struct("Controller")
+            .field("me", &self.me)
+            .field("databases", &self.databases)
+            .finish_non_exhaustive()
     }
 }
 
@@ -295,7 +298,13 @@ impl Controller {
         random: Box<dyn FnMut() -> u64 + Send>,
         now: Moment,
     ) -> Self {
-        let Start { me, boot, store, opening, databases: found } = start;
+        let Start {
+            me,
+            boot,
+            store,
+            opening,
+            databases: found,
+        } = start;
         let mut databases = Databases::default();
         for database in found {
             databases.found(database);
@@ -367,7 +376,13 @@ impl Controller {
                 | Input::Needless(..)
                 | Input::Answered(..)
                 | Input::Durable(..)
-                | Input::Frame(_, Frame::State { .. } | Frame::StateIs { .. } | Frame::Call { .. } | Frame::Reply { .. })
+                | Input::Frame(
+                    _,
+                    Frame::State { .. }
+                        | Frame::StateIs { .. }
+                        | Frame::Call { .. }
+                        | Frame::Reply { .. }
+                )
         );
         self.take(input, now);
         if !plain {
@@ -380,7 +395,9 @@ impl Controller {
 
     /// Detects a process pause and invalidates the state that predates it. Call this before relying on readiness or liveness.
     pub fn notice_pause(&mut self, now: Moment) {
-        if now >= self.last + self.options.membership.dead_after && !active(Mutation::FleetPauseUnnoticed) {
+        if now >= self.last + self.options.membership.dead_after
+            && !active(Mutation::FleetPauseUnnoticed)
+        {
             tracing::warn!(pause = ?now.saturating_sub(self.last), "this node was paused; it must catch up before it serves");
             self.lost();
             self.membership.unsettle(now);
@@ -390,7 +407,11 @@ impl Controller {
             self.links.stalled(now);
             // A forwarded write may have moved to another holder meanwhile. A new round finds its request id.
             for database in self.calls.databases() {
-                if let Some(check) = self.databases.get_mut(&database).and_then(|state| state.check.as_mut()) {
+                if let Some(check) = self
+                    .databases
+                    .get_mut(&database)
+                    .and_then(|state| state.check.as_mut())
+                {
                     check.restart();
                 }
             }
@@ -409,7 +430,10 @@ impl Controller {
             Input::Registry(entries) => self.entries(&entries, now),
             Input::Durable(database, peer, vv) => self.durable(database, peer, &vv, now),
             Input::Frozen(database, number) => {
-                if let Some(state) = self.databases.get_mut(&database).filter(|state| state.merging == Merging::Freezing(number))
+                if let Some(state) = self
+                    .databases
+                    .get_mut(&database)
+                    .filter(|state| state.merging == Merging::Freezing(number))
                 {
                     state.merging = Merging::Frozen;
                 }
@@ -417,30 +441,76 @@ impl Controller {
             }
             Input::Destroyed(database) => self.destroyed(database),
             Input::RegistryWritten(token, dot) => self.written(token, dot, now),
-            Input::Call { token, request, database, operation, patience } => {
+            Input::Call {
+                token,
+                request,
+                database,
+                operation,
+                patience,
+            } => {
                 let deadline = now + patience.min(crate::limits::MAX_DEADLINE);
-                self.call(crate::routing::Origin::Here(token), request, database, operation, deadline, now);
+                self.call(
+                    crate::routing::Origin::Here(token),
+                    request,
+                    database,
+                    operation,
+                    deadline,
+                    now,
+                );
             }
             Input::Committed(call, dot, payload) => self.committed(call, dot, payload, now),
             Input::Needless(call, merged, payload) => self.needless(call, &merged, payload, now),
             Input::Answered(call, code, payload) => self.answered(call, code, payload, now),
-            Input::Create { token, name, holders, durability, patience } => {
+            Input::Create {
+                token,
+                name,
+                holders,
+                durability,
+                patience,
+            } => {
                 self.create(token, &name, holders, durability, now + patience);
             }
-            Input::Drop { token, name, patience } => self.drop_database(token, &name, now + patience),
-            Input::SetHolders { token, name, holders, patience } => self.set_holders(token, &name, holders, None, now + patience),
-            Input::SetDurability { token, name, durability, patience } => {
+            Input::Drop {
+                token,
+                name,
+                patience,
+            } => self.drop_database(token, &name, now + patience),
+            Input::SetHolders {
+                token,
+                name,
+                holders,
+                patience,
+            } => self.set_holders(token, &name, holders, None, now + patience),
+            Input::SetDurability {
+                token,
+                name,
+                durability,
+                patience,
+            } => {
                 self.set_durability(token, &name, durability, now + patience);
             }
-            Input::AddMember { token, peer, patience } => self.add_member(token, peer, now + patience),
-            Input::Forget { token, peer, patience } => self.forget(token, peer, now + patience),
+            Input::AddMember {
+                token,
+                peer,
+                patience,
+            } => self.add_member(token, peer, now + patience),
+            Input::Forget {
+                token,
+                peer,
+                patience,
+            } => self.forget(token, peer, now + patience),
             Input::Compare { token, patience } => self.compare(token, now + patience),
             Input::Drain(draining) => {
                 self.draining = draining;
                 self.next_beat = now;
             }
-            Input::Refuses(true) => self.refuses = Some((self.refuses.map_or(now, |(since, _)| since), now)),
-            Input::Refuses(false) => drop(self.refuses.take_if(|(_, last)| now >= *last + self.options.claims.quiet_time)),
+            Input::Refuses(true) => {
+                self.refuses = Some((self.refuses.map_or(now, |(since, _)| since), now))
+            }
+            Input::Refuses(false) => drop(
+                self.refuses
+                    .take_if(|(_, last)| now >= *last + self.options.claims.quiet_time),
+            ),
             Input::Room(database, free) => self.room(database, free, now),
             Input::Leave => {
                 self.leaving = true;
@@ -481,7 +551,11 @@ impl Controller {
             self.reconcile.want(*database);
         }
         let all = &self.databases.all;
-        self.reconcile.round_over(all.len(), |start| all.range((start, Bound::Unbounded)).map(|(id, _)| *id), now);
+        self.reconcile.round_over(
+            all.len(),
+            |start| all.range((start, Bound::Unbounded)).map(|(id, _)| *id),
+            now,
+        );
     }
 
     fn beat(&mut self, wall_ms: u64, now: Moment) {
@@ -507,8 +581,11 @@ impl Controller {
     /// Those that have waited for the comparison of the registry that is done now.
     fn want_compared(&mut self) {
         let done = self.comparisons.done;
-        let waits =
-            |database: &&DatabaseId| self.databases.holding(database).is_some_and(|holding| holding.awaits_comparison(done));
+        let waits = |database: &&DatabaseId| {
+            self.databases
+                .holding(database)
+                .is_some_and(|holding| holding.awaits_comparison(done))
+        };
         for database in self.databases.joining.iter().filter(waits) {
             self.reconcile.want(*database);
         }
@@ -517,15 +594,24 @@ impl Controller {
     /// Those that have waited until more than half of the members know of their claim. The others are left alone: this is asked with
     /// every change of the registry, and many may join at once.
     fn want_claimed(&mut self) {
-        let known = |database: &DatabaseId| match self.databases.get(database).map(|state| &state.claim) {
-            Some(ClaimWrite::Written(mark)) => self.is_durable(mark),
-            _ => true,
-        };
+        let known =
+            |database: &DatabaseId| match self.databases.get(database).map(|state| &state.claim) {
+                Some(ClaimWrite::Written(mark)) => self.is_durable(mark),
+                _ => true,
+            };
         let waits = |database: &&DatabaseId| {
-            self.databases.get(database).is_some_and(|state| state.holding.awaits_claim() && state.admission.is_none())
+            self.databases
+                .get(database)
+                .is_some_and(|state| state.holding.awaits_claim() && state.admission.is_none())
                 && known(database)
         };
-        let claimed: Vec<DatabaseId> = self.databases.joining.iter().filter(waits).copied().collect();
+        let claimed: Vec<DatabaseId> = self
+            .databases
+            .joining
+            .iter()
+            .filter(waits)
+            .copied()
+            .collect();
         for database in claimed {
             self.reconcile.want(database);
         }
@@ -552,7 +638,10 @@ impl Controller {
 
     /// What this node has of a database on disk.
     fn own(&self, database: &DatabaseId) -> VersionVector {
-        self.barrier.acked(database, &self.me).cloned().unwrap_or_default()
+        self.barrier
+            .acked(database, &self.me)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Whether this is on disk with more than half of the members.
@@ -560,33 +649,47 @@ impl Controller {
         if active(Mutation::FleetClaimHere) {
             return self.has_registry(&self.me, mark);
         }
-        self.membership.is_share(majority, |peer| self.has_registry(peer, mark))
+        self.membership
+            .is_share(majority, |peer| self.has_registry(peer, mark))
     }
 
     fn has_registry(&self, peer: &PeerId, mark: &VersionVector) -> bool {
-        self.barrier.acked(&self.registry_id, peer).is_some_and(|vv| vv.dominates(mark))
+        self.barrier
+            .acked(&self.registry_id, peer)
+            .is_some_and(|vv| vv.dominates(mark))
     }
 
     /// All that is merged of the registry here: what it says may not be on disk yet.
     fn registry_mark(&self) -> VersionVector {
         let mut mark = self.own(&self.registry_id);
-        self.registry_merged.iter().for_each(|(replica, seq)| mark.raise(replica, seq));
+        self.registry_merged
+            .iter()
+            .for_each(|(replica, seq)| mark.raise(replica, seq));
         mark
     }
 
     /// The holders that count for the barrier: ready by their claims, this node only while it is sure of itself.
     fn ready_holders(&self, database: &DatabaseId) -> BTreeSet<PeerId> {
         let claims = self.registry.claims(database).iter();
-        let counts = |state: ClaimState| state == ClaimState::Ready || active(Mutation::FleetUnreadyCounts);
-        let ready = claims.filter(|(peer, claim)| counts(claim.state) && self.membership.is_member(peer));
-        ready.map(|(peer, _)| *peer).filter(|peer| *peer != self.me || self.readiness(database) == Readiness::Ready).collect()
+        let counts =
+            |state: ClaimState| state == ClaimState::Ready || active(Mutation::FleetUnreadyCounts);
+        let ready =
+            claims.filter(|(peer, claim)| counts(claim.state) && self.membership.is_member(peer));
+        ready
+            .map(|(peer, _)| *peer)
+            .filter(|peer| *peer != self.me || self.readiness(database) == Readiness::Ready)
+            .collect()
     }
 
     /// The live, ready holders in routing order, with draining holders last. The first is the decider.
     #[must_use]
     pub fn serving(&self, database: &DatabaseId) -> Vec<PeerId> {
         let live = self.membership.live();
-        let ready = self.ready_holders(database).into_iter().filter(|peer| live.contains(peer)).map(|peer| (peer, 1));
+        let ready = self
+            .ready_holders(database)
+            .into_iter()
+            .filter(|peer| live.contains(peer))
+            .map(|peer| (peer, 1));
         let mut order = placement::order(database, &ready.collect());
         order.sort_by_key(|peer| !self.topology.candidates.contains_key(peer));
         order
@@ -595,8 +698,14 @@ impl Controller {
     /// Whom calls are passed on to: those of [`Self::serving`], the one that answered last first, and after them those that are
     /// ready by their claims but not heard of: right after its start a node has heard of nobody.
     pub(crate) fn asked(&self, database: &DatabaseId) -> Vec<PeerId> {
-        let mut order = self.calls.order(database, self.serving(database), self.last);
-        let silent = self.ready_holders(database).into_iter().filter(|peer| !order.contains(peer)).collect::<Vec<_>>();
+        let mut order = self
+            .calls
+            .order(database, self.serving(database), self.last);
+        let silent = self
+            .ready_holders(database)
+            .into_iter()
+            .filter(|peer| !order.contains(peer))
+            .collect::<Vec<_>>();
         order.extend(silent);
         order.sort_by_key(|peer| !self.links.is_responsive(peer));
         order
@@ -605,17 +714,24 @@ impl Controller {
     /// This node's readiness for the database.
     #[must_use]
     pub fn readiness(&self, database: &DatabaseId) -> Readiness {
-        self.databases.holding(database).map_or(Readiness::None, Holding::readiness)
+        self.databases
+            .holding(database)
+            .map_or(Readiness::None, Holding::readiness)
     }
 
     /// While this node is a ready holder, a time before which it has every confirmed write.
     #[must_use]
     pub fn caught_up(&self, database: &DatabaseId) -> Option<Moment> {
-        self.databases.holding(database).and_then(Holding::caught_up)
+        self.databases
+            .holding(database)
+            .and_then(Holding::caught_up)
     }
 
     fn reachable_holders(&self, database: &DatabaseId) -> usize {
-        self.ready_holders(database).iter().filter(|peer| self.is_reachable(peer)).count()
+        self.ready_holders(database)
+            .iter()
+            .filter(|peer| self.is_reachable(peer))
+            .count()
     }
 
     /// The fleet as this node sees it.
@@ -641,14 +757,24 @@ impl Controller {
     pub fn wake(&self) -> Moment {
         let next = self.next_beat.min(self.last + Duration::from_millis(500));
         let next = self.deadline().map_or(next, |at| at.min(next));
-        if self.reconcile.is_empty() { next } else { self.last }
+        if self.reconcile.is_empty() {
+            next
+        } else {
+            self.last
+        }
     }
 
     /// When an extra tick is due: at the deadline of a waiting write, and frequently while a failover may be needed.
     #[must_use]
     pub fn deadline(&self) -> Option<Moment> {
-        let busy = !self.calls.is_empty() || self.links.awaited().next().is_some() || self.membership.awaits_verdict();
-        self.barrier.wake().into_iter().chain(busy.then(|| self.last_tick + FAILOVER_TICK)).min()
+        let busy = !self.calls.is_empty()
+            || self.links.awaited().next().is_some()
+            || self.membership.awaits_verdict();
+        self.barrier
+            .wake()
+            .into_iter()
+            .chain(busy.then(|| self.last_tick + FAILOVER_TICK))
+            .min()
     }
 
     /// Whether the registry has been synced since startup. Until then, a database unknown to this node may still exist.
@@ -658,7 +784,8 @@ impl Controller {
     }
 
     fn may_move(&self, now: Moment) -> bool {
-        let sure = self.membership.is_settled(now) && !self.membership.is_frozen() && self.is_healthy(now);
+        let sure =
+            self.membership.is_settled(now) && !self.membership.is_frozen() && self.is_healthy(now);
         sure && !self.membership.is_cut_off(now) && self.store_checked && !self.leaving
     }
 
@@ -676,7 +803,8 @@ impl Controller {
     /// Whether the store has taken no writes for as long as it takes to call a silent member dead. Over once it has taken them for
     /// a quiet time: a disk that is nearly full has room again and again.
     fn is_stuck(&self) -> bool {
-        self.refuses.is_some_and(|(since, last)| last >= since + self.options.membership.dead_after)
+        self.refuses
+            .is_some_and(|(since, last)| last >= since + self.options.membership.dead_after)
     }
 
     /// Whether the other members could move databases without this node. One of two members never is isolated.

@@ -57,15 +57,42 @@ pub(crate) const AGAIN: Duration = Duration::from_millis(100);
 /// What a handle asks for.
 #[derive(Debug)]
 pub(crate) enum Command {
-    Call(DatabaseName, RequestId, Operation, Duration, oneshot::Sender<(Code, Answer)>),
+    Call(
+        DatabaseName,
+        RequestId,
+        Operation,
+        Duration,
+        oneshot::Sender<(Code, Answer)>,
+    ),
     Serving(DatabaseName, oneshot::Sender<Result<Serving, FleetError>>),
-    Readable(DatabaseName, ReadOptions, oneshot::Sender<Result<Serving, FleetError>>),
+    Readable(
+        DatabaseName,
+        ReadOptions,
+        oneshot::Sender<Result<Serving, FleetError>>,
+    ),
     Monitor(PeerId, oneshot::Sender<bool>),
-    Create(DatabaseName, u8, Durability, oneshot::Sender<Result<RecordDone, RegistryError>>),
-    Holders(DatabaseName, u8, Option<Durability>, oneshot::Sender<Result<RecordDone, RegistryError>>),
-    Durability(DatabaseName, Durability, oneshot::Sender<Result<RecordDone, RegistryError>>),
+    Create(
+        DatabaseName,
+        u8,
+        Durability,
+        oneshot::Sender<Result<RecordDone, RegistryError>>,
+    ),
+    Holders(
+        DatabaseName,
+        u8,
+        Option<Durability>,
+        oneshot::Sender<Result<RecordDone, RegistryError>>,
+    ),
+    Durability(
+        DatabaseName,
+        Durability,
+        oneshot::Sender<Result<RecordDone, RegistryError>>,
+    ),
     Placement(DatabaseName, oneshot::Sender<Result<Placement, FleetError>>),
-    Drop(DatabaseName, oneshot::Sender<Result<RecordDone, RegistryError>>),
+    Drop(
+        DatabaseName,
+        oneshot::Sender<Result<RecordDone, RegistryError>>,
+    ),
     Members(oneshot::Sender<Vec<PeerId>>),
     Drain(bool, oneshot::Sender<std::io::Result<()>>),
     Add(PeerId, oneshot::Sender<Result<RecordDone, RegistryError>>),
@@ -109,7 +136,10 @@ pub(crate) struct Room {
 
 impl Room {
     pub(crate) fn counts(&self) -> (usize, u64) {
-        (self.open.load(Ordering::Relaxed), self.closed.load(Ordering::Relaxed))
+        (
+            self.open.load(Ordering::Relaxed),
+            self.closed.load(Ordering::Relaxed),
+        )
     }
 
     fn set_open(&self, count: usize) {
@@ -132,14 +162,23 @@ pub(crate) async fn start(
 ) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), String> {
     let home = directory.clone();
     let state = tokio::task::spawn_blocking(move || State::open(&home)).await;
-    let state = state.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    let registry =
-        arrival::open_registry(&node, &directory, state.store, imports.exclusive).await.map_err(|error| error.to_string())?;
+    let state = state
+        .map_err(|error| error.to_string())?
+        .map_err(|error| error.to_string())?;
+    let registry = arrival::open_registry(&node, &directory, state.store, imports.exclusive)
+        .await
+        .map_err(|error| error.to_string())?;
     let (commands, asked) = mpsc::channel(256);
     let (events, happened) = mpsc::channel(1_024);
     let streams = node.streams().ok_or("the node has no network")?;
-    let others = options.members.iter().copied().filter(|peer| *peer != node.peer_id()).collect();
-    let links = Links::start(streams, others, events.clone(), &lost).ok_or("a fleet is already running on this node")?;
+    let others = options
+        .members
+        .iter()
+        .copied()
+        .filter(|peer| *peer != node.peer_id())
+        .collect();
+    let links = Links::start(streams, others, events.clone(), &lost)
+        .ok_or("a fleet is already running on this node")?;
     let told = node.durable_changes().ok_or("the node has no network")?;
     let ended = events.clone();
     let mut driver = Driver::new((node, registry, state), options, links, told, events, room);
@@ -149,15 +188,23 @@ pub(crate) async fn start(
     Ok((commands, async move { ended.closed().await }.boxed()))
 }
 
-#[expect(clippy::disallowed_methods, reason = "the driver is where time comes from")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the driver is where time comes from"
+)]
 pub(crate) fn now() -> std::time::Instant {
     std::time::Instant::now()
 }
 
 /// The wall clock, as time since 1970.
-#[expect(clippy::disallowed_methods, reason = "the driver is where time comes from")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the driver is where time comes from"
+)]
 fn wall_time() -> Duration {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
+    std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default()
 }
 
 /// The same in milliseconds, to be shown only.
@@ -232,11 +279,23 @@ impl Driver {
         room: Arc<Room>,
     ) -> Self {
         let (me, limit) = (node.peer_id(), options.max_open_databases);
-        let start =
-            Start { me, boot: rand::random::<u64>() >> 1, store: state.store, opening: state.opening, databases: Vec::new() };
+        let start = Start {
+            me,
+            boot: rand::random::<u64>() >> 1,
+            store: state.store,
+            opening: state.opening,
+            databases: Vec::new(),
+        };
         let signer: Box<dyn Signer + Send> = Box::new(store::NodeSigner(node.signer()));
         let verifier = Box::new(Zip215(rand::make_rng::<rand::rngs::StdRng>()));
-        let controller = Controller::new(start, options, signer, verifier, Box::new(rand::random), Moment::ZERO);
+        let controller = Controller::new(
+            start,
+            options,
+            signer,
+            verifier,
+            Box::new(rand::random),
+            Moment::ZERO,
+        );
         Self {
             node,
             records: Records::new(registry.clone()),
@@ -273,7 +332,11 @@ impl Driver {
         if self.state.draining {
             self.input(Input::Drain(true)).await;
         }
-        let records = self.records.changes().await.map_err(|error| error.to_string())?;
+        let records = self
+            .records
+            .changes()
+            .await
+            .map_err(|error| error.to_string())?;
         let mut registry = Registry::default();
         for (key, value) in &records {
             registry.apply(key, value.as_ref());
@@ -283,15 +346,22 @@ impl Driver {
         let mut stored = Vec::new();
         for info in self.node.databases().map_err(|error| error.to_string())? {
             let live = registry.live(&info.id).is_some();
-            let offered = registry.offers(&info.name).contains_key(&self.node.peer_id());
+            let offered = registry
+                .offers(&info.name)
+                .contains_key(&self.node.peer_id());
             let unreadable = if !live && !offered {
                 None
             } else if !offered && self.opened.room() > 0 {
                 let open = self.node.database_at(&info.name, info.generation).await;
-                open.map(|open| self.opened.opened(info.id, open, Moment::ZERO)).err().map(|error| error.to_string())
+                open.map(|open| self.opened.opened(info.id, open, Moment::ZERO))
+                    .err()
+                    .map(|error| error.to_string())
             } else {
                 let found = self.node.stored(&info.name);
-                found.map(|vv| stored.extend(vv.map(|vv| (info.id, vv)))).err().map(|error| error.to_string())
+                found
+                    .map(|vv| stored.extend(vv.map(|vv| (info.id, vv))))
+                    .err()
+                    .map(|error| error.to_string())
             };
             if let Some(error) = unreadable {
                 // As if it were not here: it joins from nothing once it can be opened, and the others are served.
@@ -312,7 +382,11 @@ impl Driver {
         Ok(())
     }
 
-    async fn run(mut self, mut commands: mpsc::Receiver<Command>, mut events: mpsc::Receiver<Event>) {
+    async fn run(
+        mut self,
+        mut commands: mpsc::Receiver<Command>,
+        mut events: mpsc::Receiver<Event>,
+    ) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -412,7 +486,11 @@ impl Driver {
     }
 
     fn until_deadline(&self) -> Duration {
-        self.controller.deadline().map_or(Duration::MAX, |deadline| deadline.saturating_sub(self.now()))
+        self.controller
+            .deadline()
+            .map_or(Duration::MAX, |deadline| {
+                deadline.saturating_sub(self.now())
+            })
     }
 
     async fn command(&mut self, command: Command) {
@@ -421,21 +499,38 @@ impl Driver {
         let patience = crate::limits::DEFAULT_DEADLINE;
         match command {
             Command::Call(name, .., reply) if self.controller.is_importing(&name) => {
-                let _ = reply.send((Code::NotReady, Answer::plain(self.node.peer_id(), Bytes::new())));
+                let _ = reply.send((
+                    Code::NotReady,
+                    Answer::plain(self.node.peer_id(), Bytes::new()),
+                ));
             }
-            Command::Serving(name, reply) | Command::Readable(name, _, reply) if self.controller.is_importing(&name) => {
+            Command::Serving(name, reply) | Command::Readable(name, _, reply)
+                if self.controller.is_importing(&name) =>
+            {
                 let _ = reply.send(Err(FleetError::NotReady));
             }
             Command::Call(name, request, operation, patience, reply) => {
                 let Some((database, _)) = self.controller.registry().current(&name) else {
-                    let _ = reply.send((Code::NoDatabase, Answer::plain(self.node.peer_id(), Bytes::new())));
+                    let _ = reply.send((
+                        Code::NoDatabase,
+                        Answer::plain(self.node.peer_id(), Bytes::new()),
+                    ));
                     return;
                 };
                 self.callers.insert(token, reply);
-                self.input(Input::Call { token, request, database, operation, patience }).await;
+                self.input(Input::Call {
+                    token,
+                    request,
+                    database,
+                    operation,
+                    patience,
+                })
+                .await;
             }
             Command::Serving(name, reply) => self.locate(name, reply),
-            Command::Readable(name, options, reply) => self.readable(token, name, options, reply).await,
+            Command::Readable(name, options, reply) => {
+                self.readable(token, name, options, reply).await
+            }
             Command::Monitor(peer, reply) => {
                 let (responds, outputs) = self.controller.monitor(peer, self.started.elapsed());
                 self.outputs(outputs).await;
@@ -443,20 +538,44 @@ impl Driver {
             }
             Command::Drop(name, reply) => {
                 self.changes.insert(token, reply);
-                self.input(Input::Drop { token, name, patience }).await;
+                self.input(Input::Drop {
+                    token,
+                    name,
+                    patience,
+                })
+                .await;
             }
             Command::Create(name, holders, durability, reply) => {
                 self.changes.insert(token, reply);
-                self.input(Input::Create { token, name, holders, durability, patience }).await;
+                self.input(Input::Create {
+                    token,
+                    name,
+                    holders,
+                    durability,
+                    patience,
+                })
+                .await;
             }
             Command::Holders(name, holders, durability, reply) => {
                 self.changes.insert(token, reply);
-                let outputs = self.controller.reconfigure(token, &name, holders, durability, self.now() + patience);
+                let outputs = self.controller.reconfigure(
+                    token,
+                    &name,
+                    holders,
+                    durability,
+                    self.now() + patience,
+                );
                 self.outputs(outputs).await;
             }
             Command::Durability(name, durability, reply) => {
                 self.changes.insert(token, reply);
-                self.input(Input::SetDurability { token, name, durability, patience }).await;
+                self.input(Input::SetDurability {
+                    token,
+                    name,
+                    durability,
+                    patience,
+                })
+                .await;
             }
             Command::Placement(name, reply) => {
                 let database = self.controller.registry().current(&name).map(|(id, _)| id);
@@ -468,7 +587,14 @@ impl Driver {
                 let _ = reply.send(placement.ok_or(FleetError::NoDatabase));
             }
             Command::Members(reply) => {
-                let _ = reply.send(self.controller.membership().live().iter().copied().collect());
+                let _ = reply.send(
+                    self.controller
+                        .membership()
+                        .live()
+                        .iter()
+                        .copied()
+                        .collect(),
+                );
             }
             Command::Drain(draining, reply) => {
                 let remembered = self.state.drain(draining).await;
@@ -477,11 +603,21 @@ impl Driver {
             }
             Command::Add(peer, reply) => {
                 self.changes.insert(token, reply);
-                self.input(Input::AddMember { token, peer, patience }).await;
+                self.input(Input::AddMember {
+                    token,
+                    peer,
+                    patience,
+                })
+                .await;
             }
             Command::Forget(peer, reply) => {
                 self.changes.insert(token, reply);
-                self.input(Input::Forget { token, peer, patience }).await;
+                self.input(Input::Forget {
+                    token,
+                    peer,
+                    patience,
+                })
+                .await;
             }
             Command::Compare(patience, reply) => {
                 self.changes.insert(token, reply);
@@ -515,13 +651,22 @@ impl Driver {
     /// Has the room measured for what may not fit.
     fn measure(&mut self) {
         let cramped = self.controller.cramped();
-        if cramped.is_empty() || self.measuring.as_ref().is_some_and(|measuring| !measuring.is_finished()) {
+        if cramped.is_empty()
+            || self
+                .measuring
+                .as_ref()
+                .is_some_and(|measuring| !measuring.is_finished())
+        {
             return;
         }
         let registry = self.controller.registry();
         let named = |database| Some((database, registry.name_of(&database)?.0.clone()));
         let named = cramped.into_iter().filter_map(named).collect();
-        self.measuring = Some(store::measure(self.node.clone(), named, self.events.clone()));
+        self.measuring = Some(store::measure(
+            self.node.clone(),
+            named,
+            self.events.clone(),
+        ));
     }
 
     fn is_ours(&self, database: &DatabaseId) -> bool {
@@ -531,7 +676,11 @@ impl Driver {
     /// The registry, those of which a member lacks something, and some of the others, to be looked at although nothing was told.
     fn slice(&mut self) -> Vec<DatabaseId> {
         let mut slice: Vec<DatabaseId> = self.opened.after(self.cursor).take(SLICE).collect();
-        self.cursor = if slice.len() < SLICE { None } else { slice.last().copied() };
+        self.cursor = if slice.len() < SLICE {
+            None
+        } else {
+            slice.last().copied()
+        };
         slice.extend(self.behind.iter().copied().chain([registry_id()]));
         slice
     }
@@ -579,10 +728,14 @@ impl Driver {
             Box::pin(self.input(Input::RegistryMerged(self.registry.merged()))).await;
             Box::pin(self.input(Input::Registry(changes))).await;
             if was_member && !self.controller.is_member() {
-                tracing::error!("this node was forgotten and is no longer a fleet member; rejoin with a new identity");
+                tracing::error!(
+                    "this node was forgotten and is no longer a fleet member; rejoin with a new identity"
+                );
             }
             if self.controller.registry().declined_by(&me).count() > declined {
-                tracing::warn!("not enough free disk space for a database; leaving it to other members");
+                tracing::warn!(
+                    "not enough free disk space for a database; leaving it to other members"
+                );
             }
         }
     }
@@ -590,7 +743,10 @@ impl Driver {
     /// All of this is on this node's disk of a database that is closed.
     async fn stored(&mut self, database: DatabaseId, vv: VersionVector) {
         let me = self.node.peer_id();
-        self.durable.entry(database).or_default().insert(me, vv.clone());
+        self.durable
+            .entry(database)
+            .or_default()
+            .insert(me, vv.clone());
         self.input(Input::Durable(database, me, vv)).await;
     }
 
@@ -611,8 +767,11 @@ impl Driver {
                 // Before anything of a new one has come.
                 self.measure();
             }
-            Output::Freeze(database, number) if self.opened.get(&database).is_some_and(Database::is_shared) => {
-                self.reading.insert(database, (number, self.now() + READERS_PATIENCE));
+            Output::Freeze(database, number)
+                if self.opened.get(&database).is_some_and(Database::is_shared) =>
+            {
+                self.reading
+                    .insert(database, (number, self.now() + READERS_PATIENCE));
             }
             Output::Freeze(database, number) => return self.freeze(database, number).await,
             Output::Destroy(database) => self.destroy(database),
@@ -654,18 +813,31 @@ impl Driver {
         self.owed.remove(&database);
         self.durable.remove(&database);
         self.work_on(database);
-        let Some((name, generation)) = self.controller.registry().name_of(&database) else { return };
+        let Some((name, generation)) = self.controller.registry().name_of(&database) else {
+            return;
+        };
         let dropped = self.controller.registry().is_dropped(&database);
-        store::destroy(self.node.clone(), (name.clone(), generation, database), dropped, self.events.clone());
+        store::destroy(
+            self.node.clone(),
+            (name.clone(), generation, database),
+            dropped,
+            self.events.clone(),
+        );
     }
 
     /// Freezes what nobody reads from any more, or was read from for too long.
     async fn freeze_on(&mut self) {
         let now = self.now();
-        let read = |database: &DatabaseId| self.opened.get(database).is_some_and(Database::is_shared);
-        let due = self.reading.iter().filter(|(database, (_, until))| now >= *until || !read(database));
+        let read =
+            |database: &DatabaseId| self.opened.get(database).is_some_and(Database::is_shared);
+        let due = self
+            .reading
+            .iter()
+            .filter(|(database, (_, until))| now >= *until || !read(database));
         for database in due.map(|(database, _)| *database).collect::<Vec<_>>() {
-            let Some((number, _)) = self.reading.remove(&database) else { continue };
+            let Some((number, _)) = self.reading.remove(&database) else {
+                continue;
+            };
             for input in self.freeze(database, number).await {
                 self.input(input).await;
             }
@@ -686,7 +858,10 @@ impl Driver {
         };
         // Closed first: of what came between the look and the closing nobody would be asked whether it is elsewhere.
         match open.close_and_tell().await {
-            Ok(vv) => vec![Input::Durable(database, self.node.peer_id(), vv), Input::Frozen(database, number)],
+            Ok(vv) => vec![
+                Input::Durable(database, self.node.peer_id(), vv),
+                Input::Frozen(database, number),
+            ],
             Err(error) => {
                 tracing::warn!(%database, %error, "cannot close a database for hand-off");
                 Vec::new()

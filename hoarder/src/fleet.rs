@@ -21,10 +21,13 @@ use crate::barrier::{Durability, UnconfirmedReason};
 use crate::controller::{Controller, Options, OptionsError, RecordDone, RegistryError};
 use crate::driver::{self, AGAIN, Command, Imports, Look, Lost, Room, new_request};
 use crate::limits::{
-    ANSWER_GRACE, DEFAULT_DEADLINE, DEFAULT_HOLDERS, DEFAULT_WRITE_QUORUM, DOT_PATIENCE, FAULT_TOLERANT_HOLDERS,
-    LINK_PROBE_INTERVAL, MAX_CALL_BYTES, MAX_DEADLINE, MAX_HOLDERS, WAY_BACK,
+    ANSWER_GRACE, DEFAULT_DEADLINE, DEFAULT_HOLDERS, DEFAULT_WRITE_QUORUM, DOT_PATIENCE,
+    FAULT_TOLERANT_HOLDERS, LINK_PROBE_INTERVAL, MAX_CALL_BYTES, MAX_DEADLINE, MAX_HOLDERS,
+    WAY_BACK,
 };
-use crate::wire::{Answer, Code, Get, Operation, Refusal, decode_entry, decode_outcomes, encode_ops};
+use crate::wire::{
+    Answer, Code, Get, Operation, Refusal, decode_entry, decode_outcomes, encode_ops,
+};
 
 /// A handle to a fleet member. Cloning is cheap. The member stops on [`Fleet::close`] or when the last handle is dropped.
 ///
@@ -156,13 +159,21 @@ pub struct WriteOptions {
 
 impl Default for WriteOptions {
     fn default() -> Self {
-        Self { durability: None, attempt: false, stale: true, deadline: DEFAULT_DEADLINE }
+        Self {
+            durability: None,
+            attempt: false,
+            stale: true,
+            deadline: DEFAULT_DEADLINE,
+        }
     }
 }
 
 impl From<Durability> for WriteOptions {
     fn from(durability: Durability) -> Self {
-        Self { durability: Some(durability), ..Self::default() }
+        Self {
+            durability: Some(durability),
+            ..Self::default()
+        }
     }
 }
 
@@ -182,7 +193,12 @@ pub struct ReadOptions {
 
 impl Default for ReadOptions {
     fn default() -> Self {
-        Self { stale: false, confirmed: false, at: None, deadline: DEFAULT_DEADLINE }
+        Self {
+            stale: false,
+            confirmed: false,
+            at: None,
+            deadline: DEFAULT_DEADLINE,
+        }
     }
 }
 
@@ -247,16 +263,25 @@ impl DatabaseSettings {
     pub(crate) fn suited_to(fleet: &Controller) -> Self {
         let members = u8::try_from(fleet.membership().voters().count()).unwrap_or(u8::MAX);
         if fleet.is_upgraded() && members >= FAULT_TOLERANT_HOLDERS {
-            Self { holders: FAULT_TOLERANT_HOLDERS, durability: Some(Durability::Require(DEFAULT_WRITE_QUORUM)) }
+            Self {
+                holders: FAULT_TOLERANT_HOLDERS,
+                durability: Some(Durability::Require(DEFAULT_WRITE_QUORUM)),
+            }
         } else {
-            Self { holders: DEFAULT_HOLDERS.min(members), durability: None }
+            Self {
+                holders: DEFAULT_HOLDERS.min(members),
+                durability: None,
+            }
         }
     }
 }
 
 impl Default for DatabaseSettings {
     fn default() -> Self {
-        Self { holders: DEFAULT_HOLDERS, durability: None }
+        Self {
+            holders: DEFAULT_HOLDERS,
+            durability: None,
+        }
     }
 }
 
@@ -281,7 +306,11 @@ impl Fleet {
     ///
     /// # Errors
     /// [`FleetError::Options`] with the first invalid option; [`FleetError::Start`].
-    pub async fn start(node: Node, directory: PathBuf, options: Options) -> Result<Self, FleetError> {
+    pub async fn start(
+        node: Node,
+        directory: PathBuf,
+        options: Options,
+    ) -> Result<Self, FleetError> {
         Self::start_with(node, directory, options, Imports::default()).await
     }
 
@@ -296,18 +325,39 @@ impl Fleet {
         options: Options,
         settings: Option<DatabaseSettings>,
     ) -> Result<Self, FleetError> {
-        if let Some(DatabaseSettings { holders, durability }) = settings {
+        if let Some(DatabaseSettings {
+            holders,
+            durability,
+        }) = settings
+        {
             if !(1..=MAX_HOLDERS).contains(&holders) {
                 return Err(RegistryError::Holders { holders }.into());
             }
-            if let Some(needed) = durability.map(Durability::needed).filter(|needed| !(1..=holders).contains(needed)) {
+            if let Some(needed) = durability
+                .map(Durability::needed)
+                .filter(|needed| !(1..=holders).contains(needed))
+            {
                 return Err(RegistryError::Durability { needed, holders }.into());
             }
         }
-        Self::start_with(node, directory, options, Imports { exclusive: true, settings }).await
+        Self::start_with(
+            node,
+            directory,
+            options,
+            Imports {
+                exclusive: true,
+                settings,
+            },
+        )
+        .await
     }
 
-    async fn start_with(node: Node, directory: PathBuf, options: Options, imports: Imports) -> Result<Self, FleetError> {
+    async fn start_with(
+        node: Node,
+        directory: PathBuf,
+        options: Options,
+        imports: Imports,
+    ) -> Result<Self, FleetError> {
         options.check(node.peer_id())?;
         if node.is_open_to_all() {
             tracing::warn!(
@@ -317,9 +367,23 @@ impl Fleet {
         let lost = Arc::new(Lost::default());
         let room = Arc::new(Room::default());
         let (me, streams) = (node.peer_id(), node.streams());
-        let started = driver::start(node, directory, options, imports, Arc::clone(&lost), Arc::clone(&room)).await;
+        let started = driver::start(
+            node,
+            directory,
+            options,
+            imports,
+            Arc::clone(&lost),
+            Arc::clone(&room),
+        )
+        .await;
         let (commands, ended) = started.map_err(|cause| FleetError::Start { cause })?;
-        let fleet = Self { commands, lost, room, me, readings: Arc::new(Readings::new(streams)) };
+        let fleet = Self {
+            commands,
+            lost,
+            room,
+            me,
+            readings: Arc::new(Readings::new(streams)),
+        };
         fleet.answer_readers(ended)?;
         Ok(fleet)
     }
@@ -331,18 +395,30 @@ impl Fleet {
     /// [`RegistryError::NotReady`] if this node cannot sync with the fleet.
     pub async fn default_settings(&self) -> Result<DatabaseSettings, FleetError> {
         self.compare(DEFAULT_DEADLINE).await?;
-        self.look(|fleet, _| DatabaseSettings::suited_to(fleet)).await
+        self.look(|fleet, _| DatabaseSettings::suited_to(fleet))
+            .await
     }
 
     /// Creates a database. Returns once a majority of the members has stored the change.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
-    pub async fn create(&self, name: &DatabaseName, settings: DatabaseSettings) -> Result<DatabaseId, FleetError> {
-        let DatabaseSettings { holders, durability } = settings;
+    pub async fn create(
+        &self,
+        name: &DatabaseName,
+        settings: DatabaseSettings,
+    ) -> Result<DatabaseId, FleetError> {
+        let DatabaseSettings {
+            holders,
+            durability,
+        } = settings;
         let durability = durability.unwrap_or(Durability::Require(holders));
         // One that was made elsewhere a moment ago may not be known here yet, and would get other settings.
-        if self.ask(|reply| Command::Placement(name.clone(), reply)).await?.is_err() {
+        if self
+            .ask(|reply| Command::Placement(name.clone(), reply))
+            .await?
+            .is_err()
+        {
             self.compare(DEFAULT_DEADLINE).await?;
         }
         let create = || self.ask(|reply| Command::Create(name.clone(), holders, durability, reply));
@@ -353,7 +429,9 @@ impl Fleet {
         }
         match created? {
             RecordDone::Created(id) | RecordDone::Dropped(id) => Ok(id),
-            RecordDone::Added | RecordDone::Changed | RecordDone::Compared => Err(RegistryError::Unknown.into()),
+            RecordDone::Added | RecordDone::Changed | RecordDone::Compared => {
+                Err(RegistryError::Unknown.into())
+            }
         }
     }
 
@@ -363,7 +441,8 @@ impl Fleet {
     /// # Errors
     /// [`FleetError::Registry`].
     pub async fn drop_database(&self, name: &DatabaseName) -> Result<(), FleetError> {
-        self.ask_surely(|reply| Command::Drop(name.clone(), reply)).await?;
+        self.ask_surely(|reply| Command::Drop(name.clone(), reply))
+            .await?;
         Ok(())
     }
 
@@ -380,10 +459,16 @@ impl Fleet {
     ///
     /// # Errors
     /// [`FleetError::Registry`].
-    pub async fn reconfigure(&self, name: &DatabaseName, holders: u8, durability: Option<Durability>) -> Result<(), FleetError> {
+    pub async fn reconfigure(
+        &self,
+        name: &DatabaseName,
+        holders: u8,
+        durability: Option<Durability>,
+    ) -> Result<(), FleetError> {
         // The settings are one record: an earlier change that this node has not heard of would be undone.
         self.compare(DEFAULT_DEADLINE).await?;
-        self.ask_surely(|reply| Command::Holders(name.clone(), holders, durability, reply)).await?;
+        self.ask_surely(|reply| Command::Holders(name.clone(), holders, durability, reply))
+            .await?;
         Ok(())
     }
 
@@ -392,10 +477,15 @@ impl Fleet {
     ///
     /// # Errors
     /// [`FleetError::Registry`].
-    pub async fn set_durability(&self, name: &DatabaseName, durability: Durability) -> Result<(), FleetError> {
+    pub async fn set_durability(
+        &self,
+        name: &DatabaseName,
+        durability: Durability,
+    ) -> Result<(), FleetError> {
         // As above.
         self.compare(DEFAULT_DEADLINE).await?;
-        self.ask_surely(|reply| Command::Durability(name.clone(), durability, reply)).await?;
+        self.ask_surely(|reply| Command::Durability(name.clone(), durability, reply))
+            .await?;
         Ok(())
     }
 
@@ -410,7 +500,8 @@ impl Fleet {
         value: impl Into<Bytes>,
         options: impl Into<WriteOptions>,
     ) -> Result<WriteDone, FleetError> {
-        self.batch(database, Op::put(key.clone(), value), options).await
+        self.batch(database, Op::put(key.clone(), value), options)
+            .await
     }
 
     /// Deletes the values that the serving holder has at the key. With default options, that includes all confirmed ones.
@@ -457,25 +548,73 @@ impl Fleet {
         }
         let payload = encode_ops(batch.ops());
         if payload.len() > MAX_CALL_BYTES {
-            return Err(FleetError::Refused(WriteRefusal::BatchTooLarge { bytes: payload.len() }.into()));
+            return Err(FleetError::Refused(
+                WriteRefusal::BatchTooLarge {
+                    bytes: payload.len(),
+                }
+                .into(),
+            ));
         }
-        let conditional = batch.ops().iter().filter_map(|op| op.terms.as_ref()).any(|terms| terms.condition.is_some());
-        let WriteOptions { durability, attempt, stale, deadline } = options;
-        if let Some(needed) = durability.map(Durability::needed).filter(|needed| !(1..=MAX_HOLDERS).contains(needed)) {
+        let conditional = batch
+            .ops()
+            .iter()
+            .filter_map(|op| op.terms.as_ref())
+            .any(|terms| terms.condition.is_some());
+        let WriteOptions {
+            durability,
+            attempt,
+            stale,
+            deadline,
+        } = options;
+        if let Some(needed) = durability
+            .map(Durability::needed)
+            .filter(|needed| !(1..=MAX_HOLDERS).contains(needed))
+        {
             return Err(FleetError::Durability { needed });
         }
-        let operation = |_| Operation::Write { durability, conditional, attempt, stale, payload: payload.clone() };
+        let operation = |_| Operation::Write {
+            durability,
+            conditional,
+            attempt,
+            stale,
+            payload: payload.clone(),
+        };
         let (code, answer, took) = self.call(database, request, operation, deadline).await?;
         match (code, answer.dot) {
             (Code::Done, dot) => {
-                let ops = decode_outcomes(answer.payload).map_err(|_| FleetError::Unknown { request })?;
-                let Answer { served_by, stale, holders, reason, .. } = answer;
-                Ok(WriteDone { dot, ops, holders, confirmed: reason.is_none(), served_by, stale, request, took })
+                let ops =
+                    decode_outcomes(answer.payload).map_err(|_| FleetError::Unknown { request })?;
+                let Answer {
+                    served_by,
+                    stale,
+                    holders,
+                    reason,
+                    ..
+                } = answer;
+                Ok(WriteDone {
+                    dot,
+                    ops,
+                    holders,
+                    confirmed: reason.is_none(),
+                    served_by,
+                    stale,
+                    request,
+                    took,
+                })
             }
             (Code::Unconfirmed, dot) => {
                 let reason = answer.reason.unwrap_or(UnconfirmedReason::Deadline);
-                let Answer { served_by, holders, .. } = answer;
-                let unconfirmed = Unconfirmed { dot, holders, served_by, reason, request, took };
+                let Answer {
+                    served_by, holders, ..
+                } = answer;
+                let unconfirmed = Unconfirmed {
+                    dot,
+                    holders,
+                    served_by,
+                    reason,
+                    request,
+                    took,
+                };
                 Err(FleetError::Unconfirmed(Box::new(unconfirmed)))
             }
             (code, _) => Err(failure(code, answer).unwrap_or(FleetError::Unknown { request })),
@@ -486,21 +625,52 @@ impl Fleet {
     ///
     /// # Errors
     /// If no holder can serve the read by the deadline. An absent key is not an error.
-    pub async fn get(&self, database: &DatabaseName, key: &Key, options: ReadOptions) -> Result<ReadDone, FleetError> {
-        let ReadOptions { stale, confirmed, at, deadline } = options;
+    pub async fn get(
+        &self,
+        database: &DatabaseName,
+        key: &Key,
+        options: ReadOptions,
+    ) -> Result<ReadDone, FleetError> {
+        let ReadOptions {
+            stale,
+            confirmed,
+            at,
+            deadline,
+        } = options;
         let operation = |left: Duration| {
             // Over well before the holder's own time, which is up to a quarter shorter: it is to say that it lacks the dot.
             let wait_ms = u64::try_from((left / 2).min(DOT_PATIENCE).as_millis()).unwrap_or(0);
-            Operation::Read { stale, confirmed, payload: Get { key: key.clone(), at, wait_ms }.encode() }
+            Operation::Read {
+                stale,
+                confirmed,
+                payload: Get {
+                    key: key.clone(),
+                    at,
+                    wait_ms,
+                }
+                .encode(),
+            }
         };
-        let (code, answer, took) = self.call(database, new_request(), operation, deadline).await?;
+        let (code, answer, took) = self
+            .call(database, new_request(), operation, deadline)
+            .await?;
         let (served_by, stale) = (answer.served_by, answer.stale);
         match (code, at) {
             (Code::Done, _) => {
                 let entry = decode_entry(key, answer.payload).map_err(|_| FleetError::NotReady)?;
-                Ok(ReadDone { entry: Some(entry), served_by, stale, took })
+                Ok(ReadDone {
+                    entry: Some(entry),
+                    served_by,
+                    stale,
+                    took,
+                })
             }
-            (Code::Absent, _) => Ok(ReadDone { entry: None, served_by, stale, took }),
+            (Code::Absent, _) => Ok(ReadDone {
+                entry: None,
+                served_by,
+                stale,
+                took,
+            }),
             (Code::Behind, Some(dot)) => Err(FleetError::Behind { dot }),
             // A read without an answer has done nothing.
             (code, _) => Err(failure(code, answer).unwrap_or(FleetError::NotReady)),
@@ -515,7 +685,9 @@ impl Fleet {
     /// know whether there is such a database.
     pub async fn serving(&self, database: &DatabaseName) -> Result<Serving, FleetError> {
         let asked = self.ask_surely(|reply| Command::Serving(database.clone(), reply));
-        tokio::time::timeout(DEFAULT_DEADLINE + ANSWER_GRACE, asked).await.map_err(|_| FleetError::NotReady)?
+        tokio::time::timeout(DEFAULT_DEADLINE + ANSWER_GRACE, asked)
+            .await
+            .map_err(|_| FleetError::NotReady)?
     }
 
     /// As [`Fleet::serving`], but [`Serving::Here`] also means that the replica has every write confirmed before this call. With
@@ -523,10 +695,19 @@ impl Fleet {
     ///
     /// # Errors
     /// As [`Fleet::serving`].
-    pub async fn readable(&self, database: &DatabaseName, options: ReadOptions) -> Result<Serving, FleetError> {
-        let options = ReadOptions { deadline: options.deadline.min(MAX_DEADLINE), ..options };
+    pub async fn readable(
+        &self,
+        database: &DatabaseName,
+        options: ReadOptions,
+    ) -> Result<Serving, FleetError> {
+        let options = ReadOptions {
+            deadline: options.deadline.min(MAX_DEADLINE),
+            ..options
+        };
         let asked = self.ask_surely(|reply| Command::Readable(database.clone(), options, reply));
-        tokio::time::timeout(options.deadline + ANSWER_GRACE, asked).await.map_err(|_| FleetError::NotReady)?
+        tokio::time::timeout(options.deadline + ANSWER_GRACE, asked)
+            .await
+            .map_err(|_| FleetError::NotReady)?
     }
 
     /// Whether this member has been cut off from all others for so long that retrying a call here is pointless.
@@ -559,7 +740,8 @@ impl Fleet {
     /// # Errors
     /// [`FleetError::NoDatabase`]; [`RegistryError::NotReady`] if this node cannot know that.
     pub async fn placement(&self, database: &DatabaseName) -> Result<Placement, FleetError> {
-        self.ask_surely(|reply| Command::Placement(database.clone(), reply)).await
+        self.ask_surely(|reply| Command::Placement(database.clone(), reply))
+            .await
     }
 
     /// The members that this node sees as live, itself among them.
@@ -576,7 +758,9 @@ impl Fleet {
     /// [`FleetError::Forgetful`] if the setting could not be persisted; [`FleetError::Closed`].
     pub async fn drain(&self, draining: bool) -> Result<(), FleetError> {
         let remembered = self.ask(|reply| Command::Drain(draining, reply)).await?;
-        remembered.map_err(|error| FleetError::Forgetful { cause: error.to_string() })
+        remembered.map_err(|error| FleetError::Forgetful {
+            cause: error.to_string(),
+        })
     }
 
     /// The number of open databases, excluding the registry, and the number of idle databases closed since startup.
@@ -658,18 +842,31 @@ impl Fleet {
             let operation = operation(left);
             let write = matches!(operation, Operation::Write { .. });
             let command = |reply| Command::Call(database.clone(), request, operation, left, reply);
-            let silent = if write { FleetError::Unknown { request } } else { FleetError::NotReady };
-            let answered = tokio::time::timeout(left + ANSWER_GRACE, self.ask_or(silent.clone(), command)).await;
+            let silent = if write {
+                FleetError::Unknown { request }
+            } else {
+                FleetError::NotReady
+            };
+            let answered =
+                tokio::time::timeout(left + ANSWER_GRACE, self.ask_or(silent.clone(), command))
+                    .await;
             let (mut code, answer) = answered.map_err(|_| silent)??;
             // As in `ask_surely`, but for no longer than the caller waits.
             if code == Code::NoDatabase && !compared {
-                compared = self.compare(patience.saturating_sub(began.elapsed())).await.is_ok();
+                compared = self
+                    .compare(patience.saturating_sub(began.elapsed()))
+                    .await
+                    .is_ok();
                 code = Code::NotReady;
             }
             unknown |= write && code == Code::Broken;
             behind |= code == Code::Behind;
             // A write forwarded with no time left for its response would turn "not written" into "unknown".
-            let reserve = if write { AGAIN + WAY_BACK.min(patience / 4) } else { AGAIN };
+            let reserve = if write {
+                AGAIN + WAY_BACK.min(patience / 4)
+            } else {
+                AGAIN
+            };
             let retried = code == Code::Behind || (code.is_retried() && !self.is_deserted().await);
             if !retried || patience.saturating_sub(began.elapsed()) <= reserve {
                 let code = match code {
@@ -702,18 +899,30 @@ impl Fleet {
     /// Returns once this node knows of every database that was confirmed before.
     async fn compare(&self, patience: Duration) -> Result<(), FleetError> {
         let asked = self.ask(|reply| Command::Compare(patience, reply));
-        tokio::time::timeout(patience + ANSWER_GRACE, asked).await.map_err(|_| FleetError::NotReady)???;
+        tokio::time::timeout(patience + ANSWER_GRACE, asked)
+            .await
+            .map_err(|_| FleetError::NotReady)???;
         Ok(())
     }
 
-    async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, FleetError> {
+    async fn ask<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Result<T, FleetError> {
         self.ask_or(FleetError::Closed, command).await
     }
 
     /// With another error if the command was taken and the fleet was closed before it was answered.
-    async fn ask_or<T>(&self, lost: FleetError, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, FleetError> {
+    async fn ask_or<T>(
+        &self,
+        lost: FleetError,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Result<T, FleetError> {
         let (reply, answer) = oneshot::channel();
-        self.commands.send(command(reply)).await.map_err(|_| FleetError::Closed)?;
+        self.commands
+            .send(command(reply))
+            .await
+            .map_err(|_| FleetError::Closed)?;
         answer.await.map_err(|_| lost)
     }
 }
@@ -724,10 +933,17 @@ fn failure(code: Code, answer: Answer) -> Option<FleetError> {
         Code::NoDatabase => Some(FleetError::NoDatabase),
         Code::NotReady | Code::StaleView => Some(FleetError::NotReady),
         Code::Refused | Code::NotEnoughHolders => match Refusal::decode(answer.payload).ok()? {
-            Refusal::NotEnoughHolders { ready, needed } => Some(FleetError::NotEnoughHolders { ready, needed }),
+            Refusal::NotEnoughHolders { ready, needed } => {
+                Some(FleetError::NotEnoughHolders { ready, needed })
+            }
             refusal => Some(FleetError::Refused(refusal)),
         },
-        Code::Done | Code::Unconfirmed | Code::Absent | Code::Broken | Code::Behind | Code::Underway => None,
+        Code::Done
+        | Code::Unconfirmed
+        | Code::Absent
+        | Code::Broken
+        | Code::Behind
+        | Code::Underway => None,
     }
 }
 
@@ -748,17 +964,26 @@ mod tests {
         };
         let driver = tokio::spawn(async move {
             for outcome in [Err(RegistryError::NotReady), Ok(RecordDone::Compared)] {
-                let Some(Command::Placement(_, reply)) = asked.recv().await else { panic!("not looked for") };
+                let Some(Command::Placement(_, reply)) = asked.recv().await else {
+                    panic!("not looked for")
+                };
                 reply.send(Err(FleetError::NoDatabase)).unwrap();
-                let Some(Command::Compare(_, reply)) = asked.recv().await else { panic!("not compared") };
+                let Some(Command::Compare(_, reply)) = asked.recv().await else {
+                    panic!("not compared")
+                };
                 reply.send(outcome).unwrap();
             }
-            let Some(Command::Create(.., reply)) = asked.recv().await else { panic!("not made") };
+            let Some(Command::Create(.., reply)) = asked.recv().await else {
+                panic!("not made")
+            };
             reply.send(Err(RegistryError::Exists)).unwrap();
         });
         let name = "a".parse().unwrap();
         for error in [RegistryError::NotReady, RegistryError::Exists] {
-            assert_eq!(fleet.create(&name, DatabaseSettings::default()).await, Err(error.into()));
+            assert_eq!(
+                fleet.create(&name, DatabaseSettings::default()).await,
+                Err(error.into())
+            );
         }
         driver.await.unwrap();
     }
@@ -776,16 +1001,31 @@ mod tests {
         let holders = tokio::spawn(async move {
             let mut code = Code::Behind;
             while let Some(command) = asked.recv().await {
-                let Command::Call(_, _, Operation::Read { payload, .. }, left, reply) = command else { continue };
+                let Command::Call(_, _, Operation::Read { payload, .. }, left, reply) = command
+                else {
+                    continue;
+                };
                 let wait = Duration::from_millis(Get::decode(payload).unwrap().wait_ms);
-                assert!(wait <= left / 2, "{wait:?} of {left:?}: the holder's own time ends first");
+                assert!(
+                    wait <= left / 2,
+                    "{wait:?} of {left:?}: the holder's own time ends first"
+                );
                 drop(reply.send((code, Answer::plain(member(1), Bytes::new()))));
                 code = Code::NotReady;
             }
         });
-        let dot = Dot { replica: crdt::ReplicaId([9; 16]), seq: 1 };
-        let read = ReadOptions { at: Some(dot), deadline: Duration::from_millis(500), ..ReadOptions::default() };
-        let read = fleet.get(&"a".parse().unwrap(), &Key::parse("/k").unwrap(), read).await;
+        let dot = Dot {
+            replica: crdt::ReplicaId([9; 16]),
+            seq: 1,
+        };
+        let read = ReadOptions {
+            at: Some(dot),
+            deadline: Duration::from_millis(500),
+            ..ReadOptions::default()
+        };
+        let read = fleet
+            .get(&"a".parse().unwrap(), &Key::parse("/k").unwrap(), read)
+            .await;
         assert_eq!(read, Err(FleetError::Behind { dot }));
         drop(fleet);
         holders.await.unwrap();

@@ -34,7 +34,8 @@ pub use barrier::{Durability, Outcome, UnconfirmedReason};
 pub use controller::{Controller, Input, Output};
 pub use driver::new_request;
 pub use fleet::{
-    DatabaseSettings, Fleet, FleetError, Placement, ReadDone, ReadOptions, Reading, Serving, Unconfirmed, WriteDone, WriteOptions,
+    DatabaseSettings, Fleet, FleetError, Placement, ReadDone, ReadOptions, Reading, Serving,
+    Unconfirmed, WriteDone, WriteOptions,
 };
 pub use ids::{Epoch, Moment, StoreId};
 pub use kvdb::PeerId;

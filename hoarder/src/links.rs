@@ -39,8 +39,14 @@ struct Link {
 
 impl Link {
     fn timeout(&self) -> Duration {
-        let measured = self.round_trips.iter().min().map(|time| time.saturating_mul(ROUND_TRIPS));
-        measured.map_or(PROBE_INTERVAL, |time| time.clamp(MIN_LINK_TIMEOUT, FORWARD_PATIENCE))
+        let measured = self
+            .round_trips
+            .iter()
+            .min()
+            .map(|time| time.saturating_mul(ROUND_TRIPS));
+        measured.map_or(PROBE_INTERVAL, |time| {
+            time.clamp(MIN_LINK_TIMEOUT, FORWARD_PATIENCE)
+        })
     }
 }
 
@@ -50,7 +56,10 @@ pub(crate) struct Links(BTreeMap<PeerId, Link>);
 
 impl Links {
     pub(crate) fn is_responsive(&self, peer: &PeerId) -> bool {
-        self.0.get(peer).is_none_or(|link| link.state != State::Unresponsive) || Defect::NoFastFailover.is_active()
+        self.0
+            .get(peer)
+            .is_none_or(|link| link.state != State::Unresponsive)
+            || Defect::NoFastFailover.is_active()
     }
 
     pub(crate) fn timeout(&self, peer: &PeerId) -> Duration {
@@ -59,11 +68,17 @@ impl Links {
 
     /// The members whose timeout is running.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = PeerId> {
-        self.0.iter().filter(|(_, link)| matches!(link.state, State::Awaited(_))).map(|(peer, _)| *peer)
+        self.0
+            .iter()
+            .filter(|(_, link)| matches!(link.state, State::Awaited(_)))
+            .map(|(peer, _)| *peer)
     }
 
     pub(crate) fn is_probe_due(&self, peer: &PeerId, now: Moment) -> bool {
-        self.0.get(peer).and_then(|link| link.probed).is_none_or(|at| now >= at + LINK_PROBE_INTERVAL)
+        self.0
+            .get(peer)
+            .and_then(|link| link.probed)
+            .is_none_or(|at| now >= at + LINK_PROBE_INTERVAL)
     }
 
     pub(crate) fn probed(&mut self, peer: PeerId, now: Moment) {
@@ -78,7 +93,8 @@ impl Links {
     pub(crate) fn take_relay(&mut self, peer: PeerId, now: Moment) -> bool {
         let link = self.0.entry(peer).or_default();
         // Not on the first timeout: an overloaded member must not look like a cut link, which starts a copy.
-        let due = link.state == State::Unresponsive && now >= *link.relayed.get_or_insert(now) + PROBE_INTERVAL;
+        let due = link.state == State::Unresponsive
+            && now >= *link.relayed.get_or_insert(now) + PROBE_INTERVAL;
         if due {
             link.relayed = Some(now);
         }
@@ -114,7 +130,12 @@ impl Links {
     /// Marks and returns the members that have just timed out.
     pub(crate) fn expire(&mut self, now: Moment) -> Vec<PeerId> {
         let late = |link: &Link| matches!(link.state, State::Awaited(since) if now >= since + link.timeout());
-        let late: Vec<PeerId> = self.0.iter().filter(|(_, link)| late(link)).map(|(peer, _)| *peer).collect();
+        let late: Vec<PeerId> = self
+            .0
+            .iter()
+            .filter(|(_, link)| late(link))
+            .map(|(peer, _)| *peer)
+            .collect();
         for peer in &late {
             self.closed(*peer);
         }
@@ -135,7 +156,14 @@ struct Sightings {
 
 impl Cuts {
     pub(crate) fn relayed(&mut self, from: PeerId, to: PeerId, now: Moment) {
-        let seen = self.0.entry((from.min(to), from.max(to))).or_insert(Sightings { first: now, last: now, count: 1 });
+        let seen = self
+            .0
+            .entry((from.min(to), from.max(to)))
+            .or_insert(Sightings {
+                first: now,
+                last: now,
+                count: 1,
+            });
         // A member that resumes after a pause answers many probes at once.
         if now >= seen.last + PROBE_INTERVAL / 2 {
             seen.last = now;
@@ -144,10 +172,21 @@ impl Cuts {
     }
 
     /// Drops the links that have healed and returns those that count as cut.
-    pub(crate) fn current(&mut self, options: &MembershipOptions, now: Moment) -> BTreeSet<(PeerId, PeerId)> {
-        self.0.retain(|_, seen| now < seen.last + options.dead_after + PROBE_INTERVAL);
-        let lasts = |seen: &Sightings| seen.count >= CUT_SIGHTINGS && seen.last >= seen.first + options.suspect_after;
-        self.0.iter().filter(|(_, seen)| lasts(seen)).map(|(pair, _)| *pair).collect()
+    pub(crate) fn current(
+        &mut self,
+        options: &MembershipOptions,
+        now: Moment,
+    ) -> BTreeSet<(PeerId, PeerId)> {
+        self.0
+            .retain(|_, seen| now < seen.last + options.dead_after + PROBE_INTERVAL);
+        let lasts = |seen: &Sightings| {
+            seen.count >= CUT_SIGHTINGS && seen.last >= seen.first + options.suspect_after
+        };
+        self.0
+            .iter()
+            .filter(|(_, seen)| lasts(seen))
+            .map(|(pair, _)| *pair)
+            .collect()
     }
 }
 
@@ -189,7 +228,10 @@ mod tests {
         for at in [0, 1, 2, 3_000, 3_001] {
             cuts.relayed(member(1), member(2), ms(at));
         }
-        assert!(cuts.current(&options, ms(3_001)).is_empty(), "two bursts are two pauses");
+        assert!(
+            cuts.current(&options, ms(3_001)).is_empty(),
+            "two bursts are two pauses"
+        );
         cuts.relayed(member(2), member(1), ms(4_000));
         assert_eq!(cuts.current(&options, ms(4_000)).len(), 1);
         assert!(cuts.current(&options, ms(11_000)).is_empty());

@@ -15,8 +15,8 @@ use kvdb::PeerId;
 use sha2::{Digest as _, Sha256};
 
 use crate::limits::{
-    DEAD_AFTER, INDIRECT_AFTER, LINK_PROBE_INTERVAL, MAX_BOOTS_PER_MEMBER, PROBE_HELPERS, PROBE_INTERVAL, SETTLE_WINDOW,
-    SUSPECT_AFTER,
+    DEAD_AFTER, INDIRECT_AFTER, LINK_PROBE_INTERVAL, MAX_BOOTS_PER_MEMBER, PROBE_HELPERS,
+    PROBE_INTERVAL, SETTLE_WINDOW, SUSPECT_AFTER,
 };
 use crate::registry::half;
 use crate::wire::Beat;
@@ -150,7 +150,11 @@ pub fn public_key(peer: &PeerId) -> Option<[u8; 32]> {
     // Multihash "identity" of 36 bytes, protobuf: type ed25519, 32 bytes of key.
     let bytes = peer.to_bytes();
     let (head, key) = bytes.split_at_checked(6)?;
-    if head == [0x00, 0x24, 0x08, 0x01, 0x12, 0x20] { key.try_into().ok() } else { None }
+    if head == [0x00, 0x24, 0x08, 0x01, 0x12, 0x20] {
+        key.try_into().ok()
+    } else {
+        None
+    }
 }
 
 /// The digest of a set of members.
@@ -171,10 +175,23 @@ pub fn epoch_of(live: &BTreeSet<PeerId>) -> Epoch {
 impl Membership {
     /// Creates a failure detector for `members`, which need not include this node.
     #[must_use]
-    pub fn new(me: PeerId, boot: u64, members: &BTreeSet<PeerId>, options: MembershipOptions, now: Moment) -> Self {
+    pub fn new(
+        me: PeerId,
+        boot: u64,
+        members: &BTreeSet<PeerId>,
+        options: MembershipOptions,
+        now: Moment,
+    ) -> Self {
         let all: BTreeSet<PeerId> = members.iter().copied().chain([me]).collect();
-        let known = all.iter().filter_map(|peer| Some((public_key(peer)?, *peer))).collect();
-        let members = all.iter().filter(|peer| **peer != me).map(|peer| (*peer, Member::default())).collect();
+        let known = all
+            .iter()
+            .filter_map(|peer| Some((public_key(peer)?, *peer)))
+            .collect();
+        let members = all
+            .iter()
+            .filter(|peer| **peer != me)
+            .map(|peer| (*peer, Member::default()))
+            .collect();
         let live = BTreeSet::from([me]);
         Self {
             me,
@@ -240,7 +257,9 @@ impl Membership {
     }
 
     fn judge(&mut self, beat: Beat, verifier: &mut dyn Verifier, now: Moment) -> Heard {
-        let Some(peer) = self.known.get(&beat.member).copied() else { return Heard::Stranger };
+        let Some(peer) = self.known.get(&beat.member).copied() else {
+            return Heard::Stranger;
+        };
         if peer == self.me {
             if beat.boot == self.boot {
                 return Heard::Old;
@@ -251,8 +270,14 @@ impl Membership {
             self.twin = Some(now);
             return Heard::Counted;
         }
-        let Some(member) = self.members.get_mut(&peer) else { return Heard::Stranger };
-        if member.boots.iter().any(|boot| boot.id == beat.boot && boot.counter >= beat.counter) {
+        let Some(member) = self.members.get_mut(&peer) else {
+            return Heard::Stranger;
+        };
+        if member
+            .boots
+            .iter()
+            .any(|boot| boot.id == beat.boot && boot.counter >= beat.counter)
+        {
             return Heard::Old;
         }
         // After the look at the counter: a replay costs no signature.
@@ -268,7 +293,8 @@ impl Membership {
         boot.beat = Some(beat);
         // What a cut has held up comes all at once, and says nothing of who is there now: who was taken for dead has to go on for a while,
         // or to answer a probe.
-        let goes_on = now < boot.heard + self.options.dead_after || now >= boot.since + self.options.suspect_after / 2;
+        let goes_on = now < boot.heard + self.options.dead_after
+            || now >= boot.since + self.options.suspect_after / 2;
         if !boot.confirmed || !goes_on {
             return Heard::Unconfirmed;
         }
@@ -280,13 +306,19 @@ impl Membership {
 
     /// Records a direct or relayed probe response with the member's boot id. Returns whether this is new information.
     pub fn alive(&mut self, peer: &PeerId, boot: u64, now: Moment) -> bool {
-        let Some(member) = self.members.get_mut(peer) else { return false };
+        let Some(member) = self.members.get_mut(peer) else {
+            return false;
+        };
         let boot = member.boot(boot, now);
         let news = !std::mem::replace(&mut boot.confirmed, true);
         boot.heard = now;
         boot.expires = None;
         // A new process after a closed connection is a restart, not a duplicate identity.
-        for expires in member.boots.iter_mut().filter_map(|boot| boot.expires.as_mut()) {
+        for expires in member
+            .boots
+            .iter_mut()
+            .filter_map(|boot| boot.expires.as_mut())
+        {
             *expires = now.min(*expires);
         }
         self.heard_any = now;
@@ -296,16 +328,22 @@ impl Membership {
 
     /// The connection to a member closed. Unless it answers a direct or relayed probe soon, its process has ended.
     pub(crate) fn disconnected(&mut self, peer: &PeerId, link_timeout: Duration, now: Moment) {
-        let Some(member) = self.members.get_mut(peer) else { return };
+        let Some(member) = self.members.get_mut(peer) else {
+            return;
+        };
         member.probed = None;
         for boot in &mut member.boots {
-            boot.expires.get_or_insert(now + link_timeout.max(self.options.dead_after / DISCONNECTED_DIVISOR));
+            boot.expires.get_or_insert(
+                now + link_timeout.max(self.options.dead_after / DISCONNECTED_DIVISOR),
+            );
         }
     }
 
     /// Whether a live member is disconnected and about to be declared dead.
     pub(crate) fn awaits_verdict(&self) -> bool {
-        self.members.iter().any(|(peer, member)| member.is_disconnected() && self.live.contains(peer))
+        self.members
+            .iter()
+            .any(|(peer, member)| member.is_disconnected() && self.live.contains(peer))
     }
 
     pub(crate) fn set_learners(&mut self, learners: BTreeSet<PeerId>) {
@@ -314,7 +352,10 @@ impl Membership {
 
     /// The members that count in majorities.
     pub(crate) fn voters(&self) -> impl Iterator<Item = &PeerId> {
-        self.members.keys().chain([&self.me]).filter(|peer| !self.learners.contains(*peer))
+        self.members
+            .keys()
+            .chain([&self.me])
+            .filter(|peer| !self.learners.contains(*peer))
     }
 
     fn is_alone(&self) -> bool {
@@ -324,15 +365,21 @@ impl Membership {
     /// When a member was last heard, live or not, and its last heartbeat.
     pub(crate) fn last_heard(&self, peer: &PeerId) -> (Moment, Option<&Beat>) {
         let boot = self.members.get(peer).and_then(Member::latest);
-        boot.map_or((Moment::ZERO, None), |boot| (boot.heard, boot.beat.as_ref()))
+        boot.map_or((Moment::ZERO, None), |boot| {
+            (boot.heard, boot.beat.as_ref())
+        })
     }
 
     pub(crate) fn why_down(&self, peer: &PeerId, now: Moment) -> &'static str {
         match self.members.get(peer) {
             None => "it was forgotten",
-            Some(_) if self.standing(peer, now) == Some(Standing::Twice) => "two processes use its identity",
+            Some(_) if self.standing(peer, now) == Some(Standing::Twice) => {
+                "two processes use its identity"
+            }
             Some(_) if self.last_heard(peer).1.is_some_and(|beat| beat.leaving) => "it shut down",
-            Some(member) if member.is_disconnected() => "its connection closed and probes went unanswered",
+            Some(member) if member.is_disconnected() => {
+                "its connection closed and probes went unanswered"
+            }
             Some(_) => "its heartbeats timed out",
         }
     }
@@ -340,16 +387,31 @@ impl Membership {
     /// Reevaluates liveness and returns the probes to send. `random` selects the relays.
     pub fn tick(&mut self, random: u64, now: Moment) -> Vec<Action> {
         self.refresh(now);
-        let helpers: Vec<PeerId> = self.live.iter().copied().filter(|peer| *peer != self.me).collect();
+        let helpers: Vec<PeerId> = self
+            .live
+            .iter()
+            .copied()
+            .filter(|peer| *peer != self.me)
+            .collect();
         let mut actions = Vec::new();
         for (peer, member) in &mut self.members {
             let silence = member.silence(now).filter(|_| !member.is_disconnected());
             // Of two that start at the same moment each has to answer, or only one of them would be seen.
             let beats = |boot: &Boot| now < boot.last_beat + self.options.suspect_after;
-            let unconfirmed = member.boots.iter().any(|boot| !boot.confirmed && beats(boot));
+            let unconfirmed = member
+                .boots
+                .iter()
+                .any(|boot| !boot.confirmed && beats(boot));
             let quiet = silence.is_none_or(|silence| silence >= self.options.suspect_after);
             let urgent = member.is_disconnected() && self.live.contains(peer);
-            let due = member.probed.is_none_or(|at| now >= at + if urgent { LINK_PROBE_INTERVAL } else { PROBE_INTERVAL });
+            let due = member.probed.is_none_or(|at| {
+                now >= at
+                    + if urgent {
+                        LINK_PROBE_INTERVAL
+                    } else {
+                        PROBE_INTERVAL
+                    }
+            });
             if !(quiet || unconfirmed) || !due {
                 continue;
             }
@@ -361,8 +423,15 @@ impl Membership {
                 // Through several: one may not reach it either, or may itself be heard through others only. There is time for
                 // one try, and whoever is taken for dead now and then has its databases moved each time.
                 let first = usize::try_from(random % others.len() as u64).unwrap_or(0);
-                let helpers = others.iter().cycle().skip(first).take(PROBE_HELPERS.min(others.len()));
-                actions.extend(helpers.map(|via| Action::ProbeFor { via: **via, target: *peer }));
+                let helpers = others
+                    .iter()
+                    .cycle()
+                    .skip(first)
+                    .take(PROBE_HELPERS.min(others.len()));
+                actions.extend(helpers.map(|via| Action::ProbeFor {
+                    via: **via,
+                    target: *peer,
+                }));
             }
         }
         actions
@@ -370,15 +439,25 @@ impl Membership {
 
     pub(crate) fn refresh(&mut self, now: Moment) {
         let dead_after = self.options.dead_after;
-        let live = self.members.iter().filter(|(_, member)| member.current(dead_after, now).is_some());
-        let live: BTreeSet<PeerId> = live.map(|(peer, _)| *peer).chain(self.stays().then_some(self.me)).collect();
+        let live = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.current(dead_after, now).is_some());
+        let live: BTreeSet<PeerId> = live
+            .map(|(peer, _)| *peer)
+            .chain(self.stays().then_some(self.me))
+            .collect();
         if live != self.live {
             self.epoch = epoch_of(&live);
             self.live = live;
         }
         if self.is_frozen() {
             self.partial = Some(now);
-        } else if self.partial.is_some() && self.voters().all(|peer| *peer == self.me || self.last_beat(peer, now).is_some()) {
+        } else if self.partial.is_some()
+            && self
+                .voters()
+                .all(|peer| *peer == self.me || self.last_beat(peer, now).is_some())
+        {
             self.partial = None;
         }
     }
@@ -400,11 +479,17 @@ impl Membership {
     #[must_use]
     pub fn standing(&self, peer: &PeerId, now: Moment) -> Option<Standing> {
         if *peer == self.me && !self.forgotten {
-            return Some(if self.is_twice(now) { Standing::Twice } else { Standing::Live });
+            return Some(if self.is_twice(now) {
+                Standing::Twice
+            } else {
+                Standing::Live
+            });
         }
         let member = self.members.get(peer)?;
         Some(match member.current(self.options.dead_after, now) {
-            Some(boot) if now.saturating_sub(boot.heard) >= self.options.suspect_after => Standing::Suspect,
+            Some(boot) if now.saturating_sub(boot.heard) >= self.options.suspect_after => {
+                Standing::Suspect
+            }
             Some(_) => Standing::Live,
             None if member.present(self.options.dead_after, now).count() > 1 => Standing::Twice,
             None => Standing::Dead,
@@ -415,19 +500,30 @@ impl Membership {
     /// must relay these. A plain restart yields none, because the earlier process falls silent.
     #[must_use]
     pub fn rivals(&self, peer: &PeerId, now: Moment) -> Vec<&Beat> {
-        let Some(member) = self.members.get(peer) else { return Vec::new() };
+        let Some(member) = self.members.get(peer) else {
+            return Vec::new();
+        };
         let present: Vec<&Boot> = member.present(self.options.dead_after, now).collect();
-        let Some((last, earlier)) = present.split_last() else { return Vec::new() };
-        if !earlier.iter().any(|boot| boot.heard >= last.since + self.options.suspect_after) {
+        let Some((last, earlier)) = present.split_last() else {
+            return Vec::new();
+        };
+        if !earlier
+            .iter()
+            .any(|boot| boot.heard >= last.since + self.options.suspect_after)
+        {
             return Vec::new();
         }
-        present.iter().filter_map(|boot| boot.beat.as_ref()).collect()
+        present
+            .iter()
+            .filter_map(|boot| boot.beat.as_ref())
+            .collect()
     }
 
     /// Whether another process has recently used this node's identity.
     #[must_use]
     pub fn is_twice(&self, now: Moment) -> bool {
-        self.twin.is_some_and(|at| now < at + self.options.dead_after)
+        self.twin
+            .is_some_and(|at| now < at + self.options.dead_after)
     }
 
     /// The live members, this node among them, as of the last call.
@@ -438,11 +534,19 @@ impl Membership {
 
     /// The live members that may be given databases, with their weights.
     #[must_use]
-    pub fn candidates(&self, my_capacity: u64, draining: bool, now: Moment) -> BTreeMap<PeerId, u64> {
+    pub fn candidates(
+        &self,
+        my_capacity: u64,
+        draining: bool,
+        now: Moment,
+    ) -> BTreeMap<PeerId, u64> {
         let draining = draining && !active(Mutation::FleetDrainIgnored);
         let own = (!draining && self.stays()).then_some((self.me, my_capacity));
         let of_others = self.members.iter().filter_map(|(peer, member)| {
-            let beat = member.current(self.options.dead_after, now)?.beat.as_ref()?;
+            let beat = member
+                .current(self.options.dead_after, now)?
+                .beat
+                .as_ref()?;
             (!beat.draining && !beat.stuck).then_some((*peer, beat.capacity))
         });
         of_others.chain(own).collect()
@@ -451,7 +555,11 @@ impl Membership {
     /// The latest heartbeat of a live member.
     #[must_use]
     pub fn last_beat(&self, peer: &PeerId, now: Moment) -> Option<&Beat> {
-        self.members.get(peer)?.current(self.options.dead_after, now)?.beat.as_ref()
+        self.members
+            .get(peer)?
+            .current(self.options.dead_after, now)?
+            .beat
+            .as_ref()
     }
 
     /// The digest of the live members.
@@ -469,20 +577,33 @@ impl Membership {
     /// Whether at least `share(n)` of n members satisfy the predicate, both among all members and among those known to all.
     #[must_use]
     pub fn is_share(&self, share: fn(usize) -> usize, is_such: impl Fn(&PeerId) -> bool) -> bool {
-        has_share(share, self.voters().map(&is_such)) && (self.newcomers.is_empty() || self.is_share_of_old(share, is_such))
+        has_share(share, self.voters().map(&is_such))
+            && (self.newcomers.is_empty() || self.is_share_of_old(share, is_such))
     }
 
     /// As [`Self::is_share`], but only among the members known to all.
     #[must_use]
-    pub fn is_share_of_old(&self, share: fn(usize) -> usize, is_such: impl Fn(&PeerId) -> bool) -> bool {
-        let old = self.members.keys().chain([&self.me]).filter(|peer| !self.newcomers.contains(*peer));
+    pub fn is_share_of_old(
+        &self,
+        share: fn(usize) -> usize,
+        is_such: impl Fn(&PeerId) -> bool,
+    ) -> bool {
+        let old = self
+            .members
+            .keys()
+            .chain([&self.me])
+            .filter(|peer| !self.newcomers.contains(*peer));
         has_share(share, old.map(is_such))
     }
 
     /// Whether the peer belongs to the fleet.
     #[must_use]
     pub fn is_member(&self, peer: &PeerId) -> bool {
-        if *peer == self.me { !self.forgotten } else { self.members.contains_key(peer) }
+        if *peer == self.me {
+            !self.forgotten
+        } else {
+            self.members.contains_key(peer)
+        }
     }
 
     /// All other members.
@@ -494,14 +615,17 @@ impl Membership {
     /// start, the last pause, and the last time that fewer than half of the members were live.
     #[must_use]
     pub fn is_settled(&self, now: Moment) -> bool {
-        let waited = self.partial.is_none_or(|since| now >= since + self.options.settle_window);
+        let waited = self
+            .partial
+            .is_none_or(|since| now >= since + self.options.settle_window);
         waited || self.is_alone() || active(Mutation::FleetSettlesAtOnce)
     }
 
     /// Whether fewer than half of the known members are live: then nothing is moved.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        !self.is_share(half, |peer| self.live.contains(peer)) && !active(Mutation::FleetNeverFreezes)
+        !self.is_share(half, |peer| self.live.contains(peer))
+            && !active(Mutation::FleetNeverFreezes)
     }
 
     /// Whether every other member has been silent for the dead timeout. A fleet of one is never cut off.
@@ -518,29 +642,35 @@ impl Membership {
 }
 
 fn has_share(share: fn(usize) -> usize, members: impl Iterator<Item = bool>) -> bool {
-    let (such, known) = members.fold((0, 0), |(such, known), is_such| (such + usize::from(is_such), known + 1));
+    let (such, known) = members.fold((0, 0), |(such, known), is_such| {
+        (such + usize::from(is_such), known + 1)
+    });
     such >= share(known)
 }
 
 impl Member {
     fn boot(&mut self, id: u64, now: Moment) -> &mut Boot {
-        let at = self.boots.iter().position(|boot| boot.id == id).unwrap_or_else(|| {
-            if self.boots.len() >= MAX_BOOTS_PER_MEMBER {
-                self.boots.remove(0);
-            }
-            let heard = Duration::ZERO;
-            self.boots.push(Boot {
-                id,
-                counter: 0,
-                heard,
-                confirmed: false,
-                since: now,
-                last_beat: now,
-                beat: None,
-                expires: None,
+        let at = self
+            .boots
+            .iter()
+            .position(|boot| boot.id == id)
+            .unwrap_or_else(|| {
+                if self.boots.len() >= MAX_BOOTS_PER_MEMBER {
+                    self.boots.remove(0);
+                }
+                let heard = Duration::ZERO;
+                self.boots.push(Boot {
+                    id,
+                    counter: 0,
+                    heard,
+                    confirmed: false,
+                    since: now,
+                    last_beat: now,
+                    beat: None,
+                    expires: None,
+                });
+                self.boots.len() - 1
             });
-            self.boots.len() - 1
-        });
         // Found or made just now.
         #[expect(clippy::indexing_slicing, reason = "the position was found above")]
         &mut self.boots[at]
@@ -549,7 +679,9 @@ impl Member {
     fn present(&self, dead_after: Duration, now: Moment) -> impl Iterator<Item = &Boot> {
         let left = |boot: &Boot| boot.beat.as_ref().is_some_and(|beat| beat.leaving);
         let expired = move |boot: &Boot| boot.expires.is_some_and(|at| now >= at);
-        self.boots.iter().filter(move |boot| boot.confirmed && !left(boot) && !expired(boot) && now < boot.heard + dead_after)
+        self.boots.iter().filter(move |boot| {
+            boot.confirmed && !left(boot) && !expired(boot) && now < boot.heard + dead_after
+        })
     }
 
     /// The one start that is there; `None` when there is none, or more than one.
@@ -559,7 +691,10 @@ impl Member {
     }
 
     fn latest(&self) -> Option<&Boot> {
-        self.boots.iter().filter(|boot| boot.confirmed).max_by_key(|boot| boot.heard)
+        self.boots
+            .iter()
+            .filter(|boot| boot.confirmed)
+            .max_by_key(|boot| boot.heard)
     }
 
     fn is_disconnected(&self) -> bool {
@@ -601,7 +736,13 @@ mod tests {
 
     fn fleet(of: u8) -> Membership {
         let members = (1..=of).map(member).collect();
-        Membership::new(member(1), 100, &members, MembershipOptions::default(), at(0))
+        Membership::new(
+            member(1),
+            100,
+            &members,
+            MembershipOptions::default(),
+            at(0),
+        )
     }
 
     fn hear(membership: &mut Membership, beat: &Beat, now: Moment) -> Heard {
@@ -610,17 +751,27 @@ mod tests {
 
     /// Brings a member up: a beat, and its answer to the probe that follows.
     fn up(membership: &mut Membership, of: u8, boot: u64, now: Moment) {
-        assert_eq!(hear(membership, &beat(of, boot, 1), now), Heard::Unconfirmed);
+        assert_eq!(
+            hear(membership, &beat(of, boot, 1), now),
+            Heard::Unconfirmed
+        );
         membership.tick(0, now);
         membership.alive(&member(of), boot, now);
     }
 
     #[test]
     fn starts_of_a_member_are_remembered_up_to_a_limit() {
-        for (starts, first) in [(MAX_BOOTS_PER_MEMBER, Heard::Old), (MAX_BOOTS_PER_MEMBER + 1, Heard::Unconfirmed)] {
+        for (starts, first) in [
+            (MAX_BOOTS_PER_MEMBER, Heard::Old),
+            (MAX_BOOTS_PER_MEMBER + 1, Heard::Unconfirmed),
+        ] {
             let mut fleet = fleet(2);
             for boot in (0..).take(starts) {
-                assert_eq!(hear(&mut fleet, &beat(2, boot, 1), at(1)), Heard::Unconfirmed, "{boot}");
+                assert_eq!(
+                    hear(&mut fleet, &beat(2, boot, 1), at(1)),
+                    Heard::Unconfirmed,
+                    "{boot}"
+                );
             }
             assert_eq!(hear(&mut fleet, &beat(2, 0, 1), at(1)), first, "{starts}");
         }
@@ -634,7 +785,10 @@ mod tests {
         assert!(!fleet.is_settled(at(30)));
         up(&mut fleet, 2, 7, at(31));
         up(&mut fleet, 3, 7, at(32));
-        assert!(!fleet.is_frozen() && !fleet.is_settled(at(33)), "others may follow");
+        assert!(
+            !fleet.is_frozen() && !fleet.is_settled(at(33)),
+            "others may follow"
+        );
         for second in 33..=40 {
             hear(&mut fleet, &beat(2, 7, second), at(second));
             hear(&mut fleet, &beat(3, 7, second), at(second));
@@ -659,7 +813,10 @@ mod tests {
         assert_eq!(hear(&mut fleet, &beat(3, 8, 2), at(13)), Heard::Counted);
         assert_eq!(fleet.standing(&member(2), at(13)), Some(Standing::Suspect));
         assert_eq!(fleet.tick(0, at(13)), [Action::Probe(member(2))]);
-        let via = Action::ProbeFor { via: member(3), target: member(2) };
+        let via = Action::ProbeFor {
+            via: member(3),
+            target: member(2),
+        };
         assert_eq!(fleet.tick(0, at(15)), [Action::Probe(member(2)), via]);
         assert!(fleet.live().contains(&member(2)));
         fleet.tick(0, at(16));
@@ -679,14 +836,27 @@ mod tests {
             up(&mut fleet, 2, 7, at(0));
             // On their way since then, as after a cut.
             for counter in 2..6 {
-                assert_eq!(hear(&mut fleet, &beat(2, 7, counter), at(6)), Heard::Unconfirmed);
+                assert_eq!(
+                    hear(&mut fleet, &beat(2, 7, counter), at(6)),
+                    Heard::Unconfirmed
+                );
             }
-            assert!(!fleet.live().contains(&member(2)) && fleet.tick(0, at(6)).contains(&Action::Probe(member(2))));
+            assert!(
+                !fleet.live().contains(&member(2))
+                    && fleet.tick(0, at(6)).contains(&Action::Probe(member(2)))
+            );
             if answers {
                 fleet.alive(&member(2), 7, at(7));
             }
             // Or it is there, and does not hear this node.
-            assert_eq!(hear(&mut fleet, &beat(2, 7, 6), at(7)), if answers { Heard::Counted } else { Heard::Unconfirmed });
+            assert_eq!(
+                hear(&mut fleet, &beat(2, 7, 6), at(7)),
+                if answers {
+                    Heard::Counted
+                } else {
+                    Heard::Unconfirmed
+                }
+            );
             assert_eq!(hear(&mut fleet, &beat(2, 7, 7), at(8)), Heard::Counted);
             assert!(fleet.live().contains(&member(2)));
             fleet = self::fleet(3);
@@ -694,7 +864,8 @@ mod tests {
     }
 
     #[test]
-    fn situation_15_two_processes_under_one_name_are_told_of_each_other_and_one_that_was_restarted_is_not() {
+    fn situation_15_two_processes_under_one_name_are_told_of_each_other_and_one_that_was_restarted_is_not()
+     {
         let mut fleet = fleet(3);
         up(&mut fleet, 2, 7, at(0));
         up(&mut fleet, 2, 8, at(1));
@@ -706,7 +877,11 @@ mod tests {
         }
         assert!(fleet.rivals(&member(2), at(4)).is_empty());
         hear(&mut fleet, &beat(2, 7, 2), at(4));
-        let told: Vec<u64> = fleet.rivals(&member(2), at(4)).iter().map(|beat| beat.boot).collect();
+        let told: Vec<u64> = fleet
+            .rivals(&member(2), at(4))
+            .iter()
+            .map(|beat| beat.boot)
+            .collect();
         assert_eq!(told, [7, 8]);
         assert!(fleet.rivals(&member(3), at(4)).is_empty());
     }
@@ -720,12 +895,30 @@ mod tests {
         }
         let through = |random, fleet: &mut Membership| -> BTreeSet<PeerId> {
             fleet.members.get_mut(&member(2)).unwrap().probed = None;
-            let helper = |action| if let Action::ProbeFor { via, .. } = action { Some(via) } else { None };
-            fleet.tick(random, at(5)).into_iter().filter_map(helper).collect()
+            let helper = |action| {
+                if let Action::ProbeFor { via, .. } = action {
+                    Some(via)
+                } else {
+                    None
+                }
+            };
+            fleet
+                .tick(random, at(5))
+                .into_iter()
+                .filter_map(helper)
+                .collect()
         };
         let first = through(0, &mut fleet);
-        assert_eq!(first.len(), PROBE_HELPERS, "one of them may not reach it, or not this node");
-        assert_ne!(first, through(1, &mut fleet), "in the end everybody is asked");
+        assert_eq!(
+            first.len(),
+            PROBE_HELPERS,
+            "one of them may not reach it, or not this node"
+        );
+        assert_ne!(
+            first,
+            through(1, &mut fleet),
+            "in the end everybody is asked"
+        );
     }
 
     #[test]
@@ -733,7 +926,10 @@ mod tests {
         let mut fleet = fleet(2);
         up(&mut fleet, 2, 7, at(0));
         for second in 1..10_000 {
-            assert_eq!(hear(&mut fleet, &beat(2, 7, 1 + second), at(second)), Heard::Counted);
+            assert_eq!(
+                hear(&mut fleet, &beat(2, 7, 1 + second), at(second)),
+                Heard::Counted
+            );
             assert!(fleet.tick(0, at(second)).is_empty());
         }
         assert!(fleet.live().contains(&member(2)));
@@ -754,10 +950,16 @@ mod tests {
         forged.counter = 10;
         assert_eq!(hear(&mut fleet, &forged, at(20)), Heard::Forged);
         assert_eq!(hear(&mut fleet, &beat(9, 1, 1), at(20)), Heard::Stranger);
-        assert_eq!(fleet.beat(Bytes::from_static(b"x"), &mut FakeVerifier, at(20)), Heard::Malformed);
+        assert_eq!(
+            fleet.beat(Bytes::from_static(b"x"), &mut FakeVerifier, at(20)),
+            Heard::Malformed
+        );
         // Beats of an earlier start, which this node has never heard: believed only if the member itself names that start.
         for counter in 1..5 {
-            assert_eq!(hear(&mut fleet, &beat(3, 1, counter), at(20 + counter)), Heard::Unconfirmed);
+            assert_eq!(
+                hear(&mut fleet, &beat(3, 1, counter), at(20 + counter)),
+                Heard::Unconfirmed
+            );
         }
         assert_eq!(fleet.live(), &BTreeSet::from([member(1)]));
         assert_eq!(fleet.counts()[&Heard::Old], 18);
@@ -789,7 +991,11 @@ mod tests {
     fn who_says_that_it_leaves_is_gone_at_once() {
         let mut fleet = fleet(2);
         up(&mut fleet, 2, 7, at(0));
-        let bye = Beat { leaving: true, ..beat(2, 7, 2) }.signed(&FakeSigner(key(2)));
+        let bye = Beat {
+            leaving: true,
+            ..beat(2, 7, 2)
+        }
+        .signed(&FakeSigner(key(2)));
         assert_eq!(hear(&mut fleet, &bye, at(1)), Heard::Counted);
         assert_eq!(fleet.standing(&member(2), at(1)), Some(Standing::Dead));
         up(&mut fleet, 2, 8, at(1));
@@ -814,7 +1020,13 @@ mod tests {
         fleet.forget(&member(3), at(16));
         assert_eq!(fleet.known(), 2);
         assert!(!fleet.is_frozen());
-        let alone = Membership::new(member(1), 1, &BTreeSet::new(), MembershipOptions::default(), at(0));
+        let alone = Membership::new(
+            member(1),
+            1,
+            &BTreeSet::new(),
+            MembershipOptions::default(),
+            at(0),
+        );
         assert!(alone.is_settled(at(0)) && !alone.is_cut_off(at(99)));
     }
 
@@ -822,9 +1034,13 @@ mod tests {
     fn situation_06_those_who_were_added_are_not_enough_until_everybody_knows_them() {
         let mut fleet = fleet(3);
         (4..=6).for_each(|of| fleet.add(member(of), false, at(0)));
-        let enough =
-            |fleet: &Membership, such: &[u8]| fleet.is_share(majority, |peer| such.iter().any(|of| member(*of) == *peer));
-        assert!(!enough(&fleet, &[1, 4, 5, 6]), "two who have heard of none of them are enough for each other");
+        let enough = |fleet: &Membership, such: &[u8]| {
+            fleet.is_share(majority, |peer| such.iter().any(|of| member(*of) == *peer))
+        };
+        assert!(
+            !enough(&fleet, &[1, 4, 5, 6]),
+            "two who have heard of none of them are enough for each other"
+        );
         assert!(!enough(&fleet, &[1, 2, 3]) && enough(&fleet, &[1, 2, 4, 5]));
         (4..=6).for_each(|of| fleet.add(member(of), true, at(0)));
         assert!(enough(&fleet, &[1, 4, 5, 6]));
@@ -840,10 +1056,20 @@ mod tests {
         let alone = fleet.epoch();
         up(&mut fleet, 2, 7, at(0));
         assert_ne!(fleet.epoch(), alone);
-        assert_eq!(fleet.epoch(), epoch_of(&BTreeSet::from([member(2), member(1)])));
-        let drain = Beat { draining: true, ..beat(2, 7, 2) }.signed(&FakeSigner(key(2)));
+        assert_eq!(
+            fleet.epoch(),
+            epoch_of(&BTreeSet::from([member(2), member(1)]))
+        );
+        let drain = Beat {
+            draining: true,
+            ..beat(2, 7, 2)
+        }
+        .signed(&FakeSigner(key(2)));
         hear(&mut fleet, &drain, at(1));
-        assert_eq!(fleet.candidates(5, false, at(1)), BTreeMap::from([(member(1), 5)]));
+        assert_eq!(
+            fleet.candidates(5, false, at(1)),
+            BTreeMap::from([(member(1), 5)])
+        );
         assert!(fleet.candidates(5, true, at(1)).is_empty());
     }
 }

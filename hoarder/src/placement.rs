@@ -16,8 +16,10 @@ const FRACTION: u32 = 32;
 /// All candidates for a database, best first.
 #[must_use]
 pub fn order(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>) -> Vec<PeerId> {
-    let mut tickets: Vec<(u64, u64, PeerId)> =
-        candidates.iter().map(|(peer, weight)| ((*weight).max(1), ticket(database, peer), *peer)).collect();
+    let mut tickets: Vec<(u64, u64, PeerId)> = candidates
+        .iter()
+        .map(|(peer, weight)| ((*weight).max(1), ticket(database, peer), *peer))
+        .collect();
     tickets.sort_by(better);
     tickets.into_iter().map(|(_, _, peer)| peer).collect()
 }
@@ -32,15 +34,22 @@ pub fn desired(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>, k: u8)
 
 /// The greatest `weight / ticket` first; equal ones by id.
 fn better(one: &(u64, u64, PeerId), other: &(u64, u64, PeerId)) -> Ordering {
-    let (left, right) = (u128::from(one.0) * u128::from(other.1), u128::from(other.0) * u128::from(one.1));
+    let (left, right) = (
+        u128::from(one.0) * u128::from(other.1),
+        u128::from(other.0) * u128::from(one.1),
+    );
     right.cmp(&left).then_with(|| one.2.cmp(&other.2))
 }
 
 /// −log2 of a number drawn evenly from (0, 1], as a fixed-point number: exponentially distributed, so that dividing it by the
 /// weight gives each member a share in proportion. In integers, so that all machines agree.
 fn ticket(database: &DatabaseId, peer: &PeerId) -> u64 {
-    let hash: [u8; 32] =
-        Sha256::new().chain_update(b"kvdb/place/1").chain_update(database.0).chain_update(peer.to_bytes()).finalize().into();
+    let hash: [u8; 32] = Sha256::new()
+        .chain_update(b"kvdb/place/1")
+        .chain_update(database.0)
+        .chain_update(peer.to_bytes())
+        .finalize()
+        .into();
     let mut head = [0; 8];
     head.copy_from_slice(hash.split_at(8).0);
     (64 << FRACTION) - log2(u64::from_be_bytes(head).max(1))
@@ -72,10 +81,16 @@ mod tests {
     use crate::testing::member;
 
     fn databases(count: usize) -> Vec<DatabaseId> {
-        (0..count).map(|n| DatabaseId::of(&DatabaseName::parse(&format!("db-{n}")).unwrap(), 0)).collect()
+        (0..count)
+            .map(|n| DatabaseId::of(&DatabaseName::parse(&format!("db-{n}")).unwrap(), 0))
+            .collect()
     }
 
-    fn shares(candidates: &BTreeMap<PeerId, u64>, databases: &[DatabaseId], k: u8) -> BTreeMap<PeerId, usize> {
+    fn shares(
+        candidates: &BTreeMap<PeerId, u64>,
+        databases: &[DatabaseId],
+        k: u8,
+    ) -> BTreeMap<PeerId, usize> {
         let mut shares = BTreeMap::new();
         for database in databases {
             for peer in desired(database, candidates, k) {
@@ -97,13 +112,17 @@ mod tests {
     }
 
     #[test]
-    fn situation_12_ten_thousand_databases_on_five_nodes_are_balanced_and_a_death_moves_only_its_own() {
+    fn situation_12_ten_thousand_databases_on_five_nodes_are_balanced_and_a_death_moves_only_its_own()
+     {
         let databases = databases(10_000);
         let five: BTreeMap<PeerId, u64> = (1..=5).map(|n| (member(n), 100)).collect();
         let shares = shares(&five, &databases, 2);
         let mean = databases.len() * 2 / 5;
         for (peer, share) in &shares {
-            assert!(share.abs_diff(mean) * 10 <= mean, "{peer} has {share}, the mean is {mean}");
+            assert!(
+                share.abs_diff(mean) * 10 <= mean,
+                "{peer} has {share}, the mean is {mean}"
+            );
         }
         let mut four = five.clone();
         four.remove(&member(3));
@@ -122,7 +141,10 @@ mod tests {
         let shares = shares(&weighted, &databases, 1);
         for (n, wanted) in [(1, 1_000), (2, 2_000), (3, 3_000)] {
             let share: usize = shares[&member(n)];
-            assert!(share.abs_diff(wanted) * 10 <= wanted, "member {n} has {share}, wanted {wanted}");
+            assert!(
+                share.abs_diff(wanted) * 10 <= wanted,
+                "member {n} has {share}, wanted {wanted}"
+            );
         }
     }
 

@@ -45,7 +45,11 @@ impl Reconcile {
     /// Enqueues the next slice of all databases, so that each is reconciled once per [`RECONCILE_INTERVAL`]. Call about once a
     /// second.
     pub fn round(&mut self, all: &BTreeSet<DatabaseId>, now: Moment) {
-        self.round_over(all.len(), |start| all.range((start, Bound::Unbounded)).copied(), now);
+        self.round_over(
+            all.len(),
+            |start| all.range((start, Bound::Unbounded)).copied(),
+            now,
+        );
     }
 
     /// [`Self::round`] over any ordered collection of `count` databases.
@@ -58,11 +62,17 @@ impl Reconcile {
         if now < self.next_round || count == 0 {
             return;
         }
-        let calls = usize::try_from(RECONCILE_INTERVAL.as_secs()).unwrap_or(1).max(1);
+        let calls = usize::try_from(RECONCILE_INTERVAL.as_secs())
+            .unwrap_or(1)
+            .max(1);
         let share = count.div_ceil(calls);
         let start = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let some: Vec<DatabaseId> = from(start).take(share).collect();
-        self.cursor = if some.len() < share { None } else { some.last().copied() };
+        self.cursor = if some.len() < share {
+            None
+        } else {
+            some.last().copied()
+        };
         for database in some {
             self.want(database);
         }
@@ -88,7 +98,10 @@ mod tests {
         }
         assert_eq!(queue.take(), (0..256).map(id).collect::<Vec<_>>());
         queue.want(id(0));
-        assert_eq!(queue.take(), (256..300).map(id).chain([id(0)]).collect::<Vec<_>>());
+        assert_eq!(
+            queue.take(),
+            (256..300).map(id).chain([id(0)]).collect::<Vec<_>>()
+        );
         assert!(queue.is_empty());
     }
 

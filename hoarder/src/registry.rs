@@ -42,7 +42,10 @@ pub(crate) const VERSION: u64 = 1;
 #[must_use]
 #[expect(clippy::expect_used, reason = "a constant, tried by a test")]
 pub fn registry_id() -> DatabaseId {
-    DatabaseId::of(&DatabaseName::parse(REGISTRY_NAME).expect("the name is valid"), 0)
+    DatabaseId::of(
+        &DatabaseName::parse(REGISTRY_NAME).expect("the name is valid"),
+        0,
+    )
 }
 
 /// More than half.
@@ -175,17 +178,28 @@ impl Registry {
         match (kind, second) {
             ("database", Some(generation)) => {
                 let name = DatabaseName::parse(first).ok()?;
-                let generation: u64 = generation.parse().ok().filter(|number: &u64| number.to_string() == generation)?;
+                let generation: u64 = generation
+                    .parse()
+                    .ok()
+                    .filter(|number: &u64| number.to_string() == generation)?;
                 let settings = self.read(value, Settings::decode);
                 let id = DatabaseId::of(&name, generation);
-                set(&mut self.ids, id, settings.is_some().then(|| (name.clone(), generation)));
-                self.counted(&name, |this| set_below(&mut this.databases, name.clone(), generation, settings));
+                set(
+                    &mut self.ids,
+                    id,
+                    settings.is_some().then(|| (name.clone(), generation)),
+                );
+                self.counted(&name, |this| {
+                    set_below(&mut this.databases, name.clone(), generation, settings)
+                });
                 Some(Touched::Databases(vec![id]))
             }
             ("dropped", Some(peer)) => {
                 let (name, peer) = (DatabaseName::parse(first).ok()?, peer.parse().ok()?);
                 let below = self.read(value, decode_number);
-                self.counted(&name, |this| set_below(&mut this.dropped, name.clone(), peer, below));
+                self.counted(&name, |this| {
+                    set_below(&mut this.dropped, name.clone(), peer, below)
+                });
                 Some(self.all_generations(&name))
             }
             ("raised", None) => {
@@ -241,18 +255,34 @@ impl Registry {
                     self.forgotten.remove(&peer);
                     return Some(Touched::Nothing);
                 }
-                Some(if self.forgotten.insert(peer) { Touched::Forgotten(peer) } else { Touched::Nothing })
+                Some(if self.forgotten.insert(peer) {
+                    Touched::Forgotten(peer)
+                } else {
+                    Touched::Nothing
+                })
             }
             _ => None,
         }
     }
 
     fn all_generations(&self, name: &DatabaseName) -> Touched {
-        let generations = self.databases.get(name).into_iter().flat_map(BTreeMap::keys);
-        Touched::Databases(generations.map(|generation| DatabaseId::of(name, *generation)).collect())
+        let generations = self
+            .databases
+            .get(name)
+            .into_iter()
+            .flat_map(BTreeMap::keys);
+        Touched::Databases(
+            generations
+                .map(|generation| DatabaseId::of(name, *generation))
+                .collect(),
+        )
     }
 
-    fn read<T>(&mut self, value: Option<&Bytes>, decode: fn(&Bytes) -> Result<T, WireError>) -> Option<T> {
+    fn read<T>(
+        &mut self,
+        value: Option<&Bytes>,
+        decode: fn(&Bytes) -> Result<T, WireError>,
+    ) -> Option<T> {
         let read = value.map(decode).transpose();
         self.refused += u64::from(read.is_err());
         read.ok().flatten()
@@ -274,7 +304,13 @@ impl Registry {
     /// The lowest generation of this name that has not been dropped.
     #[must_use]
     pub fn dropped_below(&self, name: &DatabaseName) -> u64 {
-        self.dropped.get(name).into_iter().flat_map(BTreeMap::values).copied().max().unwrap_or(0)
+        self.dropped
+            .get(name)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .copied()
+            .max()
+            .unwrap_or(0)
     }
 
     /// The database of this name, if there is one that was not dropped.
@@ -302,21 +338,38 @@ impl Registry {
     ) -> Option<Live<'a>> {
         let raised = self.raised.get(id) == Some(&settings.change);
         let quorum = settings.write_quorum();
-        let least = if raised { quorum } else { settings.least.min(quorum) };
-        let least = if Defect::QuorumFromHolders.is_active() { settings.holders } else { least };
-        (generation >= self.dropped_below(name)).then_some(Live { name, generation, settings, least })
+        let least = if raised {
+            quorum
+        } else {
+            settings.least.min(quorum)
+        };
+        let least = if Defect::QuorumFromHolders.is_active() {
+            settings.holders
+        } else {
+            least
+        };
+        (generation >= self.dropped_below(name)).then_some(Live {
+            name,
+            generation,
+            settings,
+            least,
+        })
     }
 
     /// Whether the id is of a database that was dropped.
     #[must_use]
     pub fn is_dropped(&self, database: &DatabaseId) -> bool {
-        self.ids.get(database).is_some_and(|(name, generation)| *generation < self.dropped_below(name))
+        self.ids
+            .get(database)
+            .is_some_and(|(name, generation)| *generation < self.dropped_below(name))
     }
 
     /// Name and generation of a database, dropped or not.
     #[must_use]
     pub fn name_of(&self, database: &DatabaseId) -> Option<(&DatabaseName, u64)> {
-        self.ids.get(database).map(|(name, generation)| (name, *generation))
+        self.ids
+            .get(database)
+            .map(|(name, generation)| (name, *generation))
     }
 
     /// All database ids in the registry, including dropped ones.
@@ -330,9 +383,14 @@ impl Registry {
     }
 
     /// The existing databases after a name, in name order.
-    pub fn all_after(&self, after: Option<&DatabaseName>) -> impl Iterator<Item = (DatabaseId, Live<'_>)> {
+    pub fn all_after(
+        &self,
+        after: Option<&DatabaseName>,
+    ) -> impl Iterator<Item = (DatabaseId, Live<'_>)> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.databases.range::<DatabaseName, _>((start, Bound::Unbounded)).filter_map(|(name, _)| self.current(name))
+        self.databases
+            .range::<DatabaseName, _>((start, Bound::Unbounded))
+            .filter_map(|(name, _)| self.current(name))
     }
 
     /// The claims to a database.
@@ -349,7 +407,10 @@ impl Registry {
 
     /// The databases that a member declined for lack of disk space.
     pub fn declined_by(&self, peer: &PeerId) -> impl Iterator<Item = DatabaseId> {
-        self.declined.iter().filter(move |(_, members)| members.contains(peer)).map(|(database, _)| *database)
+        self.declined
+            .iter()
+            .filter(move |(_, members)| members.contains(peer))
+            .map(|(database, _)| *database)
     }
 
     /// The restored and standalone copies offered under a name.
@@ -360,7 +421,9 @@ impl Registry {
 
     /// The offers of one member, by name.
     pub fn offers_by(&self, peer: PeerId) -> impl Iterator<Item = (&DatabaseName, &Offer)> {
-        self.offers.iter().filter_map(move |(name, offers)| Some((name, offers.get(&peer)?)))
+        self.offers
+            .iter()
+            .filter_map(move |(name, offers)| Some((name, offers.get(&peer)?)))
     }
 
     /// The store record that a member published.
@@ -372,7 +435,10 @@ impl Registry {
     /// The protocol level that a member has announced; `None` if it has never started.
     #[must_use]
     pub fn protocol(&self, peer: &PeerId) -> Option<u64> {
-        self.protocols.get(peer).copied().or_else(|| self.store(peer).map(|_| 1))
+        self.protocols
+            .get(peer)
+            .copied()
+            .or_else(|| self.store(peer).map(|_| 1))
     }
 
     /// Members that an operator added, and whether all the others know of each.
@@ -402,7 +468,12 @@ fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
 }
 
 /// As [`set`], in a map of maps that holds no empty one.
-fn set_below<A: Ord, K: Ord, V>(maps: &mut BTreeMap<A, BTreeMap<K, V>>, at: A, key: K, value: Option<V>) {
+fn set_below<A: Ord, K: Ord, V>(
+    maps: &mut BTreeMap<A, BTreeMap<K, V>>,
+    at: A,
+    key: K,
+    value: Option<V>,
+) {
     let Some(value) = value else {
         if let Entry::Occupied(mut map) = maps.entry(at) {
             map.get_mut().remove(&key);
@@ -418,7 +489,11 @@ fn set_below<A: Ord, K: Ord, V>(maps: &mut BTreeMap<A, BTreeMap<K, V>>, at: A, k
 fn parse_id(text: &str) -> Option<DatabaseId> {
     let digits = text.as_bytes();
     let mut id = [0; 32];
-    if digits.len() != 64 || !digits.iter().all(|digit| digit.is_ascii_digit() || (b'a'..=b'f').contains(digit)) {
+    if digits.len() != 64
+        || !digits
+            .iter()
+            .all(|digit| digit.is_ascii_digit() || (b'a'..=b'f').contains(digit))
+    {
         return None;
     }
     for (byte, pair) in id.iter_mut().zip(digits.chunks(2)) {
@@ -487,11 +562,19 @@ pub fn forgotten_key(peer: &PeerId) -> Option<Key> {
 
 pub(crate) fn open(bytes: &Bytes, items: usize) -> Result<Reader, WireError> {
     if bytes.len() > MAX_RECORD_BYTES {
-        return Err(WireError::FrameLength { bytes: bytes.len() as u64 });
+        return Err(WireError::FrameLength {
+            bytes: bytes.len() as u64,
+        });
     }
     let mut reader = Reader::new(bytes.clone());
     reader.array_of("a record", items)?;
-    if reader.uint("a version")? == VERSION { Ok(reader) } else { Err(WireError::Value { what: "the version" }) }
+    if reader.uint("a version")? == VERSION {
+        Ok(reader)
+    } else {
+        Err(WireError::Value {
+            what: "the version",
+        })
+    }
 }
 
 /// Encodes a number as a registry value.
@@ -526,7 +609,13 @@ impl Settings {
     pub fn encode(&self) -> Bytes {
         let (mode, k) = self.durability.numbers();
         let mut writer = Writer::default();
-        writer.array(7).uint(VERSION).uint(u64::from(self.holders)).uint(u64::from(self.least)).uint(mode).uint(k);
+        writer
+            .array(7)
+            .uint(VERSION)
+            .uint(u64::from(self.holders))
+            .uint(u64::from(self.least))
+            .uint(mode)
+            .uint(k);
         write_optional_peer(&mut writer, Some(&self.creator));
         writer.uint(self.change);
         writer.into_bytes()
@@ -534,18 +623,42 @@ impl Settings {
 
     fn decode(bytes: &Bytes) -> Result<Self, WireError> {
         let mut reader = open(bytes, 7)?;
-        let count = |value: u64| u8::try_from(value).ok().filter(|k| (1..=MAX_HOLDERS).contains(k));
-        let count = |value| count(value).ok_or(WireError::Value { what: "a number of holders" });
-        let (holders, least) = (count(reader.uint("holders")?)?, count(reader.uint("holders")?)?);
-        let (mode, k) = (reader.uint("a durability")?, reader.uint("a number of holders")?);
-        let durability = Durability::from_numbers(mode, k).ok_or(WireError::Value { what: "a durability" })?;
+        let count = |value: u64| {
+            u8::try_from(value)
+                .ok()
+                .filter(|k| (1..=MAX_HOLDERS).contains(k))
+        };
+        let count = |value| {
+            count(value).ok_or(WireError::Value {
+                what: "a number of holders",
+            })
+        };
+        let (holders, least) = (
+            count(reader.uint("holders")?)?,
+            count(reader.uint("holders")?)?,
+        );
+        let (mode, k) = (
+            reader.uint("a durability")?,
+            reader.uint("a number of holders")?,
+        );
+        let durability = Durability::from_numbers(mode, k).ok_or(WireError::Value {
+            what: "a durability",
+        })?;
         let creator = optional_peer(&mut reader)?.ok_or(WireError::Value { what: "a creator" })?;
         let change = reader.uint("a change")?;
         reader.finish()?;
         if least > holders {
-            return Err(WireError::Value { what: "the least number of holders" });
+            return Err(WireError::Value {
+                what: "the least number of holders",
+            });
         }
-        Ok(Self { holders, least, durability, creator, change })
+        Ok(Self {
+            holders,
+            least,
+            durability,
+            creator,
+            change,
+        })
     }
 }
 
@@ -559,8 +672,14 @@ impl Claim {
             ClaimState::Leaving => 2,
         };
         let mut writer = Writer::default();
-        writer.array(5).uint(VERSION).uint(state).bytes(&self.store.0);
-        writer.uint(u64::from(self.was_ready)).uint(u64::from(self.ever_ready));
+        writer
+            .array(5)
+            .uint(VERSION)
+            .uint(state)
+            .bytes(&self.store.0);
+        writer
+            .uint(u64::from(self.was_ready))
+            .uint(u64::from(self.ever_ready));
         writer.into_bytes()
     }
 
@@ -573,12 +692,20 @@ impl Claim {
             _ => return Err(WireError::Value { what: "a state" }),
         };
         let store = store(&mut reader)?;
-        let (was_ready, ever_ready) = (flag(&mut reader, "was ready")?, flag(&mut reader, "ever ready")?);
+        let (was_ready, ever_ready) = (
+            flag(&mut reader, "was ready")?,
+            flag(&mut reader, "ever ready")?,
+        );
         reader.finish()?;
         if (state == ClaimState::Ready && !was_ready) || (was_ready && !ever_ready) {
             return Err(WireError::Value { what: "a claim" });
         }
-        Ok(Self { state, store, was_ready, ever_ready })
+        Ok(Self {
+            state,
+            store,
+            was_ready,
+            ever_ready,
+        })
     }
 }
 
@@ -587,13 +714,20 @@ impl StoreRecord {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
-        writer.array(3).uint(VERSION).bytes(&self.store.0).uint(self.opening);
+        writer
+            .array(3)
+            .uint(VERSION)
+            .bytes(&self.store.0)
+            .uint(self.opening);
         writer.into_bytes()
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, WireError> {
         let mut reader = open(bytes, 3)?;
-        let record = Self { store: store(&mut reader)?, opening: reader.uint("an opening")? };
+        let record = Self {
+            store: store(&mut reader)?,
+            opening: reader.uint("an opening")?,
+        };
         reader.finish()?;
         Ok(record)
     }
@@ -607,9 +741,15 @@ pub fn read_any(mut data: &[u8]) -> u64 {
     while let Some(([key, value], rest)) = data.split_first_chunk() {
         let (key, rest) = rest.split_at(rest.len().min(usize::from(*key)));
         let is_there = *value != u8::MAX;
-        let (value, rest) = rest.split_at(if is_there { rest.len().min(usize::from(*value)) } else { 0 });
+        let (value, rest) = rest.split_at(if is_there {
+            rest.len().min(usize::from(*value))
+        } else {
+            0
+        });
         data = rest;
-        let Ok(key) = Key::from_normal(key) else { continue };
+        let Ok(key) = Key::from_normal(key) else {
+            continue;
+        };
         let value = is_there.then(|| Bytes::copy_from_slice(value));
         registry.apply(&key, value.as_ref());
         assert_eq!(registry.count(), registry.all().count(), "after {key:?}");
@@ -622,7 +762,10 @@ pub fn read_any(mut data: &[u8]) -> u64 {
         again.apply(key, value.as_ref());
     }
     again.refused = 0;
-    assert_eq!(again, registry, "what is known depends on more than the entries");
+    assert_eq!(
+        again, registry,
+        "what is known depends on more than the entries"
+    );
     taken - refused.min(taken)
 }
 
@@ -636,11 +779,22 @@ mod tests {
     }
 
     fn settings() -> Settings {
-        Settings { holders: 3, least: 2, durability: Durability::Require(2), creator: member(1), change: 7 }
+        Settings {
+            holders: 3,
+            least: 2,
+            durability: Durability::Require(2),
+            creator: member(1),
+            change: 7,
+        }
     }
 
     fn claim() -> Claim {
-        Claim { state: ClaimState::Ready, store: StoreId([5; 16]), was_ready: true, ever_ready: true }
+        Claim {
+            state: ClaimState::Ready,
+            store: StoreId([5; 16]),
+            was_ready: true,
+            ever_ready: true,
+        }
     }
 
     #[test]
@@ -653,20 +807,53 @@ mod tests {
             })
         };
         let peer = hex(&Bytes::from(member(1).to_bytes()));
-        assert_eq!(hex(&settings().encode()), format!("87010302 00 025826{peer} 07").replace(' ', ""));
-        assert_eq!(hex(&claim().encode()), format!("85010150{}0101", "05".repeat(16)));
+        assert_eq!(
+            hex(&settings().encode()),
+            format!("87010302 00 025826{peer} 07").replace(' ', "")
+        );
+        assert_eq!(
+            hex(&claim().encode()),
+            format!("85010150{}0101", "05".repeat(16))
+        );
         assert_eq!(hex(&encode_number(300)), "820119012c");
-        let record = StoreRecord { store: StoreId([6; 16]), opening: 3 };
-        assert_eq!(hex(&record.encode()), format!("830150{}03", "06".repeat(16)));
+        let record = StoreRecord {
+            store: StoreId([6; 16]),
+            opening: 3,
+        };
+        assert_eq!(
+            hex(&record.encode()),
+            format!("830150{}03", "06".repeat(16))
+        );
         assert_eq!(Settings::decode(&settings().encode()), Ok(settings()));
         assert_eq!(Claim::decode(&claim().encode()), Ok(claim()));
         assert_eq!(StoreRecord::decode(&record.encode()), Ok(record));
         assert_eq!(decode_number(&encode_number(300)), Ok(300));
         // A claim cannot be ready without having been so.
-        let bad = Claim { was_ready: false, ..claim() };
+        let bad = Claim {
+            was_ready: false,
+            ..claim()
+        };
         assert!(Claim::decode(&bad.encode()).is_err());
-        assert!(Settings::decode(&Settings { holders: 6, ..settings() }.encode()).is_err());
-        assert!(Settings::decode(&Settings { least: 4, ..settings() }.encode()).is_err());
+        assert!(
+            Settings::decode(
+                &Settings {
+                    holders: 6,
+                    ..settings()
+                }
+                .encode()
+            )
+            .is_err()
+        );
+        assert!(
+            Settings::decode(
+                &Settings {
+                    least: 4,
+                    ..settings()
+                }
+                .encode()
+            )
+            .is_err()
+        );
         assert_eq!(registry_id(), registry_id());
     }
 
@@ -674,45 +861,111 @@ mod tests {
     fn entries_come_and_go() {
         let mut registry = Registry::default();
         let id = DatabaseId::of(&name("a"), 0);
-        let touched = registry.apply(&database_key(&name("a"), 0).unwrap(), Some(&settings().encode()));
+        let touched = registry.apply(
+            &database_key(&name("a"), 0).unwrap(),
+            Some(&settings().encode()),
+        );
         assert_eq!(touched, Touched::Databases(vec![id]));
-        registry.apply(&claim_key(&id, &member(2)).unwrap(), Some(&claim().encode()));
-        assert_eq!(registry.claims(&id), &BTreeMap::from([(member(2), claim())]));
+        registry.apply(
+            &claim_key(&id, &member(2)).unwrap(),
+            Some(&claim().encode()),
+        );
+        assert_eq!(
+            registry.claims(&id),
+            &BTreeMap::from([(member(2), claim())])
+        );
         assert_eq!(registry.live(&id).unwrap().settings, &settings());
         registry.apply(&claim_key(&id, &member(2)).unwrap(), None);
         assert!(registry.claims(&id).is_empty());
-        let record = StoreRecord { store: StoreId([6; 16]), opening: 3 };
-        assert_eq!(registry.apply(&store_key(&member(2)).unwrap(), Some(&record.encode())), Touched::Store(member(2)));
+        let record = StoreRecord {
+            store: StoreId([6; 16]),
+            opening: 3,
+        };
+        assert_eq!(
+            registry.apply(&store_key(&member(2)).unwrap(), Some(&record.encode())),
+            Touched::Store(member(2))
+        );
         assert_eq!(registry.store(&member(2)), Some(&record));
         let declined = declined_key(&id, &member(2)).unwrap();
-        assert_eq!(registry.apply(&declined, Some(&encode_number(0))), Touched::Databases(vec![id]));
-        assert_eq!((registry.declined(&id).len(), registry.declined_by(&member(2)).collect::<Vec<_>>()), (1, vec![id]));
+        assert_eq!(
+            registry.apply(&declined, Some(&encode_number(0))),
+            Touched::Databases(vec![id])
+        );
+        assert_eq!(
+            (
+                registry.declined(&id).len(),
+                registry.declined_by(&member(2)).collect::<Vec<_>>()
+            ),
+            (1, vec![id])
+        );
         registry.apply(&declined, None);
         assert!(registry.declined(&id).is_empty() && registry.declined.is_empty());
         let added = member_key(&member(4)).unwrap();
         for (number, known_to_all) in [(0, false), (1, true)] {
-            assert_eq!(registry.apply(&added, Some(&encode_number(number))), Touched::Added(member(4)));
-            assert_eq!(registry.added(), &BTreeMap::from([(member(4), known_to_all)]));
+            assert_eq!(
+                registry.apply(&added, Some(&encode_number(number))),
+                Touched::Added(member(4))
+            );
+            assert_eq!(
+                registry.added(),
+                &BTreeMap::from([(member(4), known_to_all)])
+            );
         }
         let forgotten = forgotten_key(&member(2)).unwrap();
-        assert_eq!(registry.apply(&forgotten, Some(&encode_number(0))), Touched::Forgotten(member(2)));
+        assert_eq!(
+            registry.apply(&forgotten, Some(&encode_number(0))),
+            Touched::Forgotten(member(2))
+        );
     }
 
     #[test]
     fn what_was_noted_of_one_change_of_the_settings_says_nothing_of_another() {
-        let (id, key) = (DatabaseId::of(&name("a"), 0), database_key(&name("a"), 0).unwrap());
+        let (id, key) = (
+            DatabaseId::of(&name("a"), 0),
+            database_key(&name("a"), 0).unwrap(),
+        );
         let mut registry = Registry::default();
         let mut least = |key: &Key, value: Bytes| {
             registry.apply(key, Some(&value));
             registry.live(&id).map(|live| live.least)
         };
-        assert_eq!(least(&key, Settings { least: 3, ..settings() }.encode()), Some(2), "a level 1 record is corrected");
-        let settings = || Settings { durability: Durability::Require(3), ..settings() };
+        assert_eq!(
+            least(
+                &key,
+                Settings {
+                    least: 3,
+                    ..settings()
+                }
+                .encode()
+            ),
+            Some(2),
+            "a level 1 record is corrected"
+        );
+        let settings = || Settings {
+            durability: Durability::Require(3),
+            ..settings()
+        };
         assert_eq!(least(&key, settings().encode()), Some(2));
         assert_eq!(least(&raised_key(&id).unwrap(), encode_number(7)), Some(3));
-        let lowered = Settings { holders: 1, least: 1, change: 8, ..settings() };
+        let lowered = Settings {
+            holders: 1,
+            least: 1,
+            change: 8,
+            ..settings()
+        };
         assert_eq!(least(&key, lowered.encode()), Some(1));
-        assert_eq!(least(&key, Settings { holders: 3, change: 9, ..lowered }.encode()), Some(1));
+        assert_eq!(
+            least(
+                &key,
+                Settings {
+                    holders: 3,
+                    change: 9,
+                    ..lowered
+                }
+                .encode()
+            ),
+            Some(1)
+        );
         assert_eq!(least(&raised_key(&id).unwrap(), encode_number(9)), Some(3));
     }
 
@@ -720,18 +973,33 @@ mod tests {
     fn situation_13_r28_a_name_made_again_has_another_id_and_the_greatest_drop_counts() {
         let mut registry = Registry::default();
         let (old, new) = (DatabaseId::of(&name("a"), 0), DatabaseId::of(&name("a"), 2));
-        registry.apply(&database_key(&name("a"), 0).unwrap(), Some(&settings().encode()));
-        registry.apply(&dropped_key(&name("a"), &member(1)).unwrap(), Some(&encode_number(1)));
+        registry.apply(
+            &database_key(&name("a"), 0).unwrap(),
+            Some(&settings().encode()),
+        );
+        registry.apply(
+            &dropped_key(&name("a"), &member(1)).unwrap(),
+            Some(&encode_number(1)),
+        );
         assert!(registry.is_dropped(&old));
         assert_eq!(registry.current(&name("a")), None);
         assert_eq!(registry.dropped_below(&name("a")), 1);
-        registry.apply(&dropped_key(&name("a"), &member(2)).unwrap(), Some(&encode_number(2)));
+        registry.apply(
+            &dropped_key(&name("a"), &member(2)).unwrap(),
+            Some(&encode_number(2)),
+        );
         assert_eq!(registry.dropped_below(&name("a")), 2);
-        registry.apply(&database_key(&name("a"), 2).unwrap(), Some(&settings().encode()));
+        registry.apply(
+            &database_key(&name("a"), 2).unwrap(),
+            Some(&settings().encode()),
+        );
         assert_eq!(registry.current(&name("a")).unwrap().0, new);
         assert_eq!(registry.live(&old), None);
         // Old settings that come once more, late, bring nothing back.
-        registry.apply(&database_key(&name("a"), 0).unwrap(), Some(&settings().encode()));
+        registry.apply(
+            &database_key(&name("a"), 0).unwrap(),
+            Some(&settings().encode()),
+        );
         assert_eq!(registry.current(&name("a")).unwrap().0, new);
         assert_eq!(registry.all().count(), 1);
     }
@@ -750,18 +1018,32 @@ mod tests {
             ("/dropped/a/nobody", encode_number(5)),
         ];
         for (text, value) in &bad {
-            assert_eq!(registry.apply(&Key::parse(text).unwrap(), Some(value)), Touched::Nothing, "{text}");
+            assert_eq!(
+                registry.apply(&Key::parse(text).unwrap(), Some(value)),
+                Touched::Nothing,
+                "{text}"
+            );
         }
         assert_eq!(registry.refused(), bad.len() as u64);
-        assert_eq!(registry, Registry { refused: registry.refused, ..Registry::default() });
+        assert_eq!(
+            registry,
+            Registry {
+                refused: registry.refused,
+                ..Registry::default()
+            }
+        );
     }
 
     #[test]
-    fn situation_11_a_record_that_garbage_took_the_place_of_is_gone_here_as_for_who_reads_it_later() {
+    fn situation_11_a_record_that_garbage_took_the_place_of_is_gone_here_as_for_who_reads_it_later()
+    {
         let (id, mut registry) = (DatabaseId::of(&name("a"), 0), Registry::default());
         let key = claim_key(&id, &member(2)).unwrap();
         registry.apply(&key, Some(&claim().encode()));
-        assert_eq!(registry.apply(&key, Some(&Bytes::from_static(b"x"))), Touched::Databases(vec![id]));
+        assert_eq!(
+            registry.apply(&key, Some(&Bytes::from_static(b"x"))),
+            Touched::Databases(vec![id])
+        );
         assert_eq!((registry.claims(&id).len(), registry.refused()), (0, 1));
     }
 
@@ -769,8 +1051,16 @@ mod tests {
     #[test]
     fn what_is_known_follows_from_the_entries_alone() {
         let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
-        let files = std::fs::read_dir(std::path::Path::new(&package).join("../fuzz/corpus/registry")).unwrap();
-        assert!(files.map(|file| read_any(&std::fs::read(file.unwrap().path()).unwrap())).sum::<u64>() > 9, "no entry is good");
+        let files =
+            std::fs::read_dir(std::path::Path::new(&package).join("../fuzz/corpus/registry"))
+                .unwrap();
+        assert!(
+            files
+                .map(|file| read_any(&std::fs::read(file.unwrap().path()).unwrap()))
+                .sum::<u64>()
+                > 9,
+            "no entry is good"
+        );
     }
 
     #[test]
@@ -781,7 +1071,12 @@ mod tests {
             open(&Bytes::from(record), 2).err()
         };
         assert_eq!(refused(MAX_RECORD_BYTES), None);
-        assert_eq!(refused(MAX_RECORD_BYTES + 1), Some(WireError::FrameLength { bytes: MAX_RECORD_BYTES as u64 + 1 }));
+        assert_eq!(
+            refused(MAX_RECORD_BYTES + 1),
+            Some(WireError::FrameLength {
+                bytes: MAX_RECORD_BYTES as u64 + 1
+            })
+        );
     }
 
     #[test]
@@ -793,10 +1088,22 @@ mod tests {
             registry.count()
         };
         let made = |text, generation| database_key(&name(text), generation);
-        assert_eq!([apply(made("a", 0), Some(&value)), apply(made("b", 0), Some(&value))], [1, 2]);
+        assert_eq!(
+            [
+                apply(made("a", 0), Some(&value)),
+                apply(made("b", 0), Some(&value))
+            ],
+            [1, 2]
+        );
         assert_eq!(apply(made("a", 0), Some(&value)), 2, "the same once more");
-        assert_eq!(apply(dropped_key(&name("a"), &member(1)), Some(&encode_number(1))), 1);
-        assert_eq!(apply(dropped_key(&name("a"), &member(2)), Some(&encode_number(1))), 1);
+        assert_eq!(
+            apply(dropped_key(&name("a"), &member(1)), Some(&encode_number(1))),
+            1
+        );
+        assert_eq!(
+            apply(dropped_key(&name("a"), &member(2)), Some(&encode_number(1))),
+            1
+        );
         assert_eq!(apply(made("a", 1), Some(&value)), 2);
         assert_eq!(apply(made("b", 0), None), 1);
     }

@@ -12,8 +12,15 @@ use crate::wire::Code;
 /// The keys at which a write must be the only value: it has a condition there and replaces all siblings.
 #[must_use]
 pub fn exclusive_keys(ops: &[LocalOp]) -> Vec<Key> {
-    let exclusive = |op: &&LocalOp| op.terms.as_ref().is_some_and(|terms| terms.condition.is_some() && terms.seen.is_none());
-    ops.iter().filter(exclusive).map(|op| op.key.clone()).collect()
+    let exclusive = |op: &&LocalOp| {
+        op.terms
+            .as_ref()
+            .is_some_and(|terms| terms.condition.is_some() && terms.seen.is_none())
+    };
+    ops.iter()
+        .filter(exclusive)
+        .map(|op| op.key.clone())
+        .collect()
 }
 
 /// Whether the store returned the outcome of an earlier attempt.
@@ -25,12 +32,20 @@ pub fn is_replay(outcomes: &[OpOutcome]) -> bool {
 /// Given the siblings at one exclusive key of the replayed write `dot`: the response to `Commit` if the write has a rival.
 #[must_use]
 pub fn contested(call: u64, dot: Dot, siblings: &[Dot]) -> Option<Input> {
-    let payload = || [dot.replica.0.as_slice(), &dot.seq.to_be_bytes()].concat().into();
-    (siblings.len() > 1 && siblings.contains(&dot)).then(|| Input::Answered(call, Code::Unconfirmed, payload()))
+    let payload = || {
+        [dot.replica.0.as_slice(), &dot.seq.to_be_bytes()]
+            .concat()
+            .into()
+    };
+    (siblings.len() > 1 && siblings.contains(&dot))
+        .then(|| Input::Answered(call, Code::Unconfirmed, payload()))
 }
 
 /// The write named by the payload of [`contested`].
 pub(crate) fn contested_dot(payload: &[u8]) -> Option<Dot> {
     let (replica, seq) = payload.split_first_chunk()?;
-    Some(Dot { replica: ReplicaId(*replica), seq: u64::from_be_bytes(seq.try_into().ok()?) })
+    Some(Dot {
+        replica: ReplicaId(*replica),
+        seq: u64::from_be_bytes(seq.try_into().ok()?),
+    })
 }

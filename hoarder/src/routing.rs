@@ -108,7 +108,10 @@ impl Calls {
     /// Creates an empty table whose first call gets `number + 1`.
     #[must_use]
     pub fn after(number: u64) -> Self {
-        Self { next: number, ..Self::default() }
+        Self {
+            next: number,
+            ..Self::default()
+        }
     }
 
     /// Registers a call.
@@ -120,9 +123,14 @@ impl Calls {
         operation: Operation,
         deadline: Moment,
     ) -> Begun {
-        let running = self.by_request.get(&(database, request)).and_then(|call| self.open.get_mut(call));
+        let running = self
+            .by_request
+            .get(&(database, request))
+            .and_then(|call| self.open.get_mut(call));
         // Only the very same: a retry that asks for more must not be content with less. The store knows its request id.
-        if let Some(call) = running.filter(|call| call.operation == operation || active(Mutation::FleetWeakerRetry)) {
+        if let Some(call) =
+            running.filter(|call| call.operation == operation || active(Mutation::FleetWeakerRetry))
+        {
             call.origins.push(origin);
             // The first one's patience must not end the second one's call.
             call.deadline = call.deadline.max(deadline);
@@ -148,7 +156,9 @@ impl Calls {
             stage: Stage::Routed,
         };
         self.open.insert(self.next, call);
-        self.by_request.entry((database, request)).or_insert(self.next);
+        self.by_request
+            .entry((database, request))
+            .or_insert(self.next);
         self.in_use.entry(database).or_default().all += 1;
         Begun::New(self.next)
     }
@@ -162,7 +172,9 @@ impl Calls {
     /// Whether any ready holder, including this node, may execute the call.
     #[must_use]
     pub fn is_plain(&self, number: u64) -> bool {
-        self.open.get(&number).is_some_and(|call| !call.unable && !call.is_conditional())
+        self.open
+            .get(&number)
+            .is_some_and(|call| !call.unable && !call.is_conditional())
     }
 
     /// Chooses the call's next destination. `holders` are the ready holders in routing order; conditional writes go to `decider`.
@@ -176,10 +188,19 @@ impl Calls {
         decider: Option<PeerId>,
         now: Moment,
     ) -> Route {
-        let Some(call) = self.open.get_mut(&number) else { return Route::End(Code::Broken) };
+        let Some(call) = self.open.get_mut(&number) else {
+            return Route::End(Code::Broken);
+        };
         let (conditional, lenient) = match &call.operation {
-            Operation::Read { stale, confirmed, .. } => (false, *stale && !confirmed),
-            Operation::Write { durability, conditional, stale, .. } => {
+            Operation::Read {
+                stale, confirmed, ..
+            } => (false, *stale && !confirmed),
+            Operation::Write {
+                durability,
+                conditional,
+                stale,
+                ..
+            } => {
                 let strict = matches!(durability, None | Some(crate::Durability::Require(_)));
                 (*conditional, *stale && !strict && !conditional)
             }
@@ -187,12 +208,23 @@ impl Calls {
         let may = decider == Some(me) || active(Mutation::FleetAllDecide);
         let mine = readiness == Readiness::Ready && (!conditional || may) && !call.unable;
         let forwarded = !call.may_forward();
-        let next = if conditional { decider.as_slice() } else { holders };
-        let next = next.iter().find(|peer| **peer != me && !call.tried.contains(peer));
+        let next = if conditional {
+            decider.as_slice()
+        } else {
+            holders
+        };
+        let next = next
+            .iter()
+            .find(|peer| **peer != me && !call.tried.contains(peer));
         let route = match next {
             _ if mine => Route::Here { stale: false },
-            Some(next) if !forwarded && call.tried.len() < MAX_FORWARDS as usize => Route::Forward(*next),
-            _ if readiness == Readiness::Stale && !call.unable && (lenient || active(Mutation::FleetStaleServes)) => {
+            Some(next) if !forwarded && call.tried.len() < MAX_FORWARDS as usize => {
+                Route::Forward(*next)
+            }
+            _ if readiness == Readiness::Stale
+                && !call.unable
+                && (lenient || active(Mutation::FleetStaleServes)) =>
+            {
                 Route::Here { stale: true }
             }
             _ if call.unknown => Route::End(Code::Broken),
@@ -210,7 +242,9 @@ impl Calls {
 
     /// Records that this node cannot execute the call, so another holder may. Returns `false` if already recorded.
     pub fn unable(&mut self, number: u64) -> bool {
-        self.open.get_mut(&number).is_some_and(|call| !std::mem::replace(&mut call.unable, true))
+        self.open
+            .get_mut(&number)
+            .is_some_and(|call| !std::mem::replace(&mut call.unable, true))
     }
 
     /// Records a response and returns whether to reroute the call; `None` unless the call is waiting for `from`.
@@ -236,7 +270,13 @@ impl Calls {
 
     /// The call waits here before it reaches the store.
     pub(crate) fn hold(&mut self, number: u64, now: Moment) {
-        let Some(call) = self.open.get_mut(&number).filter(|call| !call.is_check_only()) else { return };
+        let Some(call) = self
+            .open
+            .get_mut(&number)
+            .filter(|call| !call.is_check_only())
+        else {
+            return;
+        };
         call.stage = Stage::Held;
         // A read may as well be retried at another holder; a write would be applied twice.
         if matches!(call.operation, Operation::Write { .. }) {
@@ -265,7 +305,9 @@ impl Calls {
 
     /// The calls that wait for another member's response.
     pub(crate) fn forwarded(&self) -> impl Iterator<Item = (u64, PeerId)> {
-        self.open.iter().filter_map(|(number, call)| Some((*number, call.sent?.0)))
+        self.open
+            .iter()
+            .filter_map(|(number, call)| Some((*number, call.sent?.0)))
     }
 
     /// Stops waiting for the member that a call was forwarded to.
@@ -277,8 +319,16 @@ impl Calls {
 
     /// The forwarder no longer wants the call. It ends unless it has reached the store or another attempt waits for it.
     pub(crate) fn withdrawn(&mut self, origin: Origin, database: DatabaseId, request: RequestId) {
-        let Some(&number) = self.by_request.get(&(database, request)) else { return };
-        let Some(call) = self.open.get_mut(&number).filter(|call| call.stage == Stage::Held) else { return };
+        let Some(&number) = self.by_request.get(&(database, request)) else {
+            return;
+        };
+        let Some(call) = self
+            .open
+            .get_mut(&number)
+            .filter(|call| call.stage == Stage::Held)
+        else {
+            return;
+        };
         call.origins.retain(|waiting| *waiting != origin);
         if call.origins.is_empty() {
             self.end(number);
@@ -287,13 +337,19 @@ impl Calls {
 
     /// Whether a conditional write that this node judged is still open.
     pub(crate) fn is_deciding(&self, database: &DatabaseId) -> bool {
-        self.open.values().any(|call| call.database == *database && call.is_executing() && call.is_conditional())
+        self.open
+            .values()
+            .any(|call| call.database == *database && call.is_executing() && call.is_conditional())
     }
 
     /// The forwarding members that are due a progress notice, with their call numbers.
     pub fn underway(&mut self, now: Moment) -> Vec<(PeerId, u64)> {
         let mut told = Vec::new();
-        for call in self.open.values_mut().filter(|call| call.waits.is_some_and(|at| now >= at)) {
+        for call in self
+            .open
+            .values_mut()
+            .filter(|call| call.waits.is_some_and(|at| now >= at))
+        {
             call.waits = Some(now + UNDERWAY_INTERVAL);
             told.extend(call.origins.iter().filter_map(|origin| match origin {
                 Origin::Member(peer, number) => Some((*peer, *number)),
@@ -315,21 +371,39 @@ impl Calls {
 
     /// Returns the calls that were forwarded to a failed member and must be rerouted.
     pub fn lost(&mut self, peer: &PeerId) -> Vec<u64> {
-        let lost = self.open.iter_mut().filter(|(_, call)| call.sent.is_some_and(|(to, _)| to == *peer));
-        lost.map(|(number, call)| call.broken(*number, &mut self.choice)).collect()
+        let lost = self
+            .open
+            .iter_mut()
+            .filter(|(_, call)| call.sent.is_some_and(|(to, _)| to == *peer));
+        lost.map(|(number, call)| call.broken(*number, &mut self.choice))
+            .collect()
     }
 
     /// Returns the calls to reroute after a forwarding timeout, and the calls past their deadline.
     pub fn late(&mut self, now: Moment) -> (Vec<u64>, Vec<u64>) {
         let over = |call: &Call| now >= call.deadline;
-        let ended = self.open.iter().filter(|(_, call)| over(call)).map(|(number, _)| *number).collect();
-        let late = self.open.iter_mut().filter(|(_, call)| !over(call) && call.sent.is_some_and(|(_, until)| now >= until));
-        (late.map(|(number, call)| call.timed_out(*number, &mut self.choice)).collect(), ended)
+        let ended = self
+            .open
+            .iter()
+            .filter(|(_, call)| over(call))
+            .map(|(number, _)| *number)
+            .collect();
+        let late = self
+            .open
+            .iter_mut()
+            .filter(|(_, call)| !over(call) && call.sent.is_some_and(|(_, until)| now >= until));
+        (
+            late.map(|(number, call)| call.timed_out(*number, &mut self.choice))
+                .collect(),
+            ended,
+        )
     }
 
     /// Removes a call and returns its waiting callers.
     pub fn end(&mut self, number: u64) -> Vec<Origin> {
-        let Some(call) = self.open.remove(&number) else { return Vec::new() };
+        let Some(call) = self.open.remove(&number) else {
+            return Vec::new();
+        };
         if self.by_request.get(&(call.database, call.request)) == Some(&number) {
             self.by_request.remove(&(call.database, call.request));
         }
@@ -358,8 +432,11 @@ impl Calls {
     /// Whether any attempt, including the current one, may have been executed.
     #[must_use]
     pub fn is_unknown(&self, number: u64) -> bool {
-        let writes_here = |call: &Call| call.is_executing() && matches!(call.operation, Operation::Write { .. });
-        self.open.get(&number).is_some_and(|call| call.unknown || call.sent.is_some() || writes_here(call))
+        let writes_here =
+            |call: &Call| call.is_executing() && matches!(call.operation, Operation::Write { .. });
+        self.open
+            .get(&number)
+            .is_some_and(|call| call.unknown || call.sent.is_some() || writes_here(call))
     }
 
     /// Whether calls use the database.
@@ -393,11 +470,21 @@ impl Call {
     }
 
     pub(crate) fn is_conditional(&self) -> bool {
-        matches!(self.operation, Operation::Write { conditional: true, .. })
+        matches!(
+            self.operation,
+            Operation::Write {
+                conditional: true,
+                ..
+            }
+        )
     }
 
     pub(crate) fn may_forward(&self) -> bool {
-        !self.is_check_only() && self.origins.iter().all(|origin| matches!(origin, Origin::Here(_)))
+        !self.is_check_only()
+            && self
+                .origins
+                .iter()
+                .all(|origin| matches!(origin, Origin::Here(_)))
     }
 
     /// The members that may still execute an earlier attempt.
@@ -471,15 +558,29 @@ mod tests {
     }
 
     fn read() -> Operation {
-        Operation::Read { stale: false, confirmed: false, payload: NOTHING }
+        Operation::Read {
+            stale: false,
+            confirmed: false,
+            payload: NOTHING,
+        }
     }
 
     fn write(durability: Durability, conditional: bool) -> Operation {
-        Operation::Write { durability: Some(durability), conditional, attempt: false, stale: true, payload: NOTHING }
+        Operation::Write {
+            durability: Some(durability),
+            conditional,
+            attempt: false,
+            stale: true,
+            payload: NOTHING,
+        }
     }
 
     fn begin(calls: &mut Calls, origin: Origin, request: u8, operation: Operation) -> u64 {
-        let Begun::New(number) = calls.begin(origin, RequestId([request; 16]), DB, operation, at(20)) else { panic!() };
+        let Begun::New(number) =
+            calls.begin(origin, RequestId([request; 16]), DB, operation, at(20))
+        else {
+            panic!()
+        };
         number
     }
 
@@ -488,37 +589,72 @@ mod tests {
         let mut calls = Calls::default();
         let holders = [member(2), member(3)];
         let call = begin(&mut calls, Origin::Here(1), 1, read());
-        assert_eq!(calls.route(call, member(3), Readiness::Ready, &holders, None, at(0)), Route::Here { stale: false });
+        assert_eq!(
+            calls.route(call, member(3), Readiness::Ready, &holders, None, at(0)),
+            Route::Here { stale: false }
+        );
         let call = begin(&mut calls, Origin::Here(1), 2, read());
         assert!(calls.serves(&DB));
         calls.end(call - 1);
-        assert_eq!(calls.route(call, member(1), Readiness::None, &holders, None, at(0)), Route::Forward(member(2)));
+        assert_eq!(
+            calls.route(call, member(1), Readiness::None, &holders, None, at(0)),
+            Route::Forward(member(2))
+        );
         assert!(calls.uses(&DB) && !calls.serves(&DB));
-        assert_eq!(calls.answered(call, member(3), Code::Done), None, "nobody asked it");
+        assert_eq!(
+            calls.answered(call, member(3), Code::Done),
+            None,
+            "nobody asked it"
+        );
         assert_eq!(calls.answered(call, member(2), Code::NotReady), Some(true));
-        assert_eq!(calls.route(call, member(1), Readiness::None, &holders, None, at(0)), Route::Forward(member(3)));
+        assert_eq!(
+            calls.route(call, member(1), Readiness::None, &holders, None, at(0)),
+            Route::Forward(member(3))
+        );
         assert_eq!(calls.lost(&member(3)), [call]);
         // One of the attempts may have been carried out: the answer must not say that nothing was written.
-        assert_eq!(calls.route(call, member(1), Readiness::None, &holders, None, at(0)), Route::End(Code::Broken));
+        assert_eq!(
+            calls.route(call, member(1), Readiness::None, &holders, None, at(0)),
+            Route::End(Code::Broken)
+        );
         assert_eq!(calls.end(call), [Origin::Here(1)]);
         let call = begin(&mut calls, Origin::Here(1), 2, read());
         calls.route(call, member(1), Readiness::None, &holders[..1], None, at(0));
         assert_eq!(calls.answered(call, member(2), Code::NotReady), Some(true));
-        assert_eq!(calls.route(call, member(1), Readiness::None, &holders[..1], None, at(0)), Route::End(Code::NotReady));
+        assert_eq!(
+            calls.route(call, member(1), Readiness::None, &holders[..1], None, at(0)),
+            Route::End(Code::NotReady)
+        );
         assert_eq!(calls.answered(call, member(2), Code::Refused), None);
     }
 
     #[test]
     fn situation_09_attempts_with_one_request_id_join_and_all_get_the_one_outcome() {
         let mut calls = Calls::default();
-        let call = begin(&mut calls, Origin::Here(1), 1, write(Durability::Require(2), false));
+        let call = begin(
+            &mut calls,
+            Origin::Here(1),
+            1,
+            write(Durability::Require(2), false),
+        );
         let member_call = Origin::Member(member(2), 77);
-        let again = calls.begin(member_call, RequestId([1; 16]), DB, write(Durability::Require(2), false), at(30));
+        let again = calls.begin(
+            member_call,
+            RequestId([1; 16]),
+            DB,
+            write(Durability::Require(2), false),
+            at(30),
+        );
         assert_eq!(again, Begun::Joined);
         assert_eq!(calls.get(call).unwrap().deadline, at(30));
         assert!(calls.uses(&DB));
         // A weaker attempt under way is not good enough for a stronger one.
-        let other = begin(&mut calls, Origin::Here(3), 1, write(Durability::Local, false));
+        let other = begin(
+            &mut calls,
+            Origin::Here(3),
+            1,
+            write(Durability::Local, false),
+        );
         assert_eq!(calls.end(other), [Origin::Here(3)]);
         assert_eq!(calls.end(call), [Origin::Here(1), member_call]);
         assert!(!calls.uses(&DB) && calls.is_empty());
@@ -534,12 +670,23 @@ mod tests {
         calls.route(call, member(1), Readiness::None, &holders, None, at(0));
         assert_eq!(calls.late(at(2)), (vec![], vec![]));
         assert_eq!(calls.late(at(3)), (vec![call], vec![]));
-        assert_eq!(calls.route(call, member(1), Readiness::None, &holders, None, at(3)), Route::Forward(member(3)));
+        assert_eq!(
+            calls.route(call, member(1), Readiness::None, &holders, None, at(3)),
+            Route::Forward(member(3))
+        );
         assert_eq!(calls.late(at(20)), (vec![], vec![call]));
         assert!(calls.is_unknown(call));
         // Also one that this node has begun to carry out, and whose disk does not answer.
-        let call = begin(&mut calls, Origin::Here(1), 2, write(Durability::Local, false));
-        assert_eq!(calls.route(call, member(1), Readiness::Ready, &[], None, at(0)), Route::Here { stale: false });
+        let call = begin(
+            &mut calls,
+            Origin::Here(1),
+            2,
+            write(Durability::Local, false),
+        );
+        assert_eq!(
+            calls.route(call, member(1), Readiness::Ready, &[], None, at(0)),
+            Route::Here { stale: false }
+        );
         assert!(calls.late(at(20)).1.contains(&call) && calls.is_unknown(call));
     }
 
@@ -548,13 +695,35 @@ mod tests {
         let mut calls = Calls::default();
         let holders = [member(2), member(3)];
         let call = begin(&mut calls, Origin::Member(member(9), 1), 1, read());
-        assert_eq!(calls.route(call, member(1), Readiness::None, &holders, None, at(0)), Route::End(Code::NotReady));
+        assert_eq!(
+            calls.route(call, member(1), Readiness::None, &holders, None, at(0)),
+            Route::End(Code::NotReady)
+        );
         let decider = Some(member(2));
-        let call = begin(&mut calls, Origin::Here(1), 2, write(Durability::Require(2), true));
-        assert_eq!(calls.route(call, member(3), Readiness::Ready, &holders, decider, at(0)), Route::Forward(member(2)));
-        assert_eq!(calls.route(call, member(2), Readiness::Ready, &holders, decider, at(0)), Route::Here { stale: false });
-        let call = begin(&mut calls, Origin::Here(1), 3, write(Durability::Require(2), true));
-        assert_eq!(calls.route(call, member(3), Readiness::Ready, &holders, None, at(0)), Route::End(Code::NotReady));
+        let call = begin(
+            &mut calls,
+            Origin::Here(1),
+            2,
+            write(Durability::Require(2), true),
+        );
+        assert_eq!(
+            calls.route(call, member(3), Readiness::Ready, &holders, decider, at(0)),
+            Route::Forward(member(2))
+        );
+        assert_eq!(
+            calls.route(call, member(2), Readiness::Ready, &holders, decider, at(0)),
+            Route::Here { stale: false }
+        );
+        let call = begin(
+            &mut calls,
+            Origin::Here(1),
+            3,
+            write(Durability::Require(2), true),
+        );
+        assert_eq!(
+            calls.route(call, member(3), Readiness::Ready, &holders, None, at(0)),
+            Route::End(Code::NotReady)
+        );
     }
 
     #[test]
@@ -562,16 +731,48 @@ mod tests {
         let mut calls = Calls::default();
         for (request, operation, expected) in [
             (1, read(), Route::End(Code::NotReady)),
-            (2, Operation::Read { stale: true, confirmed: false, payload: NOTHING }, Route::Here { stale: true }),
-            (3, write(Durability::Prefer(2), false), Route::Here { stale: true }),
-            (4, write(Durability::Local, false), Route::Here { stale: true }),
-            (5, write(Durability::Require(2), false), Route::End(Code::NotReady)),
-            (6, write(Durability::Local, true), Route::End(Code::NotReady)),
+            (
+                2,
+                Operation::Read {
+                    stale: true,
+                    confirmed: false,
+                    payload: NOTHING,
+                },
+                Route::Here { stale: true },
+            ),
+            (
+                3,
+                write(Durability::Prefer(2), false),
+                Route::Here { stale: true },
+            ),
+            (
+                4,
+                write(Durability::Local, false),
+                Route::Here { stale: true },
+            ),
+            (
+                5,
+                write(Durability::Require(2), false),
+                Route::End(Code::NotReady),
+            ),
+            (
+                6,
+                write(Durability::Local, true),
+                Route::End(Code::NotReady),
+            ),
         ] {
             let call = begin(&mut calls, Origin::Here(1), request, operation);
-            assert_eq!(calls.route(call, member(1), Readiness::Stale, &[], None, at(0)), expected, "{request}");
+            assert_eq!(
+                calls.route(call, member(1), Readiness::Stale, &[], None, at(0)),
+                expected,
+                "{request}"
+            );
             let route = calls.route(call, member(1), Readiness::None, &[], None, at(0));
-            assert_eq!(route, Route::End(Code::NotReady), "one that never was ready answers nothing");
+            assert_eq!(
+                route,
+                Route::End(Code::NotReady),
+                "one that never was ready answers nothing"
+            );
         }
     }
 
@@ -580,7 +781,9 @@ mod tests {
         let mut calls = Calls::default();
         let holders = [member(1), member(2)];
         let call = begin(&mut calls, Origin::Here(1), 1, read());
-        let route = |calls: &mut Calls, call| calls.route(call, member(1), Readiness::Ready, &holders, None, at(0));
+        let route = |calls: &mut Calls, call| {
+            calls.route(call, member(1), Readiness::Ready, &holders, None, at(0))
+        };
         assert_eq!(route(&mut calls, call), Route::Here { stale: false });
         assert!(calls.unable(call) && !calls.unable(call));
         assert_eq!(route(&mut calls, call), Route::Forward(member(2)));
@@ -599,17 +802,33 @@ mod tests {
         let call = begin(&mut holder, Origin::Member(member(1), 7), 1, write.clone());
         holder.waits(call, at(0));
         assert_eq!(
-            (holder.underway(at(0)), holder.underway(at(1)), holder.underway(at(1))),
+            (
+                holder.underway(at(0)),
+                holder.underway(at(1)),
+                holder.underway(at(1))
+            ),
             (vec![], vec![(member(1), 7)], vec![])
         );
         let mut calls = Calls::default();
         let call = begin(&mut calls, Origin::Here(1), 1, write);
-        let route = |calls: &mut Calls| calls.route(call, member(1), Readiness::None, &[member(2), member(3)], None, at(0));
+        let route = |calls: &mut Calls| {
+            calls.route(
+                call,
+                member(1),
+                Readiness::None,
+                &[member(2), member(3)],
+                None,
+                at(0),
+            )
+        };
         assert_eq!(route(&mut calls), Route::Forward(member(2)));
         calls.is_underway(call, member(3));
         calls.is_underway(call, member(2));
         assert_eq!(calls.late(at(19)), (vec![], vec![]));
-        assert_eq!(calls.answered(call, member(2), Code::Unconfirmed), Some(false));
+        assert_eq!(
+            calls.answered(call, member(2), Code::Unconfirmed),
+            Some(false)
+        );
         // Unless it is lost.
         assert_eq!(calls.lost(&member(2)), [call]);
         assert_eq!(route(&mut calls), Route::Forward(member(3)));
@@ -624,9 +843,15 @@ mod tests {
             RequestId(id)
         };
         for n in 0..MAX_CALLS {
-            assert!(matches!(calls.begin(Origin::Here(1), request(n), DB, read(), at(1)), Begun::New(_)));
+            assert!(matches!(
+                calls.begin(Origin::Here(1), request(n), DB, read(), at(1)),
+                Begun::New(_)
+            ));
         }
-        assert_eq!(calls.begin(Origin::Here(1), request(MAX_CALLS), DB, read(), at(1)), Begun::Full);
+        assert_eq!(
+            calls.begin(Origin::Here(1), request(MAX_CALLS), DB, read(), at(1)),
+            Begun::Full
+        );
     }
 
     #[test]
@@ -638,7 +863,11 @@ mod tests {
             request += 1;
             let call = begin(calls, Origin::Here(1), request, read());
             let order = calls.order(&DB, all.clone(), now);
-            let Route::Forward(to) = calls.route(call, member(9), Readiness::None, &order, None, now) else { panic!() };
+            let Route::Forward(to) =
+                calls.route(call, member(9), Readiness::None, &order, None, now)
+            else {
+                panic!()
+            };
             (call, to)
         };
         let (call, to) = pass(&mut calls, at(0));
@@ -646,8 +875,15 @@ mod tests {
         // It hangs: this call waits for it, none after it does.
         assert_eq!(calls.late(at(3)), (vec![call], vec![]));
         let (call, to) = pass(&mut calls, at(3));
-        assert_eq!((to, calls.answered(call, member(2), Code::Done)), (member(2), Some(false)));
-        assert_eq!(pass(&mut calls, at(10)).1, member(2), "also when the first one is well again");
+        assert_eq!(
+            (to, calls.answered(call, member(2), Code::Done)),
+            (member(2), Some(false))
+        );
+        assert_eq!(
+            pass(&mut calls, at(10)).1,
+            member(2),
+            "also when the first one is well again"
+        );
         let (call, _) = pass(&mut calls, at(10));
         assert!(calls.lost(&member(2)).contains(&call));
         assert_eq!(pass(&mut calls, at(10)).1, member(1));

@@ -29,7 +29,10 @@ impl StoreSlot {
     }
 
     /// Reads from the store, which cannot be let go meanwhile.
-    pub(crate) fn read<T>(&self, read: impl FnOnce(&RocksStore) -> Result<T, ReadError>) -> Result<T, ReadError> {
+    pub(crate) fn read<T>(
+        &self,
+        read: impl FnOnce(&RocksStore) -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
         let store = self.0.read().unwrap_or_else(PoisonError::into_inner);
         read(store.as_ref().ok_or(ReadError::Closed)?)
     }
@@ -43,7 +46,11 @@ impl StoreSlot {
         free: impl FnOnce(&RocksStore) -> bool,
         open: impl FnOnce() -> Result<RocksStore, E>,
     ) -> Option<Result<RocksStore, E>> {
-        let mut slot = if wait { self.0.write().unwrap_or_else(PoisonError::into_inner) } else { self.alone()? };
+        let mut slot = if wait {
+            self.0.write().unwrap_or_else(PoisonError::into_inner)
+        } else {
+            self.alone()?
+        };
         slot.as_ref().filter(|store| free(store))?;
         // The files are closed with the last clone, and opened again after that.
         drop(slot.take());
@@ -64,10 +71,20 @@ impl StoreSlot {
 
     /// Lets go of the store once nobody reads.
     pub(crate) fn release(&self) {
-        if let Some(store) = self.0.read().unwrap_or_else(PoisonError::into_inner).as_ref() {
+        if let Some(store) = self
+            .0
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .as_ref()
+        {
             store.stop_reclaiming();
         }
-        drop(self.0.write().unwrap_or_else(PoisonError::into_inner).take());
+        drop(
+            self.0
+                .write()
+                .unwrap_or_else(PoisonError::into_inner)
+                .take(),
+        );
     }
 }
 
@@ -80,14 +97,28 @@ impl EngineBackend {
         Self(shards)
     }
 
-    fn read<T>(&self, database: &DatabaseId, read: impl FnOnce(&RocksStore) -> Result<T, StoreError>) -> Result<T, BackendError> {
-        let shard = self.0.of(database).ok_or_else(|| BackendError(ReadError::Closed.to_string()))?;
-        shard.read(read).map_err(|error| BackendError(error.to_string()))
+    fn read<T>(
+        &self,
+        database: &DatabaseId,
+        read: impl FnOnce(&RocksStore) -> Result<T, StoreError>,
+    ) -> Result<T, BackendError> {
+        let shard = self
+            .0
+            .of(database)
+            .ok_or_else(|| BackendError(ReadError::Closed.to_string()))?;
+        shard
+            .read(read)
+            .map_err(|error| BackendError(error.to_string()))
     }
 }
 
 impl Backend for EngineBackend {
-    async fn deliver(&self, database: DatabaseId, blocks: Vec<Block>, source: Source) -> Result<Delivery, WriteError> {
+    async fn deliver(
+        &self,
+        database: DatabaseId,
+        blocks: Vec<Block>,
+        source: Source,
+    ) -> Result<Delivery, WriteError> {
         let shard = self.0.of(&database).ok_or(WriteError::Closed)?;
         shard.engine.deliver(database, blocks, source).await
     }
@@ -97,15 +128,23 @@ impl Backend for EngineBackend {
         shard.engine.stage(database, write).await
     }
 
-    fn read_range(&self, database: &DatabaseId, task: &RangeTask) -> Result<RangeRead, BackendError> {
-        self.read(database, |store| read_range(&store.snapshot(database)?, task))
+    fn read_range(
+        &self,
+        database: &DatabaseId,
+        task: &RangeTask,
+    ) -> Result<RangeRead, BackendError> {
+        self.read(database, |store| {
+            read_range(&store.snapshot(database)?, task)
+        })
     }
 
     type View = RocksStanding;
 
     fn view(&self, database: &DatabaseId) -> Result<RocksStanding, BackendError> {
         let store = self.read(database, |store| Ok(store.clone()))?;
-        StandingRocks::open(store, *database).map(RocksStanding).map_err(|error| BackendError(error.to_string()))
+        StandingRocks::open(store, *database)
+            .map(RocksStanding)
+            .map_err(|error| BackendError(error.to_string()))
     }
 }
 
@@ -115,12 +154,18 @@ pub(crate) struct RocksStanding(StandingRocks);
 
 impl StandingView for RocksStanding {
     fn opened(&self, id: SnapshotId) -> Result<OpenedView, BackendError> {
-        let state = self.0.state().map_err(|error| BackendError(error.to_string()))?;
+        let state = self
+            .0
+            .state()
+            .map_err(|error| BackendError(error.to_string()))?;
         Ok(opened_view(id, &state))
     }
 
     fn read(&self, at: &Cursor) -> Result<ReadChunk, BackendError> {
-        self.0.read(at).map(ReadChunk::from).map_err(|error| BackendError(error.to_string()))
+        self.0
+            .read(at)
+            .map(ReadChunk::from)
+            .map_err(|error| BackendError(error.to_string()))
     }
 }
 
@@ -132,7 +177,9 @@ impl LogSource for EngineBackend {
         max_bytes: usize,
         skip: &dyn Fn(&Dot) -> bool,
     ) -> Result<LogChunk, BackendError> {
-        self.read(database, |store| store.read_log(database, from, max_bytes, skip))
+        self.read(database, |store| {
+            store.read_log(database, from, max_bytes, skip)
+        })
     }
 
     fn revision_of(&self, database: &DatabaseId, dot: &Dot) -> Result<Option<u64>, BackendError> {
@@ -146,7 +193,13 @@ pub(crate) struct AllNews(Vec<NewsFeed>);
 
 impl AllNews {
     pub(crate) fn of(shards: &Shards) -> Self {
-        Self(shards.all().iter().map(|shard| shard.engine.news()).collect())
+        Self(
+            shards
+                .all()
+                .iter()
+                .map(|shard| shard.engine.news())
+                .collect(),
+        )
     }
 }
 
@@ -158,7 +211,8 @@ impl NewsSource for AllNews {
                 [] => return None,
                 [only] => (only.next().await, 0),
                 all => {
-                    let (news, at, _) = select_all(all.iter_mut().map(|feed| Box::pin(feed.next()))).await;
+                    let (news, at, _) =
+                        select_all(all.iter_mut().map(|feed| Box::pin(feed.next()))).await;
                     (news, at)
                 }
             };

@@ -83,7 +83,9 @@ pub enum BackupError {
         path: PathBuf,
     },
     /// The backup format is unsupported.
-    #[error("the backups in {path:?} have unsupported format {found:?}; this version reads format {BACKUP_FORMAT}")]
+    #[error(
+        "the backups in {path:?} have unsupported format {found:?}; this version reads format {BACKUP_FORMAT}"
+    )]
     OtherFormat {
         /// The directory.
         path: PathBuf,
@@ -153,10 +155,24 @@ pub enum BackupError {
 }
 
 fn info(number: u64, manifest: &Manifest) -> BackupInfo {
-    let (files, bytes) = manifest.files().fold((0, 0), |(files, bytes), file| (files + 1, bytes + file.len));
-    let directories = manifest.shards.iter().map(|shard| shard.directory.clone()).collect();
+    let (files, bytes) = manifest
+        .files()
+        .fold((0, 0), |(files, bytes), file| (files + 1, bytes + file.len));
+    let directories = manifest
+        .shards
+        .iter()
+        .map(|shard| shard.directory.clone())
+        .collect();
     let (taken_ms, peer_id) = (manifest.taken, manifest.peer.clone());
-    BackupInfo { number, taken_ms, peer_id, directories, files, bytes, copied: 0 }
+    BackupInfo {
+        number,
+        taken_ms,
+        peer_id,
+        directories,
+        files,
+        bytes,
+        copied: 0,
+    }
 }
 
 /// Tells the thread that nobody waits any more.
@@ -195,12 +211,20 @@ impl Node {
         let task = tokio::task::spawn_blocking(move || {
             let mut told = |at| {
                 progress(at);
-                if still.load(Ordering::Acquire) { Ok(()) } else { Err(BackupError::GivenUp) }
+                if still.load(Ordering::Acquire) {
+                    Ok(())
+                } else {
+                    Err(BackupError::GivenUp)
+                }
             };
-            let Ok(_one) = node.inner().backup.try_lock() else { return Err(BackupError::Busy { path: to }) };
+            let Ok(_one) = node.inner().backup.try_lock() else {
+                return Err(BackupError::Busy { path: to });
+            };
             back_up(&node, &to, keep, &mut told)
         });
-        task.await.map_err(|error| BackupError::Store { cause: error.to_string() })?
+        task.await.map_err(|error| BackupError::Store {
+            cause: error.to_string(),
+        })?
     }
 }
 
@@ -211,8 +235,15 @@ fn back_up(
     told: &mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
 ) -> Result<BackupInfo, BackupError> {
     let shards = &node.inner().shards;
-    if let Some(lost) = shards.status().into_iter().find(|shard| shard.unavailable.is_some()) {
-        return Err(BackupError::Unavailable { directory: lost.directory, cause: lost.unavailable.unwrap_or_default() });
+    if let Some(lost) = shards
+        .status()
+        .into_iter()
+        .find(|shard| shard.unavailable.is_some())
+    {
+        return Err(BackupError::Unavailable {
+            directory: lost.directory,
+            cause: lost.unavailable.unwrap_or_default(),
+        });
     }
     let target = Target::create(to)?;
     // What a backup has left that did not end.
@@ -223,21 +254,48 @@ fn back_up(
     for shard in shards.all() {
         views.push((shard, View::open(shard)?));
     }
-    let of = views.iter().flat_map(|(_, view)| &view.files).map(|(_, len)| len).sum();
-    let mut copying = Copying { target: &target, before: &before, bytes: 0, of, copied: 0, told };
+    let of = views
+        .iter()
+        .flat_map(|(_, view)| &view.files)
+        .map(|(_, len)| len)
+        .sum();
+    let mut copying = Copying {
+        target: &target,
+        before: &before,
+        bytes: 0,
+        of,
+        copied: 0,
+        told,
+    };
     let mut stored = Vec::new();
     for (shard, view) in &views {
-        let files = view.files.iter().map(|(name, len)| copying.file(shard, &view.path, name, *len));
+        let files = view
+            .files
+            .iter()
+            .map(|(name, len)| copying.file(shard, &view.path, name, *len));
         let files = files.collect::<Result<Vec<_>, _>>()?;
-        stored.push(StoredShard { store: shard.id, format: STORE_FORMAT, directory: shard.directory.clone(), files });
+        stored.push(StoredShard {
+            store: shard.id,
+            format: STORE_FORMAT,
+            directory: shard.directory.clone(),
+            files,
+        });
     }
     let copied = copying.copied;
     let home = identity::path(shards.home());
     let identity = target.take_in(File::open(&home).map_err(failed(&home))?, &mut |_| Ok(()))?;
-    let manifest = Manifest { taken: wall_time().0, peer: node.peer_id().to_string(), identity, shards: stored };
+    let manifest = Manifest {
+        taken: wall_time().0,
+        peer: node.peer_id().to_string(),
+        identity,
+        shards: stored,
+    };
     let number = target.add(&manifest)?;
     target.prune(keep)?;
-    Ok(BackupInfo { copied, ..info(number, &manifest) })
+    Ok(BackupInfo {
+        copied,
+        ..info(number, &manifest)
+    })
 }
 
 /// The files of a store at one moment, until it is dropped.
@@ -250,16 +308,27 @@ impl View {
     fn open(shard: &Shard) -> Result<Self, BackupError> {
         let path = shard.directory.join(VIEW);
         remove(&path)?;
-        let mut view = Self { path: path.clone(), files: Vec::new() };
-        shard.read(|store| store.checkpoint(&path)).map_err(|error| match error {
-            crate::ReadError::Closed => BackupError::Closed,
-            error => BackupError::Store { cause: error.to_string() },
-        })?;
+        let mut view = Self {
+            path: path.clone(),
+            files: Vec::new(),
+        };
+        shard
+            .read(|store| store.checkpoint(&path))
+            .map_err(|error| match error {
+                crate::ReadError::Closed => BackupError::Closed,
+                error => BackupError::Store {
+                    cause: error.to_string(),
+                },
+            })?;
         for entry in fs::read_dir(&path).map_err(failed(&path))? {
             let entry = entry.map_err(failed(&path))?;
             let len = entry.metadata().map_err(failed(&path))?.len();
-            let name =
-                entry.file_name().into_string().map_err(|name| BackupError::Damaged { what: format!("{}", name.display()) })?;
+            let name = entry
+                .file_name()
+                .into_string()
+                .map_err(|name| BackupError::Damaged {
+                    what: format!("{}", name.display()),
+                })?;
             view.files.push((name, len));
         }
         view.files.sort();
@@ -278,7 +347,9 @@ impl Drop for View {
 fn remove(path: &Path) -> Result<(), BackupError> {
     for path in [path.to_owned(), path.with_extension("tmp")] {
         match fs::remove_dir_all(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(&path)(error)),
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(failed(&path)(error));
+            }
             _ => {}
         }
     }
@@ -297,7 +368,16 @@ impl<'a> Before<'a> {
     fn of(manifest: Option<&'a Manifest>) -> Self {
         let shards = manifest.into_iter().flat_map(|manifest| &manifest.shards);
         let files = shards.flat_map(|shard| shard.files.iter().map(|file| (shard.store, file)));
-        Self(files.map(|(store, file)| ((store, file.name.as_str(), file.len), (file.tail, file.hash))).collect())
+        Self(
+            files
+                .map(|(store, file)| {
+                    (
+                        (store, file.name.as_str(), file.len),
+                        (file.tail, file.hash),
+                    )
+                })
+                .collect(),
+        )
     }
 }
 
@@ -313,7 +393,13 @@ struct Copying<'a> {
 impl Copying<'_> {
     /// Takes in one file, unless the last backup has it. A file of a store has the number of no other, but an older image of
     /// the directory may have been put in its place: then its last bytes, with what was written when, are others.
-    fn file(&mut self, shard: &Shard, view: &Path, name: &str, len: u64) -> Result<StoredFile, BackupError> {
+    fn file(
+        &mut self,
+        shard: &Shard,
+        view: &Path,
+        name: &str,
+        len: u64,
+    ) -> Result<StoredFile, BackupError> {
         let path = view.join(name);
         let tail = tail(&path, len)?;
         if let Some((same, hash)) = self.before.0.get(&(shard.id, name, len))
@@ -321,19 +407,37 @@ impl Copying<'_> {
             && self.target.has(*hash, len)
         {
             self.bytes += len;
-            (self.told)(BackupProgress { bytes: self.bytes, of: self.of })?;
-            return Ok(StoredFile { hash: *hash, len, tail, name: name.to_owned() });
+            (self.told)(BackupProgress {
+                bytes: self.bytes,
+                of: self.of,
+            })?;
+            return Ok(StoredFile {
+                hash: *hash,
+                len,
+                tail,
+                name: name.to_owned(),
+            });
         }
         let from = File::open(&path).map_err(failed(&path))?;
         let mut each = |piece| {
             self.bytes += piece;
             self.copied += piece;
-            (self.told)(BackupProgress { bytes: self.bytes, of: self.of })
+            (self.told)(BackupProgress {
+                bytes: self.bytes,
+                of: self.of,
+            })
         };
         let (hash, copied) = self.target.take_in(from, &mut each)?;
         if copied != len {
-            return Err(BackupError::Damaged { what: format!("{name} changed while it was copied") });
+            return Err(BackupError::Damaged {
+                what: format!("{name} changed while it was copied"),
+            });
         }
-        Ok(StoredFile { hash, len, tail, name: name.to_owned() })
+        Ok(StoredFile {
+            hash,
+            len,
+            tail,
+            name: name.to_owned(),
+        })
     }
 }

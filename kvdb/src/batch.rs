@@ -23,13 +23,25 @@ impl Op {
     /// Puts a value.
     #[must_use]
     pub fn put(key: Key, value: impl Into<Bytes>) -> Self {
-        Self(LocalOp::new(key, Change::Put { value: value.into(), expiry: None }))
+        Self(LocalOp::new(
+            key,
+            Change::Put {
+                value: value.into(),
+                expiry: None,
+            },
+        ))
     }
 
     /// Puts a value with an expiry time. Each reader hides it from that time by its own clock; it is deleted later.
     #[must_use]
     pub fn put_until(key: Key, value: impl Into<Bytes>, expiry: Expiry) -> Self {
-        Self(LocalOp::new(key, Change::Put { value: value.into(), expiry: Some(expiry) }))
+        Self(LocalOp::new(
+            key,
+            Change::Put {
+                value: value.into(),
+                expiry: Some(expiry),
+            },
+        ))
     }
 
     /// Like [`Op::put_until`], with a time to live in whole milliseconds on the local clock. Zero expires immediately. The
@@ -38,7 +50,13 @@ impl Op {
     pub fn put_for(key: Key, value: impl Into<Bytes>, ttl: Duration) -> Self {
         let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let at = wall_time().0.saturating_add(ttl).clamp(1, MAX_UINT);
-        Self(LocalOp::new(key, Change::Put { value: value.into(), expiry: Expiry::at_unix_ms(at) }))
+        Self(LocalOp::new(
+            key,
+            Change::Put {
+                value: value.into(),
+                expiry: Expiry::at_unix_ms(at),
+            },
+        ))
     }
 
     /// Deletes the key.

@@ -91,7 +91,16 @@ impl Database {
         mut progress: impl FnMut(CompactProgress) + Send,
     ) -> Result<Compacted, CompactError> {
         let (node, shared) = (self.node(), self.shared());
-        run(node, self.shard(), self.id(), shared, options, Reclaim::Everything, &mut progress).await
+        run(
+            node,
+            self.shard(),
+            self.id(),
+            shared,
+            options,
+            Reclaim::Everything,
+            &mut progress,
+        )
+        .await
     }
 }
 
@@ -112,12 +121,21 @@ async fn run(
         shared.history().synced = before.revision;
     }
     let (plan, needed) = look(node, place, id, shared, options).await?;
-    let mut done = Compacted { log_floor: before.log_floor, ..Compacted::default() };
+    let mut done = Compacted {
+        log_floor: before.log_floor,
+        ..Compacted::default()
+    };
     let mut busy = Duration::ZERO;
     while done.log_floor < plan.through {
-        progress(CompactProgress::Dropping { blocks: done.blocks, of: plan.blocks });
+        progress(CompactProgress::Dropping {
+            blocks: done.blocks,
+            of: plan.blocks,
+        });
         let begun = clock::now();
-        let piece = place.engine.truncate(id, plan.through, COMPACT_PIECE_BLOCKS).await?;
+        let piece = place
+            .engine
+            .truncate(id, plan.through, COMPACT_PIECE_BLOCKS)
+            .await?;
         done.blocks += piece.blocks as u64;
         done.bytes += piece.bytes;
         done.log_floor = piece.log_floor;
@@ -130,12 +148,19 @@ async fn run(
             tokio::time::sleep(std::mem::take(&mut busy).min(PAUSES.0)).await;
         }
     }
-    let unsafe_bytes = if needed == 0 { 0 } else { before.history_bytes.saturating_sub(plan.safe_bytes) };
+    let unsafe_bytes = if needed == 0 {
+        0
+    } else {
+        before.history_bytes.saturating_sub(plan.safe_bytes)
+    };
     let rewrite = {
         let mut history = shared.history();
         let shrunk = history.peak.shrunk(shared.figures().meta.keys);
         let reclaim = if shrunk { Reclaim::Everything } else { reclaim };
-        history.unsafe_bytes = Unsafe::seen(unsafe_bytes, before.history_bytes.saturating_sub(done.bytes));
+        history.unsafe_bytes = Unsafe::seen(
+            unsafe_bytes,
+            before.history_bytes.saturating_sub(done.bytes),
+        );
         history.garbage += done.bytes;
         let rewrite = reclaim == Reclaim::Everything || history.garbage >= RECLAIM_BYTES;
         if rewrite {
@@ -148,7 +173,11 @@ async fn run(
         let place = Arc::clone(place);
         blocking(move || place.read(|store| store.reclaim(&id, reclaim))).await?;
     }
-    Ok(Compacted { kept_bytes: shared.figures().meta.history_bytes, unsafe_bytes, ..done })
+    Ok(Compacted {
+        kept_bytes: shared.figures().meta.history_bytes,
+        unsafe_bytes,
+        ..done
+    })
 }
 
 /// Looks at the log: what may go, and how many other nodes must have it.
@@ -175,15 +204,26 @@ async fn look(
             let rows = store.stats(&id)?.rows;
             let max_bytes = max_bytes.unwrap_or_else(|| rows.max(HISTORY_MAX_BYTES));
             let history_bytes = meta.history_bytes;
-            let known = Known { peers: &peers, holders: needed, aged, history_bytes, max_bytes, pinned };
+            let known = Known {
+                peers: &peers,
+                holders: needed,
+                aged,
+                history_bytes,
+                max_bytes,
+                pinned,
+            };
             plan(store.view(&id)?.log(0), &known)
         })
     });
     Ok((plan.await?, needed))
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, ReadError> + Send + 'static) -> Result<T, ReadError> {
-    let failed = |error: tokio::task::JoinError| ReadError::Store { cause: error.to_string() };
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
+) -> Result<T, ReadError> {
+    let failed = |error: tokio::task::JoinError| ReadError::Store {
+        cause: error.to_string(),
+    };
     tokio::task::spawn_blocking(work).await.map_err(failed)?
 }
 
@@ -194,7 +234,9 @@ pub(crate) fn schedule(node: &Arc<node::Inner>) {
     let (node, asked) = (Arc::downgrade(node), Arc::clone(&node.history_full));
     tokio::spawn(async move {
         loop {
-            let pause = interval.checked_mul(rand::random_range(75..125)).map_or(Duration::MAX, |pause| pause / 100);
+            let pause = interval
+                .checked_mul(rand::random_range(75..125))
+                .map_or(Duration::MAX, |pause| pause / 100);
             let urgent = tokio::select! {
                 () = tokio::time::sleep(pause) => false,
                 () = asked.notified() => true,
@@ -215,16 +257,34 @@ async fn look_at_all(node: &Weak<node::Inner>, urgent: bool) -> Option<()> {
     for id in databases {
         let node = node.upgrade()?;
         // Closed meanwhile, perhaps.
-        let Some(place) = node.shards.of(&id) else { continue };
-        let Some(shared) = place.engine.shared(&id) else { continue };
+        let Some(place) = node.shards.of(&id) else {
+            continue;
+        };
+        let Some(shared) = place.engine.shared(&id) else {
+            continue;
+        };
         let revision = shared.figures().meta.revision;
         if !shared.history().looks.are_due(node.uptime(), revision) && !urgent {
             continue;
         }
-        match run(&node, place, id, &shared, &CompactOptions::default(), Reclaim::History, &mut |_| {}).await {
+        match run(
+            &node,
+            place,
+            id,
+            &shared,
+            &CompactOptions::default(),
+            Reclaim::History,
+            &mut |_| {},
+        )
+        .await
+        {
             Ok(Compacted { blocks: 0, .. })
-            | Err(CompactError::Write(WriteError::Closed) | CompactError::Read(ReadError::Closed)) => {}
-            Ok(done) => tracing::debug!(database = %id, blocks = done.blocks, bytes = done.bytes, "history compacted"),
+            | Err(
+                CompactError::Write(WriteError::Closed) | CompactError::Read(ReadError::Closed),
+            ) => {}
+            Ok(done) => {
+                tracing::debug!(database = %id, blocks = done.blocks, bytes = done.bytes, "history compacted")
+            }
             Err(error) => tracing::warn!(database = %id, %error, "history compaction failed"),
         }
     }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::{
-    BlockHash, DatabaseId, DatabaseName, Digest, Dot, Durability, Key, Quarantined, ReplicaId, Stamp, Store as _, View as _,
+    BlockHash, DatabaseId, DatabaseName, Digest, Dot, Durability, Key, Quarantined, ReplicaId,
+    Stamp, Store as _, View as _,
 };
 use libp2p::PeerId;
 use tokio::sync::oneshot;
@@ -85,7 +86,13 @@ impl Database {
         place: Arc<Shard>,
         node: Arc<node::Inner>,
     ) -> Self {
-        Self(Arc::new(Inner { name, id, shared, place, node }))
+        Self(Arc::new(Inner {
+            name,
+            id,
+            shared,
+            place,
+            node,
+        }))
     }
 
     /// The name.
@@ -116,7 +123,12 @@ impl Database {
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub async fn put_with(&self, key: &Key, value: impl Into<Bytes>, durability: Durability) -> Result<Dot, WriteError> {
+    pub async fn put_with(
+        &self,
+        key: &Key,
+        value: impl Into<Bytes>,
+        durability: Durability,
+    ) -> Result<Dot, WriteError> {
         let batch = Batch::new().put(key.clone(), value).durability(durability);
         let written = self.batch(batch).await?;
         // A put always makes or joins a block.
@@ -152,7 +164,12 @@ impl Database {
             return Err(self.unwritten(WriteError::Closed));
         }
         let durability = batch.durability.unwrap_or(self.0.node.durability);
-        let written = self.0.place.engine.write(self.0.id, batch.ops, batch.request, durability).await;
+        let written = self
+            .0
+            .place
+            .engine
+            .write(self.0.id, batch.ops, batch.request, durability)
+            .await;
         written.map_err(|error| self.unwritten(error))
     }
 
@@ -166,13 +183,19 @@ impl Database {
             return vec![self.batch(std::mem::take(one)).await];
         }
         if self.0.shared.is_closed() {
-            return batches.iter().map(|_| Err(self.unwritten(WriteError::Closed))).collect();
+            return batches
+                .iter()
+                .map(|_| Err(self.unwritten(WriteError::Closed)))
+                .collect();
         }
         for batch in &mut batches {
             batch.durability.get_or_insert(self.0.node.durability);
         }
         let written = self.0.place.engine.write_all(self.0.id, batches).await;
-        written.into_iter().map(|written| written.map_err(|error| self.unwritten(error))).collect()
+        written
+            .into_iter()
+            .map(|written| written.map_err(|error| self.unwritten(error)))
+            .collect()
     }
 
     /// Returns the value at a key, or the winner if there are several siblings.
@@ -181,12 +204,27 @@ impl Database {
     /// The database is closed or the store is unreadable. A missing key is not an error.
     pub fn get(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
         let now = wall_time();
-        let row = self.read(|store| store.view(&self.0.id).and_then(|view| view.row(key)).map_err(|error| read_error(&error)))?;
-        let Some(winner) = row.winner(now) else { return Ok(None) };
+        let row = self.read(|store| {
+            store
+                .view(&self.0.id)
+                .and_then(|view| view.row(key))
+                .map_err(|error| read_error(&error))
+        })?;
+        let Some(winner) = row.winner(now) else {
+            return Ok(None);
+        };
         if let Some(value) = &winner.value {
             let siblings = row.visible(now).count();
             let (dot, stamp, expiry, len) = (winner.dot, winner.stamp, winner.expiry, winner.len);
-            return Ok(Some(Entry { key: key.clone(), value: value.clone(), len, dot, stamp, expiry, siblings }));
+            return Ok(Some(Entry {
+                key: key.clone(),
+                value: value.clone(),
+                len,
+                dot,
+                stamp,
+                expiry,
+                siblings,
+            }));
         }
         // The value is kept apart: read both from one snapshot, so that no write comes between.
         Ok(self.siblings(key)?.into_iter().next())
@@ -198,7 +236,9 @@ impl Database {
     /// As [`Database::get`].
     pub fn siblings(&self, key: &Key) -> Result<Vec<Entry>, ReadError> {
         self.read(|store| {
-            let view = store.snapshot(&self.0.id).map_err(|error| read_error(&error))?;
+            let view = store
+                .snapshot(&self.0.id)
+                .map_err(|error| read_error(&error))?;
             let row = view.row(key).map_err(|error| read_error(&error))?;
             visible(&view, key, &row, wall_time())
         })
@@ -209,11 +249,19 @@ impl Database {
     ///
     /// # Errors
     /// The wait times out, or [`Database::get`] fails.
-    pub async fn get_at(&self, key: &Key, dot: Dot, timeout: Duration) -> Result<Option<Entry>, ReadAtError> {
+    pub async fn get_at(
+        &self,
+        key: &Key,
+        dot: Dot,
+        timeout: Duration,
+    ) -> Result<Option<Entry>, ReadAtError> {
         self.wait_for(dot, timeout).await?;
         let (database, key) = (self.clone(), key.clone());
         let read = tokio::task::spawn_blocking(move || database.get(&key)).await;
-        read.map_err(|error| ReadError::Store { cause: error.to_string() })?.map_err(ReadAtError::Read)
+        read.map_err(|error| ReadError::Store {
+            cause: error.to_string(),
+        })?
+        .map_err(ReadAtError::Read)
     }
 
     /// The node that writes under a replica id, as in a dot; `None` when none of its blocks has been merged here.
@@ -221,7 +269,11 @@ impl Database {
     /// # Errors
     /// As [`Database::get`].
     pub fn author(&self, replica: &ReplicaId) -> Result<Option<PeerId>, ReadError> {
-        let key = self.read(|store| store.author(&self.0.id, replica).map_err(|error| read_error(&error)))?;
+        let key = self.read(|store| {
+            store
+                .author(&self.0.id, replica)
+                .map_err(|error| read_error(&error))
+        })?;
         Ok(key.and_then(|author| crate::net::gossip::peer_of(&author.public_key)))
     }
 
@@ -230,13 +282,18 @@ impl Database {
     /// # Errors
     /// As [`Database::get`].
     pub fn list(&self, options: &ListOptions) -> Result<Page, ReadError> {
-        let limit = options.limit.unwrap_or(MAX_PAGE_ITEMS).clamp(1, MAX_PAGE_ITEMS);
+        let limit = options
+            .limit
+            .unwrap_or(MAX_PAGE_ITEMS)
+            .clamp(1, MAX_PAGE_ITEMS);
         // One item more than asked tells whether there is more.
         let options = options.clone().limit(limit + 1);
         let mut items: Vec<ListItem> = Vec::new();
         let mut bytes = 0;
         self.read(|store| {
-            let view = store.snapshot(&self.0.id).map_err(|error| read_error(&error))?;
+            let view = store
+                .snapshot(&self.0.id)
+                .map_err(|error| read_error(&error))?;
             walk(
                 &view,
                 &options,
@@ -251,7 +308,11 @@ impl Database {
         })?;
         let more = items.len() > limit || bytes > MAX_PAGE_BYTES;
         items.truncate(limit);
-        let next = if more { items.last().map(ListItem::position) } else { None };
+        let next = if more {
+            items.last().map(ListItem::position)
+        } else {
+            None
+        };
         Ok(Page { items, next })
     }
 
@@ -271,8 +332,17 @@ impl Database {
     ) -> Result<ListStream, ReadError> {
         let store = self.read(|store| Ok(store.clone()))?;
         // However many watches begin with a listing and do not read it, there is room for others.
-        let places = if opened.is_some() { &self.0.node.watch_streams } else { &self.0.node.streams };
-        let place = Arc::clone(places).try_acquire_owned().map_err(|_| ReadError::TooManyStreams { limit: MAX_LIST_STREAMS })?;
+        let places = if opened.is_some() {
+            &self.0.node.watch_streams
+        } else {
+            &self.0.node.streams
+        };
+        let place =
+            Arc::clone(places)
+                .try_acquire_owned()
+                .map_err(|_| ReadError::TooManyStreams {
+                    limit: MAX_LIST_STREAMS,
+                })?;
         let shared = Arc::clone(&self.0.shared);
         let mut stream = ListStream::start(store, (self.0.id, shared), options, place, opened);
         stream.database = Some(self.clone());
@@ -284,10 +354,17 @@ impl Database {
     /// # Errors
     /// The wait times out or the database is closed.
     pub async fn wait_for(&self, dot: Dot, timeout: Duration) -> Result<(), WaitError> {
-        self.0.shared.wait_for(&dot, timeout).await.map_err(|end| match end {
-            WaitEnd::TimedOut => WaitError::NotCovered { dot, waited: timeout },
-            WaitEnd::Closed => WaitError::Closed,
-        })
+        self.0
+            .shared
+            .wait_for(&dot, timeout)
+            .await
+            .map_err(|end| match end {
+                WaitEnd::TimedOut => WaitError::NotCovered {
+                    dot,
+                    waited: timeout,
+                },
+                WaitEnd::Closed => WaitError::Closed,
+            })
     }
 
     /// Returns statistics for this replica.
@@ -295,7 +372,8 @@ impl Database {
     /// # Errors
     /// As [`Database::get`].
     pub fn stats(&self) -> Result<DatabaseStats, ReadError> {
-        let sizes = self.read(|store| store.stats(&self.0.id).map_err(|error| read_error(&error)))?;
+        let sizes =
+            self.read(|store| store.stats(&self.0.id).map_err(|error| read_error(&error)))?;
         let figures = self.0.shared.figures();
         let vv = self.0.shared.vv();
         Ok(DatabaseStats {
@@ -325,7 +403,11 @@ impl Database {
     /// # Errors
     /// When the database is closed.
     pub fn quarantine(&self) -> Result<Vec<Quarantined>, ReadError> {
-        self.0.place.engine.quarantine(&self.0.id).ok_or_else(|| self.gone())
+        self.0
+            .place
+            .engine
+            .quarantine(&self.0.id)
+            .ok_or_else(|| self.gone())
     }
 
     /// Discards one quarantined block by hash, or all of them, and returns the count. Merged state is unchanged, and peers
@@ -334,7 +416,11 @@ impl Database {
     /// # Errors
     /// When the database is closed.
     pub fn forget_quarantined(&self, which: Option<BlockHash>) -> Result<usize, ReadError> {
-        self.0.place.engine.forget_quarantined(&self.0.id, which).ok_or_else(|| self.gone())
+        self.0
+            .place
+            .engine
+            .forget_quarantined(&self.0.id, which)
+            .ok_or_else(|| self.gone())
     }
 
     /// Waits until all previously acknowledged writes are durable on this node.
@@ -364,7 +450,14 @@ impl Database {
     /// The final sync failed. The database is still closed.
     pub async fn close(&self) -> Result<(), CloseError> {
         let synced = self.0.place.engine.sync().await;
-        match self.0.place.engine.close_database(self.0.id).await.and(synced) {
+        match self
+            .0
+            .place
+            .engine
+            .close_database(self.0.id)
+            .await
+            .and(synced)
+        {
             Ok(()) | Err(WriteError::Closed) => Ok(()),
             Err(error) => Err(CloseError::Sync(error)),
         }
@@ -406,11 +499,23 @@ impl Database {
     }
 
     /// Reads from one snapshot.
-    pub(crate) fn with_view<T>(&self, read: impl FnOnce(&RocksView<'_>) -> Result<T, ReadError>) -> Result<T, ReadError> {
-        self.read(|store| read(&store.snapshot(&self.0.id).map_err(|error| read_error(&error))?))
+    pub(crate) fn with_view<T>(
+        &self,
+        read: impl FnOnce(&RocksView<'_>) -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        self.read(|store| {
+            read(
+                &store
+                    .snapshot(&self.0.id)
+                    .map_err(|error| read_error(&error))?,
+            )
+        })
     }
 
-    pub(crate) fn read<T>(&self, read: impl FnOnce(&RocksStore) -> Result<T, ReadError>) -> Result<T, ReadError> {
+    pub(crate) fn read<T>(
+        &self,
+        read: impl FnOnce(&RocksStore) -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
         if self.is_closed() || self.0.shared.is_dropped() {
             return Err(self.gone());
         }
@@ -421,7 +526,11 @@ impl Database {
 
     /// Why a database that is not open any more cannot be read.
     pub(crate) fn gone(&self) -> ReadError {
-        if self.0.shared.is_dropped() { ReadError::Dropped } else { ReadError::Closed }
+        if self.0.shared.is_dropped() {
+            ReadError::Dropped
+        } else {
+            ReadError::Closed
+        }
     }
 
     fn unwritten(&self, error: WriteError) -> WriteError {

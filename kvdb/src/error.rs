@@ -64,7 +64,9 @@ pub enum OpenError {
         limit: usize,
     },
     /// The index that maps databases to data directories cannot be read or written.
-    #[error("cannot use the data directory index {path:?}: {reason}; if all data directories are intact, delete the file")]
+    #[error(
+        "cannot use the data directory index {path:?}: {reason}; if all data directories are intact, delete the file"
+    )]
     Notes {
         /// The file.
         path: PathBuf,
@@ -98,7 +100,9 @@ pub enum OpenDatabaseError {
     #[error(transparent)]
     Name(#[from] DatabaseNameError),
     /// This node has a different generation, or the requested one was dropped.
-    #[error("database generation mismatch: the current or next available generation on this node is {here}")]
+    #[error(
+        "database generation mismatch: the current or next available generation on this node is {here}"
+    )]
     Generation {
         /// The current or next available generation.
         here: u64,
@@ -245,5 +249,7 @@ macro_rules! from_place_error {
 from_place_error!(OpenDatabaseError, DropError);
 
 pub(crate) fn read_error<E: std::error::Error>(error: &E) -> ReadError {
-    ReadError::Store { cause: error.to_string() }
+    ReadError::Store {
+        cause: error.to_string(),
+    }
 }

@@ -18,9 +18,18 @@ use crate::limits::{EXPIRY_PATIENCE, UPKEEP_DOTS, UPKEEP_KEYS};
 /// Whether this node is responsible for deleting a database's expired values. One of the connected nodes that have it open
 /// is chosen per database, which spreads the work. Nodes with different peer sets may both be chosen.
 #[must_use]
-pub fn is_mine(database: &DatabaseId, me: &PeerId, others: impl IntoIterator<Item = PeerId>) -> bool {
+pub fn is_mine(
+    database: &DatabaseId,
+    me: &PeerId,
+    others: impl IntoIterator<Item = PeerId>,
+) -> bool {
     let rank = |peer: &PeerId| -> [u8; 32] {
-        Sha256::new().chain_update(b"kvdb/expiry/1").chain_update(database.0).chain_update(peer.to_bytes()).finalize().into()
+        Sha256::new()
+            .chain_update(b"kvdb/expiry/1")
+            .chain_update(database.0)
+            .chain_update(peer.to_bytes())
+            .finalize()
+            .into()
     };
     let mine = rank(me);
     others.into_iter().all(|other| rank(&other) >= mine)
@@ -29,8 +38,15 @@ pub fn is_mine(database: &DatabaseId, me: &PeerId, others: impl IntoIterator<Ite
 /// The latest expiry that this node may delete now. Nodes that are not responsible wait longer and act as a fallback.
 #[must_use]
 pub fn cutoff(now: WallTime, grace: Duration, mine: bool) -> WallTime {
-    let wait = if mine { grace } else { grace.saturating_mul(EXPIRY_PATIENCE) };
-    WallTime(now.0.saturating_sub(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)))
+    let wait = if mine {
+        grace
+    } else {
+        grace.saturating_mul(EXPIRY_PATIENCE)
+    };
+    WallTime(
+        now.0
+            .saturating_sub(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
+    )
 }
 
 /// A period in which a database needs no cleanup unless it is written to.
@@ -49,10 +65,15 @@ impl Rest {
         (expiry, grace): (Option<Expiry>, Duration),
         (request, retention): (Option<Stamp>, Duration),
     ) -> Self {
-        let after = |ms: u64, wait: Duration| ms.saturating_add(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
+        let after = |ms: u64, wait: Duration| {
+            ms.saturating_add(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX))
+        };
         let expires = expiry.map_or(u64::MAX, |expiry| after(expiry.unix_ms(), grace));
         let ages = request.map_or(u64::MAX, |stamp| after(stamp.unix_ms(), retention));
-        Self { revision, until: WallTime(expires.min(ages)) }
+        Self {
+            revision,
+            until: WallTime(expires.min(ages)),
+        }
     }
 
     /// Whether there is still nothing to do.
@@ -90,12 +111,22 @@ pub fn due<V: View>(view: &V, until: WallTime) -> Result<Due, V::Error> {
         }
         let row = view.row(&key)?;
         let expired = row.siblings().iter();
-        let expired = expired.filter(|sibling| sibling.is_expired(until) || active(Mutation::UpkeepTakesAll));
-        let seen: Vec<Dot> = expired.map(|sibling: &Sibling| sibling.dot).take(MAX_OP_SUPERSEDED).collect();
+        let expired =
+            expired.filter(|sibling| sibling.is_expired(until) || active(Mutation::UpkeepTakesAll));
+        let seen: Vec<Dot> = expired
+            .map(|sibling: &Sibling| sibling.dot)
+            .take(MAX_OP_SUPERSEDED)
+            .collect();
         dots += seen.len();
         due.more |= seen.len() == MAX_OP_SUPERSEDED;
-        let terms = Terms { condition: None, seen: Some(seen) };
-        due.ops.push(LocalOp { terms: Some(Box::new(terms)), ..LocalOp::new(key.clone(), Change::Tombstone) });
+        let terms = Terms {
+            condition: None,
+            seen: Some(seen),
+        };
+        due.ops.push(LocalOp {
+            terms: Some(Box::new(terms)),
+            ..LocalOp::new(key.clone(), Change::Tombstone)
+        });
         done.insert(key);
     }
     Ok(due)

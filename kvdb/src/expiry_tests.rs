@@ -6,13 +6,17 @@ use bytes::Bytes;
 use crdt::limits::MAX_WRITER_SIBLINGS;
 use crdt::testing::{FakeSigner, MemoryStore};
 use crdt::{
-    DatabaseName, Durability, Effect, Env, Expiry, Input, LocalWrite, OpOutcome, PendingLimits, Replica, Row, Step, Store, Token,
+    DatabaseName, Durability, Effect, Env, Expiry, Input, LocalWrite, OpOutcome, PendingLimits,
+    Replica, Row, Step, Store, Token,
 };
 
 use super::*;
 
 fn peer(seed: u8) -> PeerId {
-    crate::net::gossip::peer_of(&crdt::Signer::public_key(&crdt::Ed25519Signer::from_seed([seed; 32]))).unwrap()
+    crate::net::gossip::peer_of(&crdt::Signer::public_key(&crdt::Ed25519Signer::from_seed(
+        [seed; 32],
+    )))
+    .unwrap()
 }
 
 fn database(name: &str) -> DatabaseId {
@@ -37,7 +41,12 @@ impl Node {
         let mut store = MemoryStore::default();
         store.create(database("d"));
         let replica = resumed(&store);
-        Self { store, replica, now: WallTime(1_000), opened: 1 }
+        Self {
+            store,
+            replica,
+            now: WallTime(1_000),
+            opened: 1,
+        }
     }
 
     fn reopen(&mut self) {
@@ -53,15 +62,36 @@ impl Node {
     fn turn(&mut self, writes: Vec<Vec<LocalOp>>) -> Vec<OpOutcome> {
         let mut turn = self.replica.begin();
         let mut random = || self.opened;
-        let mut env = Env { now: self.now, signer: &FakeSigner([1; 32]), random: &mut random };
-        let writes = writes.into_iter().map(|ops| LocalWrite { token: Token(0), request: None, ops });
+        let mut env = Env {
+            now: self.now,
+            signer: &FakeSigner([1; 32]),
+            random: &mut random,
+        };
+        let writes = writes.into_iter().map(|ops| LocalWrite {
+            token: Token(0),
+            request: None,
+            ops,
+        });
         let write = Input::Write(writes.collect());
         let view = self.store.view(&database("d")).unwrap();
-        self.replica.handle(write, &mut env, &view, &mut turn).unwrap();
+        self.replica
+            .handle(write, &mut env, &view, &mut turn)
+            .unwrap();
         let step = self.replica.finish(turn);
-        let committed = Step::commit_all(vec![step], &mut self.store, Durability::Buffered).unwrap();
-        let outcome = |effect| if let Effect::Written { outcome, .. } = effect { Some(outcome.ops) } else { None };
-        committed.into_iter().flat_map(|one| one.effects).find_map(outcome).unwrap()
+        let committed =
+            Step::commit_all(vec![step], &mut self.store, Durability::Buffered).unwrap();
+        let outcome = |effect| {
+            if let Effect::Written { outcome, .. } = effect {
+                Some(outcome.ops)
+            } else {
+                None
+            }
+        };
+        committed
+            .into_iter()
+            .flat_map(|one| one.effects)
+            .find_map(outcome)
+            .unwrap()
     }
 
     fn put(&mut self, at: &str, ms: Option<u64>) {
@@ -73,7 +103,11 @@ impl Node {
     }
 
     fn row(&self, at: &str) -> Row {
-        self.store.view(&database("d")).unwrap().row(&key(at)).unwrap()
+        self.store
+            .view(&database("d"))
+            .unwrap()
+            .row(&key(at))
+            .unwrap()
     }
 }
 
@@ -84,9 +118,18 @@ fn resumed(store: &MemoryStore) -> Replica {
 
 /// One more value beside what is at the key.
 fn beside(at: &str, ms: Option<u64>) -> LocalOp {
-    let change = Change::Put { value: Bytes::from_static(b"x"), expiry: ms.and_then(Expiry::at_unix_ms) };
-    let terms = Terms { condition: None, seen: Some(Vec::new()) };
-    LocalOp { terms: Some(Box::new(terms)), ..LocalOp::new(key(at), change) }
+    let change = Change::Put {
+        value: Bytes::from_static(b"x"),
+        expiry: ms.and_then(Expiry::at_unix_ms),
+    };
+    let terms = Terms {
+        condition: None,
+        seen: Some(Vec::new()),
+    };
+    LocalOp {
+        terms: Some(Box::new(terms)),
+        ..LocalOp::new(key(at), change)
+    }
 }
 
 #[test]
@@ -95,12 +138,23 @@ fn of_all_that_have_a_database_open_it_is_the_turn_of_one_and_not_always_the_sam
     let mut turns: BTreeMap<PeerId, usize> = BTreeMap::new();
     for n in 0..100 {
         let database = database(&format!("d{n}"));
-        let mine = |me: &&PeerId| is_mine(&database, me, peers.iter().filter(|other| other != me).copied());
-        let [one] = peers.iter().filter(mine).collect::<Vec<_>>()[..] else { panic!("not one for d{n}") };
+        let mine = |me: &&PeerId| {
+            is_mine(
+                &database,
+                me,
+                peers.iter().filter(|other| other != me).copied(),
+            )
+        };
+        let [one] = peers.iter().filter(mine).collect::<Vec<_>>()[..] else {
+            panic!("not one for d{n}")
+        };
         *turns.entry(*one).or_default() += 1;
     }
     assert_eq!(turns.len(), 5, "{turns:?}");
-    assert!(is_mine(&database("d"), &peers[0], []), "alone it is always one's own turn");
+    assert!(
+        is_mine(&database("d"), &peers[0], []),
+        "alone it is always one's own turn"
+    );
 }
 
 #[test]
@@ -124,19 +178,40 @@ fn f02_only_what_has_expired_is_deleted_and_what_came_meanwhile_stays() {
     node.put("/c", Some(100));
     assert_eq!(node.due(99), Due::default());
     let due = node.due(100);
-    assert_eq!(due.ops.iter().map(|op| op.key.as_str()).collect::<Vec<_>>(), ["/a", "/b", "/c"]);
+    assert_eq!(
+        due.ops.iter().map(|op| op.key.as_str()).collect::<Vec<_>>(),
+        ["/a", "/b", "/c"]
+    );
     assert!(!due.more);
     // Between the look and the write somebody puts a value that has not expired, and one deletes another.
     node.put("/b", None);
     let gone = node.row("/c").dots().collect::<Vec<_>>();
-    let terms = Terms { condition: None, seen: Some(gone) };
-    node.write(vec![LocalOp { terms: Some(Box::new(terms)), ..LocalOp::new(key("/c"), Change::Tombstone) }]);
-    assert_eq!(node.write(due.ops.clone()), [OpOutcome::Deleted, OpOutcome::Deleted, OpOutcome::Absent]);
-    assert_eq!((node.row("/a").siblings().len(), node.row("/b").siblings().len()), (2, 1));
+    let terms = Terms {
+        condition: None,
+        seen: Some(gone),
+    };
+    node.write(vec![LocalOp {
+        terms: Some(Box::new(terms)),
+        ..LocalOp::new(key("/c"), Change::Tombstone)
+    }]);
+    assert_eq!(
+        node.write(due.ops.clone()),
+        [OpOutcome::Deleted, OpOutcome::Deleted, OpOutcome::Absent]
+    );
+    assert_eq!(
+        (
+            node.row("/a").siblings().len(),
+            node.row("/b").siblings().len()
+        ),
+        (2, 1)
+    );
     // Twice is harmless.
     let revision = node.replica.meta().revision;
     assert_eq!(node.write(due.ops), [OpOutcome::Absent; 3]);
-    assert_eq!((node.replica.meta().revision, node.due(100)), (revision, Due::default()));
+    assert_eq!(
+        (node.replica.meta().revision, node.due(100)),
+        (revision, Due::default())
+    );
     node.write(node.due(200).ops);
     assert_eq!(node.row("/a").siblings().len(), 1);
 }
@@ -147,7 +222,9 @@ fn one_write_takes_so_many_keys_and_says_when_there_are_more() {
     for n in 0..=UPKEEP_KEYS {
         node.put(&format!("/k/{n:04}"), Some(10 + n as u64));
     }
-    let crowd: Vec<_> = (0..=MAX_OP_SUPERSEDED).map(|_| vec![beside("/crowded", Some(1))]).collect();
+    let crowd: Vec<_> = (0..=MAX_OP_SUPERSEDED)
+        .map(|_| vec![beside("/crowded", Some(1))])
+        .collect();
     for of_one_writer in crowd.chunks(MAX_WRITER_SIBLINGS) {
         node.turn(of_one_writer.to_vec());
         node.reopen();

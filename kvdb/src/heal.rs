@@ -12,7 +12,8 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::limits::{
-    HEAL_INTERVAL, HEAL_POLITE_LOOKS, HEAL_PROBE_BYTES, MAX_HEAL_INTERVAL, RECALL_TRIES, REOPEN_PAUSE, REOPEN_TRIES,
+    HEAL_INTERVAL, HEAL_POLITE_LOOKS, HEAL_PROBE_BYTES, MAX_HEAL_INTERVAL, RECALL_TRIES,
+    REOPEN_PAUSE, REOPEN_TRIES,
 };
 use crate::shards::{Shard, Shards};
 use crate::store::{Failure, FailureKind, RocksStore, StoreOptions};
@@ -33,7 +34,11 @@ enum Look {
 }
 
 /// Looks after the stores until it is aborted, and opens each with these options. Tells why, if one is gone.
-pub(crate) async fn run(shards: Arc<Shards>, options: StoreOptions, gone: watch::Sender<Option<String>>) {
+pub(crate) async fn run(
+    shards: Arc<Shards>,
+    options: StoreOptions,
+    gone: watch::Sender<Option<String>>,
+) {
     let mut wait = HEAL_INTERVAL;
     let mut held = vec![0; shards.all().len()];
     loop {
@@ -44,9 +49,17 @@ pub(crate) async fn run(shards: Arc<Shards>, options: StoreOptions, gone: watch:
                 continue;
             }
             let (one, options) = (Arc::clone(shard), options);
-            let readers = if *held < HEAL_POLITE_LOOKS { Readers::WaitedFor } else { Readers::Recalled };
+            let readers = if *held < HEAL_POLITE_LOOKS {
+                Readers::WaitedFor
+            } else {
+                Readers::Recalled
+            };
             let look = tokio::task::spawn_blocking(move || look(&one, &options, readers)).await;
-            *held = if matches!(look, Ok(Look::Held)) { *held + 1 } else { 0 };
+            *held = if matches!(look, Ok(Look::Held)) {
+                *held + 1
+            } else {
+                0
+            };
             match look {
                 Ok(Look::Healed) => {
                     tracing::warn!(directory = %shard.directory.display(), "store reopened; accepting writes");
@@ -60,7 +73,11 @@ pub(crate) async fn run(shards: Arc<Shards>, options: StoreOptions, gone: watch:
             }
         }
         // A disk that stays full is looked at less and less often.
-        wait = if ill { (wait * 2).min(MAX_HEAL_INTERVAL) } else { HEAL_INTERVAL };
+        wait = if ill {
+            (wait * 2).min(MAX_HEAL_INTERVAL)
+        } else {
+            HEAL_INTERVAL
+        };
     }
 }
 
@@ -87,7 +104,9 @@ fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
         store.stop_building();
         Ok((store.path().to_owned(), store.failure()))
     });
-    let Ok((path, failure)) = read else { return Look::Well };
+    let Ok((path, failure)) = read else {
+        return Look::Well;
+    };
     // Without a failed write the state of a replica could not be read: the others go on without it.
     if !failure.as_ref().is_none_or(may_heal) {
         return Look::Ill;
@@ -139,7 +158,11 @@ fn probe(directory: &Path) -> std::io::Result<()> {
     let mut room = HEAL_PROBE_BYTES as u64;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        if entry.path().extension().is_some_and(|extension| extension == "log") {
+        if entry
+            .path()
+            .extension()
+            .is_some_and(|extension| extension == "log")
+        {
             room += entry.metadata()?.len();
         }
     }
@@ -157,8 +180,8 @@ fn probe(directory: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use crdt::{
-        Change, Durability, Ed25519Signer, Key, LocalOp, PendingLimits, Prefix, Replica, SnapshotWrite, Step, Store as _,
-        View as _,
+        Change, Durability, Ed25519Signer, Key, LocalOp, PendingLimits, Prefix, Replica,
+        SnapshotWrite, Step, Store as _, View as _,
     };
     use futures::StreamExt as _;
     use tokio::sync::Semaphore;
@@ -173,24 +196,47 @@ mod tests {
     async fn what_a_join_was_building_makes_room_on_a_full_disk() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default();
-        let shards = Stores::open(dir.path(), &[], &options).unwrap().start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _));
+        let shards = Stores::open(dir.path(), &[], &options)
+            .unwrap()
+            .start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _));
         let shards = shards.unwrap();
         let (shard, record) = shards.find_or_make(&"demo".parse().unwrap(), 0).unwrap();
         shard.open(record.id).await.unwrap();
         let key = Key::parse("/k").unwrap();
-        let put = || LocalOp::new(key.clone(), Change::Put { value: "v".into(), expiry: None });
-        let write = || shard.engine.write(record.id, vec![put()], None, Durability::Sync);
+        let put = || {
+            LocalOp::new(
+                key.clone(),
+                Change::Put {
+                    value: "v".into(),
+                    expiry: None,
+                },
+            )
+        };
+        let write = || {
+            shard
+                .engine
+                .write(record.id, vec![put()], None, Durability::Sync)
+        };
         write().await.unwrap();
         let mut store = shard.store.read(|store| Ok(store.clone())).unwrap();
         let state = store.view(&record.id).unwrap().state().unwrap();
         let row = store.view(&record.id).unwrap().row(&key).unwrap();
-        let built = vec![SnapshotWrite::Build, SnapshotWrite::Append(vec![(key.clone(), row)])];
-        let step = Replica::resume(record.id, state, PendingLimits::default()).stage(built, Vec::new());
+        let built = vec![
+            SnapshotWrite::Build,
+            SnapshotWrite::Append(vec![(key.clone(), row)]),
+        ];
+        let step =
+            Replica::resume(record.id, state, PendingLimits::default()).stage(built, Vec::new());
         Step::commit_all(vec![step], &mut store, Durability::Buffered).unwrap();
         let path = store.path().to_owned();
         let is_building = || {
-            let mut files = fs::read_dir(&path).unwrap().map(|file| file.unwrap().path());
-            files.any(|file| file.extension().is_some_and(|extension| extension == "building"))
+            let mut files = fs::read_dir(&path)
+                .unwrap()
+                .map(|file| file.unwrap().path());
+            files.any(|file| {
+                file.extension()
+                    .is_some_and(|extension| extension == "building")
+            })
         };
         while !is_building() {
             std::thread::sleep(REOPEN_PAUSE);
@@ -212,17 +258,33 @@ mod tests {
     async fn a_reader_that_never_reads_on_keeps_a_store_from_healing_for_a_while_only() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default();
-        let shards = Stores::open(dir.path(), &[], &options).unwrap().start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _));
+        let shards = Stores::open(dir.path(), &[], &options)
+            .unwrap()
+            .start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _));
         let shards = shards.unwrap();
         let (shard, record) = shards.find_or_make(&"demo".parse().unwrap(), 0).unwrap();
         let opened = shard.open(record.id).await.unwrap();
-        let put = |n: u32| LocalOp::new(Key::parse(&format!("/{n}")).unwrap(), Change::Put { value: "v".into(), expiry: None });
+        let put = |n: u32| {
+            LocalOp::new(
+                Key::parse(&format!("/{n}")).unwrap(),
+                Change::Put {
+                    value: "v".into(),
+                    expiry: None,
+                },
+            )
+        };
         let write = |ops: Vec<LocalOp>| shard.engine.write(record.id, ops, None, Durability::Sync);
         // More than is read ahead.
         write((0..10_000).map(put).collect()).await.unwrap();
         let store = shard.store.read(|store| Ok(store.clone())).unwrap();
         let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-        let mut stream = ListStream::start(store.clone(), (record.id, opened), ListOptions::new(Prefix::root()), place, None);
+        let mut stream = ListStream::start(
+            store.clone(),
+            (record.id, opened),
+            ListOptions::new(Prefix::root()),
+            place,
+            None,
+        );
         assert!(stream.next().await.unwrap().is_ok());
         store.fail_writes(FailureKind::NoSpace, "no space left");
         drop(store);
@@ -236,7 +298,10 @@ mod tests {
             read += usize::from(item.is_ok());
             last = item.err();
         }
-        assert!(read < 10_000 && matches!(last, Some(ReadError::Reopened)), "{read}, {last:?}");
+        assert!(
+            read < 10_000 && matches!(last, Some(ReadError::Reopened)),
+            "{read}, {last:?}"
+        );
         shards.stop();
     }
 }

@@ -26,7 +26,9 @@ pub enum HoldersError {
         waited: Duration,
     },
     /// The peer is disconnected or did not acknowledge all blocks before the timeout.
-    #[error("{peer} has not acknowledged all writes as durable after {waited:?}; check that it is connected")]
+    #[error(
+        "{peer} has not acknowledged all writes as durable after {waited:?}; check that it is connected"
+    )]
     PeerBehind {
         /// The peer.
         peer: PeerId,
@@ -57,10 +59,22 @@ pub struct KnownPeer {
 impl Database {
     /// The nodes for which history is kept.
     pub async fn known_peers(&self) -> Vec<KnownPeer> {
-        let Some(net) = self.node().net() else { return Vec::new() };
+        let Some(net) = self.node().net() else {
+            return Vec::new();
+        };
         let (known, mine) = (net.holders(self.id()).await, self.shared().vv());
-        let lacks = |theirs: VersionVector| mine.iter().map(|(replica, seq)| seq.saturating_sub(theirs.get(&replica))).sum();
-        known.into_iter().map(|(peer, theirs)| KnownPeer { peer, lacks: lacks(theirs) }).collect()
+        let lacks = |theirs: VersionVector| {
+            mine.iter()
+                .map(|(replica, seq)| seq.saturating_sub(theirs.get(&replica)))
+                .sum()
+        };
+        known
+            .into_iter()
+            .map(|(peer, theirs)| KnownPeer {
+                peer,
+                lacks: lacks(theirs),
+            })
+            .collect()
     }
 
     /// Stops retaining history for a peer and returns whether it was known. A peer that returns catches up by snapshot. A
@@ -86,19 +100,36 @@ impl Database {
     ///
     /// # Cancel safety
     /// Nothing is lost when the future is dropped.
-    pub async fn wait_for_holders(&self, dot: Dot, count: usize, timeout: Duration) -> Result<Vec<PeerId>, HoldersError> {
+    pub async fn wait_for_holders(
+        &self,
+        dot: Dot,
+        count: usize,
+        timeout: Duration,
+    ) -> Result<Vec<PeerId>, HoldersError> {
         let mut holders = Vec::new();
         let held = self.until_held(dot, count, &mut holders);
         match tokio::time::timeout(timeout, held).await {
             Ok(held) => held.map(|()| holders),
-            Err(_) => Err(HoldersError::TooFew { dot, wanted: count, holders, waited: timeout }),
+            Err(_) => Err(HoldersError::TooFew {
+                dot,
+                wanted: count,
+                holders,
+                waited: timeout,
+            }),
         }
     }
 
     /// Keeps in `holders` who is known to have it on disk.
-    async fn until_held(&self, dot: Dot, count: usize, holders: &mut Vec<PeerId>) -> Result<(), HoldersError> {
+    async fn until_held(
+        &self,
+        dot: Dot,
+        count: usize,
+        holders: &mut Vec<PeerId>,
+    ) -> Result<(), HoldersError> {
         // The caller's time-out ends this one too.
-        self.wait_for(dot, Duration::MAX).await.map_err(|_| HoldersError::Closed)?;
+        self.wait_for(dot, Duration::MAX)
+            .await
+            .map_err(|_| HoldersError::Closed)?;
         self.sync().await.map_err(|error| match error {
             WriteError::Closed => HoldersError::Closed,
             error => HoldersError::Sync(error),
@@ -113,7 +144,11 @@ impl Database {
             holders.extend(peers);
             holders.len() >= count
         };
-        if net.until_held(self.id(), dot, &mut enough).await { Ok(()) } else { Err(HoldersError::Closed) }
+        if net.until_held(self.id(), dot, &mut enough).await {
+            Ok(())
+        } else {
+            Err(HoldersError::Closed)
+        }
     }
 
     /// Waits until a connected peer acknowledges as durable every block merged locally before the call.
@@ -128,10 +163,18 @@ impl Database {
             return Err(HoldersError::Closed);
         }
         let net = self.node().net().ok_or(HoldersError::NoNetwork)?;
-        match tokio::time::timeout(timeout, net.until_covered(self.id(), peer, self.shared().vv())).await {
+        match tokio::time::timeout(
+            timeout,
+            net.until_covered(self.id(), peer, self.shared().vv()),
+        )
+        .await
+        {
             Ok(true) => Ok(()),
             Ok(false) => Err(HoldersError::Closed),
-            Err(_) => Err(HoldersError::PeerBehind { peer, waited: timeout }),
+            Err(_) => Err(HoldersError::PeerBehind {
+                peer,
+                waited: timeout,
+            }),
         }
     }
 }

@@ -20,17 +20,29 @@ pub(crate) fn path(data_dir: &Path) -> PathBuf {
 /// Reads the identity of a data directory, or makes one and has it on disk before it is used.
 pub(crate) fn load_or_create(data_dir: &Path) -> Result<Keypair, OpenError> {
     let path = path(data_dir);
-    let bad = |reason: String| OpenError::Identity { path: path.clone(), reason };
+    let bad = |reason: String| OpenError::Identity {
+        path: path.clone(),
+        reason,
+    };
     match File::open(&path) {
         Ok(file) => {
             let mut bytes = Vec::new();
-            file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(|error| bad(error.to_string()))?;
-            let keypair = Keypair::from_protobuf_encoding(&bytes).map_err(|error| bad(error.to_string()))?;
-            if keypair.key_type() == KeyType::Ed25519 { Ok(keypair) } else { Err(bad("it is not an ed25519 key".to_owned())) }
+            file.take(MAX_BYTES)
+                .read_to_end(&mut bytes)
+                .map_err(|error| bad(error.to_string()))?;
+            let keypair =
+                Keypair::from_protobuf_encoding(&bytes).map_err(|error| bad(error.to_string()))?;
+            if keypair.key_type() == KeyType::Ed25519 {
+                Ok(keypair)
+            } else {
+                Err(bad("it is not an ed25519 key".to_owned()))
+            }
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             let keypair = Keypair::generate_ed25519();
-            let bytes = keypair.to_protobuf_encoding().map_err(|error| bad(error.to_string()))?;
+            let bytes = keypair
+                .to_protobuf_encoding()
+                .map_err(|error| bad(error.to_string()))?;
             write_synced(data_dir, &path, &bytes).map_err(|error| bad(error.to_string()))?;
             Ok(keypair)
         }

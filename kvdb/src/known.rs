@@ -24,7 +24,9 @@ pub(crate) fn load(data_dir: &Path) -> Holders {
     match std::fs::File::open(&path).and_then(|file| file.take(most).read_to_end(&mut bytes)) {
         Ok(_) => {}
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Holders::new(),
-        Err(error) => tracing::warn!(path = %path.display(), %error, "cannot read the peer progress file"),
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "cannot read the peer progress file")
+        }
     }
     decode(&String::from_utf8_lossy(&bytes)).unwrap_or_else(|| {
         tracing::warn!(path = %path.display(), "ignoring corrupt peer progress file; it will be rebuilt");
@@ -43,7 +45,8 @@ async fn save(data_dir: &Path, holders: &Holders) {
         );
     }
     let (dir, path) = (data_dir.to_owned(), data_dir.join(FILE));
-    let written = tokio::task::spawn_blocking(move || write_synced(&dir, &path, text.as_bytes())).await;
+    let written =
+        tokio::task::spawn_blocking(move || write_synced(&dir, &path, text.as_bytes())).await;
     if let Ok(Err(error)) = written {
         tracing::warn!(%error, "cannot save the peer progress file");
     }
@@ -70,7 +73,9 @@ pub(crate) async fn run(net: NetHandle, data_dir: PathBuf, mut written: Holders)
             continue;
         }
         (met, looked_at) = (net.met(), clock::now());
-        let Some(holders) = net.all_holders().await else { return };
+        let Some(holders) = net.all_holders().await else {
+            return;
+        };
         if holders != written {
             save(&data_dir, &holders).await;
             written = holders;

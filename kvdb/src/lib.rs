@@ -53,13 +53,16 @@ pub use backup::{BackupError, BackupInfo, BackupOptions, BackupProgress};
 pub use batch::{Batch, Op};
 pub use compact::{CompactError, CompactOptions, CompactProgress, Compacted};
 pub use crdt::{
-    BlockHash, DatabaseId, DatabaseName, DatabaseNameError, Digest, Dot, Durability, Expiry, Key, KeyError, OpOutcome, Order,
-    Prefix, QuarantineReason, Quarantined, ReplicaId, RequestId, Stamp, WriteRefusal,
+    BlockHash, DatabaseId, DatabaseName, DatabaseNameError, Digest, Dot, Durability, Expiry, Key,
+    KeyError, OpOutcome, Order, Prefix, QuarantineReason, Quarantined, ReplicaId, RequestId, Stamp,
+    WriteRefusal,
 };
 pub use database::{Database, DatabaseStats};
 pub use engine::history::HistoryOptions;
 pub use engine::port::{WriteError, Written};
-pub use error::{CloseError, DropError, OpenDatabaseError, OpenError, ReadAtError, ReadError, WaitError};
+pub use error::{
+    CloseError, DropError, OpenDatabaseError, OpenError, ReadAtError, ReadError, WaitError,
+};
 pub use holders::{HoldersError, KnownPeer};
 pub use libp2p::identity::Keypair;
 pub use libp2p::{Multiaddr, PeerId};
@@ -75,6 +78,6 @@ pub use store::{SavedSibling, Unreadable};
 pub use stream::ListStream;
 pub use verify::{Damage, Verified};
 pub use watch::{
-    Follower, WatchChange, WatchCursor, WatchCursors, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchStream,
-    WatchToken, WatchTokenError,
+    Follower, WatchChange, WatchCursor, WatchCursors, WatchError, WatchEvent, WatchFrom,
+    WatchOptions, WatchPut, WatchStream, WatchToken, WatchTokenError,
 };

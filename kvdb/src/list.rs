@@ -27,21 +27,35 @@ pub(crate) fn walk<V: View>(
     let mut skipped = 0_usize;
     let mut left = options.limit.unwrap_or(usize::MAX);
     let mut range = range(options);
-    let projection = if options.keys_only { Projection::Keys } else { Projection::Rows };
+    let projection = if options.keys_only {
+        Projection::Keys
+    } else {
+        Projection::Rows
+    };
     let skip = options.prefix.start().len();
     'ranges: while left > 0 && !range.is_empty() {
         for row in view.scan(range.clone(), options.order, projection) {
             let (key, row) = row.map_err(|error| read_error(&error))?;
-            let matches = options.patterns.as_ref().is_none_or(|patterns| patterns.match_key(&key));
+            let matches = options
+                .patterns
+                .as_ref()
+                .is_none_or(|patterns| patterns.match_key(&key));
             let alone = || row.visible(now).nth(1).is_none();
-            let Some(winner) = row.winner(now).filter(|_| matches && !(options.conflicts && alone())) else {
+            let Some(winner) = row
+                .winner(now)
+                .filter(|_| matches && !(options.conflicts && alone()))
+            else {
                 skipped += 1;
                 if skipped.is_multiple_of(LIST_LOOK_ROWS) && !wanted() {
                     return Ok(());
                 }
                 continue;
             };
-            let folded = if options.delimiter { folded(&key, skip) } else { None };
+            let folded = if options.delimiter {
+                folded(&key, skip)
+            } else {
+                None
+            };
             if let Some(prefix) = folded {
                 pass(&mut range, options.order, &prefix);
                 left -= 1;
@@ -51,10 +65,22 @@ pub(crate) fn walk<V: View>(
                 continue 'ranges;
             }
             let siblings = row.visible(now).count();
-            let value = if options.keys_only { Bytes::new() } else { value(view, &key, winner)? };
+            let value = if options.keys_only {
+                Bytes::new()
+            } else {
+                value(view, &key, winner)?
+            };
             left -= 1;
             let (dot, stamp, expiry, len) = (winner.dot, winner.stamp, winner.expiry, winner.len);
-            let entry = Entry { key, value, len, dot, stamp, expiry, siblings };
+            let entry = Entry {
+                key,
+                value,
+                len,
+                dot,
+                stamp,
+                expiry,
+                siblings,
+            };
             if !take(ListItem::Entry(entry)) || left == 0 {
                 return Ok(());
             }
@@ -68,12 +94,25 @@ pub(crate) fn walk<V: View>(
 ///
 /// # Errors
 /// When the view cannot read.
-pub(crate) fn visible<V: View>(view: &V, key: &Key, row: &Row, now: WallTime) -> Result<Vec<Entry>, ReadError> {
+pub(crate) fn visible<V: View>(
+    view: &V,
+    key: &Key,
+    row: &Row,
+    now: WallTime,
+) -> Result<Vec<Entry>, ReadError> {
     let siblings = row.visible(now).count();
     let entry = |sibling: &Sibling| {
         let value = value(view, key, sibling)?;
         let (dot, stamp, expiry, len) = (sibling.dot, sibling.stamp, sibling.expiry, sibling.len);
-        Ok(Entry { key: key.clone(), value, len, dot, stamp, expiry, siblings })
+        Ok(Entry {
+            key: key.clone(),
+            value,
+            len,
+            dot,
+            stamp,
+            expiry,
+            siblings,
+        })
     };
     row.visible(now).map(entry).collect()
 }
@@ -86,15 +125,21 @@ pub(crate) fn value<V: View>(view: &V, key: &Key, sibling: &Sibling) -> Result<B
     if let Some(value) = &sibling.value {
         return Ok(value.clone());
     }
-    let kept = view.value(key, &sibling.dot).map_err(|error| read_error(&error))?;
-    kept.ok_or_else(|| ReadError::Store { cause: format!("the value of {key} put by {} is missing", sibling.dot) })
+    let kept = view
+        .value(key, &sibling.dot)
+        .map_err(|error| read_error(&error))?;
+    kept.ok_or_else(|| ReadError::Store {
+        cause: format!("the value of {key} put by {} is missing", sibling.dot),
+    })
 }
 
 fn range(options: &ListOptions) -> KeyRange {
     let mut range = KeyRange::of(&options.prefix);
     match (&options.after, options.order) {
         (None, _) => {}
-        (Some(After::Key(key)), Order::Ascending) => range.start_from(Bound::Excluded(key.as_bytes())),
+        (Some(After::Key(key)), Order::Ascending) => {
+            range.start_from(Bound::Excluded(key.as_bytes()))
+        }
         (Some(After::Key(key)), Order::Descending) => range.end_before(key.as_bytes()),
         (Some(After::Below(prefix)), order) => pass(&mut range, order, prefix),
     }
@@ -137,13 +182,28 @@ mod tests {
         store.create(DATABASE);
         let mut engine = Engine::new(store);
         let put = |n: usize| {
-            let change = Change::Put { value: Bytes::new(), expiry: None };
+            let change = Change::Put {
+                value: Bytes::new(),
+                expiry: None,
+            };
             LocalOp::new(Key::parse(&format!("/{n:05}")).unwrap(), change)
         };
         let ops = (0..KEYS).map(put).collect();
-        let write = Work::Write { database: DATABASE, ops, request: None, durability: Durability::Buffered };
+        let write = Work::Write {
+            database: DATABASE,
+            ops,
+            request: None,
+            durability: Durability::Buffered,
+        };
         let signer = Ed25519Signer::from_seed([1; 32]);
-        engine.turn(vec![Work::Open(DATABASE), write], &mut TurnEnv { now: WallTime(1), signer: &signer, random: &mut || 1 });
+        engine.turn(
+            vec![Work::Open(DATABASE), write],
+            &mut TurnEnv {
+                now: WallTime(1),
+                signer: &signer,
+                random: &mut || 1,
+            },
+        );
         engine
     }
 
@@ -155,7 +215,11 @@ mod tests {
             let mut shown = 0;
             loop {
                 let inner = engine.store().view(&DATABASE).unwrap();
-                let view = FaultyView { inner, fault: Rc::default(), scanned: Cell::default() };
+                let view = FaultyView {
+                    inner,
+                    fault: Rc::default(),
+                    scanned: Cell::default(),
+                };
                 let mut items = Vec::new();
                 let mut take = |item| {
                     items.push(item);
@@ -186,7 +250,14 @@ mod tests {
                 asked.set(asked.get() + 1);
                 wanted
             };
-            walk(&engine.store().view(&DATABASE).unwrap(), &options, WallTime(1), &mut take, &wanted).unwrap();
+            walk(
+                &engine.store().view(&DATABASE).unwrap(),
+                &options,
+                WallTime(1),
+                &mut take,
+                &wanted,
+            )
+            .unwrap();
             (asked.get(), found.get())
         };
         assert_eq!(walk_while(true), (5, 0));

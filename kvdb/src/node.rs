@@ -169,9 +169,19 @@ impl Node {
     /// # Errors
     /// See [`OpenError`]. A locked, read-only, corrupt or newer-format directory is left unchanged.
     pub async fn open(options: NodeOptions) -> Result<Self, OpenError> {
-        let NodeOptions { data_dir, directories, store: store_options, network, durability, history, expiry_grace: grace } =
-            options;
-        let (allowed, wanted) = (allowed_files(), 2 * u64::from(MAX_STORE_OPEN_FILES.unsigned_abs()));
+        let NodeOptions {
+            data_dir,
+            directories,
+            store: store_options,
+            network,
+            durability,
+            history,
+            expiry_grace: grace,
+        } = options;
+        let (allowed, wanted) = (
+            allowed_files(),
+            2 * u64::from(MAX_STORE_OPEN_FILES.unsigned_abs()),
+        );
         if let Some(allowed) = allowed.filter(|allowed| *allowed < wanted) {
             tracing::warn!(
                 allowed,
@@ -185,39 +195,63 @@ impl Node {
         }
         let (home, stores) = (data_dir.clone(), directories.len() + 1);
         let opened = tokio::task::spawn_blocking(move || {
-            let directory = |source| OpenError::Directory { path: data_dir.clone(), source };
+            let directory = |source| OpenError::Directory {
+                path: data_dir.clone(),
+                source,
+            };
             std::fs::create_dir_all(&data_dir).map_err(directory)?;
             let stores = Stores::open(&data_dir, &directories, &store_options)?;
             let keypair = identity::load_or_create(&data_dir)?;
-            let signer = identity::signer(&keypair)
-                .ok_or_else(|| OpenError::Identity { path: data_dir.clone(), reason: "it is not an ed25519 key".to_owned() })?;
+            let signer = identity::signer(&keypair).ok_or_else(|| OpenError::Identity {
+                path: data_dir.clone(),
+                reason: "it is not an ed25519 key".to_owned(),
+            })?;
             let signer: Arc<dyn crdt::Signer + Send + Sync> = Arc::new(signer);
             Ok::<_, OpenError>((stores.start(&signer)?, keypair, signer))
         });
-        let (shards, keypair, signer) = opened.await.map_err(|error| OpenError::Thread(error.into()))??;
+        let (shards, keypair, signer) = opened
+            .await
+            .map_err(|error| OpenError::Thread(error.into()))??;
         let (shards, peer_id) = (Arc::new(shards), keypair.public().to_peer_id());
         let backend = EngineBackend::new(Arc::clone(&shards));
-        let listeners = network.as_ref().map_or(0, |network| network.listeners().count());
+        let listeners = network
+            .as_ref()
+            .map_or(0, |network| network.listeners().count());
         let start = |network| crate::net::spawn(&network, &keypair, backend, AllNews::of(&shards));
-        let net = network.map(start).transpose().inspect_err(|_| shards.stop())?;
+        let net = network
+            .map(start)
+            .transpose()
+            .inspect_err(|_| shards.stop())?;
         if let Some(net) = &net {
             net.listening(listeners).await;
             tokio::spawn(remembered::run(net.clone(), home.clone()));
             let from = home.clone();
-            let known =
-                tokio::task::spawn_blocking(move || known::load(&from)).await.map_err(|error| OpenError::Thread(error.into()))?;
+            let known = tokio::task::spawn_blocking(move || known::load(&from))
+                .await
+                .map_err(|error| OpenError::Thread(error.into()))?;
             net.recall(known.clone()).await;
             tokio::spawn(known::run(net.clone(), home.clone(), known));
         }
-        let upkeep = Upkeep { me: peer_id, shards: Arc::clone(&shards), net: net.clone(), grace };
+        let upkeep = Upkeep {
+            me: peer_id,
+            shards: Arc::clone(&shards),
+            net: net.clone(),
+            grace,
+        };
         let (gone, is_gone) = watch::channel(None);
         let store_options = store_options.share(stores);
         let heal = crate::heal::run(Arc::clone(&shards), store_options, gone);
         let upkeep = tokio::spawn(async { tokio::join!(upkeep.run(), heal) }).abort_handle();
         let history_full = Arc::new(Notify::new());
         // Without a network nobody else is waited for.
-        for shard in shards.all().iter().filter(|_| net.is_some() && history.holders > 0) {
-            shard.engine.limit_history(history.hard_bytes, Arc::clone(&history_full));
+        for shard in shards
+            .all()
+            .iter()
+            .filter(|_| net.is_some() && history.holders > 0)
+        {
+            shard
+                .engine
+                .limit_history(history.hard_bytes, Arc::clone(&history_full));
         }
         let node = Arc::new(Inner {
             peer_id,
@@ -300,17 +334,29 @@ impl Node {
 
     /// Addresses at which the node listens; empty without a network.
     pub fn listen_addresses(&self) -> Vec<Multiaddr> {
-        self.0.net.as_ref().map(NetHandle::listen_addresses).unwrap_or_default()
+        self.0
+            .net
+            .as_ref()
+            .map(NetHandle::listen_addresses)
+            .unwrap_or_default()
     }
 
     /// The peers connected now.
     pub fn peers(&self) -> Vec<PeerStatus> {
-        self.0.net.as_ref().map(NetHandle::peers).unwrap_or_default()
+        self.0
+            .net
+            .as_ref()
+            .map(NetHandle::peers)
+            .unwrap_or_default()
     }
 
     /// Counters of the network since the start.
     pub fn network_counters(&self) -> std::collections::BTreeMap<&'static str, u64> {
-        self.0.net.as_ref().map(NetHandle::counters).unwrap_or_default()
+        self.0
+            .net
+            .as_ref()
+            .map(NetHandle::counters)
+            .unwrap_or_default()
     }
 
     /// Connects to a peer and, after the first success, reconnects as needed until the node closes. Bootstrap peers are
@@ -337,7 +383,10 @@ impl Node {
     ///
     /// # Errors
     /// [`OpenDatabaseError::NotFound`] if it does not exist.
-    pub async fn existing_database(&self, name: &DatabaseName) -> Result<Database, OpenDatabaseError> {
+    pub async fn existing_database(
+        &self,
+        name: &DatabaseName,
+    ) -> Result<Database, OpenDatabaseError> {
         self.open_database(name, Wanted::Existing).await
     }
 
@@ -346,21 +395,40 @@ impl Node {
     ///
     /// # Errors
     /// [`OpenDatabaseError::Generation`] if a different generation exists or this one was dropped.
-    pub async fn database_at(&self, name: &DatabaseName, generation: u64) -> Result<Database, OpenDatabaseError> {
-        self.open_database(name, Wanted::Generation(generation)).await
+    pub async fn database_at(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+    ) -> Result<Database, OpenDatabaseError> {
+        self.open_database(name, Wanted::Generation(generation))
+            .await
     }
 
-    async fn open_database(&self, name: &DatabaseName, which: Wanted) -> Result<Database, OpenDatabaseError> {
+    async fn open_database(
+        &self,
+        name: &DatabaseName,
+        which: Wanted,
+    ) -> Result<Database, OpenDatabaseError> {
         // Nothing is dropped between the look into the catalogue and the opening.
         let _one = self.0.lifecycle.lock().await;
-        let (shards, wanted, open) = (Arc::clone(&self.0.shards), name.clone(), self.0.shards.open_databases());
+        let (shards, wanted, open) = (
+            Arc::clone(&self.0.shards),
+            name.clone(),
+            self.0.shards.open_databases(),
+        );
         let found = tokio::task::spawn_blocking(move || {
             let there = shards.find(&wanted)?;
             if which == Wanted::Existing && there.is_none() {
                 return Err(OpenDatabaseError::NotFound(wanted));
             }
-            if open.len() >= MAX_OPEN_DATABASES && !there.as_ref().is_some_and(|(_, record)| open.contains(&record.id)) {
-                return Err(OpenDatabaseError::TooManyOpen { limit: MAX_OPEN_DATABASES });
+            if open.len() >= MAX_OPEN_DATABASES
+                && !there
+                    .as_ref()
+                    .is_some_and(|(_, record)| open.contains(&record.id))
+            {
+                return Err(OpenDatabaseError::TooManyOpen {
+                    limit: MAX_OPEN_DATABASES,
+                });
             }
             let mut at_least = 0;
             if let Wanted::Generation(generation) = which {
@@ -372,14 +440,24 @@ impl Node {
             }
             Ok(there.map_or_else(|| shards.find_or_make(&wanted, at_least), Ok)?)
         });
-        let found = found.await.map_err(|error| OpenDatabaseError::Store { cause: error.to_string() })?;
+        let found = found.await.map_err(|error| OpenDatabaseError::Store {
+            cause: error.to_string(),
+        })?;
         let (place, record) = found?;
         let shared = place.open(record.id).await.map_err(|error| match error {
             WriteError::Closed => OpenDatabaseError::Closed,
             WriteError::Read { cause } => OpenDatabaseError::Damaged { cause },
-            error => OpenDatabaseError::Store { cause: error.to_string() },
+            error => OpenDatabaseError::Store {
+                cause: error.to_string(),
+            },
         })?;
-        Ok(Database::new(name.clone(), record.id, shared, place, Arc::clone(&self.0)))
+        Ok(Database::new(
+            name.clone(),
+            record.id,
+            shared,
+            place,
+            Arc::clone(&self.0),
+        ))
     }
 
     /// Drops a database on this node. The name is free immediately and the data is removed in the background. Remaining
@@ -395,15 +473,28 @@ impl Node {
     /// # Cancel safety
     /// Once polled, the operation continues even if the future is dropped.
     pub async fn drop_database(&self, name: &DatabaseName) -> Result<(), DropError> {
-        let task = tokio::spawn(drop_database(Arc::clone(&self.0), name.clone(), None, Leaves::Generation));
-        task.await.unwrap_or_else(|error| Err(DropError::Store { cause: error.to_string() }))
+        let task = tokio::spawn(drop_database(
+            Arc::clone(&self.0),
+            name.clone(),
+            None,
+            Leaves::Generation,
+        ));
+        task.await.unwrap_or_else(|error| {
+            Err(DropError::Store {
+                cause: error.to_string(),
+            })
+        })
     }
 
     /// Like [`Node::drop_database`], but only if the generation matches.
     ///
     /// # Errors
     /// See [`DropError`]. A different generation gives `NotFound`.
-    pub async fn drop_generation(&self, name: &DatabaseName, generation: u64) -> Result<(), DropError> {
+    pub async fn drop_generation(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+    ) -> Result<(), DropError> {
         self.take_out(name, generation, Leaves::Generation).await
     }
 
@@ -428,13 +519,36 @@ impl Node {
     pub async fn forget_drops(&self) -> Result<(), ReadError> {
         let _one = self.0.lifecycle.lock().await;
         let shards = Arc::clone(&self.0.shards);
-        let forget = move || shards.all().iter().try_for_each(|shard| shard.read(RocksStore::forget_drops));
-        tokio::task::spawn_blocking(forget).await.map_err(|error| ReadError::Store { cause: error.to_string() })?
+        let forget = move || {
+            shards
+                .all()
+                .iter()
+                .try_for_each(|shard| shard.read(RocksStore::forget_drops))
+        };
+        tokio::task::spawn_blocking(forget)
+            .await
+            .map_err(|error| ReadError::Store {
+                cause: error.to_string(),
+            })?
     }
 
-    async fn take_out(&self, name: &DatabaseName, generation: u64, leaves: Leaves) -> Result<(), DropError> {
-        let task = tokio::spawn(drop_database(Arc::clone(&self.0), name.clone(), Some(generation), leaves));
-        task.await.unwrap_or_else(|error| Err(DropError::Store { cause: error.to_string() }))
+    async fn take_out(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+        leaves: Leaves,
+    ) -> Result<(), DropError> {
+        let task = tokio::spawn(drop_database(
+            Arc::clone(&self.0),
+            name.clone(),
+            Some(generation),
+            leaves,
+        ));
+        task.await.unwrap_or_else(|error| {
+            Err(DropError::Store {
+                cause: error.to_string(),
+            })
+        })
     }
 
     /// All databases in the catalogue, by name.
@@ -449,7 +563,11 @@ impl Node {
     ///
     /// # Errors
     /// The store cannot be read.
-    pub fn databases_after(&self, after: Option<&DatabaseName>, limit: usize) -> Result<Vec<DatabaseInfo>, ReadError> {
+    pub fn databases_after(
+        &self,
+        after: Option<&DatabaseName>,
+        limit: usize,
+    ) -> Result<Vec<DatabaseInfo>, ReadError> {
         self.0.shards.databases_after(after, limit)
     }
 
@@ -484,9 +602,17 @@ impl Node {
             Err(PlaceError::Read(error)) => return Err(error),
             Err(PlaceError::Notes(cause)) => return Err(ReadError::Store { cause }),
         };
-        let Some((shard, record)) = found else { return Ok(None) };
+        let Some((shard, record)) = found else {
+            return Ok(None);
+        };
         let state = shard.read(|store| store.view(&record.id)?.state())?;
-        Ok(Some(state.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect()))
+        Ok(Some(
+            state
+                .vv
+                .iter()
+                .map(|(replica, entry)| (*replica, entry.seq))
+                .collect(),
+        ))
     }
 
     /// Free bytes available to this process on the database's disk or, for an unknown database, on the disk with the most.
@@ -536,7 +662,11 @@ impl Node {
     pub async fn failed(&self) -> String {
         let mut gone = self.0.gone.clone();
         let store = async {
-            match gone.wait_for(Option::is_some).await.map(|cause| cause.clone().unwrap_or_default()) {
+            match gone
+                .wait_for(Option::is_some)
+                .await
+                .map(|cause| cause.clone().unwrap_or_default())
+            {
                 Ok(cause) => format!("a store was closed and cannot be reopened: {cause}"),
                 // The node is closed.
                 Err(_) => std::future::pending().await,
@@ -591,28 +721,53 @@ enum Leaves {
     Nothing,
 }
 
-async fn drop_database(node: Arc<Inner>, name: DatabaseName, generation: Option<u64>, leaves: Leaves) -> Result<(), DropError> {
+async fn drop_database(
+    node: Arc<Inner>,
+    name: DatabaseName,
+    generation: Option<u64>,
+    leaves: Leaves,
+) -> Result<(), DropError> {
     let _one = node.lifecycle.lock().await;
     let dropped_for_all = leaves == Leaves::Generation;
     let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
     let found = tokio::task::spawn_blocking(move || shards.find(&wanted)).await;
-    let found = found.map_err(|error| DropError::Store { cause: error.to_string() })??;
-    let found = found.filter(|(_, record)| generation.is_none_or(|wanted| wanted == record.generation));
+    let found = found.map_err(|error| DropError::Store {
+        cause: error.to_string(),
+    })??;
+    let found =
+        found.filter(|(_, record)| generation.is_none_or(|wanted| wanted == record.generation));
     let (place, record) = found.ok_or_else(|| DropError::NotFound(name.clone()))?;
     let shared = place.engine.shared(&record.id);
     if let Some(shared) = &shared {
-        if dropped_for_all { shared.set_dropped() } else { shared.set_removed() }
+        if dropped_for_all {
+            shared.set_dropped()
+        } else {
+            shared.set_removed()
+        }
     }
     // Closed first: no turn may write what is nobody's.
-    let closed = place.engine.close_database(record.id).await.map_err(|error| match error {
-        WriteError::Closed => DropError::Closed,
-        error => DropError::Store { cause: error.to_string() },
-    });
+    let closed = place
+        .engine
+        .close_database(record.id)
+        .await
+        .map_err(|error| match error {
+            WriteError::Closed => DropError::Closed,
+            error => DropError::Store {
+                cause: error.to_string(),
+            },
+        });
     let dropped = match closed {
         Ok(()) => {
             let shards = Arc::clone(&node.shards);
-            let unlinked = tokio::task::spawn_blocking(move || shards.unlink(&place, &name, dropped_for_all)).await;
-            let failed = |error: tokio::task::JoinError| Err(ReadError::Store { cause: error.to_string() }.into());
+            let unlinked =
+                tokio::task::spawn_blocking(move || shards.unlink(&place, &name, dropped_for_all))
+                    .await;
+            let failed = |error: tokio::task::JoinError| {
+                Err(ReadError::Store {
+                    cause: error.to_string(),
+                }
+                .into())
+            };
             unlinked.unwrap_or_else(failed).map_err(DropError::from)
         }
         Err(error) => Err(error),
@@ -638,7 +793,9 @@ pub(crate) fn remove_dropped(node: &Inner) {
     for shard in node.shards.all().iter().map(Arc::clone) {
         tokio::task::spawn_blocking(move || match shard.read(RocksStore::remove_dropped) {
             Ok(()) | Err(ReadError::Closed) => {}
-            Err(error) => tracing::warn!(%error, "cannot remove a dropped database's data; it will be removed at the next start"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot remove a dropped database's data; it will be removed at the next start")
+            }
         });
     }
 }

@@ -41,7 +41,9 @@ pub enum PatternError {
         limit: usize,
     },
     /// The compiled patterns exceed the memory limit.
-    #[error("the compiled regular expressions exceed the memory limit of {limit} bytes; simplify them")]
+    #[error(
+        "the compiled regular expressions exceed the memory limit of {limit} bytes; simplify them"
+    )]
     TooLarge {
         /// The limit.
         limit: usize,
@@ -65,19 +67,37 @@ impl Patterns {
             return Err(PatternError::None);
         }
         if patterns.len() > MAX_PATTERNS {
-            return Err(PatternError::TooMany { count: patterns.len(), limit: MAX_PATTERNS });
+            return Err(PatternError::TooMany {
+                count: patterns.len(),
+                limit: MAX_PATTERNS,
+            });
         }
-        if let Some(bytes) = patterns.iter().map(|pattern| pattern.as_ref().len()).find(|bytes| *bytes > MAX_PATTERN_BYTES) {
-            return Err(PatternError::TooLong { bytes, limit: MAX_PATTERN_BYTES });
+        if let Some(bytes) = patterns
+            .iter()
+            .map(|pattern| pattern.as_ref().len())
+            .find(|bytes| *bytes > MAX_PATTERN_BYTES)
+        {
+            return Err(PatternError::TooLong {
+                bytes,
+                limit: MAX_PATTERN_BYTES,
+            });
         }
         let mut builder = RegexSetBuilder::new(&patterns);
-        builder.size_limit(MAX_PATTERN_MEMORY).dfa_size_limit(MAX_PATTERN_MEMORY);
+        builder
+            .size_limit(MAX_PATTERN_MEMORY)
+            .dfa_size_limit(MAX_PATTERN_MEMORY);
         builder.build().map(Self).map_err(|error| match error {
             regex::Error::CompiledTooBig(limit) => PatternError::TooLarge { limit },
             // Its message points at the place on lines of its own.
             error => {
-                let cause: Vec<String> = error.to_string().lines().map(|line| line.trim().to_owned()).collect();
-                PatternError::Invalid { cause: cause.join(" ") }
+                let cause: Vec<String> = error
+                    .to_string()
+                    .lines()
+                    .map(|line| line.trim().to_owned())
+                    .collect();
+                PatternError::Invalid {
+                    cause: cause.join(" "),
+                }
             }
         })
     }
@@ -110,15 +130,35 @@ mod tests {
         let of = |count: usize| Patterns::new(vec!["a"; count]);
         assert_eq!(of(0).unwrap_err(), PatternError::None);
         assert!(of(MAX_PATTERNS).is_ok());
-        assert_eq!(of(MAX_PATTERNS + 1).unwrap_err(), PatternError::TooMany { count: 17, limit: 16 });
+        assert_eq!(
+            of(MAX_PATTERNS + 1).unwrap_err(),
+            PatternError::TooMany {
+                count: 17,
+                limit: 16
+            }
+        );
         let long = "a".repeat(MAX_PATTERN_BYTES);
         assert!(Patterns::new([&long]).is_ok());
-        assert_eq!(Patterns::new([long + "a"]).unwrap_err(), PatternError::TooLong { bytes: 1_025, limit: 1_024 });
+        assert_eq!(
+            Patterns::new([long + "a"]).unwrap_err(),
+            PatternError::TooLong {
+                bytes: 1_025,
+                limit: 1_024
+            }
+        );
         let large = Patterns::new(["(\\p{L}{100}){100}"]).unwrap_err();
-        assert_eq!(large, PatternError::TooLarge { limit: MAX_PATTERN_MEMORY });
+        assert_eq!(
+            large,
+            PatternError::TooLarge {
+                limit: MAX_PATTERN_MEMORY
+            }
+        );
         for bad in ["(", "[z-a]", "(?=a)", "\\1", "*"] {
             let error = Patterns::new([bad]).unwrap_err();
-            assert!(matches!(error, PatternError::Invalid { .. }) && !error.to_string().contains('\n'), "{bad}: {error}");
+            assert!(
+                matches!(error, PatternError::Invalid { .. }) && !error.to_string().contains('\n'),
+                "{bad}: {error}"
+            );
         }
     }
 

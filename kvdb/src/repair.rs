@@ -60,10 +60,16 @@ impl Database {
             if self.shared().is_closed() {
                 return Err(CompareError::Closed);
             }
-            let so_far = net.comparisons(self.id()).await.into_iter().find(|comparison| comparison.peer == peer);
+            let so_far = net
+                .comparisons(self.id())
+                .await
+                .into_iter()
+                .find(|comparison| comparison.peer == peer);
             let connected = net.has_open(self.id(), peer).await;
             match so_far {
-                Some(comparison) if comparison.state != CompareState::Running => return Ok(comparison),
+                Some(comparison) if comparison.state != CompareState::Running => {
+                    return Ok(comparison);
+                }
                 Some(_) if connected => tokio::time::sleep(LOOK).await,
                 _ => return Err(lost),
             }
@@ -144,7 +150,9 @@ pub enum RepairError {
     #[error(transparent)]
     Open(#[from] OpenDatabaseError),
     /// The database does not exist or last opened successfully, so it needs no reinitialization.
-    #[error("only a database that is too corrupt to open can be reinitialized; this one opens or does not exist")]
+    #[error(
+        "only a database that is too corrupt to open can be reinitialized; this one opens or does not exist"
+    )]
     NotDamaged,
     /// The local version vector is unreadable, so the peer may lack some local writes.
     #[error(
@@ -170,16 +178,34 @@ impl Database {
     ///
     /// # Cancel safety
     /// Once polled, the operation continues even if the future is dropped.
-    pub async fn repair(&self, from: PeerId, loss: RepairLoss, salvage: Box<dyn Salvage>) -> Result<Repaired, RepairError> {
+    pub async fn repair(
+        &self,
+        from: PeerId,
+        loss: RepairLoss,
+        salvage: Box<dyn Salvage>,
+    ) -> Result<Repaired, RepairError> {
         let database = self.clone();
         let task = tokio::spawn(async move { database.repair_now(from, loss, salvage).await });
-        task.await.unwrap_or_else(|error| Err(ReadError::Store { cause: error.to_string() }.into()))
+        task.await.unwrap_or_else(|error| {
+            Err(ReadError::Store {
+                cause: error.to_string(),
+            }
+            .into())
+        })
     }
 
-    async fn repair_now(&self, from: PeerId, loss: RepairLoss, salvage: Box<dyn Salvage>) -> Result<Repaired, RepairError> {
+    async fn repair_now(
+        &self,
+        from: PeerId,
+        loss: RepairLoss,
+        salvage: Box<dyn Salvage>,
+    ) -> Result<Repaired, RepairError> {
         // No compaction either: both change what is kept.
         let shared = Arc::clone(self.shared());
-        let _one = shared.compacting.try_lock().map_err(|_| RepairError::UnderWay)?;
+        let _one = shared
+            .compacting
+            .try_lock()
+            .map_err(|_| RepairError::UnderWay)?;
         let net = self.node().net().ok_or(CompareError::NoNetwork)?.clone();
         if !net.has_open(self.id(), from).await {
             return Err(CompareError::NotConnected { peer: from }.into());
@@ -190,10 +216,15 @@ impl Database {
         let engine = self.shard().engine.clone();
         engine.freeze(self.id(), true).await?;
         // The peer may lack what came since the comparison. If that may be lost, it is not known which keys differ.
-        let settled = compared.as_ref().filter(|_| loss == RepairLoss::Refuse || shared.vv() == before);
-        let replaced = self.replace(&net, from, loss, salvage, (&verified, settled)).await;
+        let settled = compared
+            .as_ref()
+            .filter(|_| loss == RepairLoss::Refuse || shared.vv() == before);
+        let replaced = self
+            .replace(&net, from, loss, salvage, (&verified, settled))
+            .await;
         // Another one's snapshot, which may be joined just now, is left alone.
-        if matches!(&replaced, Err(RepairError::Failed(failure)) if *failure != RepairFailure::Busy) {
+        if matches!(&replaced, Err(RepairError::Failed(failure)) if *failure != RepairFailure::Busy)
+        {
             // What is staged is of no use; if this fails, the store is poisoned or the database closed.
             drop(engine.stage(self.id(), crdt::SnapshotWrite::Discard).await);
         }
@@ -207,7 +238,12 @@ impl Database {
         };
         drop(tokio::time::timeout(REPAIR_COVER_WAIT, met).await);
         tracing::warn!(database = %self.name(), peer = %from, saved, "replica replaced with the peer's copy");
-        Ok(Repaired { verified, compared, saved, unreadable })
+        Ok(Repaired {
+            verified,
+            compared,
+            saved,
+            unreadable,
+        })
     }
 
     /// With nothing merged meanwhile: waits for the peer, saves, and replaces.
@@ -230,7 +266,13 @@ impl Database {
         };
         let keys = differing(verified, compared);
         let database = self.clone();
-        let saved = save(move || database.read(|store| Ok(store.clone())), self.id(), keys, salvage).await?;
+        let saved = save(
+            move || database.read(|store| Ok(store.clone())),
+            self.id(),
+            keys,
+            salvage,
+        )
+        .await?;
         net.repair(self.id(), from, purpose).await?;
         Ok(saved)
     }
@@ -244,7 +286,9 @@ async fn save(
     mut salvage: Box<dyn Salvage>,
 ) -> Result<(u64, Unreadable), RepairError> {
     let saved = tokio::task::spawn_blocking(move || {
-        let saved = store()?.salvage(&id, keys.as_ref(), &mut |key, siblings| salvage.save(key, siblings));
+        let saved = store()?.salvage(&id, keys.as_ref(), &mut |key, siblings| {
+            salvage.save(key, siblings)
+        });
         let saved = saved.map_err(|error| match error {
             SalvageError::Store(error) => RepairError::Read(read_error(&error)),
             SalvageError::Save(error) => RepairError::Save(error),
@@ -252,7 +296,9 @@ async fn save(
         salvage.finish().map_err(RepairError::Save)?;
         Ok(saved)
     });
-    saved.await.map_err(|error| ReadError::Store { cause: error.to_string() })?
+    saved.await.map_err(|error| ReadError::Store {
+        cause: error.to_string(),
+    })?
 }
 
 /// The salvage result for a reinitialized database.
@@ -285,8 +331,19 @@ impl Node {
         loss: RepairLoss,
         salvage: Box<dyn Salvage>,
     ) -> Result<BegunAnew, RepairError> {
-        let task = tokio::spawn(begin_anew(Arc::clone(self.inner()), name.clone(), from, loss, salvage));
-        task.await.unwrap_or_else(|error| Err(ReadError::Store { cause: error.to_string() }.into()))
+        let task = tokio::spawn(begin_anew(
+            Arc::clone(self.inner()),
+            name.clone(),
+            from,
+            loss,
+            salvage,
+        ));
+        task.await.unwrap_or_else(|error| {
+            Err(ReadError::Store {
+                cause: error.to_string(),
+            }
+            .into())
+        })
     }
 }
 
@@ -300,8 +357,12 @@ async fn begin_anew(
     let _one = node.lifecycle.lock().await;
     let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
     let found = tokio::task::spawn_blocking(move || shards.find(&wanted)).await;
-    let found = found.map_err(|error| ReadError::Store { cause: error.to_string() })?;
-    let (place, record) = found.map_err(OpenDatabaseError::from)?.ok_or(RepairError::NotDamaged)?;
+    let found = found.map_err(|error| ReadError::Store {
+        cause: error.to_string(),
+    })?;
+    let (place, record) = found
+        .map_err(OpenDatabaseError::from)?
+        .ok_or(RepairError::NotDamaged)?;
     if place.damage(&record.id).is_none() {
         return Err(RepairError::NotDamaged);
     }
@@ -313,9 +374,17 @@ async fn begin_anew(
         return Err(RepairError::NotKnown);
     }
     let damaged = Arc::clone(&place);
-    let (saved, unreadable) = save(move || damaged.read(|store| Ok(store.clone())), record.id, None, salvage).await?;
+    let (saved, unreadable) = save(
+        move || damaged.read(|store| Ok(store.clone())),
+        record.id,
+        None,
+        salvage,
+    )
+    .await?;
     let begun = tokio::task::spawn_blocking(move || place.begin_anew(&record)).await;
-    begun.map_err(|error| ReadError::Store { cause: error.to_string() })??;
+    begun.map_err(|error| ReadError::Store {
+        cause: error.to_string(),
+    })??;
     remove_dropped(&node);
     tracing::warn!(%name, peer = %from, saved, "corrupt database reinitialized; it will replicate from its peers");
     Ok(BegunAnew { saved, unreadable })
@@ -323,14 +392,17 @@ async fn begin_anew(
 
 /// The keys whose values go by a repair; `None` if it is not known, and all must be saved.
 fn differing(verified: &Verified, compared: Option<&Comparison>) -> Option<BTreeSet<Key>> {
-    let compared = compared.filter(|compared| compared.state == CompareState::Done && compared.more == 0)?;
+    let compared =
+        compared.filter(|compared| compared.state == CompareState::Done && compared.more == 0)?;
     let mut keys: BTreeSet<Key> = compared.keys.keys().cloned().collect();
     if verified.more > 0 {
         return None;
     }
     for damage in &verified.damages {
         match damage {
-            Damage::Value { key, .. } | Damage::NoValue { key, .. } | Damage::NotMerged { key, .. } => {
+            Damage::Value { key, .. }
+            | Damage::NoValue { key, .. }
+            | Damage::NotMerged { key, .. } => {
                 keys.insert(key.clone());
             }
             Damage::Unreadable { .. } => return None,

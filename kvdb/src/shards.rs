@@ -87,8 +87,12 @@ impl From<ReadError> for PlaceError {
 
 impl Shard {
     /// Reads from the store.
-    pub(crate) fn read<T>(&self, read: impl FnOnce(&RocksStore) -> Result<T, StoreError>) -> Result<T, ReadError> {
-        self.store.read(|store| read(store).map_err(|error| read_error(&error)))
+    pub(crate) fn read<T>(
+        &self,
+        read: impl FnOnce(&RocksStore) -> Result<T, StoreError>,
+    ) -> Result<T, ReadError> {
+        self.store
+            .read(|store| read(store).map_err(|error| read_error(&error)))
     }
 
     /// Opens a database of this store. Of one that cannot be read the list of databases says so from then on.
@@ -104,13 +108,20 @@ impl Shard {
 
     /// Why a database could not be opened when that was tried last, if what is stored of it cannot be read.
     pub(crate) fn damage(&self, database: &DatabaseId) -> Option<String> {
-        self.damaged.lock().unwrap_or_else(PoisonError::into_inner).get(database).cloned()
+        self.damaged
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(database)
+            .cloned()
     }
 
     /// Puts an empty database in the place of one that cannot be read.
     pub(crate) fn begin_anew(&self, record: &DatabaseRecord) -> Result<(), ReadError> {
         self.read(|store| store.begin_anew(record))?;
-        self.damaged.lock().unwrap_or_else(PoisonError::into_inner).remove(&record.id);
+        self.damaged
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&record.id);
         Ok(())
     }
 
@@ -138,27 +149,40 @@ impl Shards {
     pub(crate) fn of(&self, database: &DatabaseId) -> Option<&Arc<Shard>> {
         match self.open.as_slice() {
             [only] => Some(only),
-            all => all.iter().find(|shard| shard.engine.shared(database).is_some()),
+            all => all
+                .iter()
+                .find(|shard| shard.engine.shared(database).is_some()),
         }
     }
 
     /// Databases that are open.
     pub(crate) fn open_databases(&self) -> Vec<DatabaseId> {
-        self.open.iter().flat_map(|shard| shard.engine.open_databases()).collect()
+        self.open
+            .iter()
+            .flat_map(|shard| shard.engine.open_databases())
+            .collect()
     }
 
     /// Where a name is, if it is anywhere. A store that cannot read is told only if no other has the name.
-    pub(crate) fn find(&self, name: &DatabaseName) -> Result<Option<(Arc<Shard>, DatabaseRecord)>, PlaceError> {
+    pub(crate) fn find(
+        &self,
+        name: &DatabaseName,
+    ) -> Result<Option<(Arc<Shard>, DatabaseRecord)>, PlaceError> {
         let mut failed = None;
         for (at, shard) in self.open.iter().enumerate() {
             match shard.read(|store| store.find_database(name)) {
-                Ok(Some(record)) if !self.is_shadowed(at, name) => return Ok(Some((Arc::clone(shard), record))),
+                Ok(Some(record)) if !self.is_shadowed(at, name) => {
+                    return Ok(Some((Arc::clone(shard), record)));
+                }
                 Ok(_) => {}
                 Err(error) => failed = Some(error),
             }
         }
         if let Some(lost) = self.lost.iter().find(|lost| lost.places.contains_key(name)) {
-            return Err(PlaceError::Unavailable { directory: lost.directory.clone(), cause: lost.cause.clone() });
+            return Err(PlaceError::Unavailable {
+                directory: lost.directory.clone(),
+                cause: lost.cause.clone(),
+            });
         }
         failed.map_or(Ok(None), |error| Err(error.into()))
     }
@@ -173,12 +197,19 @@ impl Shards {
 
     fn next_generation(&self, name: &DatabaseName) -> Result<u64, ReadError> {
         let next = |shard: &Arc<Shard>| shard.read(|store| store.next_generation(name));
-        self.open.iter().map(next).try_fold(0, |greatest, next| Ok(greatest.max(next?)))
+        self.open
+            .iter()
+            .map(next)
+            .try_fold(0, |greatest, next| Ok(greatest.max(next?)))
     }
 
     /// Where a name is; made in the least loaded directory if it is nowhere, in a generation not below `at_least`. One caller
     /// at a time.
-    pub(crate) fn find_or_make(&self, name: &DatabaseName, at_least: u64) -> Result<(Arc<Shard>, DatabaseRecord), PlaceError> {
+    pub(crate) fn find_or_make(
+        &self,
+        name: &DatabaseName,
+        at_least: u64,
+    ) -> Result<(Arc<Shard>, DatabaseRecord), PlaceError> {
         if let Some(found) = self.find(name)? {
             return Ok(found);
         }
@@ -192,8 +223,14 @@ impl Shards {
         if let Some(notes) = notes.as_mut() {
             self.renew(notes)?;
             // Before it is made: what the notes do not know could be made twice.
-            let place = Place { store: shard.id, generation, live: true };
-            notes.add(name, &place).map_err(|error| PlaceError::Notes(error.to_string()))?;
+            let place = Place {
+                store: shard.id,
+                generation,
+                live: true,
+            };
+            notes
+                .add(name, &place)
+                .map_err(|error| PlaceError::Notes(error.to_string()))?;
         }
         let record = shard.read(|store| store.open_generation(name, generation))?;
         Ok((shard, record))
@@ -201,18 +238,35 @@ impl Shards {
 
     /// Drops a name from a store, which the engine must not have open, or only lets go of this copy, so that no generation ends
     /// by it. One caller at a time.
-    pub(crate) fn unlink(&self, shard: &Shard, name: &DatabaseName, drop: bool) -> Result<(), PlaceError> {
+    pub(crate) fn unlink(
+        &self,
+        shard: &Shard,
+        name: &DatabaseName,
+        drop: bool,
+    ) -> Result<(), PlaceError> {
         if drop {
             self.drop_shadowed(name)?;
         }
-        let dropped = shard.read(|store| if drop { store.drop_database(name) } else { store.remove_database(name) })?;
+        let dropped = shard.read(|store| {
+            if drop {
+                store.drop_database(name)
+            } else {
+                store.remove_database(name)
+            }
+        })?;
         let mut notes = self.notes();
         if let (Some(notes), Some(record)) = (notes.as_mut(), dropped) {
-            let place = Place { store: shard.id, generation: record.generation + u64::from(drop), live: false };
+            let place = Place {
+                store: shard.id,
+                generation: record.generation + u64::from(drop),
+                live: false,
+            };
             // It is dropped whatever the notes say: at worst its name is refused while that directory cannot be opened.
-            if let Err(error) =
-                self.renew(notes).and_then(|()| notes.add(name, &place).map_err(|error| PlaceError::Notes(error.to_string())))
-            {
+            if let Err(error) = self.renew(notes).and_then(|()| {
+                notes
+                    .add(name, &place)
+                    .map_err(|error| PlaceError::Notes(error.to_string()))
+            }) {
                 tracing::warn!(%name, ?error, "cannot record a dropped database in the data directory index");
             }
         }
@@ -221,7 +275,12 @@ impl Shards {
 
     /// Drops a name wherever it is and is not served from: the next start would serve it from there.
     fn drop_shadowed(&self, name: &DatabaseName) -> Result<(), ReadError> {
-        for (at, shard) in self.open.iter().enumerate().filter(|(at, _)| self.is_shadowed(*at, name)) {
+        for (at, shard) in self
+            .open
+            .iter()
+            .enumerate()
+            .filter(|(at, _)| self.is_shadowed(*at, name))
+        {
             shard.read(|store| store.drop_database(name))?;
             self.shadowed().remove(&(at, name.clone()));
         }
@@ -238,12 +297,19 @@ impl Shards {
             let (bytes, databases) = shard.load()?;
             loads.push((shard.engine.poison().is_some(), bytes, databases, at));
         }
-        let least = loads.into_iter().min().and_then(|(.., at)| self.open.get(at));
+        let least = loads
+            .into_iter()
+            .min()
+            .and_then(|(.., at)| self.open.get(at));
         least.map(Arc::clone).ok_or(ReadError::Closed)
     }
 
     /// Up to `limit` databases after a name, in order of name over all directories; those that cannot be opened included.
-    pub(crate) fn databases_after(&self, after: Option<&DatabaseName>, limit: usize) -> Result<Vec<DatabaseInfo>, ReadError> {
+    pub(crate) fn databases_after(
+        &self,
+        after: Option<&DatabaseName>,
+        limit: usize,
+    ) -> Result<Vec<DatabaseInfo>, ReadError> {
         let mut all: BTreeMap<DatabaseName, DatabaseInfo> = BTreeMap::new();
         for lost in &self.lost {
             let later = |name: &&DatabaseName| after.is_none_or(|after| *name > after);
@@ -257,13 +323,19 @@ impl Shards {
             let listed = shard.read(|store| {
                 let records = store.databases_after(after, limit)?.into_iter();
                 let served = records.filter(|record| !self.is_shadowed(at, &record.name));
-                Ok(served.map(|record| shard.info(store, record, &open)).collect::<Vec<_>>())
+                Ok(served
+                    .map(|record| shard.info(store, record, &open))
+                    .collect::<Vec<_>>())
             });
             let infos = match listed {
                 Ok(infos) => infos,
                 Err(error) => self.noted(shard, &open, after, limit, error)?,
             };
-            shard.note_failure(infos.iter().find_map(|info| Some(format!("{}: {}", info.name, info.unavailable.as_ref()?))));
+            shard.note_failure(
+                infos.iter().find_map(|info| {
+                    Some(format!("{}: {}", info.name, info.unavailable.as_ref()?))
+                }),
+            );
             all.extend(infos.into_iter().map(|info| (info.name.clone(), info)));
         }
         Ok(all.into_values().take(limit).collect())
@@ -278,9 +350,14 @@ impl Shards {
         limit: usize,
         error: ReadError,
     ) -> Result<Vec<DatabaseInfo>, ReadError> {
-        let Ok(Some(noted)) = notes::read(&self.home) else { return Err(error) };
+        let Ok(Some(noted)) = notes::read(&self.home) else {
+            return Err(error);
+        };
         let later = |name: &DatabaseName| after.is_none_or(|after| name > after);
-        let live = noted.of(shard.id).filter(|(name, place)| place.live && later(name)).take(limit);
+        let live = noted
+            .of(shard.id)
+            .filter(|(name, place)| place.live && later(name))
+            .take(limit);
         let info = |name: &DatabaseName, place: &Place| {
             unread(
                 name,
@@ -305,15 +382,22 @@ impl Shards {
     /// Free bytes on the disk of a database, or of the emptiest disk if it is nowhere.
     pub(crate) fn free_bytes(&self, name: &DatabaseName) -> Result<u64, ReadError> {
         let free = |shard: &Shard| {
-            let disk = rustix::fs::statvfs(&shard.directory).map_err(|error| ReadError::Store { cause: error.to_string() })?;
+            let disk = rustix::fs::statvfs(&shard.directory).map_err(|error| ReadError::Store {
+                cause: error.to_string(),
+            })?;
             Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
         };
         for (at, shard) in self.open.iter().enumerate() {
-            if !self.is_shadowed(at, name) && shard.read(|store| store.find_database(name))?.is_some() {
+            if !self.is_shadowed(at, name)
+                && shard.read(|store| store.find_database(name))?.is_some()
+            {
                 return free(shard);
             }
         }
-        self.open.iter().map(|shard| free(shard)).try_fold(0, |most, free| Ok(most.max(free?)))
+        self.open
+            .iter()
+            .map(|shard| free(shard))
+            .try_fold(0, |most, free| Ok(most.max(free?)))
     }
 
     /// What uses the disks, but for those that cannot be read; their directories say so in the status.
@@ -322,9 +406,17 @@ impl Shards {
         let mut read = 0;
         for shard in &self.open {
             match shard.read(RocksStore::disk_use) {
-                Ok(DiskUse { live, history, engine }) => {
+                Ok(DiskUse {
+                    live,
+                    history,
+                    engine,
+                }) => {
                     read += 1;
-                    sum = DiskUse { live: sum.live + live, history: sum.history + history, engine: sum.engine + engine };
+                    sum = DiskUse {
+                        live: sum.live + live,
+                        history: sum.history + history,
+                        engine: sum.engine + engine,
+                    };
                 }
                 Err(error) => {
                     shard.note_failure(Some(error.to_string()));
@@ -337,7 +429,10 @@ impl Shards {
 
     /// How often writes had to wait for files to be written, in all directories that say so.
     pub(crate) fn write_stalls(&self) -> u64 {
-        self.open.iter().filter_map(|shard| shard.read(RocksStore::write_stalls).ok()).sum()
+        self.open
+            .iter()
+            .filter_map(|shard| shard.read(RocksStore::write_stalls).ok())
+            .sum()
     }
 
     /// Every directory and how it is.
@@ -348,7 +443,11 @@ impl Shards {
             open_databases: shard.engine.open_databases().len(),
             poisoned: shard.engine.poison(),
             unavailable: None,
-            failing: shard.failing.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            failing: shard
+                .failing
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .clone(),
             lost_writes: shard.lost_writes.clone(),
         });
         let lost = self.lost.iter().map(|lost| ShardStatus {
@@ -368,18 +467,29 @@ impl Shards {
         let several = self.open.len() > 1;
         self.open.iter().find_map(|shard| {
             let cause = shard.engine.poison()?;
-            Some(if several { format!("in {}: {cause}", shard.directory.display()) } else { cause })
+            Some(if several {
+                format!("in {}: {cause}", shard.directory.display())
+            } else {
+                cause
+            })
         })
     }
 
     /// Bytes that wait for the engines.
     pub(crate) fn waiting_bytes(&self) -> usize {
-        self.open.iter().map(|shard| shard.engine.waiting_bytes()).sum()
+        self.open
+            .iter()
+            .map(|shard| shard.engine.waiting_bytes())
+            .sum()
     }
 
     /// Ids of dropped generations that peers may still offer.
     pub(crate) fn dropped(&self) -> Result<Vec<DatabaseId>, ReadError> {
-        let ids = self.open.iter().map(|shard| shard.read(RocksStore::dropped)).collect::<Result<Vec<_>, _>>()?;
+        let ids = self
+            .open
+            .iter()
+            .map(|shard| shard.read(RocksStore::dropped))
+            .collect::<Result<Vec<_>, _>>()?;
         Ok(ids.concat())
     }
 
@@ -415,7 +525,8 @@ impl Shards {
     fn renew(&self, notes: &mut Notes) -> Result<(), PlaceError> {
         if notes.is_long() {
             let known = Noted::gather(&self.open, &self.lost)?;
-            *notes = Notes::write(&self.home, &known).map_err(|error| PlaceError::Notes(error.to_string()))?;
+            *notes = Notes::write(&self.home, &known)
+                .map_err(|error| PlaceError::Notes(error.to_string()))?;
         }
         Ok(())
     }
@@ -423,13 +534,41 @@ impl Shards {
 
 impl Shard {
     /// One whose figures cannot be read says why, and hides no other.
-    fn info(&self, store: &RocksStore, record: DatabaseRecord, open: &BTreeSet<DatabaseId>) -> DatabaseInfo {
-        let DatabaseRecord { name, id, generation, .. } = record;
+    fn info(
+        &self,
+        store: &RocksStore,
+        record: DatabaseRecord,
+        open: &BTreeSet<DatabaseId>,
+    ) -> DatabaseInfo {
+        let DatabaseRecord {
+            name,
+            id,
+            generation,
+            ..
+        } = record;
         let is_open = open.contains(&id);
-        match self.damage(&id).map_or_else(|| store.meta(&id).map_err(|error| error.to_string()), Err) {
-            Ok(Meta { keys, digest, revision, .. }) => {
+        match self
+            .damage(&id)
+            .map_or_else(|| store.meta(&id).map_err(|error| error.to_string()), Err)
+        {
+            Ok(Meta {
+                keys,
+                digest,
+                revision,
+                ..
+            }) => {
                 let directory = self.directory.clone();
-                DatabaseInfo { open: is_open, name, id, generation, keys, digest, revision, directory, unavailable: None }
+                DatabaseInfo {
+                    open: is_open,
+                    name,
+                    id,
+                    generation,
+                    keys,
+                    digest,
+                    revision,
+                    directory,
+                    unavailable: None,
+                }
             }
             Err(cause) => unread(&name, generation, &self.directory, is_open, cause),
         }
@@ -443,12 +582,24 @@ impl Shard {
 
 impl Lost {
     fn info(&self, name: &DatabaseName, place: &Place) -> DatabaseInfo {
-        unread(name, place.generation, &self.directory, false, self.cause.clone())
+        unread(
+            name,
+            place.generation,
+            &self.directory,
+            false,
+            self.cause.clone(),
+        )
     }
 }
 
 /// A database of which nothing can be read but its name.
-fn unread(name: &DatabaseName, generation: u64, directory: &Path, open: bool, cause: String) -> DatabaseInfo {
+fn unread(
+    name: &DatabaseName,
+    generation: u64,
+    directory: &Path,
+    open: bool,
+    cause: String,
+) -> DatabaseInfo {
     DatabaseInfo {
         name: name.clone(),
         id: DatabaseId::of(name, generation),
@@ -465,7 +616,12 @@ fn unread(name: &DatabaseName, generation: u64, directory: &Path, open: bool, ca
 impl Noted {
     /// What the catalogues say, and of what cannot be opened what was noted before.
     fn gather(open: &[Arc<Shard>], lost: &[Lost]) -> Result<Self, ReadError> {
-        let stores = open.iter().map(|shard| Ok((shard.directory.as_path(), shard.store.read(|store| Ok(store.clone()))?)));
+        let stores = open.iter().map(|shard| {
+            Ok((
+                shard.directory.as_path(),
+                shard.store.read(|store| Ok(store.clone()))?,
+            ))
+        });
         let stores = stores.collect::<Result<Vec<_>, ReadError>>()?;
         let all = Self::of_stores(stores.iter().map(|(directory, store)| (*directory, store)));
         let mut known = all.map_err(|error| read_error(&error))?;
@@ -474,7 +630,9 @@ impl Noted {
             for (name, place) in &lost.places {
                 let here = known.places.get(name);
                 // One that is served counts where it is; of one that was dropped here too the later generation does.
-                if here.is_none_or(|here| !here.live && (place.live || place.generation > here.generation)) {
+                if here.is_none_or(|here| {
+                    !here.live && (place.live || place.generation > here.generation)
+                }) {
                     known.places.insert(name.clone(), *place);
                 }
             }
@@ -483,19 +641,38 @@ impl Noted {
     }
 
     /// What the catalogues of stores say. Of a name in several the first one counts.
-    fn of_stores<'a>(stores: impl DoubleEndedIterator<Item = (&'a Path, &'a RocksStore)>) -> Result<Self, StoreError> {
+    fn of_stores<'a>(
+        stores: impl DoubleEndedIterator<Item = (&'a Path, &'a RocksStore)>,
+    ) -> Result<Self, StoreError> {
         let mut known = Self::default();
         for (directory, opened) in stores.rev() {
             let store = opened.id();
             known.stores.push((store, directory.to_owned()));
             for (name, generation) in opened.generations()? {
-                let is_known = known.places.get(&name).is_some_and(|place| place.live || place.generation >= generation);
+                let is_known = known
+                    .places
+                    .get(&name)
+                    .is_some_and(|place| place.live || place.generation >= generation);
                 if !is_known {
-                    known.places.insert(name, Place { store, generation, live: false });
+                    known.places.insert(
+                        name,
+                        Place {
+                            store,
+                            generation,
+                            live: false,
+                        },
+                    );
                 }
             }
             for record in opened.databases()? {
-                known.places.insert(record.name, Place { store, generation: record.generation, live: true });
+                known.places.insert(
+                    record.name,
+                    Place {
+                        store,
+                        generation: record.generation,
+                        live: true,
+                    },
+                );
             }
         }
         Ok(known)
@@ -510,7 +687,10 @@ mod tests {
     use crate::store::{FailureKind, Family, StoreOptions};
 
     fn put(key: &str) -> Vec<LocalOp> {
-        let change = Change::Put { value: "v".into(), expiry: None };
+        let change = Change::Put {
+            value: "v".into(),
+            expiry: None,
+        };
         vec![LocalOp::new(Key::parse(key).unwrap(), change)]
     }
 
@@ -518,8 +698,15 @@ mod tests {
     async fn a_store_that_refuses_writes_leaves_the_others_serving_and_gets_no_new_databases() {
         let dir = tempfile::tempdir().unwrap();
         let (home, other) = (dir.path().join("a"), dir.path().join("b"));
-        let stores = Stores::open(&home, std::slice::from_ref(&other), &StoreOptions::default()).unwrap();
-        let shards = stores.start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _)).unwrap();
+        let stores = Stores::open(
+            &home,
+            std::slice::from_ref(&other),
+            &StoreOptions::default(),
+        )
+        .unwrap();
+        let shards = stores
+            .start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _))
+            .unwrap();
         let name = |text: &str| DatabaseName::parse(text).unwrap();
         let mut all = Vec::new();
         for text in ["one", "two"] {
@@ -527,18 +714,42 @@ mod tests {
             shard.engine.open(record.id).await.unwrap();
             all.push((shard, record.id));
         }
-        assert_eq!(all.iter().map(|(shard, _)| &shard.directory).collect::<Vec<_>>(), [&home, &other]);
+        assert_eq!(
+            all.iter()
+                .map(|(shard, _)| &shard.directory)
+                .collect::<Vec<_>>(),
+            [&home, &other]
+        );
         let store = all[1].0.store.read(|store| Ok(store.clone())).unwrap();
         store.fail_writes(FailureKind::Other, "the disk failed");
         drop(store);
         for (at, (shard, id)) in all.iter().enumerate() {
-            let written = shard.engine.write(*id, put("/a"), None, Durability::Sync).await;
+            let written = shard
+                .engine
+                .write(*id, put("/a"), None, Durability::Sync)
+                .await;
             assert_eq!(written.is_ok(), at == 0, "{written:?}");
         }
-        assert!(shards.poison().unwrap().contains(&format!("in {}", other.display())), "it says which");
-        assert_eq!(shards.status().iter().map(|shard| shard.poisoned.is_some()).collect::<Vec<_>>(), [false, true]);
+        assert!(
+            shards
+                .poison()
+                .unwrap()
+                .contains(&format!("in {}", other.display())),
+            "it says which"
+        );
+        assert_eq!(
+            shards
+                .status()
+                .iter()
+                .map(|shard| shard.poisoned.is_some())
+                .collect::<Vec<_>>(),
+            [false, true]
+        );
         for text in ["three", "four"] {
-            assert_eq!(shards.find_or_make(&name(text), 0).unwrap().0.directory, home);
+            assert_eq!(
+                shards.find_or_make(&name(text), 0).unwrap().0.directory,
+                home
+            );
         }
         shards.stop();
     }
@@ -553,8 +764,15 @@ mod tests {
             store.open_database(&demo).unwrap();
         }
         let open = || {
-            let stores = Stores::open(&home, std::slice::from_ref(&other), &StoreOptions::default()).unwrap();
-            stores.start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _)).unwrap()
+            let stores = Stores::open(
+                &home,
+                std::slice::from_ref(&other),
+                &StoreOptions::default(),
+            )
+            .unwrap();
+            stores
+                .start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _))
+                .unwrap()
         };
         let shards = open();
         let (served, _) = shards.find(&demo).unwrap().unwrap();
@@ -562,7 +780,9 @@ mod tests {
         shards.unlink(&served, &demo, true).unwrap();
         assert!(shards.find(&demo).unwrap().is_none());
         // Made anew where it was not served from, it is found there.
-        shards.find_or_make(&DatabaseName::parse("first").unwrap(), 0).unwrap();
+        shards
+            .find_or_make(&DatabaseName::parse("first").unwrap(), 0)
+            .unwrap();
         let (made, record) = shards.find_or_make(&demo, 0).unwrap();
         assert_eq!((&made.directory, record.generation), (&other, 1));
         assert!(shards.find(&demo).unwrap().is_some());
@@ -578,29 +798,74 @@ mod tests {
     async fn a_directory_that_cannot_be_read_hides_nothing_of_the_others_and_says_so() {
         let dir = tempfile::tempdir().unwrap();
         let (home, other) = (dir.path().join("a"), dir.path().join("b"));
-        let stores = Stores::open(&home, std::slice::from_ref(&other), &StoreOptions::default()).unwrap();
-        let shards = stores.start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _)).unwrap();
+        let stores = Stores::open(
+            &home,
+            std::slice::from_ref(&other),
+            &StoreOptions::default(),
+        )
+        .unwrap();
+        let shards = stores
+            .start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _))
+            .unwrap();
         let name = |text: &str| DatabaseName::parse(text).unwrap();
         for text in ["one", "two"] {
             let (shard, record) = shards.find_or_make(&name(text), 0).unwrap();
             shard.engine.open(record.id).await.unwrap();
-            shard.engine.write(record.id, put("/a"), None, Durability::Sync).await.unwrap();
+            shard
+                .engine
+                .write(record.id, put("/a"), None, Durability::Sync)
+                .await
+                .unwrap();
         }
         let listed = || -> Vec<(String, u64, bool, bool)> {
             let infos = shards.databases_after(None, 10).unwrap().into_iter();
-            infos.map(|info| (info.name.to_string(), info.keys, info.open, info.unavailable.is_some())).collect()
+            infos
+                .map(|info| {
+                    (
+                        info.name.to_string(),
+                        info.keys,
+                        info.open,
+                        info.unavailable.is_some(),
+                    )
+                })
+                .collect()
         };
-        let failing = || shards.status().iter().map(|shard| shard.failing.is_some()).collect::<Vec<_>>();
+        let failing = || {
+            shards
+                .status()
+                .iter()
+                .map(|shard| shard.failing.is_some())
+                .collect::<Vec<_>>()
+        };
         let row = |name: &str, keys: u64, lost: bool| (name.to_owned(), keys, true, lost);
-        assert_eq!((listed(), failing()), (vec![row("one", 1, false), row("two", 1, false)], vec![false, false]));
+        assert_eq!(
+            (listed(), failing()),
+            (
+                vec![row("one", 1, false), row("two", 1, false)],
+                vec![false, false]
+            )
+        );
         // The figures of one database, then the catalogue of its directory.
-        let store = shards.open[1].store.read(|store| Ok(store.clone())).unwrap();
+        let store = shards.open[1]
+            .store
+            .read(|store| Ok(store.clone()))
+            .unwrap();
         for family in [Family::State, Family::Catalog] {
             for (key, _) in store.raw_records(family).unwrap() {
                 store.put_raw(family, &key, Some(&[0xff])).unwrap();
             }
-            assert_eq!((listed(), failing()), (vec![row("one", 1, false), row("two", 0, true)], vec![false, true]), "{family:?}");
-            assert_eq!(shards.find(&name("one")).unwrap().unwrap().0.directory, home);
+            assert_eq!(
+                (listed(), failing()),
+                (
+                    vec![row("one", 1, false), row("two", 0, true)],
+                    vec![false, true]
+                ),
+                "{family:?}"
+            );
+            assert_eq!(
+                shards.find(&name("one")).unwrap().unwrap().0.directory,
+                home
+            );
         }
         drop(store);
         shards.stop();

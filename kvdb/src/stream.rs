@@ -60,7 +60,10 @@ impl ListStream {
                 chunk.push(item);
                 if chunk.len() >= LIST_CHUNK_ITEMS || bytes >= LIST_CHUNK_BYTES {
                     bytes = 0;
-                    let full = Chunk::Items(std::mem::replace(&mut chunk, Vec::with_capacity(LIST_CHUNK_ITEMS)));
+                    let full = Chunk::Items(std::mem::replace(
+                        &mut chunk,
+                        Vec::with_capacity(LIST_CHUNK_ITEMS),
+                    ));
                     // A reader that has gone ends the walk, and so does a store that is wanted back from one that does not read.
                     let mut recalled = recalls.clone();
                     read_on = runtime.block_on(async {
@@ -73,13 +76,18 @@ impl ListStream {
                 read_on &= shared.gone().is_none();
                 read_on
             };
-            let result = store.snapshot(&database).map_err(|error| read_error(&error)).and_then(|view| {
-                if let Some(opened) = opened {
-                    // Whoever waits for it may have gone.
-                    let _ = opened.send(position(&view)?);
-                }
-                walk(&view, &options, wall_time(), &mut take, &|| !sender.is_closed() && !is_recalled())
-            });
+            let result = store
+                .snapshot(&database)
+                .map_err(|error| read_error(&error))
+                .and_then(|view| {
+                    if let Some(opened) = opened {
+                        // Whoever waits for it may have gone.
+                        let _ = opened.send(position(&view)?);
+                    }
+                    walk(&view, &options, wall_time(), &mut take, &|| {
+                        !sender.is_closed() && !is_recalled()
+                    })
+                });
             let recalled = is_recalled();
             // Before anything is said to a reader that may not listen for long.
             drop(store);
@@ -87,21 +95,47 @@ impl ListStream {
                 drop(sender.blocking_send(Chunk::End(Err(error))));
             } else if recalled {
                 drop(sender.blocking_send(Chunk::End(Err(ReadError::Reopened))));
-            } else if read_on && (chunk.is_empty() || sender.blocking_send(Chunk::Items(chunk)).is_ok()) {
+            } else if read_on
+                && (chunk.is_empty() || sender.blocking_send(Chunk::Items(chunk)).is_ok())
+            {
                 drop(sender.blocking_send(Chunk::End(result)));
             }
         });
-        Self { chunks, items: Vec::new().into_iter(), ended: false, _place: place, database: None }
+        Self {
+            chunks,
+            items: Vec::new().into_iter(),
+            ended: false,
+            _place: place,
+            database: None,
+        }
     }
 }
 
 /// Where the snapshot stands in the log.
 fn position(view: &RocksView<'_>) -> Result<Position, ReadError> {
     let state = view.state().map_err(|error| read_error(&error))?;
-    let (revision, sum) =
-        (state.meta.revision, VvSum::of(&state.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect()));
-    let entry = view.log(revision).next().transpose().map_err(|error| read_error(&error))?;
-    Ok(Position { revision, dot: entry.filter(|entry| entry.revision == revision).map(|entry| entry.dot), sum })
+    let (revision, sum) = (
+        state.meta.revision,
+        VvSum::of(
+            &state
+                .vv
+                .iter()
+                .map(|(replica, entry)| (*replica, entry.seq))
+                .collect(),
+        ),
+    );
+    let entry = view
+        .log(revision)
+        .next()
+        .transpose()
+        .map_err(|error| read_error(&error))?;
+    Ok(Position {
+        revision,
+        dot: entry
+            .filter(|entry| entry.revision == revision)
+            .map(|entry| entry.dot),
+        sum,
+    })
 }
 
 impl Stream for ListStream {
@@ -126,7 +160,9 @@ impl Stream for ListStream {
                 // The walk ended without saying so: it panicked, or its runtime was shut down.
                 None => {
                     self.ended = true;
-                    return Poll::Ready(Some(Err(ReadError::Store { cause: "the listing was cut short".to_owned() })));
+                    return Poll::Ready(Some(Err(ReadError::Store {
+                        cause: "the listing was cut short".to_owned(),
+                    })));
                 }
             }
         }

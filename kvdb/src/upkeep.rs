@@ -11,7 +11,9 @@ use crate::clock::wall_time;
 use crate::engine::port::WriteError;
 use crate::error::ReadError;
 use crate::expiry::{self, Due, Rest};
-use crate::limits::{MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS};
+use crate::limits::{
+    MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
+};
 use crate::net::NetHandle;
 use crate::shards::{Shard, Shards};
 
@@ -40,20 +42,43 @@ impl Upkeep {
         loop {
             tokio::time::sleep(interval).await;
             let (now, mut open) = (wall_time(), self.revisions());
-            resting.retain(|database, rest| open.get(database).is_some_and(|revision| rest.goes_on(*revision, now)));
+            resting.retain(|database, rest| {
+                open.get(database)
+                    .is_some_and(|revision| rest.goes_on(*revision, now))
+            });
             open.retain(|database, _| !resting.contains_key(database));
-            let peers = if open.is_empty() { BTreeMap::new() } else { self.peers() };
+            let peers = if open.is_empty() {
+                BTreeMap::new()
+            } else {
+                self.peers()
+            };
             for (database, revision) in open {
                 // Closed meanwhile, perhaps.
-                let Some(shard) = self.shards.of(&database) else { continue };
-                match self.tidy(shard, database, peers.get(&database).map_or(&[], Vec::as_slice)).await {
+                let Some(shard) = self.shards.of(&database) else {
+                    continue;
+                };
+                match self
+                    .tidy(
+                        shard,
+                        database,
+                        peers.get(&database).map_or(&[], Vec::as_slice),
+                    )
+                    .await
+                {
                     Ok((expiry, request)) => {
-                        let rest = Rest::new(revision, (expiry, self.grace), (request, REQUEST_RETENTION));
+                        let rest =
+                            Rest::new(revision, (expiry, self.grace), (request, REQUEST_RETENTION));
                         resting.insert(database, rest);
                     }
                     // Closed meanwhile, or refusing writes, which everybody is told already.
-                    Err(WriteError::Closed | WriteError::Poisoned { .. } | WriteError::HistoryFull { .. }) => {}
-                    Err(error) => tracing::warn!(%database, %error, "cannot delete expired values; will retry"),
+                    Err(
+                        WriteError::Closed
+                        | WriteError::Poisoned { .. }
+                        | WriteError::HistoryFull { .. },
+                    ) => {}
+                    Err(error) => {
+                        tracing::warn!(%database, %error, "cannot delete expired values; will retry")
+                    }
                 }
             }
         }
@@ -61,8 +86,23 @@ impl Upkeep {
 
     /// The open databases with their last revisions.
     fn revisions(&self) -> BTreeMap<DatabaseId, u64> {
-        let revision = |id| Some((id, self.shards.of(&id)?.engine.shared(&id)?.figures().meta.revision));
-        self.shards.open_databases().into_iter().filter_map(revision).collect()
+        let revision = |id| {
+            Some((
+                id,
+                self.shards
+                    .of(&id)?
+                    .engine
+                    .shared(&id)?
+                    .figures()
+                    .meta
+                    .revision,
+            ))
+        };
+        self.shards
+            .open_databases()
+            .into_iter()
+            .filter_map(revision)
+            .collect()
     }
 
     /// The connected peers that have a database open.
@@ -87,16 +127,37 @@ impl Upkeep {
         let mine = expiry::is_mine(&database, &self.me, peers.iter().copied());
         loop {
             let now = wall_time();
-            let before = Stamp(now.0.saturating_sub(u64::try_from(REQUEST_RETENTION.as_millis()).unwrap_or(u64::MAX)) << 16);
-            let Look { due, requests, next } = look(shard, database, expiry::cutoff(now, self.grace, mine), before).await?;
+            let before = Stamp(
+                now.0.saturating_sub(
+                    u64::try_from(REQUEST_RETENTION.as_millis()).unwrap_or(u64::MAX),
+                ) << 16,
+            );
+            let Look {
+                due,
+                requests,
+                next,
+            } = look(
+                shard,
+                database,
+                expiry::cutoff(now, self.grace, mine),
+                before,
+            )
+            .await?;
             let mut more = due.more;
             if !due.ops.is_empty() {
                 let keys = due.ops.len();
-                shard.engine.write(database, due.ops, None, Durability::Buffered).await?;
+                shard
+                    .engine
+                    .write(database, due.ops, None, Durability::Buffered)
+                    .await?;
                 tracing::debug!(%database, keys, "deleted expired values");
             }
             if requests {
-                more |= shard.engine.forget(database, before, MAX_REQUESTS, UPKEEP_REQUESTS).await? == UPKEEP_REQUESTS;
+                more |= shard
+                    .engine
+                    .forget(database, before, MAX_REQUESTS, UPKEEP_REQUESTS)
+                    .await?
+                    == UPKEEP_REQUESTS;
             }
             if !more {
                 return Ok(next);
@@ -107,7 +168,12 @@ impl Upkeep {
 }
 
 /// Reads what is due; on a thread that may wait for the disk.
-async fn look(shard: &Arc<Shard>, database: DatabaseId, until: WallTime, before: Stamp) -> Result<Look, WriteError> {
+async fn look(
+    shard: &Arc<Shard>,
+    database: DatabaseId,
+    until: WallTime,
+    before: Stamp,
+) -> Result<Look, WriteError> {
     let shard = Arc::clone(shard);
     let read = move || {
         shard.read(|store| {
@@ -118,13 +184,21 @@ async fn look(shard: &Arc<Shard>, database: DatabaseId, until: WallTime, before:
             let many = view.requests()? > MAX_REQUESTS;
             let first = view.expired(WallTime(u64::MAX)).next().transpose()?;
             let next = (first.map(|(expiry, _)| expiry), oldest);
-            Ok(Look { due, requests: many || oldest.is_some_and(|stamp| stamp < before), next })
+            Ok(Look {
+                due,
+                requests: many || oldest.is_some_and(|stamp| stamp < before),
+                next,
+            })
         })
     };
     match tokio::task::spawn_blocking(read).await {
         Ok(Ok(look)) => Ok(look),
         Ok(Err(ReadError::Closed)) => Err(WriteError::Closed),
-        Ok(Err(error)) => Err(WriteError::Read { cause: error.to_string() }),
-        Err(error) => Err(WriteError::Read { cause: error.to_string() }),
+        Ok(Err(error)) => Err(WriteError::Read {
+            cause: error.to_string(),
+        }),
+        Err(error) => Err(WriteError::Read {
+            cause: error.to_string(),
+        }),
     }
 }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::{
-    Block, DatabaseId, Digest, Dot, Heads, Key, KeyRange, LogEntry, Order, Prefix, Projection, ReplicaId, ReplicaState, Row,
-    Verifier, View, Zip215,
+    Block, DatabaseId, Digest, Dot, Heads, Key, KeyRange, LogEntry, Order, Prefix, Projection,
+    ReplicaId, ReplicaState, Row, Verifier, View, Zip215,
 };
 
 use crate::database::Database;
@@ -123,7 +123,10 @@ pub fn verify<V: View>(view: &V, database: &DatabaseId, verifier: &mut dyn Verif
     let state = match view.state() {
         Ok(state) => state,
         Err(error) => {
-            found.damage(Damage::Unreadable { part: "the state", cause: error.to_string() });
+            found.damage(Damage::Unreadable {
+                part: "the state",
+                cause: error.to_string(),
+            });
             return found;
         }
     };
@@ -133,29 +136,51 @@ pub fn verify<V: View>(view: &V, database: &DatabaseId, verifier: &mut dyn Verif
         }
     }
     if let Err(error) = rows(view, &state, &mut found) {
-        found.damage(Damage::Unreadable { part: "the rows", cause: error.to_string() });
+        found.damage(Damage::Unreadable {
+            part: "the rows",
+            cause: error.to_string(),
+        });
     }
-    let mut history =
-        History { state: &state, verifier, next: BTreeMap::new(), ends: BTreeSet::new(), batch: Vec::new(), bytes: 0 };
+    let mut history = History {
+        state: &state,
+        verifier,
+        next: BTreeMap::new(),
+        ends: BTreeSet::new(),
+        batch: Vec::new(),
+        bytes: 0,
+    };
     match history.read(view, &mut found) {
         Ok(()) => history.end(&mut found),
-        Err(error) => found.damage(Damage::Unreadable { part: "the log", cause: error.to_string() }),
+        Err(error) => found.damage(Damage::Unreadable {
+            part: "the log",
+            cause: error.to_string(),
+        }),
     }
     found
 }
 
 fn rows<V: View>(view: &V, state: &ReplicaState, verified: &mut Verified) -> Result<(), V::Error> {
     let mut digest = Digest::default();
-    for found in view.scan(KeyRange::of(&Prefix::root()), Order::Ascending, Projection::Rows) {
+    for found in view.scan(
+        KeyRange::of(&Prefix::root()),
+        Order::Ascending,
+        Projection::Rows,
+    ) {
         let (key, row) = found?;
         verified.keys += 1;
         self::row(view, state, &key, &row, &mut digest, verified)?;
     }
     if digest != state.meta.digest {
-        verified.damage(Damage::Digest { found: digest, kept: state.meta.digest });
+        verified.damage(Damage::Digest {
+            found: digest,
+            kept: state.meta.digest,
+        });
     }
     if verified.keys != state.meta.keys {
-        verified.damage(Damage::Keys { found: verified.keys, kept: state.meta.keys });
+        verified.damage(Damage::Keys {
+            found: verified.keys,
+            kept: state.meta.keys,
+        });
     }
     Ok(())
 }
@@ -171,21 +196,34 @@ fn row<V: View>(
     for sibling in row.siblings() {
         let dot = sibling.dot;
         verified.siblings += 1;
-        if state.vv.get(&dot.replica).is_none_or(|entry| entry.seq < dot.seq) {
-            verified.damage(Damage::NotMerged { key: key.clone(), dot });
+        if state
+            .vv
+            .get(&dot.replica)
+            .is_none_or(|entry| entry.seq < dot.seq)
+        {
+            verified.damage(Damage::NotMerged {
+                key: key.clone(),
+                dot,
+            });
         }
         let value = match &sibling.value {
             Some(value) => Some(value.clone()),
             None => view.value(key, &dot)?,
         };
         let Some(value) = value else {
-            verified.damage(Damage::NoValue { key: key.clone(), dot });
+            verified.damage(Damage::NoValue {
+                key: key.clone(),
+                dot,
+            });
             continue;
         };
         let check = crdt::row::check(key, &dot, sibling.stamp, sibling.expiry, &value);
         digest.add(check);
         if check != sibling.check || value.len() as u64 != u64::from(sibling.len) {
-            verified.damage(Damage::Value { key: key.clone(), dot });
+            verified.damage(Damage::Value {
+                key: key.clone(),
+                dot,
+            });
         }
     }
     Ok(())
@@ -219,7 +257,10 @@ impl History<'_> {
                     self.bytes += block.bytes.len();
                     self.batch.push((entry, block.hash, block.bytes));
                 }
-                None => verified.damage(Damage::Block { dot: entry.dot, what: "it is missing".to_owned() }),
+                None => verified.damage(Damage::Block {
+                    dot: entry.dot,
+                    what: "it is missing".to_owned(),
+                }),
             }
             if self.batch.len() >= VERIFY_BATCH_BLOCKS || self.bytes >= VERIFY_BATCH_BYTES {
                 self.judge(view, verified)?;
@@ -230,19 +271,30 @@ impl History<'_> {
 
     fn judge<V: View>(&mut self, view: &V, verified: &mut Verified) -> Result<(), V::Error> {
         self.bytes = 0;
-        let (names, bytes): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.batch).into_iter().map(|(entry, hash, bytes)| ((entry, hash), bytes)).unzip();
-        for ((entry, hash), verdict) in names.into_iter().zip(Block::verify_all(bytes, self.verifier)) {
+        let (names, bytes): (Vec<_>, Vec<_>) = std::mem::take(&mut self.batch)
+            .into_iter()
+            .map(|(entry, hash, bytes)| ((entry, hash), bytes))
+            .unzip();
+        for ((entry, hash), verdict) in names
+            .into_iter()
+            .zip(Block::verify_all(bytes, self.verifier))
+        {
             let dot = entry.dot;
             let block = match verdict {
                 Ok(block) => block,
                 Err(error) => {
-                    verified.damage(Damage::Block { dot, what: error.to_string() });
+                    verified.damage(Damage::Block {
+                        dot,
+                        what: error.to_string(),
+                    });
                     continue;
                 }
             };
             if block.hash() != hash || block.dot() != dot {
-                verified.damage(Damage::Block { dot, what: "another block is kept in its place".to_owned() });
+                verified.damage(Damage::Block {
+                    dot,
+                    what: "another block is kept in its place".to_owned(),
+                });
                 continue;
             }
             self.place(&block, verified);
@@ -263,29 +315,57 @@ impl History<'_> {
             let what = format!("it follows {last} in the log");
             verified.damage(Damage::Block { dot, what });
         }
-        if self.state.vv.get(&dot.replica).is_none_or(|entry| entry.seq < dot.seq) {
-            verified.damage(Damage::Block { dot, what: "it does not count as merged".to_owned() });
+        if self
+            .state
+            .vv
+            .get(&dot.replica)
+            .is_none_or(|entry| entry.seq < dot.seq)
+        {
+            verified.damage(Damage::Block {
+                dot,
+                what: "it does not count as merged".to_owned(),
+            });
         }
     }
 
-    fn parents<V: View>(&mut self, view: &V, block: &Block, verified: &mut Verified) -> Result<(), V::Error> {
+    fn parents<V: View>(
+        &mut self,
+        view: &V,
+        block: &Block,
+        verified: &mut Verified,
+    ) -> Result<(), V::Error> {
         let Dot { replica, seq } = block.dot();
         // Named or not, its writer's block before it is no head.
-        self.ends.remove(&Dot { replica, seq: seq - 1 });
+        self.ends.remove(&Dot {
+            replica,
+            seq: seq - 1,
+        });
         self.ends.insert(block.dot());
         for parent in block.parents() {
             self.ends.remove(&parent.dot);
             if self.state.heads.get(&parent.dot).is_some() {
-                verified.damage(Damage::Head { dot: parent.dot, what: "a kept block has it as a parent" });
+                verified.damage(Damage::Head {
+                    dot: parent.dot,
+                    what: "a kept block has it as a parent",
+                });
             }
-            if view.block_hash(&parent.dot)?.is_some_and(|kept| kept != parent.hash) {
+            if view
+                .block_hash(&parent.dot)?
+                .is_some_and(|kept| kept != parent.hash)
+            {
                 let what = format!("its parent {} is another block here", parent.dot);
-                verified.damage(Damage::Block { dot: block.dot(), what });
+                verified.damage(Damage::Block {
+                    dot: block.dot(),
+                    what,
+                });
             }
         }
         let head = self.state.heads.get(&block.dot());
         if head.is_some_and(|head| head.hash != block.hash() || head.stamp != block.stamp()) {
-            verified.damage(Damage::Head { dot: block.dot(), what: "the block of its name is another one" });
+            verified.damage(Damage::Head {
+                dot: block.dot(),
+                what: "the block of its name is another one",
+            });
         }
         Ok(())
     }
@@ -293,21 +373,49 @@ impl History<'_> {
     /// Everything that counts as merged and is above its floor must have come.
     fn end(&self, verified: &mut Verified) {
         for (replica, entry) in &self.state.vv {
-            let last = self.next.get(replica).copied().unwrap_or_else(|| self.state.floors.get(replica));
+            let last = self
+                .next
+                .get(replica)
+                .copied()
+                .unwrap_or_else(|| self.state.floors.get(replica));
             if last < entry.seq {
-                let dot = Dot { replica: *replica, seq: last + 1 };
-                verified.damage(Damage::Block { dot, what: "it counts as merged, but is not in the log".to_owned() });
+                let dot = Dot {
+                    replica: *replica,
+                    seq: last + 1,
+                };
+                verified.damage(Damage::Block {
+                    dot,
+                    what: "it counts as merged, but is not in the log".to_owned(),
+                });
             }
         }
         // Of a block that is not there nobody knows whose child it is.
-        let whole = !verified.damages.iter().any(|damage| matches!(damage, Damage::Block { .. }));
-        for dot in self.ends.iter().filter(|dot| whole && self.state.heads.get(dot).is_none()) {
-            verified.damage(Damage::Head { dot: *dot, what: "it is missing, though no kept block builds on it" });
+        let whole = !verified
+            .damages
+            .iter()
+            .any(|damage| matches!(damage, Damage::Block { .. }));
+        for dot in self
+            .ends
+            .iter()
+            .filter(|dot| whole && self.state.heads.get(dot).is_none())
+        {
+            verified.damage(Damage::Head {
+                dot: *dot,
+                what: "it is missing, though no kept block builds on it",
+            });
         }
-        let covered = |dot: &Dot| self.state.vv.get(&dot.replica).is_some_and(|entry| entry.seq >= dot.seq);
+        let covered = |dot: &Dot| {
+            self.state
+                .vv
+                .get(&dot.replica)
+                .is_some_and(|entry| entry.seq >= dot.seq)
+        };
         let heads: &Heads = &self.state.heads;
         for (dot, _) in heads.iter().filter(|(dot, _)| !covered(dot)) {
-            verified.damage(Damage::Head { dot: *dot, what: "it does not count as merged" });
+            verified.damage(Damage::Head {
+                dot: *dot,
+                what: "it does not count as merged",
+            });
         }
     }
 }
@@ -322,7 +430,10 @@ impl RocksStore {
             Ok(view) => Ok(verify(&view, database, &mut Zip215(rand::rng()))),
             Err(error @ StoreError::DamagedEntry(_)) => {
                 let mut found = Verified::default();
-                found.damage(Damage::Unreadable { part: "the catalogue", cause: error.to_string() });
+                found.damage(Damage::Unreadable {
+                    part: "the catalogue",
+                    cause: error.to_string(),
+                });
                 Ok(found)
             }
             Err(error) => Err(error),
@@ -343,9 +454,13 @@ impl Database {
         let database = self.clone();
         let verified = tokio::task::spawn_blocking(move || {
             let store = database.read(|store| Ok(store.clone()))?;
-            store.verify(&database.id()).map_err(|error| read_error(&error))
+            store
+                .verify(&database.id())
+                .map_err(|error| read_error(&error))
         });
-        verified.await.map_err(|error| ReadError::Store { cause: error.to_string() })?
+        verified.await.map_err(|error| ReadError::Store {
+            cause: error.to_string(),
+        })?
     }
 }
 
@@ -356,7 +471,10 @@ mod tests {
     #[test]
     fn damages_are_named_up_to_a_limit_and_counted_beyond_it() {
         let mut verified = Verified::default();
-        let damage = Damage::Digest { found: Digest(1), kept: Digest(2) };
+        let damage = Damage::Digest {
+            found: Digest(1),
+            kept: Digest(2),
+        };
         for _ in 0..MAX_DAMAGES {
             verified.damage(damage.clone());
         }

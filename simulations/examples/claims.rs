@@ -50,19 +50,34 @@ struct Claims {
 }
 
 impl Application for Claims {
-    fn next(&mut self, client: ClientId, read: &dyn Fn(&Key) -> Option<Bytes>, random: &mut Random) -> Vec<LocalOp> {
-        let Ok(key) = self.layout.key(random.below(SEATS), client) else { return Vec::new() };
+    fn next(
+        &mut self,
+        client: ClientId,
+        read: &dyn Fn(&Key) -> Option<Bytes>,
+        random: &mut Random,
+    ) -> Vec<LocalOp> {
+        let Ok(key) = self.layout.key(random.below(SEATS), client) else {
+            return Vec::new();
+        };
         // Somebody has it: nothing to do. On another node somebody may be getting it at this very moment.
         if read(&key).is_some() {
             return Vec::new();
         }
-        vec![LocalOp::new(key, Change::Put { value: Bytes::from(client.to_string()), expiry: None })]
+        vec![LocalOp::new(
+            key,
+            Change::Put {
+                value: Bytes::from(client.to_string()),
+                expiry: None,
+            },
+        )]
     }
 
     fn confirmed(&mut self, _: ClientId, ops: &[LocalOp]) {
         for op in ops {
             if let Change::Put { value, .. } = &op.change {
-                self.confirmed.borrow_mut().insert((op.key.clone(), value.clone()));
+                self.confirmed
+                    .borrow_mut()
+                    .insert((op.key.clone(), value.clone()));
             }
         }
     }
@@ -83,11 +98,19 @@ impl Checker for NoClaimIsLost {
     fn finish(&mut self, world: &WorldView<'_>) -> Result<(), String> {
         let database = world.databases().first().ok_or("there is no database")?;
         for (key, claimant) in self.0.borrow().iter() {
-            let view = world.store(0).and_then(|store| store.view(database).ok()).ok_or("node 0 has nothing")?;
+            let view = world
+                .store(0)
+                .and_then(|store| store.view(database).ok())
+                .ok_or("node 0 has nothing")?;
             let row = view.row(key).map_err(|error| error.to_string())?;
-            let winner = row.siblings().first().and_then(|winner| winner.value.clone());
+            let winner = row
+                .siblings()
+                .first()
+                .and_then(|winner| winner.value.clone());
             if winner.as_ref() != Some(claimant) {
-                return Err(format!("the claim of client {claimant:?} for {key} was confirmed, and is gone: {winner:?} has it"));
+                return Err(format!(
+                    "the claim of client {claimant:?} for {key} was confirmed, and is gone: {winner:?} has it"
+                ));
             }
         }
         Ok(())
@@ -95,7 +118,11 @@ impl Checker for NoClaimIsLost {
 }
 
 fn simulate(layout: Layout, seed: u64) -> Outcome {
-    let mut scenario = Scenario { name: "claims".to_owned(), nodes: 3, ..Scenario::default() };
+    let mut scenario = Scenario {
+        name: "claims".to_owned(),
+        nodes: 3,
+        ..Scenario::default()
+    };
     scenario.workload.clients = 6;
     scenario.workload.operations = 120;
     scenario.workload.sync_percent = 100;
@@ -112,7 +139,11 @@ fn simulate(layout: Layout, seed: u64) -> Outcome {
 fn main() {
     for layout in [Layout::KeyPerClaimant, Layout::KeyPerSeat] {
         let found: Vec<String> = (0..20)
-            .filter_map(|seed| simulate(layout, seed).violation.map(|it| format!("seed {seed}: {}: {}", it.checker, it.what)))
+            .filter_map(|seed| {
+                simulate(layout, seed)
+                    .violation
+                    .map(|it| format!("seed {seed}: {}: {}", it.checker, it.what))
+            })
             .collect();
         println!("{layout:?}: {} of 20 seeds lose a claim", found.len());
         if let Some(first) = found.first() {

@@ -22,7 +22,11 @@ impl NodeClock {
     /// A clock that is so many milliseconds ahead and so many parts in a million too fast.
     #[must_use]
     pub fn new(ahead_ms: i64, drift_ppm: i64) -> Self {
-        Self { offset_us: ahead_ms.saturating_mul(1_000), drift_ppm, since: Time::ZERO }
+        Self {
+            offset_us: ahead_ms.saturating_mul(1_000),
+            drift_ppm,
+            since: Time::ZERO,
+        }
     }
 
     /// What it shows.
@@ -47,7 +51,8 @@ impl NodeClock {
 
     fn offset(&self, now: Time) -> i64 {
         let drifted = i128::from(now.since(self.since).0) * i128::from(self.drift_ppm) / 1_000_000;
-        self.offset_us.saturating_add(i64::try_from(drifted).unwrap_or(0))
+        self.offset_us
+            .saturating_add(i64::try_from(drifted).unwrap_or(0))
     }
 }
 
@@ -61,9 +66,15 @@ mod tests {
         let mut clock = NodeClock::new(3_600_000, 1_000);
         assert_eq!(clock.read(Time::ZERO).0 - start, 3_600_000);
         // A thousand parts in a million: a second in a thousand.
-        assert_eq!(clock.read(Time::secs(1_000)).0 - start, 3_600_000 + 1_001_000);
+        assert_eq!(
+            clock.read(Time::secs(1_000)).0 - start,
+            3_600_000 + 1_001_000
+        );
         clock.step(Time::secs(1_000), -7_200_000);
         clock.drift(Time::secs(1_000), 0);
-        assert_eq!(start + 1_001_000 - clock.read(Time::secs(1_000)).0, 3_600_000);
+        assert_eq!(
+            start + 1_001_000 - clock.read(Time::secs(1_000)).0,
+            3_600_000
+        );
     }
 }

@@ -8,8 +8,9 @@ use std::rc::Rc;
 use bytes::Bytes;
 use crdt::testing::{MemoryStore, MemoryStoreError, MemoryView};
 use crdt::{
-    BlockHash, DatabaseId, Dot, Durability, Expiry, Key, KeyRange, LogEntry, Order, Projection, ReplicaState, RequestId,
-    RequestRecord, Row, Staged, Stamp, Store, StoredBlock, VersionVector, View, WallTime, WriteSet,
+    BlockHash, DatabaseId, Dot, Durability, Expiry, Key, KeyRange, LogEntry, Order, Projection,
+    ReplicaState, RequestId, RequestRecord, Row, Staged, Stamp, Store, StoredBlock, VersionVector,
+    View, WallTime, WriteSet,
 };
 use hoarder::StoreId;
 use thiserror::Error;
@@ -108,20 +109,29 @@ impl SimDisk {
         }
         let mut had = Vec::new();
         for (at, batch) in self.history.iter_mut().enumerate() {
-            let (of_it, others): (Vec<WriteSet>, Vec<WriteSet>) = batch.iter().cloned().partition(|set| set.database == database);
+            let (of_it, others): (Vec<WriteSet>, Vec<WriteSet>) = batch
+                .iter()
+                .cloned()
+                .partition(|set| set.database == database);
             if !of_it.is_empty() {
                 had.push((at, of_it.into()));
                 *batch = others.into();
             }
         }
-        self.deleted.push(Deleted { database, at: self.history.len(), had });
+        self.deleted.push(Deleted {
+            database,
+            at: self.history.len(),
+            had,
+        });
         self.live = self.replayed();
     }
 
     /// The store's name and the number of its openings, if it has one.
     #[must_use]
     pub fn state(&self) -> Option<(StoreId, u64)> {
-        self.states.last().map(|(_, store, opening)| (*store, *opening))
+        self.states
+            .last()
+            .map(|(_, store, opening)| (*store, *opening))
     }
 
     /// Writes them down, synced.
@@ -132,14 +142,24 @@ impl SimDisk {
     /// An image of an earlier opening is put back, some time before the last one; nothing happens when there is none.
     /// Returns how many batches are lost.
     pub fn restore_opening(&mut self, which: u64) -> usize {
-        let last = self.states.last().map_or(0, |(at, _, _)| *at).min(self.synced);
+        let last = self
+            .states
+            .last()
+            .map_or(0, |(at, _, _)| *at)
+            .min(self.synced);
         if last == 0 {
             return 0;
         }
         let batches = usize::try_from(which % last as u64).unwrap_or(0);
         self.states.retain(|(at, _, _)| *at <= batches);
-        while self.deleted.last().is_some_and(|deleted| deleted.at > batches) {
-            let Some(Deleted { database, had, .. }) = self.deleted.pop() else { break };
+        while self
+            .deleted
+            .last()
+            .is_some_and(|deleted| deleted.at > batches)
+        {
+            let Some(Deleted { database, had, .. }) = self.deleted.pop() else {
+                break;
+            };
             self.databases.insert(database);
             for (at, sets) in had {
                 if let Some(batch) = self.history.get_mut(at) {
@@ -172,8 +192,12 @@ impl SimDisk {
     #[must_use]
     pub fn synced_vv(&self, database: &DatabaseId) -> VersionVector {
         let synced = self.history.get(..self.synced).unwrap_or_default();
-        let sets = synced.iter().flat_map(|batch| batch.iter()).filter(|set| set.database == *database);
-        sets.flat_map(|set| set.vv.iter().map(|(replica, entry)| (*replica, entry.seq))).collect()
+        let sets = synced
+            .iter()
+            .flat_map(|batch| batch.iter())
+            .filter(|set| set.database == *database);
+        sets.flat_map(|set| set.vv.iter().map(|(replica, entry)| (*replica, entry.seq)))
+            .collect()
     }
 
     /// What the process sees, without the faults of reading.
@@ -287,7 +311,11 @@ impl Store for SimDisk {
     type View<'a> = SimView<'a>;
 
     fn view(&self, database: &DatabaseId) -> Result<SimView<'_>, DiskError> {
-        Ok(SimView { inner: self.live.view(database)?, disk: self, database: *database })
+        Ok(SimView {
+            inner: self.live.view(database)?,
+            disk: self,
+            database: *database,
+        })
     }
 
     fn commit(&mut self, writes: &[WriteSet], durability: Durability) -> Result<(), DiskError> {
@@ -298,15 +326,24 @@ impl Store for SimDisk {
             self.live.commit(writes, durability)?;
             self.history.push(writes.into());
             if !self.faults.damaged_rows.is_empty() {
-                for (set, row) in writes.iter().flat_map(|set| set.rows.iter().map(move |row| (set, row))) {
-                    self.faults.damaged_rows.remove(&(set.database, row.key.clone()));
+                for (set, row) in writes
+                    .iter()
+                    .flat_map(|set| set.rows.iter().map(move |row| (set, row)))
+                {
+                    self.faults
+                        .damaged_rows
+                        .remove(&(set.database, row.key.clone()));
                 }
             }
         }
         if std::mem::take(&mut self.faults.end_in_commit) {
             return Err(DiskError::Ended);
         }
-        if durability == Durability::Sync { self.end_sync(self.history.len()) } else { Ok(()) }
+        if durability == Durability::Sync {
+            self.end_sync(self.history.len())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -322,7 +359,11 @@ impl SimView<'_> {
     fn row_read(&self, key: &Key) -> Result<(), DiskError> {
         self.disk.read()?;
         let damaged = &self.disk.faults.damaged_rows;
-        if !damaged.is_empty() && damaged.contains(&(self.database, key.clone())) { Err(DiskError::Damaged) } else { Ok(()) }
+        if !damaged.is_empty() && damaged.contains(&(self.database, key.clone())) {
+            Err(DiskError::Damaged)
+        } else {
+            Ok(())
+        }
     }
 
     /// The items, or the failure of the read that they begin with.
@@ -332,13 +373,21 @@ impl SimView<'_> {
     ) -> impl Iterator<Item = Result<T, DiskError>> {
         let failed = self.disk.read().err();
         let good = failed.is_none();
-        failed.into_iter().map(Err).chain(items.map(|item| item.map_err(DiskError::from)).take_while(move |_| good))
+        failed.into_iter().map(Err).chain(
+            items
+                .map(|item| item.map_err(DiskError::from))
+                .take_while(move |_| good),
+        )
     }
 
     fn block_read(&self, dot: &Dot) -> Result<(), DiskError> {
         self.disk.read()?;
         let damaged = &self.disk.faults.damaged_blocks;
-        if damaged.contains(&(self.database, *dot)) { Err(DiskError::Damaged) } else { Ok(()) }
+        if damaged.contains(&(self.database, *dot)) {
+            Err(DiskError::Damaged)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -355,7 +404,12 @@ impl View for SimView<'_> {
         Ok(self.inner.value(key, dot)?)
     }
 
-    fn scan(&self, range: KeyRange, order: Order, projection: Projection) -> impl Iterator<Item = Result<(Key, Row), DiskError>> {
+    fn scan(
+        &self,
+        range: KeyRange,
+        order: Order,
+        projection: Projection,
+    ) -> impl Iterator<Item = Result<(Key, Row), DiskError>> {
         let mut ended = false;
         let rows = self.inner.scan(range, order, projection).map(|row| {
             let (key, row) = row?;
@@ -394,9 +448,14 @@ impl View for SimView<'_> {
         Ok(self.inner.request(request)?)
     }
 
-    fn requests(&self, after: Option<RequestId>) -> impl Iterator<Item = Result<(RequestId, RequestRecord), DiskError>> {
+    fn requests(
+        &self,
+        after: Option<RequestId>,
+    ) -> impl Iterator<Item = Result<(RequestId, RequestRecord), DiskError>> {
         let failed = self.disk.read().err().map(Err);
-        failed.into_iter().chain(self.inner.requests(after).map(|item| Ok(item?)))
+        failed
+            .into_iter()
+            .chain(self.inner.requests(after).map(|item| Ok(item?)))
     }
 
     fn staged(&self) -> Result<Option<Staged>, DiskError> {

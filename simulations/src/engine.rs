@@ -34,7 +34,13 @@ impl World {
     pub(crate) fn boot(&mut self, id: NodeId) {
         let mut random = self.random.split();
         let fleet = self.fleet.is_there().then(|| self.databases_at_start(id));
-        let Some(node) = self.nodes.get_mut(id).filter(|node| !node.gone && node.process().is_none()) else { return };
+        let Some(node) = self
+            .nodes
+            .get_mut(id)
+            .filter(|node| !node.gone && node.process().is_none())
+        else {
+            return;
+        };
         if let Some(databases) = fleet {
             node.databases = databases.into_iter().collect();
         }
@@ -61,7 +67,9 @@ impl World {
     /// Hands work to the engine; waits in the lobby when the inbox is full.
     pub(crate) fn submit(&mut self, id: NodeId, work: Work, sender: Sender) {
         let deadline = self.now + Time::from_duration(INBOX_WAIT);
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else { return };
+        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+            return;
+        };
         let bytes = work_bytes(&work);
         let cost = inbox_cost(bytes);
         if !process.lobby.is_empty() || process.inbox_used + cost > MAX_INBOX_BYTES {
@@ -78,15 +86,28 @@ impl World {
 
     /// Starts a turn if the engine is idle and something waits.
     fn begin_turn(&mut self, id: NodeId) {
-        let Some(node) = self.nodes.get_mut(id) else { return };
+        let Some(node) = self.nodes.get_mut(id) else {
+            return;
+        };
         let (incarnation, factor) = (node.incarnation, node.sync_factor);
-        let Some(process) = node.process_mut() else { return };
+        let Some(process) = node.process_mut() else {
+            return;
+        };
         if process.busy || (process.queue.is_empty() && !process.engine.joining()) {
             return;
         }
         process.busy = true;
         let (works, senders) = process.queue.take();
-        let syncs = |work: &Work| matches!(work, Work::Sync | Work::Write { durability: Durability::Sync, .. });
+        let syncs = |work: &Work| {
+            matches!(
+                work,
+                Work::Sync
+                    | Work::Write {
+                        durability: Durability::Sync,
+                        ..
+                    }
+            )
+        };
         let mut takes = COMMIT.0 + self.random.exponential(COMMIT.1);
         if works.iter().any(syncs) {
             takes += self.random.exponential(SYNC) * factor;
@@ -94,21 +115,35 @@ impl World {
         self.after(Time(takes), Event::Turn(id, incarnation, works, senders));
     }
 
-    pub(crate) fn turn(&mut self, id: NodeId, incarnation: u64, works: Vec<Work>, senders: Vec<(usize, Sender)>) {
+    pub(crate) fn turn(
+        &mut self,
+        id: NodeId,
+        incarnation: u64,
+        works: Vec<Work>,
+        senders: Vec<(usize, Sender)>,
+    ) {
         if !self.lives(id, incarnation) {
             return;
         }
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(id) else { return };
+        let Some(node) = self.nodes.get_mut(id) else {
+            return;
+        };
         let (wall, signer) = (node.clock.read(now), node.author);
         let (after, within) = (node.end_after_turn, node.end_in_commit);
         node.disk_mut().faults.end_in_commit = within.is_some();
-        let Some(process) = node.process_mut() else { return };
+        let Some(process) = node.process_mut() else {
+            return;
+        };
         let before = process.engine.store().history().len();
         let said = process.engine.store().said_synced();
         let mut random = process.random.clone();
         let mut draw = || random.next();
-        let mut env = TurnEnv { now: wall, signer: &signer, random: &mut draw };
+        let mut env = TurnEnv {
+            now: wall,
+            signer: &signer,
+            random: &mut draw,
+        };
         let outcome = process.engine.turn(works, &mut env);
         process.random = random;
         process.busy = false;
@@ -116,19 +151,37 @@ impl World {
         let committed: Vec<Batch> = disk.history().get(before..).unwrap_or_default().to_vec();
         let synced = disk.synced() == disk.history().len();
         let ended = within.is_some() && !disk.faults.end_in_commit;
-        let durability = if synced { Durability::Sync } else { Durability::Buffered };
+        let durability = if synced {
+            Durability::Sync
+        } else {
+            Durability::Buffered
+        };
         for writes in &committed {
             for set in writes.iter() {
                 self.mark(set.meta.revision);
                 self.mark(u64::try_from(set.meta.digest.0 >> 64).unwrap_or(0));
             }
-            self.observe(&Observation::Committed { node: id, writes, durability });
+            self.observe(&Observation::Committed {
+                node: id,
+                writes,
+                durability,
+            });
         }
-        for set in committed.iter().flat_map(|writes| writes.iter()).filter(|set| crate::checkers::switches(set)) {
-            self.observe(&Observation::Switched { node: id, database: set.database });
+        for set in committed
+            .iter()
+            .flat_map(|writes| writes.iter())
+            .filter(|set| crate::checkers::switches(set))
+        {
+            self.observe(&Observation::Switched {
+                node: id,
+                database: set.database,
+            });
         }
         self.say_synced(id, said);
-        if let Some(how) = within.filter(|_| ended).or(after.filter(|_| !committed.is_empty())) {
+        if let Some(how) = within
+            .filter(|_| ended)
+            .or(after.filter(|_| !committed.is_empty()))
+        {
             self.count("ended_at_commit");
             self.crash(id, how);
             return;
@@ -136,7 +189,9 @@ impl World {
         if let Some(node) = self.nodes.get_mut(id) {
             node.disk_mut().faults.end_in_commit = false;
         }
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else { return };
+        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+            return;
+        };
         process.gathering.turn(&process.engine, &outcome);
         process.tell_watchers(&outcome);
         for (_, joined) in &outcome.snapshots {
@@ -160,9 +215,12 @@ impl World {
     /// News to be looked at, a store to be opened anew.
     fn after_engine(&mut self, id: NodeId) {
         let incarnation = self.incarnation(id);
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else { return };
+        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+            return;
+        };
         let news = !process.gathering.is_empty() && !std::mem::replace(&mut process.news_due, true);
-        let poisoned = process.engine.poison().is_some() && !std::mem::replace(&mut process.poisoned, true);
+        let poisoned =
+            process.engine.poison().is_some() && !std::mem::replace(&mut process.poisoned, true);
         if news {
             let delay = Time(10 + self.random.exponential(50));
             self.after(delay, Event::News(id, incarnation));
@@ -176,25 +234,54 @@ impl World {
 
     fn replied(&mut self, id: NodeId, sender: Sender, reply: Reply) {
         match (sender, reply) {
-            (Sender::Client(client, attempt), Reply::Written(answer)) => self.answered(client, attempt, id, &answer),
+            (Sender::Client(client, attempt), Reply::Written(answer)) => {
+                self.answered(client, attempt, id, &answer)
+            }
             (Sender::Crowd(client, database, request, ops), Reply::Written(answer)) => {
                 self.crowd_answered(id, (client, database, request), &ops, &answer);
             }
-            (Sender::Session { session, bytes, count, room, database }, Reply::Delivered(answer)) => {
+            (
+                Sender::Session {
+                    session,
+                    bytes,
+                    count,
+                    room,
+                    database,
+                },
+                Reply::Delivered(answer),
+            ) => {
                 self.session_delivered(id, session, (bytes, count), room, database, answer);
             }
             (Sender::Gossip(database, from, author), Reply::Delivered(answer)) => {
                 let delivery = answer.ok();
                 if let Some(delivery) = &delivery {
-                    self.observe(&Observation::Delivered { node: id, database, delivery });
+                    self.observe(&Observation::Delivered {
+                        node: id,
+                        database,
+                        delivery,
+                    });
                 }
-                self.input(id, Input::GossipDelivered { database, from, author, delivery });
+                self.input(
+                    id,
+                    Input::GossipDelivered {
+                        database,
+                        from,
+                        author,
+                        delivery,
+                    },
+                );
             }
             (Sender::Stage(database, snapshot, write), Reply::Done(answer)) => {
-                self.input(id, Input::Staged(database, snapshot, answer.is_ok().then_some(write)));
+                self.input(
+                    id,
+                    Input::Staged(database, snapshot, answer.is_ok().then_some(write)),
+                );
             }
             (Sender::Compaction(compaction), reply) => self.compacted(id, compaction, &reply),
-            (Sender::Fleet(crate::fleet::FleetWork::Opened(_)) | Sender::Nobody, Reply::Done(Err(_))) => {
+            (
+                Sender::Fleet(crate::fleet::FleetWork::Opened(_)) | Sender::Nobody,
+                Reply::Done(Err(_)),
+            ) => {
                 // A database that cannot be opened: started anew a little later.
                 let incarnation = self.incarnation(id);
                 self.count("opens_failed");
@@ -215,11 +302,18 @@ impl World {
         answer: Result<kvdb::engine::port::Delivery, WriteError>,
     ) {
         if let Ok(delivery) = &answer {
-            self.observe(&Observation::Delivered { node: id, database, delivery });
+            self.observe(&Observation::Delivered {
+                node: id,
+                database,
+                delivery,
+            });
         }
         let stream = room.first().map(|room| room.stream);
         drop(room);
-        self.input(id, Input::Delivered(session, bytes, lanes::outcome(answer, count)));
+        self.input(
+            id,
+            Input::Delivered(session, bytes, lanes::outcome(answer, count)),
+        );
         if let Some(stream) = stream {
             self.read_on_of(stream, id);
         }
@@ -232,15 +326,24 @@ impl World {
         }
         loop {
             let now = self.now;
-            let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else { return };
-            let Some((deadline, _, bytes, _)) = process.lobby.front() else { break };
+            let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+                return;
+            };
+            let Some((deadline, _, bytes, _)) = process.lobby.front() else {
+                break;
+            };
             let (late, cost) = (*deadline <= now, inbox_cost(*bytes));
             if !late && process.inbox_used + cost > MAX_INBOX_BYTES {
                 break;
             }
-            let Some((_, work, bytes, sender)) = process.lobby.pop_front() else { break };
+            let Some((_, work, bytes, sender)) = process.lobby.pop_front() else {
+                break;
+            };
             if late {
-                let full = WriteError::QueueFull { limit: MAX_INBOX_BYTES, waited: INBOX_WAIT };
+                let full = WriteError::QueueFull {
+                    limit: MAX_INBOX_BYTES,
+                    waited: INBOX_WAIT,
+                };
                 let reply = match &work {
                     Work::Write { .. } => Reply::Written(Err(full)),
                     Work::Blocks { .. } => Reply::Delivered(Err(full)),
@@ -257,7 +360,9 @@ impl World {
 
     /// What was committed before is synced at once, beside later commits.
     pub(crate) fn sync_soon(&mut self, id: NodeId) {
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else { return };
+        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+            return;
+        };
         if !std::mem::replace(&mut process.sync_due, true) && process.sync_began.is_none() {
             self.owe_sync(id);
         }
@@ -265,7 +370,9 @@ impl World {
 
     fn owe_sync(&mut self, id: NodeId) {
         let (now, incarnation) = (self.now, self.incarnation(id));
-        let Some(process) = self.nodes.get(id).and_then(|node| node.process()) else { return };
+        let Some(process) = self.nodes.get(id).and_then(|node| node.process()) else {
+            return;
+        };
         let wait = process.pace.wait(now.since(process.started).duration());
         self.after(Time::from_duration(wait), Event::BeginSync(id, incarnation));
     }
@@ -275,9 +382,13 @@ impl World {
             return;
         }
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(id) else { return };
+        let Some(node) = self.nodes.get_mut(id) else {
+            return;
+        };
         let factor = node.sync_factor;
-        let Some(process) = node.process_mut() else { return };
+        let Some(process) = node.process_mut() else {
+            return;
+        };
         process.sync_due = false;
         let entries = process.engine.unsynced();
         if entries.is_empty() {
@@ -289,12 +400,20 @@ impl World {
         self.after(takes, Event::EndSync(id, incarnation, entries, mark));
     }
 
-    pub(crate) fn end_sync(&mut self, id: NodeId, incarnation: u64, entries: &Entries, mark: usize) {
+    pub(crate) fn end_sync(
+        &mut self,
+        id: NodeId,
+        incarnation: u64,
+        entries: &Entries,
+        mark: usize,
+    ) {
         if !self.lives(id, incarnation) {
             return;
         }
         let now = self.now;
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else { return };
+        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+            return;
+        };
         let owes = process.sync_due;
         let said = process.engine.store().said_synced();
         let synced = match process.engine.store_mut().end_sync(mark) {
@@ -306,7 +425,11 @@ impl World {
         };
         if let Some((began, commits)) = process.sync_began.take() {
             let beside = process.engine.commits() != commits;
-            process.pace.synced(began.since(process.started).duration(), now.since(began).duration(), beside);
+            process.pace.synced(
+                began.since(process.started).duration(),
+                now.since(began).duration(),
+                beside,
+            );
         }
         if let Some(synced) = synced {
             process.gathering.synced(&synced);
@@ -320,10 +443,16 @@ impl World {
 
     /// Tells the checkers if the disk has said to have synced more than before.
     fn say_synced(&mut self, id: NodeId, before: usize) {
-        let Some(disk) = self.nodes.get(id).map(crate::node::Node::disk) else { return };
+        let Some(disk) = self.nodes.get(id).map(crate::node::Node::disk) else {
+            return;
+        };
         let (batches, lied) = (disk.said_synced(), disk.said_synced() > disk.synced());
         if batches > before {
-            self.observe(&Observation::Synced { node: id, batches, lied });
+            self.observe(&Observation::Synced {
+                node: id,
+                batches,
+                lied,
+            });
         }
     }
 
@@ -331,7 +460,9 @@ impl World {
         if !self.lives(id, incarnation) {
             return;
         }
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else { return };
+        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+            return;
+        };
         process.news_due = false;
         for news in process.gathering.take() {
             self.input(id, Input::News(news));
@@ -342,7 +473,9 @@ impl World {
         if !self.lives(id, incarnation) {
             return;
         }
-        let Some(process) = self.nodes.get(id).and_then(|node| node.process()) else { return };
+        let Some(process) = self.nodes.get(id).and_then(|node| node.process()) else {
+            return;
+        };
         let logs = PlainLog(process.engine.store());
         let chunk = read(&logs, &job.database, &job.from, job.max_bytes, &job.skip).ok();
         if chunk.is_none() {
@@ -365,12 +498,17 @@ impl World {
     pub(crate) fn end_process(&mut self, id: NodeId, how: End) {
         let kept = self.random.between(0, 1_000);
         let image = self.random.next();
-        let was_up = self.nodes.get(id).is_some_and(|node| node.process().is_some());
+        let was_up = self
+            .nodes
+            .get(id)
+            .is_some_and(|node| node.process().is_some());
         if !was_up && matches!(how, End::Process | End::Power) {
             return;
         }
         self.cut_connections(id, how != End::Power);
-        let Some(node) = self.nodes.get_mut(id) else { return };
+        let Some(node) = self.nodes.get_mut(id) else {
+            return;
+        };
         node.stop();
         node.gone |= how == End::Gone;
         let disk = node.disk_mut();
@@ -381,18 +519,28 @@ impl World {
             End::Process | End::Gone => 0,
             End::Power => disk.lose_power(kept),
             End::Restored if disk.state().is_some() => disk.restore_opening(image),
-            End::Restored => disk.cut(usize::try_from(image % (disk.synced() as u64 + 1)).unwrap_or(0)),
+            End::Restored => {
+                disk.cut(usize::try_from(image % (disk.synced() as u64 + 1)).unwrap_or(0))
+            }
             End::Disk => {
                 disk.wipe();
                 batches
             }
         };
-        self.note(Some(id), "ended", || format!("{how:?}, {lost} batches lost"));
-        self.observe(&Observation::Ended { node: id, how, lost });
+        self.note(Some(id), "ended", || {
+            format!("{how:?}, {lost} batches lost")
+        });
+        self.observe(&Observation::Ended {
+            node: id,
+            how,
+            lost,
+        });
     }
 
     /// Whether the disk of a node has the database, so that a view can be had.
     pub(crate) fn has(&self, id: NodeId, database: &crdt::DatabaseId) -> bool {
-        self.nodes.get(id).is_some_and(|node| node.disk().contents().view(database).is_ok())
+        self.nodes
+            .get(id)
+            .is_some_and(|node| node.disk().contents().view(database).is_ok())
     }
 }

@@ -42,7 +42,10 @@ impl Plan {
     /// These faults.
     #[must_use]
     pub fn of(strikes: Vec<Strike>) -> Self {
-        Self { strikes, parts: Vec::new() }
+        Self {
+            strikes,
+            parts: Vec::new(),
+        }
     }
 }
 
@@ -54,7 +57,8 @@ pub(crate) fn plan(world: &mut World, random: &mut Random) {
             FAULTS.get(*number).is_some_and(|fault| {
                 let name = fault.name.to_owned();
                 fault.kind.is_some()
-                    && ((faults.kinds.is_empty() && fault.is_drawn(world.fleet.is_there())) || faults.kinds.contains(&name))
+                    && ((faults.kinds.is_empty() && fault.is_drawn(world.fleet.is_there()))
+                        || faults.kinds.contains(&name))
                     && !faults.without.contains(&name)
             })
         })
@@ -76,13 +80,25 @@ pub(crate) fn plan(world: &mut World, random: &mut Random) {
         if gap == 0 || nodes == 0 || at >= Time::secs(faults.seconds) {
             break;
         }
-        let Some(number) = random.pick(&kinds).copied() else { break };
+        let Some(number) = random.pick(&kinds).copied() else {
+            break;
+        };
         let node = random.index(nodes);
         let other = (node + 1 + random.index(nodes.saturating_sub(1))) % nodes;
         let lasts_us = random.exponential(faults.lasts_ms * 1_000);
-        strikes.push(Strike { at_us: at.0, number, node, other, size: random.next(), lasts_us });
+        strikes.push(Strike {
+            at_us: at.0,
+            number,
+            node,
+            other,
+            size: random.next(),
+            lasts_us,
+        });
     }
-    world.set_plan(Plan { strikes, parts: Vec::new() });
+    world.set_plan(Plan {
+        strikes,
+        parts: Vec::new(),
+    });
 }
 
 impl World {
@@ -102,16 +118,32 @@ impl World {
     /// The faults of this world.
     #[must_use]
     pub fn plan(&self) -> Plan {
-        let of_its_own = |(at, strike): &(usize, &Strike)| strike.number != usize::MAX && !self.faults.parts.contains(at);
-        let strikes = self.faults.strikes.iter().enumerate().filter(of_its_own).map(|(_, strike)| strike.clone()).collect();
-        Plan { strikes, parts: Vec::new() }
+        let of_its_own = |(at, strike): &(usize, &Strike)| {
+            strike.number != usize::MAX && !self.faults.parts.contains(at)
+        };
+        let strikes = self
+            .faults
+            .strikes
+            .iter()
+            .enumerate()
+            .filter(of_its_own)
+            .map(|(_, strike)| strike.clone())
+            .collect();
+        Plan {
+            strikes,
+            parts: Vec::new(),
+        }
     }
 }
 
 /// A fault strikes.
 pub(crate) fn strike(world: &mut World, index: usize) {
-    let Some(strike) = world.faults.strikes.get(index).cloned() else { return };
-    let Some(kind) = FAULTS.get(strike.number).and_then(|fault| fault.kind) else { return };
+    let Some(strike) = world.faults.strikes.get(index).cloned() else {
+        return;
+    };
+    let Some(kind) = FAULTS.get(strike.number).and_then(|fault| fault.kind) else {
+        return;
+    };
     if world.healed || world.nodes.get(strike.node).is_none_or(|node| node.gone) {
         return;
     }
@@ -120,14 +152,19 @@ pub(crate) fn strike(world: &mut World, index: usize) {
         world.mark(strike.number as u64);
         let text = FAULTS.get(strike.number).map_or("", |fault| fault.name);
         world.note(Some(strike.node), "fault", || text.to_owned());
-        world.observe(&Observation::Fault { number: strike.number, node: Some(strike.node) });
+        world.observe(&Observation::Fault {
+            number: strike.number,
+            node: Some(strike.node),
+        });
         world.after(Time(strike.lasts_us), Event::Mend(index));
     }
 }
 
 /// A fault that lasts is over.
 pub(crate) fn mend(world: &mut World, index: usize) {
-    let Some(strike) = world.faults.strikes.get(index).cloned() else { return };
+    let Some(strike) = world.faults.strikes.get(index).cloned() else {
+        return;
+    };
     if let Some(kind) = FAULTS.get(strike.number).and_then(|fault| fault.kind) {
         kinds::mend(world, kind, &strike);
     }
@@ -138,7 +175,11 @@ impl World {
     pub fn heal(&mut self) {
         self.healed = true;
         self.stop_clients();
-        let pairs: Vec<(NodeId, NodeId)> = self.net.paths_mut().map(|(from, to, _)| (from, to)).collect();
+        let pairs: Vec<(NodeId, NodeId)> = self
+            .net
+            .paths_mut()
+            .map(|(from, to, _)| (from, to))
+            .collect();
         for (from, to) in pairs {
             self.restore_path(from, to);
         }
@@ -153,13 +194,20 @@ impl World {
 
     /// Those who left may have been all that held the others together: each that stayed is told of the next.
     fn bridge_gaps(&mut self) {
-        let here: Vec<NodeId> = self.nodes.iter().filter(|node| !node.gone).map(|node| node.id).collect();
+        let here: Vec<NodeId> = self
+            .nodes
+            .iter()
+            .filter(|node| !node.gone)
+            .map(|node| node.id)
+            .collect();
         if here.len() == self.nodes.len() {
             return;
         }
         for (at, id) in here.iter().enumerate() {
             let next = here.get((at + 1) % here.len()).copied().unwrap_or(*id);
-            let Some(address) = self.nodes.get(next).map(|node| node.address.clone()) else { continue };
+            let Some(address) = self.nodes.get(next).map(|node| node.address.clone()) else {
+                continue;
+            };
             if next != *id
                 && let Some(node) = self.nodes.get_mut(*id)
                 && !node.bootstrap.contains(&address)
@@ -173,13 +221,18 @@ impl World {
     fn heal_node(&mut self, id: NodeId) {
         let now = self.now;
         let usual = kvdb::net::wire::PROTOCOL_VERSION;
-        let Some(node) = self.nodes.get_mut(id).filter(|node| !node.gone) else { return };
+        let Some(node) = self.nodes.get_mut(id).filter(|node| !node.gone) else {
+            return;
+        };
         node.end_after_turn = None;
         node.end_in_commit = None;
         let hostile = node.hostile.take().is_some();
         node.sync_factor = 1;
         node.deaf_until = now;
-        let (thaw, rolled) = (node.frozen.is_some(), std::mem::replace(&mut node.wire_version, usual) != usual);
+        let (thaw, rolled) = (
+            node.frozen.is_some(),
+            std::mem::replace(&mut node.wire_version, usual) != usual,
+        );
         if thaw {
             node.frozen = Some(now);
         }
@@ -200,7 +253,14 @@ impl World {
             self.at(now, Event::Boot(id));
         } else if !up {
             self.at(now, Event::Boot(id));
-        } else if rolled || hostile || self.nodes.get(id).and_then(Node::process).is_some_and(|process| process.poisoned) {
+        } else if rolled
+            || hostile
+            || self
+                .nodes
+                .get(id)
+                .and_then(Node::process)
+                .is_some_and(|process| process.poisoned)
+        {
             self.at(now, Event::Restart(id, incarnation));
         }
     }
@@ -208,14 +268,18 @@ impl World {
     /// A path without faults again; what was held in it goes on.
     pub(crate) fn restore_path(&mut self, from: NodeId, to: NodeId) {
         let fresh = self.scenario.path();
-        let Some(path) = self.net.path(from, to) else { return };
+        let Some(path) = self.net.path(from, to) else {
+            return;
+        };
         let held = std::mem::replace(path, fresh).held;
         self.release(from, to, held.into());
     }
 
     /// Nothing passes from one to the other, or it does again.
     pub(crate) fn cut_path(&mut self, from: NodeId, to: NodeId, cut: bool) {
-        let Some(path) = self.net.path(from, to) else { return };
+        let Some(path) = self.net.path(from, to) else {
+            return;
+        };
         path.cut = cut;
         if !cut {
             let held = std::mem::take(&mut path.held);
@@ -225,7 +289,9 @@ impl World {
 
     fn release(&mut self, from: NodeId, to: NodeId, held: Vec<Event>) {
         let now = self.now;
-        let Some(path) = self.net.path(from, to) else { return };
+        let Some(path) = self.net.path(from, to) else {
+            return;
+        };
         // In order: the streams' bytes were all in one sender's buffers.
         let first = now + path.delay(&mut self.random);
         for (place, event) in held.into_iter().enumerate() {

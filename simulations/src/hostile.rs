@@ -30,7 +30,12 @@ impl Hostility {
     pub(crate) fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let permille = random.between(20, 500);
-        Self { random, permille, replays: Vec::new(), others: BTreeSet::new() }
+        Self {
+            random,
+            permille,
+            replays: Vec::new(),
+            others: BTreeSet::new(),
+        }
     }
 
     /// What goes out instead of a frame.
@@ -64,43 +69,91 @@ impl Hostility {
         if self.random.below(1_000) >= self.permille {
             return data.clone();
         }
-        if self.random.below(2) == 0 { self.garbage() } else { flipped(data, &mut self.random) }
+        if self.random.below(2) == 0 {
+            self.garbage()
+        } else {
+            flipped(data, &mut self.random)
+        }
     }
 
     fn garbage(&mut self) -> Bytes {
         let bytes = 1 + self.random.index(200);
-        (0..bytes).map(|_| self.random.next().to_be_bytes()[0]).collect()
+        (0..bytes)
+            .map(|_| self.random.next().to_be_bytes()[0])
+            .collect()
     }
 
     /// A frame of the right form that is not true.
     fn lie(&mut self, frame: Frame) -> Frame {
         let random = &mut self.random;
         match frame {
-            Frame::Have { database, mut summary, .. } => {
-                let kind = if random.below(2) == 0 { HaveKind::Question } else { HaveKind::Answer };
+            Frame::Have {
+                database,
+                mut summary,
+                ..
+            } => {
+                let kind = if random.below(2) == 0 {
+                    HaveKind::Question
+                } else {
+                    HaveKind::Answer
+                };
                 summary.vv_hash = [random.next().to_be_bytes()[0]; 32];
-                Frame::Have { database, kind, summary }
+                Frame::Have {
+                    database,
+                    kind,
+                    summary,
+                }
             }
-            Frame::HaveList { database, mut entries, last } => {
+            Frame::HaveList {
+                database,
+                mut entries,
+                last,
+            } => {
                 for entry in &mut entries {
                     entry.seq = 1 + random.below(entry.seq * 2);
                 }
-                Frame::HaveList { database, entries, last }
+                Frame::HaveList {
+                    database,
+                    entries,
+                    last,
+                }
             }
-            Frame::Ack { database, consumed, mut durable } => {
+            Frame::Ack {
+                database,
+                consumed,
+                mut durable,
+            } => {
                 for (_, seq) in &mut durable {
                     *seq = 1 + random.below(*seq * 2);
                 }
-                Frame::Ack { database, consumed: consumed + random.below(2), durable }
+                Frame::Ack {
+                    database,
+                    consumed: consumed + random.below(2),
+                    durable,
+                }
             }
             // Of another database, by the name of this one.
             Frame::Blocks { database, blocks } if random.below(2) == 0 => {
-                let others: Vec<DatabaseId> = self.others.iter().copied().filter(|other| *other != database).collect();
-                Frame::Blocks { database: random.pick(&others).copied().unwrap_or(database), blocks }
+                let others: Vec<DatabaseId> = self
+                    .others
+                    .iter()
+                    .copied()
+                    .filter(|other| *other != database)
+                    .collect();
+                Frame::Blocks {
+                    database: random.pick(&others).copied().unwrap_or(database),
+                    blocks,
+                }
             }
             Frame::Blocks { database, blocks } => {
-                let forged = blocks.into_iter().map(|block| flipped(&block, random)).collect();
-                Frame::Blocks { database, blocks: forged }
+                let forged = blocks
+                    .into_iter()
+                    .map(|block| flipped(&block, random))
+                    .collect();
+                Frame::Blocks {
+                    database,
+                    blocks: forged,
+                }
             }
             frame => frame,
         }
@@ -121,7 +174,9 @@ impl World {
     /// A node begins to misbehave, or is replaced by one that does not.
     pub(crate) fn set_hostile(&mut self, id: NodeId, seed: Option<u64>) -> bool {
         let incarnation = self.incarnation(id);
-        let Some(node) = self.nodes.get_mut(id) else { return false };
+        let Some(node) = self.nodes.get_mut(id) else {
+            return false;
+        };
         let was = node.hostile.is_some();
         node.hostile = seed.map(Hostility::new);
         if was && seed.is_none() {

@@ -204,7 +204,11 @@ pub(crate) struct Net {
 
 impl Net {
     pub(crate) fn new(nodes: usize, path: impl Fn() -> Path) -> Self {
-        Self { nodes, paths: (0..nodes * nodes).map(|_| path()).collect(), ..Self::default() }
+        Self {
+            nodes,
+            paths: (0..nodes * nodes).map(|_| path()).collect(),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn path(&mut self, from: NodeId, to: NodeId) -> Option<&mut Path> {
@@ -212,12 +216,17 @@ impl Net {
     }
 
     pub(crate) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
-        self.paths.get(from * self.nodes + to).is_none_or(|path| path.cut)
+        self.paths
+            .get(from * self.nodes + to)
+            .is_none_or(|path| path.cut)
     }
 
     pub(crate) fn paths_mut(&mut self) -> impl Iterator<Item = (NodeId, NodeId, &mut Path)> {
         let nodes = self.nodes;
-        self.paths.iter_mut().enumerate().map(move |(at, path)| (at / nodes, at % nodes, path))
+        self.paths
+            .iter_mut()
+            .enumerate()
+            .map(move |(at, path)| (at / nodes, at % nodes, path))
     }
 
     pub(crate) fn next_id(&mut self) -> u64 {
@@ -226,27 +235,42 @@ impl Net {
     }
 
     /// The connections of a pair that one of them takes to be up.
-    pub(crate) fn conns_of(&self, node: NodeId, with: NodeId) -> impl Iterator<Item = (ConnId, Side)> + '_ {
+    pub(crate) fn conns_of(
+        &self,
+        node: NodeId,
+        with: NodeId,
+    ) -> impl Iterator<Item = (ConnId, Side)> + '_ {
         let pair = (node.min(with), node.max(with));
         let ids = self.by_pair.get(&pair).into_iter().flatten();
         ids.filter_map(move |id| {
             let conn = self.conns.get(id)?;
-            let side = if conn.nodes.0 == node { Side::First } else { Side::Second };
+            let side = if conn.nodes.0 == node {
+                Side::First
+            } else {
+                Side::Second
+            };
             conn.up.get(side).then_some((*id, side))
         })
     }
 
     /// Whom a node takes to be connected.
     pub(crate) fn connected(&self, node: NodeId) -> impl Iterator<Item = NodeId> + '_ {
-        (0..self.nodes).filter(move |other| *other != node && self.conns_of(node, *other).next().is_some())
+        (0..self.nodes)
+            .filter(move |other| *other != node && self.conns_of(node, *other).next().is_some())
     }
 
     /// Forgets a connection that is down at both ends.
     pub(crate) fn forget(&mut self, id: ConnId) {
-        if self.conns.get(&id).is_some_and(|conn| !conn.up.0 && !conn.up.1)
+        if self
+            .conns
+            .get(&id)
+            .is_some_and(|conn| !conn.up.0 && !conn.up.1)
             && let Some(conn) = self.conns.remove(&id)
         {
-            let pair = (conn.nodes.0.min(conn.nodes.1), conn.nodes.0.max(conn.nodes.1));
+            let pair = (
+                conn.nodes.0.min(conn.nodes.1),
+                conn.nodes.0.max(conn.nodes.1),
+            );
             if let Some(ids) = self.by_pair.get_mut(&pair) {
                 ids.retain(|other| *other != id);
             }

@@ -40,7 +40,11 @@ impl Room {
     #[must_use]
     pub fn take(used: &Rc<Cell<u64>>, bytes: u64, stream: StreamId) -> Self {
         used.set(used.get() + bytes);
-        Self { used: Rc::clone(used), bytes, stream }
+        Self {
+            used: Rc::clone(used),
+            bytes,
+            stream,
+        }
     }
 }
 
@@ -84,7 +88,10 @@ pub enum Sender {
 
 /// A process that runs.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "facts that vary independently")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "facts that vary independently"
+)]
 pub struct Process {
     /// The engine over the node's disk.
     pub engine: Engine<SimDisk>,
@@ -173,7 +180,11 @@ impl Node {
     #[must_use]
     pub fn new(id: NodeId, seed: u64) -> Self {
         let mut bytes = [0x5a; 32];
-        for (at, byte) in bytes.iter_mut().zip(seed.to_be_bytes().into_iter().chain((id as u64).to_be_bytes())) {
+        for (at, byte) in bytes.iter_mut().zip(
+            seed.to_be_bytes()
+                .into_iter()
+                .chain((id as u64).to_be_bytes()),
+        ) {
             *at = byte;
         }
         // A real public key, from which a peer id follows; the signatures are hashes.
@@ -239,7 +250,9 @@ impl Node {
 
     /// Starts the process; what its databases are is on its disk.
     pub(crate) fn start(&mut self, now: Time, join_rows: usize, random: &mut Random) {
-        let Life::Down(disk) = &mut self.life else { return };
+        let Life::Down(disk) = &mut self.life else {
+            return;
+        };
         let mut disk = std::mem::take(disk);
         for database in &self.databases {
             disk.create(*database);
@@ -253,7 +266,10 @@ impl Node {
         let machine = NetMachine::new(NetMachineOptions {
             me: self.peer,
             bootstrap: self.bootstrap.clone(),
-            gossip: GossipOptions { boot: random.next() >> 1, interval: self.interval.duration() },
+            gossip: GossipOptions {
+                boot: random.next() >> 1,
+                interval: self.interval.duration(),
+            },
             signer: Box::new(self.signer),
             verifier: Box::new(FakeVerifier),
             gossip_random: Box::new(move || for_gossip.next()),
@@ -306,5 +322,7 @@ impl Node {
 /// Where a node listens.
 fn address(id: NodeId, peer: &PeerId) -> Multiaddr {
     let (high, low) = (id / 250, id % 250);
-    format!("/ip4/10.0.{high}.{low}/tcp/4001/p2p/{peer}").parse().unwrap_or_else(|_| Multiaddr::empty())
+    format!("/ip4/10.0.{high}.{low}/tcp/4001/p2p/{peer}")
+        .parse()
+        .unwrap_or_else(|_| Multiaddr::empty())
 }

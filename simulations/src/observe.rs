@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use crdt::testing::MemoryStore;
-use crdt::{Block, DatabaseId, Dot, Durability, Key, LocalOp, Prefix, Replica, ReplicaId, RequestId, Stamp, WallTime, WriteSet};
+use crdt::{
+    Block, DatabaseId, Dot, Durability, Key, LocalOp, Prefix, Replica, ReplicaId, RequestId, Stamp,
+    WallTime, WriteSet,
+};
 use kvdb::engine::port::{Delivery, WriteError, Written};
 use kvdb::watch::{WatchEvent, WatchToken};
 
@@ -262,7 +265,12 @@ pub trait Checker {
     ///
     /// # Errors
     /// What is wrong, in words.
-    fn observe(&mut self, at: Time, observation: &Observation<'_>, world: &WorldView<'_>) -> Result<(), String>;
+    fn observe(
+        &mut self,
+        at: Time,
+        observation: &Observation<'_>,
+        world: &WorldView<'_>,
+    ) -> Result<(), String>;
 
     /// Looks at the end of the run, when everything has had its time to become equal.
     ///
@@ -302,7 +310,9 @@ impl<'a> WorldView<'a> {
     /// Whether the node's process runs (it may be frozen).
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.nodes.get(node).is_some_and(|node| node.process().is_some())
+        self.nodes
+            .get(node)
+            .is_some_and(|node| node.process().is_some())
     }
 
     /// Whether the node has left for ever.
@@ -314,7 +324,9 @@ impl<'a> WorldView<'a> {
     /// Whether the node keeps the database.
     #[must_use]
     pub fn keeps(&self, node: NodeId, database: &DatabaseId) -> bool {
-        self.nodes.get(node).is_some_and(|node| !node.gone && node.databases.contains(database))
+        self.nodes
+            .get(node)
+            .is_some_and(|node| !node.gone && node.databases.contains(database))
     }
 
     /// What the node's process reads, without faults of reading; while it is down, what the next start will find at most.
@@ -332,7 +344,9 @@ impl<'a> WorldView<'a> {
     /// What the node's wall clock shows.
     #[must_use]
     pub fn wall(&self, node: NodeId, at: Time) -> crdt::WallTime {
-        self.nodes.get(node).map_or(crdt::WallTime(0), |node| node.clock.read(at))
+        self.nodes
+            .get(node)
+            .map_or(crdt::WallTime(0), |node| node.clock.read(at))
     }
 
     /// The public key under which the node writes.
@@ -344,19 +358,29 @@ impl<'a> WorldView<'a> {
     /// Whether the node's disk just now says that it syncs and does not.
     #[must_use]
     pub fn lies(&self, node: NodeId) -> bool {
-        self.nodes.get(node).is_some_and(|node| node.disk().faults.lying)
+        self.nodes
+            .get(node)
+            .is_some_and(|node| node.disk().faults.lying)
     }
 
     /// The committed batches of the node's disk, and how many of them are synced.
     #[must_use]
     pub fn history(&self, node: NodeId) -> (&'a [crate::disk::Batch], usize) {
-        self.nodes.get(node).map_or((&[], 0), |node| (node.disk().history(), node.disk().synced()))
+        self.nodes.get(node).map_or((&[], 0), |node| {
+            (node.disk().history(), node.disk().synced())
+        })
     }
 
     /// The blocks of one database on the node's disk, in the order of merging, with what is not synced yet.
-    pub fn blocks(&self, node: NodeId, database: &DatabaseId) -> impl Iterator<Item = &'a Block> + 'a {
+    pub fn blocks(
+        &self,
+        node: NodeId,
+        database: &DatabaseId,
+    ) -> impl Iterator<Item = &'a Block> + 'a {
         let database = *database;
         let batches = self.history(node).0.iter().flat_map(|batch| batch.iter());
-        batches.filter(move |set| set.database == database).flat_map(|set| set.blocks.iter().map(|(_, block)| block))
+        batches
+            .filter(move |set| set.database == database)
+            .flat_map(|set| set.blocks.iter().map(|(_, block)| block))
     }
 }

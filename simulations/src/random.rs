@@ -16,7 +16,10 @@ impl Random {
     }
 
     /// The next number.
-    #[expect(clippy::should_implement_trait, reason = "not an iterator: it never ends and is drawn from in many ways")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "not an iterator: it never ends and is drawn from in many ways"
+    )]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -64,7 +67,8 @@ impl Random {
         let part = (draw << (draw.leading_zeros() + 1).min(63)) >> 32;
         // Within one half-life the density is nearly even.
         let units = (half_lives << 32) + (0xffff_ffff - part.min(0xffff_ffff));
-        u64::try_from((u128::from(units) * u128::from(mean) * 693) / (1_000_u128 << 32)).unwrap_or(u64::MAX)
+        u64::try_from((u128::from(units) * u128::from(mean) * 693) / (1_000_u128 << 32))
+            .unwrap_or(u64::MAX)
     }
 
     /// A 16-byte id.
@@ -85,10 +89,20 @@ mod tests {
     fn a_seed_means_the_same_numbers_for_ever() {
         let mut random = Random::new(7);
         let drawn: Vec<u64> = (0..3).map(|_| random.next()).collect();
-        assert_eq!(drawn, [0x61c9_4329_3fff_298c, 0xa09a_6880_3af1_5238, 0x5822_728e_748c_3216]);
+        assert_eq!(
+            drawn,
+            [
+                0x61c9_4329_3fff_298c,
+                0xa09a_6880_3af1_5238,
+                0x5822_728e_748c_3216
+            ]
+        );
         let mut again = Random::new(7);
         assert_eq!(drawn, (0..3).map(|_| again.next()).collect::<Vec<_>>());
-        assert_ne!(drawn, (0..3).map(|_| Random::new(8).next()).collect::<Vec<_>>());
+        assert_ne!(
+            drawn,
+            (0..3).map(|_| Random::new(8).next()).collect::<Vec<_>>()
+        );
     }
 
     #[test]

@@ -149,15 +149,35 @@ mod tests {
     use crate::scenario::{Faults, Workload};
 
     fn small() -> Scenario {
-        let workload = Workload { operations: 200, clients: 4, think_ms: 50, ..Workload::default() };
-        let faults = Faults { seconds: 10, gap_ms: 500, ..Faults::default() };
-        Scenario { nodes: 3, workload, faults, ..Scenario::default() }
+        let workload = Workload {
+            operations: 200,
+            clients: 4,
+            think_ms: 50,
+            ..Workload::default()
+        };
+        let faults = Faults {
+            seconds: 10,
+            gap_ms: 500,
+            ..Faults::default()
+        };
+        Scenario {
+            nodes: 3,
+            workload,
+            faults,
+            ..Scenario::default()
+        }
     }
 
     #[test]
     fn a_seed_gives_the_same_run_each_time() {
-        let runs: Vec<Outcome> = [1, 1, 2].into_iter().map(|seed| run(&small(), seed, Extras::default())).collect();
-        assert_eq!((runs[0].trace, runs[0].events, &runs[0].marks), (runs[1].trace, runs[1].events, &runs[1].marks));
+        let runs: Vec<Outcome> = [1, 1, 2]
+            .into_iter()
+            .map(|seed| run(&small(), seed, Extras::default()))
+            .collect();
+        assert_eq!(
+            (runs[0].trace, runs[0].events, &runs[0].marks),
+            (runs[1].trace, runs[1].events, &runs[1].marks)
+        );
         assert_ne!(runs[0].trace, runs[2].trace);
         assert!(runs.iter().all(|run| run.violation.is_none()), "{runs:?}");
     }
@@ -166,7 +186,16 @@ mod tests {
     fn a_plan_that_was_drawn_gives_the_same_faults_when_it_is_given() {
         let drawn = run(&small(), 3, Extras::default());
         assert!(!drawn.plan.strikes.is_empty());
-        let none = run(&small(), 3, Extras { plan: Some(Plan::default()), ..Extras::default() });
-        assert!(none.plan.strikes.is_empty() && none.violation.is_none() && none.trace != drawn.trace);
+        let none = run(
+            &small(),
+            3,
+            Extras {
+                plan: Some(Plan::default()),
+                ..Extras::default()
+            },
+        );
+        assert!(
+            none.plan.strikes.is_empty() && none.violation.is_none() && none.trace != drawn.trace
+        );
     }
 }

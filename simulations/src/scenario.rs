@@ -67,7 +67,11 @@ impl Scenario {
     /// Those of its marks that are not among the ones that some seeds have reached together. Not each seed can be asked for
     /// all: which ways one takes is drawn, and changes with whatever is sent.
     pub fn missed<Mark: Borrow<str> + Ord>(&self, marks: &BTreeMap<Mark, u64>) -> Vec<&str> {
-        self.reached.iter().map(String::as_str).filter(|mark| marks.get(*mark).is_none_or(|times| *times == 0)).collect()
+        self.reached
+            .iter()
+            .map(String::as_str)
+            .filter(|mark| marks.get(*mark).is_none_or(|times| *times == 0))
+            .collect()
     }
 }
 
@@ -296,19 +300,35 @@ impl Default for Scenario {
 impl Default for History {
     fn default() -> Self {
         // Small enough that small stores have many chunks and pieces.
-        Self { interval_ms: 0, holders: 1, min_age_ms: 0, max_bytes: u64::MAX, chunk_bytes: 2_048, join_rows: 8 }
+        Self {
+            interval_ms: 0,
+            holders: 1,
+            min_age_ms: 0,
+            max_bytes: u64::MAX,
+            chunk_bytes: 2_048,
+            join_rows: 8,
+        }
     }
 }
 
 impl Default for Upkeep {
     fn default() -> Self {
-        Self { interval_ms: 0, grace_ms: 2_000, retention_ms: 3_600_000, keep_requests: 1 << 20 }
+        Self {
+            interval_ms: 0,
+            grace_ms: 2_000,
+            retention_ms: 3_600_000,
+            keep_requests: 1 << 20,
+        }
     }
 }
 
 impl Default for Watch {
     fn default() -> Self {
-        Self { watchers: 0, pace_ms: 50, leave_permille: 20 }
+        Self {
+            watchers: 0,
+            pace_ms: 50,
+            leave_permille: 20,
+        }
     }
 }
 
@@ -339,7 +359,14 @@ impl Default for Workload {
 
 impl Default for Faults {
     fn default() -> Self {
-        Self { seconds: 60, gap_ms: 2_000, lasts_ms: 3_000, kinds: Vec::new(), without: Vec::new(), swarm: false }
+        Self {
+            seconds: 60,
+            gap_ms: 2_000,
+            lasts_ms: 3_000,
+            kinds: Vec::new(),
+            without: Vec::new(),
+            swarm: false,
+        }
     }
 }
 
@@ -366,14 +393,21 @@ impl Topology {
                 Self::Star | Self::Random => Vec::new(),
             };
             to.dedup();
-            node.bootstrap = to.into_iter().filter(|to| *to != at).filter_map(|to| addresses.get(to).cloned()).collect();
+            node.bootstrap = to
+                .into_iter()
+                .filter(|to| *to != at)
+                .filter_map(|to| addresses.get(to).cloned())
+                .collect();
         }
     }
 }
 
 /// Members of a real fleet list each other, so a restarted member reconnects at once instead of waiting to be redialled.
 pub(crate) fn dial_both_ways(nodes: &mut [Node]) {
-    let dials: Vec<_> = nodes.iter().map(|node| (node.address.clone(), node.bootstrap.clone())).collect();
+    let dials: Vec<_> = nodes
+        .iter()
+        .map(|node| (node.address.clone(), node.bootstrap.clone()))
+        .collect();
     for node in nodes {
         for (address, targets) in &dials {
             if targets.contains(&node.address) && !node.bootstrap.contains(address) {

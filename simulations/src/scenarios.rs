@@ -25,7 +25,10 @@ built_in! {
 /// All that come with the program. Those that cannot be read are a fault of the build, which a test finds.
 #[must_use]
 pub fn all() -> Vec<Scenario> {
-    BUILT_IN.iter().filter_map(|(name, text)| parse(name, text).ok()).collect()
+    BUILT_IN
+        .iter()
+        .filter_map(|(name, text)| parse(name, text).ok())
+        .collect()
 }
 
 /// A scenario by its name, or from a file.
@@ -37,18 +40,33 @@ pub fn load(name: &str) -> Result<Scenario, String> {
         return parse(name, text);
     }
     let path = std::path::Path::new(name);
-    if path.extension().is_some_and(|extension| extension == "toml") {
+    if path
+        .extension()
+        .is_some_and(|extension| extension == "toml")
+    {
         let text = std::fs::read_to_string(path).map_err(|error| format!("{name}: {error}"))?;
         return parse(name, &text);
     }
-    let like: Vec<&str> = BUILT_IN.iter().map(|(known, _)| *known).filter(|known| is_like(known, name)).collect();
-    let like = if like.is_empty() { String::new() } else { format!("; similar names: {}", like.join(", ")) };
-    Err(format!("unknown scenario {name}{like}; run `simulations scenarios` for the list, or pass a path ending in .toml"))
+    let like: Vec<&str> = BUILT_IN
+        .iter()
+        .map(|(known, _)| *known)
+        .filter(|known| is_like(known, name))
+        .collect();
+    let like = if like.is_empty() {
+        String::new()
+    } else {
+        format!("; similar names: {}", like.join(", "))
+    };
+    Err(format!(
+        "unknown scenario {name}{like}; run `simulations scenarios` for the list, or pass a path ending in .toml"
+    ))
 }
 
 /// Whether somebody who wrote one may have meant the other: one in the other, or the same beginning.
 fn is_like(known: &str, name: &str) -> bool {
-    let begins = name.get(..3).is_some_and(|begin| known.starts_with(&begin.to_lowercase()));
+    let begins = name
+        .get(..3)
+        .is_some_and(|begin| known.starts_with(&begin.to_lowercase()));
     !name.is_empty() && (begins || known.contains(name) || name.contains(known))
 }
 
@@ -56,9 +74,14 @@ fn parse(name: &str, text: &str) -> Result<Scenario, String> {
     let scenario: Scenario = toml::from_str(text).map_err(|error| format!("{name}: {error}"))?;
     let script = Script::parse(&scenario.script).map_err(|what| format!("{name}: {what}"))?;
     if let Some(node) = script.stranger(scenario.nodes) {
-        return Err(format!("{name}: the script names node {node}, but the nodes are 0 to {}", scenario.nodes.saturating_sub(1)));
+        return Err(format!(
+            "{name}: the script names node {node}, but the nodes are 0 to {}",
+            scenario.nodes.saturating_sub(1)
+        ));
     }
-    let FleetSpec { members, holders, .. } = scenario.fleet;
+    let FleetSpec {
+        members, holders, ..
+    } = scenario.fleet;
     if members > scenario.nodes || !(1..=hoarder::limits::MAX_HOLDERS).contains(&holders) {
         let most = hoarder::limits::MAX_HOLDERS;
         return Err(format!(
@@ -66,19 +89,31 @@ fn parse(name: &str, text: &str) -> Result<Scenario, String> {
         ));
     }
     let directives = Directives::of(&scenario.script);
-    if let Some(quorum) = directives.quorum.filter(|quorum| !(1..=holders).contains(quorum)) {
-        return Err(format!("{name}: the write quorum is {quorum}; with {holders} holders it must be 1 to {holders}"));
+    if let Some(quorum) = directives
+        .quorum
+        .filter(|quorum| !(1..=holders).contains(quorum))
+    {
+        return Err(format!(
+            "{name}: the write quorum is {quorum}; with {holders} holders it must be 1 to {holders}"
+        ));
     }
     if directives.drill.is_some() && !scenario.swarm {
-        return Err(format!("{name}: each seed draws its own drill; set `swarm = true`"));
+        return Err(format!(
+            "{name}: each seed draws its own drill; set `swarm = true`"
+        ));
     }
     for kind in scenario.faults.kinds.iter().chain(&scenario.faults.without) {
         if crate::faults::number_of(kind).is_none() {
-            return Err(format!("{name}: unknown fault {kind}; run `simulations faults` for the list"));
+            return Err(format!(
+                "{name}: unknown fault {kind}; run `simulations faults` for the list"
+            ));
         }
     }
     if scenario.nodes == 0 || scenario.nodes > MAX_NODES {
-        return Err(format!("{name}: 1 to {MAX_NODES} nodes can be simulated, not {}", scenario.nodes));
+        return Err(format!(
+            "{name}: 1 to {MAX_NODES} nodes can be simulated, not {}",
+            scenario.nodes
+        ));
     }
     Ok(scenario)
 }
@@ -102,12 +137,26 @@ pub fn drawn(scenario: &Scenario, seed: u64) -> Scenario {
         draw_fleet(&mut drawn, &mut random);
         return drawn;
     }
-    let topologies = [Topology::Mesh, Topology::Line, Topology::Ring, Topology::Star, Topology::Random];
+    let topologies = [
+        Topology::Mesh,
+        Topology::Line,
+        Topology::Ring,
+        Topology::Star,
+        Topology::Random,
+    ];
     drawn.nodes = random.index(8) + 2;
-    drawn.databases = if random.below(4) == 0 { random.index(5) + 1 } else { 1 };
+    drawn.databases = if random.below(4) == 0 {
+        random.index(5) + 1
+    } else {
+        1
+    };
     drawn.topology = random.pick(&topologies).copied().unwrap_or(Topology::Mesh);
     drawn.latency_mean_us = 10_u64.pow(u32::try_from(random.between(2, 5)).unwrap_or(2));
-    drawn.clock_skew_ms = if random.below(2) == 0 { 0 } else { random.below(7_200_000) };
+    drawn.clock_skew_ms = if random.below(2) == 0 {
+        0
+    } else {
+        random.below(7_200_000)
+    };
     drawn.faults.swarm = true;
     drawn.faults.gap_ms = random.between(200, 5_000);
     drawn.faults.lasts_ms = random.between(100, 10_000);
@@ -127,9 +176,18 @@ pub fn drawn(scenario: &Scenario, seed: u64) -> Scenario {
 /// Another fleet for each seed: members, strangers, databases, holders, write quorum, clients, and a few kinds of faults.
 fn draw_fleet(drawn: &mut Scenario, random: &mut Random) {
     let members = random.index(6) + 3;
-    drawn.nodes = members + if random.below(3) == 0 { random.index(2) + 1 } else { 0 };
+    drawn.nodes = members
+        + if random.below(3) == 0 {
+            random.index(2) + 1
+        } else {
+            0
+        };
     drawn.latency_mean_us = 10_u64.pow(u32::try_from(random.between(2, 4)).unwrap_or(2));
-    drawn.clock_skew_ms = if random.below(2) == 0 { 0 } else { random.below(7_200_000) };
+    drawn.clock_skew_ms = if random.below(2) == 0 {
+        0
+    } else {
+        random.below(7_200_000)
+    };
     drawn.faults.swarm = true;
     drawn.faults.gap_ms = random.between(1_500, 8_000);
     drawn.faults.lasts_ms = random.between(500, 12_000);
@@ -149,7 +207,11 @@ fn draw_fleet(drawn: &mut Scenario, random: &mut Random) {
     if fleet.holders > hoarder::limits::MAX_HOLDERS {
         fleet.holders = 3;
     }
-    drawn.script = format!("{}\nquorum {}\n", drawn.script, random.between(1, fleet.holders.into()));
+    drawn.script = format!(
+        "{}\nquorum {}\n",
+        drawn.script,
+        random.between(1, fleet.holders.into())
+    );
     fleet.clients = random.index(10) + 1;
     fleet.keys = random.between(2, 60);
     fleet.think_ms = random.between(100, 1_500);
@@ -157,8 +219,12 @@ fn draw_fleet(drawn: &mut Scenario, random: &mut Random) {
     fleet.grace_ms = random.between(20_000, 90_000);
     // Some of the strangers become members.
     let latest = drawn.faults.seconds.max(21);
-    let mut line = |stranger| (random.below(2) == 0).then(|| format!("{} add {stranger}\n", random.between(20, latest)));
-    drawn.script.extend((members..drawn.nodes).filter_map(&mut line));
+    let mut line = |stranger| {
+        (random.below(2) == 0).then(|| format!("{} add {stranger}\n", random.between(20, latest)))
+    };
+    drawn
+        .script
+        .extend((members..drawn.nodes).filter_map(&mut line));
 }
 
 #[cfg(test)]
@@ -183,8 +249,16 @@ mod tests {
             assert_eq!(drawn(&swarm, 3), drawn(&swarm, 3));
             assert_ne!(drawn(&swarm, 3), drawn(&swarm, 4));
         }
-        assert!(load("none").unwrap_err().contains("`simulations scenarios`"));
-        assert!(load("swarms").unwrap_err().contains("similar names: swarm, swarm-fleet"));
+        assert!(
+            load("none")
+                .unwrap_err()
+                .contains("`simulations scenarios`")
+        );
+        assert!(
+            load("swarms")
+                .unwrap_err()
+                .contains("similar names: swarm, swarm-fleet")
+        );
     }
 
     #[test]
@@ -207,9 +281,20 @@ mod tests {
     #[test]
     fn fleet_swarm_draws_every_quorum_for_every_number_of_holders() {
         let swarm = load("swarm-fleet").unwrap();
-        let pair = |drawn: Scenario| (drawn.fleet.holders, Directives::of(&drawn.script).quorum.unwrap());
-        let pairs: std::collections::BTreeSet<_> = (0..500).map(|seed| pair(drawn(&swarm, seed))).collect();
-        assert_eq!(pairs, (1..=5).flat_map(|holders| (1..=holders).map(move |quorum| (holders, quorum))).collect());
+        let pair = |drawn: Scenario| {
+            (
+                drawn.fleet.holders,
+                Directives::of(&drawn.script).quorum.unwrap(),
+            )
+        };
+        let pairs: std::collections::BTreeSet<_> =
+            (0..500).map(|seed| pair(drawn(&swarm, seed))).collect();
+        assert_eq!(
+            pairs,
+            (1..=5)
+                .flat_map(|holders| (1..=holders).map(move |quorum| (holders, quorum)))
+                .collect()
+        );
     }
 
     #[test]
@@ -217,7 +302,10 @@ mod tests {
         let swarm = load("swarm-fleet").unwrap();
         for seed in 0..200 {
             let drawn = drawn(&swarm, seed);
-            assert!(usize::from(drawn.fleet.holders) <= drawn.fleet.members && drawn.fleet.members <= drawn.nodes);
+            assert!(
+                usize::from(drawn.fleet.holders) <= drawn.fleet.members
+                    && drawn.fleet.members <= drawn.nodes
+            );
         }
     }
 }

@@ -78,7 +78,10 @@ impl Act {
     /// The nodes that it names, by number or otherwise.
     fn nodes(&self) -> Vec<NodeId> {
         match self {
-            Self::Cut(one, other) | Self::Join(one, other) | Self::Silent(one, other) | Self::Only(one, other) => {
+            Self::Cut(one, other)
+            | Self::Join(one, other)
+            | Self::Silent(one, other)
+            | Self::Only(one, other) => {
                 vec![*one, *other]
             }
             Self::Put(at, ..)
@@ -116,7 +119,9 @@ impl Script {
         for line in text.lines() {
             let words = words(line);
             if !words.is_empty() && !Directives::is_directive(&words) {
-                script.line(&words).ok_or_else(|| format!("invalid script line: {line}"))?;
+                script
+                    .line(&words)
+                    .ok_or_else(|| format!("invalid script line: {line}"))?;
             }
         }
         Ok(script)
@@ -126,19 +131,30 @@ impl Script {
     #[must_use]
     pub fn stranger(&self, nodes: usize) -> Option<NodeId> {
         let named = self.acts.iter().flat_map(|(_, act)| act.nodes());
-        named.filter(|node| crate::fleet::is_number(*node)).find(|node| *node >= nodes)
+        named
+            .filter(|node| crate::fleet::is_number(*node))
+            .find(|node| *node >= nodes)
     }
 
     fn line(&mut self, words: &[&str]) -> Option<()> {
         match words {
             ["end", key, "absent"] => self.end.push((Key::parse(key).ok()?, None)),
-            [at, "burst", node, below, count] => self.burst(time(at)?, node.parse().ok()?, below, count.parse().ok()?)?,
+            [at, "burst", node, below, count] => {
+                self.burst(time(at)?, node.parse().ok()?, below, count.parse().ok()?)?
+            }
             [at, "scatters", node, below, count, times] => {
                 let (at, node, count) = (time(at)?, node.parse().ok()?, count.parse().ok()?);
-                let scatter = |number: u64| (at + Time::ms(number * 5), Act::Scatter(node, (*below).to_owned(), count));
+                let scatter = |number: u64| {
+                    (
+                        at + Time::ms(number * 5),
+                        Act::Scatter(node, (*below).to_owned(), count),
+                    )
+                };
                 self.acts.extend((0..times.parse().ok()?).map(scatter));
             }
-            ["end", key, "=", value] => self.end.push((Key::parse(key).ok()?, Some((*value).to_owned()))),
+            ["end", key, "=", value] => self
+                .end
+                .push((Key::parse(key).ok()?, Some((*value).to_owned()))),
             [at, act @ ..] => self.acts.push((time(at)?, parse_act(act)?)),
             [] => return None,
         }
@@ -148,7 +164,10 @@ impl Script {
     fn burst(&mut self, at: Time, node: NodeId, below: &str, count: u64) -> Option<()> {
         for number in 0..count {
             let key = Key::parse(&format!("{below}/{number}")).ok()?;
-            self.acts.push((at + Time::ms(number), Act::Put(node, key, number.to_string())));
+            self.acts.push((
+                at + Time::ms(number),
+                Act::Put(node, key, number.to_string()),
+            ));
         }
         Some(())
     }
@@ -156,12 +175,20 @@ impl Script {
 
 /// The words of a line, without its comment.
 pub(crate) fn words(line: &str) -> Vec<&str> {
-    line.split('#').next().unwrap_or_default().split_whitespace().collect()
+    line.split('#')
+        .next()
+        .unwrap_or_default()
+        .split_whitespace()
+        .collect()
 }
 
 pub(crate) fn time(text: &str) -> Option<Time> {
     let seconds: f64 = text.parse().ok()?;
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a time written by hand; saturates")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "a time written by hand; saturates"
+    )]
     (seconds >= 0.0).then_some(Time((seconds * 1e6) as u64))
 }
 
@@ -174,7 +201,9 @@ fn parse_act(words: &[&str]) -> Option<Act> {
     Some(match words {
         ["put", at, path, value] => Act::Put(node(at)?, key(path)?, (*value).to_owned()),
         ["delete", at, path] => Act::Delete(node(at)?, key(path)?),
-        ["scatter", at, below, count] => Act::Scatter(node(at)?, (*below).to_owned(), count.parse().ok()?),
+        ["scatter", at, below, count] => {
+            Act::Scatter(node(at)?, (*below).to_owned(), count.parse().ok()?)
+        }
         ["cut", one, other] => Act::Cut(node(one)?, node(other)?),
         ["join", one, other] => Act::Join(node(one)?, node(other)?),
         ["silent", one, other] => Act::Silent(node(one)?, node(other)?),
@@ -197,8 +226,20 @@ fn parse_act(words: &[&str]) -> Option<Act> {
 pub(crate) fn enter(world: &mut World) {
     let script = Script::parse(&world.scenario.script).unwrap_or_default();
     // The fleet's timed directives are numbered after the acts.
-    let steps: Vec<Time> = world.fleet.directives.steps.iter().map(|(at, _)| *at).collect();
-    for (index, at) in script.acts.iter().map(|(at, _)| *at).chain(steps).enumerate() {
+    let steps: Vec<Time> = world
+        .fleet
+        .directives
+        .steps
+        .iter()
+        .map(|(at, _)| *at)
+        .collect();
+    for (index, at) in script
+        .acts
+        .iter()
+        .map(|(at, _)| *at)
+        .chain(steps)
+        .enumerate()
+    {
         world.at(at, Event::Script(index));
     }
     world.script = script;
@@ -206,16 +247,29 @@ pub(crate) fn enter(world: &mut World) {
 
 /// Does what a line says.
 pub(crate) fn act(world: &mut World, index: usize) {
-    let Some((_, act)) = world.script.acts.get(index).cloned() else { return world.fleet_step(index - world.script.acts.len()) };
+    let Some((_, act)) = world.script.acts.get(index).cloned() else {
+        return world.fleet_step(index - world.script.acts.len());
+    };
     let now = world.now;
     let act = world.resolved(act);
     world.note(None, "script", || format!("{act:?}"));
     if let Some(number) = act.fault() {
-        let node = if let Act::Freeze(node, _) = act { Some(node) } else { None };
+        let node = if let Act::Freeze(node, _) = act {
+            Some(node)
+        } else {
+            None
+        };
         world.observe(&Observation::Fault { number, node });
     }
     match act {
-        Act::Put(node, key, value) => world.write_scripted(node, key, Change::Put { value: value.into(), expiry: None }),
+        Act::Put(node, key, value) => world.write_scripted(
+            node,
+            key,
+            Change::Put {
+                value: value.into(),
+                expiry: None,
+            },
+        ),
         Act::Delete(node, key) => world.write_scripted(node, key, Change::Tombstone),
         Act::Scatter(node, below, count) => world.scatter(node, &below, count),
         Act::Cut(one, other) | Act::Join(one, other) => {
@@ -277,18 +331,51 @@ impl World {
     fn scatter(&mut self, node: NodeId, below: &str, count: u64) {
         let mut keys = std::collections::BTreeSet::new();
         for _ in 0..count {
-            keys.extend(Key::parse(&format!("{below}/{:06}", self.random.below(1_000_000))));
+            keys.extend(Key::parse(&format!(
+                "{below}/{:06}",
+                self.random.below(1_000_000)
+            )));
         }
-        let put = |key| LocalOp::new(key, Change::Put { value: "scattered".into(), expiry: None });
+        let put = |key| {
+            LocalOp::new(
+                key,
+                Change::Put {
+                    value: "scattered".into(),
+                    expiry: None,
+                },
+            )
+        };
         self.ops_scripted(node, keys.into_iter().map(put).collect());
     }
 
     fn ops_scripted(&mut self, node: NodeId, ops: Vec<LocalOp>) {
-        let Some(database) = self.databases.first().copied() else { return };
+        let Some(database) = self.databases.first().copied() else {
+            return;
+        };
         let (durability, request) = (Durability::Buffered, RequestId(self.random.id()));
-        if self.nodes.get(node).is_some_and(|node| node.process().is_some()) {
-            self.observe(&Observation::Asked { client: SCRIPT_CLIENT, node, database, request, ops: &ops, durability });
-            self.submit(node, Work::Write { database, ops, request: None, durability }, Sender::Nobody);
+        if self
+            .nodes
+            .get(node)
+            .is_some_and(|node| node.process().is_some())
+        {
+            self.observe(&Observation::Asked {
+                client: SCRIPT_CLIENT,
+                node,
+                database,
+                request,
+                ops: &ops,
+                durability,
+            });
+            self.submit(
+                node,
+                Work::Write {
+                    database,
+                    ops,
+                    request: None,
+                    durability,
+                },
+                Sender::Nobody,
+            );
         }
     }
 }
@@ -299,10 +386,22 @@ mod tests {
 
     #[test]
     fn a_script_is_read_line_by_line() {
-        let script = Script::parse("# nothing\n1.5 put 0 /k a # at once\n2 clock 1 -3600\nend /k = a\nend /x absent\n").unwrap();
+        let script = Script::parse(
+            "# nothing\n1.5 put 0 /k a # at once\n2 clock 1 -3600\nend /k = a\nend /x absent\n",
+        )
+        .unwrap();
         let key = |text| Key::parse(text).unwrap();
-        let acts = vec![(Time(1_500_000), Act::Put(0, key("/k"), "a".to_owned())), (Time::secs(2), Act::Clock(1, -3600))];
-        assert_eq!(script, Script { acts, end: vec![(key("/k"), Some("a".to_owned())), (key("/x"), None)] });
+        let acts = vec![
+            (Time(1_500_000), Act::Put(0, key("/k"), "a".to_owned())),
+            (Time::secs(2), Act::Clock(1, -3600)),
+        ];
+        assert_eq!(
+            script,
+            Script {
+                acts,
+                end: vec![(key("/k"), Some("a".to_owned())), (key("/x"), None)]
+            }
+        );
     }
 
     #[test]

@@ -24,7 +24,12 @@ pub enum Stray {
 
 /// What comes before the peer's name.
 fn place(address: &Multiaddr) -> String {
-    address.to_string().split("/p2p/").next().unwrap_or_default().to_owned()
+    address
+        .to_string()
+        .split("/p2p/")
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 fn named(place: &str, peer: &PeerId) -> Option<Multiaddr> {
@@ -33,19 +38,29 @@ fn named(place: &str, peer: &PeerId) -> Option<Multiaddr> {
 
 /// Tells each node of three such addresses.
 pub(crate) fn add(nodes: &mut [Node]) {
-    let known: Vec<(PeerId, String)> = nodes.iter().map(|node| (node.peer, place(&node.address))).collect();
+    let known: Vec<(PeerId, String)> = nodes
+        .iter()
+        .map(|node| (node.peer, place(&node.address)))
+        .collect();
     let count = known.len();
     for (at, node) in nodes.iter_mut().enumerate() {
-        let (Some((_, mine)), Some((next, _)), Some((after, there))) =
-            (known.get(at), known.get((at + 1) % count.max(1)), known.get((at + 2) % count.max(1)))
-        else {
+        let (Some((_, mine)), Some((next, _)), Some((after, there))) = (
+            known.get(at),
+            known.get((at + 1) % count.max(1)),
+            known.get((at + 2) % count.max(1)),
+        ) else {
             continue;
         };
         // Its own without a name, as somebody who has heard of it would pass it on.
         let own = mine.parse().ok();
-        let shared = if next == after { None } else { named(there, next) };
+        let shared = if next == after {
+            None
+        } else {
+            named(there, next)
+        };
         let dead = named("/ip4/172.17.0.2/tcp/4001", next);
-        node.bootstrap.extend([own, shared, dead].into_iter().flatten());
+        node.bootstrap
+            .extend([own, shared, dead].into_iter().flatten());
     }
 }
 
@@ -55,17 +70,44 @@ impl World {
         if self.nodes.iter().any(|node| node.address == *address) {
             return None;
         }
-        let to = self.nodes.iter().find(|node| place(&node.address) == place(address)).map(|node| node.id);
-        let answers = |id: NodeId| self.nodes.get(id).is_some_and(|node| node.process().is_some());
+        let to = self
+            .nodes
+            .iter()
+            .find(|node| place(&node.address) == place(address))
+            .map(|node| node.id);
+        let answers = |id: NodeId| {
+            self.nodes
+                .get(id)
+                .is_some_and(|node| node.process().is_some())
+        };
         let (stray, mark, takes, cause) = match to {
-            Some(to) if to == from => (Stray::Itself, "dials_to_itself", Time::ms(1), "this node answered"),
-            Some(to) if answers(to) => (Stray::AnotherPeer, "dials_to_another_peer", Time::ms(5), "another peer answered"),
+            Some(to) if to == from => (
+                Stray::Itself,
+                "dials_to_itself",
+                Time::ms(1),
+                "this node answered",
+            ),
+            Some(to) if answers(to) => (
+                Stray::AnotherPeer,
+                "dials_to_another_peer",
+                Time::ms(5),
+                "another peer answered",
+            ),
             _ => (Stray::Nobody, "dials_to_nobody", DIAL_TIMEOUT, "timed out"),
         };
         self.count(mark);
-        self.observe(&Observation::StrayDial { node: from, address, stray });
-        let connection = ConnectionId::new_unchecked(usize::try_from(self.net.next_id()).unwrap_or(usize::MAX));
-        let input = Input::DialFailed { connection, ourself: stray == Stray::Itself, cause: cause.to_owned() };
+        self.observe(&Observation::StrayDial {
+            node: from,
+            address,
+            stray,
+        });
+        let connection =
+            ConnectionId::new_unchecked(usize::try_from(self.net.next_id()).unwrap_or(usize::MAX));
+        let input = Input::DialFailed {
+            connection,
+            ourself: stray == Stray::Itself,
+            cause: cause.to_owned(),
+        };
         let incarnation = self.incarnation(from);
         self.after(takes, Event::Input(from, incarnation, Box::new(input)));
         Some(connection)

@@ -49,15 +49,21 @@ impl World {
     /// Sends something in order along one direction of a stream; it waits while nothing passes.
     fn carry(&mut self, id: StreamId, side: Side, bytes: usize, event: Event) -> Time {
         let now = self.now;
-        let Some(stream) = self.net.streams.get(&id) else { return now };
+        let Some(stream) = self.net.streams.get(&id) else {
+            return now;
+        };
         let (from, to) = (*stream.nodes.get(side), *stream.nodes.get(side.other()));
-        let Some(path) = self.net.path(from, to) else { return now };
+        let Some(path) = self.net.path(from, to) else {
+            return now;
+        };
         if path.cut {
             path.held.push_back(event);
             return now;
         }
         let (left, arrives) = path.send(now, bytes, &mut self.random);
-        let Some(stream) = self.net.streams.get_mut(&id) else { return now };
+        let Some(stream) = self.net.streams.get_mut(&id) else {
+            return now;
+        };
         let flow = stream.flows.of(side);
         flow.last_arrival = arrives.max(flow.last_arrival);
         let arrives = flow.last_arrival;
@@ -72,58 +78,101 @@ impl World {
             Event::StreamReady(id) => (*id, Side::Second),
             Event::Frame(id, side, _) | Event::StreamEnd(id, side, _) => (*id, *side),
             Event::Fleet(FleetEvent::Arrive { stream, .. }) => {
-                let Some(stream) = self.fleet.streams.get_mut(stream) else { return at };
+                let Some(stream) = self.fleet.streams.get_mut(stream) else {
+                    return at;
+                };
                 stream.last_arrival = stream.last_arrival.max(at);
                 return stream.last_arrival;
             }
             _ => return at,
         };
-        let Some(stream) = self.net.streams.get_mut(&id) else { return at };
+        let Some(stream) = self.net.streams.get_mut(&id) else {
+            return at;
+        };
         let flow = stream.flows.of(side);
         flow.last_arrival = flow.last_arrival.max(at);
         flow.last_arrival
     }
 
     pub(crate) fn stream_arrives(&mut self, id: StreamId) {
-        let Some(stream) = self.net.streams.get(&id) else { return };
+        let Some(stream) = self.net.streams.get(&id) else {
+            return;
+        };
         let (from, to, incarnation) = (stream.nodes.0, stream.nodes.1, stream.incarnations.1);
-        let up = self.net.conns.get(&stream.conn).is_some_and(|conn| conn.up.1 || conn.up.0);
+        let up = self
+            .net
+            .conns
+            .get(&stream.conn)
+            .is_some_and(|conn| conn.up.1 || conn.up.0);
         if !up || !self.lives(to, incarnation) {
             return;
         }
-        let Some(peer) = self.peer_of(from) else { return };
+        let Some(peer) = self.peer_of(from) else {
+            return;
+        };
         self.arriving = Some((id, Side::Second));
         self.input(to, Input::StreamAccepted(peer));
         self.arriving = None;
-        let taken = self.net.streams.get(&id).is_some_and(|stream| stream.epochs.1.is_some());
+        let taken = self
+            .net
+            .streams
+            .get(&id)
+            .is_some_and(|stream| stream.epochs.1.is_some());
         // The answer that the opener waits for goes before whatever the acceptor says.
         self.carry(id, Side::Second, 32, Event::StreamReady(id));
         if !taken {
-            self.carry(id, Side::Second, 0, Event::StreamEnd(id, Side::Second, "refused by the peer"));
+            self.carry(
+                id,
+                Side::Second,
+                0,
+                Event::StreamEnd(id, Side::Second, "refused by the peer"),
+            );
         }
     }
 
     pub(crate) fn stream_ready(&mut self, id: StreamId) {
-        let Some(stream) = self.net.streams.get_mut(&id).filter(|stream| stream.opening) else { return };
+        let Some(stream) = self
+            .net
+            .streams
+            .get_mut(&id)
+            .filter(|stream| stream.opening)
+        else {
+            return;
+        };
         stream.opening = false;
         let (me, other, incarnation) = (stream.nodes.0, stream.nodes.1, stream.incarnations.0);
         if !self.lives(me, incarnation) {
             return;
         }
-        let Some(peer) = self.peer_of(other) else { return };
+        let Some(peer) = self.peer_of(other) else {
+            return;
+        };
         self.arriving = Some((id, Side::First));
         self.input(me, Input::StreamOpened(peer, Ok(())));
         self.arriving = None;
-        if self.net.streams.get(&id).is_some_and(|stream| stream.epochs.0.is_none()) {
+        if self
+            .net
+            .streams
+            .get(&id)
+            .is_some_and(|stream| stream.epochs.0.is_none())
+        {
             self.end_flow(id, Side::First);
         }
     }
 
     pub(crate) fn link(&mut self, id: NodeId, peer: PeerId, epoch: u64) {
-        let (Some((stream, side)), Some(other)) = (self.arriving.take(), self.node_of(&peer)) else { return };
-        let Some(state) = self.net.streams.get_mut(&stream) else { return };
+        let (Some((stream, side)), Some(other)) = (self.arriving.take(), self.node_of(&peer))
+        else {
+            return;
+        };
+        let Some(state) = self.net.streams.get_mut(&stream) else {
+            return;
+        };
         *state.epochs.of(side) = Some(epoch);
-        let before = self.nodes.get_mut(id).and_then(|node| node.process_mut()?.links.insert(other, (stream, side)));
+        let before = self
+            .nodes
+            .get_mut(id)
+            .and_then(|node| node.process_mut()?.links.insert(other, (stream, side)));
         if let Some((before, side)) = before {
             self.let_go(before, side);
         }
@@ -131,8 +180,13 @@ impl World {
     }
 
     pub(crate) fn unlink(&mut self, id: NodeId, peer: PeerId) {
-        let Some(other) = self.node_of(&peer) else { return };
-        let link = self.nodes.get_mut(id).and_then(|node| node.process_mut()?.links.remove(&other));
+        let Some(other) = self.node_of(&peer) else {
+            return;
+        };
+        let link = self
+            .nodes
+            .get_mut(id)
+            .and_then(|node| node.process_mut()?.links.remove(&other));
         if let Some((stream, side)) = link {
             self.let_go(stream, side);
         }
@@ -140,7 +194,9 @@ impl World {
 
     /// The reader ends at once, the writer once its queue is empty or its time is over.
     fn let_go(&mut self, id: StreamId, side: Side) {
-        let Some(stream) = self.net.streams.get_mut(&id) else { return };
+        let Some(stream) = self.net.streams.get_mut(&id) else {
+            return;
+        };
         *stream.epochs.of(side) = None;
         stream.flows.of(side.other()).unread.clear();
         let flow = stream.flows.of(side);
@@ -153,12 +209,19 @@ impl World {
     }
 
     fn end_flow(&mut self, id: StreamId, side: Side) {
-        let Some(stream) = self.net.streams.get_mut(&id) else { return };
+        let Some(stream) = self.net.streams.get_mut(&id) else {
+            return;
+        };
         let flow = stream.flows.of(side);
         flow.queue.clear();
         flow.queued_bytes = 0;
         if !std::mem::replace(&mut flow.ended, true) {
-            self.carry(id, side, 16, Event::StreamEnd(id, side, "closed by the peer"));
+            self.carry(
+                id,
+                side,
+                16,
+                Event::StreamEnd(id, side, "closed by the peer"),
+            );
         }
         self.forget_stream(id);
     }
@@ -170,7 +233,8 @@ impl World {
     /// Forgets a stream of which nothing is left but what is on its way.
     fn forget_stream(&mut self, id: StreamId) {
         let over = |stream: &Stream| {
-            let done = |side: Side| stream.epochs.get(side).is_none() && stream.flows.get(side).ended;
+            let done =
+                |side: Side| stream.epochs.get(side).is_none() && stream.flows.get(side).ended;
             done(Side::First) && done(Side::Second) && !stream.opening
         };
         if self.net.streams.get(&id).is_some_and(over) {
@@ -179,20 +243,46 @@ impl World {
     }
 
     pub(crate) fn send(&mut self, id: NodeId, peer: PeerId, frame: Frame) {
-        let Some(other) = self.node_of(&peer) else { return };
-        let link = self.nodes.get(id).and_then(|node| node.process()?.links.get(&other)).copied();
+        let Some(other) = self.node_of(&peer) else {
+            return;
+        };
+        let link = self
+            .nodes
+            .get(id)
+            .and_then(|node| node.process()?.links.get(&other))
+            .copied();
         let Some((stream, side)) = link else { return };
         match &frame {
             Frame::Blocks { database, blocks } => {
-                self.observe(&Observation::Sent { node: id, to: other, database: *database, blocks });
+                self.observe(&Observation::Sent {
+                    node: id,
+                    to: other,
+                    database: *database,
+                    blocks,
+                });
             }
-            Frame::Error { code: ErrorCode::Protocol, text } => self.observe(&Observation::CutOff { node: id, what: text }),
-            Frame::Ack { database, durable, .. } if !durable.is_empty() => {
-                self.observe(&Observation::Acked { node: id, to: other, database: *database, durable });
+            Frame::Error {
+                code: ErrorCode::Protocol,
+                text,
+            } => self.observe(&Observation::CutOff {
+                node: id,
+                what: text,
+            }),
+            Frame::Ack {
+                database, durable, ..
+            } if !durable.is_empty() => {
+                self.observe(&Observation::Acked {
+                    node: id,
+                    to: other,
+                    database: *database,
+                    durable,
+                });
             }
             _ => {}
         }
-        let Some(state) = self.net.streams.get_mut(&stream) else { return };
+        let Some(state) = self.net.streams.get_mut(&stream) else {
+            return;
+        };
         let flow = state.flows.of(side);
         let (before, hint) = (flow.queued_bytes, frame.size_hint());
         flow.queued_bytes += hint;
@@ -209,7 +299,9 @@ impl World {
     fn write(&mut self, id: StreamId, side: Side) {
         let now = self.now;
         loop {
-            let Some(stream) = self.net.streams.get_mut(&id) else { return };
+            let Some(stream) = self.net.streams.get_mut(&id) else {
+                return;
+            };
             let (from, to) = (*stream.nodes.get(side), *stream.nodes.get(side.other()));
             let (epoch, incarnation) = (*stream.epochs.get(side), *stream.incarnations.get(side));
             let flow = stream.flows.of(side);
@@ -229,7 +321,14 @@ impl World {
             let blocks = matches!(frame, Frame::Blocks { .. });
             let mut written = now;
             for bytes in self.on_the_wire(from, to, frame) {
-                let Some(flow) = self.net.streams.get_mut(&id).map(|stream| stream.flows.of(side)) else { return };
+                let Some(flow) = self
+                    .net
+                    .streams
+                    .get_mut(&id)
+                    .map(|stream| stream.flows.of(side))
+                else {
+                    return;
+                };
                 flow.in_flight += bytes.len() as u64;
                 let len = bytes.len() + 4;
                 written = self.carry(id, side, len, Event::Frame(id, side, bytes));
@@ -250,7 +349,9 @@ impl World {
 
     /// The bytes that go out for a frame, as the sender's version, its honesty and the path's faults make them.
     fn on_the_wire(&mut self, from: NodeId, to: NodeId, mut frame: Frame) -> Vec<Bytes> {
-        let Some(node) = self.nodes.get_mut(from) else { return Vec::new() };
+        let Some(node) = self.nodes.get_mut(from) else {
+            return Vec::new();
+        };
         if let Frame::Hello(hello) = &mut frame {
             hello.version = node.wire_version;
         }
@@ -276,7 +377,9 @@ impl World {
 
     /// The connection breaks in the middle of a frame: both ends see it, what is on its way is lost.
     fn reset(&mut self, id: StreamId) {
-        let Some(conn) = self.net.streams.get(&id).map(|stream| stream.conn) else { return };
+        let Some(conn) = self.net.streams.get(&id).map(|stream| stream.conn) else {
+            return;
+        };
         for side in [Side::First, Side::Second] {
             let delay = Time(self.random.exponential(1_000));
             self.after(delay, Event::ConnDown(conn, side));
@@ -284,13 +387,26 @@ impl World {
     }
 
     pub(crate) fn frame_arrives(&mut self, id: StreamId, side: Side, bytes: Bytes) {
-        let Some(stream) = self.net.streams.get_mut(&id) else { return };
-        let conn_up = self.net.conns.get(&stream.conn).is_some_and(|conn| *conn.up.get(side.other()));
+        let Some(stream) = self.net.streams.get_mut(&id) else {
+            return;
+        };
+        let conn_up = self
+            .net
+            .conns
+            .get(&stream.conn)
+            .is_some_and(|conn| *conn.up.get(side.other()));
         let reads = stream.epochs.get(side.other()).is_some() || stream.opening;
         if !conn_up {
             // Nobody knows this connection there: a reset comes back, if anything does.
-            let (conn, from, to) = (stream.conn, *stream.nodes.get(side), *stream.nodes.get(side.other()));
-            let answers = self.nodes.get(to).is_some_and(|node| node.process().is_some());
+            let (conn, from, to) = (
+                stream.conn,
+                *stream.nodes.get(side),
+                *stream.nodes.get(side.other()),
+            );
+            let answers = self
+                .nodes
+                .get(to)
+                .is_some_and(|node| node.process().is_some());
             if answers && !self.net.is_cut(to, from) {
                 self.after(Time::ms(1), Event::ConnDown(conn, side));
             }
@@ -309,7 +425,9 @@ impl World {
     }
 
     pub(crate) fn stream_end_arrives(&mut self, id: StreamId, side: Side, cause: &'static str) {
-        let Some(stream) = self.net.streams.get_mut(&id) else { return };
+        let Some(stream) = self.net.streams.get_mut(&id) else {
+            return;
+        };
         let flow = stream.flows.of(side);
         flow.ended = true;
         flow.unread.push_back(Item::End(cause));
@@ -327,18 +445,32 @@ impl World {
     /// Reads what has come to a side, as long as its memory has room.
     pub(crate) fn read_on(&mut self, id: StreamId, side: Side) {
         loop {
-            let Some(stream) = self.net.streams.get(&id) else { return };
-            let Some(epoch) = *stream.epochs.get(side) else { return };
-            let (me, other, incarnation) =
-                (*stream.nodes.get(side), *stream.nodes.get(side.other()), *stream.incarnations.get(side));
-            let deaf = self.nodes.get(me).map_or(Time::ZERO, |node| node.deaf_until);
-            let Some(next) = stream.flows.get(side.other()).unread.front() else { return };
+            let Some(stream) = self.net.streams.get(&id) else {
+                return;
+            };
+            let Some(epoch) = *stream.epochs.get(side) else {
+                return;
+            };
+            let (me, other, incarnation) = (
+                *stream.nodes.get(side),
+                *stream.nodes.get(side.other()),
+                *stream.incarnations.get(side),
+            );
+            let deaf = self
+                .nodes
+                .get(me)
+                .map_or(Time::ZERO, |node| node.deaf_until);
+            let Some(next) = stream.flows.get(side.other()).unread.front() else {
+                return;
+            };
             if deaf > self.now {
                 return self.at(deaf, Event::ReadOn(id, side));
             }
             let room = stream.room.get(side);
             let blocks = match next {
-                Item::Frame(Frame::Blocks { blocks, .. }, _) => blocks.iter().map(Bytes::len).sum::<usize>(),
+                Item::Frame(Frame::Blocks { blocks, .. }, _) => {
+                    blocks.iter().map(Bytes::len).sum::<usize>()
+                }
                 _ => 0,
             };
             let needed = blocks.min(PEER_UNMERGED_BYTES) as u64;
@@ -346,43 +478,71 @@ impl World {
                 return self.count("readers_waiting");
             }
             let room = Room::take(room, needed, id);
-            let flow = self.net.streams.get_mut(&id).map(|stream| stream.flows.of(side.other()));
-            let Some(item) = flow.and_then(|flow| flow.unread.pop_front()) else { return };
+            let flow = self
+                .net
+                .streams
+                .get_mut(&id)
+                .map(|stream| stream.flows.of(side.other()));
+            let Some(item) = flow.and_then(|flow| flow.unread.pop_front()) else {
+                return;
+            };
             let (event, len) = event_of(item, room, &mut self.net.verified);
             if let Some(stream) = self.net.streams.get_mut(&id) {
                 let flow = stream.flows.of(side.other());
                 flow.in_flight = flow.in_flight.saturating_sub(len);
             }
             self.write(id, side.other());
-            let Some(peer) = self.peer_of(other) else { return };
+            let Some(peer) = self.peer_of(other) else {
+                return;
+            };
             self.input_to(me, incarnation, Input::Stream(peer, epoch, event));
         }
     }
 
     /// A connection is gone at one end, and with it that end of its streams; the machine there hears of it.
     pub(crate) fn end_streams(&mut self, conn: ConnId, side: Side) {
-        let Some(me) = self.net.conns.get(&conn).map(|conn| *conn.nodes.get(side)) else { return };
+        let Some(me) = self.net.conns.get(&conn).map(|conn| *conn.nodes.get(side)) else {
+            return;
+        };
         let streams: Vec<StreamId> = self.streams_of(conn);
         for id in streams {
-            let Some(side) = self.side_of(id, me) else { continue };
-            let Some(stream) = self.net.streams.get_mut(&id) else { continue };
-            let (epoch, incarnation) = (stream.epochs.of(side).take(), *stream.incarnations.get(side));
-            let (other, failed) = (*stream.nodes.get(side.other()), side == Side::First && std::mem::take(&mut stream.opening));
+            let Some(side) = self.side_of(id, me) else {
+                continue;
+            };
+            let Some(stream) = self.net.streams.get_mut(&id) else {
+                continue;
+            };
+            let (epoch, incarnation) = (
+                stream.epochs.of(side).take(),
+                *stream.incarnations.get(side),
+            );
+            let (other, failed) = (
+                *stream.nodes.get(side.other()),
+                side == Side::First && std::mem::take(&mut stream.opening),
+            );
             self.drop_end(id, side);
             if let Some(epoch) = epoch {
                 self.stream_ended(me, incarnation, other, epoch, "the connection is lost");
             }
             if failed && let Some(peer) = self.peer_of(other) {
-                self.input_to(me, incarnation, Input::StreamOpened(peer, Err("the connection is lost".to_owned())));
+                self.input_to(
+                    me,
+                    incarnation,
+                    Input::StreamOpened(peer, Err("the connection is lost".to_owned())),
+                );
             }
         }
     }
 
     /// The same for a process that has ended.
     pub(crate) fn drop_streams(&mut self, conn: ConnId, side: Side) {
-        let Some(me) = self.net.conns.get(&conn).map(|conn| *conn.nodes.get(side)) else { return };
+        let Some(me) = self.net.conns.get(&conn).map(|conn| *conn.nodes.get(side)) else {
+            return;
+        };
         for id in self.streams_of(conn) {
-            let Some(side) = self.side_of(id, me) else { continue };
+            let Some(side) = self.side_of(id, me) else {
+                continue;
+            };
             if let Some(stream) = self.net.streams.get_mut(&id) {
                 *stream.epochs.of(side) = None;
                 if side == Side::First {
@@ -394,7 +554,9 @@ impl World {
     }
 
     fn drop_end(&mut self, id: StreamId, side: Side) {
-        let Some(stream) = self.net.streams.get_mut(&id) else { return };
+        let Some(stream) = self.net.streams.get_mut(&id) else {
+            return;
+        };
         stream.flows.of(side.other()).unread.clear();
         let flow = stream.flows.of(side);
         flow.queue.clear();
@@ -404,22 +566,39 @@ impl World {
     }
 
     fn streams_of(&self, conn: ConnId) -> Vec<StreamId> {
-        self.net.streams.iter().filter(|(_, stream)| stream.conn == conn).map(|(id, _)| *id).collect()
+        self.net
+            .streams
+            .iter()
+            .filter(|(_, stream)| stream.conn == conn)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// A peer that takes nothing for too long loses its stream.
     pub(crate) fn check_writers(&mut self, conn: ConnId) {
-        let late = |flow: &Flow, now: Time| flow.stuck_since.is_some_and(|at| at + Time::from_duration(WRITE_TIMEOUT) <= now);
+        let late = |flow: &Flow, now: Time| {
+            flow.stuck_since
+                .is_some_and(|at| at + Time::from_duration(WRITE_TIMEOUT) <= now)
+        };
         for id in self.streams_of(conn) {
             for side in [Side::First, Side::Second] {
-                let Some(stream) = self.net.streams.get_mut(&id) else { break };
+                let Some(stream) = self.net.streams.get_mut(&id) else {
+                    break;
+                };
                 let (me, other) = (*stream.nodes.get(side), *stream.nodes.get(side.other()));
-                let (epoch, incarnation) = (*stream.epochs.get(side), *stream.incarnations.get(side));
+                let (epoch, incarnation) =
+                    (*stream.epochs.get(side), *stream.incarnations.get(side));
                 if late(stream.flows.get(side), self.now)
                     && let Some(epoch) = epoch
                 {
                     self.count("writers_stuck");
-                    self.stream_ended(me, incarnation, other, epoch, "the peer took nothing for too long");
+                    self.stream_ended(
+                        me,
+                        incarnation,
+                        other,
+                        epoch,
+                        "the peer took nothing for too long",
+                    );
                 }
             }
         }
@@ -447,7 +626,11 @@ fn event_of(item: Item, room: Room, verified: &mut Verified) -> (StreamEvent<Roo
         Item::Garbage(what, len) => (StreamEvent::Garbage(what), len),
         Item::End(cause) => (StreamEvent::Ended(cause.to_owned()), 0),
         Item::Frame(Frame::Blocks { database, blocks }, len) => {
-            let event = match blocks.into_iter().map(|bytes| verified.block(bytes)).collect::<Result<Vec<Block>, _>>() {
+            let event = match blocks
+                .into_iter()
+                .map(|bytes| verified.block(bytes))
+                .collect::<Result<Vec<Block>, _>>()
+            {
                 Ok(blocks) => StreamEvent::Blocks(database, blocks, room),
                 Err(error) => StreamEvent::Garbage(error.to_string()),
             };

@@ -39,7 +39,11 @@ impl Time {
     #[must_use]
     pub fn from_duration(duration: Duration) -> Self {
         let rest = u64::from(!duration.subsec_nanos().is_multiple_of(1_000));
-        Self(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX).saturating_add(rest))
+        Self(
+            u64::try_from(duration.as_micros())
+                .unwrap_or(u64::MAX)
+                .saturating_add(rest),
+        )
     }
 }
 

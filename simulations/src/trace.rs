@@ -15,15 +15,21 @@ impl TraceHash {
     pub fn number(&mut self, number: u64) {
         let product = u128::from(self.0 ^ number) * u128::from(0x9e37_79b9_7f4a_7c15_u64);
         let (high, low) = (product >> 64, product & u128::from(u64::MAX));
-        self.0 = u64::try_from(high ^ low).unwrap_or(0).wrapping_add(0xa076_1d64_78bd_642f);
-        self.1 = (self.1 ^ self.0).rotate_left(23).wrapping_mul(0xc2b2_ae3d_27d4_eb4f);
+        self.0 = u64::try_from(high ^ low)
+            .unwrap_or(0)
+            .wrapping_add(0xa076_1d64_78bd_642f);
+        self.1 = (self.1 ^ self.0)
+            .rotate_left(23)
+            .wrapping_mul(0xc2b2_ae3d_27d4_eb4f);
     }
 
     /// Takes in bytes.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u64);
         for chunk in bytes.chunks(8) {
-            let number = chunk.iter().fold(0_u64, |number, byte| number << 8 | u64::from(*byte));
+            let number = chunk
+                .iter()
+                .fold(0_u64, |number, byte| number << 8 | u64::from(*byte));
             self.number(number);
         }
     }

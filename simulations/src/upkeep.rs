@@ -26,7 +26,10 @@ impl World {
     /// Looks after a node that has just been started.
     pub(crate) fn arm_upkeep(&mut self, id: NodeId) {
         let incarnation = self.incarnation(id);
-        let (history, upkeep) = (self.scenario.history.interval_ms, self.scenario.upkeep.interval_ms);
+        let (history, upkeep) = (
+            self.scenario.history.interval_ms,
+            self.scenario.upkeep.interval_ms,
+        );
         if history > 0 {
             let pause = self.random.between(history * 750, history * 1_250);
             self.after(Time(pause), Event::History(id, incarnation));
@@ -41,7 +44,12 @@ impl World {
             return;
         }
         let max_bytes = self.scenario.history.max_bytes;
-        for database in self.nodes.get(id).map(|node| node.databases.clone()).unwrap_or_default() {
+        for database in self
+            .nodes
+            .get(id)
+            .map(|node| node.databases.clone())
+            .unwrap_or_default()
+        {
             self.compact(id, database, max_bytes);
         }
         let interval = self.scenario.history.interval_ms;
@@ -52,13 +60,19 @@ impl World {
     /// Begins to drop what nobody needs, or is more than so many bytes. What is here must be on disk first: others keep it
     /// until they hear that.
     pub(crate) fn compact(&mut self, id: NodeId, database: DatabaseId, max_bytes: u64) {
-        let compaction = Compaction { database, max_bytes, through: None };
+        let compaction = Compaction {
+            database,
+            max_bytes,
+            through: None,
+        };
         self.submit(id, Work::Sync, Sender::Compaction(compaction));
     }
 
     /// The engine's answer to a part of a compaction.
     pub(crate) fn compacted(&mut self, id: NodeId, compaction: Compaction, reply: &Reply) {
-        let Compaction { database, through, .. } = compaction;
+        let Compaction {
+            database, through, ..
+        } = compaction;
         let through = match (reply, through) {
             (Reply::Done(Ok(())), None) => self.droppable(id, &compaction),
             (Reply::Truncated(Ok(done)), Some(through)) if done.blocks > 0 => {
@@ -68,8 +82,19 @@ impl World {
             _ => None,
         };
         if let Some(through) = through {
-            let work = Work::Truncate { database, through, limit: COMPACT_PIECE_BLOCKS };
-            self.submit(id, work, Sender::Compaction(Compaction { through: Some(through), ..compaction }));
+            let work = Work::Truncate {
+                database,
+                through,
+                limit: COMPACT_PIECE_BLOCKS,
+            };
+            self.submit(
+                id,
+                work,
+                Sender::Compaction(Compaction {
+                    through: Some(through),
+                    ..compaction
+                }),
+            );
         }
     }
 
@@ -83,11 +108,27 @@ impl World {
         let marks = process.ages.entry(compaction.database).or_default();
         marks.note(uptime, meta.revision, min_age);
         let aged = marks.older_than(uptime, min_age);
-        let peers: Vec<VersionVector> = process.machine.holders(&compaction.database).into_values().collect();
+        let peers: Vec<VersionVector> = process
+            .machine
+            .holders(&compaction.database)
+            .into_values()
+            .collect();
         let pinned = process.machine.pinned(&compaction.database);
         let (history_bytes, max_bytes) = (meta.history_bytes, compaction.max_bytes);
-        let known = Known { peers: &peers, holders, aged, history_bytes, max_bytes, pinned };
-        let view = process.engine.store().contents().view(&compaction.database).ok()?;
+        let known = Known {
+            peers: &peers,
+            holders,
+            aged,
+            history_bytes,
+            max_bytes,
+            pinned,
+        };
+        let view = process
+            .engine
+            .store()
+            .contents()
+            .view(&compaction.database)
+            .ok()?;
         let plan = plan(view.log(0), &known).ok()?;
         (plan.blocks > 0).then_some(plan.through)
     }
@@ -96,41 +137,89 @@ impl World {
         if !self.lives(id, incarnation) {
             return;
         }
-        for database in self.nodes.get(id).map(|node| node.databases.clone()).unwrap_or_default() {
+        for database in self
+            .nodes
+            .get(id)
+            .map(|node| node.databases.clone())
+            .unwrap_or_default()
+        {
             self.tidy(id, database);
         }
-        self.after(Time::ms(self.scenario.upkeep.interval_ms), Event::Upkeep(id, incarnation));
+        self.after(
+            Time::ms(self.scenario.upkeep.interval_ms),
+            Event::Upkeep(id, incarnation),
+        );
     }
 
     /// Deletes what has expired and is this node's to delete, forgets old requests.
     fn tidy(&mut self, id: NodeId, database: DatabaseId) {
         let upkeep = self.scenario.upkeep.clone();
-        let Some(node) = self.nodes.get(id) else { return };
+        let Some(node) = self.nodes.get(id) else {
+            return;
+        };
         let (now, me) = (node.clock.read(self.now), node.peer);
-        let Some(process) = node.process() else { return };
-        let mine = expiry::is_mine(&database, &me, process.machine.durable(&database).into_iter().map(|(peer, _)| peer));
+        let Some(process) = node.process() else {
+            return;
+        };
+        let mine = expiry::is_mine(
+            &database,
+            &me,
+            process
+                .machine
+                .durable(&database)
+                .into_iter()
+                .map(|(peer, _)| peer),
+        );
         let until = expiry::cutoff(now, Time::ms(upkeep.grace_ms).duration(), mine);
-        let Ok(view) = process.engine.store().view(&database) else { return };
-        let Ok(due) = expiry::due(&view, until) else { return };
+        let Ok(view) = process.engine.store().view(&database) else {
+            return;
+        };
+        let Ok(due) = expiry::due(&view, until) else {
+            return;
+        };
         let tidies = Observation::Tidies {
             node: id,
             database,
             ops: &due.ops,
             now,
             mine,
-            keep: (Stamp(now.0.saturating_sub(upkeep.retention_ms) << 16), upkeep.keep_requests),
+            keep: (
+                Stamp(now.0.saturating_sub(upkeep.retention_ms) << 16),
+                upkeep.keep_requests,
+            ),
         };
         self.observe(&tidies);
         if !due.ops.is_empty() {
             self.count("expired_deleted");
             let (ops, durability) = (due.ops, Durability::Buffered);
             let request = RequestId([0; 16]);
-            let asked = Observation::Asked { client: SCRIPT_CLIENT, node: id, database, request, ops: &ops, durability };
+            let asked = Observation::Asked {
+                client: SCRIPT_CLIENT,
+                node: id,
+                database,
+                request,
+                ops: &ops,
+                durability,
+            };
             self.observe(&asked);
-            self.submit(id, Work::Write { database, ops, request: None, durability }, Sender::Nobody);
+            self.submit(
+                id,
+                Work::Write {
+                    database,
+                    ops,
+                    request: None,
+                    durability,
+                },
+                Sender::Nobody,
+            );
         }
         let before = Stamp(now.0.saturating_sub(upkeep.retention_ms) << 16);
-        let work = Work::Forget { database, before, keep: upkeep.keep_requests, limit: UPKEEP_REQUESTS };
+        let work = Work::Forget {
+            database,
+            before,
+            keep: upkeep.keep_requests,
+            limit: UPKEEP_REQUESTS,
+        };
         self.submit(id, work, Sender::Nobody);
     }
 }

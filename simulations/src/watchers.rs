@@ -40,9 +40,22 @@ struct Watch {
 impl Process {
     /// Tells those who watch what a turn has changed.
     pub(crate) fn tell_watchers(&mut self, outcome: &TurnOutcome) {
-        for Advance { database, meta, changes, switched, .. } in &outcome.advanced {
-            let Some(recent) = self.recent.get_mut(database) else { continue };
-            let sum = self.engine.replica(database).map(|replica| VvSum::of(&replica.vv())).unwrap_or_default();
+        for Advance {
+            database,
+            meta,
+            changes,
+            switched,
+            ..
+        } in &outcome.advanced
+        {
+            let Some(recent) = self.recent.get_mut(database) else {
+                continue;
+            };
+            let sum = self
+                .engine
+                .replica(database)
+                .map(|replica| VvSum::of(&replica.vv()))
+                .unwrap_or_default();
             if *switched {
                 recent.reset(meta.revision, sum);
             } else {
@@ -54,7 +67,9 @@ impl Process {
     /// The memory for watchers of an open database.
     fn recent_of(&mut self, database: DatabaseId) -> Option<&Recent> {
         let replica = self.engine.replica(&database)?;
-        self.recent.entry(database).or_insert_with(|| Recent::new(replica.meta().revision, VvSum::of(&replica.vv())));
+        self.recent
+            .entry(database)
+            .or_insert_with(|| Recent::new(replica.meta().revision, VvSum::of(&replica.vv())));
         let watched: BTreeSet<DatabaseId> = self.recent.keys().copied().collect();
         self.engine.set_watched(watched);
         self.recent.get(&database)
@@ -67,9 +82,15 @@ impl World {
         for id in 0..options.watchers {
             let mut random = random.split();
             let node = random.index(self.nodes.len());
-            let Some(database) = random.pick(&self.databases).copied() else { return };
+            let Some(database) = random.pick(&self.databases).copied() else {
+                return;
+            };
             // Every other one sees a part.
-            let prefix = if id % 2 == 0 { Ok(Prefix::root()) } else { Prefix::parse("/keys") };
+            let prefix = if id % 2 == 0 {
+                Ok(Prefix::root())
+            } else {
+                Prefix::parse("/keys")
+            };
             let pace = options.pace_ms.max(1) * if random.below(3) == 0 { 20 } else { 1 };
             let at = Time::ms(random.below(2_000));
             self.watchers.push(Some(Follower {
@@ -92,16 +113,22 @@ impl World {
         let until = self.now + lasts;
         let count = self.watchers.len().max(1);
         let at = usize::try_from(size % count as u64).unwrap_or(0);
-        let Some(follower) = self.watchers.get_mut(at).and_then(Option::as_mut) else { return false };
+        let Some(follower) = self.watchers.get_mut(at).and_then(Option::as_mut) else {
+            return false;
+        };
         follower.slow_until = until;
         true
     }
 
     /// A watcher looks, and later again.
     pub(crate) fn watch(&mut self, id: usize) {
-        let Some(mut follower) = self.watchers.get_mut(id).and_then(Option::take) else { return };
+        let Some(mut follower) = self.watchers.get_mut(id).and_then(Option::take) else {
+            return;
+        };
         let wait = Time(follower.random.exponential(follower.pace * 1_000));
-        let leaves = follower.random.millionths(self.scenario.watch.leave_permille * 1_000);
+        let leaves = follower
+            .random
+            .millionths(self.scenario.watch.leave_permille * 1_000);
         if follower.slow_until <= self.now {
             let most = follower.random.between(1, 40);
             _ = self.follow(id, &mut follower, most);
@@ -120,9 +147,12 @@ impl World {
     /// Every watcher reads all that there is for it.
     pub(crate) fn watchers_read_all(&mut self) {
         for id in 0..self.watchers.len() {
-            let Some(mut follower) = self.watchers.get_mut(id).and_then(Option::take) else { continue };
+            let Some(mut follower) = self.watchers.get_mut(id).and_then(Option::take) else {
+                continue;
+            };
             // Bounded: nothing is written meanwhile.
-            let rested = (0..100_000).any(|_| self.follow(id, &mut follower, u64::MAX) != Some(false));
+            let rested =
+                (0..100_000).any(|_| self.follow(id, &mut follower, u64::MAX) != Some(false));
             if rested {
                 self.count("watchers_at_rest");
             }
@@ -134,10 +164,21 @@ impl World {
 
     /// Takes up to so many events. `true` when there are no more, `None` when the node cannot be watched.
     fn follow(&mut self, id: usize, follower: &mut Follower, most: u64) -> Option<bool> {
-        let node = self.nodes.get_mut(follower.node).filter(|node| node.frozen.is_none());
-        let (incarnation, wall) = node.as_ref().map(|node| (node.incarnation, node.clock.read(self.now)))?;
-        let process = node.and_then(|node| node.process_mut()).filter(|process| process.engine.poison().is_none());
-        if follower.watch.as_ref().is_some_and(|watch| watch.incarnation != incarnation) {
+        let node = self
+            .nodes
+            .get_mut(follower.node)
+            .filter(|node| node.frozen.is_none());
+        let (incarnation, wall) = node
+            .as_ref()
+            .map(|node| (node.incarnation, node.clock.read(self.now)))?;
+        let process = node
+            .and_then(|node| node.process_mut())
+            .filter(|process| process.engine.poison().is_none());
+        if follower
+            .watch
+            .as_ref()
+            .is_some_and(|watch| watch.incarnation != incarnation)
+        {
             // The connection is gone with the process; what was made ready was not taken.
             follower.leave();
         }
@@ -166,7 +207,13 @@ impl World {
             }
         }
         for _ in 0..most {
-            let Some(event) = follower.watch.as_mut().and_then(|watch| watch.ready.pop_front()) else { break };
+            let Some(event) = follower
+                .watch
+                .as_mut()
+                .and_then(|watch| watch.ready.pop_front())
+            else {
+                break;
+            };
             follower.take(&event);
             self.seen(id, follower, Watched::Event(&event));
         }
@@ -188,27 +235,56 @@ impl World {
                 self.seen(id, follower, Watched::TooOld(token));
                 return Some(());
             }
-            (Watcher::resume(follower.prefix.clone(), false, token, recent), None)
+            (
+                Watcher::resume(follower.prefix.clone(), false, token, recent),
+                None,
+            )
         } else {
             let state = view.state().ok()?;
             let revision = state.meta.revision;
-            let sum = VvSum::of(&state.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect());
-            let entry = view.log(revision).next().transpose().ok()?.filter(|entry| entry.revision == revision);
-            let at = Position { revision, dot: entry.map(|entry| entry.dot), sum };
+            let sum = VvSum::of(
+                &state
+                    .vv
+                    .iter()
+                    .map(|(replica, entry)| (*replica, entry.seq))
+                    .collect(),
+            );
+            let entry = view
+                .log(revision)
+                .next()
+                .transpose()
+                .ok()?
+                .filter(|entry| entry.revision == revision);
+            let at = Position {
+                revision,
+                dot: entry.map(|entry| entry.dot),
+                sum,
+            };
             let range = KeyRange::of(&follower.prefix);
             let mut rows = BTreeMap::new();
             for row in view.scan(range, Order::Ascending, Projection::Keys) {
                 let (key, row) = row.ok()?;
                 rows.extend(row.winner(wall).map(|winner| (key, winner.dot)));
             }
-            (Watcher::new(follower.prefix.clone(), false, at, recent), Some(rows))
+            (
+                Watcher::new(follower.prefix.clone(), false, at, recent),
+                Some(rows),
+            )
         };
         let position = watcher.position();
-        follower.watch = Some(Watch { incarnation, watcher, ready: VecDeque::new() });
+        follower.watch = Some(Watch {
+            incarnation,
+            watcher,
+            ready: VecDeque::new(),
+        });
         if let Some(rows) = rows {
             follower.map = rows;
             follower.token = position.token();
-            let listed = Watched::Listed { map: &follower.map, at: position.revision, wall };
+            let listed = Watched::Listed {
+                map: &follower.map,
+                at: position.revision,
+                wall,
+            };
             self.seen(id, follower, listed);
         } else if let Some(token) = follower.token {
             self.count("watch_resumed");
@@ -220,9 +296,19 @@ impl World {
     fn seen(&mut self, watcher: usize, follower: &Follower, what: Watched<'_>) {
         let (node, database, prefix) = (follower.node, follower.database, &follower.prefix);
         if let Watched::Event(event) = &what {
-            self.count(if event.change == WatchChange::Reset { "watch_reset" } else { "watch_events" });
+            self.count(if event.change == WatchChange::Reset {
+                "watch_reset"
+            } else {
+                "watch_events"
+            });
         }
-        self.observe(&Observation::Watch { watcher, node, database, prefix, what });
+        self.observe(&Observation::Watch {
+            watcher,
+            node,
+            database,
+            prefix,
+            what,
+        });
     }
 }
 
@@ -242,7 +328,9 @@ impl Follower {
 
     /// Goes away; comes back with the token of the last event, or a later one if nothing else was ready.
     fn leave(&mut self) {
-        let Some(watch) = self.watch.take() else { return };
+        let Some(watch) = self.watch.take() else {
+            return;
+        };
         if watch.ready.is_empty() {
             self.token = watch.watcher.token().or(self.token);
         }

@@ -229,14 +229,20 @@ impl World {
     #[must_use]
     pub fn new(scenario: &Scenario, seed: u64, checkers: Vec<Box<dyn Checker>>) -> Self {
         let mut random = Random::new(seed);
-        let name = |n: usize| DatabaseName::parse(&format!("database-{n}")).map(|name| DatabaseId::of(&name, 0));
+        let name = |n: usize| {
+            DatabaseName::parse(&format!("database-{n}")).map(|name| DatabaseId::of(&name, 0))
+        };
         let fleet = Fleet::of(scenario);
         let databases: Vec<DatabaseId> = if fleet.is_there() {
             crate::fleet::databases(&fleet)
         } else {
-            (0..scenario.databases.max(1)).filter_map(|n| name(n).ok()).collect()
+            (0..scenario.databases.max(1))
+                .filter_map(|n| name(n).ok())
+                .collect()
         };
-        let mut nodes: Vec<Node> = (0..scenario.nodes).map(|id| Node::new(id, random.next())).collect();
+        let mut nodes: Vec<Node> = (0..scenario.nodes)
+            .map(|id| Node::new(id, random.next()))
+            .collect();
         scenario.topology.connect(&mut nodes, &mut random);
         if fleet.is_there() {
             crate::scenario::dial_both_ways(&mut nodes);
@@ -251,7 +257,8 @@ impl World {
             node.interval = Time::ms(scenario.rebroadcast_ms);
             if scenario.clock_skew_ms > 0 {
                 let skew = i64::try_from(scenario.clock_skew_ms).unwrap_or(0);
-                let ahead = i64::try_from(random.below(scenario.clock_skew_ms * 2 + 1)).unwrap_or(0) - skew;
+                let ahead =
+                    i64::try_from(random.below(scenario.clock_skew_ms * 2 + 1)).unwrap_or(0) - skew;
                 node.clock = crate::clock::NodeClock::new(ahead, 0);
             }
         }
@@ -286,11 +293,23 @@ impl World {
             topics: BTreeMap::new(),
             fleet,
         };
-        world.by_peer = world.nodes.iter().map(|node| (node.peer, node.id)).collect();
-        world.topics = world.databases.iter().map(|database| (topic(database), *database)).collect();
+        world.by_peer = world
+            .nodes
+            .iter()
+            .map(|node| (node.peer, node.id))
+            .collect();
+        world.topics = world
+            .databases
+            .iter()
+            .map(|database| (topic(database), *database))
+            .collect();
         let early = world.nodes.len().saturating_sub(scenario.late_nodes);
         for node in 0..world.nodes.len() {
-            let within = if node < early { 50_000 } else { scenario.faults.seconds * 1_000_000 };
+            let within = if node < early {
+                50_000
+            } else {
+                scenario.faults.seconds * 1_000_000
+            };
             let at = Time(world.random.below(within));
             world.at(at, Event::Boot(node));
         }
@@ -314,8 +333,14 @@ impl World {
 
     /// Hands blocks to a node's engine, as if somebody had sent them.
     pub fn deliver(&mut self, node: NodeId, blocks: Vec<crdt::Block>) {
-        let Some(database) = blocks.first().map(crdt::Block::database) else { return };
-        let work = Work::Blocks { database, blocks, source: crdt::Source(0) };
+        let Some(database) = blocks.first().map(crdt::Block::database) else {
+            return;
+        };
+        let work = Work::Blocks {
+            database,
+            blocks,
+            source: crdt::Source(0),
+        };
         self.submit(node, work, Sender::Nobody);
     }
 
@@ -369,7 +394,10 @@ impl World {
     /// Everything, to look at.
     #[must_use]
     pub fn view(&self) -> WorldView<'_> {
-        WorldView { nodes: &self.nodes, databases: &self.databases }
+        WorldView {
+            nodes: &self.nodes,
+            databases: &self.databases,
+        }
     }
 
     /// Lets the next thing happen, unless that is later than `until` or something is wrong.
@@ -377,7 +405,9 @@ impl World {
         if self.violation.is_some() || self.heap.peek().is_none_or(|next| next.at > until) {
             return false;
         }
-        let Some(Entry { at, event, .. }) = self.heap.pop() else { return false };
+        let Some(Entry { at, event, .. }) = self.heap.pop() else {
+            return false;
+        };
         self.now = at;
         self.events += 1;
         self.dispatch(event);
@@ -396,7 +426,11 @@ impl World {
 
     pub(crate) fn at(&mut self, at: Time, event: Event) {
         self.seq += 1;
-        self.heap.push(Entry { at: at.max(self.now), seq: self.seq, event });
+        self.heap.push(Entry {
+            at: at.max(self.now),
+            seq: self.seq,
+            event,
+        });
     }
 
     pub(crate) fn after(&mut self, delay: Time, event: Event) {
@@ -417,9 +451,19 @@ impl World {
     }
 
     /// A line for whoever reads along; the text is made only then.
-    pub(crate) fn note(&mut self, node: Option<NodeId>, kind: &'static str, text: impl FnOnce() -> String) {
+    pub(crate) fn note(
+        &mut self,
+        node: Option<NodeId>,
+        kind: &'static str,
+        text: impl FnOnce() -> String,
+    ) {
         if let Some(sink) = &mut self.sink {
-            sink(Line { at: self.now, node, kind, text: text() });
+            sink(Line {
+                at: self.now,
+                node,
+                kind,
+                text: text(),
+            });
         }
     }
 
@@ -430,7 +474,9 @@ impl World {
 
     /// Whether the process of that incarnation still runs.
     pub(crate) fn lives(&self, node: NodeId, incarnation: u64) -> bool {
-        self.nodes.get(node).is_some_and(|node| node.incarnation == incarnation && node.process().is_some())
+        self.nodes
+            .get(node)
+            .is_some_and(|node| node.incarnation == incarnation && node.process().is_some())
     }
 
     pub(crate) fn incarnation(&self, node: NodeId) -> u64 {
@@ -441,14 +487,19 @@ impl World {
         if let Err(what) = found
             && self.violation.is_none()
         {
-            self.violation = Some(Violation { checker, at: self.now, what });
+            self.violation = Some(Violation {
+                checker,
+                at: self.now,
+                what,
+            });
         }
     }
 
     fn dispatch(&mut self, event: Event) {
         let (number, name, node) = event.kind();
         self.trace.number(self.now.0);
-        self.trace.number(number << 32 | node.map_or(0, |node| node as u64 + 1));
+        self.trace
+            .number(number << 32 | node.map_or(0, |node| node as u64 + 1));
         if let Some(target) = self.target(&event)
             && self.stall(target, &event)
         {
@@ -462,9 +513,13 @@ impl World {
             Event::Boot(node) => self.boot(node),
             Event::Thaw(node) => self.thaw(node),
             Event::Tick(node, incarnation) => self.tick(node, incarnation),
-            Event::Turn(node, incarnation, works, senders) => self.turn(node, incarnation, works, senders),
+            Event::Turn(node, incarnation, works, senders) => {
+                self.turn(node, incarnation, works, senders)
+            }
             Event::BeginSync(node, incarnation) => self.begin_sync(node, incarnation),
-            Event::EndSync(node, incarnation, entries, mark) => self.end_sync(node, incarnation, &entries, mark),
+            Event::EndSync(node, incarnation, entries, mark) => {
+                self.end_sync(node, incarnation, &entries, mark)
+            }
             Event::News(node, incarnation) => self.news(node, incarnation),
             Event::Read(node, incarnation, job) => self.read_log(node, incarnation, &job),
             Event::HaveRead(node, incarnation, session, chunk) => {
@@ -481,7 +536,12 @@ impl World {
             Event::StreamEnd(stream, side, cause) => self.stream_end_arrives(stream, side, cause),
             Event::Abort(stream, side) => self.abort_stream(stream, side),
             Event::ReadOn(stream, side) => self.read_on(stream, side),
-            Event::Topic { from, to, topic, subscribed } => self.topic_arrives(from, to, topic, subscribed),
+            Event::Topic {
+                from,
+                to,
+                topic,
+                subscribed,
+            } => self.topic_arrives(from, to, topic, subscribed),
             Event::Gossip(message) => self.gossip_arrives(*message),
             Event::Client(client) => self.client(client),
             Event::ClientTimeout(client, attempt) => self.client_timeout(client, attempt),
@@ -499,13 +559,18 @@ impl World {
 
     /// The node whose process would handle the event.
     fn target(&self, event: &Event) -> Option<NodeId> {
-        let end = |stream: &StreamId, side: Side| Some(*self.net.streams.get(stream)?.nodes.get(side));
+        let end =
+            |stream: &StreamId, side: Side| Some(*self.net.streams.get(stream)?.nodes.get(side));
         match event {
-            Event::Frame(stream, side, _) | Event::StreamEnd(stream, side, _) => end(stream, side.other()),
+            Event::Frame(stream, side, _) | Event::StreamEnd(stream, side, _) => {
+                end(stream, side.other())
+            }
             Event::ReadOn(stream, side) | Event::Abort(stream, side) => end(stream, *side),
             Event::StreamArrives(stream) => end(stream, Side::Second),
             Event::StreamReady(stream) => end(stream, Side::First),
-            Event::ConnDown(conn, side) => self.net.conns.get(conn).map(|conn| *conn.nodes.get(*side)),
+            Event::ConnDown(conn, side) => {
+                self.net.conns.get(conn).map(|conn| *conn.nodes.get(*side))
+            }
             Event::Boot(_) | Event::Thaw(_) | Event::Restart(..) => None,
             other => other.kind().2,
         }
@@ -515,11 +580,15 @@ impl World {
     fn stall(&self, node: NodeId, event: &Event) -> bool {
         // A sync that was begun goes on in the kernel, but nobody sees its end; all else waits as it is.
         let _ = event;
-        self.nodes.get(node).is_some_and(|node| node.frozen.is_some())
+        self.nodes
+            .get(node)
+            .is_some_and(|node| node.frozen.is_some())
     }
 
     fn thaw(&mut self, id: NodeId) {
-        let Some(node) = self.nodes.get_mut(id) else { return };
+        let Some(node) = self.nodes.get_mut(id) else {
+            return;
+        };
         if node.frozen.is_none_or(|until| until > self.now) {
             return;
         }
@@ -537,9 +606,16 @@ fn brief(event: &Event) -> String {
         Event::Input(_, _, input) => format!("{input:?}"),
         Event::Fleet(event) => format!("{event:?}"),
         Event::Turn(_, _, works, _) => format!("{} pieces of work", works.len()),
-        Event::Frame(stream, side, bytes) => format!("stream {stream} from {side:?}, {} bytes", bytes.len()),
+        Event::Frame(stream, side, bytes) => {
+            format!("stream {stream} from {side:?}, {} bytes", bytes.len())
+        }
         Event::Gossip(message) => format!("from {}, {} bytes", message.from, message.data.len()),
-        Event::Topic { from, topic, subscribed, .. } => format!("{from} {topic} {subscribed}"),
+        Event::Topic {
+            from,
+            topic,
+            subscribed,
+            ..
+        } => format!("{from} {topic} {subscribed}"),
         Event::Client(client) | Event::ClientTimeout(client, _) => format!("client {client}"),
         Event::Fault(index) | Event::Mend(index) => format!("{index}"),
         Event::ConnDown(conn, side) => format!("{conn} at {side:?}"),
@@ -563,26 +639,32 @@ impl World {
         self.fleet_settled()
             && self.databases.iter().all(|database| {
                 let mut first = None;
-                self.nodes.iter().filter(|node| !node.gone && node.databases.contains(database)).all(|node| {
-                    let Some(replica) = view.replica(node.id, database) else { return false };
-                    let meta = replica.meta();
-                    let figures = (meta.digest, meta.keys);
-                    let state = (figures, replica.vv(), replica.heads().hash());
-                    match &first {
-                        None => {
-                            first = Some(state);
-                            true
+                self.nodes
+                    .iter()
+                    .filter(|node| !node.gone && node.databases.contains(database))
+                    .all(|node| {
+                        let Some(replica) = view.replica(node.id, database) else {
+                            return false;
+                        };
+                        let meta = replica.meta();
+                        let figures = (meta.digest, meta.keys);
+                        let state = (figures, replica.vv(), replica.heads().hash());
+                        match &first {
+                            None => {
+                                first = Some(state);
+                                true
+                            }
+                            Some(found) => *found == state,
                         }
-                        Some(found) => *found == state,
-                    }
-                })
+                    })
             })
     }
 
     /// The time for becoming equal is over.
     pub(crate) fn must_be_equal(&mut self) {
         let picture = self.fleet_picture();
-        let what = format!("the replicas did not converge within the scenario's time limit\n{picture}");
+        let what =
+            format!("the replicas did not converge within the scenario's time limit\n{picture}");
         self.note_violation("convergence", Err(what.trim_end().to_owned()));
     }
 }

@@ -15,17 +15,36 @@ const CHAIN: u64 = 200_000;
 /// The blocks of one writer who knows nobody else, one after the other.
 fn branch(database: DatabaseId, writer: u64, count: u64) -> Vec<Block> {
     let signer = FakeSigner([1; 32]);
-    let author = Author { public_key: [1; 32], nonce: writer };
+    let author = Author {
+        public_key: [1; 32],
+        nonce: writer,
+    };
     let replica = author.replica(&database);
     let mut heads = Heads::default();
     let mut last: Option<Dot> = None;
     let key = Key::parse(&format!("/writers/{writer}")).unwrap();
     (1..=count)
         .map(|seq| {
-            let change = Change::Put { value: Bytes::from(format!("{writer}/{seq}")), expiry: None };
-            let op = Op { key: key.clone(), change, superseded: last.into_iter().collect(), kept: Vec::new() };
+            let change = Change::Put {
+                value: Bytes::from(format!("{writer}/{seq}")),
+                expiry: None,
+            };
+            let op = Op {
+                key: key.clone(),
+                change,
+                superseded: last.into_iter().collect(),
+                kept: Vec::new(),
+            };
             let (parents, stamp) = (heads.parents(Some(replica)), Stamp((writer << 32) + seq));
-            let draft = Draft { database, author, seq, stamp, parents, ops: vec![op], answers: Vec::new() };
+            let draft = Draft {
+                database,
+                author,
+                seq,
+                stamp,
+                parents,
+                ops: vec![op],
+                answers: Vec::new(),
+            };
             let block = Block::seal(draft, &signer).unwrap();
             heads.merge(&block);
             last = Some(block.dot());
@@ -39,8 +58,14 @@ fn spread(name: &str, make: impl Fn(DatabaseId) -> Vec<Block>) {
     let scenario = Scenario {
         nodes: 3,
         topology: Topology::Line,
-        workload: Workload { clients: 0, ..Workload::default() },
-        faults: Faults { gap_ms: 0, ..Faults::default() },
+        workload: Workload {
+            clients: 0,
+            ..Workload::default()
+        },
+        faults: Faults {
+            gap_ms: 0,
+            ..Faults::default()
+        },
         ..Scenario::default()
     };
     let mut world = World::new(&scenario, 1, checkers::all(&scenario));
@@ -51,7 +76,12 @@ fn spread(name: &str, make: impl Fn(DatabaseId) -> Vec<Block>) {
         world.deliver(0, some.to_vec());
     }
     let all = |world: &World| {
-        let have = |node| world.view().replica(node, &database).map_or(0, |replica| replica.meta().revision);
+        let have = |node| {
+            world
+                .view()
+                .replica(node, &database)
+                .map_or(0, |replica| replica.meta().revision)
+        };
         (0..3).all(|node| have(node) == blocks.len() as u64)
     };
     let mut until = Time::secs(2);
@@ -61,18 +91,34 @@ fn spread(name: &str, make: impl Fn(DatabaseId) -> Vec<Block>) {
     }
     world.finish();
     assert_eq!(world.violation(), None, "{name}");
-    assert!(all(&world) && world.all_equal(), "{name}: not equal after {until} s");
+    assert!(
+        all(&world) && world.all_equal(),
+        "{name}: not equal after {until} s"
+    );
     let frames = world.counters().get("frames_sent").copied().unwrap_or(0);
     // Acknowledgements of durable entries included; no question for each block.
-    assert!(frames < blocks.len() as u64 / 4 + 500, "{name}: {frames} frames for {} blocks", blocks.len());
+    assert!(
+        frames < blocks.len() as u64 / 4 + 500,
+        "{name}: {frames} frames for {} blocks",
+        blocks.len()
+    );
 }
 
 #[test]
 fn r21_very_many_concurrent_writers_and_a_long_chain() {
     spread("writers", |database| {
-        let mut branches: Vec<_> = (0..WRITERS).map(|writer| branch(database, writer, BLOCKS_OF_EACH).into_iter()).collect();
+        let mut branches: Vec<_> = (0..WRITERS)
+            .map(|writer| branch(database, writer, BLOCKS_OF_EACH).into_iter())
+            .collect();
         // Turn by turn, as they would come.
-        (0..BLOCKS_OF_EACH).flat_map(|_| branches.iter_mut().filter_map(Iterator::next).collect::<Vec<_>>()).collect()
+        (0..BLOCKS_OF_EACH)
+            .flat_map(|_| {
+                branches
+                    .iter_mut()
+                    .filter_map(Iterator::next)
+                    .collect::<Vec<_>>()
+            })
+            .collect()
     });
     spread("chain", |database| branch(database, 0, CHAIN));
 }

@@ -35,8 +35,18 @@ fn the_same_seed_gives_the_same_run_and_another_one_another() {
 fn a_run_without_its_faults_and_writes_still_ends_well() {
     let scenario = load("chaos").unwrap();
     let plan = simulations::faults::Plan::default();
-    let skip = (0..8).flat_map(|client| (0..250).map(move |number| (client, number))).collect();
-    let outcome = run(&scenario, 1, Extras { plan: Some(plan), skip, ..Extras::default() });
+    let skip = (0..8)
+        .flat_map(|client| (0..250).map(move |number| (client, number)))
+        .collect();
+    let outcome = run(
+        &scenario,
+        1,
+        Extras {
+            plan: Some(plan),
+            skip,
+            ..Extras::default()
+        },
+    );
     assert_eq!(outcome.violation, None);
     assert!(outcome.plan.strikes.is_empty());
 }
@@ -47,5 +57,8 @@ fn a_mark_that_no_seed_reached_is_missed() {
     scenario.workload.operations = 10;
     scenario.reached = vec!["blocks_from_others".to_owned(), "power-loss".to_owned()];
     let outcome = run(&scenario, 0, Extras::default());
-    assert_eq!((outcome.violation, scenario.missed(&outcome.marks)), (None, vec!["power-loss"]));
+    assert_eq!(
+        (outcome.violation, scenario.missed(&outcome.marks)),
+        (None, vec!["power-loss"])
+    );
 }

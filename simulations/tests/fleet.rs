@@ -24,7 +24,10 @@ fn the_same_seed_gives_the_same_fleet() {
 #[test]
 fn a_member_that_stands_still_in_the_middle_of_its_good_bye_comes_back() {
     let script = "40 freeze 1 100\n40.01 farewell 1 2".to_owned();
-    let scenario = Scenario { script, ..load("fleet-calm").unwrap() };
+    let scenario = Scenario {
+        script,
+        ..load("fleet-calm").unwrap()
+    };
     let violation = run(&scenario, 0, Extras::default()).violation;
     assert!(violation.is_none(), "{violation:?}");
 }
@@ -39,11 +42,18 @@ fn service_continues_under_any_single_fault() {
 #[test]
 fn liveness_checker_reports_outages_copies_and_flapping() {
     for (script, says) in [
-        ("quorum 2\nexpect plain 1\n6 down h0\n6 down h1", "did not succeed within"),
+        (
+            "quorum 2\nexpect plain 1\n6 down h0\n6 down h1",
+            "did not succeed within",
+        ),
         ("expect no-copy\n6 drain h0", "starts to copy"),
         ("expect stable\n6 down h0", "flaps"),
     ] {
-        let scenario = Scenario { script: script.to_owned(), swarm: false, ..load("failover-kill").unwrap() };
+        let scenario = Scenario {
+            script: script.to_owned(),
+            swarm: false,
+            ..load("failover-kill").unwrap()
+        };
         let violation = run(&scenario, 0, Extras::default()).violation.unwrap();
         assert!(violation.what.contains(says), "{violation:?}");
     }
@@ -54,7 +64,13 @@ fn delayed_delete_is_unconfirmed_and_does_not_remove_a_later_put() {
     let outcome = run(&load("failover-late-delete").unwrap(), 0, Extras::default());
     assert_eq!(outcome.violation, None);
     // The put is confirmed, and the read finds it.
-    assert_eq!((outcome.marks["script_unconfirmed"], outcome.marks["script_done"]), (1, 2));
+    assert_eq!(
+        (
+            outcome.marks["script_unconfirmed"],
+            outcome.marks["script_done"]
+        ),
+        (1, 2)
+    );
 }
 
 macro_rules! cases {
@@ -68,7 +84,9 @@ macro_rules! cases {
 
 #[test]
 fn what_takes_a_fleet_to_the_brink_of_its_rules() {
-    let brinks = ["fewer", "more", "half", "split", "joiner", "late", "empty", "race", "retry"];
+    let brinks = [
+        "fewer", "more", "half", "split", "joiner", "late", "empty", "race", "retry",
+    ];
     for name in brinks.map(|name| format!("fleet-{name}")) {
         check(&name, 0..SEEDS);
     }

@@ -12,13 +12,26 @@ use simulations::scenarios::load;
 const HERE: &str = env!("CARGO_MANIFEST_DIR");
 
 /// Everything that decides in a run.
-const SOURCES: &[&str] = &["../crdt/src", "../kvdb/src", "../hoarder/src", "src", "scenarios"];
+const SOURCES: &[&str] = &[
+    "../crdt/src",
+    "../kvdb/src",
+    "../hoarder/src",
+    "src",
+    "scenarios",
+];
 
 fn files(below: &Path, found: &mut Vec<PathBuf>) {
-    let mut entries: Vec<PathBuf> = std::fs::read_dir(below).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut entries: Vec<PathBuf> = std::fs::read_dir(below)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     entries.sort();
     for path in entries {
-        if path.is_dir() { files(&path, found) } else { found.push(path) }
+        if path.is_dir() {
+            files(&path, found)
+        } else {
+            found.push(path)
+        }
     }
 }
 
@@ -29,24 +42,40 @@ fn sources() -> String {
     }
     let mut hash = Sha256::new();
     for path in found {
-        let text = std::fs::read_to_string(&path).unwrap().replace("\r\n", "\n");
+        let text = std::fs::read_to_string(&path)
+            .unwrap()
+            .replace("\r\n", "\n");
         hash.update(path.file_name().unwrap().to_string_lossy().as_bytes());
         hash.update((text.len() as u64).to_be_bytes());
         hash.update(text);
     }
-    hash.finalize().iter().take(16).fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").unwrap();
-        text
-    })
+    hash.finalize()
+        .iter()
+        .take(16)
+        .fold(String::new(), |mut text, byte| {
+            write!(text, "{byte:02x}").unwrap();
+            text
+        })
 }
 
 fn runs() -> String {
     let mut found = format!("sources {}\n", sources());
-    for (name, seeds) in [("chaos", 0..1), ("swarm", 3..5), ("snapshots", 0..1), ("calm", 0..1)] {
+    for (name, seeds) in [
+        ("chaos", 0..1),
+        ("swarm", 3..5),
+        ("snapshots", 0..1),
+        ("calm", 0..1),
+    ] {
         let scenario = load(name).unwrap();
         for seed in seeds {
             let outcome = run(&scenario, seed, Extras::default());
-            writeln!(found, "{name} {seed} {} {}", outcome.events, outcome.trace.hex()).unwrap();
+            writeln!(
+                found,
+                "{name} {seed} {} {}",
+                outcome.events,
+                outcome.trace.hex()
+            )
+            .unwrap();
         }
     }
     found

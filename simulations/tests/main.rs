@@ -1,6 +1,10 @@
 //! Scenarios as tests: each case from faults of other systems, and a little chaos at every run.
 
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "what tests are built from")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "what tests are built from"
+)]
 
 mod cases;
 mod cases_wide;
@@ -28,10 +32,17 @@ fn check(name: &str, seeds: Range<u64>) {
         }
         let outcome = run(&scenario, seed, Extras::default());
         assert_eq!(outcome.violation, None, "scenario {name}, seed {seed}");
-        assert!(outcome.equal_after.is_some(), "scenario {name}, seed {seed}: never equal");
+        assert!(
+            outcome.equal_after.is_some(),
+            "scenario {name}, seed {seed}: never equal"
+        );
         for (mark, times) in outcome.marks {
             *marks.entry(mark).or_default() += times;
         }
     }
-    assert_eq!(scenario.missed(&marks), [""; 0], "scenario {name}: no seed took these ways");
+    assert_eq!(
+        scenario.missed(&marks),
+        [""; 0],
+        "scenario {name}: no seed took these ways"
+    );
 }

@@ -19,14 +19,31 @@ pub(crate) const SMALL: usize = 8 << 20;
 
 /// A node that does what it is told, one line each: `load ROWS PER_BLOCK`, `forget`, `dial ADDRESS`, `wait DOT`.
 pub(crate) fn main(dir: &Path, cache: usize) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
     let (node, db) = runtime.block_on(async {
         let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().expect("an address")];
-        let history = kvdb::HistoryOptions { interval: None, ..kvdb::HistoryOptions::default() };
-        let mut options = NodeOptions::new(dir).history(history).network(NetworkOptions { listen, ..NetworkOptions::default() });
-        (options.store.block_cache_bytes, options.store.write_buffer_bytes) = (cache, cache);
+        let history = kvdb::HistoryOptions {
+            interval: None,
+            ..kvdb::HistoryOptions::default()
+        };
+        let mut options = NodeOptions::new(dir)
+            .history(history)
+            .network(NetworkOptions {
+                listen,
+                ..NetworkOptions::default()
+            });
+        (
+            options.store.block_cache_bytes,
+            options.store.write_buffer_bytes,
+        ) = (cache, cache);
         let node = Node::open(options).await.expect("a node opens");
-        let db = node.database(&"bench".parse().expect("a name")).await.expect("a database opens");
+        let db = node
+            .database(&"bench".parse().expect("a name"))
+            .await
+            .expect("a database opens");
         (node, db)
     });
     say(node.listen_addresses().first().expect("listens"));
@@ -40,24 +57,32 @@ pub(crate) fn main(dir: &Path, cache: usize) {
 
 fn say(what: &impl std::fmt::Display) {
     let mut out = std::io::stdout();
-    writeln!(out, "{what}").and_then(|()| out.flush()).expect("somebody reads");
+    writeln!(out, "{what}")
+        .and_then(|()| out.flush())
+        .expect("somebody reads");
 }
 
 async fn obey(node: &Node, db: &Database, line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
     let number = |word: &str| word.parse::<usize>().expect("a number");
     match words.as_slice() {
-        ["load", rows, per_block] => ours::load(db, number(rows), number(per_block)).await.to_string(),
+        ["load", rows, per_block] => ours::load(db, number(rows), number(per_block))
+            .await
+            .to_string(),
         ["forget"] => {
             ours::forget(db).await;
             String::new()
         }
         ["dial", address] => {
-            node.dial(address.parse::<Multiaddr>().expect("an address")).await.expect("connects");
+            node.dial(address.parse::<Multiaddr>().expect("an address"))
+                .await
+                .expect("connects");
             String::new()
         }
         ["wait", dot] => {
-            db.wait_for(dot.parse::<Dot>().expect("a dot"), Duration::from_secs(600)).await.expect("arrives");
+            db.wait_for(dot.parse::<Dot>().expect("a dot"), Duration::from_secs(600))
+                .await
+                .expect("arrives");
             String::new()
         }
         _ => panic!("unknown command {line:?}"),
@@ -85,14 +110,22 @@ impl Remote {
             .expect("a child");
         let input = child.stdin.take().expect("piped");
         let output = BufReader::new(child.stdout.take().expect("piped"));
-        let mut remote = Self { child, input, output, address: String::new() };
+        let mut remote = Self {
+            child,
+            input,
+            output,
+            address: String::new(),
+        };
         remote.address = remote.answer();
         remote
     }
 
     fn answer(&mut self) -> String {
         let mut line = String::new();
-        assert!(self.output.read_line(&mut line).expect("a line") > 0, "the child has ended");
+        assert!(
+            self.output.read_line(&mut line).expect("a line") > 0,
+            "the child has ended"
+        );
         line.trim_end().to_owned()
     }
 
@@ -120,14 +153,24 @@ impl Remote {
     pub(crate) fn close(mut self) {
         drop(self.input);
         self.output.read_to_end(&mut Vec::new()).expect("read");
-        assert!(self.child.wait().expect("ended").success(), "a child failed");
+        assert!(
+            self.child.wait().expect("ended").success(),
+            "a child failed"
+        );
     }
 }
 
 fn memory(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();
-    line.trim().trim_end_matches(" kB").parse::<u64>().unwrap_or_default() << 10
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .unwrap_or_default();
+    line.trim()
+        .trim_end_matches(" kB")
+        .parse::<u64>()
+        .unwrap_or_default()
+        << 10
 }
 
 /// The greatest resident memory of both while `work` runs, sampled every 5 ms.

@@ -24,10 +24,16 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub(crate) const DEFAULT: Self = Self { holders: None, durability: None };
+    pub(crate) const DEFAULT: Self = Self {
+        holders: None,
+        durability: None,
+    };
 
     pub(crate) const fn two_of(holders: u8) -> Self {
-        Self { holders: Some(holders), durability: Some("require(2)") }
+        Self {
+            holders: Some(holders),
+            durability: Some("require(2)"),
+        }
     }
 }
 
@@ -57,7 +63,10 @@ pub(crate) fn retry<T, E: Display>(goal: &str, mut attempt: impl FnMut() -> Resu
     loop {
         match attempt() {
             Ok(value) => return value,
-            Err(error) => assert!(Instant::now() < end, "could not {goal} within {PATIENCE:?}: {error}"),
+            Err(error) => assert!(
+                Instant::now() < end,
+                "could not {goal} within {PATIENCE:?}: {error}"
+            ),
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -68,7 +77,10 @@ fn command(binary: &Path, action: &str, node: &Node) -> Command {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KVDB_")) {
         command.env_remove(name);
     }
-    command.args([action, "--data-dir"]).arg(node.dir.path().join("data")).stdin(Stdio::null());
+    command
+        .args([action, "--data-dir"])
+        .arg(node.dir.path().join("data"))
+        .stdin(Stdio::null());
     command
 }
 
@@ -83,12 +95,18 @@ impl Daemons {
     pub(crate) fn init(binary: &Path, members: usize) -> Self {
         let nodes: Vec<Node> = (0..members).map(|_| Node::new()).collect();
         let init = |node| {
-            let output = command(binary, "init", node).output().expect("kvdb init runs");
+            let output = command(binary, "init", node)
+                .output()
+                .expect("kvdb init runs");
             let text = String::from_utf8_lossy(&output.stdout);
             let id = text.lines().find_map(|line| line.strip_prefix("peer "));
-            id.unwrap_or_else(|| panic!("kvdb init printed no peer id: {output:?}")).to_owned()
+            id.unwrap_or_else(|| panic!("kvdb init printed no peer id: {output:?}"))
+                .to_owned()
         };
-        Self { ids: nodes.iter().map(init).collect(), nodes }
+        Self {
+            ids: nodes.iter().map(init).collect(),
+            nodes,
+        }
     }
 
     pub(crate) fn members(&self) -> std::ops::Range<usize> {
@@ -101,13 +119,37 @@ impl Daemons {
 
     pub(crate) fn spawn(&mut self, member: usize, binary: &Path) {
         let address = |node: &Node| format!("/ip4/127.0.0.1/tcp/{}", node.peer);
-        let (bootstrap, ids) = (self.nodes.iter().map(address).collect::<Vec<_>>().join(","), self.ids.join(","));
+        let (bootstrap, ids) = (
+            self.nodes.iter().map(address).collect::<Vec<_>>().join(","),
+            self.ids.join(","),
+        );
         let node = self.node(member);
-        let log = std::fs::File::options().create(true).append(true).open(node.dir.path().join("log")).expect("a log file");
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(node.dir.path().join("log"))
+            .expect("a log file");
         let mut run = command(binary, "run", node);
-        run.args(["--databases", "", "--fleet-members", &ids, "--http-listen", &format!("127.0.0.1:{}", node.http)]);
-        run.args(["--p2p-listen", &address(node), "--p2p-bootstrap", &bootstrap]);
-        node.child = Some(run.stdout(Stdio::null()).stderr(log).spawn().expect("kvdb starts"));
+        run.args([
+            "--databases",
+            "",
+            "--fleet-members",
+            &ids,
+            "--http-listen",
+            &format!("127.0.0.1:{}", node.http),
+        ]);
+        run.args([
+            "--p2p-listen",
+            &address(node),
+            "--p2p-bootstrap",
+            &bootstrap,
+        ]);
+        node.child = Some(
+            run.stdout(Stdio::null())
+                .stderr(log)
+                .spawn()
+                .expect("kvdb starts"),
+        );
     }
 
     pub(crate) fn spawn_all(&mut self, binary: &Path) {
@@ -121,21 +163,35 @@ impl Daemons {
     }
 
     fn client(&self, member: usize) -> Client {
-        Client::new([format!("http://127.0.0.1:{}", self.nodes.get(member).expect("a member").http)]).expect("a valid address")
+        Client::new([format!(
+            "http://127.0.0.1:{}",
+            self.nodes.get(member).expect("a member").http
+        )])
+        .expect("a valid address")
     }
 
     /// A client with its own connection that talks to this member only, so client failover cannot hide an outage.
     pub(crate) fn database(&self, member: usize, name: &str) -> Database {
-        self.client(member).database(&name.parse().expect("a valid name"))
+        self.client(member)
+            .database(&name.parse().expect("a valid name"))
     }
 
     pub(crate) fn create(&self, member: usize, name: &str, settings: Settings) {
-        let (path, body) = (format!("/v1/databases/{name}"), serde_json::to_vec(&settings).expect("settings serialize"));
-        retry(&format!("create {name}"), || self.client(member).send(Method::PUT, &path, "application/json", &body));
+        let (path, body) = (
+            format!("/v1/databases/{name}"),
+            serde_json::to_vec(&settings).expect("settings serialize"),
+        );
+        retry(&format!("create {name}"), || {
+            self.client(member)
+                .send(Method::PUT, &path, "application/json", &body)
+        });
     }
 
     pub(crate) fn placement(&self, member: usize, name: &str) -> Placement {
-        retry(&format!("read the placement of {name}"), || self.client(member).get_json(&format!("/v1/fleet/placement/{name}")))
+        retry(&format!("read the placement of {name}"), || {
+            self.client(member)
+                .get_json(&format!("/v1/fleet/placement/{name}"))
+        })
     }
 
     /// Waits until all members agree that exactly the desired holders are ready, with equal copies. Returns the first holder.
@@ -144,12 +200,27 @@ impl Daemons {
             let placement = self.placement(0, name);
             let placed = placement.desired.len() == usize::from(placement.holders)
                 && placement.ready.len() == placement.desired.len()
-                && placement.desired.iter().all(|id| placement.ready.contains(id));
-            if !placed || self.members().any(|member| self.placement(member, name) != placement) {
-                return Err(format!("the placement is incomplete or differs between members: {placement:?}"));
+                && placement
+                    .desired
+                    .iter()
+                    .all(|id| placement.ready.contains(id));
+            if !placed
+                || self
+                    .members()
+                    .any(|member| self.placement(member, name) != placement)
+            {
+                return Err(format!(
+                    "the placement is incomplete or differs between members: {placement:?}"
+                ));
             }
-            let mut holders = placement.ready.iter().filter_map(|id| self.ids.iter().position(|known| known == id));
-            let digests: Result<Vec<_>, _> = holders.clone().map(|holder| self.digest(holder, name)).collect();
+            let mut holders = placement
+                .ready
+                .iter()
+                .filter_map(|id| self.ids.iter().position(|known| known == id));
+            let digests: Result<Vec<_>, _> = holders
+                .clone()
+                .map(|holder| self.digest(holder, name))
+                .collect();
             let mut digests = digests.map_err(|error| error.to_string())?;
             digests.dedup();
             match digests.as_slice() {
@@ -161,7 +232,11 @@ impl Daemons {
 
     fn digest(&self, member: usize, name: &str) -> Result<Option<String>, ClientError> {
         let catalog: Catalog = self.client(member).get_json("/v1/databases")?;
-        Ok(catalog.databases.into_iter().find(|entry| entry.name == name).and_then(|entry| entry.digest))
+        Ok(catalog
+            .databases
+            .into_iter()
+            .find(|entry| entry.name == name)
+            .and_then(|entry| entry.digest))
     }
 }
 
@@ -171,7 +246,9 @@ impl Drop for Daemons {
             for (member, (node, id)) in self.nodes.iter().zip(&self.ids).enumerate() {
                 let log = node.log();
                 eprintln!("-- end of the log of member {member} ({id})");
-                log.lines().skip(log.lines().count().saturating_sub(LOG_LINES)).for_each(|line| eprintln!("{line}"));
+                log.lines()
+                    .skip(log.lines().count().saturating_sub(LOG_LINES))
+                    .for_each(|line| eprintln!("{line}"));
             }
         }
     }

@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use kvdb_client::{ClientError, Condition, Database, Key, Op, ReadOptions, WriteOptions, new_request};
+use kvdb_client::{
+    ClientError, Condition, Database, Key, Op, ReadOptions, WriteOptions, new_request,
+};
 
 use crate::cluster::program;
 use crate::daemons::{Daemons, Settings, retry};
@@ -68,12 +70,26 @@ impl Call {
     fn send(self, database: &Database) -> Result<(), ClientError> {
         if let Self::Read = self {
             let found = database.get(&typed_key(0), &ReadOptions::default())?;
-            assert!(found.is_some_and(|found| found.bytes == value(0)), "a read missed a confirmed write");
+            assert!(
+                found.is_some_and(|found| found.bytes == value(0)),
+                "a read missed a confirmed write"
+            );
         } else {
             let key = Key::parse(&format!("/probe/{}", new_request())).expect("a valid key");
             let condition = matches!(self, Self::Conditional).then_some(Condition::IfAbsent);
-            let written = database.put(&key, &value(0), &WriteOptions { condition, ..WriteOptions::default() })?;
-            assert_eq!(written.confirmed, Some(true), "a default write succeeded without confirmation");
+            let written = database.put(
+                &key,
+                &value(0),
+                &WriteOptions {
+                    condition,
+                    ..WriteOptions::default()
+                },
+            )?;
+            assert_eq!(
+                written.confirmed,
+                Some(true),
+                "a default write succeeded without confirmation"
+            );
         }
         Ok(())
     }
@@ -83,7 +99,9 @@ impl Call {
         let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
         while last < end {
             std::thread::sleep(CALL_INTERVAL);
-            retry(&format!("complete a {} call", self.name()), || self.send(database));
+            retry(&format!("complete a {} call", self.name()), || {
+                self.send(database)
+            });
             longest = longest.max(last.elapsed());
             last = Instant::now();
         }
@@ -107,9 +125,26 @@ fn failover(row: &str, keys: usize, scale: &Scale, report: &mut Report) {
         fleet.start(&program());
         fleet.create(0, DATABASE, Settings::DEFAULT);
         load(&fleet, keys);
-        report.add(format!("{name}.holders"), fleet.placement(0, DATABASE).holders.into(), "", Bound::AtLeast(3.0));
-        measure(&name, &mut fleet, Fault::None, scale.failover_window / 4, report);
-        measure(&name, &mut fleet, Fault::Kill, scale.failover_window, report);
+        report.add(
+            format!("{name}.holders"),
+            fleet.placement(0, DATABASE).holders.into(),
+            "",
+            Bound::AtLeast(3.0),
+        );
+        measure(
+            &name,
+            &mut fleet,
+            Fault::None,
+            scale.failover_window / 4,
+            report,
+        );
+        measure(
+            &name,
+            &mut fleet,
+            Fault::Kill,
+            scale.failover_window,
+            report,
+        );
         // Members prefer the holder that responded last. A restart points them at the first holder again and keeps the data.
         for member in fleet.members() {
             if fleet.node(member).child.is_some() {
@@ -117,7 +152,13 @@ fn failover(row: &str, keys: usize, scale: &Scale, report: &mut Report) {
             }
         }
         fleet.start(&program());
-        measure(&name, &mut fleet, Fault::Freeze, scale.failover_window, report);
+        measure(
+            &name,
+            &mut fleet,
+            Fault::Freeze,
+            scale.failover_window,
+            report,
+        );
     }
 }
 
@@ -128,8 +169,13 @@ fn load(fleet: &Daemons, keys: usize) {
         let batches = std::iter::repeat_with(|| next.fetch_add(LOAD_BATCH_KEYS, Ordering::Relaxed));
         for first in batches.take_while(|first| *first < keys) {
             let rows = first..keys.min(first + LOAD_BATCH_KEYS);
-            let ops: Vec<Op> = rows.map(|row| Op::Put(typed_key(row), value(row).to_vec())).collect();
-            let options = WriteOptions { request: Some(new_request()), ..WriteOptions::default() };
+            let ops: Vec<Op> = rows
+                .map(|row| Op::Put(typed_key(row), value(row).to_vec()))
+                .collect();
+            let options = WriteOptions {
+                request: Some(new_request()),
+                ..WriteOptions::default()
+            };
             retry("load a batch", || database.batch(&ops, &options));
         }
     };
@@ -145,7 +191,9 @@ fn measure(name: &str, fleet: &mut Daemons, fault: Fault, window: Duration, repo
     let victim = fleet.settle(DATABASE);
     let clients = Call::ALL.map(|call| {
         let survivors = fleet.members().filter(|member| *member != victim);
-        let databases: Vec<Database> = survivors.map(|member| fleet.database(member, DATABASE)).collect();
+        let databases: Vec<Database> = survivors
+            .map(|member| fleet.database(member, DATABASE))
+            .collect();
         for database in &databases {
             retry("warm up a client", || call.send(database));
         }
@@ -164,9 +212,17 @@ fn measure(name: &str, fleet: &mut Daemons, fault: Fault, window: Duration, repo
     }
     for (call, threads) in running {
         let name = format!("{name}.{}.{}", fault.name(), call.name());
-        let pauses: Vec<f64> = threads.into_iter().map(|thread| thread.join().expect("the client finishes")).collect();
+        let pauses: Vec<f64> = threads
+            .into_iter()
+            .map(|thread| thread.join().expect("the client finishes"))
+            .collect();
         eprintln!("  {name} by member: {pauses:.3?} s");
-        report.add(name, pauses.into_iter().fold(0.0, f64::max), "s pause", fault.target_seconds(call));
+        report.add(
+            name,
+            pauses.into_iter().fold(0.0, f64::max),
+            "s pause",
+            fault.target_seconds(call),
+        );
     }
 }
 
@@ -178,11 +234,18 @@ pub(crate) fn first_write(scale: &Scale, report: &mut Report) {
             let start = Instant::now();
             fleet.spawn_all(&program());
             fleet.create(0, DATABASE, Settings::DEFAULT);
-            retry("confirm the first write", || Call::Write.send(&fleet.database(0, DATABASE)));
+            retry("confirm the first write", || {
+                Call::Write.send(&fleet.database(0, DATABASE))
+            });
             start.elapsed().as_secs_f64()
         };
         let times: Vec<f64> = (0..scale.rounds).map(round).collect();
         eprintln!("  first-write.{size} by round: {times:.3?} s");
-        report.add(format!("first-write.{size}"), median(times), "s", Bound::AtMost(2.0));
+        report.add(
+            format!("first-write.{size}"),
+            median(times),
+            "s",
+            Bound::AtMost(2.0),
+        );
     }
 }

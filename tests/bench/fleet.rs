@@ -41,19 +41,30 @@ async fn fleet(members: usize) -> Vec<Member> {
         nodes.push((ours::open_node(dir.path(), true).await, dir));
     }
     let ids = nodes.iter().map(|(node, _)| node.peer_id()).collect();
-    let mut options = Options { members: ids, ..Options::default() };
+    let mut options = Options {
+        members: ids,
+        ..Options::default()
+    };
     options.membership.settle_window = Duration::from_secs(1);
     // What is measured is not how gently databases move.
     options.max_joining = 256;
     for (at, (node, _)) in nodes.iter().enumerate() {
         for (other, _) in nodes.iter().take(at) {
-            node.dial(other.listen_addresses().first().expect("listens").clone()).await.expect("connects");
+            node.dial(other.listen_addresses().first().expect("listens").clone())
+                .await
+                .expect("connects");
         }
     }
     let mut started = Vec::new();
     for (node, dir) in nodes {
-        let fleet = Fleet::start(node.clone(), dir.path().to_owned(), options.clone()).await.expect("a member starts");
-        started.push(Member { node, fleet, _dir: dir });
+        let fleet = Fleet::start(node.clone(), dir.path().to_owned(), options.clone())
+            .await
+            .expect("a member starts");
+        started.push(Member {
+            node,
+            fleet,
+            _dir: dir,
+        });
     }
     started
 }
@@ -66,7 +77,17 @@ fn named(name: &str) -> DatabaseName {
 async fn create(members: &[Member], name: &DatabaseName, holders: u8) {
     let first = members.first().expect("a member");
     let began = Instant::now();
-    while let Err(error) = first.fleet.create(name, DatabaseSettings { holders, ..DatabaseSettings::default() }).await {
+    while let Err(error) = first
+        .fleet
+        .create(
+            name,
+            DatabaseSettings {
+                holders,
+                ..DatabaseSettings::default()
+            },
+        )
+        .await
+    {
         assert!(began.elapsed() < PATIENCE, "{error}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -79,7 +100,11 @@ async fn create(members: &[Member], name: &DatabaseName, holders: u8) {
 }
 
 async fn ready(member: &Member, name: &DatabaseName) -> usize {
-    member.fleet.placement(name).await.map_or(0, |placement| placement.ready.len())
+    member
+        .fleet
+        .placement(name)
+        .await
+        .map_or(0, |placement| placement.ready.len())
 }
 
 async fn close(members: Vec<Member>) {
@@ -91,13 +116,25 @@ async fn close(members: Vec<Member>) {
 
 async fn put(fleet: &Fleet, name: &DatabaseName, row: usize) {
     let value = bytes::Bytes::copy_from_slice(&value(row));
-    let options = WriteOptions { durability: Some(Durability::Require(2)), ..WriteOptions::default() };
-    let done = fleet.put(name, &typed_key(row), value, options).await.expect("confirmed");
+    let options = WriteOptions {
+        durability: Some(Durability::Require(2)),
+        ..WriteOptions::default()
+    };
+    let done = fleet
+        .put(name, &typed_key(row), value, options)
+        .await
+        .expect("confirmed");
     assert_eq!(done.holders.len(), 2);
 }
 
 /// `callers` tasks, one confirmed put each at a time; puts per second.
-async fn put_each(fleet: &Fleet, name: &DatabaseName, callers: usize, rows: usize, first: usize) -> f64 {
+async fn put_each(
+    fleet: &Fleet,
+    name: &DatabaseName,
+    callers: usize,
+    rows: usize,
+    first: usize,
+) -> f64 {
     let next = Arc::new(AtomicUsize::new(0));
     let start = Instant::now();
     let tasks: Vec<_> = (0..callers)
@@ -133,13 +170,18 @@ pub(crate) fn confirmed64(scale: &Scale, report: &mut Report) {
     let (members, alone, name) = runtime.block_on(beside(dir.path()));
     let rows = scale.synced_puts;
     let confirmed = |round: usize| {
-        let (fleet, name) = (members.first().expect("a member").fleet.clone(), name.clone());
+        let (fleet, name) = (
+            members.first().expect("a member").fleet.clone(),
+            name.clone(),
+        );
         let task = async move { put_each(&fleet, &name, 64, rows, round * rows).await };
         runtime.block_on(async { tokio::spawn(task).await.expect("measured") })
     };
     let local = |round: usize| {
         let db = alone.db.clone();
-        let task = async move { ours::put_each(&db, 64, rows, round * rows, kvdb::Durability::Sync).await };
+        let task = async move {
+            ours::put_each(&db, 64, rows, round * rows, kvdb::Durability::Sync).await
+        };
         runtime.block_on(async { tokio::spawn(task).await.expect("measured") })
     };
     compare("confirmed64", scale.rounds, 0.5, report, confirmed, local);
@@ -172,8 +214,18 @@ fn one_caller(
         ratios.push(ours / theirs);
     }
     report.add(name, median(ratios), "ratio", Bound::AtMost(2.5));
-    report.add(format!("{name}.ours"), median(all_ours), "ms p50", Bound::None);
-    report.add(format!("{name}.local"), median(all_theirs), "ms p50", Bound::None);
+    report.add(
+        format!("{name}.ours"),
+        median(all_ours),
+        "ms p50",
+        Bound::None,
+    );
+    report.add(
+        format!("{name}.local"),
+        median(all_theirs),
+        "ms p50",
+        Bound::None,
+    );
 }
 
 /// By the library, with both holders, the other node and the caller in one process.
@@ -211,44 +263,77 @@ pub(crate) fn confirmed1_http(scale: &Scale, report: &mut Report) {
     }
     alone.start(&[]);
     let database = |node: &Program| {
-        let client = kvdb_client::Client::new([format!("http://127.0.0.1:{}", node.http)]).expect("a client");
+        let client = kvdb_client::Client::new([format!("http://127.0.0.1:{}", node.http)])
+            .expect("a client");
         client.database(&named("demo"))
     };
-    let (fleet, one) = (database(members.first().expect("a member")), database(&alone));
+    let (fleet, one) = (
+        database(members.first().expect("a member")),
+        database(&alone),
+    );
     let put = |database: &kvdb_client::Database, durability, first| -> Vec<f64> {
-        let options = WriteTerms { durability: Some(durability), ..WriteTerms::default() };
+        let options = WriteTerms {
+            durability: Some(durability),
+            ..WriteTerms::default()
+        };
         let time = |row| {
             let start = Instant::now();
-            database.put(&typed_key(row), &value(row), &options).expect("put");
+            database
+                .put(&typed_key(row), &value(row), &options)
+                .expect("put");
             start.elapsed().as_secs_f64() * 1e3
         };
         (first..first + IN_TURN).map(time).collect()
     };
-    let both = WriteTerms { durability: Some(OnDisk::Require(2)), ..WriteTerms::default() };
+    let both = WriteTerms {
+        durability: Some(OnDisk::Require(2)),
+        ..WriteTerms::default()
+    };
     let began = Instant::now();
     while let Err(error) = fleet.put(&typed_key(0), b"v", &both) {
         assert!(began.elapsed() < PATIENCE, "{error}");
         std::thread::sleep(Duration::from_millis(100));
     }
     let confirmed = |first| put(&fleet, OnDisk::Require(2), first);
-    one_caller("confirmed1-http", scale, report, confirmed, |first| put(&one, OnDisk::Sync, first));
+    one_caller("confirmed1-http", scale, report, confirmed, |first| {
+        put(&one, OnDisk::Sync, first)
+    });
 }
 
 /// The same on disks that take a millisecond for a sync at least. A virtual disk that says "synced" after 40 µs leaves only
 /// the processors to be measured, which both holders share here and do not elsewhere.
 pub(crate) fn confirmed_1ms(scale: &Scale, report: &mut Report) {
     let dir = temp();
-    let Some((disk, env)) = Disk::below(dir.path().to_owned(), dir.path().join("disk")) else { return };
+    let Some((disk, env)) = Disk::below(dir.path().to_owned(), dir.path().join("disk")) else {
+        return;
+    };
     disk.set(Field::SyncNs, 1_000_000);
     let out = dir.path().join("figures");
     let mut child = Command::new(std::env::current_exe().expect("this program"));
-    child.args(["--rows", "confirmed64,confirmed1", "--out"]).arg(&out).args(scale.quick.then_some("--quick"));
-    let status = child.env("TMPDIR", dir.path()).envs(env).stdout(Stdio::null()).status().expect("a child");
+    child
+        .args(["--rows", "confirmed64,confirmed1", "--out"])
+        .arg(&out)
+        .args(scale.quick.then_some("--quick"));
+    let status = child
+        .env("TMPDIR", dir.path())
+        .envs(env)
+        .stdout(Stdio::null())
+        .status()
+        .expect("a child");
     assert!(status.success(), "the child failed");
-    let figures: Vec<serde_json::Value> = serde_json::from_slice(&std::fs::read(out).expect("figures")).expect("JSON");
+    let figures: Vec<serde_json::Value> =
+        serde_json::from_slice(&std::fs::read(out).expect("figures")).expect("JSON");
     let mut copy = |name: &str, unit, bound| {
-        let figure = figures.iter().find(|figure| figure["name"] == name).expect("measured");
-        report.add(format!("{name}.1ms-sync"), figure["value"].as_f64().expect("a number"), unit, bound);
+        let figure = figures
+            .iter()
+            .find(|figure| figure["name"] == name)
+            .expect("measured");
+        report.add(
+            format!("{name}.1ms-sync"),
+            figure["value"].as_f64().expect("a number"),
+            unit,
+            bound,
+        );
     };
     copy("confirmed64", "ratio", Bound::AtLeast(0.5));
     copy("confirmed64.ours", "per s", Bound::None);
@@ -262,18 +347,35 @@ pub(crate) fn routed(scale: &Scale, report: &mut Report) {
     let (mut here, mut there) = runtime.block_on(async {
         let (members, name) = (fleet(2).await, named("bench"));
         create(&members, &name, 1).await;
-        let placement = members.first().expect("a member").fleet.placement(&name).await.expect("placed");
+        let placement = members
+            .first()
+            .expect("a member")
+            .fleet
+            .placement(&name)
+            .await
+            .expect("placed");
         let holds = |member: &&Member| placement.ready.contains(&member.node.peer_id());
         let holder = members.iter().find(holds).expect("a holder");
-        let other = members.iter().find(|member| !holds(member)).expect("another");
+        let other = members
+            .iter()
+            .find(|member| !holds(member))
+            .expect("another");
         for row in 0..rows {
-            holder.fleet.put(&name, &typed_key(row), "v", Durability::Local).await.expect("put");
+            holder
+                .fleet
+                .put(&name, &typed_key(row), "v", Durability::Local)
+                .await
+                .expect("put");
         }
         let (mut here, mut there) = (Vec::new(), Vec::new());
         for row in 0..rows {
             for (member, times) in [(holder, &mut here), (other, &mut there)] {
                 let start = Instant::now();
-                let read = member.fleet.get(&name, &typed_key(row), ReadOptions::default()).await.expect("read");
+                let read = member
+                    .fleet
+                    .get(&name, &typed_key(row), ReadOptions::default())
+                    .await
+                    .expect("read");
                 times.push(start.elapsed().as_secs_f64() * 1e3);
                 assert!(read.entry.is_some() && read.served_by == holder.node.peer_id());
             }
@@ -291,13 +393,23 @@ pub(crate) fn routed(scale: &Scale, report: &mut Report) {
 async fn make_idle(fleet: &Fleet, number: usize, began: Instant) -> bool {
     let name = named(&format!("idle-{number}"));
     let late = || began.elapsed() > MAKING;
-    let settings = DatabaseSettings { holders: 2, ..DatabaseSettings::default() };
+    let settings = DatabaseSettings {
+        holders: 2,
+        ..DatabaseSettings::default()
+    };
     // A creation whose answer was lost is found by its holders.
-    while !late() && fleet.create(&name, settings).await.is_err() && fleet.placement(&name).await.is_err() {
+    while !late()
+        && fleet.create(&name, settings).await.is_err()
+        && fleet.placement(&name).await.is_err()
+    {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     loop {
-        if fleet.placement(&name).await.is_ok_and(|placement| placement.ready.len() == 2) {
+        if fleet
+            .placement(&name)
+            .await
+            .is_ok_and(|placement| placement.ready.len() == 2)
+        {
             return true;
         }
         if late() {
@@ -317,8 +429,16 @@ pub(crate) fn idle_databases(scale: &Scale, report: &mut Report) {
         let first = members.first().expect("a member").fleet.clone();
         create(&members, &named("bench"), 2).await;
         let made = (1..databases).map(|number| make_idle(&first, number, began));
-        let made = futures::stream::iter(made).buffer_unordered(256).filter(|made| std::future::ready(*made)).count().await + 1;
-        eprintln!("  idle-databases: made {made} of {databases} in {:.0} s", began.elapsed().as_secs_f64());
+        let made = futures::stream::iter(made)
+            .buffer_unordered(256)
+            .filter(|made| std::future::ready(*made))
+            .count()
+            .await
+            + 1;
+        eprintln!(
+            "  idle-databases: made {made} of {databases} in {:.0} s",
+            began.elapsed().as_secs_f64()
+        );
         // What was begun comes to its end, and announcements of what nobody uses are as rare as they get.
         tokio::time::sleep(scale.settled).await;
         let (start, before) = (Instant::now(), cpu_seconds(std::process::id()));
@@ -328,10 +448,20 @@ pub(crate) fn idle_databases(scale: &Scale, report: &mut Report) {
         close(members).await;
         (spent / count, made)
     });
-    report.add("idle-databases", spent * 100.0, "% core", Bound::AtMost(1.0));
+    report.add(
+        "idle-databases",
+        spent * 100.0,
+        "% core",
+        Bound::AtMost(1.0),
+    );
     // Fewer cost less: the figure above counts only if all were made.
     let number = |count: usize| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
-    report.add("idle-databases.made", number(made), "", Bound::AtLeast(number(databases)));
+    report.add(
+        "idle-databases.made",
+        number(made),
+        "",
+        Bound::AtLeast(number(databases)),
+    );
 }
 
 /// The time that a process has spent computing.
@@ -339,5 +469,11 @@ pub(crate) fn cpu_seconds(process: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("a Linux system");
     let after = stat.rsplit(')').next().unwrap_or_default();
     // utime and stime, in clock ticks; Linux has 100 of them a second wherever this runs.
-    after.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / 100.0
+    after
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .filter_map(|ticks| ticks.parse::<f64>().ok())
+        .sum::<f64>()
+        / 100.0
 }

@@ -3,7 +3,10 @@
 //! `bench [--rows get,list] [--out FILE] [--quick]`. Sides alternate and figures are medians, since the speed of a shared
 //! machine drifts. `--quick` runs every row once on little data, to see that it works; its figures mean nothing.
 
-#![allow(clippy::expect_used, reason = "a measurement that cannot go on ends the program")]
+#![allow(
+    clippy::expect_used,
+    reason = "a measurement that cannot go on ends the program"
+)]
 
 mod bare;
 mod busy;
@@ -52,7 +55,9 @@ fn main() -> ExitCode {
         match argument.as_str() {
             "--quick" => scale = Scale::quick(),
             "--rows" => match arguments.next() {
-                Some(list) if !list.is_empty() => chosen = Some(list.split(',').map(str::to_owned).collect()),
+                Some(list) if !list.is_empty() => {
+                    chosen = Some(list.split(',').map(str::to_owned).collect())
+                }
                 _ => return usage("--rows needs a list"),
             },
             "--out" => match arguments.next() {
@@ -61,11 +66,20 @@ fn main() -> ExitCode {
             },
             child::ARGUMENT => {
                 let dir = arguments.next().expect("a directory");
-                child::main(dir.as_ref(), arguments.next().and_then(|bytes| bytes.parse().ok()).expect("bytes"));
+                child::main(
+                    dir.as_ref(),
+                    arguments
+                        .next()
+                        .and_then(|bytes| bytes.parse().ok())
+                        .expect("bytes"),
+                );
                 return ExitCode::SUCCESS;
             }
             busy::ARGUMENT => {
-                busy::attack_until_stopped(&arguments.next().expect("an address"), &arguments.next().expect("a peer"));
+                busy::attack_until_stopped(
+                    &arguments.next().expect("an address"),
+                    &arguments.next().expect("a peer"),
+                );
                 return ExitCode::SUCCESS;
             }
             _ => return usage(&format!("unknown argument {argument}")),
@@ -77,7 +91,10 @@ fn main() -> ExitCode {
     }
     let mut report = Report::default();
     for row in ROWS {
-        if chosen.as_ref().is_none_or(|names| names.iter().any(|name| name == row.name)) {
+        if chosen
+            .as_ref()
+            .is_none_or(|names| names.iter().any(|name| name == row.name))
+        {
             eprintln!("measuring {} ...", row.name);
             (row.measure)(&scale, &mut report);
         }
@@ -93,6 +110,9 @@ fn main() -> ExitCode {
 
 fn usage(problem: &str) -> ExitCode {
     let names: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
-    eprintln!("{problem}\nusage: bench [--rows {}] [--out FILE] [--quick]", names.join(","));
+    eprintln!(
+        "{problem}\nusage: bench [--rows {}] [--out FILE] [--quick]",
+        names.join(",")
+    );
     ExitCode::from(2)
 }

@@ -39,8 +39,18 @@ pub(crate) fn catch_up(scale: &Scale, report: &mut Report) {
         });
         // The caches of a node that has just started are empty, and fill.
         let receiver = receiver - mib(2 * SMALL as u64);
-        report.add(format!("catchup-memory.{way}.sender"), sender, "MiB more", Bound::AtMost(64.0));
-        report.add(format!("catchup-memory.{way}.receiver"), receiver, "MiB more", Bound::AtMost(64.0));
+        report.add(
+            format!("catchup-memory.{way}.sender"),
+            sender,
+            "MiB more",
+            Bound::AtMost(64.0),
+        );
+        report.add(
+            format!("catchup-memory.{way}.receiver"),
+            receiver,
+            "MiB more",
+            Bound::AtMost(64.0),
+        );
         empty.close();
         full.tell("forget");
     }
@@ -60,7 +70,12 @@ pub(crate) fn at_rest(scale: &Scale, report: &mut Report) {
     #[expect(clippy::cast_precision_loss, reason = "a figure for people")]
     let per_key = many.saturating_sub(few) as f64 / (scale.keys * 9) as f64;
     report.add("memory.per-key", per_key, "bytes", Bound::AtMost(4.0));
-    report.add("memory.ten-times-the-keys", mib(many) - mib(2 * SMALL as u64), "MiB", Bound::AtMost(256.0));
+    report.add(
+        "memory.ten-times-the-keys",
+        mib(many) - mib(2 * SMALL as u64),
+        "MiB",
+        Bound::AtMost(256.0),
+    );
 }
 
 /// Opening a database of so many keys after a kill, up to the first read.
@@ -73,26 +88,36 @@ pub(crate) fn open(scale: &Scale, report: &mut Report) {
     let start = Instant::now();
     let us = runtime.block_on(ours::open(dir.path(), false));
     assert!(us.db.get(&ours::typed_key(0)).expect("read").is_some());
-    report.add("open", start.elapsed().as_secs_f64(), "s", Bound::AtMost(1.0));
+    report.add(
+        "open",
+        start.elapsed().as_secs_f64(),
+        "s",
+        Bound::AtMost(1.0),
+    );
     runtime.block_on(us.node.close()).expect("closes");
 }
 
 /// Opening a node that has many databases, and listing them.
 pub(crate) fn open_many(scale: &Scale, report: &mut Report) {
     let dir = temp();
-    let seconds = tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
-        let node = ours::open_node(dir.path(), false).await;
-        for number in 0..scale.databases {
-            let db = node.database(&format!("db-{number}").parse().expect("a name")).await.expect("is made");
-            db.close().await.expect("closes");
-        }
-        node.close().await.expect("closes");
-        let start = Instant::now();
-        let node = ours::open_node(dir.path(), false).await;
-        assert_eq!(node.databases().expect("listed").len(), scale.databases);
-        let seconds = start.elapsed().as_secs_f64();
-        node.close().await.expect("closes");
-        seconds
-    });
+    let seconds = tokio::runtime::Runtime::new()
+        .expect("a runtime")
+        .block_on(async {
+            let node = ours::open_node(dir.path(), false).await;
+            for number in 0..scale.databases {
+                let db = node
+                    .database(&format!("db-{number}").parse().expect("a name"))
+                    .await
+                    .expect("is made");
+                db.close().await.expect("closes");
+            }
+            node.close().await.expect("closes");
+            let start = Instant::now();
+            let node = ours::open_node(dir.path(), false).await;
+            assert_eq!(node.databases().expect("listed").len(), scale.databases);
+            let seconds = start.elapsed().as_secs_f64();
+            node.close().await.expect("closes");
+            seconds
+        });
     report.add("open-databases", seconds, "s", Bound::AtMost(5.0));
 }

@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
-use kvdb::{Batch, Database, Dot, Durability, Key, ListOptions, NetworkOptions, Node, NodeOptions, Prefix};
+use kvdb::{
+    Batch, Database, Dot, Durability, Key, ListOptions, NetworkOptions, Node, NodeOptions, Prefix,
+};
 
 use crate::bare::per_second;
 use crate::rows::{key, value};
@@ -19,17 +21,26 @@ pub(crate) struct Ours {
 
 pub(crate) async fn open(dir: &Path, network: bool) -> Ours {
     let node = open_node(dir, network).await;
-    let db = node.database(&"bench".parse().expect("a name")).await.expect("a database opens");
+    let db = node
+        .database(&"bench".parse().expect("a name"))
+        .await
+        .expect("a database opens");
     Ours { node, db }
 }
 
 pub(crate) async fn open_node(dir: &Path, network: bool) -> Node {
     // History goes only where a row says so: a node that had dropped some would send a snapshot instead of blocks.
-    let history = kvdb::HistoryOptions { interval: None, ..kvdb::HistoryOptions::default() };
+    let history = kvdb::HistoryOptions {
+        interval: None,
+        ..kvdb::HistoryOptions::default()
+    };
     let mut options = NodeOptions::new(dir).history(history);
     if network {
         let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().expect("an address")];
-        options = options.network(NetworkOptions { listen, ..NetworkOptions::default() });
+        options = options.network(NetworkOptions {
+            listen,
+            ..NetworkOptions::default()
+        });
     }
     Node::open(options).await.expect("a node opens")
 }
@@ -39,7 +50,13 @@ pub(crate) fn typed_key(row: usize) -> Key {
 }
 
 /// `callers` tasks, one put each at a time; puts per second.
-pub(crate) async fn put_each(db: &Database, callers: usize, rows: usize, first: usize, durability: Durability) -> f64 {
+pub(crate) async fn put_each(
+    db: &Database,
+    callers: usize,
+    rows: usize,
+    first: usize,
+    durability: Durability,
+) -> f64 {
     let next = Arc::new(AtomicUsize::new(0));
     let start = Instant::now();
     let tasks: Vec<_> = (0..callers)
@@ -52,7 +69,9 @@ pub(crate) async fn put_each(db: &Database, callers: usize, rows: usize, first: 
                         return;
                     }
                     let value = bytes::Bytes::copy_from_slice(&value(first + row));
-                    db.put_with(&typed_key(first + row), value, durability).await.expect("put");
+                    db.put_with(&typed_key(first + row), value, durability)
+                        .await
+                        .expect("put");
                 }
             })
         })
@@ -69,7 +88,9 @@ pub(crate) async fn put_times_ms(db: &Database, rows: usize, first: usize) -> Ve
     for row in first..first + rows {
         let start = Instant::now();
         let value = bytes::Bytes::copy_from_slice(&value(row));
-        db.put_with(&typed_key(row), value, Durability::Sync).await.expect("put");
+        db.put_with(&typed_key(row), value, Durability::Sync)
+            .await
+            .expect("put");
         times.push(start.elapsed().as_secs_f64() * 1e3);
     }
     times
@@ -103,7 +124,9 @@ pub(crate) fn get(db: &Database, order: &[usize]) -> f64 {
 
 pub(crate) async fn scan(db: &Database, keys: usize) -> f64 {
     let start = Instant::now();
-    let mut stream = db.list_stream(ListOptions::new(Prefix::root()).keys_only()).expect("a listing");
+    let mut stream = db
+        .list_stream(ListOptions::new(Prefix::root()).keys_only())
+        .expect("a listing");
     let mut count = 0;
     while let Some(item) = stream.next().await {
         item.expect("an item");
@@ -117,12 +140,24 @@ pub(crate) async fn scan(db: &Database, keys: usize) -> f64 {
 pub(crate) async fn catch_up(full: &Ours, last: Dot, rows: usize, dir: &Path) -> f64 {
     let empty = open(dir, true).await;
     let start = Instant::now();
-    let address = full.node.listen_addresses().first().expect("listens").clone();
+    let address = full
+        .node
+        .listen_addresses()
+        .first()
+        .expect("listens")
+        .clone();
     empty.node.dial(address).await.expect("connects");
-    empty.db.wait_for(last, Duration::from_secs(600)).await.expect("catches up");
+    empty
+        .db
+        .wait_for(last, Duration::from_secs(600))
+        .await
+        .expect("catches up");
     empty.db.sync().await.expect("synced");
     let speed = per_second(rows, start);
-    assert_eq!(empty.db.stats().expect("stats").digest, full.db.stats().expect("stats").digest);
+    assert_eq!(
+        empty.db.stats().expect("stats").digest,
+        full.db.stats().expect("stats").digest
+    );
     empty.node.close().await.expect("closes");
     speed
 }
@@ -132,8 +167,13 @@ pub(crate) async fn visible_ms(a: &Ours, b: &Ours, rounds: usize) -> Vec<f64> {
     let mut times = Vec::with_capacity(rounds);
     for row in 0..rounds {
         let start = Instant::now();
-        let dot = a.db.put_with(&typed_key(row), "v", Durability::Buffered).await.expect("put");
-        b.db.wait_for(dot, Duration::from_secs(30)).await.expect("arrives");
+        let dot =
+            a.db.put_with(&typed_key(row), "v", Durability::Buffered)
+                .await
+                .expect("put");
+        b.db.wait_for(dot, Duration::from_secs(30))
+            .await
+            .expect("arrives");
         times.push(start.elapsed().as_secs_f64() * 1e3);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -141,7 +181,11 @@ pub(crate) async fn visible_ms(a: &Ours, b: &Ours, rounds: usize) -> Vec<f64> {
 }
 
 /// The times of single buffered puts until `done`, or of so many, in milliseconds.
-pub(crate) async fn put_times_until(db: &Database, done: impl Future<Output = ()>, most: usize) -> Vec<f64> {
+pub(crate) async fn put_times_until(
+    db: &Database,
+    done: impl Future<Output = ()>,
+    most: usize,
+) -> Vec<f64> {
     let mut done = std::pin::pin!(done);
     let mut times = Vec::new();
     for row in 0..most {
@@ -150,7 +194,9 @@ pub(crate) async fn put_times_until(db: &Database, done: impl Future<Output = ()
         }
         let start = Instant::now();
         let value = bytes::Bytes::copy_from_slice(&value(row));
-        db.put_with(&typed_key(row % 1_000), value, Durability::Buffered).await.expect("put");
+        db.put_with(&typed_key(row % 1_000), value, Durability::Buffered)
+            .await
+            .expect("put");
         times.push(start.elapsed().as_secs_f64() * 1e3);
         // Small writes of somebody who does other things as well.
         if row % 64 == 0 {
@@ -162,14 +208,24 @@ pub(crate) async fn put_times_until(db: &Database, done: impl Future<Output = ()
 
 /// Drops all history, so that whoever comes needs a snapshot.
 pub(crate) async fn forget(db: &Database) {
-    let options = kvdb::CompactOptions { alone: true, min_age: Some(Duration::ZERO), max_bytes: None };
+    let options = kvdb::CompactOptions {
+        alone: true,
+        min_age: Some(Duration::ZERO),
+        max_bytes: None,
+    };
     db.compact(&options, |_| {}).await.expect("compacts");
 }
 
 /// One buffered put for each row.
 pub(crate) async fn put_all(db: &Database, rows: Range<usize>) {
     for row in rows {
-        db.put_with(&typed_key(row), bytes::Bytes::copy_from_slice(&value(row)), Durability::Buffered).await.expect("put");
+        db.put_with(
+            &typed_key(row),
+            bytes::Bytes::copy_from_slice(&value(row)),
+            Durability::Buffered,
+        )
+        .await
+        .expect("put");
     }
 }
 
@@ -177,7 +233,13 @@ pub(crate) async fn put_all(db: &Database, rows: Range<usize>) {
 pub(crate) async fn delete_each(db: &Database, rows: Range<usize>) -> f64 {
     let (start, count) = (Instant::now(), rows.len());
     for row in rows {
-        db.batch(Batch::new().durability(Durability::Buffered).delete(typed_key(row))).await.expect("delete");
+        db.batch(
+            Batch::new()
+                .durability(Durability::Buffered)
+                .delete(typed_key(row)),
+        )
+        .await
+        .expect("delete");
     }
     per_second(count, start)
 }
@@ -186,7 +248,11 @@ pub(crate) async fn delete_each(db: &Database, rows: Range<usize>) -> f64 {
 pub(crate) async fn delete(db: &Database, from: usize, to: usize) {
     for first in (from..to).step_by(64) {
         let batch = Batch::new().durability(Durability::Buffered);
-        db.batch((first..to.min(first + 64)).fold(batch, |batch, row| batch.delete(typed_key(row)))).await.expect("a batch");
+        db.batch(
+            (first..to.min(first + 64)).fold(batch, |batch, row| batch.delete(typed_key(row))),
+        )
+        .await
+        .expect("a batch");
     }
     db.sync().await.expect("synced");
 }

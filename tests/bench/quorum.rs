@@ -31,19 +31,29 @@ impl Side {
         let holder = fleet.settle(name);
         let clients: Vec<Database> = (0..CALLERS).map(|_| fleet.database(holder, name)).collect();
         for client in &clients {
-            retry("warm up a client", || client.put(&typed_key(0), &value(0), &WriteOptions::default()));
+            retry("warm up a client", || {
+                client.put(&typed_key(0), &value(0), &WriteOptions::default())
+            });
         }
-        Self { clients, puts: AtomicUsize::new(1), gets: AtomicUsize::new(0) }
+        Self {
+            clients,
+            puts: AtomicUsize::new(1),
+            gets: AtomicUsize::new(0),
+        }
     }
 
     fn put(&self, client: &Database) {
         let row = self.puts.fetch_add(1, Ordering::Relaxed);
-        client.put(&typed_key(row), &value(row), &WriteOptions::default()).expect("the put is confirmed");
+        client
+            .put(&typed_key(row), &value(row), &WriteOptions::default())
+            .expect("the put is confirmed");
     }
 
     fn get(&self, client: &Database) {
         let row = self.gets.fetch_add(1, Ordering::Relaxed) % self.puts.load(Ordering::Relaxed);
-        let found = client.get(&typed_key(row), &ReadOptions::default()).expect("the get succeeds");
+        let found = client
+            .get(&typed_key(row), &ReadOptions::default())
+            .expect("the get succeeds");
         assert!(found.is_some(), "a read missed a confirmed write");
     }
 
@@ -59,14 +69,25 @@ impl Side {
     }
 
     fn latency(&self, call: Call) -> f64 {
-        median(self.run(call, self.clients.first().expect("a client"), Instant::now()))
+        median(self.run(
+            call,
+            self.clients.first().expect("a client"),
+            Instant::now(),
+        ))
     }
 
     fn throughput(&self, call: Call) -> f64 {
         let start = Instant::now();
         let calls = std::thread::scope(|scope| {
-            let callers: Vec<_> = self.clients.iter().map(|client| scope.spawn(move || self.run(call, client, start))).collect();
-            callers.into_iter().map(|caller| caller.join().expect("the caller finishes").len()).sum()
+            let callers: Vec<_> = self
+                .clients
+                .iter()
+                .map(|client| scope.spawn(move || self.run(call, client, start)))
+                .collect();
+            callers
+                .into_iter()
+                .map(|caller| caller.join().expect("the caller finishes").len())
+                .sum()
         });
         per_second(calls, start)
     }
@@ -76,12 +97,31 @@ impl Side {
 pub(crate) fn cost(scale: &Scale, report: &mut Report) {
     let mut fleet = Daemons::init(&program(), 3);
     fleet.start(&program());
-    let (three, two) = (Side::create(&fleet, "three", 3), Side::create(&fleet, "two", 2));
+    let (three, two) = (
+        Side::create(&fleet, "three", 3),
+        Side::create(&fleet, "two", 2),
+    );
     let mut compare = |name: &str, unit, measure: fn(&Side) -> f64| {
-        let (threes, twos): (Vec<f64>, Vec<f64>) = (0..scale.rounds).map(|_| (measure(&three), measure(&two))).unzip();
-        let ratios = threes.iter().zip(&twos).map(|(three, two)| three / two).collect();
-        report.add(format!("quorum.{name}"), median(ratios), "ratio", Bound::None);
-        report.add(format!("quorum.{name}.n3"), median(threes), unit, Bound::None);
+        let (threes, twos): (Vec<f64>, Vec<f64>) = (0..scale.rounds)
+            .map(|_| (measure(&three), measure(&two)))
+            .unzip();
+        let ratios = threes
+            .iter()
+            .zip(&twos)
+            .map(|(three, two)| three / two)
+            .collect();
+        report.add(
+            format!("quorum.{name}"),
+            median(ratios),
+            "ratio",
+            Bound::None,
+        );
+        report.add(
+            format!("quorum.{name}.n3"),
+            median(threes),
+            unit,
+            Bound::None,
+        );
         report.add(format!("quorum.{name}.n2"), median(twos), unit, Bound::None);
     };
     compare("put-latency", "ms p50", |side| side.latency(Side::put));

@@ -25,19 +25,37 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn add(&mut self, name: impl Into<String>, value: f64, unit: &'static str, bound: Bound) {
-        self.figures.push(Figure { name: name.into(), value, unit, bound });
+    pub(crate) fn add(
+        &mut self,
+        name: impl Into<String>,
+        value: f64,
+        unit: &'static str,
+        bound: Bound,
+    ) {
+        self.figures.push(Figure {
+            name: name.into(),
+            value,
+            unit,
+            bound,
+        });
     }
 
     pub(crate) fn table(&self) -> String {
-        let mut table = format!("{:<34} {:>14} {:<8} {:>12}  {}\n", "figure", "value", "unit", "bound", "holds");
+        let mut table = format!(
+            "{:<34} {:>14} {:<8} {:>12}  {}\n",
+            "figure", "value", "unit", "bound", "holds"
+        );
         for figure in &self.figures {
             let (bound, holds) = match figure.bound {
                 Bound::AtLeast(least) => (format!(">= {least}"), verdict(figure.holds())),
                 Bound::AtMost(most) => (format!("<= {most}"), verdict(figure.holds())),
                 Bound::None => (String::new(), ""),
             };
-            let _ = writeln!(table, "{:<34} {:>14.3} {:<8} {:>12}  {}", figure.name, figure.value, figure.unit, bound, holds);
+            let _ = writeln!(
+                table,
+                "{:<34} {:>14.3} {:<8} {:>12}  {}",
+                figure.name, figure.value, figure.unit, bound, holds
+            );
         }
         table
     }
@@ -90,7 +108,12 @@ pub(crate) fn median(mut values: Vec<f64>) -> f64 {
 /// The value below which this share of the measurements lies.
 pub(crate) fn quantile(values: &mut [f64], share: f64) -> f64 {
     values.sort_by(f64::total_cmp);
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss, reason = "a small index")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        clippy::cast_precision_loss,
+        reason = "a small index"
+    )]
     let at = ((values.len() as f64 * share) as usize).min(values.len().saturating_sub(1));
     values.get(at).copied().unwrap_or(f64::NAN)
 }

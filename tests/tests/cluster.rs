@@ -18,8 +18,15 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 pub(crate) fn program() -> PathBuf {
     let this = std::env::current_exe().unwrap();
     let dirs = this.ancestors().skip(1).take(2);
-    let found = dirs.map(|dir| dir.join("kvdb")).find(|program| program.is_file());
-    found.unwrap_or_else(|| panic!("kvdb is not built beside {}; build the whole workspace", this.display()))
+    let found = dirs
+        .map(|dir| dir.join("kvdb"))
+        .find(|program| program.is_file());
+    found.unwrap_or_else(|| {
+        panic!(
+            "kvdb is not built beside {}; build the whole workspace",
+            this.display()
+        )
+    })
 }
 
 fn kvdb() -> Command {
@@ -36,7 +43,9 @@ pub(crate) fn free_port() -> u16 {
     // Somebody else may run these tests too.
     let first = 10_000 + u16::try_from(std::process::id() % 200).unwrap() * 100;
     let mut ports = std::iter::repeat_with(|| first + NEXT.fetch_add(1, Ordering::Relaxed));
-    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
+    ports
+        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .unwrap()
 }
 
 pub(crate) struct Node {
@@ -50,31 +59,63 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn new() -> Self {
-        Self { dir: tempfile::tempdir().unwrap(), http: free_port(), peer: free_port(), child: None, env: Vec::new() }
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+            http: free_port(),
+            peer: free_port(),
+            child: None,
+            env: Vec::new(),
+        }
     }
 
     pub(crate) fn command(&self, bootstrap: &[u16]) -> Command {
-        let peers: Vec<String> = bootstrap.iter().map(|port| format!("/ip4/127.0.0.1/tcp/{port}")).collect();
+        let peers: Vec<String> = bootstrap
+            .iter()
+            .map(|port| format!("/ip4/127.0.0.1/tcp/{port}"))
+            .collect();
         let mut command = kvdb();
-        command.arg("run").arg("--data-dir").arg(self.dir.path().join("data"));
-        command.args(["--databases", "demo", "--http-listen", &format!("127.0.0.1:{}", self.http)]);
+        command
+            .arg("run")
+            .arg("--data-dir")
+            .arg(self.dir.path().join("data"));
+        command.args([
+            "--databases",
+            "demo",
+            "--http-listen",
+            &format!("127.0.0.1:{}", self.http),
+        ]);
         command.args(["--p2p-listen", &format!("/ip4/127.0.0.1/tcp/{}", self.peer)]);
         if !peers.is_empty() {
             command.args(["--p2p-bootstrap", &peers.join(",")]);
         }
-        command.stdin(Stdio::null()).stdout(Stdio::null()).envs(self.env.iter().map(|(name, value)| (name, value)));
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .envs(self.env.iter().map(|(name, value)| (name, value)));
         command
     }
 
     /// Makes the identity, and returns it, without starting anything.
     pub(crate) fn init(&self) -> String {
-        let made = kvdb().arg("init").arg("--data-dir").arg(self.dir.path().join("data")).output().unwrap();
+        let made = kvdb()
+            .arg("init")
+            .arg("--data-dir")
+            .arg(self.dir.path().join("data"))
+            .output()
+            .unwrap();
         let text = String::from_utf8(made.stdout).unwrap();
-        text.lines().find_map(|line| line.strip_prefix("peer ")).unwrap_or_else(|| panic!("{text}")).to_owned()
+        text.lines()
+            .find_map(|line| line.strip_prefix("peer "))
+            .unwrap_or_else(|| panic!("{text}"))
+            .to_owned()
     }
 
     pub(crate) fn spawn(&mut self, bootstrap: &[u16]) {
-        let log = std::fs::File::options().create(true).append(true).open(self.dir.path().join("log")).unwrap();
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.path().join("log"))
+            .unwrap();
         self.child = Some(self.command(bootstrap).stderr(log).spawn().unwrap());
     }
 
@@ -109,8 +150,15 @@ impl Node {
 
     pub(crate) fn get(&self, path: &str) -> Option<(u16, String)> {
         let mut socket = TcpStream::connect(("127.0.0.1", self.http)).ok()?;
-        socket.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
-        write!(socket, "GET {path} HTTP/1.0\r\nHost: 127.0.0.1:{}\r\n\r\n", self.http).ok()?;
+        socket
+            .set_read_timeout(Some(Duration::from_secs(10)))
+            .ok()?;
+        write!(
+            socket,
+            "GET {path} HTTP/1.0\r\nHost: 127.0.0.1:{}\r\n\r\n",
+            self.http
+        )
+        .ok()?;
         let mut answer = String::new();
         socket.read_to_string(&mut answer).ok()?;
         let (head, body) = answer.split_once("\r\n\r\n")?;
@@ -121,13 +169,26 @@ impl Node {
     pub(crate) fn state(&self) -> Option<(u64, String)> {
         let (_, body) = self.get("/v1/databases/demo")?;
         let figures: serde_json::Value = serde_json::from_str(&body).ok()?;
-        Some((figures.get("keys")?.as_u64()?, figures.get("digest")?.as_str()?.to_owned()))
+        Some((
+            figures.get("keys")?.as_u64()?,
+            figures.get("digest")?.as_str()?.to_owned(),
+        ))
     }
 
     pub(crate) fn client(&self, args: &[&str], input: &str) -> Output {
         let mut command = kvdb();
-        command.args(args).args(["--server", &format!("http://127.0.0.1:{}", self.http), "--db", "demo"]);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        command.args(args).args([
+            "--server",
+            &format!("http://127.0.0.1:{}", self.http),
+            "--db",
+            "demo",
+        ]);
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
         let mut stdin = child.stdin.take().unwrap();
         let input = input.to_owned();
         // In a thread of its own, so that neither side waits for the other's pipe.
@@ -140,14 +201,26 @@ impl Node {
     pub(crate) fn import(&self, prefix: &str, from: usize, count: usize) -> bool {
         let mut lines = String::new();
         for n in from..from + count {
-            writeln!(lines, r#"{{"key":"{prefix}/{n:06}","encoding":"utf8","value":"value {n}"}}"#).unwrap();
+            writeln!(
+                lines,
+                r#"{{"key":"{prefix}/{n:06}","encoding":"utf8","value":"value {n}"}}"#
+            )
+            .unwrap();
         }
-        self.client(&["import", "--durability", "buffered"], &lines).status.success()
+        self.client(&["import", "--durability", "buffered"], &lines)
+            .status
+            .success()
     }
 
     pub(crate) fn signal(&self, name: &str) {
         let id = self.child.as_ref().unwrap().id().to_string();
-        assert!(Command::new("kill").args([format!("-{name}"), id]).status().unwrap().success());
+        assert!(
+            Command::new("kill")
+                .args([format!("-{name}"), id])
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 
     pub(crate) fn kill(&mut self) {
@@ -183,7 +256,13 @@ pub(crate) fn wait_equal(nodes: &[&Node], keys: impl Fn(u64) -> bool) -> (u64, S
         {
             return first.clone();
         }
-        let logs = || nodes.iter().map(|node| node.log()).collect::<Vec<_>>().join("\n---\n");
+        let logs = || {
+            nodes
+                .iter()
+                .map(|node| node.log())
+                .collect::<Vec<_>>()
+                .join("\n---\n")
+        };
         assert!(Instant::now() < end, "not equal: {states:?}\n{}", logs());
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -202,7 +281,10 @@ fn three() -> [Node; 3] {
 }
 
 /// Writers on all nodes until told to stop; they count what was confirmed and put up with a node that is away.
-fn write_on(nodes: &[Node], stop: &Arc<AtomicBool>) -> Vec<(std::thread::JoinHandle<()>, Arc<AtomicUsize>)> {
+fn write_on(
+    nodes: &[Node],
+    stop: &Arc<AtomicBool>,
+) -> Vec<(std::thread::JoinHandle<()>, Arc<AtomicUsize>)> {
     let writer = |(number, node): (usize, &Node)| {
         let (stop, confirmed) = (Arc::clone(stop), Arc::new(AtomicUsize::new(0)));
         let http = node.http;
@@ -213,8 +295,23 @@ fn write_on(nodes: &[Node], stop: &Arc<AtomicBool>) -> Vec<(std::thread::JoinHan
                 let n = count.load(Ordering::Relaxed);
                 let key = format!("/writer/{number}/{n:06}");
                 let mut put = kvdb();
-                put.args(["put", &key, &format!("{n}"), "--server", &server, "--db", "demo", "--durability", "sync"]);
-                let done = put.stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap().success();
+                put.args([
+                    "put",
+                    &key,
+                    &format!("{n}"),
+                    "--server",
+                    &server,
+                    "--db",
+                    "demo",
+                    "--durability",
+                    "sync",
+                ]);
+                let done = put
+                    .stdout(Stdio::null())
+                    .stderr(Stdio::null())
+                    .status()
+                    .unwrap()
+                    .success();
                 if done {
                     count.fetch_add(1, Ordering::Relaxed);
                 } else {
@@ -234,7 +331,10 @@ fn three_daemons_stay_equal_through_a_kill_and_a_pause_of_30_s_with_writers_on_a
     let stop = Arc::new(AtomicBool::new(false));
     let writers = write_on(&nodes, &stop);
     let end = Instant::now() + PATIENCE;
-    while writers.iter().any(|(_, count)| count.load(Ordering::Relaxed) <= 10) {
+    while writers
+        .iter()
+        .any(|(_, count)| count.load(Ordering::Relaxed) <= 10)
+    {
         assert!(Instant::now() < end, "the writers do not get on");
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -279,8 +379,11 @@ fn one_that_was_away_for_100_000_writes_catches_up() {
     assert_eq!(nodes[2].stop(), Some(0), "{}", nodes[2].log());
     std::thread::scope(|scope| {
         let halves = nodes.iter().take(2).enumerate();
-        let done: Vec<_> =
-            halves.map(|(number, node)| scope.spawn(move || node.import(&format!("/away/{number}"), 0, 50_000))).collect();
+        let done: Vec<_> = halves
+            .map(|(number, node)| {
+                scope.spawn(move || node.import(&format!("/away/{number}"), 0, 50_000))
+            })
+            .collect();
         assert!(done.into_iter().all(|half| half.join().unwrap()));
     });
     nodes[2].start(&ports);
@@ -298,7 +401,9 @@ fn d01_a_node_killed_while_it_catches_up_completes_without_a_new_write() {
         let enough = 60_000 * share / 100;
         let end = Instant::now() + PATIENCE;
         loop {
-            let ready = second.get("/readyz").is_some_and(|(status, _)| status == 200);
+            let ready = second
+                .get("/readyz")
+                .is_some_and(|(status, _)| status == 200);
             let keys = second.state().map_or(0, |(keys, _)| keys);
             assert!(!ready || keys == 60_000, "ready with {keys} keys");
             if keys >= enough {
@@ -332,9 +437,16 @@ fn a_database_written_by_the_library_opens_in_the_daemon() {
     let data = node.dir.path().join("data");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let digest = runtime.block_on(async {
-        let library = kvdb::Node::open(kvdb::NodeOptions::new(&data)).await.unwrap();
+        let library = kvdb::Node::open(kvdb::NodeOptions::new(&data))
+            .await
+            .unwrap();
         let db = library.database(&"demo".parse().unwrap()).await.unwrap();
-        db.put(&kvdb::Key::parse("/by/library").unwrap(), vec![0u8, 1, 0xff, 0xfe]).await.unwrap();
+        db.put(
+            &kvdb::Key::parse("/by/library").unwrap(),
+            vec![0u8, 1, 0xff, 0xfe],
+        )
+        .await
+        .unwrap();
         let digest = db.stats().unwrap().digest.to_string();
         library.close().await.unwrap();
         digest
@@ -343,12 +455,24 @@ fn a_database_written_by_the_library_opens_in_the_daemon() {
     assert_eq!(node.state(), Some((1, digest)));
     let got = node.client(&["get", "/by/library"], "");
     assert_eq!(got.stdout, [0, 1, 0xff, 0xfe]);
-    assert!(node.client(&["put", "/by/daemon", "x"], "").status.success());
+    assert!(
+        node.client(&["put", "/by/daemon", "x"], "")
+            .status
+            .success()
+    );
     assert_eq!(node.stop(), Some(0));
     runtime.block_on(async {
-        let library = kvdb::Node::open(kvdb::NodeOptions::new(&data)).await.unwrap();
+        let library = kvdb::Node::open(kvdb::NodeOptions::new(&data))
+            .await
+            .unwrap();
         let db = library.database(&"demo".parse().unwrap()).await.unwrap();
-        assert_eq!(db.get(&kvdb::Key::parse("/by/daemon").unwrap()).unwrap().unwrap().value, "x");
+        assert_eq!(
+            db.get(&kvdb::Key::parse("/by/daemon").unwrap())
+                .unwrap()
+                .unwrap()
+                .value,
+            "x"
+        );
         library.close().await.unwrap();
     });
 }
@@ -362,8 +486,15 @@ fn a_wrong_start_says_why_in_one_line_and_changes_nothing() {
         let output = command.stderr(Stdio::piped()).output().unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
         let last = text.lines().last().unwrap_or_default().to_lowercase();
-        assert!(matches!(output.status.code(), Some(2 | 3)), "{:?}: {text}", output.status);
-        assert!(words.iter().all(|word| last.contains(word)), "{words:?} not in {last:?}");
+        assert!(
+            matches!(output.status.code(), Some(2 | 3)),
+            "{:?}: {text}",
+            output.status
+        );
+        assert!(
+            words.iter().all(|word| last.contains(word)),
+            "{words:?} not in {last:?}"
+        );
     };
     // A second process on the same data directory.
     let mut second = Node::new();
@@ -372,7 +503,10 @@ fn a_wrong_start_says_why_in_one_line_and_changes_nothing() {
     std::mem::swap(&mut second.dir, &mut node.dir);
     // A port that is taken: HTTP and peers.
     second.http = node.http;
-    fails(&mut second.command(&[]), &[&node.http.to_string(), "in use"]);
+    fails(
+        &mut second.command(&[]),
+        &[&node.http.to_string(), "in use"],
+    );
     second.http = free_port();
     second.peer = node.peer;
     fails(&mut second.command(&[]), &[&node.peer.to_string()]);
@@ -381,7 +515,10 @@ fn a_wrong_start_says_why_in_one_line_and_changes_nothing() {
     std::fs::remove_dir_all(second.dir.path().join("data")).ok();
     std::fs::write(second.dir.path().join("data"), "not a directory").unwrap();
     fails(&mut second.command(&[]), &["data"]);
-    assert_eq!(std::fs::read_to_string(second.dir.path().join("data")).unwrap(), "not a directory");
+    assert_eq!(
+        std::fs::read_to_string(second.dir.path().join("data")).unwrap(),
+        "not a directory"
+    );
     // The first node noticed nothing.
     assert_eq!(node.client(&["get", "/a"], "").stdout, b"1");
     assert_eq!(node.stop(), Some(0));

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use kvdb::{
-    Batch, CompactOptions, CompactProgress, Compacted, Database, Durability, HistoryOptions, Key, ListOptions, NetworkOptions,
-    Node, NodeOptions, WriteError,
+    Batch, CompactOptions, CompactProgress, Compacted, Database, Durability, HistoryOptions, Key,
+    ListOptions, NetworkOptions, Node, NodeOptions, WriteError,
 };
 use tempfile::TempDir;
 
@@ -14,7 +14,11 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Rounds and keys of the two large tests, which `KVDB_TEST_FULL=1` makes as large as they are meant to be.
 fn size(usual: u32, full: u32) -> u32 {
-    if std::env::var_os("KVDB_TEST_FULL").is_some() { full } else { usual }
+    if std::env::var_os("KVDB_TEST_FULL").is_some() {
+        full
+    } else {
+        usual
+    }
 }
 
 fn key(text: &str) -> Key {
@@ -35,11 +39,21 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
 
 /// History looked at by command only, and no age.
 fn history() -> HistoryOptions {
-    HistoryOptions { min_age: Duration::ZERO, interval: None, ..HistoryOptions::default() }
+    HistoryOptions {
+        min_age: Duration::ZERO,
+        interval: None,
+        ..HistoryOptions::default()
+    }
 }
 
-async fn open(dir: &Path, history: HistoryOptions, network: Option<NetworkOptions>) -> (Node, Database) {
-    let mut options = NodeOptions::new(dir).durability(Durability::Buffered).history(history);
+async fn open(
+    dir: &Path,
+    history: HistoryOptions,
+    network: Option<NetworkOptions>,
+) -> (Node, Database) {
+    let mut options = NodeOptions::new(dir)
+        .durability(Durability::Buffered)
+        .history(history);
     options.network = network;
     let node = Node::open(options).await.unwrap();
     let db = node.database(&"demo".parse().unwrap()).await.unwrap();
@@ -49,15 +63,23 @@ async fn open(dir: &Path, history: HistoryOptions, network: Option<NetworkOption
 #[expect(clippy::unnecessary_wraps, reason = "as the options want it")]
 fn network() -> Option<NetworkOptions> {
     let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
-    Some(NetworkOptions { listen, ..NetworkOptions::default() })
+    Some(NetworkOptions {
+        listen,
+        ..NetworkOptions::default()
+    })
 }
 
 async fn connect(from: &Node, to: &Node) {
-    from.dial(to.listen_addresses().first().unwrap().clone()).await.unwrap();
+    from.dial(to.listen_addresses().first().unwrap().clone())
+        .await
+        .unwrap();
 }
 
 fn alone() -> CompactOptions {
-    CompactOptions { alone: true, ..CompactOptions::default() }
+    CompactOptions {
+        alone: true,
+        ..CompactOptions::default()
+    }
 }
 
 async fn compact(db: &Database, options: &CompactOptions) -> Compacted {
@@ -69,7 +91,11 @@ fn disk(dir: &Path) -> u64 {
     let sizes = entries.map(|entry| {
         // A file may go while it is looked at.
         let Ok(data) = entry.metadata() else { return 0 };
-        if data.is_dir() { disk(&entry.path()) } else { data.len() }
+        if data.is_dir() {
+            disk(&entry.path())
+        } else {
+            data.len()
+        }
     });
     sizes.sum()
 }
@@ -103,13 +129,23 @@ async fn s09_t01_overwritten_values_leave_the_disk() {
     let (rounds, keys) = (size(40, 1_000), 1_000);
     for round in 0..rounds {
         for first in (0..keys).step_by(100) {
-            let put = |batch: Batch, n: u32| batch.put(key(&format!("/key/{n}")), noise(u64::from(round * keys + n), 1_024));
-            db.batch((first..first + 100).fold(Batch::new(), put)).await.unwrap();
+            let put = |batch: Batch, n: u32| {
+                batch.put(
+                    key(&format!("/key/{n}")),
+                    noise(u64::from(round * keys + n), 1_024),
+                )
+            };
+            db.batch((first..first + 100).fold(Batch::new(), put))
+                .await
+                .unwrap();
         }
     }
     let before = (disk(dir.path()), rows(&db), db.stats().unwrap());
     let mut steps = Vec::new();
-    let done = db.compact(&alone(), |progress| steps.push(progress)).await.unwrap();
+    let done = db
+        .compact(&alone(), |progress| steps.push(progress))
+        .await
+        .unwrap();
     assert_eq!((done.blocks, done.kept_bytes), (u64::from(rounds * 10), 0));
     assert!(
         matches!(steps.first(), Some(CompactProgress::Dropping { blocks: 0, of }) if *of == u64::from(rounds * 10)),
@@ -125,8 +161,15 @@ async fn s09_t01_overwritten_values_leave_the_disk() {
     assert_eq!((after.history_bytes, after.log_floor), (0, after.revision));
     let live = 1_000 * 1_024;
     // Files that nothing refers to go soon after.
-    until("the disk has at most three times the live data", || disk(dir.path()) <= 3 * live).await;
-    println!("{rounds} rounds: {} bytes on disk before, {} after, {live} live", before.0, disk(dir.path()));
+    until("the disk has at most three times the live data", || {
+        disk(dir.path()) <= 3 * live
+    })
+    .await;
+    println!(
+        "{rounds} rounds: {} bytes on disk before, {} after, {live} live",
+        before.0,
+        disk(dir.path())
+    );
     node.close().await.unwrap();
     let (node, db) = open(dir.path(), history(), None).await;
     assert_eq!(rows(&db), before.1);
@@ -142,37 +185,66 @@ async fn s01_t07_nothing_is_left_of_deleted_keys_but_the_version_vector() {
     let keys = size(20_000, 1_000_000);
     for first in (0..keys).step_by(1_000) {
         let all = first..first + 1_000;
-        db.batch(all.clone().fold(Batch::new(), |batch, n| batch.put(key(&format!("/key/{n}")), "value"))).await.unwrap();
+        db.batch(all.clone().fold(Batch::new(), |batch, n| {
+            batch.put(key(&format!("/key/{n}")), "value")
+        }))
+        .await
+        .unwrap();
     }
     for first in (0..keys).step_by(1_000) {
         let all = first..first + 1_000;
-        db.batch(all.fold(Batch::new(), |batch, n| batch.delete(key(&format!("/key/{n}"))))).await.unwrap();
+        db.batch(all.fold(Batch::new(), |batch, n| {
+            batch.delete(key(&format!("/key/{n}")))
+        }))
+        .await
+        .unwrap();
     }
     compact(&db, &alone()).await;
     let stats = db.stats().unwrap();
-    assert_eq!((stats.keys, stats.digest.to_string().trim_matches('0'), stats.replicas), (0, "", 1));
-    assert_eq!((stats.history_bytes, stats.log_floor, stats.disk_bytes), (0, u64::from(keys) / 500, stats.disk_bytes));
+    assert_eq!(
+        (
+            stats.keys,
+            stats.digest.to_string().trim_matches('0'),
+            stats.replicas
+        ),
+        (0, "", 1)
+    );
+    assert_eq!(
+        (stats.history_bytes, stats.log_floor, stats.disk_bytes),
+        (0, u64::from(keys) / 500, stats.disk_bytes)
+    );
     assert!(rows(&db).is_empty());
     until("less than 1 MiB is left", || disk(dir.path()) < 1 << 20).await;
     let left = disk(dir.path());
-    println!("{keys} keys put and deleted: {left} bytes on disk, {} in files of the database", stats.disk_bytes);
+    println!(
+        "{keys} keys put and deleted: {left} bytes on disk, {} in files of the database",
+        stats.disk_bytes
+    );
     assert!(stats.disk_bytes < 10_000, "{stats:?}");
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn t06_history_is_kept_for_a_known_peer_that_is_away() {
-    let (dirs, network) = ([TempDir::new().unwrap(), TempDir::new().unwrap()], network());
+    let (dirs, network) = (
+        [TempDir::new().unwrap(), TempDir::new().unwrap()],
+        network(),
+    );
     let (a, db_a) = open(dirs[0].path(), history(), network.clone()).await;
     let nothing = compact(&db_a, &CompactOptions::default()).await;
     assert_eq!(nothing, Compacted::default());
     for n in 0..500 {
-        db_a.put(&key(&format!("/k/{}", n % 50)), noise(n, 700)).await.unwrap();
+        db_a.put(&key(&format!("/k/{}", n % 50)), noise(n, 700))
+            .await
+            .unwrap();
     }
     // Nobody else has it.
     let nothing = compact(&db_a, &CompactOptions::default()).await;
     let history_bytes = db_a.stats().unwrap().history_bytes;
-    assert_eq!((nothing.blocks, nothing.kept_bytes, nothing.unsafe_bytes), (0, history_bytes, history_bytes));
+    assert_eq!(
+        (nothing.blocks, nothing.kept_bytes, nothing.unsafe_bytes),
+        (0, history_bytes, history_bytes)
+    );
     assert_eq!(db_a.stats().unwrap().unsafe_bytes, history_bytes);
 
     let (b, db_b) = open(dirs[1].path(), history(), network.clone()).await;
@@ -180,25 +252,44 @@ async fn t06_history_is_kept_for_a_known_peer_that_is_away() {
     until("all is on the other disk", || {
         let db = db_a.clone();
         let done = tokio::task::block_in_place(|| {
-            tokio::runtime::Handle::current().block_on(async move { compact(&db, &CompactOptions::default()).await })
+            tokio::runtime::Handle::current()
+                .block_on(async move { compact(&db, &CompactOptions::default()).await })
         });
         done.log_floor == 500 && done.unsafe_bytes == 0
     })
     .await;
     b.close().await.unwrap();
     for n in 0..300 {
-        db_a.put(&key(&format!("/k/{}", n % 50)), noise(n + 1_000, 700)).await.unwrap();
-        db_a.delete(&key(&format!("/k/{}", (n + 7) % 50))).await.unwrap();
+        db_a.put(&key(&format!("/k/{}", n % 50)), noise(n + 1_000, 700))
+            .await
+            .unwrap();
+        db_a.delete(&key(&format!("/k/{}", (n + 7) % 50)))
+            .await
+            .unwrap();
     }
     let floor = db_a.stats().unwrap().log_floor;
-    let kept = compact(&db_a, &CompactOptions { max_bytes: Some(0), ..CompactOptions::default() }).await;
-    assert_eq!((kept.blocks, kept.log_floor), (0, floor), "what is on no other disk stays, whatever it costs");
+    let kept = compact(
+        &db_a,
+        &CompactOptions {
+            max_bytes: Some(0),
+            ..CompactOptions::default()
+        },
+    )
+    .await;
+    assert_eq!(
+        (kept.blocks, kept.log_floor),
+        (0, floor),
+        "what is on no other disk stays, whatever it costs"
+    );
     assert!(kept.unsafe_bytes > 300 * 700 && kept.unsafe_bytes == kept.kept_bytes);
     // The one that was away has not forgotten anything, and needs nothing but the log.
     let (b, db_b2) = open(dirs[1].path(), history(), network).await;
     drop(db_b);
     connect(&b, &a).await;
-    until("both are equal", || db_a.stats().unwrap().vv_hash == db_b2.stats().unwrap().vv_hash).await;
+    until("both are equal", || {
+        db_a.stats().unwrap().vv_hash == db_b2.stats().unwrap().vv_hash
+    })
+    .await;
     assert_eq!(rows(&db_a), rows(&db_b2));
     assert_eq!(db_a.stats().unwrap().digest, db_b2.stats().unwrap().digest);
     for node in [a, b] {
@@ -208,7 +299,14 @@ async fn t06_history_is_kept_for_a_known_peer_that_is_away() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn t06_a_known_peer_is_known_after_a_restart_until_it_is_forgotten() {
-    let (dirs, network) = ([TempDir::new().unwrap(), TempDir::new().unwrap(), TempDir::new().unwrap()], network());
+    let (dirs, network) = (
+        [
+            TempDir::new().unwrap(),
+            TempDir::new().unwrap(),
+            TempDir::new().unwrap(),
+        ],
+        network(),
+    );
     let (a, db_a) = open(dirs[0].path(), history(), network.clone()).await;
     let (b, db_b) = open(dirs[1].path(), history(), network.clone()).await;
     connect(&b, &a).await;
@@ -218,7 +316,9 @@ async fn t06_a_known_peer_is_known_after_a_restart_until_it_is_forgotten() {
     drop(db_b);
     b.close().await.unwrap();
     for n in 0..50 {
-        db_a.put(&key(&format!("/k/{n}")), noise(n, 100)).await.unwrap();
+        db_a.put(&key(&format!("/k/{n}")), noise(n, 100))
+            .await
+            .unwrap();
     }
     drop(db_a);
     a.close().await.unwrap();
@@ -229,8 +329,17 @@ async fn t06_a_known_peer_is_known_after_a_restart_until_it_is_forgotten() {
     let last = db_a.put(&key("/last"), "x").await.unwrap();
     db_a.wait_for_holders(last, 2, PATIENCE).await.unwrap();
     let kept = compact(&db_a, &CompactOptions::default()).await;
-    assert_eq!((kept.log_floor, kept.unsafe_bytes), (1, 0), "the one that is away lacks all but the first block");
-    let lacking = |known: Vec<kvdb::KnownPeer>| known.iter().find(|known| known.peer == away).map(|known| known.lacks);
+    assert_eq!(
+        (kept.log_floor, kept.unsafe_bytes),
+        (1, 0),
+        "the one that is away lacks all but the first block"
+    );
+    let lacking = |known: Vec<kvdb::KnownPeer>| {
+        known
+            .iter()
+            .find(|known| known.peer == away)
+            .map(|known| known.lacks)
+    };
     assert_eq!(lacking(db_a.known_peers().await), Some(51));
     // As good as never heard of, and after a restart too.
     assert!(db_a.forget_peer(away).await && !db_a.forget_peer(away).await);
@@ -242,7 +351,10 @@ async fn t06_a_known_peer_is_known_after_a_restart_until_it_is_forgotten() {
     let more = db_a.put(&key("/more"), "x").await.unwrap();
     db_a.wait_for_holders(more, 2, PATIENCE).await.unwrap();
     assert_eq!(lacking(db_a.known_peers().await), None);
-    assert_eq!(compact(&db_a, &CompactOptions::default()).await.log_floor, 53);
+    assert_eq!(
+        compact(&db_a, &CompactOptions::default()).await.log_floor,
+        53
+    );
     drop(db_c);
     for node in [a, c] {
         node.close().await.unwrap();
@@ -261,22 +373,33 @@ async fn writes_are_refused_while_too_much_history_is_on_no_other_node() {
     let (a, db) = open(dirs[0].path(), few, network()).await;
     let mut written = 0;
     let refused = loop {
-        match db.put(&key(&format!("/k/{written}")), noise(written, 1_000)).await {
+        match db
+            .put(&key(&format!("/k/{written}")), noise(written, 1_000))
+            .await
+        {
             Ok(_) => written += 1,
             Err(error) => break error,
         }
     };
-    assert!(matches!(refused, WriteError::HistoryFull { limit: 100_000, bytes } if bytes > 100_000), "{refused}");
+    assert!(
+        matches!(refused, WriteError::HistoryFull { limit: 100_000, bytes } if bytes > 100_000),
+        "{refused}"
+    );
     assert!((80..120).contains(&written), "{written}");
     // Reads, and what others write, go on.
     assert_eq!(rows(&db).len() as u64, written);
     let (b, other) = open(dirs[1].path(), history(), network()).await;
     connect(&b, &a).await;
     other.put(&key("/other"), "x").await.unwrap();
-    until("another node has it", || db.get(&key("/other")).unwrap().is_some() && db.stats().unwrap().unsafe_bytes < 100_000)
-        .await;
+    until("another node has it", || {
+        db.get(&key("/other")).unwrap().is_some() && db.stats().unwrap().unsafe_bytes < 100_000
+    })
+    .await;
     db.put(&key("/again"), "x").await.unwrap();
-    until("history is dropped on schedule", || db.stats().unwrap().history_bytes <= 52_000).await;
+    until("history is dropped on schedule", || {
+        db.stats().unwrap().history_bytes <= 52_000
+    })
+    .await;
     for node in [a, b] {
         node.close().await.unwrap();
     }
@@ -285,7 +408,11 @@ async fn writes_are_refused_while_too_much_history_is_on_no_other_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn who_looks_at_history_by_command_only_may_write_again_once_another_node_has_it() {
     let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
-    let few = HistoryOptions { hard_bytes: 20_000, interval: None, ..HistoryOptions::default() };
+    let few = HistoryOptions {
+        hard_bytes: 20_000,
+        interval: None,
+        ..HistoryOptions::default()
+    };
     let (a, db) = open(dirs[0].path(), few, network()).await;
     let (b, _) = open(dirs[1].path(), history(), network()).await;
     connect(&b, &a).await;
@@ -293,7 +420,10 @@ async fn who_looks_at_history_by_command_only_may_write_again_once_another_node_
         // Far more than the limit in the end; a writer that is refused tries again.
         let end = Instant::now() + PATIENCE;
         while let Err(error) = db.put(&key(&format!("/k/{n}")), noise(n, 1_000)).await {
-            assert!(matches!(error, WriteError::HistoryFull { .. }) && Instant::now() < end, "{n}: {error}");
+            assert!(
+                matches!(error, WriteError::HistoryFull { .. }) && Instant::now() < end,
+                "{n}: {error}"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -314,7 +444,9 @@ async fn t02_compactions_beside_writes_and_each_other_change_no_row() {
             if n % 3 == 2 {
                 db.delete(&at).await.unwrap();
             } else {
-                db.put(&at, noise(n, if n % 5 == 0 { 2_000 } else { 50 })).await.unwrap();
+                db.put(&at, noise(n, if n % 5 == 0 { 2_000 } else { 50 }))
+                    .await
+                    .unwrap();
             }
         }
     };
@@ -326,16 +458,26 @@ async fn t02_compactions_beside_writes_and_each_other_change_no_row() {
         }
         dropped
     };
-    let all = [tokio::spawn(write(db.clone(), 1)), tokio::spawn(write(other.clone(), 2)), tokio::spawn(write(db.clone(), 3))];
-    let compactions =
-        [tokio::spawn(compacting(db.clone())), tokio::spawn(compacting(db.clone())), tokio::spawn(compacting(other.clone()))];
+    let all = [
+        tokio::spawn(write(db.clone(), 1)),
+        tokio::spawn(write(other.clone(), 2)),
+        tokio::spawn(write(db.clone(), 3)),
+    ];
+    let compactions = [
+        tokio::spawn(compacting(db.clone())),
+        tokio::spawn(compacting(db.clone())),
+        tokio::spawn(compacting(other.clone())),
+    ];
     for task in all {
         task.await.unwrap();
     }
     for task in compactions {
         task.await.unwrap();
     }
-    until("both are equal", || db.stats().unwrap().vv_hash == other.stats().unwrap().vv_hash).await;
+    until("both are equal", || {
+        db.stats().unwrap().vv_hash == other.stats().unwrap().vv_hash
+    })
+    .await;
     assert_eq!(rows(&db), rows(&other));
     until("all is dropped on both", || {
         let dbs = [db.clone(), other.clone()];
@@ -351,7 +493,10 @@ async fn t02_compactions_beside_writes_and_each_other_change_no_row() {
     .await;
     // What each writer left is what the listing has.
     let stats = (db.stats().unwrap(), other.stats().unwrap());
-    assert_eq!((stats.0.digest, stats.0.keys), (stats.1.digest, stats.1.keys));
+    assert_eq!(
+        (stats.0.digest, stats.0.keys),
+        (stats.1.digest, stats.1.keys)
+    );
     let listed = rows(&db);
     assert_eq!(listed.len() as u64, stats.0.keys);
     for node in [a, b] {

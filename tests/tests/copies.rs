@@ -13,16 +13,33 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 async fn open(dir: &Path, bootstrap: &[Multiaddr]) -> (Node, Database) {
     let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
-    let network = NetworkOptions { listen, bootstrap: bootstrap.to_vec(), ..NetworkOptions::default() };
-    let node = Node::open(NodeOptions::new(dir).durability(Durability::Buffered).network(network)).await.unwrap();
+    let network = NetworkOptions {
+        listen,
+        bootstrap: bootstrap.to_vec(),
+        ..NetworkOptions::default()
+    };
+    let node = Node::open(
+        NodeOptions::new(dir)
+            .durability(Durability::Buffered)
+            .network(network),
+    )
+    .await
+    .unwrap();
     let db = node.database(&"demo".parse().unwrap()).await.unwrap();
     (node, db)
 }
 
 async fn write(db: &Database, who: &str) {
     for n in 0..100 {
-        db.put(&Key::parse(&format!("/{who}/{n}")).unwrap(), who.to_owned()).await.unwrap();
-        db.put(&Key::parse(&format!("/shared/{}", n % 10)).unwrap(), format!("{who} {n}")).await.unwrap();
+        db.put(&Key::parse(&format!("/{who}/{n}")).unwrap(), who.to_owned())
+            .await
+            .unwrap();
+        db.put(
+            &Key::parse(&format!("/shared/{}", n % 10)).unwrap(),
+            format!("{who} {n}"),
+        )
+        .await
+        .unwrap();
     }
 }
 
@@ -34,7 +51,10 @@ async fn until_equal(all: &[&Database], keys: impl Fn(u64) -> bool) {
     };
     loop {
         let states: Vec<_> = all.iter().map(state).collect();
-        if states.iter().all(|state| *state == states[0] && keys(state.0)) {
+        if states
+            .iter()
+            .all(|state| *state == states[0] && keys(state.0))
+        {
             return;
         }
         assert!(Instant::now() < end, "never equal: {states:?}");
@@ -63,14 +83,20 @@ fn look(dir: &Path, seen: &mut BTreeMap<Dot, BlockHash>) {
     for entry in view.log(1) {
         let dot = entry.unwrap().dot;
         let hash = view.block(&dot).unwrap().unwrap().hash;
-        assert_eq!(*seen.entry(dot).or_insert(hash), hash, "{dot} names two blocks");
+        assert_eq!(
+            *seen.entry(dot).or_insert(hash),
+            hash,
+            "{dot} names two blocks"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_beside_the_original_and_an_older_image_in_its_place_lose_nothing_and_become_equal() {
+async fn a_copy_beside_the_original_and_an_older_image_in_its_place_lose_nothing_and_become_equal()
+{
     let home = tempfile::tempdir().unwrap();
-    let [hub_dir, original, twin, image] = ["hub", "original", "twin", "image"].map(|name| home.path().join(name));
+    let [hub_dir, original, twin, image] =
+        ["hub", "original", "twin", "image"].map(|name| home.path().join(name));
     let (hub, db_hub) = open(&hub_dir, &[]).await;
     let bootstrap = hub.listen_addresses();
     let (node, db) = open(&original, &bootstrap).await;
@@ -82,7 +108,10 @@ async fn a_copy_beside_the_original_and_an_older_image_in_its_place_lose_nothing
     copy(&original, &image);
 
     // Both at once, under one identity, with the same last block behind them. Peers have room for one of them at a time.
-    let ((node, db), (other, db_other)) = (open(&original, &bootstrap).await, open(&twin, &bootstrap).await);
+    let ((node, db), (other, db_other)) = (
+        open(&original, &bootstrap).await,
+        open(&twin, &bootstrap).await,
+    );
     assert_eq!(node.peer_id(), other.peer_id());
     tokio::join!(write(&db, "original"), write(&db_other, "twin"));
     drop(db);

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use kvdb::store::RocksStore;
 use kvdb::{
-    Batch, CompactOptions, Database, Dot, Durability, Expiry, HistoryOptions, Key, ListItem, ListOptions, NetworkOptions, Node,
-    NodeOptions, Op, Prefix, StoreOptions,
+    Batch, CompactOptions, Database, Dot, Durability, Expiry, HistoryOptions, Key, ListItem,
+    ListOptions, NetworkOptions, Node, NodeOptions, Op, Prefix, StoreOptions,
 };
 
 /// How long anything may take on a slow machine; nothing is measured by it.
@@ -24,11 +24,20 @@ fn key(text: &str) -> Key {
 }
 
 async fn open(home: &Path, network: bool) -> Node {
-    let history = HistoryOptions { interval: None, min_age: Duration::ZERO, ..HistoryOptions::default() };
-    let mut options = NodeOptions::new(home).durability(Durability::Sync).history(history);
+    let history = HistoryOptions {
+        interval: None,
+        min_age: Duration::ZERO,
+        ..HistoryOptions::default()
+    };
+    let mut options = NodeOptions::new(home)
+        .durability(Durability::Sync)
+        .history(history);
     if network {
         let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
-        options = options.network(NetworkOptions { listen, ..NetworkOptions::default() });
+        options = options.network(NetworkOptions {
+            listen,
+            ..NetworkOptions::default()
+        });
     }
     Node::open(options).await.unwrap()
 }
@@ -43,9 +52,24 @@ async fn describe(node: &Node) -> String {
             write!(hex, "{byte:02x}").unwrap();
             hex
         });
-        writeln!(text, "database {} generation {} id {}", info.name, info.generation, info.id).unwrap();
-        writeln!(text, "  keys {} digest {} heads {} vv {vv}", stats.keys, stats.digest, stats.heads).unwrap();
-        writeln!(text, "  revision {} log floor {} history {}", stats.revision, stats.log_floor, stats.history_bytes).unwrap();
+        writeln!(
+            text,
+            "database {} generation {} id {}",
+            info.name, info.generation, info.id
+        )
+        .unwrap();
+        writeln!(
+            text,
+            "  keys {} digest {} heads {} vv {vv}",
+            stats.keys, stats.digest, stats.heads
+        )
+        .unwrap();
+        writeln!(
+            text,
+            "  revision {} log floor {} history {}",
+            stats.revision, stats.log_floor, stats.history_bytes
+        )
+        .unwrap();
         rows(&db, &mut text);
         assert!(db.verify().await.unwrap().is_sound(), "{}", info.name);
     }
@@ -54,12 +78,25 @@ async fn describe(node: &Node) -> String {
 
 fn rows(db: &Database, text: &mut String) {
     for item in db.list(&ListOptions::new(Prefix::root())).unwrap().items {
-        let ListItem::Entry(entry) = item else { panic!("a prefix") };
+        let ListItem::Entry(entry) = item else {
+            panic!("a prefix")
+        };
         for sibling in db.siblings(&entry.key).unwrap() {
             let value = sibling.value.as_ref();
-            let shown = if value.len() > 40 { format!("{} bytes of {}", value.len(), value[0]) } else { format!("{value:?}") };
+            let shown = if value.len() > 40 {
+                format!("{} bytes of {}", value.len(), value[0])
+            } else {
+                format!("{value:?}")
+            };
             let expiry = sibling.expiry.map_or(0, Expiry::unix_ms);
-            writeln!(text, "    {:?} {} {} expires {expiry}: {shown}", entry.key.as_str(), sibling.dot, sibling.stamp).unwrap();
+            writeln!(
+                text,
+                "    {:?} {} {} expires {expiry}: {shown}",
+                entry.key.as_str(),
+                sibling.dot,
+                sibling.stamp
+            )
+            .unwrap();
         }
     }
 }
@@ -84,15 +121,25 @@ async fn golden_directories_hold_what_they_held() {
     let mut seen = 0;
     // The directories named after a release have another layout; `released.rs` opens those.
     let is_format = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with('v');
-    for format in fs::read_dir(golden()).unwrap().map(Result::unwrap).filter(is_format) {
+    for format in fs::read_dir(golden())
+        .unwrap()
+        .map(Result::unwrap)
+        .filter(is_format)
+    {
         for kept in fs::read_dir(format.path()).unwrap().map(Result::unwrap) {
             let temp = tempfile::tempdir().unwrap();
             copy(&kept.path(), temp.path());
             {
                 // Before anything is opened, offline as well.
-                let store = RocksStore::open(&temp.path().join("store"), &StoreOptions::default()).unwrap();
+                let store =
+                    RocksStore::open(&temp.path().join("store"), &StoreOptions::default()).unwrap();
                 for record in store.databases().unwrap() {
-                    assert!(store.verify(&record.id).unwrap().is_sound(), "{:?} {}", kept.path(), record.name);
+                    assert!(
+                        store.verify(&record.id).unwrap().is_sound(),
+                        "{:?} {}",
+                        kept.path(),
+                        record.name
+                    );
                 }
             }
             let node = open(temp.path(), false).await;
@@ -102,7 +149,14 @@ async fn golden_directories_hold_what_they_held() {
             for info in node.databases().unwrap() {
                 let db = node.database(&info.name).await.unwrap();
                 db.put(&key("/written/later"), "v").await.unwrap();
-                assert_eq!(db.get(&key("/written/later")).unwrap().unwrap().value.as_ref(), b"v");
+                assert_eq!(
+                    db.get(&key("/written/later"))
+                        .unwrap()
+                        .unwrap()
+                        .value
+                        .as_ref(),
+                    b"v"
+                );
                 assert!(db.verify().await.unwrap().is_sound());
             }
             node.close().await.unwrap();
@@ -117,16 +171,33 @@ async fn fill(node: &Node) {
     let values = node.database(&"values".parse().unwrap()).await.unwrap();
     values.put(&key("/empty"), "").await.unwrap();
     values.put(&key("/short"), "short").await.unwrap();
-    values.put(&key("/caf\u{e9}/\u{1f980}"), vec![0, 255, 254]).await.unwrap();
+    values
+        .put(&key("/caf\u{e9}/\u{1f980}"), vec![0, 255, 254])
+        .await
+        .unwrap();
     values.put(&key("/large"), vec![7; 3_000]).await.unwrap();
     values.put(&key("/large"), vec![8; 5_000]).await.unwrap();
-    values.batch((0..50).fold(Batch::new(), |batch, n| batch.put(key(&format!("/many/{n:02}")), format!("{n}")))).await.unwrap();
+    values
+        .batch((0..50).fold(Batch::new(), |batch, n| {
+            batch.put(key(&format!("/many/{n:02}")), format!("{n}"))
+        }))
+        .await
+        .unwrap();
     let siblings = node.database(&"siblings".parse().unwrap()).await.unwrap();
     for value in ["one", "two", "three"] {
-        siblings.batch(Op::put(key("/k"), value).seen(Vec::<Dot>::new())).await.unwrap();
+        siblings
+            .batch(Op::put(key("/k"), value).seen(Vec::<Dot>::new()))
+            .await
+            .unwrap();
     }
-    siblings.batch(Op::put(key("/large"), vec![1; 600]).seen(Vec::<Dot>::new())).await.unwrap();
-    siblings.batch(Op::put(key("/large"), vec![2; 700]).seen(Vec::<Dot>::new())).await.unwrap();
+    siblings
+        .batch(Op::put(key("/large"), vec![1; 600]).seen(Vec::<Dot>::new()))
+        .await
+        .unwrap();
+    siblings
+        .batch(Op::put(key("/large"), vec![2; 700]).seen(Vec::<Dot>::new()))
+        .await
+        .unwrap();
     let deleted = node.database(&"deleted".parse().unwrap()).await.unwrap();
     for n in 0..10 {
         deleted.put(&key(&format!("/{n}")), "v").await.unwrap();
@@ -136,19 +207,38 @@ async fn fill(node: &Node) {
     }
     let expiring = node.database(&"expiring".parse().unwrap()).await.unwrap();
     let late = Expiry::at_unix_ms(FAR).unwrap();
-    expiring.batch(Op::put_until(key("/late"), "v", late)).await.unwrap();
+    expiring
+        .batch(Op::put_until(key("/late"), "v", late))
+        .await
+        .unwrap();
     expiring.put(&key("/never"), "v").await.unwrap();
     let cut = node.database(&"cut".parse().unwrap()).await.unwrap();
     for n in 0..20 {
-        cut.put(&key(&format!("/{}", n % 4)), format!("{n}")).await.unwrap();
+        cut.put(&key(&format!("/{}", n % 4)), format!("{n}"))
+            .await
+            .unwrap();
     }
-    let alone = CompactOptions { alone: true, min_age: Some(Duration::ZERO), max_bytes: Some(0) };
+    let alone = CompactOptions {
+        alone: true,
+        min_age: Some(Duration::ZERO),
+        max_bytes: Some(0),
+    };
     cut.compact(&alone, |_| {}).await.unwrap();
     cut.put(&key("/after"), "the cut").await.unwrap();
     let again = "again".parse().unwrap();
-    node.database(&again).await.unwrap().put(&key("/old"), "gone").await.unwrap();
+    node.database(&again)
+        .await
+        .unwrap()
+        .put(&key("/old"), "gone")
+        .await
+        .unwrap();
     node.drop_database(&again).await.unwrap();
-    node.database(&again).await.unwrap().put(&key("/new"), "here").await.unwrap();
+    node.database(&again)
+        .await
+        .unwrap()
+        .put(&key("/new"), "here")
+        .await
+        .unwrap();
 }
 
 /// What is kept of a directory: neither identity, logs nor settings, which are made anew.
@@ -157,7 +247,11 @@ fn keep(home: &Path, to: &Path, expected: &str) {
     copy(&home.join("store"), &to.join("store"));
     for entry in fs::read_dir(to.join("store")).unwrap().map(Result::unwrap) {
         let name = entry.file_name().into_string().unwrap();
-        if name.starts_with("LOG") || name.starts_with("OPTIONS") || name == "LOCK" || name == "kvdb.lock" {
+        if name.starts_with("LOG")
+            || name.starts_with("OPTIONS")
+            || name == "LOCK"
+            || name == "kvdb.lock"
+        {
             fs::remove_file(entry.path()).unwrap();
         }
     }
@@ -166,7 +260,9 @@ fn keep(home: &Path, to: &Path, expected: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn golden_directories_are_made() {
-    let Some(to) = std::env::var_os("KVDB_WRITE_GOLDEN").map(PathBuf::from) else { return };
+    let Some(to) = std::env::var_os("KVDB_WRITE_GOLDEN").map(PathBuf::from) else {
+        return;
+    };
     // Cargo runs tests in the directory of their crate.
     let to = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(to);
     let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
@@ -174,11 +270,18 @@ async fn golden_directories_are_made() {
     fill(&node).await;
     node.close().await.unwrap();
     // Another replica, by a snapshot, with a write of its own and one above it.
-    let (node, other) = (open(homes[0].path(), true).await, open(homes[1].path(), true).await);
-    let (cut, joined) =
-        (node.database(&"cut".parse().unwrap()).await.unwrap(), other.database(&"cut".parse().unwrap()).await.unwrap());
+    let (node, other) = (
+        open(homes[0].path(), true).await,
+        open(homes[1].path(), true).await,
+    );
+    let (cut, joined) = (
+        node.database(&"cut".parse().unwrap()).await.unwrap(),
+        other.database(&"cut".parse().unwrap()).await.unwrap(),
+    );
     joined.put(&key("/mine"), vec![9; 1_000]).await.unwrap();
-    node.dial(other.listen_addresses()[0].clone()).await.unwrap();
+    node.dial(other.listen_addresses()[0].clone())
+        .await
+        .unwrap();
     let end = Instant::now() + PATIENCE;
     while joined.stats().unwrap().digest != cut.stats().unwrap().digest {
         assert!(Instant::now() < end, "never equal");

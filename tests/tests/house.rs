@@ -12,7 +12,10 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("hoarder", &["crdt", "kvdb"]),
     ("daemon", &["crdt", "kvdb", "hoarder", "kvdb-client"]),
     ("simulations", &["crdt", "kvdb", "hoarder"]),
-    ("tests", &["crdt", "kvdb", "hoarder", "daemon", "kvdb-client"]),
+    (
+        "tests",
+        &["crdt", "kvdb", "hoarder", "daemon", "kvdb-client"],
+    ),
 ];
 
 /// Words that mean unfinished or unwelcome code. Written in two parts, so that this file does not hold them.
@@ -28,7 +31,10 @@ const BANNED: &[&str] = &[
 /// A word, and the only files or directories in which it may stand.
 const ROOMS: &[(&str, &[&str])] = &[
     ("rocksdb::", &["kvdb/src/store/", "tests/bench/"]),
-    ("Swarm", &["kvdb/src/net/swarm.rs", "kvdb/src/net/driver.rs"]),
+    (
+        "Swarm",
+        &["kvdb/src/net/swarm.rs", "kvdb/src/net/driver.rs"],
+    ),
     ("SystemTime::now", CLOCKS),
     ("Instant::now", CLOCKS),
 ];
@@ -51,7 +57,10 @@ const CLOCKS: &[&str] = &[
 /// By the variable of the run, not of the build: one target directory serves several checkouts.
 fn root() -> PathBuf {
     let package = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs this test");
-    Path::new(&package).parent().expect("the package lies in the workspace").to_owned()
+    Path::new(&package)
+        .parent()
+        .expect("the package lies in the workspace")
+        .to_owned()
 }
 
 /// The Rust files of the workspace with their text, paths relative to the root.
@@ -60,19 +69,30 @@ fn sources() -> Vec<(String, String)> {
     for (name, _) in MAY_USE {
         collect(&root().join(name), &mut files);
     }
-    assert!(files.len() > 20, "the sources were not found below {}", root().display());
+    assert!(
+        files.len() > 20,
+        "the sources were not found below {}",
+        root().display()
+    );
     files
 }
 
 fn collect(dir: &Path, files: &mut Vec<(String, String)>) {
-    let Ok(entries) = fs::read_dir(dir) else { return };
+    let Ok(entries) = fs::read_dir(dir) else {
+        return;
+    };
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     for path in paths {
         if path.is_dir() && !path.ends_with("target") {
             collect(&path, files);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let name = path.strip_prefix(root()).unwrap().to_str().unwrap().to_owned();
+            let name = path
+                .strip_prefix(root())
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .to_owned();
             files.push((name, fs::read_to_string(&path).unwrap()));
         }
     }
@@ -83,7 +103,9 @@ fn holds(text: &str, word: &str) -> bool {
     let is_part = |c: char| c.is_alphanumeric() || c == '_';
     text.match_indices(word).any(|(at, _)| {
         let before = text.get(..at).and_then(|head| head.chars().next_back());
-        let after = text.get(at + word.len()..).and_then(|tail| tail.chars().next());
+        let after = text
+            .get(at + word.len()..)
+            .and_then(|tail| tail.chars().next());
         let open = |c: Option<char>| !c.is_some_and(is_part);
         (open(before) || !word.starts_with(is_part)) && (open(after) || !word.ends_with(is_part))
     })
@@ -120,7 +142,10 @@ fn crates_depend_upwards_only() {
             assert!(allowed.contains(&used), "{name} must not depend on {used}");
         }
     }
-    assert_eq!(dependencies("[dependencies]\ncrdt.workspace = true\nbytes = \"1\"\n"), BTreeSet::from(["crdt"]));
+    assert_eq!(
+        dependencies("[dependencies]\ncrdt.workspace = true\nbytes = \"1\"\n"),
+        BTreeSet::from(["crdt"])
+    );
     assert!(dependencies("[dev-dependencies]\nkvdb = { path = \"../kvdb\" }\n").is_empty());
 }
 
@@ -130,7 +155,11 @@ fn no_banned_words() {
         for (number, line) in text.lines().enumerate() {
             // A banned note is banned in comments above all; code words may be talked about.
             for word in BANNED {
-                let place = if word.chars().all(char::is_uppercase) { line } else { code(line) };
+                let place = if word.chars().all(char::is_uppercase) {
+                    line
+                } else {
+                    code(line)
+                };
                 assert!(!holds(place, word), "{file}:{}: {word}", number + 1);
             }
         }
@@ -146,7 +175,11 @@ fn words_stay_in_their_rooms() {
         for (number, line) in text.lines().enumerate() {
             for (word, rooms) in ROOMS {
                 let home = rooms.iter().any(|room| file.starts_with(room));
-                assert!(home || !holds(code(line), word), "{file}:{}: {word} belongs to {rooms:?}", number + 1);
+                assert!(
+                    home || !holds(code(line), word),
+                    "{file}:{}: {word} belongs to {rooms:?}",
+                    number + 1
+                );
             }
         }
     }

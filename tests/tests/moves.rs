@@ -6,7 +6,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use kvdb::{
-    Batch, CompactOptions, Digest, Durability, Expiry, ListItem, MoveError, MoveStep, Node, OpOutcome, RequestId, move_database,
+    Batch, CompactOptions, Digest, Durability, Expiry, ListItem, MoveError, MoveStep, Node,
+    OpOutcome, RequestId, move_database,
 };
 use tempfile::TempDir;
 
@@ -30,13 +31,39 @@ async fn fill(dir: &Path) -> Seen {
     let db = node.database(&name("demo")).await.unwrap();
     for at in 0..300 {
         let value = vec![b'v'; if at % 10 == 0 { 30_000 } else { 20 }];
-        db.put(&key(&format!("/k/{}", at % 200)), value).await.unwrap();
+        db.put(&key(&format!("/k/{}", at % 200)), value)
+            .await
+            .unwrap();
     }
-    db.compact(&CompactOptions { alone: true, min_age: Some(Duration::ZERO), max_bytes: Some(100_000) }, |_| {}).await.unwrap();
-    let expiring = kvdb::Op::put_until(key("/expires"), "soon", Expiry::at_unix_ms(u64::MAX >> 2).unwrap());
-    db.batch(Batch::from(expiring).request(REQUEST).durability(Durability::Sync)).await.unwrap();
+    db.compact(
+        &CompactOptions {
+            alone: true,
+            min_age: Some(Duration::ZERO),
+            max_bytes: Some(100_000),
+        },
+        |_| {},
+    )
+    .await
+    .unwrap();
+    let expiring = kvdb::Op::put_until(
+        key("/expires"),
+        "soon",
+        Expiry::at_unix_ms(u64::MAX >> 2).unwrap(),
+    );
+    db.batch(
+        Batch::from(expiring)
+            .request(REQUEST)
+            .durability(Durability::Sync),
+    )
+    .await
+    .unwrap();
     assert!(db.stats().unwrap().log_floor > 0, "it has a floor");
-    node.database(&name("other")).await.unwrap().put(&key("/stays"), "here").await.unwrap();
+    node.database(&name("other"))
+        .await
+        .unwrap()
+        .put(&key("/stays"), "here")
+        .await
+        .unwrap();
     let seen = see(&node).await;
     node.close().await.unwrap();
     seen
@@ -46,22 +73,46 @@ async fn see(node: &Node) -> Seen {
     let db = node.database(&name("demo")).await.unwrap();
     assert!(db.verify().await.unwrap().is_sound());
     let stats = db.stats().unwrap();
-    let figures = (stats.revision, stats.log_floor, stats.history_bytes, stats.replicas);
-    Seen { rows: rows(&db), digest: stats.digest, vv_hash: stats.vv_hash, figures }
+    let figures = (
+        stats.revision,
+        stats.log_floor,
+        stats.history_bytes,
+        stats.replicas,
+    );
+    Seen {
+        rows: rows(&db),
+        digest: stats.digest,
+        vv_hash: stats.vv_hash,
+        figures,
+    }
 }
 
 /// After a move, whole or not: everything is there once, and the other database too.
 async fn check(dir: &Path, expected: &Seen) {
     let node = Node::open(options(dir, 2)).await.unwrap();
-    let names: Vec<String> = node.databases().unwrap().iter().map(|info| info.name.to_string()).collect();
+    let names: Vec<String> = node
+        .databases()
+        .unwrap()
+        .iter()
+        .map(|info| info.name.to_string())
+        .collect();
     assert_eq!(names, ["demo", "other"]);
     assert_eq!(see(&node).await, *expected);
-    assert!(node.database(&name("other")).await.unwrap().get(&key("/stays")).unwrap().is_some());
+    assert!(
+        node.database(&name("other"))
+            .await
+            .unwrap()
+            .get(&key("/stays"))
+            .unwrap()
+            .is_some()
+    );
     node.close().await.unwrap();
     // Neither store has anything of it that the other serves.
     let mut homes = 0;
     for disk in directories(dir, 2) {
-        let store = kvdb::store::RocksStore::open(&disk.join("store"), &kvdb::StoreOptions::default()).unwrap();
+        let store =
+            kvdb::store::RocksStore::open(&disk.join("store"), &kvdb::StoreOptions::default())
+                .unwrap();
         homes += usize::from(store.has_database(&name("demo")).unwrap());
         assert_eq!(store.dropped().unwrap(), [], "a move ends no generation");
     }
@@ -71,10 +122,15 @@ async fn check(dir: &Path, expected: &Seen) {
 /// The directory in which it is not.
 fn other(dir: &Path) -> std::path::PathBuf {
     let here = |disk: &Path| {
-        let store = kvdb::store::RocksStore::open(&disk.join("store"), &kvdb::StoreOptions::default()).unwrap();
+        let store =
+            kvdb::store::RocksStore::open(&disk.join("store"), &kvdb::StoreOptions::default())
+                .unwrap();
         store.has_database(&name("demo")).unwrap()
     };
-    directories(dir, 2).into_iter().find(|disk| !here(disk)).unwrap()
+    directories(dir, 2)
+        .into_iter()
+        .find(|disk| !here(disk))
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,7 +144,11 @@ async fn a_move_that_ends_after_any_step_leaves_the_database_whole_in_one_direct
         let moved = move_database(&options(dir.path(), 2), &name("demo"), &to, &mut |step| {
             steps += 1;
             last = Some(step);
-            if steps > ends { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if steps > ends {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         });
         check(dir.path(), &expected).await;
         let served = other(dir.path()) != to;
@@ -108,10 +168,20 @@ async fn a_move_that_ends_after_any_step_leaves_the_database_whole_in_one_direct
     // A retry is still recognised, and the next write has a name of its own.
     let node = Node::open(options(dir.path(), 2)).await.unwrap();
     let db = node.database(&name("demo")).await.unwrap();
-    let written = db.batch(Batch::new().put(key("/expires"), "again").request(REQUEST)).await.unwrap();
-    assert!(matches!(written.ops[0], OpOutcome::Repeated) && db.get(&key("/expires")).unwrap().unwrap().value == "soon");
+    let written = db
+        .batch(Batch::new().put(key("/expires"), "again").request(REQUEST))
+        .await
+        .unwrap();
+    assert!(
+        matches!(written.ops[0], OpOutcome::Repeated)
+            && db.get(&key("/expires")).unwrap().unwrap().value == "soon"
+    );
     let dot = db.put(&key("/new"), "1").await.unwrap();
-    assert_eq!((dot.seq, db.stats().unwrap().replicas), (1, expected.figures.3 + 1), "a new writer");
+    assert_eq!(
+        (dot.seq, db.stats().unwrap().replicas),
+        (1, expected.figures.3 + 1),
+        "a new writer"
+    );
     node.close().await.unwrap();
 }
 
@@ -120,14 +190,29 @@ async fn a_move_of_what_is_not_there_or_to_nowhere_is_refused() {
     let dir = TempDir::new().unwrap();
     fill(dir.path()).await;
     let disks = directories(dir.path(), 3);
-    let go =
-        |name_: &str, to: &Path| move_database(&options(dir.path(), 2), &name(name_), to, &mut |_| ControlFlow::Continue(()));
-    assert!(matches!(go("absent", &disks[1]), Err(MoveError::NotFound(_))));
-    assert!(matches!(go("demo", &disks[2]), Err(MoveError::NotADirectory(_))));
-    let there = directories(dir.path(), 2).into_iter().find(|disk| *disk != other(dir.path())).unwrap();
+    let go = |name_: &str, to: &Path| {
+        move_database(&options(dir.path(), 2), &name(name_), to, &mut |_| {
+            ControlFlow::Continue(())
+        })
+    };
+    assert!(matches!(
+        go("absent", &disks[1]),
+        Err(MoveError::NotFound(_))
+    ));
+    assert!(matches!(
+        go("demo", &disks[2]),
+        Err(MoveError::NotADirectory(_))
+    ));
+    let there = directories(dir.path(), 2)
+        .into_iter()
+        .find(|disk| *disk != other(dir.path()))
+        .unwrap();
     assert_eq!(go("demo", &there).unwrap().bytes, 0, "it is there already");
     let node = Node::open(options(dir.path(), 2)).await.unwrap();
-    assert!(matches!(go("demo", &disks[1]), Err(MoveError::Open(_))), "a running node has it");
+    assert!(
+        matches!(go("demo", &disks[1]), Err(MoveError::Open(_))),
+        "a running node has it"
+    );
     node.close().await.unwrap();
 }
 
@@ -139,7 +224,11 @@ async fn a_move_killed_at_any_moment_leaves_the_database_whole_in_one_directory(
     while aim.goes_on() {
         let to = other(dir.path());
         let mut command = Command::new(crate::kills::program());
-        command.args(["db", "move", "demo", "--to"]).arg(&to).arg("--data-dir").arg(&disks[0]);
+        command
+            .args(["db", "move", "demo", "--to"])
+            .arg(&to)
+            .arg("--data-dir")
+            .arg(&disks[0]);
         aim.kill(command.arg("--store-directories").arg(&disks[1]));
         let within = disks.iter().any(|disk| has_leftovers(&disk.join("store")));
         check(dir.path(), &expected).await;

@@ -29,7 +29,10 @@ pub(crate) struct Weather {
 impl Weather {
     /// Nothing gets through from the first to the second, or the other way round.
     pub(crate) fn cut(cut: [bool; 2]) -> Self {
-        Self { cut, ..Self::default() }
+        Self {
+            cut,
+            ..Self::default()
+        }
     }
 }
 
@@ -43,10 +46,20 @@ impl Wire {
     fn lay(spaces: &[String; 2]) -> Option<Self> {
         let program = c_program("wire.c", &[])?;
         let mut command = Command::new(program);
-        command.args([&spaces[0], &spaces[1], DEVICE]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .args([&spaces[0], &spaces[1], DEVICE])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
-        let (input, output) = (process.stdin.take().unwrap(), BufReader::new(process.stdout.take().unwrap()));
-        let mut this = Self { process, input, output };
+        let (input, output) = (
+            process.stdin.take().unwrap(),
+            BufReader::new(process.stdout.take().unwrap()),
+        );
+        let mut this = Self {
+            process,
+            input,
+            output,
+        };
         (this.answer() == "ready").then_some(this)
     }
 
@@ -57,8 +70,19 @@ impl Wire {
     }
 
     pub(crate) fn be(&mut self, weather: Weather) {
-        let Weather { loss, delay, jitter, cut: [a, b] } = weather;
-        writeln!(self.input, "{loss} {delay} {jitter} {} {}", u8::from(a), u8::from(b)).unwrap();
+        let Weather {
+            loss,
+            delay,
+            jitter,
+            cut: [a, b],
+        } = weather;
+        writeln!(
+            self.input,
+            "{loss} {delay} {jitter} {} {}",
+            u8::from(a),
+            u8::from(b)
+        )
+        .unwrap();
         assert_eq!(self.answer(), "done");
     }
 }
@@ -74,13 +98,23 @@ pub(crate) struct Host {
 impl Host {
     pub(crate) fn inside(&self, program: &str) -> Command {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.space, program]).stdin(Stdio::null());
+        command
+            .args(["netns", "exec", &self.space, program])
+            .stdin(Stdio::null());
         command
     }
 
     pub(crate) fn ip(&self, args: &[&str]) {
-        let done = Command::new("ip").args(["-n", &self.space]).args(args).output().unwrap();
-        assert!(done.status.success(), "ip {args:?}: {}", String::from_utf8_lossy(&done.stderr));
+        let done = Command::new("ip")
+            .args(["-n", &self.space])
+            .args(args)
+            .output()
+            .unwrap();
+        assert!(
+            done.status.success(),
+            "ip {args:?}: {}",
+            String::from_utf8_lossy(&done.stderr)
+        );
     }
 
     fn start(&mut self, bootstrap: &str) {
@@ -88,10 +122,23 @@ impl Host {
     }
 
     pub(crate) fn run(&mut self, args: &[&str]) {
-        let log = std::fs::File::options().create(true).append(true).open(self.dir.path().join("log")).unwrap();
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.path().join("log"))
+            .unwrap();
         let mut command = self.inside(program().to_str().unwrap());
-        command.arg("run").arg("--data-dir").arg(self.dir.path().join("data")).args(["--databases", "demo"]);
-        command.args(["--http-listen", "127.0.0.1:7070", "--p2p-listen", "/ip4/0.0.0.0/tcp/7071"]);
+        command
+            .arg("run")
+            .arg("--data-dir")
+            .arg(self.dir.path().join("data"))
+            .args(["--databases", "demo"]);
+        command.args([
+            "--http-listen",
+            "127.0.0.1:7070",
+            "--p2p-listen",
+            "/ip4/0.0.0.0/tcp/7071",
+        ]);
         command.args(["--p2p-rebroadcast-seconds", "1"]).args(args);
         self.child = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
         let end = Instant::now() + PATIENCE;
@@ -106,31 +153,59 @@ impl Host {
     }
 
     fn status(&self) -> Option<Value> {
-        let output = self.inside(program().to_str()?).args(["status", "--json"]).output().ok()?;
+        let output = self
+            .inside(program().to_str()?)
+            .args(["status", "--json"])
+            .output()
+            .ok()?;
         serde_json::from_slice(&output.stdout).ok()
     }
 
     fn state(&self) -> Option<(u64, String)> {
         let status = self.status()?;
         let figures = status.get("databases")?.get(0)?;
-        Some((figures.get("keys")?.as_u64()?, figures.get("digest")?.as_str()?.to_owned()))
+        Some((
+            figures.get("keys")?.as_u64()?,
+            figures.get("digest")?.as_str()?.to_owned(),
+        ))
     }
 
     fn put(&self, key: &str) {
-        let put = self.inside(program().to_str().unwrap()).args(["put", key, "value", "--db", "demo"]).output().unwrap();
-        assert!(put.status.success(), "{}", String::from_utf8_lossy(&put.stderr));
+        let put = self
+            .inside(program().to_str().unwrap())
+            .args(["put", key, "value", "--db", "demo"])
+            .output()
+            .unwrap();
+        assert!(
+            put.status.success(),
+            "{}",
+            String::from_utf8_lossy(&put.stderr)
+        );
     }
 
     fn import(&self, prefix: &str, count: usize, len: usize) {
         let mut lines = String::new();
         for n in 0..count {
-            writeln!(lines, r#"{{"key":"{prefix}/{n:06}","encoding":"utf8","value":"{}"}}"#, "v".repeat(len)).unwrap();
+            writeln!(
+                lines,
+                r#"{{"key":"{prefix}/{n:06}","encoding":"utf8","value":"{}"}}"#,
+                "v".repeat(len)
+            )
+            .unwrap();
         }
         let file = self.dir.path().join("import");
         std::fs::write(&file, lines).unwrap();
         let mut import = self.inside(program().to_str().unwrap());
-        let done = import.args(["import", "--durability", "buffered", "--db", "demo"]).arg(file).output().unwrap();
-        assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        let done = import
+            .args(["import", "--durability", "buffered", "--db", "demo"])
+            .arg(file)
+            .output()
+            .unwrap();
+        assert!(
+            done.status.success(),
+            "{}",
+            String::from_utf8_lossy(&done.stderr)
+        );
     }
 
     fn kill(&mut self) {
@@ -144,7 +219,11 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         self.kill();
-        drop(Command::new("ip").args(["netns", "del", &self.space]).status());
+        drop(
+            Command::new("ip")
+                .args(["netns", "del", &self.space])
+                .status(),
+        );
     }
 }
 
@@ -174,7 +253,9 @@ impl Net {
         };
         let hosts = [host(0), host(1)];
         for host in &hosts {
-            let made = Command::new("ip").args(["netns", "add", &host.space]).output();
+            let made = Command::new("ip")
+                .args(["netns", "add", &host.space])
+                .output();
             if !made.is_ok_and(|output| output.status.success()) {
                 eprintln!("skipped: no network namespaces may be made here");
                 return None;
@@ -187,7 +268,13 @@ impl Net {
         let this = Self { hosts, wire };
         for host in &this.hosts {
             host.ip(&["link", "set", "lo", "up"]);
-            host.ip(&["addr", "add", &format!("{}/24", host.address), "dev", DEVICE]);
+            host.ip(&[
+                "addr",
+                "add",
+                &format!("{}/24", host.address),
+                "dev",
+                DEVICE,
+            ]);
             host.ip(&["link", "set", DEVICE, "up"]);
         }
         Some(this)
@@ -208,10 +295,18 @@ impl Net {
         let end = Instant::now() + PATIENCE;
         loop {
             let states = self.hosts.each_ref().map(Host::state);
-            if states[0].is_some() && states[0] == states[1] && states[0].as_ref().is_some_and(|(count, _)| *count >= keys) {
+            if states[0].is_some()
+                && states[0] == states[1]
+                && states[0].as_ref().is_some_and(|(count, _)| *count >= keys)
+            {
                 return;
             }
-            assert!(Instant::now() < end, "{when}: {states:?}\n{}\n---\n{}", self.hosts[0].log(), self.hosts[1].log());
+            assert!(
+                Instant::now() < end,
+                "{when}: {states:?}\n{}\n---\n{}",
+                self.hosts[0].log(),
+                self.hosts[1].log()
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -228,13 +323,42 @@ impl Net {
 
 #[test]
 fn loss_delay_and_reordering_delay_and_lose_nothing() {
-    let Some(mut net) = Net::started() else { return };
+    let Some(mut net) = Net::started() else {
+        return;
+    };
     let mut keys = 1;
     for (when, weather) in [
-        ("loss", Weather { loss: 10, ..Weather::default() }),
-        ("delay", Weather { delay: 200, ..Weather::default() }),
-        ("reordering", Weather { delay: 5, jitter: 40, ..Weather::default() }),
-        ("all of it", Weather { loss: 5, delay: 50, jitter: 50, ..Weather::default() }),
+        (
+            "loss",
+            Weather {
+                loss: 10,
+                ..Weather::default()
+            },
+        ),
+        (
+            "delay",
+            Weather {
+                delay: 200,
+                ..Weather::default()
+            },
+        ),
+        (
+            "reordering",
+            Weather {
+                delay: 5,
+                jitter: 40,
+                ..Weather::default()
+            },
+        ),
+        (
+            "all of it",
+            Weather {
+                loss: 5,
+                delay: 50,
+                jitter: 50,
+                ..Weather::default()
+            },
+        ),
     ] {
         net.wire.be(weather);
         net.hosts[0].import(&format!("/bulk/{}", when.replace(' ', "-")), 300, 1_000);
@@ -245,7 +369,9 @@ fn loss_delay_and_reordering_delay_and_lose_nothing() {
 
 #[test]
 fn cuts_in_one_direction_and_flapping_heal_without_a_write() {
-    let Some(mut net) = Net::started() else { return };
+    let Some(mut net) = Net::started() else {
+        return;
+    };
     let mut keys = 1;
     for cut in [[true, false], [false, true], [true, true]] {
         net.wire.be(Weather::cut(cut));
@@ -261,7 +387,10 @@ fn cuts_in_one_direction_and_flapping_heal_without_a_write() {
         net.wait_equal(&format!("after the cut {cut:?}"), keys);
     }
     for round in 0..10 {
-        net.wire.be(Weather { cut: [round % 2 == 0; 2], ..Weather::default() });
+        net.wire.be(Weather {
+            cut: [round % 2 == 0; 2],
+            ..Weather::default()
+        });
         net.hosts[round % 2].put(&format!("/flap/{round}"));
         keys += 1;
         std::thread::sleep(Duration::from_millis(700));
@@ -272,11 +401,16 @@ fn cuts_in_one_direction_and_flapping_heal_without_a_write() {
 
 #[test]
 fn c04_a_quick_restart_with_the_same_identity_over_a_dead_connection() {
-    let Some(mut net) = Net::started() else { return };
+    let Some(mut net) = Net::started() else {
+        return;
+    };
     let mut keys = 1;
     for round in 0..3 {
         // The end of the connection is never heard of on the other side.
-        net.wire.be(Weather { cut: [true; 2], ..Weather::default() });
+        net.wire.be(Weather {
+            cut: [true; 2],
+            ..Weather::default()
+        });
         net.hosts[1].kill();
         net.hosts[0].put(&format!("/restart/{round}"));
         keys += 1;

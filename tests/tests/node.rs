@@ -6,8 +6,9 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use kvdb::limits::{MAX_LIST_STREAMS, MAX_OPEN_DATABASES, MAX_PAGE_ITEMS};
 use kvdb::{
-    After, BackupOptions, Batch, CompactOptions, Database, Durability, Key, ListItem, ListOptions, NetworkOptions, Node,
-    NodeOptions, OpOutcome, OpenError, Order, Prefix, ReadError, WaitError, WriteError,
+    After, BackupOptions, Batch, CompactOptions, Database, Durability, Key, ListItem, ListOptions,
+    NetworkOptions, Node, NodeOptions, OpOutcome, OpenError, Order, Prefix, ReadError, WaitError,
+    WriteError,
 };
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
@@ -19,15 +20,22 @@ fn key(text: &str) -> Key {
 }
 
 async fn open(dir: &TempDir) -> (Node, Database) {
-    let node = Node::open(NodeOptions::new(dir.path()).durability(Durability::Buffered)).await.unwrap();
+    let node = Node::open(NodeOptions::new(dir.path()).durability(Durability::Buffered))
+        .await
+        .unwrap();
     let db = node.database(&"demo".parse().unwrap()).await.unwrap();
     (node, db)
 }
 
 /// As `open`, with a network, once the listing streams of the last opening have let go of the directory.
 async fn reopen(dir: &TempDir) -> (Node, Database) {
-    let network = NetworkOptions { listen: vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()], ..NetworkOptions::default() };
-    let options = NodeOptions::new(dir.path()).durability(Durability::Buffered).network(network);
+    let network = NetworkOptions {
+        listen: vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()],
+        ..NetworkOptions::default()
+    };
+    let options = NodeOptions::new(dir.path())
+        .durability(Durability::Buffered)
+        .network(network);
     for _ in 0..1_000 {
         match Node::open(options.clone()).await {
             Ok(node) => {
@@ -64,7 +72,10 @@ async fn what_is_written_is_there_after_a_restart() {
     let peer = node.peer_id();
     node.close().await.unwrap();
     assert!(matches!(db.get(&key("/a")), Err(ReadError::Closed)));
-    assert!(matches!(db.put(&key("/a"), "2").await, Err(WriteError::Closed)));
+    assert!(matches!(
+        db.put(&key("/a"), "2").await,
+        Err(WriteError::Closed)
+    ));
 
     let (node, db) = open(&dir).await;
     assert_eq!(node.peer_id(), peer);
@@ -73,7 +84,10 @@ async fn what_is_written_is_there_after_a_restart() {
     assert_eq!(db.get(&key("/big")).unwrap().unwrap().value, big);
     assert_eq!(db.get(&key("/gone")).unwrap(), None);
     let again = db.stats().unwrap();
-    assert_eq!((again.keys, again.digest, again.vv_hash), (stats.keys, stats.digest, stats.vv_hash));
+    assert_eq!(
+        (again.keys, again.digest, again.vv_hash),
+        (stats.keys, stats.digest, stats.vv_hash)
+    );
     let dot = db.put(&key("/a"), "2").await.unwrap();
     assert_eq!(dot.seq, 1, "a new opening writes as a new replica");
     assert_eq!(db.stats().unwrap().replicas, 2);
@@ -85,7 +99,9 @@ async fn m13_fast_successive_writes_are_all_visible_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let (node, db) = open(&dir).await;
     for n in 0..10_000 {
-        db.put(&key(&format!("/one/{n:05}")), format!("{n}")).await.unwrap();
+        db.put(&key(&format!("/one/{n:05}")), format!("{n}"))
+            .await
+            .unwrap();
     }
     let count = |db: &Database, prefix: &str| {
         let options = ListOptions::new(Prefix::parse(prefix).unwrap()).keys_only();
@@ -100,7 +116,10 @@ async fn m13_fast_successive_writes_are_all_visible_at_once() {
                     let key = key(&format!("/many/{n:05}"));
                     let dot = db.put(&key, format!("{n}")).await.unwrap();
                     let entry = db.get(&key).unwrap().unwrap();
-                    assert_eq!((entry.dot, entry.value.as_ref()), (dot, format!("{n}").as_bytes()));
+                    assert_eq!(
+                        (entry.dot, entry.value.as_ref()),
+                        (dot, format!("{n}").as_bytes())
+                    );
                 }
             })
         })
@@ -115,7 +134,10 @@ async fn m13_fast_successive_writes_are_all_visible_at_once() {
     let (node, db) = open(&dir).await;
     assert_eq!((count(&db, "/one"), count(&db, "/many")), (10_000, 10_000));
     let again = db.stats().unwrap();
-    assert_eq!((again.keys, again.heads, again.digest), (20_000, 1, stats.digest));
+    assert_eq!(
+        (again.keys, again.heads, again.digest),
+        (20_000, 1, stats.digest)
+    );
     node.close().await.unwrap();
 }
 
@@ -123,8 +145,14 @@ async fn m13_fast_successive_writes_are_all_visible_at_once() {
 async fn a_batch_tells_the_outcome_of_each_op() {
     let dir = tempfile::tempdir().unwrap();
     let (node, db) = open(&dir).await;
-    let batch = Batch::new().put(key("/good"), "1").put(key("/good"), "2").delete(key("/absent"));
-    assert_eq!(db.batch(batch).await.unwrap().ops, [OpOutcome::Overridden, OpOutcome::Put, OpOutcome::Absent]);
+    let batch = Batch::new()
+        .put(key("/good"), "1")
+        .put(key("/good"), "2")
+        .delete(key("/absent"));
+    assert_eq!(
+        db.batch(batch).await.unwrap().ops,
+        [OpOutcome::Overridden, OpOutcome::Put, OpOutcome::Absent]
+    );
     assert_eq!(db.get(&key("/good")).unwrap().unwrap().value, "2");
     let nothing = db.batch(Batch::new().delete(key("/absent"))).await.unwrap();
     assert_eq!((nothing.dot, nothing.ops), (None, vec![OpOutcome::Absent]));
@@ -135,7 +163,10 @@ async fn a_batch_tells_the_outcome_of_each_op() {
 async fn r17_listing_equals_a_naive_reference() {
     let dir = tempfile::tempdir().unwrap();
     let (node, db) = open(&dir).await;
-    let texts = ["/a", "/a/1", "/a/2", "/a-b", "/ab", "/a/1/x", "/a/1/y", "/v", "/a/v", "/a/p", "/a/1-", "/a/é", "/z/q/r"];
+    let texts = [
+        "/a", "/a/1", "/a/2", "/a-b", "/ab", "/a/1/x", "/a/1/y", "/v", "/a/v", "/a/p", "/a/1-",
+        "/a/é", "/z/q/r",
+    ];
     let mut model = BTreeMap::new();
     for (n, text) in texts.iter().enumerate() {
         db.put(&key(text), format!("{n}")).await.unwrap();
@@ -144,9 +175,13 @@ async fn r17_listing_equals_a_naive_reference() {
     for prefix in ["", "/", "/a", "/a/", "/a/1", "/ab", "/nothing", "/z"] {
         let prefix = Prefix::parse(prefix).unwrap();
         let start = String::from_utf8(prefix.start()).unwrap();
-        for (delimiter, reverse, limit) in
-            [(false, false, 3), (false, true, 1), (true, false, 2), (true, true, 1), (false, false, 100)]
-        {
+        for (delimiter, reverse, limit) in [
+            (false, false, 3),
+            (false, true, 1),
+            (true, false, 2),
+            (true, true, 1),
+            (false, false, 100),
+        ] {
             let mut expected: Vec<String> = Vec::new();
             for name in model.keys().filter(|name| name.starts_with(&start)) {
                 let rest = name.strip_prefix(&start).unwrap();
@@ -164,13 +199,20 @@ async fn r17_listing_equals_a_naive_reference() {
                 options.order = Order::Descending;
                 expected.reverse();
             }
-            let stream: Vec<ListItem> = db.list_stream(options.clone()).unwrap().map(Result::unwrap).collect().await;
+            let stream: Vec<ListItem> = db
+                .list_stream(options.clone())
+                .unwrap()
+                .map(Result::unwrap)
+                .collect()
+                .await;
             assert_eq!(names(&stream), expected, "{options:?}");
             // The same in pages, by the place that each page gives and as it is written in a URL.
             let mut pages = Vec::new();
             let mut after: Option<After> = None;
             loop {
-                let page = db.list(&options.clone().after(after.clone()).limit(limit)).unwrap();
+                let page = db
+                    .list(&options.clone().after(after.clone()).limit(limit))
+                    .unwrap();
                 assert!(page.items.len() <= limit);
                 pages.extend(names(&page.items));
                 match page.next {
@@ -197,7 +239,9 @@ async fn a_stream_is_one_snapshot_however_slow_its_reader_and_their_number_is_bo
     let value = |text: &str| text.repeat(200);
     let fill = |from: usize, text: &str| {
         let half = from..from + MAX_PAGE_ITEMS / 2;
-        half.fold(Batch::new(), |batch, n| batch.put(key(&format!("/k/{n:05}")), value(text)))
+        half.fold(Batch::new(), |batch, n| {
+            batch.put(key(&format!("/k/{n:05}")), value(text))
+        })
     };
     for from in [0, MAX_PAGE_ITEMS / 2] {
         db.batch(fill(from, "old")).await.unwrap();
@@ -214,13 +258,31 @@ async fn a_stream_is_one_snapshot_however_slow_its_reader_and_their_number_is_bo
         seen.push(item.unwrap());
     }
     assert_eq!(seen.len(), MAX_PAGE_ITEMS);
-    assert!(seen.iter().all(|item| matches!(item, ListItem::Entry(entry) if entry.value == value("old"))));
+    assert!(
+        seen.iter()
+            .all(|item| matches!(item, ListItem::Entry(entry) if entry.value == value("old")))
+    );
     drop(stream);
-    let mut open: Vec<_> = (0..MAX_LIST_STREAMS).map(|_| db.list_stream(ListOptions::new(Prefix::root())).unwrap()).collect();
-    let refused = db.list_stream(ListOptions::new(Prefix::root())).unwrap_err();
-    assert!(matches!(refused, ReadError::TooManyStreams { limit: MAX_LIST_STREAMS }), "{refused}");
+    let mut open: Vec<_> = (0..MAX_LIST_STREAMS)
+        .map(|_| db.list_stream(ListOptions::new(Prefix::root())).unwrap())
+        .collect();
+    let refused = db
+        .list_stream(ListOptions::new(Prefix::root()))
+        .unwrap_err();
+    assert!(
+        matches!(
+            refused,
+            ReadError::TooManyStreams {
+                limit: MAX_LIST_STREAMS
+            }
+        ),
+        "{refused}"
+    );
     assert!(refused.to_string().contains("64"), "{refused}");
-    assert!(open.last_mut().unwrap().next().await.unwrap().is_ok(), "each of them makes progress");
+    assert!(
+        open.last_mut().unwrap().next().await.unwrap().is_ok(),
+        "each of them makes progress"
+    );
     drop(open);
     assert!(db.list_stream(ListOptions::new(Prefix::root())).is_ok());
     node.close().await.unwrap();
@@ -231,7 +293,9 @@ async fn a_page_is_bounded_in_bytes_and_says_where_to_go_on() {
     let dir = tempfile::tempdir().unwrap();
     let (node, db) = open(&dir).await;
     for n in 0..20 {
-        db.put(&key(&format!("/big/{n:02}")), vec![7u8; 1 << 20]).await.unwrap();
+        db.put(&key(&format!("/big/{n:02}")), vec![7u8; 1 << 20])
+            .await
+            .unwrap();
     }
     let mut options = ListOptions::new(Prefix::root());
     let mut pages = Vec::new();
@@ -250,19 +314,28 @@ async fn a_page_has_so_many_items_however_many_are_asked_for_and_the_next_one_go
     let dir = tempfile::tempdir().unwrap();
     let (node, db) = open(&dir).await;
     let name = |n: usize| format!("/k/{n:05}");
-    db.batch((0..MAX_PAGE_ITEMS).fold(Batch::new(), |batch, n| batch.put(key(&name(n)), "v"))).await.unwrap();
+    db.batch((0..MAX_PAGE_ITEMS).fold(Batch::new(), |batch, n| batch.put(key(&name(n)), "v")))
+        .await
+        .unwrap();
     let all = ListOptions::new(Prefix::root());
     let asked = [all.clone(), all.limit(MAX_PAGE_ITEMS + 1)];
     for options in &asked {
         let page = db.list(options).unwrap();
-        assert!(page.items.len() == MAX_PAGE_ITEMS && page.next.is_none(), "{} items", page.items.len());
+        assert!(
+            page.items.len() == MAX_PAGE_ITEMS && page.next.is_none(),
+            "{} items",
+            page.items.len()
+        );
     }
     db.put(&key(&name(MAX_PAGE_ITEMS)), "v").await.unwrap();
     for options in asked {
         let page = db.list(&options).unwrap();
         assert_eq!(page.items.len(), MAX_PAGE_ITEMS);
         let rest = db.list(&options.after(page.next)).unwrap();
-        assert_eq!((names(&rest.items), rest.next), (vec![name(MAX_PAGE_ITEMS)], None));
+        assert_eq!(
+            (names(&rest.items), rest.next),
+            (vec![name(MAX_PAGE_ITEMS)], None)
+        );
     }
     node.close().await.unwrap();
 }
@@ -284,7 +357,11 @@ async fn k03_databases_do_not_leak_into_each_other() {
     for (n, db) in all.iter().enumerate() {
         let items = db.list(&ListOptions::new(Prefix::root())).unwrap().items;
         assert_eq!(items.len(), if n == 1 { 3 } else { 4 });
-        assert!(items.iter().all(|item| matches!(item, ListItem::Entry(entry) if entry.value == format!("{n}"))));
+        assert!(
+            items.iter().all(
+                |item| matches!(item, ListItem::Entry(entry) if entry.value == format!("{n}"))
+            )
+        );
     }
     assert_eq!(node.databases().unwrap().len(), 7);
     all[2].close().await.unwrap();
@@ -300,7 +377,11 @@ async fn a_directory_has_one_node_at_a_time() {
     let dot = db.put(&key("/a"), "1").await.unwrap();
     let error = Node::open(NodeOptions::new(dir.path())).await.unwrap_err();
     assert!(matches!(error, OpenError::Store(_)), "{error}");
-    assert_eq!(db.get(&key("/a")).unwrap().unwrap().dot, dot, "the first goes on");
+    assert_eq!(
+        db.get(&key("/a")).unwrap().unwrap().dot,
+        dot,
+        "the first goes on"
+    );
     node.close().await.unwrap();
     drop((node, db));
     for _ in 0..20 {
@@ -321,14 +402,26 @@ async fn waiting_for_a_dot_ends_when_it_comes_in_time_or_not() {
     let (node, db) = open(&dir).await;
     let dot = db.put(&key("/a"), "1").await.unwrap();
     db.wait_for(dot, Duration::from_secs(5)).await.unwrap();
-    let next = kvdb::Dot { replica: dot.replica, seq: dot.seq + 1 };
-    let error = db.wait_for(next, Duration::from_millis(20)).await.unwrap_err();
+    let next = kvdb::Dot {
+        replica: dot.replica,
+        seq: dot.seq + 1,
+    };
+    let error = db
+        .wait_for(next, Duration::from_millis(20))
+        .await
+        .unwrap_err();
     assert!(matches!(error, WaitError::NotCovered { .. }), "{error}");
     let again = key("/a");
-    let (waited, put) = tokio::join!(db.wait_for(next, Duration::from_secs(30)), db.put(&again, "2"));
+    let (waited, put) = tokio::join!(
+        db.wait_for(next, Duration::from_secs(30)),
+        db.put(&again, "2")
+    );
     waited.unwrap();
     assert_eq!(put.unwrap(), next);
-    let beyond = kvdb::Dot { replica: dot.replica, seq: u64::MAX };
+    let beyond = kvdb::Dot {
+        replica: dot.replica,
+        seq: u64::MAX,
+    };
     let (waited, closed) = tokio::join!(db.wait_for(beyond, Duration::from_secs(30)), db.close());
     closed.unwrap();
     assert!(matches!(waited.unwrap_err(), WaitError::Closed));
@@ -356,8 +449,14 @@ async fn newcomer(to: &Node) -> (Node, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let (node, db) = reopen(&dir).await;
     node.dial(to.listen_addresses()[0].clone()).await.unwrap();
-    let asked = || node.network_counters().contains_key("sync_snapshots_asked_for");
-    until("the new node catches up", || asked() || db.stats().unwrap().revision > 0).await;
+    let asked = || {
+        node.network_counters()
+            .contains_key("sync_snapshots_asked_for")
+    };
+    until("the new node catches up", || {
+        asked() || db.stats().unwrap().revision > 0
+    })
+    .await;
     (node, dir)
 }
 
@@ -374,14 +473,22 @@ fn work(node: &Node, db: &Database) -> [JoinHandle<()>; 3] {
         }
     };
     let compact = async move {
-        let everything = CompactOptions { alone: true, max_bytes: Some(0), ..CompactOptions::default() };
+        let everything = CompactOptions {
+            alone: true,
+            max_bytes: Some(0),
+            ..CompactOptions::default()
+        };
         while compacted.compact(&everything, |_| {}).await.is_ok() {}
     };
     let back_up = async move {
         let (dir, options) = (tempfile::tempdir().unwrap(), BackupOptions { keep: 1 });
         while saved.backup(dir.path(), &options, |_| {}).await.is_ok() {}
     };
-    [tokio::spawn(list), tokio::spawn(compact), tokio::spawn(back_up)]
+    [
+        tokio::spawn(list),
+        tokio::spawn(compact),
+        tokio::spawn(back_up),
+    ]
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -398,7 +505,14 @@ async fn r23_closing_during_writes_reads_and_waits_ends_them_and_the_next_start_
             tokio::spawn(async move {
                 let mut written = 0;
                 loop {
-                    match db.put_with(&key(&format!("{place}/{written}")), vec![1; 600], durability).await {
+                    match db
+                        .put_with(
+                            &key(&format!("{place}/{written}")),
+                            vec![1; 600],
+                            durability,
+                        )
+                        .await
+                    {
                         Ok(_) => written += 1,
                         Err(WriteError::Closed) => return (place, written),
                         Err(error) => panic!("{error}"),
@@ -408,8 +522,12 @@ async fn r23_closing_during_writes_reads_and_waits_ends_them_and_the_next_start_
         });
         let works = work(&node, &db);
         let waiting = db.clone();
-        let never = kvdb::Dot { replica: kvdb::ReplicaId([0; 16]), seq: 1 };
-        let waiter = tokio::spawn(async move { waiting.wait_for(never, Duration::from_secs(600)).await });
+        let never = kvdb::Dot {
+            replica: kvdb::ReplicaId([0; 16]),
+            seq: 1,
+        };
+        let waiter =
+            tokio::spawn(async move { waiting.wait_for(never, Duration::from_secs(600)).await });
         tokio::time::sleep(Duration::from_millis(round * 7)).await;
         let close = async {
             // The database alone, the node, or both at once.
@@ -420,7 +538,9 @@ async fn r23_closing_during_writes_reads_and_waits_ends_them_and_the_next_start_
             }
             node.close().await.unwrap();
         };
-        tokio::time::timeout(Duration::from_secs(60), close).await.expect("closing ends");
+        tokio::time::timeout(Duration::from_secs(60), close)
+            .await
+            .expect("closing ends");
         for writer in writers {
             answered.push(writer.await.unwrap());
         }
@@ -434,7 +554,10 @@ async fn r23_closing_during_writes_reads_and_waits_ends_them_and_the_next_start_
     let (node, db) = reopen(&dir).await;
     for (place, written) in answered {
         for n in 0..written {
-            assert!(db.get(&key(&format!("{place}/{n}"))).unwrap().is_some(), "{place}/{n} was answered and is gone");
+            assert!(
+                db.get(&key(&format!("{place}/{n}"))).unwrap().is_some(),
+                "{place}/{n} was answered and is gone"
+            );
         }
     }
     let verified = db.verify().await.unwrap();
@@ -470,7 +593,12 @@ async fn as_many_databases_are_open_as_may_be_and_one_more_is_refused_with_the_n
         node.database(&name(n)).await.unwrap();
     }
     let refused = node.database(&name(MAX_OPEN_DATABASES)).await.unwrap_err();
-    assert!(refused.to_string().contains(&MAX_OPEN_DATABASES.to_string()), "{refused}");
+    assert!(
+        refused
+            .to_string()
+            .contains(&MAX_OPEN_DATABASES.to_string()),
+        "{refused}"
+    );
     let again = node.database(&name(0)).await.unwrap();
     again.put(&key("/a"), "1").await.unwrap();
     again.close().await.unwrap();

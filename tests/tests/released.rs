@@ -15,7 +15,9 @@ const RETRY: i32 = 3;
 
 fn fixture(path: &str) -> PathBuf {
     // Read at run time: one target directory serves several checkouts.
-    Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").unwrap()).join("golden/d7badaa").join(path)
+    Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").unwrap())
+        .join("golden/d7badaa")
+        .join(path)
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -44,12 +46,22 @@ fn cli(node: &Node, args: &[&str]) -> String {
     let end = Instant::now() + PATIENCE;
     loop {
         let mut command = Command::new(program());
-        command.env_clear().env("KVDB_SERVER", format!("http://127.0.0.1:{}", node.http));
-        let output = command.current_dir(node.dir.path()).args(args).output().unwrap();
+        command
+            .env_clear()
+            .env("KVDB_SERVER", format!("http://127.0.0.1:{}", node.http));
+        let output = command
+            .current_dir(node.dir.path())
+            .args(args)
+            .output()
+            .unwrap();
         if output.status.success() {
             return String::from_utf8(output.stdout).unwrap();
         }
-        assert!(output.status.code() == Some(RETRY) && Instant::now() < end, "{args:?}: {output:?}\n{}", node.log());
+        assert!(
+            output.status.code() == Some(RETRY) && Instant::now() < end,
+            "{args:?}: {output:?}\n{}",
+            node.log()
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -61,9 +73,14 @@ fn document(node: &Node, path: &str) -> Value {
 /// Checks every key, value, sibling, dot, stamp and expiry against the exports in a fixture directory.
 fn assert_contents(node: &Node, expected: &str, databases: &[&str]) {
     for database in databases {
-        let expected = fs::read_to_string(fixture(expected).join(format!("{database}.ndjson"))).unwrap();
+        let expected =
+            fs::read_to_string(fixture(expected).join(format!("{database}.ndjson"))).unwrap();
         let found = cli(node, &["export", "--siblings", "--db", database]);
-        assert_eq!(found.lines().count(), expected.lines().count(), "{database}");
+        assert_eq!(
+            found.lines().count(),
+            expected.lines().count(),
+            "{database}"
+        );
         for (found, expected) in found.lines().zip(expected.lines()) {
             assert_eq!(found, expected, "{database}");
         }
@@ -72,7 +89,12 @@ fn assert_contents(node: &Node, expected: &str, databases: &[&str]) {
 
 fn assert_databases(node: &Node, expected: &[&str]) {
     let listing = document(node, "/v1/databases");
-    let names: Vec<_> = listing["databases"].as_array().unwrap().iter().map(|entry| entry["name"].as_str().unwrap()).collect();
+    let names: Vec<_> = listing["databases"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|entry| entry["name"].as_str().unwrap())
+        .collect();
     assert_eq!(names, expected);
 }
 
@@ -107,7 +129,11 @@ fn standalone_directory_keeps_its_contents_and_accepts_writes() {
     let mut node = node_with("standalone", "data");
     node.start(&[]);
     assert_databases(&node, &["demo", "empty", "recent", "recreated"]);
-    assert_contents(&node, "standalone/expected", &["demo", "empty", "recreated"]);
+    assert_contents(
+        &node,
+        "standalone/expected",
+        &["demo", "empty", "recreated"],
+    );
     assert_contents(&node, "standalone/after-backup", &["recent"]);
     assert_writable(&node, "demo");
     stop_and_verify(&mut node);
@@ -118,7 +144,11 @@ fn standalone_backup_restores_and_accepts_further_backups() {
     let mut node = restored("standalone");
     node.start(&[]);
     assert_databases(&node, &["demo", "empty", "recreated"]);
-    assert_contents(&node, "standalone/expected", &["demo", "empty", "recreated"]);
+    assert_contents(
+        &node,
+        "standalone/expected",
+        &["demo", "empty", "recreated"],
+    );
     assert_writable(&node, "demo");
     assert!(cli(&node, &["backup", "backup"]).starts_with("backup=2 "));
     cli(&node, &["backup", "verify", "backup"]);
@@ -127,11 +157,15 @@ fn standalone_backup_restores_and_accepts_further_backups() {
 
 #[test]
 fn fleet_directories_keep_their_contents_and_settings_and_accept_writes() {
-    let members = fs::read_to_string(fixture("fleet/members")).unwrap().trim().replace('\n', ",");
+    let members = fs::read_to_string(fixture("fleet/members"))
+        .unwrap()
+        .trim()
+        .replace('\n', ",");
     let mut nodes = [1, 2, 3].map(|number| node_with(&format!("fleet/node-{number}"), "data"));
     let ports = nodes.each_ref().map(|node| node.peer);
     for node in &mut nodes {
-        node.env.push(("KVDB_FLEET_MEMBERS", members.clone().into()));
+        node.env
+            .push(("KVDB_FLEET_MEMBERS", members.clone().into()));
         node.spawn(&ports);
     }
     nodes.iter_mut().for_each(Node::wait_ready);
@@ -162,20 +196,27 @@ fn backup_of_a_fleet_member_is_readable_as_a_standalone_node() {
 #[test]
 fn fleet_backups_restore_to_a_serving_fleet_with_old_or_new_identities() {
     for keep_identity in [true, false] {
-        let mut nodes = [1, 2, 3].map(|number| node_with(&format!("fleet/node-{number}"), "backup"));
+        let mut nodes =
+            [1, 2, 3].map(|number| node_with(&format!("fleet/node-{number}"), "backup"));
         for node in &nodes {
-            let args: Vec<_> =
-                ["restore", "backup", "data"].into_iter().chain(keep_identity.then_some("--keep-identity")).collect();
+            let args: Vec<_> = ["restore", "backup", "data"]
+                .into_iter()
+                .chain(keep_identity.then_some("--keep-identity"))
+                .collect();
             cli(node, &args);
         }
         let members = if keep_identity {
-            fs::read_to_string(fixture("fleet/members")).unwrap().trim().replace('\n', ",")
+            fs::read_to_string(fixture("fleet/members"))
+                .unwrap()
+                .trim()
+                .replace('\n', ",")
         } else {
             nodes.each_ref().map(Node::init).join(",")
         };
         let ports = nodes.each_ref().map(|node| node.peer);
         for node in &mut nodes {
-            node.env.push(("KVDB_FLEET_MEMBERS", members.clone().into()));
+            node.env
+                .push(("KVDB_FLEET_MEMBERS", members.clone().into()));
             node.spawn(&ports);
         }
         nodes.iter_mut().for_each(Node::wait_ready);

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use kvdb::store::{DatabaseRecord, Family, RocksStore};
 use kvdb::{
-    CompactOptions, Database, Durability, Key, ListItem, ListOptions, NetworkOptions, Node, NodeOptions, Prefix, RepairError,
-    RepairFailure, RepairLoss, Salvage, SavedSibling, StoreOptions, WatchChange, WatchOptions,
+    CompactOptions, Database, Durability, Key, ListItem, ListOptions, NetworkOptions, Node,
+    NodeOptions, Prefix, RepairError, RepairFailure, RepairLoss, Salvage, SavedSibling,
+    StoreOptions, WatchChange, WatchOptions,
 };
 
 use crate::cluster;
@@ -23,12 +24,23 @@ fn key(text: &str) -> Key {
 
 async fn open(dir: &Path) -> Node {
     let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
-    let network = NetworkOptions { listen, ..NetworkOptions::default() };
-    Node::open(NodeOptions::new(dir).durability(Durability::Buffered).network(network)).await.unwrap()
+    let network = NetworkOptions {
+        listen,
+        ..NetworkOptions::default()
+    };
+    Node::open(
+        NodeOptions::new(dir)
+            .durability(Durability::Buffered)
+            .network(network),
+    )
+    .await
+    .unwrap()
 }
 
 async fn connect(from: &Node, to: &Node) {
-    from.dial(to.listen_addresses().first().unwrap().clone()).await.unwrap();
+    from.dial(to.listen_addresses().first().unwrap().clone())
+        .await
+        .unwrap();
 }
 
 fn state(db: &Database) -> (u64, kvdb::Digest, usize, [u8; 32]) {
@@ -41,7 +53,12 @@ fn rows(db: &Database) -> Vec<(String, Vec<u8>)> {
         ListItem::Entry(entry) => (entry.key.to_string(), entry.value.to_vec()),
         ListItem::CommonPrefix(prefix) => panic!("{prefix:?}"),
     };
-    db.list(&ListOptions::new(Prefix::root())).unwrap().items.iter().map(row).collect()
+    db.list(&ListOptions::new(Prefix::root()))
+        .unwrap()
+        .items
+        .iter()
+        .map(row)
+        .collect()
 }
 
 async fn until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -55,7 +72,12 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 /// Whether both nodes have this database open with each other.
 async fn until_met(node: &Node, db: &Database) {
     let id = db.id();
-    until("in session", || node.peers().iter().any(|peer| peer.databases.iter().any(|status| status.database == id))).await;
+    until("in session", || {
+        node.peers()
+            .iter()
+            .any(|peer| peer.databases.iter().any(|status| status.database == id))
+    })
+    .await;
 }
 
 /// What a repair has saved, by key.
@@ -64,7 +86,10 @@ struct Saved(Arc<Mutex<BTreeMap<String, Vec<SavedSibling>>>>);
 
 impl Salvage for Saved {
     fn save(&mut self, key: &Key, siblings: &[SavedSibling]) -> std::io::Result<()> {
-        self.0.lock().unwrap().insert(key.to_string(), siblings.to_vec());
+        self.0
+            .lock()
+            .unwrap()
+            .insert(key.to_string(), siblings.to_vec());
         Ok(())
     }
 
@@ -78,8 +103,14 @@ type Damage = (&'static str, &'static str, fn(&RocksStore, &DatabaseRecord));
 
 fn records(store: &RocksStore, family: Family, start: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
     let all = store.raw_records(family).unwrap();
-    let found: Vec<_> = all.into_iter().filter(|(key, _)| key.starts_with(start)).collect();
-    assert!(!found.is_empty(), "no record of {family:?} begins with {start:?}");
+    let found: Vec<_> = all
+        .into_iter()
+        .filter(|(key, _)| key.starts_with(start))
+        .collect();
+    assert!(
+        !found.is_empty(),
+        "no record of {family:?} begins with {start:?}"
+    );
     found
 }
 
@@ -103,40 +134,100 @@ fn tag(record: &DatabaseRecord, tag: u8) -> Vec<u8> {
     [&record.number.to_be_bytes()[..], &[tag]].concat()
 }
 
-#[expect(clippy::ptr_arg, reason = "it is one of several changes, of which some take bytes away")]
+#[expect(
+    clippy::ptr_arg,
+    reason = "it is one of several changes, of which some take bytes away"
+)]
 fn flip_last(record: &mut Vec<u8>) {
     *record.last_mut().unwrap() ^= 1;
 }
 
 const DAMAGES: &[Damage] = &[
-    ("value", "does not have its check", |store, record| change(store, Family::Rows, &of_rows(record, "/k/1"), flip_last)),
-    ("apart", "does not have its check", |store, record| change(store, Family::Values, &of_rows(record, ""), flip_last)),
-    ("no-value", "is missing", |store, record| remove(store, Family::Values, &of_rows(record, ""))),
+    ("value", "does not have its check", |store, record| {
+        change(store, Family::Rows, &of_rows(record, "/k/1"), flip_last)
+    }),
+    ("apart", "does not have its check", |store, record| {
+        change(store, Family::Values, &of_rows(record, ""), flip_last)
+    }),
+    ("no-value", "is missing", |store, record| {
+        remove(store, Family::Values, &of_rows(record, ""))
+    }),
     // A hole, as one that was never filled.
-    ("row", "keys, but", |store, record| remove(store, Family::Rows, &of_rows(record, "/k/2"))),
+    ("row", "keys, but", |store, record| {
+        remove(store, Family::Rows, &of_rows(record, "/k/2"))
+    }),
     ("extra", "does not have its check", |store, record| {
-        let (_, row) = records(store, Family::Rows, &of_rows(record, "/k/3")).pop().unwrap();
-        store.put_raw(Family::Rows, &of_rows(record, "/back/again"), Some(&row)).unwrap();
+        let (_, row) = records(store, Family::Rows, &of_rows(record, "/k/3"))
+            .pop()
+            .unwrap();
+        store
+            .put_raw(Family::Rows, &of_rows(record, "/back/again"), Some(&row))
+            .unwrap();
     }),
-    ("record", "the rows cannot be read further", |store, record| {
-        change(store, Family::Rows, &of_rows(record, "/k/4"), |record| record[0] = 9);
+    (
+        "record",
+        "the rows cannot be read further",
+        |store, record| {
+            change(store, Family::Rows, &of_rows(record, "/k/4"), |record| {
+                record[0] = 9
+            });
+        },
+    ),
+    ("block", "the block", |store, record| {
+        change(
+            store,
+            Family::Blocks,
+            &record.number.to_be_bytes(),
+            flip_last,
+        )
     }),
-    ("block", "the block", |store, record| change(store, Family::Blocks, &record.number.to_be_bytes(), flip_last)),
-    ("no-block", "it is missing", |store, record| remove(store, Family::Blocks, &record.number.to_be_bytes())),
-    ("log", "not in the log", |store, record| remove(store, Family::Log, &record.number.to_be_bytes())),
-    ("head", "the head", |store, record| change(store, Family::State, &tag(record, 2), |record| record[30] ^= 1)),
-    ("no-head", "the head", |store, record| change(store, Family::State, &tag(record, 2), |record| record.truncate(1))),
-    ("digest", "the digest", |store, record| change(store, Family::State, &tag(record, 1), |record| record[12] ^= 1)),
-    ("keys", "are counted", |store, record| change(store, Family::State, &tag(record, 1), |record| record[40] ^= 1)),
-    ("vv", "it counts as merged, but", |store, record| change(store, Family::State, &tag(record, 4), |record| record[8] += 1)),
-    ("author", "is not who it says", |store, record| change(store, Family::State, &tag(record, 4), |record| record[9] ^= 1)),
+    ("no-block", "it is missing", |store, record| {
+        remove(store, Family::Blocks, &record.number.to_be_bytes())
+    }),
+    ("log", "not in the log", |store, record| {
+        remove(store, Family::Log, &record.number.to_be_bytes())
+    }),
+    ("head", "the head", |store, record| {
+        change(store, Family::State, &tag(record, 2), |record| {
+            record[30] ^= 1
+        })
+    }),
+    ("no-head", "the head", |store, record| {
+        change(store, Family::State, &tag(record, 2), |record| {
+            record.truncate(1)
+        })
+    }),
+    ("digest", "the digest", |store, record| {
+        change(store, Family::State, &tag(record, 1), |record| {
+            record[12] ^= 1
+        })
+    }),
+    ("keys", "are counted", |store, record| {
+        change(store, Family::State, &tag(record, 1), |record| {
+            record[40] ^= 1
+        })
+    }),
+    ("vv", "it counts as merged, but", |store, record| {
+        change(store, Family::State, &tag(record, 4), |record| {
+            record[8] += 1
+        })
+    }),
+    ("author", "is not who it says", |store, record| {
+        change(store, Family::State, &tag(record, 4), |record| {
+            record[9] ^= 1
+        })
+    }),
 ];
 
 async fn fill(node: &Node, peer: &Node, name: &str) -> (Database, Database) {
-    let (db, other) =
-        (node.database(&name.parse().unwrap()).await.unwrap(), peer.database(&name.parse().unwrap()).await.unwrap());
+    let (db, other) = (
+        node.database(&name.parse().unwrap()).await.unwrap(),
+        peer.database(&name.parse().unwrap()).await.unwrap(),
+    );
     for n in 0..6 {
-        db.put(&key(&format!("/k/{n}")), format!("value {n}")).await.unwrap();
+        db.put(&key(&format!("/k/{n}")), format!("value {n}"))
+            .await
+            .unwrap();
     }
     db.put(&key("/large"), vec![7; 2_000]).await.unwrap();
     db.delete(&key("/k/5")).await.unwrap();
@@ -155,14 +246,27 @@ async fn d08_damage_of_every_kind_is_named_and_repaired_from_a_peer() {
     }
     a.close().await.unwrap();
     {
-        let store = RocksStore::open(&dirs[0].path().join("store"), &StoreOptions::default()).unwrap();
+        let store =
+            RocksStore::open(&dirs[0].path().join("store"), &StoreOptions::default()).unwrap();
         for record in store.databases().unwrap() {
-            assert!(store.verify(&record.id).unwrap().is_sound(), "{}", record.name);
-            let Some((name, says, damage)) = DAMAGES.iter().find(|(name, ..)| *name == record.name.as_str()) else { continue };
+            assert!(
+                store.verify(&record.id).unwrap().is_sound(),
+                "{}",
+                record.name
+            );
+            let Some((name, says, damage)) = DAMAGES
+                .iter()
+                .find(|(name, ..)| *name == record.name.as_str())
+            else {
+                continue;
+            };
             damage(&store, &record);
             let found = store.verify(&record.id).unwrap();
             let said: Vec<String> = found.damages.iter().map(ToString::to_string).collect();
-            assert!(said.iter().any(|said| said.contains(says)), "{name}: {said:?}");
+            assert!(
+                said.iter().any(|said| said.contains(says)),
+                "{name}: {said:?}"
+            );
         }
     }
     let a = open(dirs[0].path()).await;
@@ -170,32 +274,76 @@ async fn d08_damage_of_every_kind_is_named_and_repaired_from_a_peer() {
     let sound = a.database(&"sound".parse().unwrap()).await.unwrap();
     let before = sound.stats().unwrap();
     for (name, says, _) in DAMAGES {
-        let (db, other) = (a.database(&name.parse().unwrap()).await.unwrap(), &others[name]);
+        let (db, other) = (
+            a.database(&name.parse().unwrap()).await.unwrap(),
+            &others[name],
+        );
         until_met(&a, &db).await;
         let mut watch = db.watch(WatchOptions::new(Prefix::root())).unwrap();
         let found = db.verify().await.unwrap();
-        assert!(found.damages.iter().any(|damage| damage.to_string().contains(says)), "{name}: {found:?}");
+        assert!(
+            found
+                .damages
+                .iter()
+                .any(|damage| damage.to_string().contains(says)),
+            "{name}: {found:?}"
+        );
         let saved = Saved::default();
-        let loss = if *name == "vv" { RepairLoss::Accept } else { RepairLoss::Refuse };
-        let done = db.repair(b.peer_id(), loss, Box::new(saved.clone())).await.unwrap_or_else(|error| panic!("{name}: {error}"));
+        let loss = if *name == "vv" {
+            RepairLoss::Accept
+        } else {
+            RepairLoss::Refuse
+        };
+        let done = db
+            .repair(b.peer_id(), loss, Box::new(saved.clone()))
+            .await
+            .unwrap_or_else(|error| panic!("{name}: {error}"));
         assert!(!done.verified.is_sound());
         assert!(db.verify().await.unwrap().is_sound(), "{name}");
-        assert_eq!((rows(&db), state(&db)), (rows(other), state(other)), "{name}");
+        assert_eq!(
+            (rows(&db), state(&db)),
+            (rows(other), state(other)),
+            "{name}"
+        );
         let saved = saved.0.lock().unwrap().clone();
         match *name {
-            "value" => assert!(saved["/k/1"][0].value.as_ref().unwrap().starts_with(b"value")),
+            "value" => assert!(
+                saved["/k/1"][0]
+                    .value
+                    .as_ref()
+                    .unwrap()
+                    .starts_with(b"value")
+            ),
             "apart" => assert_eq!(saved["/large"][0].value.as_ref().unwrap().len(), 2_000),
-            "no-value" => assert_eq!((saved["/large"][0].value.is_none(), done.unreadable.values), (true, 1)),
+            "no-value" => assert_eq!(
+                (saved["/large"][0].value.is_none(), done.unreadable.values),
+                (true, 1)
+            ),
             "extra" => assert_eq!(saved.keys().collect::<Vec<_>>(), ["/back/again"]),
-            "record" => assert_eq!((saved.len(), done.unreadable.rows), (5, 1), "all that can be read"),
+            "record" => assert_eq!(
+                (saved.len(), done.unreadable.rows),
+                (5, 1),
+                "all that can be read"
+            ),
             _ => {}
         }
         // Whoever watched must list again.
-        while tokio::time::timeout(PATIENCE, watch.next()).await.unwrap().unwrap().unwrap().change != WatchChange::Reset {}
+        while tokio::time::timeout(PATIENCE, watch.next())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap()
+            .change
+            != WatchChange::Reset
+        {}
         // A writer as any other from now on, under a name of its own.
         let dot = db.put(&key("/after"), *name).await.unwrap();
         other.wait_for(dot, PATIENCE).await.unwrap();
-        assert_eq!((rows(&db), state(&db)), (rows(other), state(other)), "{name}");
+        assert_eq!(
+            (rows(&db), state(&db)),
+            (rows(other), state(other)),
+            "{name}"
+        );
         assert!(db.compare(b.peer_id()).await.unwrap().is_equal(), "{name}");
     }
     assert_eq!(sound.stats().unwrap().revision, before.revision);
@@ -203,8 +351,16 @@ async fn d08_damage_of_every_kind_is_named_and_repaired_from_a_peer() {
     b.close().await.unwrap();
     let store = RocksStore::open(&dirs[0].path().join("store"), &StoreOptions::default()).unwrap();
     for record in store.databases().unwrap() {
-        assert!(store.verify(&record.id).unwrap().is_sound(), "{}", record.name);
-        assert_eq!(record.store_id != store.id(), record.name.as_str() != "sound", "a replaced replica has an id of its own");
+        assert!(
+            store.verify(&record.id).unwrap().is_sound(),
+            "{}",
+            record.name
+        );
+        assert_eq!(
+            record.store_id != store.id(),
+            record.name.as_str() != "sound",
+            "a replaced replica has an id of its own"
+        );
     }
 }
 
@@ -213,33 +369,52 @@ async fn a_value_that_a_snapshot_s_join_cannot_read_keeps_nobody_from_writing_an
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let (a, b) = (open(dirs[0].path()).await, open(dirs[1].path()).await);
     let name = "demo".parse().unwrap();
-    let (db, other) = (a.database(&name).await.unwrap(), b.database(&name).await.unwrap());
+    let (db, other) = (
+        a.database(&name).await.unwrap(),
+        b.database(&name).await.unwrap(),
+    );
     db.put(&key("/own"), vec![7; 2_000]).await.unwrap();
     for n in 0..100 {
         other.put(&key(&format!("/k/{n}")), "v").await.unwrap();
     }
     // What is here comes by a snapshot only, to which a copy of the other's own value is joined.
-    let everything = CompactOptions { alone: true, max_bytes: Some(0), ..CompactOptions::default() };
+    let everything = CompactOptions {
+        alone: true,
+        max_bytes: Some(0),
+        ..CompactOptions::default()
+    };
     other.compact(&everything, |_| {}).await.unwrap();
     a.close().await.unwrap();
     {
-        let store = RocksStore::open(&dirs[0].path().join("store"), &StoreOptions::default()).unwrap();
+        let store =
+            RocksStore::open(&dirs[0].path().join("store"), &StoreOptions::default()).unwrap();
         let record = store.databases().unwrap().remove(0);
         remove(&store, Family::Values, &of_rows(&record, ""));
         // Nor can the other have it before it sends its snapshot.
         remove(&store, Family::Blocks, &record.number.to_be_bytes());
     }
     let a = open(dirs[0].path()).await;
-    let (db, second) = (a.database(&name).await.unwrap(), a.database(&"second".parse().unwrap()).await.unwrap());
+    let (db, second) = (
+        a.database(&name).await.unwrap(),
+        a.database(&"second".parse().unwrap()).await.unwrap(),
+    );
     connect(&a, &b).await;
     // The second time after the first has failed.
-    until("asked for again", || a.network_counters().get("sync_snapshots_asked_for").is_some_and(|times| *times > 1)).await;
+    until("asked for again", || {
+        a.network_counters()
+            .get("sync_snapshots_asked_for")
+            .is_some_and(|times| *times > 1)
+    })
+    .await;
     assert_eq!(a.status().poisoned, None);
     db.put(&key("/goes"), "on").await.unwrap();
     second.put(&key("/goes"), "on").await.unwrap();
     let end = Instant::now() + PATIENCE;
     loop {
-        match db.repair(b.peer_id(), RepairLoss::Accept, Box::new(Saved::default())).await {
+        match db
+            .repair(b.peer_id(), RepairLoss::Accept, Box::new(Saved::default()))
+            .await
+        {
             // It is being tried once more.
             Err(RepairError::Failed(RepairFailure::Busy)) if Instant::now() < end => {}
             repaired => break drop(repaired.unwrap()),
@@ -254,9 +429,16 @@ async fn a_value_that_a_snapshot_s_join_cannot_read_keeps_nobody_from_writing_an
 
 /// Runs the program: exit code, output and errors.
 fn run(args: &[&str]) -> (Option<i32>, String, String) {
-    let output = std::process::Command::new(cluster::program()).args(args).output().unwrap();
+    let output = std::process::Command::new(cluster::program())
+        .args(args)
+        .output()
+        .unwrap();
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    (output.status.code(), text(&output.stdout), text(&output.stderr))
+    (
+        output.status.code(),
+        text(&output.stdout),
+        text(&output.stderr),
+    )
 }
 
 /// The same until the peer is there: until then it is told as such.
@@ -273,7 +455,8 @@ fn run_on(args: &[&str]) -> (Option<i32>, String, String) {
 }
 
 fn peer_id(node: &cluster::Node) -> String {
-    let status: serde_json::Value = serde_json::from_str(&node.get("/v1/status").unwrap().1).unwrap();
+    let status: serde_json::Value =
+        serde_json::from_str(&node.get("/v1/status").unwrap().1).unwrap();
     status["peer_id"].as_str().unwrap().to_owned()
 }
 
@@ -282,10 +465,26 @@ type Harm = fn(&RocksStore, &DatabaseRecord);
 
 /// Kinds of that, and how many of the database's two values can then still be saved.
 const UNREADABLE: &[(&str, usize, Harm)] = &[
-    ("figures", 2, |store, record| change(store, Family::State, &tag(record, 1), |record| record[0] = 9)),
-    ("heads", 2, |store, record| change(store, Family::State, &tag(record, 2), |record| record[0] = 9)),
-    ("vector", 2, |store, record| change(store, Family::State, &tag(record, 4), |record| record[0] = 9)),
-    ("entry", 0, |store, _| change(store, Family::Catalog, b"\x02entry", |record| record.truncate(9))),
+    ("figures", 2, |store, record| {
+        change(store, Family::State, &tag(record, 1), |record| {
+            record[0] = 9
+        })
+    }),
+    ("heads", 2, |store, record| {
+        change(store, Family::State, &tag(record, 2), |record| {
+            record[0] = 9
+        })
+    }),
+    ("vector", 2, |store, record| {
+        change(store, Family::State, &tag(record, 4), |record| {
+            record[0] = 9
+        })
+    }),
+    ("entry", 0, |store, _| {
+        change(store, Family::Catalog, b"\x02entry", |record| {
+            record.truncate(9)
+        })
+    }),
 ];
 
 #[test]
@@ -293,18 +492,30 @@ fn d08_a_database_that_cannot_be_opened_stops_no_other_and_begins_anew_from_a_pe
     let (mut a, mut b) = (cluster::Node::new(), cluster::Node::new());
     a.start(&[]);
     b.start(&[a.peer]);
-    let (here, there) = (format!("http://127.0.0.1:{}", a.http), format!("http://127.0.0.1:{}", b.http));
+    let (here, there) = (
+        format!("http://127.0.0.1:{}", a.http),
+        format!("http://127.0.0.1:{}", b.http),
+    );
     let names = || UNREADABLE.iter().map(|(name, ..)| *name);
     for name in names() {
         assert_eq!(run(&["db", "create", name, "--server", &there]).0, Some(0));
         assert_eq!(run(&["db", "create", name, "--server", &here]).0, Some(0));
         for key in ["/a", "/b"] {
-            assert_eq!(run(&["put", key, "value", "--server", &here, "--db", name]).0, Some(0));
+            assert_eq!(
+                run(&["put", key, "value", "--server", &here, "--db", name]).0,
+                Some(0)
+            );
         }
     }
     let digest = |node: &cluster::Node, name: &str| {
         let (_, body) = node.get(&format!("/v1/databases/{name}"))?;
-        Some(serde_json::from_str::<serde_json::Value>(&body).ok()?.get("digest")?.as_str()?.to_owned())
+        Some(
+            serde_json::from_str::<serde_json::Value>(&body)
+                .ok()?
+                .get("digest")?
+                .as_str()?
+                .to_owned(),
+        )
     };
     let until_equal = |a: &cluster::Node, b: &cluster::Node, name: &str| {
         let end = Instant::now() + PATIENCE;
@@ -321,37 +532,72 @@ fn d08_a_database_that_cannot_be_opened_stops_no_other_and_begins_anew_from_a_pe
         let store = RocksStore::open(&data.join("store"), &StoreOptions::default()).unwrap();
         let records = store.databases().unwrap();
         for (name, _, damage) in UNREADABLE {
-            damage(&store, records.iter().find(|record| record.name.as_str() == *name).unwrap());
+            damage(
+                &store,
+                records
+                    .iter()
+                    .find(|record| record.name.as_str() == *name)
+                    .unwrap(),
+            );
         }
     }
     let (code, out, err) = run(&["verify", "--data-dir", data.to_str().unwrap()]);
-    assert!(code == Some(1) && out.matches("cannot be read").count() == 4, "{out} {err}");
+    assert!(
+        code == Some(1) && out.matches("cannot be read").count() == 4,
+        "{out} {err}"
+    );
     // The others are served, and these are named.
     a.start(&[b.peer]);
     assert_eq!(a.state().unwrap().0, 50);
     let (_, listed, _) = run(&["databases", "--server", &here]);
     assert_eq!(listed.matches("UNAVAILABLE").count(), 4, "{listed}");
-    assert!(run(&["status", "--server", &here]).1.contains("CANNOT READ"));
+    assert!(
+        run(&["status", "--server", &here])
+            .1
+            .contains("CANNOT READ")
+    );
     let (code, out, _) = run(&["verify", "--server", &here]);
-    assert!(code == Some(1) && out.matches("DAMAGED").count() == 4 && out.matches("sound").count() == 1, "{out}");
+    assert!(
+        code == Some(1) && out.matches("DAMAGED").count() == 4 && out.matches("sound").count() == 1,
+        "{out}"
+    );
     for (name, values, _) in UNREADABLE {
         let (status, body) = a.get(&format!("/v1/databases/{name}/keys/a")).unwrap();
-        assert!(status == 500 && body.contains("database_damaged"), "{status} {body}");
-        let repair = ["verify", "--repair", "--from", &peer, "--db", name, "--server", &here];
+        assert!(
+            status == 500 && body.contains("database_damaged"),
+            "{status} {body}"
+        );
+        let repair = [
+            "verify", "--repair", "--from", &peer, "--db", name, "--server", &here,
+        ];
         let (code, _, err) = run_on(&repair);
-        assert!(code == Some(2) && err.contains("the local version vector is unreadable"), "{code:?} {err}");
+        assert!(
+            code == Some(2) && err.contains("the local version vector is unreadable"),
+            "{code:?} {err}"
+        );
         let (code, out, err) = run_on(&[&repair[..], &["--lose"]].concat());
         assert_eq!(code, Some(0), "{name}: {err}");
         let saved = std::fs::read_to_string(out.trim_end().rsplit(' ').next().unwrap()).unwrap();
         assert_eq!(saved.lines().count(), *values, "{name}: {saved}");
         until_equal(&a, &b, name);
-        assert_eq!(run(&["put", "/after", "1", "--server", &here, "--db", name]).0, Some(0));
+        assert_eq!(
+            run(&["put", "/after", "1", "--server", &here, "--db", name]).0,
+            Some(0)
+        );
         until_equal(&a, &b, name);
     }
-    assert_eq!(std::fs::read_dir(data.join("salvage")).unwrap().count(), 4, "nothing is left of what was refused");
+    assert_eq!(
+        std::fs::read_dir(data.join("salvage")).unwrap().count(),
+        4,
+        "nothing is left of what was refused"
+    );
     assert_eq!((a.state().unwrap().0, a.stop()), (50, Some(0)));
     let (code, out, _) = run(&["verify", "--data-dir", data.to_str().unwrap()]);
-    assert_eq!((code, out.matches("keys=3 ").count()), (Some(0), 4), "{out}");
+    assert_eq!(
+        (code, out.matches("keys=3 ").count()),
+        (Some(0), 4),
+        "{out}"
+    );
 }
 
 #[test]
@@ -373,12 +619,22 @@ fn d08_the_command_line_names_damage_and_repairs_it_from_a_peer() {
         let store = RocksStore::open(&data.join("store"), &StoreOptions::default()).unwrap();
         let record = store.databases().unwrap().remove(0);
         remove(&store, Family::Rows, &of_rows(&record, "/k/000007"));
-        change(&store, Family::Rows, &of_rows(&record, "/k/000011"), flip_last);
-        change(&store, Family::State, &tag(&record, 1), |record| record[12] ^= 1);
+        change(
+            &store,
+            Family::Rows,
+            &of_rows(&record, "/k/000011"),
+            flip_last,
+        );
+        change(&store, Family::State, &tag(&record, 1), |record| {
+            record[12] ^= 1
+        });
     }
     let (code, out, _) = run(&["verify", "--data-dir", data.to_str().unwrap()]);
     assert_eq!(code, Some(1));
-    assert!(out.contains("DAMAGED") && out.contains("at /k/000011 does not have its check"), "{out}");
+    assert!(
+        out.contains("DAMAGED") && out.contains("at /k/000011 does not have its check"),
+        "{out}"
+    );
     a.start(&[b.peer]);
     // Nobody asks: both notice that the same blocks have come to another digest, and look for the keys.
     for node in [&a, &b] {
@@ -386,9 +642,19 @@ fn d08_the_command_line_names_damage_and_repairs_it_from_a_peer() {
         let found = || {
             let (_, body) = node.get("/v1/databases/demo/disagreements")?;
             let found: serde_json::Value = serde_json::from_str(&body).ok()?;
-            found["disagreements"][0]["keys"].as_array()?.iter().find(|found| found["key"] == "/k/000007").map(drop)
+            found["disagreements"][0]["keys"]
+                .as_array()?
+                .iter()
+                .find(|found| found["key"] == "/k/000007")
+                .map(drop)
         };
-        while found().is_none() || !node.get("/metrics").unwrap().1.contains("kvdb_peers_disagreeing 1") {
+        while found().is_none()
+            || !node
+                .get("/metrics")
+                .unwrap()
+                .1
+                .contains("kvdb_peers_disagreeing 1")
+        {
             assert!(Instant::now() < end, "nobody has noticed:\n{}", node.log());
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -398,18 +664,32 @@ fn d08_the_command_line_names_damage_and_repairs_it_from_a_peer() {
     let on = |args: &[&str]| run_on(&[args, &["--server", &server, "--db", "demo"]].concat());
     let (code, out, err) = on(&["verify", "--from", peer]);
     assert_eq!(code, Some(1), "{err}");
-    assert!(out.contains("/k/000007 differs, at there") && out.contains("NOT EQUAL"), "{out}");
-    let stranger = kvdb::Keypair::generate_ed25519().public().to_peer_id().to_string();
-    assert_eq!(once(&["verify", "--repair", "--from", &stranger]).0, Some(3), "somebody who is not there");
+    assert!(
+        out.contains("/k/000007 differs, at there") && out.contains("NOT EQUAL"),
+        "{out}"
+    );
+    let stranger = kvdb::Keypair::generate_ed25519()
+        .public()
+        .to_peer_id()
+        .to_string();
+    assert_eq!(
+        once(&["verify", "--repair", "--from", &stranger]).0,
+        Some(3),
+        "somebody who is not there"
+    );
     let (code, out, err) = on(&["verify", "--repair", "--from", peer]);
     assert_eq!(code, Some(0), "{err}");
     let file = out.trim_end().rsplit(' ').next().unwrap();
     let saved = std::fs::read_to_string(file).unwrap();
-    assert!(saved.lines().count() == 1 && saved.contains("\"key\":\"/k/000011\""), "{saved}");
+    assert!(
+        saved.lines().count() == 1 && saved.contains("\"key\":\"/k/000011\""),
+        "{saved}"
+    );
     let (code, out, err) = on(&["verify", "--from", peer]);
     assert_eq!(code, Some(0), "{out} {err}");
     assert!(out.contains("sound") && out.contains(": equal"), "{out}");
-    let found: serde_json::Value = serde_json::from_str(&a.get("/v1/databases/demo/disagreements").unwrap().1).unwrap();
+    let found: serde_json::Value =
+        serde_json::from_str(&a.get("/v1/databases/demo/disagreements").unwrap().1).unwrap();
     assert_eq!(found["disagreements"][0]["equal"], true);
     assert_eq!(a.state(), b.state());
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kvdb::limits::MAX_SHARDS;
 use kvdb::{
-    Batch, Database, DatabaseName, DropError, Durability, Key, ListItem, ListOptions, Multiaddr, NetworkOptions, Node,
-    NodeOptions, OpenDatabaseError, OpenError, Prefix,
+    Batch, Database, DatabaseName, DropError, Durability, Key, ListItem, ListOptions, Multiaddr,
+    NetworkOptions, Node, NodeOptions, OpenDatabaseError, OpenError, Prefix,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -23,7 +23,9 @@ pub(crate) fn directories(dir: &Path, count: usize) -> Vec<PathBuf> {
 
 pub(crate) fn options(dir: &Path, count: usize) -> NodeOptions {
     let mut all = directories(dir, count).into_iter();
-    NodeOptions::new(all.next().unwrap()).directories(all).durability(Durability::Buffered)
+    NodeOptions::new(all.next().unwrap())
+        .directories(all)
+        .durability(Durability::Buffered)
 }
 
 async fn open(dir: &Path, count: usize) -> Node {
@@ -71,8 +73,16 @@ async fn write_skewed(node: &Node, names: &[DatabaseName], seed: u64) {
         let mut batch = Batch::new();
         for _ in 0..random.random_range(1..8) {
             let at = key(&format!("/k/{}", random.random_range(0..60)));
-            let len = if random.random_bool(0.1) { random.random_range(500..20_000) } else { random.random_range(0..64) };
-            batch = if random.random_bool(0.25) { batch.delete(at) } else { batch.put(at, vec![(step % 251) as u8; len]) };
+            let len = if random.random_bool(0.1) {
+                random.random_range(500..20_000)
+            } else {
+                random.random_range(0..64)
+            };
+            batch = if random.random_bool(0.25) {
+                batch.delete(at)
+            } else {
+                batch.put(at, vec![(step % 251) as u8; len])
+            };
         }
         database.batch(batch).await.unwrap();
     }
@@ -80,26 +90,39 @@ async fn write_skewed(node: &Node, names: &[DatabaseName], seed: u64) {
 
 fn network(bootstrap: &[Multiaddr]) -> NetworkOptions {
     let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
-    NetworkOptions { listen, bootstrap: bootstrap.to_vec(), ..NetworkOptions::default() }
+    NetworkOptions {
+        listen,
+        bootstrap: bootstrap.to_vec(),
+        ..NetworkOptions::default()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_data_look_the_same_on_one_two_and_five_directories() {
     let names: Vec<DatabaseName> = (0..20).map(|at| name(&format!("db-{at:02}"))).collect();
     let (source_dir, mut seen) = (TempDir::new().unwrap(), Vec::new());
-    let source = Node::open(options(source_dir.path(), 1).network(network(&[]))).await.unwrap();
+    let source = Node::open(options(source_dir.path(), 1).network(network(&[])))
+        .await
+        .unwrap();
     write_skewed(&source, &names, 7).await;
     for name in &names {
         source.database(name).await.unwrap();
     }
     for count in [1, 2, 5] {
         let dir = TempDir::new().unwrap();
-        let node = Node::open(options(dir.path(), count).network(network(&source.listen_addresses()))).await.unwrap();
+        let node =
+            Node::open(options(dir.path(), count).network(network(&source.listen_addresses())))
+                .await
+                .unwrap();
         for name in names.iter().rev() {
             node.database(name).await.unwrap();
         }
         let figures = |node: &Node| -> Vec<_> {
-            node.databases().unwrap().into_iter().map(|info| (info.name, info.id, info.keys, info.digest)).collect()
+            node.databases()
+                .unwrap()
+                .into_iter()
+                .map(|info| (info.name, info.id, info.keys, info.digest))
+                .collect()
         };
         let expected = figures(&source);
         until("the databases become equal", || figures(&node) == expected).await;
@@ -113,7 +136,14 @@ async fn the_same_data_look_the_same_on_one_two_and_five_directories() {
             let database = node.database(&info.name).await.unwrap();
             assert!(database.verify().await.unwrap().is_sound());
             let vv_hash = database.stats().unwrap().vv_hash;
-            all.push((info.name.clone(), info.id, info.keys, info.digest, vv_hash, rows(&database)));
+            all.push((
+                info.name.clone(),
+                info.id,
+                info.keys,
+                info.digest,
+                vv_hash,
+                rows(&database),
+            ));
         }
         // Pages of one make the same listing.
         let mut paged: Vec<DatabaseName> = Vec::new();
@@ -124,9 +154,16 @@ async fn the_same_data_look_the_same_on_one_two_and_five_directories() {
         seen.push(all);
         node.close().await.unwrap();
     }
-    assert!(
-        seen[0].iter().all(|all| all.3 == source.databases().unwrap().iter().find(|info| info.name == all.0).unwrap().digest)
-    );
+    assert!(seen[0].iter().all(|all| {
+        all.3
+            == source
+                .databases()
+                .unwrap()
+                .iter()
+                .find(|info| info.name == all.0)
+                .unwrap()
+                .digest
+    }));
     assert!(seen.iter().all(|other| *other == seen[0]));
     source.close().await.unwrap();
 }
@@ -135,22 +172,50 @@ async fn the_same_data_look_the_same_on_one_two_and_five_directories() {
 async fn one_directory_keeps_its_layout_and_new_databases_go_to_the_least_loaded_one() {
     let dir = TempDir::new().unwrap();
     let node = open(dir.path(), 1).await;
-    node.database(&name("old")).await.unwrap().put(&key("/a"), "1").await.unwrap();
+    node.database(&name("old"))
+        .await
+        .unwrap()
+        .put(&key("/a"), "1")
+        .await
+        .unwrap();
     node.close().await.unwrap();
-    let mut names: Vec<_> =
-        std::fs::read_dir(dir.path().join("disk0")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let mut names: Vec<_> = std::fs::read_dir(dir.path().join("disk0"))
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
     names.sort();
-    assert_eq!(names, ["identity.key", "store"], "nothing of several directories");
+    assert_eq!(
+        names,
+        ["identity.key", "store"],
+        "nothing of several directories"
+    );
     // Another one is added: what is there stays, new ones go to the emptier one, then in turn.
     let node = open(dir.path(), 2).await;
     for new in ["new-1", "new-2", "new-3"] {
         node.database(&name(new)).await.unwrap();
     }
-    let places: Vec<_> = node.databases().unwrap().into_iter().map(|info| (info.name.to_string(), info.directory)).collect();
+    let places: Vec<_> = node
+        .databases()
+        .unwrap()
+        .into_iter()
+        .map(|info| (info.name.to_string(), info.directory))
+        .collect();
     let disks = directories(dir.path(), 2);
     let expected = [("new-1", 1), ("new-2", 0), ("new-3", 1), ("old", 0)];
-    assert_eq!(places, expected.map(|(name, disk)| (name.to_owned(), disks[disk].clone())));
-    assert_eq!(node.database(&name("old")).await.unwrap().get(&key("/a")).unwrap().unwrap().value, "1");
+    assert_eq!(
+        places,
+        expected.map(|(name, disk)| (name.to_owned(), disks[disk].clone()))
+    );
+    assert_eq!(
+        node.database(&name("old"))
+            .await
+            .unwrap()
+            .get(&key("/a"))
+            .unwrap()
+            .unwrap()
+            .value,
+        "1"
+    );
     node.close().await.unwrap();
 }
 
@@ -165,7 +230,11 @@ fn break_it(disk: &Path, how: &str) {
             std::fs::create_dir_all(&store).unwrap();
             for file in std::fs::read_dir(disk.with_extension("away").join("store")).unwrap() {
                 let file = file.unwrap();
-                let bytes = if file.file_name() == "CURRENT" { b"rubbish".to_vec() } else { std::fs::read(file.path()).unwrap() };
+                let bytes = if file.file_name() == "CURRENT" {
+                    b"rubbish".to_vec()
+                } else {
+                    std::fs::read(file.path()).unwrap()
+                };
                 std::fs::write(store.join(file.file_name()), bytes).unwrap();
             }
         }
@@ -190,20 +259,43 @@ async fn a_directory_that_cannot_be_opened_takes_only_its_own_databases_away() {
     // A name that was dropped counts as well: its next generation is known there only.
     node.drop_database(&name("db-1")).await.unwrap();
     let before = node.databases().unwrap();
-    assert_eq!(before.iter().filter(|info| info.directory == disks[1]).count(), 1, "db-4; db-1 was dropped");
+    assert_eq!(
+        before
+            .iter()
+            .filter(|info| info.directory == disks[1])
+            .count(),
+        1,
+        "db-4; db-1 was dropped"
+    );
     node.close().await.unwrap();
     for how in ["not mounted", "gone", "unreadable"] {
         break_it(&disks[1], how);
         let node = open(dir.path(), 3).await;
         let status = node.status();
-        assert!(status.shards.iter().all(|shard| shard.unavailable.is_some() == (shard.directory == disks[1])), "{how}");
+        assert!(
+            status
+                .shards
+                .iter()
+                .all(|shard| shard.unavailable.is_some() == (shard.directory == disks[1])),
+            "{how}"
+        );
         let listed = node.databases().unwrap();
-        assert_eq!(listed.iter().filter(|info| info.unavailable.is_some()).count(), 1, "what is not to be had is listed, {how}");
+        assert_eq!(
+            listed
+                .iter()
+                .filter(|info| info.unavailable.is_some())
+                .count(),
+            1,
+            "what is not to be had is listed, {how}"
+        );
         for info in listed {
             let opened = node.database(&info.name).await;
             if info.directory == disks[1] {
                 let error = opened.unwrap_err();
-                assert!(matches!(&error, OpenDatabaseError::Unavailable { directory, .. } if *directory == disks[1]), "{error}");
+                assert!(
+                    matches!(&error, OpenDatabaseError::Unavailable { directory, .. } if *directory == disks[1]),
+                    "{error}"
+                );
                 assert!(info.unavailable.is_some() && node.has_database(&info.name).unwrap());
                 let error = node.drop_database(&info.name).await.unwrap_err();
                 assert!(matches!(error, DropError::Unavailable { .. }), "{error}");
@@ -213,22 +305,52 @@ async fn a_directory_that_cannot_be_opened_takes_only_its_own_databases_away() {
             }
         }
         let dropped = node.database(&name("db-1")).await.unwrap_err();
-        assert!(matches!(dropped, OpenDatabaseError::Unavailable { .. }), "{dropped}");
+        assert!(
+            matches!(dropped, OpenDatabaseError::Unavailable { .. }),
+            "{dropped}"
+        );
         // New ones are made beside it.
         let new = format!("new-{}", how.len());
-        node.database(&name(&new)).await.unwrap().put(&key("/a"), new).await.unwrap();
+        node.database(&name(&new))
+            .await
+            .unwrap()
+            .put(&key("/a"), new)
+            .await
+            .unwrap();
         node.close().await.unwrap();
-        assert_eq!(disks[1].exists(), how != "gone", "nothing is made in its place");
+        assert_eq!(
+            disks[1].exists(),
+            how != "gone",
+            "nothing is made in its place"
+        );
         mend(&disks[1]);
         let node = open(dir.path(), 3).await;
         let after = node.databases().unwrap();
-        assert!(before.iter().all(|info| after.iter().any(|now| (&now.name, now.digest) == (&info.name, info.digest))), "{how}");
-        assert!(node.status().shards.iter().all(|shard| shard.unavailable.is_none()));
+        assert!(
+            before.iter().all(|info| after
+                .iter()
+                .any(|now| (&now.name, now.digest) == (&info.name, info.digest))),
+            "{how}"
+        );
+        assert!(
+            node.status()
+                .shards
+                .iter()
+                .all(|shard| shard.unavailable.is_none())
+        );
         node.close().await.unwrap();
     }
     let node = open(dir.path(), 3).await;
     node.database(&name("db-1")).await.unwrap();
-    assert_eq!(node.databases().unwrap().iter().find(|info| info.name == name("db-1")).unwrap().generation, 1);
+    assert_eq!(
+        node.databases()
+            .unwrap()
+            .iter()
+            .find(|info| info.name == name("db-1"))
+            .unwrap()
+            .generation,
+        1
+    );
     node.close().await.unwrap();
 }
 
@@ -242,23 +364,35 @@ async fn directories_that_are_left_out_exchanged_or_given_twice_are_refused() {
     }
     node.close().await.unwrap();
     let error = Node::open(options(dir.path(), 1)).await.unwrap_err();
-    assert!(matches!(&error, OpenError::MissingDirectory { directory, .. } if *directory == disks[1]), "{error}");
+    assert!(
+        matches!(&error, OpenError::MissingDirectory { directory, .. } if *directory == disks[1]),
+        "{error}"
+    );
     // Another disk in its place, with a store of its own.
     std::fs::rename(&disks[1], &disks[2]).unwrap();
     let other = Node::open(NodeOptions::new(&disks[1])).await.unwrap();
     other.close().await.unwrap();
     let error = open_error(options(dir.path(), 2)).await;
-    assert!(matches!(&error, OpenError::MissingDirectory { .. }), "{error}");
+    assert!(
+        matches!(&error, OpenError::MissingDirectory { .. }),
+        "{error}"
+    );
     // The same store at another path is the same.
-    let node = Node::open(NodeOptions::new(&disks[0]).directories([disks[2].clone()])).await.unwrap();
+    let node = Node::open(NodeOptions::new(&disks[0]).directories([disks[2].clone()]))
+        .await
+        .unwrap();
     assert_eq!(node.databases().unwrap().len(), 4);
     node.close().await.unwrap();
     let twice = disks[2].join("..").join("disk2");
-    let error = open_error(NodeOptions::new(&disks[0]).directories([disks[2].clone(), twice])).await;
+    let error =
+        open_error(NodeOptions::new(&disks[0]).directories([disks[2].clone(), twice])).await;
     assert!(matches!(error, OpenError::SameDirectory { .. }), "{error}");
     let many = (0..MAX_SHARDS).map(|at| dir.path().join(format!("many{at}")));
     let error = open_error(NodeOptions::new(&disks[0]).directories(many)).await;
-    assert!(matches!(error, OpenError::TooManyDirectories { .. }) && error.to_string().contains("16"), "{error}");
+    assert!(
+        matches!(error, OpenError::TooManyDirectories { .. }) && error.to_string().contains("16"),
+        "{error}"
+    );
     // Given up, as the message says.
     std::fs::remove_file(disks[0].join("shards")).unwrap();
     let node = open(dir.path(), 1).await;
@@ -274,13 +408,17 @@ async fn open_error(options: NodeOptions) -> OpenError {
 fn resident() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok())
+        .unwrap_or(0)
 }
 
 /// `DATABASES=10000 cargo test --release --test tests many_databases -- --nocapture` measures.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_many_databases_opens_and_all_are_listed() {
-    let count: usize = std::env::var("DATABASES").ok().and_then(|text| text.parse().ok()).unwrap_or(200);
+    let count: usize = std::env::var("DATABASES")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(200);
     let dir = TempDir::new().unwrap();
     let node = open(dir.path(), 2).await;
     for at in 0..count {
@@ -303,6 +441,9 @@ async fn a_node_with_many_databases_opens_and_all_are_listed() {
         all.push(node.database(&info.name).await.unwrap());
     }
     let each = resident().saturating_sub(before) / all.len() as u64;
-    println!("{count} databases: opened in {opened:?}, listed in {listed:?}; {each} KiB for each of {} that are open", all.len());
+    println!(
+        "{count} databases: opened in {opened:?}, listed in {listed:?}; {each} KiB for each of {} that are open",
+        all.len()
+    );
     node.close().await.unwrap();
 }

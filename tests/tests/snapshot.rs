@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use kvdb::{CompactOptions, Database, Durability, HistoryOptions, Key, NetworkOptions, Node, NodeOptions};
+use kvdb::{
+    CompactOptions, Database, Durability, HistoryOptions, Key, NetworkOptions, Node, NodeOptions,
+};
 
 /// How long anything may take on a slow machine; nothing is measured by it.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -15,11 +17,20 @@ fn key(text: &str) -> Key {
 }
 
 async fn open(dir: &Path, network: bool) -> (Node, Database) {
-    let history = HistoryOptions { min_age: Duration::ZERO, interval: None, ..HistoryOptions::default() };
-    let mut options = NodeOptions::new(dir).durability(Durability::Buffered).history(history);
+    let history = HistoryOptions {
+        min_age: Duration::ZERO,
+        interval: None,
+        ..HistoryOptions::default()
+    };
+    let mut options = NodeOptions::new(dir)
+        .durability(Durability::Buffered)
+        .history(history);
     if network {
         let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
-        options = options.network(NetworkOptions { listen, ..NetworkOptions::default() });
+        options = options.network(NetworkOptions {
+            listen,
+            ..NetworkOptions::default()
+        });
     }
     let node = Node::open(options).await.unwrap();
     let db = node.database(&"demo".parse().unwrap()).await.unwrap();
@@ -27,7 +38,9 @@ async fn open(dir: &Path, network: bool) -> (Node, Database) {
 }
 
 async fn connect(from: &Node, to: &Node) {
-    from.dial(to.listen_addresses().first().unwrap().clone()).await.unwrap();
+    from.dial(to.listen_addresses().first().unwrap().clone())
+        .await
+        .unwrap();
 }
 
 fn state(db: &Database) -> (u64, kvdb::Digest, usize, [u8; 32]) {
@@ -52,10 +65,17 @@ fn writer(db: Database, name: &'static str, stop: Arc<AtomicBool>) -> tokio::tas
     tokio::spawn(async move {
         let mut count = 0_u64;
         while !stop.load(Ordering::Relaxed) {
-            let value = vec![count.to_le_bytes()[0]; if count.is_multiple_of(5) { 3_000 } else { 20 }];
-            db.put(&key(&format!("/shared/{}", count % 97)), value).await.unwrap();
-            db.put(&key(&format!("/{name}/{count}")), "v").await.unwrap();
-            db.delete(&key(&format!("/old/{}", count % 300))).await.unwrap();
+            let value =
+                vec![count.to_le_bytes()[0]; if count.is_multiple_of(5) { 3_000 } else { 20 }];
+            db.put(&key(&format!("/shared/{}", count % 97)), value)
+                .await
+                .unwrap();
+            db.put(&key(&format!("/{name}/{count}")), "v")
+                .await
+                .unwrap();
+            db.delete(&key(&format!("/old/{}", count % 300)))
+                .await
+                .unwrap();
             count += 1;
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -72,7 +92,12 @@ async fn d03_d08_a_node_away_for_longer_than_the_history_is_equal_again_while_al
     connect(&b, &a).await;
     connect(&c, &a).await;
     for n in 0..300 {
-        db_a.put(&key(&format!("/old/{n}")), vec![1; if n % 7 == 0 { 2_000 } else { 30 }]).await.unwrap();
+        db_a.put(
+            &key(&format!("/old/{n}")),
+            vec![1; if n % 7 == 0 { 2_000 } else { 30 }],
+        )
+        .await
+        .unwrap();
     }
     until_equal(&[&db_a, &db_b, &db_c]).await;
     c.close().await.unwrap();
@@ -84,21 +109,31 @@ async fn d03_d08_a_node_away_for_longer_than_the_history_is_equal_again_while_al
     db_c.delete(&key("/old/7")).await.unwrap();
     c.close().await.unwrap();
     for n in 0..1_000 {
-        db_a.put(&key(&format!("/new/{}", n % 400)), vec![2; if n % 9 == 0 { 5_000 } else { 50 }]).await.unwrap();
+        db_a.put(
+            &key(&format!("/new/{}", n % 400)),
+            vec![2; if n % 9 == 0 { 5_000 } else { 50 }],
+        )
+        .await
+        .unwrap();
     }
     for n in (0..300).step_by(2) {
         db_b.delete(&key(&format!("/old/{n}"))).await.unwrap();
     }
     until_equal(&[&db_a, &db_b]).await;
     // Known nodes are waited for only as long as there is room.
-    let everything = CompactOptions { alone: true, max_bytes: Some(0), ..CompactOptions::default() };
+    let everything = CompactOptions {
+        alone: true,
+        max_bytes: Some(0),
+        ..CompactOptions::default()
+    };
     for db in [&db_a, &db_b] {
         assert_eq!(db.compact(&everything, |_| {}).await.unwrap().kept_bytes, 0);
     }
 
     let stop = Arc::new(AtomicBool::new(false));
     let (c, db_c) = open(dirs[2].path(), true).await;
-    let writers = [(&db_a, "a"), (&db_b, "b"), (&db_c, "c")].map(|(db, name)| writer(db.clone(), name, Arc::clone(&stop)));
+    let writers = [(&db_a, "a"), (&db_b, "b"), (&db_c, "c")]
+        .map(|(db, name)| writer(db.clone(), name, Arc::clone(&stop)));
     connect(&c, &a).await;
     connect(&c, &b).await;
     let end = Instant::now() + PATIENCE;
@@ -111,14 +146,26 @@ async fn d03_d08_a_node_away_for_longer_than_the_history_is_equal_again_while_al
         assert!(writer.await.unwrap() > 0);
     }
     until_equal(&[&db_a, &db_b, &db_c]).await;
-    assert_eq!(c.network_counters().get("sync_snapshots_asked_for"), Some(&1));
+    assert_eq!(
+        c.network_counters().get("sync_snapshots_asked_for"),
+        Some(&1)
+    );
     for n in (0..300).step_by(2).chain([7]) {
         for db in [&db_a, &db_b, &db_c] {
-            assert!(db.get(&key(&format!("/old/{n}"))).unwrap().is_none(), "/old/{n} has come back");
+            assert!(
+                db.get(&key(&format!("/old/{n}"))).unwrap().is_none(),
+                "/old/{n} has come back"
+            );
         }
     }
-    assert_eq!(db_a.get(&key("/c/alone")).unwrap().unwrap().value.len(), 1_000);
-    assert_eq!(db_c.get(&key("/new/9")).unwrap().unwrap().value.len(), db_a.get(&key("/new/9")).unwrap().unwrap().value.len());
+    assert_eq!(
+        db_a.get(&key("/c/alone")).unwrap().unwrap().value.len(),
+        1_000
+    );
+    assert_eq!(
+        db_c.get(&key("/new/9")).unwrap().unwrap().value.len(),
+        db_a.get(&key("/new/9")).unwrap().unwrap().value.len()
+    );
     // What it has now is on its disk, and the next start finds it.
     c.close().await.unwrap();
     let (c, db_c) = open(dirs[2].path(), true).await;
@@ -150,9 +197,22 @@ async fn a_receiver_that_ends_at_any_point_of_a_snapshot_comes_back_and_is_equal
     let (full, empty) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (a, db_a) = open(full.path(), true).await;
     for n in 0..3_000 {
-        db_a.put(&key(&format!("/k/{n}")), vec![1; if n % 11 == 0 { 4_000 } else { 100 }]).await.unwrap();
+        db_a.put(
+            &key(&format!("/k/{n}")),
+            vec![1; if n % 11 == 0 { 4_000 } else { 100 }],
+        )
+        .await
+        .unwrap();
     }
-    db_a.compact(&CompactOptions { alone: true, ..CompactOptions::default() }, |_| {}).await.unwrap();
+    db_a.compact(
+        &CompactOptions {
+            alone: true,
+            ..CompactOptions::default()
+        },
+        |_| {},
+    )
+    .await
+    .unwrap();
     for pause in [0, 10, 20, 40, 80, 120, 200, 400] {
         let (b, db_b) = open(empty.path(), true).await;
         connect(&b, &a).await;

@@ -4,7 +4,13 @@
 #![allow(clippy::expect_used, reason = "the check fails by panicking")]
 
 #[path = "../tests/cluster.rs"]
-#[allow(dead_code, unused_imports, clippy::unwrap_used, clippy::indexing_slicing, reason = "shared with the tests")]
+#[allow(
+    dead_code,
+    unused_imports,
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "shared with the tests"
+)]
 mod cluster;
 #[path = "../bench/daemons.rs"]
 mod daemons;
@@ -29,11 +35,18 @@ fn main() -> ExitCode {
     };
     let mut fleet = Daemons::init(old, MEMBERS);
     fleet.start(old);
-    let mut workloads = vec![create(&fleet, "default", Settings::DEFAULT), create(&fleet, "quorum", Settings::two_of(3))];
+    let mut workloads = vec![
+        create(&fleet, "default", Settings::DEFAULT),
+        create(&fleet, "quorum", Settings::two_of(3)),
+    ];
     check_stage(&fleet, &workloads, 0);
 
     for member in fleet.members() {
-        assert_eq!(fleet.node(member).stop(), Some(0), "member {member} did not shut down cleanly");
+        assert_eq!(
+            fleet.node(member).stop(),
+            Some(0),
+            "member {member} did not shut down cleanly"
+        );
         fleet.spawn(member, &cluster::program());
         fleet.node(member).wait_ready();
         if member == 0 {
@@ -50,13 +63,20 @@ fn main() -> ExitCode {
     }
     for workload in &workloads {
         // Without retries: an upgraded fleet shows every confirmed write through every member at once.
-        workload.history().check(&fleet, workload.database).expect("no confirmed write is lost");
+        workload
+            .history()
+            .check(&fleet, workload.database)
+            .expect("no confirmed write is lost");
         fleet.settle(workload.database);
     }
     // Existing databases keep their settings, and the new default applies only once all members support it.
     for (database, holders) in [("default", 2), ("quorum", 3), ("mixed", 2), ("upgraded", 3)] {
         let placement = fleet.placement(0, database);
-        assert_eq!((placement.holders, placement.durability.as_str()), (holders, "require(2)"), "settings of {database}");
+        assert_eq!(
+            (placement.holders, placement.durability.as_str()),
+            (holders, "require(2)"),
+            "settings of {database}"
+        );
     }
     println!("upgrade: no confirmed write was lost, and all copies are equal");
     ExitCode::SUCCESS
@@ -76,7 +96,9 @@ fn check_stage(fleet: &Daemons, workloads: &[Workload], upgraded: usize) {
         workload.wait_for_progress();
         let history = workload.history();
         // A member of the old release may serve a copy that lags.
-        retry("find all confirmed writes", || history.check(fleet, workload.database));
+        retry("find all confirmed writes", || {
+            history.check(fleet, workload.database)
+        });
         println!("  {}: {history}", workload.database);
     }
 }

@@ -29,14 +29,28 @@ impl History {
     pub(crate) fn check(&self, fleet: &Daemons, database: &str) -> Result<(), String> {
         for member in fleet.members() {
             let client = fleet.database(member, database);
-            let listing = retry(&format!("list {database}"), || client.list("")?.collect::<Result<Vec<Entry>, _>>());
-            let entries: BTreeMap<&String, &Entry> = listing.iter().map(|entry| (&entry.key, entry)).collect();
-            if let Some(key) = self.puts.iter().find(|key| entries.get(key).is_none_or(|entry| entry.value != key.as_bytes())) {
-                return Err(format!("member {member} lacks the confirmed put of {key} in {database}"));
+            let listing = retry(&format!("list {database}"), || {
+                client.list("")?.collect::<Result<Vec<Entry>, _>>()
+            });
+            let entries: BTreeMap<&String, &Entry> =
+                listing.iter().map(|entry| (&entry.key, entry)).collect();
+            if let Some(key) = self.puts.iter().find(|key| {
+                entries
+                    .get(key)
+                    .is_none_or(|entry| entry.value != key.as_bytes())
+            }) {
+                return Err(format!(
+                    "member {member} lacks the confirmed put of {key} in {database}"
+                ));
             }
-            if let Some((key, _)) = self.deletes.iter().find(|(key, dot)| entries.get(key).is_some_and(|entry| entry.dot == *dot))
+            if let Some((key, _)) = self
+                .deletes
+                .iter()
+                .find(|(key, dot)| entries.get(key).is_some_and(|entry| entry.dot == *dot))
             {
-                return Err(format!("member {member} lacks the confirmed delete of {key} in {database}"));
+                return Err(format!(
+                    "member {member} lacks the confirmed delete of {key} in {database}"
+                ));
             }
         }
         Ok(())
@@ -45,7 +59,12 @@ impl History {
 
 impl fmt::Display for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} confirmed puts, {} confirmed deletes", self.puts.len(), self.deletes.len())
+        write!(
+            f,
+            "{} confirmed puts, {} confirmed deletes",
+            self.puts.len(),
+            self.deletes.len()
+        )
     }
 }
 
@@ -82,18 +101,29 @@ impl Writer {
     fn round(&self, round: u64) -> Result<(), ClientError> {
         let put = |kind: &str, condition| {
             let key = Key::parse(&format!("/{}/{round}/{kind}", self.member)).expect("a valid key");
-            let options = WriteOptions { condition, ..WriteOptions::default() };
-            self.client.put(&key, key.as_str().as_bytes(), &options).map(|written| (key, written.dot.expect("a put has a dot")))
+            let options = WriteOptions {
+                condition,
+                ..WriteOptions::default()
+            };
+            self.client
+                .put(&key, key.as_str().as_bytes(), &options)
+                .map(|written| (key, written.dot.expect("a put has a dot")))
         };
         for (kind, condition) in [("plain", None), ("conditional", Some(Condition::IfAbsent))] {
             let (key, _) = put(kind, condition)?;
             self.progress().history.puts.push(key.as_str().to_owned());
         }
         let (key, dot) = put("deleted", None)?;
-        let options = WriteOptions { seen: vec![dot.parse().expect("a valid dot")], ..WriteOptions::default() };
+        let options = WriteOptions {
+            seen: vec![dot.parse().expect("a valid dot")],
+            ..WriteOptions::default()
+        };
         // A lagging holder of the old release responds `absent` and deletes nothing.
         if self.client.delete(&key, &options)?.op.as_deref() == Some("deleted") {
-            self.progress().history.deletes.push((key.as_str().to_owned(), dot));
+            self.progress()
+                .history
+                .deletes
+                .push((key.as_str().to_owned(), dot));
         }
         Ok(())
     }
@@ -110,20 +140,46 @@ impl Workload {
     pub(crate) fn start(fleet: &Daemons, database: &'static str) -> Self {
         let start = |member| {
             let client = fleet.database(member, database);
-            let writer = Arc::new(Writer { member, client, progress: Mutex::default(), stop: AtomicBool::new(false) });
-            (Arc::clone(&writer), std::thread::spawn(move || writer.run()))
+            let writer = Arc::new(Writer {
+                member,
+                client,
+                progress: Mutex::default(),
+                stop: AtomicBool::new(false),
+            });
+            (
+                Arc::clone(&writer),
+                std::thread::spawn(move || writer.run()),
+            )
         };
         let (writers, threads) = fleet.members().map(start).unzip();
-        Self { database, writers, threads }
+        Self {
+            database,
+            writers,
+            threads,
+        }
     }
 
     pub(crate) fn wait_for_progress(&self) {
-        let goals: Vec<usize> = self.writers.iter().map(|writer| writer.progress().rounds + PROGRESS_ROUNDS).collect();
+        let goals: Vec<usize> = self
+            .writers
+            .iter()
+            .map(|writer| writer.progress().rounds + PROGRESS_ROUNDS)
+            .collect();
         for (writer, goal) in self.writers.iter().zip(goals) {
-            retry(&format!("write to {} through member {}", self.database, writer.member), || {
-                let progress = writer.progress();
-                if progress.rounds >= goal { Ok(()) } else { Err(format!("last error: {:?}", progress.last_error)) }
-            });
+            retry(
+                &format!(
+                    "write to {} through member {}",
+                    self.database, writer.member
+                ),
+                || {
+                    let progress = writer.progress();
+                    if progress.rounds >= goal {
+                        Ok(())
+                    } else {
+                        Err(format!("last error: {:?}", progress.last_error))
+                    }
+                },
+            );
         }
     }
 
@@ -138,7 +194,11 @@ impl Workload {
     }
 
     pub(crate) fn stop(&mut self) {
-        self.writers.iter().for_each(|writer| writer.stop.store(true, Ordering::Relaxed));
-        self.threads.drain(..).for_each(|thread| thread.join().expect("the writer has not panicked"));
+        self.writers
+            .iter()
+            .for_each(|writer| writer.stop.store(true, Ordering::Relaxed));
+        self.threads
+            .drain(..)
+            .for_each(|thread| thread.join().expect("the writer has not panicked"));
     }
 }

@@ -4,15 +4,17 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::block::{Answer, BlockError, BlockHash, Change, Draft, Expiry, Op, Parent, RequestId, Rule};
+use crate::block::{
+    Answer, BlockError, BlockHash, Change, Draft, Expiry, Op, Parent, RequestId, Rule,
+};
 use crate::clock::Stamp;
 use crate::codec::cbor::{Reader, Writer};
 use crate::database::DatabaseId;
 use crate::dot::{Author, Dot, ReplicaId};
 use crate::key::Key;
 use crate::limits::{
-    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_PARENTS, MAX_BLOCK_REQUESTS, MAX_KEY_BYTES, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES,
-    MAX_WRITER_SIBLINGS,
+    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_PARENTS, MAX_BLOCK_REQUESTS, MAX_KEY_BYTES,
+    MAX_OP_SUPERSEDED, MAX_VALUE_BYTES, MAX_WRITER_SIBLINGS,
 };
 
 const VERSION: u64 = 1;
@@ -39,10 +41,13 @@ pub(crate) fn index_order(dot: &Dot, own: ReplicaId) -> (Option<ReplicaId>, u64)
 /// Puts all lists into the order of the wire. Answers name ops by index, so ops must come in order of keys already
 /// when there are answers; sorting a sorted list changes nothing.
 pub(crate) fn sort(draft: &mut Draft, own: ReplicaId) {
-    draft.parents.sort_unstable_by_key(|parent| index_order(&parent.dot, own));
+    draft
+        .parents
+        .sort_unstable_by_key(|parent| index_order(&parent.dot, own));
     draft.ops.sort_by(|a, b| a.key.cmp(&b.key));
     for op in &mut draft.ops {
-        op.superseded.sort_unstable_by_key(|dot| index_order(dot, own));
+        op.superseded
+            .sort_unstable_by_key(|dot| index_order(dot, own));
         op.kept.sort_unstable();
     }
     draft.answers.sort_unstable_by_key(|answer| answer.request);
@@ -52,11 +57,17 @@ pub(crate) fn sort(draft: &mut Draft, own: ReplicaId) {
 pub(crate) fn encode_body(draft: &Draft, own: ReplicaId) -> Writer {
     let table = table(draft, own);
     let index = |replica: ReplicaId| -> u64 {
-        if replica == own { 0 } else { table.binary_search(&replica).map_or(0, |at| at as u64 + 1) }
+        if replica == own {
+            0
+        } else {
+            table.binary_search(&replica).map_or(0, |at| at as u64 + 1)
+        }
     };
     let mut out = Writer::with_capacity(body_bytes(draft, table.len()));
     out.uint(VERSION).bytes(&draft.database.0);
-    out.array(2).bytes(&draft.author.public_key).uint(draft.author.nonce);
+    out.array(2)
+        .bytes(&draft.author.public_key)
+        .uint(draft.author.nonce);
     out.array(table.len());
     for replica in &table {
         out.bytes(&replica.0);
@@ -64,7 +75,11 @@ pub(crate) fn encode_body(draft: &Draft, own: ReplicaId) -> Writer {
     out.uint(draft.seq).uint(draft.stamp.0);
     out.array(draft.parents.len());
     for Parent { dot, hash } in &draft.parents {
-        out.array(3).uint(index(dot.replica)).uint(dot.seq).raw(&LINK_PREFIX).raw(&hash.0);
+        out.array(3)
+            .uint(index(dot.replica))
+            .uint(dot.seq)
+            .raw(&LINK_PREFIX)
+            .raw(&hash.0);
     }
     out.array(draft.ops.len());
     for op in &draft.ops {
@@ -124,7 +139,10 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Decoded, BlockError> {
     }
     let database = DatabaseId(input.bytes_of("a database id of 32 bytes")?);
     input.array_of("an author of 2 items", 2)?;
-    let author = Author { public_key: input.bytes_of("a public key of 32 bytes")?, nonce: input.uint("a nonce")? };
+    let author = Author {
+        public_key: input.bytes_of("a public key of 32 bytes")?,
+        nonce: input.uint("a nonce")?,
+    };
     let own = author.replica(&database);
     let mut table = Table::read(&mut input, own)?;
     let seq = input.uint("a seq")?;
@@ -138,8 +156,21 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Decoded, BlockError> {
     if table.used.contains(&false) {
         return Err(Rule::TableUnused.into());
     }
-    let draft = Draft { database, author, seq, stamp, parents, ops, answers };
-    Ok(Decoded { draft, replica: own, signature, body })
+    let draft = Draft {
+        database,
+        author,
+        seq,
+        stamp,
+        parents,
+        ops,
+        answers,
+    };
+    Ok(Decoded {
+        draft,
+        replica: own,
+        signature,
+        body,
+    })
 }
 
 /// An upper bound of the bytes that an op adds to a block, its replica table entries included.
@@ -149,26 +180,47 @@ pub(crate) fn op_bytes(op: &Op) -> usize {
         Change::Tombstone => 1,
     };
     // List heads, key head, expiry; per dot a list head, an index up to 2^32, a seq, and a table entry.
-    1 + 3 + op.key.as_bytes().len() + value + 9 + 3 + op.superseded.len() * (1 + 5 + 9 + 17) + 2 + op.kept.len() * 9
+    1 + 3
+        + op.key.as_bytes().len()
+        + value
+        + 9
+        + 3
+        + op.superseded.len() * (1 + 5 + 9 + 17)
+        + 2
+        + op.kept.len() * 9
 }
 
 /// An upper bound of the bytes of a block without ops and answers.
-pub(crate) const EMPTY_BLOCK_BYTES: usize = FRAME_BYTES + 128 + MAX_BLOCK_PARENTS * (1 + 5 + 9 + 9 + 32 + 17);
+pub(crate) const EMPTY_BLOCK_BYTES: usize =
+    FRAME_BYTES + 128 + MAX_BLOCK_PARENTS * (1 + 5 + 9 + 9 + 32 + 17);
 /// An upper bound of the bytes of an answer without its op indexes, and of each index.
 pub(crate) const ANSWER_BYTES: usize = 1 + 17 + 5;
 pub(crate) const ANSWER_OP_BYTES: usize = 5;
 
 fn body_bytes(draft: &Draft, table: usize) -> usize {
-    let ops: usize = draft.ops.iter().map(|op| op_bytes(op) - op.superseded.len() * 17).sum();
-    let answers: usize = draft.answers.iter().map(|answer| ANSWER_BYTES + ANSWER_OP_BYTES * answer.ops.len()).sum();
+    let ops: usize = draft
+        .ops
+        .iter()
+        .map(|op| op_bytes(op) - op.superseded.len() * 17)
+        .sum();
+    let answers: usize = draft
+        .answers
+        .iter()
+        .map(|answer| ANSWER_BYTES + ANSWER_OP_BYTES * answer.ops.len())
+        .sum();
     128 + table * 17 + draft.parents.len() * 56 + ops + answers
 }
 
 /// The replicas that the block names besides its author, ascending.
 fn table(draft: &Draft, own: ReplicaId) -> Vec<ReplicaId> {
     let superseded = draft.ops.iter().flat_map(|op| &op.superseded);
-    let mut table: Vec<ReplicaId> =
-        draft.parents.iter().map(|parent| &parent.dot).chain(superseded).map(|dot| dot.replica).collect();
+    let mut table: Vec<ReplicaId> = draft
+        .parents
+        .iter()
+        .map(|parent| &parent.dot)
+        .chain(superseded)
+        .map(|dot| dot.replica)
+        .collect();
     table.retain(|replica| *replica != own);
     table.sort_unstable();
     table.dedup();
@@ -197,7 +249,11 @@ impl Table {
             }
             replicas.push(replica);
         }
-        Ok(Self { own, used: vec![false; replicas.len()], replicas })
+        Ok(Self {
+            own,
+            used: vec![false; replicas.len()],
+            replicas,
+        })
     }
 
     fn dot(&mut self, input: &mut Reader) -> Result<Dot, BlockError> {
@@ -209,7 +265,10 @@ impl Table {
             *self.used.get_mut(at).ok_or(Rule::ReplicaIndex)? = true;
             *self.replicas.get(at).ok_or(Rule::ReplicaIndex)?
         };
-        Ok(Dot { replica, seq: input.uint("a seq")? })
+        Ok(Dot {
+            replica,
+            seq: input.uint("a seq")?,
+        })
     }
 }
 
@@ -220,7 +279,10 @@ fn read_parents(input: &mut Reader, table: &mut Table) -> Result<Vec<Parent>, Bl
         input.array_of("a parent of 3 items", 3)?;
         let dot = table.dot(input)?;
         input.literal("a link", &LINK_PREFIX)?;
-        parents.push(Parent { dot, hash: BlockHash(input.raw()?) });
+        parents.push(Parent {
+            dot,
+            hash: BlockHash(input.raw()?),
+        });
     }
     Ok(parents)
 }
@@ -247,21 +309,36 @@ fn read_ops(input: &mut Reader, table: &mut Table) -> Result<Vec<Op>, BlockError
             5 => Expiry::at_unix_ms(input.uint("an expiry")?),
             _ => return Err(Rule::OpItems.into()),
         };
-        let kept = if items == 5 { read_kept(input)? } else { Vec::new() };
+        let kept = if items == 5 {
+            read_kept(input)?
+        } else {
+            Vec::new()
+        };
         let change = match (value, expiry) {
             (Some(value), expiry) => Change::Put { value, expiry },
             (None, None) => Change::Tombstone,
             (None, Some(_)) => return Err(Rule::TombstoneExpiry.into()),
         };
-        ops.push(Op { key, change, superseded, kept });
+        ops.push(Op {
+            key,
+            change,
+            superseded,
+            kept,
+        });
     }
     Ok(ops)
 }
 
 fn read_kept(input: &mut Reader) -> Result<Vec<u64>, BlockError> {
     let len = input.array("a list of kept seqs", MAX_WRITER_SIBLINGS - 1)?;
-    let kept: Vec<u64> = (0..len).map(|_| input.uint("a kept seq")).collect::<Result<_, _>>()?;
-    if kept.is_empty() { Err(Rule::NothingKept.into()) } else { Ok(kept) }
+    let kept: Vec<u64> = (0..len)
+        .map(|_| input.uint("a kept seq"))
+        .collect::<Result<_, _>>()?;
+    if kept.is_empty() {
+        Err(Rule::NothingKept.into())
+    } else {
+        Ok(kept)
+    }
 }
 
 fn read_answers(input: &mut Reader) -> Result<Vec<Answer>, BlockError> {

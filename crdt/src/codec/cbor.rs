@@ -83,10 +83,17 @@ impl Reader {
     /// When no such list comes next.
     pub fn array(&mut self, what: &'static str, limit: usize) -> Result<usize, CborError> {
         let at = self.at;
-        let Header::Array(len) = self.header()? else { return Err(CborError::Unexpected { at, wanted: what }) };
+        let Header::Array(len) = self.header()? else {
+            return Err(CborError::Unexpected { at, wanted: what });
+        };
         let len = len.ok_or(CborError::NotCanonical { at })?;
         if len > limit {
-            return Err(CborError::TooMany { at, what, len, limit });
+            return Err(CborError::TooMany {
+                at,
+                what,
+                len,
+                limit,
+            });
         }
         if len > self.left() {
             return Err(CborError::Truncated { at });
@@ -100,7 +107,11 @@ impl Reader {
     /// When no such list comes next.
     pub fn array_of(&mut self, what: &'static str, len: usize) -> Result<(), CborError> {
         let at = self.at;
-        if self.array(what, len)? == len { Ok(()) } else { Err(CborError::Unexpected { at, wanted: what }) }
+        if self.array(what, len)? == len {
+            Ok(())
+        } else {
+            Err(CborError::Unexpected { at, wanted: what })
+        }
     }
 
     /// An integer from 0 to 2^63 − 1.
@@ -132,7 +143,11 @@ impl Reader {
     ///
     /// # Errors
     /// When neither comes next.
-    pub fn bytes_or_null(&mut self, what: &'static str, limit: usize) -> Result<Option<Bytes>, CborError> {
+    pub fn bytes_or_null(
+        &mut self,
+        what: &'static str,
+        limit: usize,
+    ) -> Result<Option<Bytes>, CborError> {
         let at = self.at;
         match self.header()? {
             Header::Bytes(len) => self.body(at, what, len, limit).map(Some),
@@ -148,7 +163,10 @@ impl Reader {
     pub fn bytes_of<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], CborError> {
         let at = self.at;
         let bytes = self.bytes(what, N)?;
-        bytes.as_ref().try_into().map_err(|_| CborError::Unexpected { at, wanted: what })
+        bytes
+            .as_ref()
+            .try_into()
+            .map_err(|_| CborError::Unexpected { at, wanted: what })
     }
 
     /// A text string of at most `limit` bytes; whether it is UTF-8 is for the caller to check.
@@ -169,7 +187,11 @@ impl Reader {
     /// If the input differs.
     pub fn literal(&mut self, what: &'static str, expected: &[u8]) -> Result<(), CborError> {
         let at = self.at;
-        if self.take(at, expected.len())? == expected { Ok(()) } else { Err(CborError::Unexpected { at, wanted: what }) }
+        if self.take(at, expected.len())? == expected {
+            Ok(())
+        } else {
+            Err(CborError::Unexpected { at, wanted: what })
+        }
     }
 
     /// The next `N` bytes, whatever they are.
@@ -178,7 +200,10 @@ impl Reader {
     /// When fewer are left.
     pub fn raw<const N: usize>(&mut self) -> Result<[u8; N], CborError> {
         let at = self.at;
-        self.take(at, N)?.as_ref().try_into().map_err(|_| CborError::Truncated { at })
+        self.take(at, N)?
+            .as_ref()
+            .try_into()
+            .map_err(|_| CborError::Truncated { at })
     }
 
     /// Checks that the input is fully consumed.
@@ -186,7 +211,11 @@ impl Reader {
     /// # Errors
     /// When bytes are left.
     pub fn finish(self) -> Result<(), CborError> {
-        if self.left() == 0 { Ok(()) } else { Err(CborError::Trailing { at: self.at }) }
+        if self.left() == 0 {
+            Ok(())
+        } else {
+            Err(CborError::Trailing { at: self.at })
+        }
     }
 
     /// Bytes not yet read.
@@ -211,10 +240,21 @@ impl Reader {
         Ok(header)
     }
 
-    fn body(&mut self, at: usize, what: &'static str, len: Option<usize>, limit: usize) -> Result<Bytes, CborError> {
+    fn body(
+        &mut self,
+        at: usize,
+        what: &'static str,
+        len: Option<usize>,
+        limit: usize,
+    ) -> Result<Bytes, CborError> {
         let len = len.ok_or(CborError::NotCanonical { at })?;
         if len > limit {
-            return Err(CborError::TooMany { at, what, len, limit });
+            return Err(CborError::TooMany {
+                at,
+                what,
+                len,
+                limit,
+            });
         }
         self.take(at, len)
     }
@@ -281,7 +321,8 @@ impl Writer {
 
     /// A text string.
     pub fn text(&mut self, text: &str) -> &mut Self {
-        self.header(Header::Text(Some(text.len()))).raw(text.as_bytes())
+        self.header(Header::Text(Some(text.len())))
+            .raw(text.as_bytes())
     }
 
     /// Null.
@@ -309,7 +350,9 @@ impl Writer {
 
     fn header(&mut self, header: Header) -> &mut Self {
         // Writing to a vector cannot fail: its error type has no value.
-        let _: Result<(), std::convert::Infallible> = Encoder::from(&mut self.0).push(header).map_err(|never| match never {});
+        let _: Result<(), std::convert::Infallible> = Encoder::from(&mut self.0)
+            .push(header)
+            .map_err(|never| match never {});
         self
     }
 }

@@ -12,7 +12,8 @@ use crate::dot::{Author, Dot, ReplicaId};
 use crate::heads::Head;
 use crate::key::Key;
 use crate::limits::{
-    MAX_BLOCK_OPS, MAX_CHUNK_BYTES, MAX_CHUNK_ITEMS, MAX_KEY_BYTES, MAX_SNAPSHOT_REPLICAS, MAX_UINT, MAX_VALUE_BYTES,
+    MAX_BLOCK_OPS, MAX_CHUNK_BYTES, MAX_CHUNK_ITEMS, MAX_KEY_BYTES, MAX_SNAPSHOT_REPLICAS,
+    MAX_UINT, MAX_VALUE_BYTES,
 };
 use crate::row::{Check, Digest, Row, Sibling, check};
 use crate::store::{RequestRecord, VvEntry};
@@ -28,8 +29,14 @@ impl SnapshotHead {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Writer::with_capacity(80);
-        out.array(7).uint(self.id.boot).uint(self.id.view).uint(self.clock.0.min(MAX_UINT));
-        out.bytes(&self.digest.0.to_be_bytes()).uint(self.keys).uint(self.replicas).uint(self.heads);
+        out.array(7)
+            .uint(self.id.boot)
+            .uint(self.id.view)
+            .uint(self.clock.0.min(MAX_UINT));
+        out.bytes(&self.digest.0.to_be_bytes())
+            .uint(self.keys)
+            .uint(self.replicas)
+            .uint(self.heads);
         out.into_bytes()
     }
 
@@ -41,7 +48,10 @@ impl SnapshotHead {
         let mut input = Reader::new(bytes);
         input.array_of("a snapshot's head", 7)?;
         let head = Self {
-            id: SnapshotId { boot: input.uint("a boot id")?, view: input.uint("a view")? },
+            id: SnapshotId {
+                boot: input.uint("a boot id")?,
+                view: input.uint("a view")?,
+            },
             clock: Stamp(input.uint("a stamp")?),
             digest: Digest(u128::from_be_bytes(input.bytes_of("a digest")?)),
             keys: input.uint("a number of keys")?,
@@ -67,12 +77,21 @@ impl Cursor {
             Self::Replicas(None) => out.array(1).uint(REPLICAS),
             Self::Replicas(Some(after)) => out.array(2).uint(REPLICAS).bytes(&after.0),
             Self::Heads(None) => out.array(1).uint(HEADS),
-            Self::Heads(Some(after)) => out.array(3).uint(HEADS).bytes(&after.replica.0).uint(after.seq),
+            Self::Heads(Some(after)) => out
+                .array(3)
+                .uint(HEADS)
+                .bytes(&after.replica.0)
+                .uint(after.seq),
             Self::Requests(None) => out.array(1).uint(REQUESTS),
             Self::Requests(Some(after)) => out.array(2).uint(REQUESTS).bytes(&after.0),
             Self::Rows(None) => out.array(1).uint(ROWS),
             Self::Rows(Some(after)) => out.array(2).uint(ROWS).text(after.as_str()),
-            Self::Row(key, after) => out.array(4).uint(ROW).text(key.as_str()).bytes(&after.replica.0).uint(after.seq),
+            Self::Row(key, after) => out
+                .array(4)
+                .uint(ROW)
+                .text(key.as_str())
+                .bytes(&after.replica.0)
+                .uint(after.seq),
         };
         out.into_bytes()
     }
@@ -119,7 +138,11 @@ pub struct Chunk(Bytes);
 /// The hash that travels with a chunk.
 #[must_use]
 pub fn chunk_hash(bytes: &[u8]) -> [u8; 32] {
-    Sha256::new().chain_update(b"kvdb/chunk/1").chain_update(bytes).finalize().into()
+    Sha256::new()
+        .chain_update(b"kvdb/chunk/1")
+        .chain_update(bytes)
+        .finalize()
+        .into()
 }
 
 impl Chunk {
@@ -127,7 +150,11 @@ impl Chunk {
     ///
     /// # Errors
     /// If the hash does not match, or the bytes are not a valid chunk for this database.
-    pub fn verify(database: &DatabaseId, hash: [u8; 32], bytes: Bytes) -> Result<Self, SnapshotError> {
+    pub fn verify(
+        database: &DatabaseId,
+        hash: [u8; 32],
+        bytes: Bytes,
+    ) -> Result<Self, SnapshotError> {
         if chunk_hash(&bytes) != hash {
             return Err(SnapshotError::Hash);
         }
@@ -135,8 +162,13 @@ impl Chunk {
             for (key, siblings) in &rows {
                 for sibling in siblings {
                     let value = sibling.value.as_deref().unwrap_or_default();
-                    if check(key, &sibling.dot, sibling.stamp, sibling.expiry, value) != sibling.check {
-                        return Err(SnapshotError::Check { key: key.clone(), dot: sibling.dot });
+                    if check(key, &sibling.dot, sibling.stamp, sibling.expiry, value)
+                        != sibling.check
+                    {
+                        return Err(SnapshotError::Check {
+                            key: key.clone(),
+                            dot: sibling.dot,
+                        });
                     }
                 }
             }
@@ -166,7 +198,11 @@ impl Builder {
             Cursor::Requests(_) => REQUESTS,
             Cursor::Rows(_) | Cursor::Row(..) => ROWS,
         };
-        Self { part, items: 0, out: Writer::default() }
+        Self {
+            part,
+            items: 0,
+            out: Writer::default(),
+        }
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -179,17 +215,31 @@ impl Builder {
 
     pub(super) fn replica(&mut self, entry: &VvEntry) {
         self.items += 1;
-        self.out.array(3).bytes(&entry.author.public_key).uint(entry.author.nonce).uint(entry.seq);
+        self.out
+            .array(3)
+            .bytes(&entry.author.public_key)
+            .uint(entry.author.nonce)
+            .uint(entry.seq);
     }
 
     pub(super) fn head(&mut self, dot: &Dot, head: &Head) {
         self.items += 1;
-        self.out.array(4).bytes(&dot.replica.0).uint(dot.seq).bytes(&head.hash.0).uint(head.stamp.0);
+        self.out
+            .array(4)
+            .bytes(&dot.replica.0)
+            .uint(dot.seq)
+            .bytes(&head.hash.0)
+            .uint(head.stamp.0);
     }
 
     pub(super) fn request(&mut self, request: &RequestId, record: &RequestRecord) {
         self.items += 1;
-        self.out.array(5).bytes(&request.0).bytes(&record.dot.replica.0).uint(record.dot.seq).uint(record.stamp.0);
+        self.out
+            .array(5)
+            .bytes(&request.0)
+            .bytes(&record.dot.replica.0)
+            .uint(record.dot.seq)
+            .uint(record.stamp.0);
         self.out.array(record.ops.len());
         for op in &record.ops {
             self.out.uint(u64::from(*op));
@@ -199,14 +249,26 @@ impl Builder {
     /// One sibling with its value: an item of its own, so that a row of any size can be cut.
     pub(super) fn sibling(&mut self, key: &Key, sibling: &Sibling, value: &[u8]) {
         self.items += 1;
-        self.out.array(7).text(key.as_str()).bytes(&sibling.dot.replica.0).uint(sibling.dot.seq).uint(sibling.stamp.0);
-        self.out.uint(sibling.expiry.map_or(0, Expiry::unix_ms)).bytes(&sibling.check.0.to_be_bytes()).bytes(value);
+        self.out
+            .array(7)
+            .text(key.as_str())
+            .bytes(&sibling.dot.replica.0)
+            .uint(sibling.dot.seq)
+            .uint(sibling.stamp.0);
+        self.out
+            .uint(sibling.expiry.map_or(0, Expiry::unix_ms))
+            .bytes(&sibling.check.0.to_be_bytes())
+            .bytes(value);
     }
 
     /// `[part, [item, …]]`.
     pub(super) fn finish(self) -> Bytes {
         let mut chunk = Writer::with_capacity(self.bytes() + 16);
-        chunk.array(2).uint(self.part).array(self.items).raw(self.out.as_slice());
+        chunk
+            .array(2)
+            .uint(self.part)
+            .array(self.items)
+            .raw(self.out.as_slice());
         chunk.into_bytes()
     }
 }
@@ -214,7 +276,9 @@ impl Builder {
 /// Reads a chunk without computing checks.
 pub(super) fn decode(database: &DatabaseId, bytes: Bytes) -> Result<Items, SnapshotError> {
     if bytes.len() > MAX_CHUNK_BYTES {
-        return Err(SnapshotError::Value { what: "the length of a chunk" });
+        return Err(SnapshotError::Value {
+            what: "the length of a chunk",
+        });
     }
     let mut input = Reader::new(bytes);
     input.array_of("a chunk", 2)?;
@@ -222,17 +286,23 @@ pub(super) fn decode(database: &DatabaseId, bytes: Bytes) -> Result<Items, Snaps
     let count = input.array("items", MAX_CHUNK_ITEMS)?;
     let items = match part {
         REPLICAS => {
-            let items = (0..count).map(|_| replica(database, &mut input)).collect::<Result<Vec<_>, _>>()?;
+            let items = (0..count)
+                .map(|_| replica(database, &mut input))
+                .collect::<Result<Vec<_>, _>>()?;
             ascend("replicas", items.iter().map(|(replica, _)| replica))?;
             Items::Replicas(items)
         }
         HEADS => {
-            let items = (0..count).map(|_| head(&mut input)).collect::<Result<Vec<_>, _>>()?;
+            let items = (0..count)
+                .map(|_| head(&mut input))
+                .collect::<Result<Vec<_>, _>>()?;
             ascend("heads", items.iter().map(|(dot, _)| dot))?;
             Items::Heads(items)
         }
         REQUESTS => {
-            let items = (0..count).map(|_| request(&mut input)).collect::<Result<Vec<_>, _>>()?;
+            let items = (0..count)
+                .map(|_| request(&mut input))
+                .collect::<Result<Vec<_>, _>>()?;
             ascend("requests", items.iter().map(|(request, _)| request))?;
             Items::Requests(items)
         }
@@ -243,21 +313,49 @@ pub(super) fn decode(database: &DatabaseId, bytes: Bytes) -> Result<Items, Snaps
     Ok(items)
 }
 
-pub(super) fn ascend<T: Ord>(what: &'static str, items: impl Iterator<Item = T> + Clone) -> Result<(), SnapshotError> {
-    let ordered = items.clone().zip(items.skip(1)).all(|(one, next)| one < next);
-    if ordered { Ok(()) } else { Err(SnapshotError::Order { what }) }
+pub(super) fn ascend<T: Ord>(
+    what: &'static str,
+    items: impl Iterator<Item = T> + Clone,
+) -> Result<(), SnapshotError> {
+    let ordered = items
+        .clone()
+        .zip(items.skip(1))
+        .all(|(one, next)| one < next);
+    if ordered {
+        Ok(())
+    } else {
+        Err(SnapshotError::Order { what })
+    }
 }
 
-fn replica(database: &DatabaseId, input: &mut Reader) -> Result<(ReplicaId, VvEntry), SnapshotError> {
+fn replica(
+    database: &DatabaseId,
+    input: &mut Reader,
+) -> Result<(ReplicaId, VvEntry), SnapshotError> {
     input.array_of("a replica", 3)?;
-    let author = Author { public_key: input.bytes_of("a public key")?, nonce: input.uint("a nonce")? };
-    Ok((author.replica(database), VvEntry { seq: seq(input)?, author }))
+    let author = Author {
+        public_key: input.bytes_of("a public key")?,
+        nonce: input.uint("a nonce")?,
+    };
+    Ok((
+        author.replica(database),
+        VvEntry {
+            seq: seq(input)?,
+            author,
+        },
+    ))
 }
 
 fn head(input: &mut Reader) -> Result<(Dot, Head), SnapshotError> {
     input.array_of("a head", 4)?;
     let dot = dot(input)?;
-    Ok((dot, Head { hash: BlockHash(input.bytes_of("a hash")?), stamp: Stamp(input.uint("a stamp")?) }))
+    Ok((
+        dot,
+        Head {
+            hash: BlockHash(input.bytes_of("a hash")?),
+            stamp: Stamp(input.uint("a stamp")?),
+        },
+    ))
 }
 
 fn request(input: &mut Reader) -> Result<(RequestId, RequestRecord), SnapshotError> {
@@ -268,7 +366,10 @@ fn request(input: &mut Reader) -> Result<(RequestId, RequestRecord), SnapshotErr
     let count = input.array("ops", MAX_BLOCK_OPS)?;
     let mut ops = Vec::with_capacity(count);
     for _ in 0..count {
-        ops.push(u32::try_from(input.uint("an op")?).map_err(|_| SnapshotError::Value { what: "an op" })?);
+        ops.push(
+            u32::try_from(input.uint("an op")?)
+                .map_err(|_| SnapshotError::Value { what: "an op" })?,
+        );
     }
     Ok((id, RequestRecord { dot, ops, stamp }))
 }
@@ -286,10 +387,20 @@ fn rows(input: &mut Reader, count: usize) -> Result<Vec<(Key, Vec<Sibling>)>, Sn
         let check = Check(u128::from_be_bytes(input.bytes_of("a check")?));
         let value = input.bytes("a value", MAX_VALUE_BYTES)?;
         let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
-        let sibling = Sibling { dot, stamp, expiry, len, check, value: Some(value) };
+        let sibling = Sibling {
+            dot,
+            stamp,
+            expiry,
+            len,
+            check,
+            value: Some(value),
+        };
         match rows.last_mut() {
             Some((last, siblings)) if *last == key => {
-                if siblings.last().is_some_and(|before| (before.stamp, before.dot) <= (stamp, dot)) {
+                if siblings
+                    .last()
+                    .is_some_and(|before| (before.stamp, before.dot) <= (stamp, dot))
+                {
                     return Err(SnapshotError::Order { what: "siblings" });
                 }
                 siblings.push(sibling);
@@ -302,7 +413,10 @@ fn rows(input: &mut Reader, count: usize) -> Result<Vec<(Key, Vec<Sibling>)>, Sn
 }
 
 fn dot(input: &mut Reader) -> Result<Dot, SnapshotError> {
-    Ok(Dot { replica: ReplicaId(input.bytes_of("a replica")?), seq: seq(input)? })
+    Ok(Dot {
+        replica: ReplicaId(input.bytes_of("a replica")?),
+        seq: seq(input)?,
+    })
 }
 
 fn seq(input: &mut Reader) -> Result<u64, SnapshotError> {
@@ -325,8 +439,13 @@ impl Chunk {
     #[doc(hidden)]
     pub fn rows(&self, database: &DatabaseId) -> Result<Vec<(Key, Row)>, SnapshotError> {
         match decode(database, self.0.clone())? {
-            Items::Rows(rows) => Ok(rows.into_iter().map(|(key, siblings)| (key, Row::new(siblings))).collect()),
-            _ => Err(SnapshotError::Value { what: "the part of rows" }),
+            Items::Rows(rows) => Ok(rows
+                .into_iter()
+                .map(|(key, siblings)| (key, Row::new(siblings)))
+                .collect()),
+            _ => Err(SnapshotError::Value {
+                what: "the part of rows",
+            }),
         }
     }
 }

@@ -20,7 +20,9 @@ use crate::key::{Key, KeyRange, Prefix};
 use crate::limits::{MAX_CATCH_UP_BYTES, MAX_JOIN_BYTES, MAX_JOIN_ROWS, MAX_ROW_VALUE_BYTES};
 use crate::mutation::{Mutation, active};
 use crate::row::{Digest, Row, Sibling};
-use crate::store::{Dropped, Order, Projection, RequestRecord, RowWrite, SnapshotWrite, View, VvEntry};
+use crate::store::{
+    Dropped, Order, Projection, RequestRecord, RowWrite, SnapshotWrite, View, VvEntry,
+};
 
 /// Why a staged snapshot cannot be joined.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -191,11 +193,20 @@ impl SnapshotJoin {
     ///
     /// # Errors
     /// See [`JoinError`]. The join must then be dropped.
-    pub fn piece<V: View>(&mut self, view: &V, vv: &VersionVector, revision: u64) -> Result<JoinPiece, JoinError<V::Error>> {
+    pub fn piece<V: View>(
+        &mut self,
+        view: &V,
+        vv: &VersionVector,
+        revision: u64,
+    ) -> Result<JoinPiece, JoinError<V::Error>> {
         let mut piece = JoinPiece::default();
         // Whatever is here does not count if the snapshot is to take its place.
         let none = VersionVector::default();
-        let (vv, all) = if self.purpose.replaces() { (&none, vv) } else { (vv, vv) };
+        let (vv, all) = if self.purpose.replaces() {
+            (&none, vv)
+        } else {
+            (vv, vv)
+        };
         if self.phase == Phase::Begin {
             piece.writes.push(SnapshotWrite::Build);
             self.phase = Phase::Rows;
@@ -205,10 +216,25 @@ impl SnapshotJoin {
             if let Some(after) = &self.after {
                 range.start_from(std::ops::Bound::Excluded(after.as_bytes()));
             }
-            let mine = if self.purpose.replaces() { 0 } else { usize::MAX };
-            let mine = view.scan(range, Order::Ascending, Projection::Rows).take(mine).peekable();
+            let mine = if self.purpose.replaces() {
+                0
+            } else {
+                usize::MAX
+            };
+            let mine = view
+                .scan(range, Order::Ascending, Projection::Rows)
+                .take(mine)
+                .peekable();
             let mut rows = Vec::new();
-            let done = Walk { join: self, view, vv, mine, piece: &mut piece, rows: &mut rows }.run()?;
+            let done = Walk {
+                join: self,
+                view,
+                vv,
+                mine,
+                piece: &mut piece,
+                rows: &mut rows,
+            }
+            .run()?;
             piece.writes.push(SnapshotWrite::Append(rows));
             if done {
                 self.totals().map_err(JoinError::Invalid)?;
@@ -218,10 +244,17 @@ impl SnapshotJoin {
             return Ok(piece);
         }
         if let Phase::CatchUp(from) = self.phase {
-            if let Some(lost) = all.first_beyond(&self.their_vv).filter(|_| self.purpose == Purpose::Replace) {
+            if let Some(lost) = all
+                .first_beyond(&self.their_vv)
+                .filter(|_| self.purpose == Purpose::Replace)
+            {
                 return Err(JoinError::Lacking(lost));
             }
-            let to = if self.purpose.replaces() { revision } else { self.catch_up(view, vv, from, revision, &mut piece)? };
+            let to = if self.purpose.replaces() {
+                revision
+            } else {
+                self.catch_up(view, vv, from, revision, &mut piece)?
+            };
             self.phase = Phase::CatchUp(to);
             if to == revision {
                 piece.joined = Some(Joined {
@@ -254,20 +287,36 @@ impl SnapshotJoin {
         }
         self.complete = true;
         if self.vv.len() as u64 != self.head.replicas {
-            return Err(SnapshotError::Total { what: "the number of replicas" });
+            return Err(SnapshotError::Total {
+                what: "the number of replicas",
+            });
         }
         if self.heads.len() as u64 != self.head.heads {
-            return Err(SnapshotError::Total { what: "the number of heads" });
+            return Err(SnapshotError::Total {
+                what: "the number of heads",
+            });
         }
-        self.their_vv = self.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect();
+        self.their_vv = self
+            .vv
+            .iter()
+            .map(|(replica, entry)| (*replica, entry.seq))
+            .collect();
         match self.heads.keys().find(|dot| !self.their_vv.covers(dot)) {
-            Some(dot) => Err(SnapshotError::NotCovered { what: "the head", dot: *dot }),
+            Some(dot) => Err(SnapshotError::NotCovered {
+                what: "the head",
+                dot: *dot,
+            }),
             None => Ok(()),
         }
     }
 
     /// Takes in the parts of a chunk that are kept in memory; `false` at the end of the snapshot.
-    fn load<V: View>(&mut self, view: &V, piece: &mut JoinPiece, budget: &mut Budget) -> Result<bool, JoinError<V::Error>> {
+    fn load<V: View>(
+        &mut self,
+        view: &V,
+        piece: &mut JoinPiece,
+        budget: &mut Budget,
+    ) -> Result<bool, JoinError<V::Error>> {
         if self.ended {
             return Ok(false);
         }
@@ -278,18 +327,28 @@ impl SnapshotJoin {
         let items = decode(&self.database, bytes).map_err(JoinError::Invalid)?;
         budget.load(&items);
         match items {
-            Items::Replicas(_) | Items::Heads(_) if self.complete => return Err(JoinError::Invalid(late)),
+            Items::Replicas(_) | Items::Heads(_) if self.complete => {
+                return Err(JoinError::Invalid(late));
+            }
             Items::Replicas(items) => {
-                let ordered = self.vv.last_key_value().zip(items.first()).is_none_or(|((last, _), (next, _))| last < next);
+                let ordered = self
+                    .vv
+                    .last_key_value()
+                    .zip(items.first())
+                    .is_none_or(|((last, _), (next, _))| last < next);
                 self.vv.extend(items);
                 if !ordered || self.vv.len() as u64 > self.head.replicas {
-                    return Err(JoinError::Invalid(SnapshotError::Order { what: "replicas" }));
+                    return Err(JoinError::Invalid(SnapshotError::Order {
+                        what: "replicas",
+                    }));
                 }
             }
             Items::Heads(items) => {
                 self.heads.extend(items);
                 if self.heads.len() as u64 > self.head.heads {
-                    return Err(JoinError::Invalid(SnapshotError::Total { what: "the number of heads" }));
+                    return Err(JoinError::Invalid(SnapshotError::Total {
+                        what: "the number of heads",
+                    }));
                 }
             }
             Items::Requests(items) => {
@@ -297,9 +356,13 @@ impl SnapshotJoin {
                 for (request, record) in items {
                     if !self.their_vv.covers(&record.dot) {
                         let what = "the outcome of a request";
-                        return Err(JoinError::Invalid(SnapshotError::NotCovered { what, dot: record.dot }));
+                        return Err(JoinError::Invalid(SnapshotError::NotCovered {
+                            what,
+                            dot: record.dot,
+                        }));
                     }
-                    if view.request(&request)?.is_none() && !active(Mutation::SnapshotRequestsLost) {
+                    if view.request(&request)?.is_none() && !active(Mutation::SnapshotRequestsLost)
+                    {
                         piece.requests.push((request, record));
                     }
                 }
@@ -326,7 +389,10 @@ impl SnapshotJoin {
         if from < to {
             for entry in view.log(from + 1) {
                 let entry = entry?;
-                let block = view.block(&entry.dot)?.filter(|_| entry.revision == at + 1).ok_or(JoinError::Stale)?;
+                let block = view
+                    .block(&entry.dot)?
+                    .filter(|_| entry.revision == at + 1)
+                    .ok_or(JoinError::Stale)?;
                 at = entry.revision;
                 bytes += block.bytes.len();
                 // What the store holds was a valid block when it came in.
@@ -345,19 +411,39 @@ impl SnapshotJoin {
             let (mine, built) = (view.row(&key)?, view.built(&key)?);
             let joined = Row::join(&mine, vv, &built, &self.their_vv);
             let known: BTreeSet<Dot> = built.dots().collect();
-            for sibling in joined.siblings().iter().filter(|sibling| !known.contains(&sibling.dot)) {
+            for sibling in joined
+                .siblings()
+                .iter()
+                .filter(|sibling| !known.contains(&sibling.dot))
+            {
                 if sibling.value.is_none() {
-                    piece.writes.push(SnapshotWrite::Copy { key: key.clone(), dot: sibling.dot });
+                    piece.writes.push(SnapshotWrite::Copy {
+                        key: key.clone(),
+                        dot: sibling.dot,
+                    });
                 }
             }
             let alive: BTreeSet<Dot> = joined.dots().collect();
-            let gone = built.siblings().iter().filter(|sibling| !alive.contains(&sibling.dot));
+            let gone = built
+                .siblings()
+                .iter()
+                .filter(|sibling| !alive.contains(&sibling.dot));
             let dropped = gone.map(Dropped::of).collect();
-            built.siblings().iter().for_each(|sibling| self.digest.remove(sibling.check));
-            joined.siblings().iter().for_each(|sibling| self.digest.add(sibling.check));
+            built
+                .siblings()
+                .iter()
+                .for_each(|sibling| self.digest.remove(sibling.check));
+            joined
+                .siblings()
+                .iter()
+                .for_each(|sibling| self.digest.add(sibling.check));
             self.keys += u64::from(!joined.is_empty());
             self.keys -= u64::from(!built.is_empty());
-            rows.push(RowWrite { key, row: joined, dropped });
+            rows.push(RowWrite {
+                key,
+                row: joined,
+                dropped,
+            });
         }
         if !rows.is_empty() {
             piece.writes.push(SnapshotWrite::Patch(rows));
@@ -379,7 +465,10 @@ struct Walk<'a, V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> {
 impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
     /// Goes on until the budget is spent or, which it then says, both sides are at their end.
     fn run(mut self) -> Result<bool, JoinError<V::Error>> {
-        let mut budget = Budget { rows: self.join.most_rows, bytes: MAX_JOIN_BYTES };
+        let mut budget = Budget {
+            rows: self.join.most_rows,
+            bytes: MAX_JOIN_BYTES,
+        };
         loop {
             if budget.is_spent() {
                 return Ok(false);
@@ -395,7 +484,9 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
             };
             match &self.join.open {
                 Some(open) if open.key == key => {}
-                Some(open) if open.key > key => return Err(JoinError::Invalid(SnapshotError::Order { what: "keys" })),
+                Some(open) if open.key > key => {
+                    return Err(JoinError::Invalid(SnapshotError::Order { what: "keys" }));
+                }
                 _ => {
                     self.close(&mut budget)?;
                     if self.join.after.as_ref().is_some_and(|after| *after >= key) {
@@ -406,7 +497,11 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
                         return Ok(false);
                     }
                     self.join.seen.1 += 1;
-                    self.join.open = Some(Open { key, siblings: Vec::new(), apart: BTreeSet::new() });
+                    self.join.open = Some(Open {
+                        key,
+                        siblings: Vec::new(),
+                        apart: BTreeSet::new(),
+                    });
                 }
             }
             self.extend(siblings, &mut budget)?;
@@ -414,8 +509,14 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
     }
 
     /// Adds siblings to the open row; long values go to the store at once.
-    fn extend(&mut self, siblings: Vec<Sibling>, budget: &mut Budget) -> Result<(), JoinError<V::Error>> {
-        let Some(open) = &mut self.join.open else { return Ok(()) };
+    fn extend(
+        &mut self,
+        siblings: Vec<Sibling>,
+        budget: &mut Budget,
+    ) -> Result<(), JoinError<V::Error>> {
+        let Some(open) = &mut self.join.open else {
+            return Ok(());
+        };
         skip_new(&mut self.mine, &open.key);
         let mine: BTreeSet<Dot> = match self.mine.peek() {
             Some(Ok((key, row))) if *key == open.key => row.dots().collect(),
@@ -424,17 +525,32 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
         for mut sibling in siblings {
             let dot = sibling.dot;
             if !self.join.their_vv.covers(&dot) {
-                return Err(JoinError::Invalid(SnapshotError::NotCovered { what: "the sibling", dot }));
+                return Err(JoinError::Invalid(SnapshotError::NotCovered {
+                    what: "the sibling",
+                    dot,
+                }));
             }
-            if open.siblings.last().is_some_and(|last| (last.stamp, last.dot) <= (sibling.stamp, dot)) {
-                return Err(JoinError::Invalid(SnapshotError::Order { what: "siblings" }));
+            if open
+                .siblings
+                .last()
+                .is_some_and(|last| (last.stamp, last.dot) <= (sibling.stamp, dot))
+            {
+                return Err(JoinError::Invalid(SnapshotError::Order {
+                    what: "siblings",
+                }));
             }
             self.join.seen.0.add(sibling.check);
-            let value = sibling.value.take_if(|value| value.len() > MAX_ROW_VALUE_BYTES);
+            let value = sibling
+                .value
+                .take_if(|value| value.len() > MAX_ROW_VALUE_BYTES);
             if let Some(value) = value.filter(|_| mine.contains(&dot) || !self.vv.covers(&dot)) {
                 budget.bytes = budget.bytes.saturating_sub(value.len());
                 open.apart.insert(dot);
-                self.piece.writes.push(SnapshotWrite::Value { key: open.key.clone(), dot, value });
+                self.piece.writes.push(SnapshotWrite::Value {
+                    key: open.key.clone(),
+                    dot,
+                    value,
+                });
             }
             open.siblings.push(sibling);
         }
@@ -443,20 +559,38 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
 
     /// The open row has all its siblings: joins it with the row here.
     fn close(&mut self, budget: &mut Budget) -> Result<(), JoinError<V::Error>> {
-        let Some(open) = self.join.open.take() else { return Ok(()) };
+        let Some(open) = self.join.open.take() else {
+            return Ok(());
+        };
         skip_new(&mut self.mine, &open.key);
-        let mine = match self.mine.next_if(|found| found.as_ref().map_or(true, |(key, _)| *key == open.key)) {
+        let mine = match self
+            .mine
+            .next_if(|found| found.as_ref().map_or(true, |(key, _)| *key == open.key))
+        {
             Some(found) => found?.1,
             None => Row::default(),
         };
-        let joined = Row::join(&mine, self.vv, &Row::new(open.siblings), &self.join.their_vv);
+        let joined = Row::join(
+            &mine,
+            self.vv,
+            &Row::new(open.siblings),
+            &self.join.their_vv,
+        );
         self.append(open.key, joined, &open.apart, budget);
         Ok(())
     }
 
     /// The rows here before a key, which the snapshot does not have. Tells whether all are done.
-    fn mine_until(&mut self, key: Option<&Key>, budget: &mut Budget) -> Result<bool, JoinError<V::Error>> {
-        while let Some(found) = self.mine.next_if(|found| found.as_ref().map_or(true, |(at, _)| key.is_none_or(|key| at < key))) {
+    fn mine_until(
+        &mut self,
+        key: Option<&Key>,
+        budget: &mut Budget,
+    ) -> Result<bool, JoinError<V::Error>> {
+        while let Some(found) = self.mine.next_if(|found| {
+            found
+                .as_ref()
+                .map_or(true, |(at, _)| key.is_none_or(|key| at < key))
+        }) {
             let (at, mine) = found?;
             let joined = Row::join(&mine, self.vv, &Row::default(), &self.join.their_vv);
             self.append(at, joined, &BTreeSet::new(), budget);
@@ -473,7 +607,10 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
             self.join.digest.add(sibling.check);
             if sibling.value.is_none() && !apart.contains(&sibling.dot) {
                 bytes += usize::try_from(sibling.len).unwrap_or(usize::MAX);
-                self.piece.writes.push(SnapshotWrite::Copy { key: key.clone(), dot: sibling.dot });
+                self.piece.writes.push(SnapshotWrite::Copy {
+                    key: key.clone(),
+                    dot: sibling.dot,
+                });
             }
         }
         budget.spend(bytes);
@@ -490,5 +627,8 @@ fn skip_new<E>(mine: &mut Peekable<impl Iterator<Item = Result<(Key, Row), E>>>,
     if active(Mutation::SnapshotNewRows) {
         return;
     }
-    while mine.next_if(|found| found.as_ref().is_ok_and(|(key, _)| key < open)).is_some() {}
+    while mine
+        .next_if(|found| found.as_ref().is_ok_and(|(key, _)| key < open))
+        .is_some()
+    {}
 }

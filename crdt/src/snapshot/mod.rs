@@ -137,10 +137,19 @@ pub enum SnapshotError {
 impl Heads {
     /// The heads of the union of two merged sets, by the rule of [`crate::Row::join`].
     #[must_use]
-    pub fn join(mine: &Self, my_vv: &VersionVector, theirs: &Self, their_vv: &VersionVector) -> Self {
+    pub fn join(
+        mine: &Self,
+        my_vv: &VersionVector,
+        theirs: &Self,
+        their_vv: &VersionVector,
+    ) -> Self {
         let all = active(Mutation::SnapshotHeadsAdded);
-        let kept = mine.iter().filter(|(dot, _)| all || theirs.get(dot).is_some() || !their_vv.covers(dot));
-        let added = theirs.iter().filter(|(dot, _)| mine.get(dot).is_some() || !my_vv.covers(dot));
+        let kept = mine
+            .iter()
+            .filter(|(dot, _)| all || theirs.get(dot).is_some() || !their_vv.covers(dot));
+        let added = theirs
+            .iter()
+            .filter(|(dot, _)| mine.get(dot).is_some() || !my_vv.covers(dot));
         kept.chain(added).map(|(dot, head)| (*dot, *head)).collect()
     }
 }

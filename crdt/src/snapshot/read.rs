@@ -74,14 +74,28 @@ pub fn read_piece<V: View>(
         match next {
             // An empty part needs no chunk, but the snapshot has one at least.
             Some(next) if chunk.bytes() == 0 => at = next,
-            next => return Ok(Piece { bytes: chunk.finish(), next }),
+            next => {
+                return Ok(Piece {
+                    bytes: chunk.finish(),
+                    next,
+                });
+            }
         }
     }
 }
 
-fn replicas(state: &ReplicaState, after: Option<crate::dot::ReplicaId>, max: usize, chunk: &mut Builder) -> Cursor {
+fn replicas(
+    state: &ReplicaState,
+    after: Option<crate::dot::ReplicaId>,
+    max: usize,
+    chunk: &mut Builder,
+) -> Cursor {
     let mut last = after;
-    for (replica, entry) in state.vv.iter().filter(|(replica, _)| after.is_none_or(|after| **replica > after)) {
+    for (replica, entry) in state
+        .vv
+        .iter()
+        .filter(|(replica, _)| after.is_none_or(|after| **replica > after))
+    {
         if chunk.is_full(max, 64) {
             return Cursor::Replicas(last);
         }
@@ -93,7 +107,11 @@ fn replicas(state: &ReplicaState, after: Option<crate::dot::ReplicaId>, max: usi
 
 fn heads(state: &ReplicaState, after: Option<Dot>, max: usize, chunk: &mut Builder) -> Cursor {
     let mut last = after;
-    for (dot, head) in state.heads.iter().filter(|(dot, _)| after.is_none_or(|after| **dot > after)) {
+    for (dot, head) in state
+        .heads
+        .iter()
+        .filter(|(dot, _)| after.is_none_or(|after| **dot > after))
+    {
         if chunk.is_full(max, 72) {
             return Cursor::Heads(last);
         }
@@ -117,7 +135,11 @@ fn requests<V: View>(
             return Ok(Cursor::Requests(last));
         }
         // One that a snapshot has left here whose join was given up is no outcome.
-        if state.vv.get(&record.dot.replica).is_some_and(|entry| entry.seq >= record.dot.seq) {
+        if state
+            .vv
+            .get(&record.dot.replica)
+            .is_some_and(|entry| entry.seq >= record.dot.seq)
+        {
             chunk.request(&request, &record);
         }
         last = Some(request);
@@ -136,8 +158,17 @@ fn rows<V: View>(
     let mut last = after.cloned();
     if let (Some(key), Some(dot)) = (after, dot) {
         let siblings = view.row(key)?.into_siblings();
-        let from = siblings.iter().position(|sibling| sibling.dot == dot).map_or(siblings.len(), |at| at + 1);
-        if let Some(cut) = row(view, key, siblings.get(from..).unwrap_or_default(), max, chunk)? {
+        let from = siblings
+            .iter()
+            .position(|sibling| sibling.dot == dot)
+            .map_or(siblings.len(), |at| at + 1);
+        if let Some(cut) = row(
+            view,
+            key,
+            siblings.get(from..).unwrap_or_default(),
+            max,
+            chunk,
+        )? {
             return Ok(Some(Cursor::Row(key.clone(), cut)));
         }
     }
@@ -148,7 +179,9 @@ fn rows<V: View>(
     for found in view.scan(range, Order::Ascending, Projection::Rows) {
         let (key, found) = found?;
         let siblings = found.siblings();
-        let fits = siblings.first().is_none_or(|first| !chunk.is_full(max, item_bytes(&key, first)));
+        let fits = siblings
+            .first()
+            .is_none_or(|first| !chunk.is_full(max, item_bytes(&key, first)));
         if !fits {
             return Ok(Some(Cursor::Rows(last)));
         }
@@ -184,7 +217,10 @@ fn row<V: View>(
             None => {
                 let dot = sibling.dot;
                 let value = view.value(key, &dot)?;
-                let value = value.ok_or_else(|| SnapshotReadError::MissingValue { key: key.clone(), dot })?;
+                let value = value.ok_or_else(|| SnapshotReadError::MissingValue {
+                    key: key.clone(),
+                    dot,
+                })?;
                 chunk.sibling(key, sibling, &value);
             }
         }

@@ -14,7 +14,10 @@ impl Signer for FakeSigner {
     }
 
     fn sign(&self, message: &[u8]) -> [u8; 64] {
-        let hash = Sha256::new().chain_update(self.0).chain_update(message).finalize();
+        let hash = Sha256::new()
+            .chain_update(self.0)
+            .chain_update(message)
+            .finalize();
         let mut signature = [0; 64];
         for (at, byte) in signature.iter_mut().zip(hash.iter().cycle()) {
             *at = *byte;
@@ -29,6 +32,9 @@ pub struct FakeVerifier;
 
 impl Verifier for FakeVerifier {
     fn verify(&mut self, batch: &[Signed]) -> Vec<bool> {
-        batch.iter().map(|signed| FakeSigner(signed.public_key).sign(&signed.message) == signed.signature).collect()
+        batch
+            .iter()
+            .map(|signed| FakeSigner(signed.public_key).sign(&signed.message) == signed.signature)
+            .collect()
     }
 }

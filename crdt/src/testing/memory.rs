@@ -14,8 +14,8 @@ use crate::heads::{Head, Heads, HeadsChange};
 use crate::key::{Key, KeyRange};
 use crate::row::{Digest, Row};
 use crate::store::{
-    Durability, LogEntry, Meta, Order, Projection, ReplicaState, RequestRecord, RowWrite, SnapshotWrite, Staged, Store,
-    StoredBlock, View, VvEntry, WriteSet,
+    Durability, LogEntry, Meta, Order, Projection, ReplicaState, RequestRecord, RowWrite,
+    SnapshotWrite, Staged, Store, StoredBlock, View, VvEntry, WriteSet,
 };
 
 /// An in-memory store without persistence.
@@ -60,12 +60,22 @@ impl MemoryStore {
     /// A store that keeps values longer than `bytes` apart from their rows, as one on disk does.
     #[must_use]
     pub fn with_values_apart_above(bytes: u32) -> Self {
-        Self { databases: BTreeMap::new(), apart_above: Some(bytes) }
+        Self {
+            databases: BTreeMap::new(),
+            apart_above: Some(bytes),
+        }
     }
 
     /// Overwrites a row to simulate silent corruption. The callback also receives the digest, so it can adjust it to match.
-    pub fn damage(&mut self, database: &DatabaseId, key: &Key, change: impl FnOnce(&mut Row, &mut Digest)) {
-        let Some(contents) = self.databases.get_mut(database) else { return };
+    pub fn damage(
+        &mut self,
+        database: &DatabaseId,
+        key: &Key,
+        change: impl FnOnce(&mut Row, &mut Digest),
+    ) {
+        let Some(contents) = self.databases.get_mut(database) else {
+            return;
+        };
         let mut row = contents.rows.remove(key).unwrap_or_default();
         change(&mut row, &mut contents.meta.digest);
         if !row.is_empty() {
@@ -84,11 +94,17 @@ impl Store for MemoryStore {
     type View<'a> = MemoryView<'a>;
 
     fn view(&self, database: &DatabaseId) -> Result<MemoryView<'_>, MemoryStoreError> {
-        self.databases.get(database).map(MemoryView).ok_or(MemoryStoreError(*database))
+        self.databases
+            .get(database)
+            .map(MemoryView)
+            .ok_or(MemoryStoreError(*database))
     }
 
     fn commit(&mut self, writes: &[WriteSet], _: Durability) -> Result<(), MemoryStoreError> {
-        if let Some(unknown) = writes.iter().find(|set| !self.databases.contains_key(&set.database)) {
+        if let Some(unknown) = writes
+            .iter()
+            .find(|set| !self.databases.contains_key(&set.database))
+        {
             return Err(MemoryStoreError(unknown.database));
         }
         for set in writes {
@@ -109,10 +125,21 @@ impl Contents {
             write_row(&mut self.rows, &mut self.values, write, apart_above);
         }
         for (revision, block) in &set.blocks {
-            let stored = StoredBlock { revision: *revision, hash: block.hash(), bytes: block.bytes().clone() };
+            let stored = StoredBlock {
+                revision: *revision,
+                hash: block.hash(),
+                bytes: block.bytes().clone(),
+            };
             self.blocks.insert(block.dot(), stored);
             let bytes = u32::try_from(block.bytes().len()).unwrap_or(u32::MAX);
-            self.log.insert(*revision, LogEntry { revision: *revision, dot: block.dot(), bytes });
+            self.log.insert(
+                *revision,
+                LogEntry {
+                    revision: *revision,
+                    dot: block.dot(),
+                    bytes,
+                },
+            );
         }
         self.vv.extend(set.vv.iter().copied());
         match &set.heads {
@@ -121,7 +148,11 @@ impl Contents {
                 self.packed.clone_from(all);
                 self.spilled.retain(|dot, _| !unspill.contains(dot));
             }
-            HeadsChange::Spilled { added, removed, unpack } => {
+            HeadsChange::Spilled {
+                added,
+                removed,
+                unpack,
+            } => {
                 if *unpack {
                     self.packed.clear();
                 }
@@ -148,7 +179,9 @@ impl Contents {
     fn snapshot(&mut self, write: &SnapshotWrite, apart_above: u32) {
         match write {
             SnapshotWrite::Discard => (self.staged, self.built) = (None, None),
-            SnapshotWrite::Begin { head } => (self.staged, self.built) = (Some((head.clone(), Vec::new())), None),
+            SnapshotWrite::Begin { head } => {
+                (self.staged, self.built) = (Some((head.clone(), Vec::new())), None)
+            }
             SnapshotWrite::Chunk { index, next, bytes } => {
                 if let Some((_, chunks)) = &mut self.staged {
                     debug_assert_eq!(*index, chunks.len() as u64, "chunks come in order");
@@ -180,8 +213,15 @@ impl Contents {
                     }
                     SnapshotWrite::Append(rows) => {
                         for (key, row) in rows {
-                            debug_assert!(built.rows.keys().next_back().is_none_or(|last| last < key), "keys ascend");
-                            let write = RowWrite { key: key.clone(), row: row.clone(), dropped: Vec::new() };
+                            debug_assert!(
+                                built.rows.keys().next_back().is_none_or(|last| last < key),
+                                "keys ascend"
+                            );
+                            let write = RowWrite {
+                                key: key.clone(),
+                                row: row.clone(),
+                                dropped: Vec::new(),
+                            };
                             write_row(&mut built.rows, &mut built.values, &write, apart_above);
                         }
                     }
@@ -198,7 +238,12 @@ impl Contents {
     }
 }
 
-fn write_row(rows: &mut BTreeMap<Key, Row>, values: &mut BTreeMap<(Key, Dot), Bytes>, write: &RowWrite, apart_above: u32) {
+fn write_row(
+    rows: &mut BTreeMap<Key, Row>,
+    values: &mut BTreeMap<(Key, Dot), Bytes>,
+    write: &RowWrite,
+    apart_above: u32,
+) {
     for dropped in &write.dropped {
         values.remove(&(write.key.clone(), dropped.dot));
     }
@@ -207,7 +252,10 @@ fn write_row(rows: &mut BTreeMap<Key, Row>, values: &mut BTreeMap<(Key, Dot), By
         return;
     }
     let mut siblings = write.row.clone().into_siblings();
-    for sibling in siblings.iter_mut().filter(|sibling| sibling.len > apart_above) {
+    for sibling in siblings
+        .iter_mut()
+        .filter(|sibling| sibling.len > apart_above)
+    {
         if let Some(value) = sibling.value.take() {
             values.insert((write.key.clone(), sibling.dot), value);
         }
@@ -236,7 +284,9 @@ impl View for MemoryView<'_> {
         order: Order,
         projection: Projection,
     ) -> impl Iterator<Item = Result<(Key, Row), MemoryStoreError>> {
-        let inside = |key: &&Key| range.start.as_slice() <= key.as_bytes() && key.as_bytes() < range.end.as_slice();
+        let inside = |key: &&Key| {
+            range.start.as_slice() <= key.as_bytes() && key.as_bytes() < range.end.as_slice()
+        };
         let mut keys: Vec<Key> = self.0.rows.keys().filter(inside).cloned().collect();
         if order == Order::Descending {
             keys.reverse();
@@ -252,10 +302,18 @@ impl View for MemoryView<'_> {
         })
     }
 
-    fn expired(&self, until: WallTime) -> impl Iterator<Item = Result<(Expiry, Key), MemoryStoreError>> {
+    fn expired(
+        &self,
+        until: WallTime,
+    ) -> impl Iterator<Item = Result<(Expiry, Key), MemoryStoreError>> {
         let pairs = |(key, row): (&Key, &Row)| {
-            let gone = row.siblings().iter().filter(|sibling| sibling.is_expired(until));
-            gone.filter_map(|sibling| sibling.expiry).map(|expiry| (expiry, key.clone())).collect::<Vec<_>>()
+            let gone = row
+                .siblings()
+                .iter()
+                .filter(|sibling| sibling.is_expired(until));
+            gone.filter_map(|sibling| sibling.expiry)
+                .map(|expiry| (expiry, key.clone()))
+                .collect::<Vec<_>>()
         };
         let all: BTreeSet<(Expiry, Key)> = self.0.rows.iter().flat_map(pairs).collect();
         all.into_iter().map(Ok)
@@ -275,18 +333,38 @@ impl View for MemoryView<'_> {
 
     fn state(&self) -> Result<ReplicaState, MemoryStoreError> {
         let heads: BTreeSet<Dot> = self.0.packed.iter().map(|(dot, _)| *dot).collect();
-        debug_assert!(heads.is_empty() || self.0.spilled.is_empty(), "heads are packed or spilled");
-        let heads: Heads = self.0.packed.iter().copied().chain(self.0.spilled.iter().map(|(dot, head)| (*dot, *head))).collect();
-        Ok(ReplicaState { vv: self.0.vv.clone(), heads, floors: self.0.floors.clone(), meta: self.0.meta })
+        debug_assert!(
+            heads.is_empty() || self.0.spilled.is_empty(),
+            "heads are packed or spilled"
+        );
+        let heads: Heads = self
+            .0
+            .packed
+            .iter()
+            .copied()
+            .chain(self.0.spilled.iter().map(|(dot, head)| (*dot, *head)))
+            .collect();
+        Ok(ReplicaState {
+            vv: self.0.vv.clone(),
+            heads,
+            floors: self.0.floors.clone(),
+            meta: self.0.meta,
+        })
     }
 
     fn request(&self, request: &RequestId) -> Result<Option<RequestRecord>, MemoryStoreError> {
         Ok(self.0.requests.get(request).cloned())
     }
 
-    fn requests(&self, after: Option<RequestId>) -> impl Iterator<Item = Result<(RequestId, RequestRecord), MemoryStoreError>> {
+    fn requests(
+        &self,
+        after: Option<RequestId>,
+    ) -> impl Iterator<Item = Result<(RequestId, RequestRecord), MemoryStoreError>> {
         let after = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.0.requests.range((after, Bound::Unbounded)).map(|(request, record)| Ok((*request, record.clone())))
+        self.0
+            .requests
+            .range((after, Bound::Unbounded))
+            .map(|(request, record)| Ok((*request, record.clone())))
     }
 
     fn staged(&self) -> Result<Option<Staged>, MemoryStoreError> {
@@ -298,17 +376,35 @@ impl View for MemoryView<'_> {
     }
 
     fn staged_chunk(&self, index: u64) -> Result<Option<(Bytes, Bytes)>, MemoryStoreError> {
-        let chunks = self.0.staged.as_ref().map(|(_, chunks)| chunks.as_slice()).unwrap_or_default();
-        Ok(usize::try_from(index).ok().and_then(|index| chunks.get(index)).cloned())
+        let chunks = self
+            .0
+            .staged
+            .as_ref()
+            .map(|(_, chunks)| chunks.as_slice())
+            .unwrap_or_default();
+        Ok(usize::try_from(index)
+            .ok()
+            .and_then(|index| chunks.get(index))
+            .cloned())
     }
 
     fn built(&self, key: &Key) -> Result<Row, MemoryStoreError> {
         let built = self.0.built.as_ref().filter(|built| built.sealed);
-        Ok(built.and_then(|built| built.rows.get(key)).cloned().unwrap_or_default())
+        Ok(built
+            .and_then(|built| built.rows.get(key))
+            .cloned()
+            .unwrap_or_default())
     }
 
-    fn oldest_requests(&self) -> impl Iterator<Item = Result<(Stamp, RequestId), MemoryStoreError>> {
-        let all: BTreeSet<_> = self.0.requests.iter().map(|(request, record)| (record.stamp, *request)).collect();
+    fn oldest_requests(
+        &self,
+    ) -> impl Iterator<Item = Result<(Stamp, RequestId), MemoryStoreError>> {
+        let all: BTreeSet<_> = self
+            .0
+            .requests
+            .iter()
+            .map(|(request, record)| (record.stamp, *request))
+            .collect();
         all.into_iter().map(Ok)
     }
 }

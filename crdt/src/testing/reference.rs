@@ -28,23 +28,46 @@ impl Reference {
     /// If the set is not causally closed.
     #[must_use]
     pub fn fold<'a>(blocks: impl IntoIterator<Item = &'a Block>) -> Self {
-        let set: BTreeMap<Dot, &Block> = blocks.into_iter().map(|block| (block.dot(), block)).collect();
+        let set: BTreeMap<Dot, &Block> = blocks
+            .into_iter()
+            .map(|block| (block.dot(), block))
+            .collect();
         let mut parents = BTreeSet::new();
         let mut superseded = BTreeSet::new();
         // What each writer has at each key, going by its own blocks. They come in their order.
         let mut own: BTreeMap<(&Key, ReplicaId), Vec<u64>> = BTreeMap::new();
         for (Dot { replica, seq }, block) in &set {
-            for op in block.ops().iter().filter(|op| op.change != Change::Tombstone) {
+            for op in block
+                .ops()
+                .iter()
+                .filter(|op| op.change != Change::Tombstone)
+            {
                 let earlier = own.entry((&op.key, *replica)).or_default();
                 let gone = earlier.extract_if(.., |seq| !op.kept.contains(seq));
-                superseded.extend(gone.map(|seq| (&op.key, Dot { replica: *replica, seq })));
+                superseded.extend(gone.map(|seq| {
+                    (
+                        &op.key,
+                        Dot {
+                            replica: *replica,
+                            seq,
+                        },
+                    )
+                }));
                 earlier.push(*seq);
             }
             parents.extend(block.parents().iter().map(|parent| parent.dot));
-            superseded.extend(block.ops().iter().flat_map(|op| op.superseded.iter().map(|dot| (&op.key, *dot))));
+            superseded.extend(
+                block
+                    .ops()
+                    .iter()
+                    .flat_map(|op| op.superseded.iter().map(|dot| (&op.key, *dot))),
+            );
         }
         for named in parents.iter().chain(superseded.iter().map(|(_, dot)| dot)) {
-            assert!(set.contains_key(named), "{named} is named but not in the set");
+            assert!(
+                set.contains_key(named),
+                "{named} is named but not in the set"
+            );
         }
         let mut vv = VersionVector::default();
         let mut rows: BTreeMap<Key, Vec<Sibling>> = BTreeMap::new();
@@ -54,7 +77,9 @@ impl Reference {
             assert_eq!(vv.get(&dot.replica) + 1, dot.seq, "a gap before {dot}");
             vv.raise(dot.replica, dot.seq);
             for op in block.ops() {
-                let Change::Put { value, expiry } = &op.change else { continue };
+                let Change::Put { value, expiry } = &op.change else {
+                    continue;
+                };
                 if superseded.contains(&(&op.key, *dot)) {
                     continue;
                 }
@@ -62,18 +87,39 @@ impl Reference {
                 digest.add(check);
                 let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
                 let value = Some(value.clone());
-                let sibling = Sibling { dot: *dot, stamp: block.stamp(), expiry: *expiry, len, check, value };
+                let sibling = Sibling {
+                    dot: *dot,
+                    stamp: block.stamp(),
+                    expiry: *expiry,
+                    len,
+                    check,
+                    value,
+                };
                 rows.entry(op.key.clone()).or_default().push(sibling);
             }
         }
         for siblings in rows.values_mut() {
-            siblings.sort_by_key(|one| std::cmp::Reverse((one.stamp, one.dot.replica, one.dot.seq)));
+            siblings
+                .sort_by_key(|one| std::cmp::Reverse((one.stamp, one.dot.replica, one.dot.seq)));
         }
         let heads = set
             .iter()
             .filter(|(dot, _)| !parents.contains(dot) && vv.get(&dot.replica) == dot.seq)
-            .map(|(dot, block)| (*dot, Head { hash: block.hash(), stamp: block.stamp() }))
+            .map(|(dot, block)| {
+                (
+                    *dot,
+                    Head {
+                        hash: block.hash(),
+                        stamp: block.stamp(),
+                    },
+                )
+            })
             .collect();
-        Self { rows, heads, vv, digest }
+        Self {
+            rows,
+            heads,
+            vv,
+            digest,
+        }
     }
 }

@@ -11,7 +11,9 @@ use ureq::{Agent, Body, Error};
 
 use crate::database::Database;
 use crate::error::ClientError;
-use crate::limits::{ANSWER_SILENCE, ANSWER_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT};
+use crate::limits::{
+    ANSWER_SILENCE, ANSWER_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT,
+};
 use crate::problem::{Outcome, Problem};
 use crate::transport::{Timeouts, agent, unsent_cause};
 
@@ -41,31 +43,62 @@ impl Client {
     /// # Errors
     /// If `servers` is empty or a URL does not start with `http://`.
     pub fn new<S: AsRef<str>>(servers: impl IntoIterator<Item = S>) -> Result<Self, ClientError> {
-        let servers: Arc<[String]> =
-            servers.into_iter().map(|server| server.as_ref().trim().trim_end_matches('/').to_owned()).collect();
+        let servers: Arc<[String]> = servers
+            .into_iter()
+            .map(|server| server.as_ref().trim().trim_end_matches('/').to_owned())
+            .collect();
         if let Some(server) = servers.iter().find(|server| !server.starts_with("http://")) {
-            return Err(ClientError::bad_input(format!("the server {server:?} must start with http://")));
+            return Err(ClientError::bad_input(format!(
+                "the server {server:?} must start with http://"
+            )));
         }
         if servers.is_empty() {
-            return Err(ClientError::bad_input("no server given; specify a URL such as http://127.0.0.1:7070"));
+            return Err(ClientError::bad_input(
+                "no server given; specify a URL such as http://127.0.0.1:7070",
+            ));
         }
-        let probe = Some(if servers.len() > 1 { PROBE_TIMEOUT } else { SOLE_SERVER_PROBE_TIMEOUT });
-        let timeouts = Timeouts { response: ANSWER_TIMEOUT, silence: ANSWER_SILENCE, probe };
-        Ok(Self { agent: agent(timeouts), timeouts, servers, at: Arc::default(), token: None })
+        let probe = Some(if servers.len() > 1 {
+            PROBE_TIMEOUT
+        } else {
+            SOLE_SERVER_PROBE_TIMEOUT
+        });
+        let timeouts = Timeouts {
+            response: ANSWER_TIMEOUT,
+            silence: ANSWER_SILENCE,
+            probe,
+        };
+        Ok(Self {
+            agent: agent(timeouts),
+            timeouts,
+            servers,
+            at: Arc::default(),
+            token: None,
+        })
     }
 
     /// Sets the bearer token sent with each request.
     #[must_use]
     pub fn with_token(self, token: &str) -> Self {
-        Self { token: Some(token.into()), ..self }
+        Self {
+            token: Some(token.into()),
+            ..self
+        }
     }
 
     /// Sets the timeouts for the start of a response and for a pause within it. A frozen server is detected sooner: see
     /// [`Self::with_probe_timeout`].
     #[must_use]
     pub fn with_patience(self, answer: Duration, silence: Duration) -> Self {
-        let timeouts = Timeouts { response: answer, silence, ..self.timeouts };
-        Self { agent: agent(timeouts), timeouts, ..self }
+        let timeouts = Timeouts {
+            response: answer,
+            silence,
+            ..self.timeouts
+        };
+        Self {
+            agent: agent(timeouts),
+            timeouts,
+            ..self
+        }
     }
 
     /// Sets the timeout of health probes; `None` disables them.
@@ -74,8 +107,15 @@ impl Client {
     /// times out. The default is [`PROBE_TIMEOUT`], or [`SOLE_SERVER_PROBE_TIMEOUT`] with one server.
     #[must_use]
     pub fn with_probe_timeout(self, probe: Option<Duration>) -> Self {
-        let timeouts = Timeouts { probe, ..self.timeouts };
-        Self { agent: agent(timeouts), timeouts, ..self }
+        let timeouts = Timeouts {
+            probe,
+            ..self.timeouts
+        };
+        Self {
+            agent: agent(timeouts),
+            timeouts,
+            ..self
+        }
     }
 
     /// Index of the server that requests go to.
@@ -85,7 +125,12 @@ impl Client {
 
     /// Moves on from a failed server, unless another caller already has.
     pub(crate) fn fail_over(&self, failed: usize) {
-        let _ = self.at.compare_exchange(failed, (failed + 1) % self.servers.len(), Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self.at.compare_exchange(
+            failed,
+            (failed + 1) % self.servers.len(),
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+        );
     }
 
     /// Returns a handle to a database without contacting a server.
@@ -101,7 +146,13 @@ impl Client {
     ///
     /// # Errors
     /// If no server completes the request. [`ClientError::outcome`] says whether a write may exist.
-    pub fn send(&self, method: Method, path: &str, kind: &str, body: &[u8]) -> Result<Response<Body>, ClientError> {
+    pub fn send(
+        &self,
+        method: Method,
+        path: &str,
+        kind: &str,
+        body: &[u8],
+    ) -> Result<Response<Body>, ClientError> {
         self.send_with(method, path, kind, None, body)
     }
 
@@ -115,13 +166,23 @@ impl Client {
         body: &[u8],
     ) -> Result<Response<Body>, ClientError> {
         let repeatable = method == Method::GET || path.contains("request=");
-        let ask = Ask { method, path, kind, header, body };
+        let ask = Ask {
+            method,
+            path,
+            kind,
+            header,
+            body,
+        };
         let mut others = self.servers.len() - 1;
         let mut unknown = false;
         loop {
             let at = self.current_server();
             match self.ask(at, &ask) {
-                Err(error) if others > 0 && error.is_of_this_node() && (repeatable || error.outcome == Outcome::NotWritten) => {
+                Err(error)
+                    if others > 0
+                        && error.is_of_this_node()
+                        && (repeatable || error.outcome == Outcome::NotWritten) =>
+                {
                     unknown |= error.outcome != Outcome::NotWritten;
                     others -= 1;
                     self.fail_over(at);
@@ -135,7 +196,9 @@ impl Client {
     fn ask(&self, at: usize, ask: &Ask<'_>) -> Result<Response<Body>, ClientError> {
         let server = self.servers.get(at).map_or("", String::as_str);
         let reads = ask.method == Method::GET;
-        let mut request = Request::builder().method(ask.method.clone()).uri(format!("{server}{}", ask.path));
+        let mut request = Request::builder()
+            .method(ask.method.clone())
+            .uri(format!("{server}{}", ask.path));
         if let Some((name, value)) = ask.header {
             request = request.header(name, value);
         }
@@ -145,14 +208,22 @@ impl Client {
         if !ask.kind.is_empty() {
             request = request.header("content-type", ask.kind);
         }
-        let bad = |error| ClientError::bad_input(format!("the server's address or the token is malformed: {error}"));
+        let bad = |error| {
+            ClientError::bad_input(format!(
+                "the server's address or the token is malformed: {error}"
+            ))
+        };
         let sent = if reads {
             self.agent.run(request.body(()).map_err(bad)?)
         } else {
             self.agent.run(request.body(ask.body).map_err(bad)?)
         };
         let response = sent.map_err(|error| unreached(server, &error, reads))?;
-        if response.status().is_success() { Ok(response) } else { Err(refused(response, reads)) }
+        if response.status().is_success() {
+            Ok(response)
+        } else {
+            Err(refused(response, reads))
+        }
     }
 
     /// Gets a JSON document.
@@ -167,8 +238,20 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::send`], or if the response does not deserialize as `T`.
-    pub fn post_json<T: DeserializeOwned>(&self, path: &str, document: &serde_json::Value) -> Result<T, ClientError> {
-        read_json(self.send(Method::POST, path, "application/json", document.to_string().as_bytes())?, false)
+    pub fn post_json<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        document: &serde_json::Value,
+    ) -> Result<T, ClientError> {
+        read_json(
+            self.send(
+                Method::POST,
+                path,
+                "application/json",
+                document.to_string().as_bytes(),
+            )?,
+            false,
+        )
     }
 }
 
@@ -176,13 +259,22 @@ fn unreached(server: &str, error: &Error, reads: bool) -> ClientError {
     let unsent = unsent_cause(error);
     let error = unsent.unwrap_or(error);
     if matches!(error, Error::BadUri(_) | Error::InvalidProxyUrl) {
-        return ClientError::bad_input(format!("the server's address {server:?} is malformed: {error}"));
+        return ClientError::bad_input(format!(
+            "the server's address {server:?} is malformed: {error}"
+        ));
     }
     if reads || unsent.is_some() {
-        let outcome = if reads { "" } else { "; the request was not sent" };
+        let outcome = if reads {
+            ""
+        } else {
+            "; the request was not sent"
+        };
         return ClientError::retry(format!("cannot reach {server}: {error}{outcome}"));
     }
-    ClientError::unanswered(false, format!("no response from {server}, so the write may or may not have happened: {error}"))
+    ClientError::unanswered(
+        false,
+        format!("no response from {server}, so the write may or may not have happened: {error}"),
+    )
 }
 
 fn refused(response: Response<Body>, reads: bool) -> ClientError {
@@ -191,10 +283,13 @@ fn refused(response: Response<Body>, reads: bool) -> ClientError {
     match serde_json::from_slice::<Problem>(&body) {
         Ok(problem) => problem.into(),
         // A proxy, which may have passed it on.
-        Err(_) if status.is_server_error() && !reads => {
-            ClientError::unanswered(false, format!("a proxy returned {status}, so the write may or may not have happened"))
-        }
-        Err(_) => ClientError::retry(format!("unexpected HTTP status {status}; check that the server is a kvdb node")),
+        Err(_) if status.is_server_error() && !reads => ClientError::unanswered(
+            false,
+            format!("a proxy returned {status}, so the write may or may not have happened"),
+        ),
+        Err(_) => ClientError::retry(format!(
+            "unexpected HTTP status {status}; check that the server is a kvdb node"
+        )),
     }
 }
 
@@ -203,17 +298,30 @@ fn refused(response: Response<Body>, reads: bool) -> ClientError {
 /// # Errors
 /// If the response is interrupted. Unless `reads` is set, the write may exist.
 pub fn read_body(response: Response<Body>, reads: bool) -> Result<Vec<u8>, ClientError> {
-    let body = response.into_body().into_with_config().limit(MAX_LINE_BYTES as u64).read_to_vec();
-    body.map_err(|error| ClientError::unanswered(reads, format!("the response was interrupted: {error}")))
+    let body = response
+        .into_body()
+        .into_with_config()
+        .limit(MAX_LINE_BYTES as u64)
+        .read_to_vec();
+    body.map_err(|error| {
+        ClientError::unanswered(reads, format!("the response was interrupted: {error}"))
+    })
 }
 
 /// Reads a small response body and parses it as JSON.
 ///
 /// # Errors
 /// As [`read_body`], or if the body does not deserialize as `T`.
-pub fn read_json<T: DeserializeOwned>(response: Response<Body>, reads: bool) -> Result<T, ClientError> {
+pub fn read_json<T: DeserializeOwned>(
+    response: Response<Body>,
+    reads: bool,
+) -> Result<T, ClientError> {
     let body = read_body(response, reads)?;
-    let none =
-        |error| ClientError::unanswered(reads, format!("invalid response ({error}); check that the server is a kvdb node"));
+    let none = |error| {
+        ClientError::unanswered(
+            reads,
+            format!("invalid response ({error}); check that the server is a kvdb node"),
+        )
+    };
     serde_json::from_slice(&body).map_err(none)
 }

@@ -17,7 +17,11 @@ use crate::records::{Listing, Records};
 use crate::watch::Watch;
 
 /// Everything but what RFC 3986 calls unreserved.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 
 /// Percent-encodes a segment of a path or a parameter.
 #[must_use]
@@ -94,13 +98,21 @@ impl WriteOptions {
         let request = self.request.clone().unwrap_or_else(new_request);
         let seen: Vec<String> = self.seen.iter().map(ToString::to_string).collect();
         let said = [
-            ("durability", self.durability.map(|durability| durability.to_string())),
-            ("deadline_ms", self.deadline.map(|time| time.as_millis().to_string())),
+            (
+                "durability",
+                self.durability.map(|durability| durability.to_string()),
+            ),
+            (
+                "deadline_ms",
+                self.deadline.map(|time| time.as_millis().to_string()),
+            ),
             ("attempt", self.attempt.then(|| "true".to_owned())),
             ("seen", (!seen.is_empty()).then(|| seen.join(","))),
             ("ttl_ms", self.ttl.map(|time| time.as_millis().to_string())),
         ];
-        let said = said.into_iter().filter_map(|(name, value)| Some(format!("&{name}={}", value?)));
+        let said = said
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!("&{name}={}", value?)));
         format!("request={request}{}", said.collect::<String>())
     }
 
@@ -135,11 +147,16 @@ impl ReadOptions {
         let said = [
             ("at", self.at.map(|dot| dot.to_string())),
             ("wait", self.wait.map(|wait| wait.as_millis().to_string())),
-            ("deadline_ms", self.deadline.map(|time| time.as_millis().to_string())),
+            (
+                "deadline_ms",
+                self.deadline.map(|time| time.as_millis().to_string()),
+            ),
             ("confirmed", self.confirmed.then(|| "true".to_owned())),
             ("stale", self.stale.then(|| "true".to_owned())),
         ];
-        said.into_iter().filter_map(|(name, value)| Some(format!("&{name}={}", value?))).collect()
+        said.into_iter()
+            .filter_map(|(name, value)| Some(format!("&{name}={}", value?)))
+            .collect()
     }
 }
 
@@ -218,7 +235,10 @@ pub struct Database {
 
 impl Database {
     pub(crate) fn new(client: Client, name: &DatabaseName) -> Self {
-        Self { client, path: format!("/v1/databases/{name}") }
+        Self {
+            client,
+            path: format!("/v1/databases/{name}"),
+        }
     }
 
     /// Returns a key's value, or `None` if the key is absent.
@@ -226,15 +246,28 @@ impl Database {
     /// # Errors
     /// If no server completes the read. A failure is never reported as `None`.
     pub fn get(&self, key: &Key, options: &ReadOptions) -> Result<Option<Value>, ClientError> {
-        let response = match self.send(Method::GET, &format!("{}?{}", key_path(key), options.query()), "", &[]) {
+        let response = match self.send(
+            Method::GET,
+            &format!("{}?{}", key_path(key), options.query()),
+            "",
+            &[],
+        ) {
             Ok(response) => response,
             Err(error) if error.code() == Some(Code::KeyNotFound) => return Ok(None),
             Err(error) => return Err(error),
         };
         let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
-        let (dot, stamp) = (header("kvdb-dot").unwrap_or_default(), header("kvdb-stamp").unwrap_or_default());
+        let (dot, stamp) = (
+            header("kvdb-dot").unwrap_or_default(),
+            header("kvdb-stamp").unwrap_or_default(),
+        );
         let served_by = header("kvdb-served-by");
-        Ok(Some(Value { dot, stamp, served_by, bytes: read_body(response, true)? }))
+        Ok(Some(Value {
+            dot,
+            stamp,
+            served_by,
+            bytes: read_body(response, true)?,
+        }))
     }
 
     /// Puts a value.
@@ -242,7 +275,12 @@ impl Database {
     /// # Errors
     /// If the write fails or the requested durability is not confirmed. [`ClientError::outcome`] says whether the write may
     /// exist. Retry with the same [`WriteOptions::request`] so that the server can deduplicate it.
-    pub fn put(&self, key: &Key, value: &[u8], options: &WriteOptions) -> Result<Written, ClientError> {
+    pub fn put(
+        &self,
+        key: &Key,
+        value: &[u8],
+        options: &WriteOptions,
+    ) -> Result<Written, ClientError> {
         self.write(Method::PUT, key, "application/octet-stream", value, options)
     }
 
@@ -261,18 +299,34 @@ impl Database {
     pub fn batch(&self, ops: &[Op], options: &WriteOptions) -> Result<Written, ClientError> {
         // The node would not look at it. What else is about one key it refuses.
         if options.condition.is_some() {
-            return Err(ClientError::bad_input("a condition applies to one key and cannot be set on a batch"));
+            return Err(ClientError::bad_input(
+                "a condition applies to one key and cannot be set on a batch",
+            ));
         }
-        let body = serde_json::json!({ "ops": ops.iter().map(Op::document).collect::<Vec<_>>() }).to_string();
+        let body = serde_json::json!({ "ops": ops.iter().map(Op::document).collect::<Vec<_>>() })
+            .to_string();
         let below = format!("batch?{}", options.query());
-        read_json(self.send(Method::POST, &below, "application/json", body.as_bytes())?, false)
+        read_json(
+            self.send(Method::POST, &below, "application/json", body.as_bytes())?,
+            false,
+        )
     }
 
-    fn write(&self, method: Method, key: &Key, kind: &str, body: &[u8], options: &WriteOptions) -> Result<Written, ClientError> {
+    fn write(
+        &self,
+        method: Method,
+        key: &Key,
+        kind: &str,
+        body: &[u8],
+        options: &WriteOptions,
+    ) -> Result<Written, ClientError> {
         let path = format!("{}/{}?{}", self.path, key_path(key), options.query());
         let header = options.header();
         let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
-        read_json(self.client.send_with(method, &path, kind, header, body)?, false)
+        read_json(
+            self.client.send_with(method, &path, kind, header, body)?,
+            false,
+        )
     }
 
     /// Lists the entries below a prefix such as `/rack` from one snapshot. An empty prefix lists all entries.
@@ -287,8 +341,17 @@ impl Database {
     ///
     /// # Errors
     /// As [`Self::list`].
-    pub fn list_with(&self, prefix: &str, options: &ReadOptions) -> Result<Listing<impl Read + use<>>, ClientError> {
-        self.records(&format!("list?prefix={}{}", encode(prefix), options.query())).map(Listing::new)
+    pub fn list_with(
+        &self,
+        prefix: &str,
+        options: &ReadOptions,
+    ) -> Result<Listing<impl Read + use<>>, ClientError> {
+        self.records(&format!(
+            "list?prefix={}{}",
+            encode(prefix),
+            options.query()
+        ))
+        .map(Listing::new)
     }
 
     /// Streams a listing from a route relative to the database, such as `list?prefix=%2Frack&keys_only=true`.
@@ -296,7 +359,11 @@ impl Database {
     /// # Errors
     /// If no server starts the listing.
     pub fn records(&self, below: &str) -> Result<Records<impl Read + use<>>, ClientError> {
-        Ok(Records::new(self.send(Method::GET, below, "", &[])?.into_body().into_reader()))
+        Ok(Records::new(
+            self.send(Method::GET, below, "", &[])?
+                .into_body()
+                .into_reader(),
+        ))
     }
 
     /// Watches the keys below a prefix, reconnecting as needed. `from` is `now`, `list` (current entries first), or the token of
@@ -308,7 +375,13 @@ impl Database {
 
     /// As [`Self::watch`], with read options that apply each time the watch connects.
     #[must_use]
-    pub fn watch_with(&self, prefix: &str, from: &str, keys_only: bool, options: &ReadOptions) -> Watch {
+    pub fn watch_with(
+        &self,
+        prefix: &str,
+        from: &str,
+        keys_only: bool,
+        options: &ReadOptions,
+    ) -> Watch {
         Watch::new(self.clone(), prefix, from, keys_only, options)
     }
 
@@ -316,8 +389,15 @@ impl Database {
     ///
     /// # Errors
     /// As [`Client::send`].
-    pub fn send(&self, method: Method, below: &str, kind: &str, body: &[u8]) -> Result<Response<Body>, ClientError> {
-        self.client.send(method, &format!("{}/{below}", self.path), kind, body)
+    pub fn send(
+        &self,
+        method: Method,
+        below: &str,
+        kind: &str,
+        body: &[u8],
+    ) -> Result<Response<Body>, ClientError> {
+        self.client
+            .send(method, &format!("{}/{below}", self.path), kind, body)
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -326,7 +406,10 @@ impl Database {
 
     /// The same database, asked with another patience.
     pub(crate) fn with_patience(self, answer: Duration, silence: Duration) -> Self {
-        Self { client: self.client.with_patience(answer, silence), ..self }
+        Self {
+            client: self.client.with_patience(answer, silence),
+            ..self
+        }
     }
 }
 

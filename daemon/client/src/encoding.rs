@@ -61,7 +61,11 @@ mod tests {
             assert_eq!(encoding.decode(text.to_owned()), Ok(bytes.to_vec()));
         }
         for bad in ["AAH//g", "AAH_/g==", "!", "AA=A"] {
-            assert_eq!(Encoding::Base64.decode(bad.to_owned()), Err(EncodingError), "{bad:?}");
+            assert_eq!(
+                Encoding::Base64.decode(bad.to_owned()),
+                Err(EncodingError),
+                "{bad:?}"
+            );
         }
     }
 }

@@ -21,7 +21,12 @@ pub struct ClientError {
 
 impl ClientError {
     fn new(message: impl Display, outcome: Outcome, retry: bool) -> Self {
-        Self { message: message.to_string(), outcome, retry, problem: None }
+        Self {
+            message: message.to_string(),
+            outcome,
+            retry,
+            problem: None,
+        }
     }
 
     /// What is asked for, or of whom, is malformed: the same again fails again.
@@ -36,7 +41,15 @@ impl ClientError {
 
     /// The same if the request only reads; else the write may exist.
     pub(crate) fn unanswered(reads: bool, message: impl Display) -> Self {
-        Self::new(message, if reads { Outcome::NotWritten } else { Outcome::MaybeWritten }, true)
+        Self::new(
+            message,
+            if reads {
+                Outcome::NotWritten
+            } else {
+                Outcome::MaybeWritten
+            },
+            true,
+        )
     }
 
     /// The node's error code, if it sent one.
@@ -46,7 +59,9 @@ impl ClientError {
 
     /// Whether another node may do what this one did not: it was not reached, did not answer, or reaches nobody itself.
     pub(crate) fn is_of_this_node(&self) -> bool {
-        self.code().map_or(self.retry, |code| matches!(code, Code::NotReady | Code::Closed))
+        self.code().map_or(self.retry, |code| {
+            matches!(code, Code::NotReady | Code::Closed)
+        })
     }
 
     /// Records that an earlier attempt had an unknown outcome, so the write may exist even if this attempt was rejected.
@@ -54,7 +69,8 @@ impl ClientError {
     pub fn after_unknown(mut self) -> Self {
         if self.outcome == Outcome::NotWritten {
             self.outcome = Outcome::MaybeWritten;
-            self.message.push_str("; an earlier attempt may have been written");
+            self.message
+                .push_str("; an earlier attempt may have been written");
         }
         self
     }
@@ -65,6 +81,9 @@ impl From<Problem> for ClientError {
         // What has failed in the node may be mended.
         let retry = problem.retry || (problem.status >= 500 && problem.status != 501);
         let said = Self::new(&problem.detail, problem.outcome, retry);
-        Self { problem: Some(Box::new(problem)), ..said }
+        Self {
+            problem: Some(Box::new(problem)),
+            ..said
+        }
     }
 }

@@ -32,7 +32,10 @@ mod watch;
 
 pub use client::{Client, read_body, read_json};
 pub use crdt::{DatabaseName, Dot, Key};
-pub use database::{Condition, Database, Durability, Op, ReadOptions, Value, WriteOptions, Written, encode, new_request};
+pub use database::{
+    Condition, Database, Durability, Op, ReadOptions, Value, WriteOptions, Written, encode,
+    new_request,
+};
 pub use error::ClientError;
 pub use records::{End, Entry, Lines, Listing, Next, Record, Records};
 pub use ureq::Body;

@@ -250,7 +250,15 @@ impl Code {
         );
         (
             outcome,
-            retry || matches!(self, Self::Closed | Self::Poisoned | Self::DiskFull | Self::HistoryFull | Self::CommitFailed),
+            retry
+                || matches!(
+                    self,
+                    Self::Closed
+                        | Self::Poisoned
+                        | Self::DiskFull
+                        | Self::HistoryFull
+                        | Self::CommitFailed
+                ),
         )
     }
 }
@@ -303,10 +311,24 @@ impl Problem {
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         let (status, title) = code.status();
         let (outcome, retry) = code.usual();
-        let name = serde_json::to_value(code).ok().and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default();
+        let name = serde_json::to_value(code)
+            .ok()
+            .and_then(|value| value.as_str().map(str::to_owned))
+            .unwrap_or_default();
         let kind = format!("urn:kvdb:problem:{name}");
         let (title, detail) = (title.into(), detail.into());
-        Self { kind, title, status, code, detail, limit: code.limit(), current: None, write: None, outcome, retry }
+        Self {
+            kind,
+            title,
+            status,
+            code,
+            detail,
+            limit: code.limit(),
+            current: None,
+            write: None,
+            outcome,
+            retry,
+        }
     }
 }
 
@@ -319,9 +341,18 @@ mod tests {
         let problem = Problem::new(Code::ValueTooLong, "the value has more than 1048576 bytes");
         let json = serde_json::to_value(&problem).unwrap();
         assert_eq!(json["type"], "urn:kvdb:problem:value_too_long");
-        assert_eq!((json["status"].as_u64(), json["limit"].as_u64()), (Some(413), Some(1 << 20)));
-        assert_eq!((json["outcome"].as_str(), json["retry"].as_bool()), (Some("not_written"), Some(false)));
+        assert_eq!(
+            (json["status"].as_u64(), json["limit"].as_u64()),
+            (Some(413), Some(1 << 20))
+        );
+        assert_eq!(
+            (json["outcome"].as_str(), json["retry"].as_bool()),
+            (Some("not_written"), Some(false))
+        );
         assert_eq!(serde_json::from_value::<Problem>(json).unwrap(), problem);
-        assert_eq!(Problem::new(Code::CommitFailed, "").outcome, Outcome::MaybeWritten);
+        assert_eq!(
+            Problem::new(Code::CommitFailed, "").outcome,
+            Outcome::MaybeWritten
+        );
     }
 }

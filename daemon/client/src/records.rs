@@ -19,7 +19,10 @@ pub struct Lines<R> {
 impl<R: Read> Lines<R> {
     /// The lines of this input.
     pub fn new(input: R) -> Self {
-        Self { input: BufReader::with_capacity(64 << 10, input), line: Vec::new() }
+        Self {
+            input: BufReader::with_capacity(64 << 10, input),
+            line: Vec::new(),
+        }
     }
 
     /// The next line; `None` at the end.
@@ -29,10 +32,15 @@ impl<R: Read> Lines<R> {
     #[expect(clippy::should_implement_trait, reason = "it lends what it has read")]
     pub fn next(&mut self) -> std::io::Result<Option<&[u8]>> {
         self.line.clear();
-        let read = (&mut self.input).take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut self.line)?;
+        let read = (&mut self.input)
+            .take(MAX_LINE_BYTES as u64 + 1)
+            .read_until(b'\n', &mut self.line)?;
         if read > MAX_LINE_BYTES {
             let message = format!("the line exceeds the limit of {MAX_LINE_BYTES} bytes");
-            return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, message));
+            return Err(std::io::Error::new(
+                std::io::ErrorKind::InvalidData,
+                message,
+            ));
         }
         Ok((read > 0).then(|| self.line.strip_suffix(b"\n").unwrap_or(&self.line)))
     }
@@ -94,7 +102,11 @@ pub struct Records<R> {
 
 impl<R: Read> Records<R> {
     pub(crate) fn new(input: R) -> Self {
-        Self { lines: Lines::new(input), count: 0, done: false }
+        Self {
+            lines: Lines::new(input),
+            count: 0,
+            done: false,
+        }
     }
 
     /// Reads the next record.
@@ -107,18 +119,30 @@ impl<R: Read> Records<R> {
             return Err(ClientError::retry("the listing has ended"));
         }
         let cut = |why: &dyn std::fmt::Display| {
-            ClientError::retry(format!("the listing was cut short ({why}); the output is incomplete, so retry"))
+            ClientError::retry(format!(
+                "the listing was cut short ({why}); the output is incomplete, so retry"
+            ))
         };
-        let text = self.lines.next().map_err(|error| cut(&error))?.ok_or_else(|| cut(&"no end record"))?;
+        let text = self
+            .lines
+            .next()
+            .map_err(|error| cut(&error))?
+            .ok_or_else(|| cut(&"no end record"))?;
         let line: Line = serde_json::from_slice(text).map_err(|_| cut(&"truncated record"))?;
         if let Some(problem) = line.error {
             let detail = problem.detail;
-            return Err(ClientError::retry(format!("the listing failed: {detail}; the output is incomplete")));
+            return Err(ClientError::retry(format!(
+                "the listing failed: {detail}; the output is incomplete"
+            )));
         }
         if let Some(end) = line.end {
             self.done = true;
             let (sent, came) = (end.count, self.count);
-            return if sent == came { Ok(Next::End(end)) } else { Err(cut(&format!("received {came} of {sent} records"))) };
+            return if sent == came {
+                Ok(Next::End(end))
+            } else {
+                Err(cut(&format!("received {came} of {sent} records")))
+            };
         }
         self.count += 1;
         Ok(Next::Record(line.record, text))
@@ -142,7 +166,12 @@ impl Record {
     /// Converts the record to an entry, if it has all required fields.
     pub fn entry(self) -> Option<Entry> {
         let value = self.encoding?.decode(self.value?).ok()?;
-        Some(Entry { key: self.key?, value, dot: self.dot?, siblings: self.siblings? })
+        Some(Entry {
+            key: self.key?,
+            value,
+            dot: self.dot?,
+            siblings: self.siblings?,
+        })
     }
 }
 
@@ -161,9 +190,9 @@ impl<R: Read> Iterator for Listing<R> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let item = match self.0.as_mut()?.next() {
-            Ok(Next::Record(record, _)) => {
-                record.entry().ok_or_else(|| ClientError::retry("the listing contains an invalid entry"))
-            }
+            Ok(Next::Record(record, _)) => record
+                .entry()
+                .ok_or_else(|| ClientError::retry("the listing contains an invalid entry")),
             Ok(Next::End(_)) => {
                 self.0 = None;
                 return None;
@@ -185,9 +214,22 @@ mod tests {
     fn a05_a_listing_without_its_end_is_a_failure() {
         let whole = "{\"key\":\"/a\"}\n{\"end\":{\"count\":1,\"next\":null}}\n";
         let mut listing = Records::new(whole.as_bytes());
-        assert!(matches!(listing.next(), Ok(Next::Record(record, _)) if record.key.as_deref() == Some("/a")));
-        assert!(matches!(listing.next(), Ok(Next::End(End { count: 1, next: None }))));
-        for cut in ["", "{\"key\":\"/a\"}\n", "{\"key\":\"/a\"}\n{\"end\":{\"cou", &whole.replace('1', "2")] {
+        assert!(
+            matches!(listing.next(), Ok(Next::Record(record, _)) if record.key.as_deref() == Some("/a"))
+        );
+        assert!(matches!(
+            listing.next(),
+            Ok(Next::End(End {
+                count: 1,
+                next: None
+            }))
+        ));
+        for cut in [
+            "",
+            "{\"key\":\"/a\"}\n",
+            "{\"key\":\"/a\"}\n{\"end\":{\"cou",
+            &whole.replace('1', "2"),
+        ] {
             let mut listing = Records::new(cut.as_bytes());
             let error = loop {
                 match listing.next() {
@@ -200,7 +242,14 @@ mod tests {
             assert!(error.to_string().contains("cut short"));
         }
         let failed = serde_json::json!({ "error": Problem::new(crate::problem::Code::ReadFailed, "bad sector") }).to_string();
-        assert!(Records::new(failed.as_bytes()).next().err().unwrap().to_string().contains("bad sector"));
+        assert!(
+            Records::new(failed.as_bytes())
+                .next()
+                .err()
+                .unwrap()
+                .to_string()
+                .contains("bad sector")
+        );
     }
 
     #[test]

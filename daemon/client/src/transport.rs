@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use ureq::config::Config;
 use ureq::http::Uri;
 use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
-use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport};
+use ureq::unversioned::transport::{
+    Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport,
+};
 use ureq::{Agent, Error};
 
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER, PROBE_INTERVAL};
@@ -38,7 +40,13 @@ pub(crate) fn agent(timeouts: Timeouts) -> Agent {
         .timeout_per_write(Some(timeouts.response))
         .timeout_recv_response(Some(timeouts.response))
         .timeout_per_read(Some(timeouts.silence));
-    Agent::with_parts(config.build(), Dialer { probe_timeout: timeouts.probe }, Lookup)
+    Agent::with_parts(
+        config.build(),
+        Dialer {
+            probe_timeout: timeouts.probe,
+        },
+        Lookup,
+    )
 }
 
 /// A failure before the whole request was sent, so the server cannot have executed it.
@@ -60,11 +68,24 @@ pub(crate) fn unsent_cause(error: &Error) -> Option<&Error> {
 struct Lookup;
 
 impl Resolver for Lookup {
-    fn resolve(&self, uri: &Uri, config: &Config, timeout: NextTimeout) -> Result<ResolvedSocketAddrs, Error> {
+    fn resolve(
+        &self,
+        uri: &Uri,
+        config: &Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, Error> {
         // A lookup with a timeout costs a thread, and an IP address cannot block.
-        let is_address = uri.host().is_some_and(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok());
-        let timeout = if is_address { NextTimeout::default() } else { timeout };
-        DefaultResolver::default().resolve(uri, config, timeout).map_err(not_sent)
+        let is_address = uri
+            .host()
+            .is_some_and(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok());
+        let timeout = if is_address {
+            NextTimeout::default()
+        } else {
+            timeout
+        };
+        DefaultResolver::default()
+            .resolve(uri, config, timeout)
+            .map_err(not_sent)
     }
 }
 
@@ -74,23 +95,51 @@ struct Dialer {
 }
 
 impl Dialer {
-    fn dial(&self, address: SocketAddr, timeout: Duration, details: &ConnectionDetails<'_>) -> io::Result<Connection> {
+    fn dial(
+        &self,
+        address: SocketAddr,
+        timeout: Duration,
+        details: &ConnectionDetails<'_>,
+    ) -> io::Result<Connection> {
         let socket = TcpStream::connect_timeout(&address, timeout)?;
         socket.set_nodelay(true)?;
-        let configured = [details.config.timeout_per_read(), details.config.timeout_per_write()];
-        let poll = configured.into_iter().flatten().fold(POLL_INTERVAL, Duration::min).max(Duration::from_millis(1));
+        let configured = [
+            details.config.timeout_per_read(),
+            details.config.timeout_per_write(),
+        ];
+        let poll = configured
+            .into_iter()
+            .flatten()
+            .fold(POLL_INTERVAL, Duration::min)
+            .max(Duration::from_millis(1));
         socket.set_read_timeout(Some(poll))?;
         socket.set_write_timeout(Some(poll))?;
-        let buffers = LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
-        Ok(Connection { socket, buffers, probe: self.probe_timeout.map(|timeout| Probe::new(address, details.uri, timeout)) })
+        let buffers = LazyBuffers::new(
+            details.config.input_buffer_size(),
+            details.config.output_buffer_size(),
+        );
+        Ok(Connection {
+            socket,
+            buffers,
+            probe: self
+                .probe_timeout
+                .map(|timeout| Probe::new(address, details.uri, timeout)),
+        })
     }
 }
 
 impl Connector for Dialer {
     type Out = Connection;
 
-    fn connect(&self, details: &ConnectionDetails<'_>, _: Option<()>) -> Result<Option<Connection>, Error> {
-        let share = CONNECT_TIMEOUT / u32::try_from(details.addrs.len()).unwrap_or(u32::MAX).max(1);
+    fn connect(
+        &self,
+        details: &ConnectionDetails<'_>,
+        _: Option<()>,
+    ) -> Result<Option<Connection>, Error> {
+        let share = CONNECT_TIMEOUT
+            / u32::try_from(details.addrs.len())
+                .unwrap_or(u32::MAX)
+                .max(1);
         let mut failure = Error::HostNotFound;
         for address in &details.addrs {
             match self.dial(*address, share, details) {
@@ -111,10 +160,19 @@ struct Probe {
 
 impl Probe {
     fn new(address: SocketAddr, uri: &Uri, timeout: Duration) -> Self {
-        let host = uri.authority().and_then(|authority| authority.as_str().rsplit('@').next()).unwrap_or_default();
+        let host = uri
+            .authority()
+            .and_then(|authority| authority.as_str().rsplit('@').next())
+            .unwrap_or_default();
         // A reverse proxy may serve the node below a path.
         let base = uri.path().split_once("/v1/").map_or("", |(base, _)| base);
-        Self { address, request: format!("GET {base}/healthz HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n"), timeout }
+        Self {
+            address,
+            request: format!(
+                "GET {base}/healthz HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n"
+            ),
+            timeout,
+        }
     }
 
     /// Any response is a sign of life, and so is a refusal: a server that shuts down stops listening but finishes its requests.
@@ -125,9 +183,17 @@ impl Probe {
             socket.write_all(self.request.as_bytes())?;
             socket.read(&mut [0; 1_024])
         };
-        let unreachable = |error: &io::Error| matches!(error.kind(), ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable);
+        let unreachable = |error: &io::Error| {
+            matches!(
+                error.kind(),
+                ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
+            )
+        };
         if exchange().is_err_and(|error| is_timeout(&error) || unreachable(&error)) {
-            let cause = format!("the server stopped responding (no response to a health check within {:?})", self.timeout);
+            let cause = format!(
+                "the server stopped responding (no response to a health check within {:?})",
+                self.timeout
+            );
             return Err(io::Error::new(ErrorKind::TimedOut, cause));
         }
         Ok(())
@@ -157,7 +223,9 @@ fn complete(
         if left.is_zero() {
             return Err(Error::Timeout(timeout.reason));
         }
-        if let Some(probe) = probe.filter(|probe| began.elapsed() >= probe_at && probe.timeout < left) {
+        if let Some(probe) =
+            probe.filter(|probe| began.elapsed() >= probe_at && probe.timeout < left)
+        {
             health = probe.check();
             probe_at = began.elapsed() + PROBE_INTERVAL;
         }
@@ -179,7 +247,11 @@ impl Transport for Connection {
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
         let mut rest = self.buffers.output().get(..amount).unwrap_or_default();
         while !rest.is_empty() {
-            match complete(self.probe.as_ref(), timeout.for_write(), || self.socket.write(rest)).map_err(not_sent)?? {
+            match complete(self.probe.as_ref(), timeout.for_write(), || {
+                self.socket.write(rest)
+            })
+            .map_err(not_sent)??
+            {
                 0 => return Err(Error::Io(ErrorKind::WriteZero.into())),
                 written => rest = rest.get(written..).unwrap_or_default(),
             }
@@ -189,7 +261,9 @@ impl Transport for Connection {
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
         let input = self.buffers.input_append_buf();
-        let amount = complete(self.probe.as_ref(), timeout.for_read(), || self.socket.read(input))??;
+        let amount = complete(self.probe.as_ref(), timeout.for_read(), || {
+            self.socket.read(input)
+        })??;
         self.buffers.input_appended(amount);
         Ok(amount > 0)
     }
@@ -197,7 +271,10 @@ impl Transport for Connection {
     fn is_open(&mut self) -> bool {
         // An idle connection has nothing to read, not even the end of the stream.
         self.socket.set_nonblocking(true).is_ok()
-            && self.socket.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+            && self
+                .socket
+                .peek(&mut [0])
+                .is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
             && self.socket.set_nonblocking(false).is_ok()
     }
 }
@@ -214,7 +291,8 @@ mod tests {
 
     fn server() -> (TcpListener, Client) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = Client::new([format!("http://{}/base", listener.local_addr().unwrap())]).unwrap();
+        let client =
+            Client::new([format!("http://{}/base", listener.local_addr().unwrap())]).unwrap();
         (listener, client)
     }
 
@@ -229,7 +307,9 @@ mod tests {
         let (listener, client) = server();
         let serving = std::thread::spawn(move || {
             let mut call = accept(&listener, "GET /base/v1/status ");
-            accept(&listener, "GET /base/healthz ").write_all(OK).unwrap();
+            accept(&listener, "GET /base/healthz ")
+                .write_all(OK)
+                .unwrap();
             drop(listener);
             std::thread::sleep(PROBE_INTERVAL + 4 * POLL_INTERVAL);
             call.write_all(OK).unwrap();
@@ -243,7 +323,9 @@ mod tests {
         let (_never_accepting, client) = server();
         let client = client.with_probe_timeout(Some(Duration::from_millis(100)));
         for (bytes, outcome) in [(1, Outcome::MaybeWritten), (64 << 20, Outcome::NotWritten)] {
-            let error = client.send(Method::PUT, "/v1/x", "", &vec![0; bytes]).unwrap_err();
+            let error = client
+                .send(Method::PUT, "/v1/x", "", &vec![0; bytes])
+                .unwrap_err();
             assert!(error.to_string().contains("stopped responding"), "{error}");
             assert_eq!((error.outcome, error.retry), (outcome, true));
         }
@@ -252,7 +334,9 @@ mod tests {
     #[test]
     fn response_timeout_applies_without_probes() {
         let (_never_accepting, client) = server();
-        let client = client.with_probe_timeout(None).with_patience(Duration::from_millis(50), Duration::from_secs(60));
+        let client = client
+            .with_probe_timeout(None)
+            .with_patience(Duration::from_millis(50), Duration::from_secs(60));
         let error = client.get_json::<u8>("/v1/status").unwrap_err();
         assert!(error.to_string().contains("timeout"), "{error}");
     }
@@ -262,6 +346,10 @@ mod tests {
         // No DNS query can carry a label this long, so the lookup fails locally.
         let client = Client::new([format!("http://{}.invalid", "x".repeat(70))]).unwrap();
         let error = client.send(Method::PUT, "/v1/x", "", b"v").unwrap_err();
-        assert_eq!((error.outcome, error.retry), (Outcome::NotWritten, true), "{error}");
+        assert_eq!(
+            (error.outcome, error.retry),
+            (Outcome::NotWritten, true),
+            "{error}"
+        );
     }
 }

@@ -29,7 +29,10 @@ struct Events<R> {
 
 impl<R: Read> Events<R> {
     fn new(input: R) -> Self {
-        Self { lines: Lines::new(input), id: String::new() }
+        Self {
+            lines: Lines::new(input),
+            id: String::new(),
+        }
     }
 
     /// The next event that has data; `None` when the connection has ended between two.
@@ -93,7 +96,9 @@ impl Told {
     /// Parses the payload of a key event.
     pub fn record(&self) -> Option<Record> {
         match self {
-            Self::Event { data, .. } => Record::deserialize(data).ok().filter(|record| record.key.is_some()),
+            Self::Event { data, .. } => Record::deserialize(data)
+                .ok()
+                .filter(|record| record.key.is_some()),
             _ => None,
         }
     }
@@ -115,12 +120,27 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub(crate) fn new(database: Database, prefix: &str, from: &str, keys_only: bool, options: &ReadOptions) -> Self {
+    pub(crate) fn new(
+        database: Database,
+        prefix: &str,
+        from: &str,
+        keys_only: bool,
+        options: &ReadOptions,
+    ) -> Self {
         let values = if keys_only { "&keys_only=true" } else { "" };
         let query = format!("watch?prefix={}{values}{}", encode(prefix), options.query());
         let database = database.with_patience(ANSWER_TIMEOUT, WATCH_SILENCE);
         let from = from.to_owned();
-        Self { database, query, from, events: None, server: 0, connected: false, pause: false, reset: None }
+        Self {
+            database,
+            query,
+            from,
+            events: None,
+            server: 0,
+            connected: false,
+            pause: false,
+            reset: None,
+        }
     }
 
     /// Blocks until the next notification, without a timeout.
@@ -135,7 +155,9 @@ impl Watch {
         if std::mem::take(&mut self.pause) {
             std::thread::sleep(WATCH_PAUSE);
         }
-        let Some(events) = &mut self.events else { return self.connect() };
+        let Some(events) = &mut self.events else {
+            return self.connect();
+        };
         let event = match events.next() {
             Ok(Some(event)) => event,
             Ok(None) => return Ok(self.broke_off("the watch was interrupted".to_owned())),
@@ -147,20 +169,30 @@ impl Watch {
             }
         };
         let token = events.id.clone();
-        let data: Value = serde_json::from_str(&event.data)
-            .map_err(|_| ClientError::retry("the event is not JSON; check that the server is a kvdb node"))?;
+        let data: Value = serde_json::from_str(&event.data).map_err(|_| {
+            ClientError::retry("the event is not JSON; check that the server is a kvdb node")
+        })?;
         match event.kind.as_str() {
             "reset" => Ok(self.list_again("changes were missed".to_owned())),
             "end" => Ok(self.broke_off("the node closed the watch".to_owned())),
             "error" => {
-                let problem = data.get("error").and_then(|error| Problem::deserialize(error).ok());
+                let problem = data
+                    .get("error")
+                    .and_then(|error| Problem::deserialize(error).ok());
                 // The server is cut off from its fleet: asking it again would cost a whole deadline.
-                if problem.as_ref().is_some_and(|problem| problem.code == Code::NotReady) {
+                if problem
+                    .as_ref()
+                    .is_some_and(|problem| problem.code == Code::NotReady)
+                {
                     self.database.client().fail_over(self.server);
                 }
                 Ok(self.broke_off(problem.map_or(event.data, |problem| problem.detail)))
             }
-            _ => Ok(Told::Event { kind: event.kind, token, data }),
+            _ => Ok(Told::Event {
+                kind: event.kind,
+                token,
+                data,
+            }),
         }
     }
 
@@ -173,18 +205,27 @@ impl Watch {
                 self.events = Some(Events::new(response.into_body().into_reader()));
                 self.next()
             }
-            Err(error) if error.code() == Some(Code::TooOld) => Ok(self.list_again(error.to_string())),
+            Err(error) if error.code() == Some(Code::TooOld) => {
+                Ok(self.list_again(error.to_string()))
+            }
             // Whoever has never reached the node had better be told.
             Err(error) if !self.connected || !error.retry => Err(error),
             Err(error) => {
                 self.pause = true;
-                Ok(Told::BrokeOff { cause: error.to_string(), from: self.from.clone() })
+                Ok(Told::BrokeOff {
+                    cause: error.to_string(),
+                    from: self.from.clone(),
+                })
             }
         }
     }
 
     fn broke_off(&mut self, cause: String) -> Told {
-        let id = self.events.take().map(|events| events.id).unwrap_or_default();
+        let id = self
+            .events
+            .take()
+            .map(|events| events.id)
+            .unwrap_or_default();
         self.pause = true;
         if !id.is_empty() {
             self.from = id;
@@ -193,7 +234,10 @@ impl Watch {
             "list".clone_into(&mut self.from);
             self.reset = Some("no token to resume from".to_owned());
         }
-        Told::BrokeOff { cause, from: self.from.clone() }
+        Told::BrokeOff {
+            cause,
+            from: self.from.clone(),
+        }
     }
 
     fn list_again(&mut self, cause: String) -> Told {
@@ -211,22 +255,29 @@ mod tests {
     use crate::Client;
 
     #[test]
-    fn a_watch_that_breaks_off_before_its_first_event_keeps_its_token_and_lists_where_it_has_none() {
+    fn a_watch_that_breaks_off_before_its_first_event_keeps_its_token_and_lists_where_it_has_none()
+    {
         let node = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let client = Client::new([format!("http://{}", node.local_addr().unwrap())]).unwrap();
         let serving = std::thread::spawn(move || {
             for _ in 0..3 {
                 let mut socket = node.accept().unwrap().0;
                 let _ = socket.read(&mut [0; 4_096]).unwrap();
-                socket.write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n").unwrap();
+                socket
+                    .write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n")
+                    .unwrap();
             }
         });
         let database = client.database(&"d".parse().unwrap());
-        let broke_off = |told: Told, at: &str| matches!(told, Told::BrokeOff { from, .. } if from == at);
+        let broke_off =
+            |told: Told, at: &str| matches!(told, Told::BrokeOff { from, .. } if from == at);
         let mut watch = database.watch("", "3-x", true);
         assert!(broke_off(watch.next().unwrap(), "3-x") && broke_off(watch.next().unwrap(), "3-x"));
         let mut watch = database.watch("", "now", true);
-        assert!(broke_off(watch.next().unwrap(), "list") && matches!(watch.next().unwrap(), Told::Reset { .. }));
+        assert!(
+            broke_off(watch.next().unwrap(), "list")
+                && matches!(watch.next().unwrap(), Told::Reset { .. })
+        );
         serving.join().unwrap();
     }
 
@@ -235,9 +286,15 @@ mod tests {
         let text = ": alive\nid: 1-a\n\nevent: put\r\ndata: {\"key\":\"/a\"}\r\nid: 2-b\r\n\r\nevent:delete\ndata:x\n\nid: 9-z\nevent: put\ndata: cut";
         let mut events = Events::new(text.as_bytes());
         let event = events.next().unwrap().unwrap();
-        assert_eq!((event.kind.as_str(), event.data.as_str(), events.id.as_str()), ("put", "{\"key\":\"/a\"}", "2-b"));
+        assert_eq!(
+            (event.kind.as_str(), event.data.as_str(), events.id.as_str()),
+            ("put", "{\"key\":\"/a\"}", "2-b")
+        );
         let event = events.next().unwrap().unwrap();
-        assert_eq!((event.kind.as_str(), event.data.as_str(), events.id.as_str()), ("delete", "x", "2-b"));
+        assert_eq!(
+            (event.kind.as_str(), event.data.as_str(), events.id.as_str()),
+            ("delete", "x", "2-b")
+        );
         assert_eq!(events.next().unwrap(), None);
         assert_eq!(events.id, "2-b", "half an event moves nothing");
     }

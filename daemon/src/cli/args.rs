@@ -122,7 +122,12 @@ pub(super) struct RunArgs {
 #[derive(Args)]
 pub(super) struct ServerArgs {
     /// The node's URL, or several separated by commas for failover
-    #[arg(long, env = "KVDB_SERVER", default_value = "http://127.0.0.1:7070", value_name = "URL,...")]
+    #[arg(
+        long,
+        env = "KVDB_SERVER",
+        default_value = "http://127.0.0.1:7070",
+        value_name = "URL,..."
+    )]
     pub(super) server: String,
     /// Bearer token; prefer the variable, because other local users can see flags
     #[arg(long, env = "KVDB_TOKEN", hide_env_values = true)]
@@ -132,18 +137,29 @@ pub(super) struct ServerArgs {
 impl ServerArgs {
     /// For what is done on one node and changes it: another one must not take its place.
     pub(super) fn one(&self) -> Result<&Self, Failure> {
-        let several = || Failure::bad_input("this command acts on one node; pass a single URL to --server");
-        if self.server.contains(',') { Err(several()) } else { Ok(self) }
+        let several =
+            || Failure::bad_input("this command acts on one node; pass a single URL to --server");
+        if self.server.contains(',') {
+            Err(several())
+        } else {
+            Ok(self)
+        }
     }
 
     pub(super) fn client(&self) -> Result<Client, Failure> {
         let client = Client::new(self.server.split(','))?;
-        Ok(self.token.iter().fold(client, |client, token| client.with_token(token)))
+        Ok(self
+            .token
+            .iter()
+            .fold(client, |client, token| client.with_token(token)))
     }
 
     /// A client for what is answered only once a long work is done, by the one node that is to do it.
     pub(super) fn work_client(&self) -> Result<Client, Failure> {
-        Ok(self.one()?.client()?.with_patience(WORK_TIMEOUT, WORK_TIMEOUT))
+        Ok(self
+            .one()?
+            .client()?
+            .with_patience(WORK_TIMEOUT, WORK_TIMEOUT))
     }
 }
 
@@ -176,7 +192,13 @@ pub(super) struct WriteArgs {
 impl WriteArgs {
     /// A write that bears this name.
     pub(super) fn options(&self, request: Option<String>) -> WriteOptions {
-        let FleetWriteArgs { require, prefer, local, attempt, deadline } = &self.fleet;
+        let FleetWriteArgs {
+            require,
+            prefer,
+            local,
+            attempt,
+            deadline,
+        } = &self.fleet;
         let durability = match (require, prefer, self.durability.as_deref()) {
             (Some(holders), ..) => Some(Durability::Require(*holders)),
             (None, Some(holders), _) => Some(Durability::Prefer(*holders)),
@@ -184,7 +206,13 @@ impl WriteArgs {
             (.., Some("buffered")) => Some(Durability::Buffered),
             (.., given) => given.map(|_| Durability::Sync),
         };
-        WriteOptions { durability, deadline: *deadline, attempt: *attempt, request, ..WriteOptions::default() }
+        WriteOptions {
+            durability,
+            deadline: *deadline,
+            attempt: *attempt,
+            request,
+            ..WriteOptions::default()
+        }
     }
 }
 
@@ -227,8 +255,15 @@ pub(super) struct TermsArgs {
 impl TermsArgs {
     /// The same terms for a write.
     pub(super) fn apply(&self, options: WriteOptions) -> WriteOptions {
-        let condition = self.if_match.map(Condition::IfMatch).or(self.if_absent.then_some(Condition::IfAbsent));
-        WriteOptions { condition, seen: self.seen.clone(), ..options }
+        let condition = self
+            .if_match
+            .map(Condition::IfMatch)
+            .or(self.if_absent.then_some(Condition::IfAbsent));
+        WriteOptions {
+            condition,
+            seen: self.seen.clone(),
+            ..options
+        }
     }
 }
 
@@ -244,13 +279,17 @@ impl RequestArgs {
     /// The id that was given, or a fresh one: a write is named even if nobody asked for it, so that it can be sent again when its
     /// answer was lost.
     pub(super) fn id(&self) -> String {
-        self.request.clone().unwrap_or_else(kvdb_client::new_request)
+        self.request
+            .clone()
+            .unwrap_or_else(kvdb_client::new_request)
     }
 }
 
 fn request_id(text: &str) -> Result<String, String> {
     let is_id = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_id.then(|| text.to_ascii_lowercase()).ok_or_else(|| "expected 32 hex digits".to_owned())
+    is_id
+        .then(|| text.to_ascii_lowercase())
+        .ok_or_else(|| "expected 32 hex digits".to_owned())
 }
 
 /// A whole number with a unit.
@@ -265,8 +304,13 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
         "d" => 86_400_000,
         _ => return Err("expected a whole number with a unit: ms, s, m, h or d".to_owned()),
     };
-    let number: u64 = number.parse().map_err(|_| "expected a whole number before the unit".to_owned())?;
-    number.checked_mul(unit).map(Duration::from_millis).ok_or_else(|| "the duration is too long".to_owned())
+    let number: u64 = number
+        .parse()
+        .map_err(|_| "expected a whole number before the unit".to_owned())?;
+    number
+        .checked_mul(unit)
+        .map(Duration::from_millis)
+        .ok_or_else(|| "the duration is too long".to_owned())
 }
 
 #[derive(Args)]
@@ -323,7 +367,12 @@ pub(super) struct ReadArgs {
 
 impl ReadArgs {
     pub(super) fn options(&self) -> ReadOptions {
-        ReadOptions { confirmed: self.confirmed, stale: self.stale, deadline: self.deadline, ..ReadOptions::default() }
+        ReadOptions {
+            confirmed: self.confirmed,
+            stale: self.stale,
+            deadline: self.deadline,
+            ..ReadOptions::default()
+        }
     }
 }
 
@@ -340,7 +389,11 @@ pub(super) struct AtArgs {
 
 impl AtArgs {
     pub(super) fn apply(&self, read: &ReadArgs) -> ReadOptions {
-        ReadOptions { at: self.at, wait: self.wait, ..read.options() }
+        ReadOptions {
+            at: self.at,
+            wait: self.wait,
+            ..read.options()
+        }
     }
 }
 

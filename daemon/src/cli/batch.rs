@@ -15,22 +15,37 @@ pub(super) fn batch(args: &BatchArgs) -> Result<(), Failure> {
         Box::new(std::io::stdin().lock())
     } else {
         let opened = File::open(&args.file);
-        Box::new(opened.map_err(|error| Failure::bad_input(format!("cannot read {}: {error}", args.file.display())))?)
+        Box::new(opened.map_err(|error| {
+            Failure::bad_input(format!("cannot read {}: {error}", args.file.display()))
+        })?)
     };
     let mut ops = Vec::new();
-    let read = input.take(MAX_BATCH_BODY_BYTES as u64 + 1).read_to_end(&mut ops);
+    let read = input
+        .take(MAX_BATCH_BODY_BYTES as u64 + 1)
+        .read_to_end(&mut ops);
     read.map_err(|error| Failure::bad_input(format!("cannot read the ops: {error}")))?;
     if ops.len() > MAX_BATCH_BODY_BYTES {
-        return Err(Failure::bad_input(format!("the ops exceed the limit of {MAX_BATCH_BODY_BYTES} bytes; split the batch")));
+        return Err(Failure::bad_input(format!(
+            "the ops exceed the limit of {MAX_BATCH_BODY_BYTES} bytes; split the batch"
+        )));
     }
     let id = args.request.id();
     let query = args.write.options(Some(id.clone())).query();
     let client = args.client.database()?;
     let answer = client
-        .send(Method::POST, &format!("batch?{query}"), "application/x-ndjson", &ops)
+        .send(
+            Method::POST,
+            &format!("batch?{query}"),
+            "application/x-ndjson",
+            &ops,
+        )
         .and_then(|response| read_body(response, false))
         .map_err(|error| Failure::from(error).of_request(&id))?;
     let mut stdout = std::io::stdout().lock();
-    let written = stdout.write_all(&answer).and_then(|()| stdout.write_all(b"\n"));
-    written.and_then(|()| stdout.flush()).map_err(|error| Failure::output(&error))
+    let written = stdout
+        .write_all(&answer)
+        .and_then(|()| stdout.write_all(b"\n"));
+    written
+        .and_then(|()| stdout.flush())
+        .map_err(|error| Failure::output(&error))
 }

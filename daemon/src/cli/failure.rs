@@ -41,7 +41,11 @@ impl Failure {
     pub(super) fn new(exit: Exit, message: impl Display) -> Self {
         // One line, whatever a server or a file name puts into it.
         let message = message.to_string().replace(|c: char| c.is_control(), " ");
-        Self { exit, message, code: None }
+        Self {
+            exit,
+            message,
+            code: None,
+        }
     }
 
     pub(super) fn bad_input(message: impl Display) -> Self {
@@ -54,14 +58,20 @@ impl Failure {
 
     /// The output cannot be written. A reader that has gone, as `head` does, has had what it wanted.
     pub(super) fn output(error: &io::Error) -> Self {
-        let exit = if error.kind() == io::ErrorKind::BrokenPipe { Exit::Done } else { Exit::BadInput };
+        let exit = if error.kind() == io::ErrorKind::BrokenPipe {
+            Exit::Done
+        } else {
+            Exit::BadInput
+        };
         Self::new(exit, format!("cannot write the output: {error}"))
     }
 
     /// The same failure of a write that has a name; says by which one it is known again.
     pub(super) fn of_request(self, id: &str) -> Self {
         match self.exit {
-            Exit::Unknown => self.and(&format!("; retry with --request {id} to avoid a duplicate write")),
+            Exit::Unknown => self.and(&format!(
+                "; retry with --request {id} to avoid a duplicate write"
+            )),
             _ => self,
         }
     }
@@ -81,7 +91,10 @@ impl From<ClientError> for Failure {
             _ if error.retry => Exit::Retry,
             _ => Exit::BadInput,
         };
-        Self { code: error.code(), ..Self::new(exit, error) }
+        Self {
+            code: error.code(),
+            ..Self::new(exit, error)
+        }
     }
 }
 

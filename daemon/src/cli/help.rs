@@ -4,27 +4,67 @@ use clap::Command;
 
 const GROUPS: &[(&str, &[&str])] = &[
     ("Node", &["init", "run", "status", "peers"]),
-    ("Key", &["put", "get", "rm", "ls", "watch", "batch", "siblings", "conflicts", "wait"]),
+    (
+        "Key",
+        &[
+            "put",
+            "get",
+            "rm",
+            "ls",
+            "watch",
+            "batch",
+            "siblings",
+            "conflicts",
+            "wait",
+        ],
+    ),
     ("Database", &["db", "databases", "drop"]),
-    ("Fleet", &["members", "placement", "claims", "drain", "fleet"]),
+    (
+        "Fleet",
+        &["members", "placement", "claims", "drain", "fleet"],
+    ),
     ("Backup", &["backup", "restore", "export", "import"]),
-    ("Maintenance", &["verify", "compact", "quarantine", "known-peers"]),
+    (
+        "Maintenance",
+        &["verify", "compact", "quarantine", "known-peers"],
+    ),
 ];
 
 /// Replaces the flat command list with [`GROUPS`]. Clap itself supports only one heading for subcommands.
 pub(super) fn grouped(root: Command) -> Command {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
-    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let (header, literal) = (
+        root.get_styles().get_header(),
+        root.get_styles().get_literal(),
+    );
+    let width = root
+        .get_subcommands()
+        .map(|command| command.get_name().len())
+        .max()
+        .unwrap_or(0);
     let mut lines = vec!["{about}\n\n{usage-heading} {usage}".to_owned()];
     for (task, names) in GROUPS {
         lines.push(format!("\n{header}{task} commands:{header:#}"));
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let mut summary: Vec<_> = command.get_about().iter().map(ToString::to_string).collect();
-            summary.extend(command.get_visible_aliases().map(|alias| format!("[alias: {alias}]")));
-            lines.push(format!("  {literal}{:width$}{literal:#}  {}", command.get_name(), summary.join(" ")));
+            let mut summary: Vec<_> = command
+                .get_about()
+                .iter()
+                .map(ToString::to_string)
+                .collect();
+            summary.extend(
+                command
+                    .get_visible_aliases()
+                    .map(|alias| format!("[alias: {alias}]")),
+            );
+            lines.push(format!(
+                "  {literal}{:width$}{literal:#}  {}",
+                command.get_name(),
+                summary.join(" ")
+            ));
         }
     }
-    lines.push(format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}"));
+    lines.push(format!(
+        "\n{header}Options:{header:#}\n{{options}}{{after-help}}"
+    ));
     root.help_template(lines.join("\n"))
 }
 
@@ -151,7 +191,10 @@ mod tests {
     fn every_command_is_in_exactly_one_group() {
         let root = Cli::command();
         let mut commands: Vec<_> = root.get_subcommands().map(Command::get_name).collect();
-        let mut listed: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let mut listed: Vec<_> = GROUPS
+            .iter()
+            .flat_map(|(_, names)| names.iter().copied())
+            .collect();
         commands.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, commands);
@@ -160,13 +203,26 @@ mod tests {
     #[test]
     fn every_example_parses() {
         let root = Cli::command();
-        let pages: Vec<_> =
-            root.get_subcommands().chain([&root]).filter_map(Command::get_after_help).map(ToString::to_string).collect();
-        let examples: Vec<_> = pages.iter().flat_map(|page| page.lines()).filter(|line| line.starts_with("  kvdb ")).collect();
+        let pages: Vec<_> = root
+            .get_subcommands()
+            .chain([&root])
+            .filter_map(Command::get_after_help)
+            .map(ToString::to_string)
+            .collect();
+        let examples: Vec<_> = pages
+            .iter()
+            .flat_map(|page| page.lines())
+            .filter(|line| line.starts_with("  kvdb "))
+            .collect();
         assert!(!examples.is_empty());
         for example in examples {
-            let words = example.split_whitespace().take_while(|word| !["#", ">"].contains(word));
-            if let Err(error) = root.clone().try_get_matches_from(words.map(|word| word.trim_matches('\''))) {
+            let words = example
+                .split_whitespace()
+                .take_while(|word| !["#", ">"].contains(word));
+            if let Err(error) = root
+                .clone()
+                .try_get_matches_from(words.map(|word| word.trim_matches('\'')))
+            {
                 panic!("{example}: {error}");
             }
         }

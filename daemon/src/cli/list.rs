@@ -11,7 +11,12 @@ use super::failure::Failure;
 /// `kvdb ls`
 pub(super) fn ls(args: &LsArgs) -> Result<(), Failure> {
     let query = query(args)?;
-    show(&args.client.database()?, &format!("list?{query}{}", args.read.options().query()), args.json, args.null)
+    show(
+        &args.client.database()?,
+        &format!("list?{query}{}", args.read.options().query()),
+        args.json,
+        args.null,
+    )
 }
 
 /// `kvdb conflicts`
@@ -20,7 +25,16 @@ pub(super) fn conflicts(args: &ConflictsArgs) -> Result<(), Failure> {
     if !args.json {
         query.push("keys_only=true".to_owned());
     }
-    show(&args.client.database()?, &format!("conflicts?{}{}", query.join("&"), args.read.options().query()), args.json, false)
+    show(
+        &args.client.database()?,
+        &format!(
+            "conflicts?{}{}",
+            query.join("&"),
+            args.read.options().query()
+        ),
+        args.json,
+        false,
+    )
 }
 
 /// Writes a listing to standard output.
@@ -40,17 +54,31 @@ fn show(client: &Database, below: &str, json: bool, null: bool) -> Result<(), Fa
             }
         };
         let written = if json {
-            output.write_all(line).and_then(|()| output.write_all(b"\n"))
+            output
+                .write_all(line)
+                .and_then(|()| output.write_all(b"\n"))
         } else {
-            let name = record.key.or(record.prefix.map(|prefix| prefix + "/")).unwrap_or_default();
-            let name = if escape { name.replace(|c: char| c.is_control(), "\u{fffd}") } else { name };
-            output.write_all(name.as_bytes()).and_then(|()| output.write_all(if null { b"\0" } else { b"\n" }))
+            let name = record
+                .key
+                .or(record.prefix.map(|prefix| prefix + "/"))
+                .unwrap_or_default();
+            let name = if escape {
+                name.replace(|c: char| c.is_control(), "\u{fffd}")
+            } else {
+                name
+            };
+            output
+                .write_all(name.as_bytes())
+                .and_then(|()| output.write_all(if null { b"\0" } else { b"\n" }))
         };
         written.map_err(|error| Failure::output(&error))?;
     };
     output.flush().map_err(|error| Failure::output(&error))?;
     if let Some(next) = end.next {
-        drop(writeln!(std::io::stderr(), "kvdb: more results; continue with --after {next:?}"));
+        drop(writeln!(
+            std::io::stderr(),
+            "kvdb: more results; continue with --after {next:?}"
+        ));
     }
     Ok(())
 }
@@ -60,7 +88,9 @@ fn place(prefix: &str, after: Option<&str>, limit: Option<u32>) -> Result<Vec<St
     let prefix = Prefix::parse(prefix).map_err(Failure::bad_input)?;
     let mut query = vec![format!("prefix={}", encode(prefix.as_str()))];
     if let Some(after) = after {
-        let after: After = after.parse().map_err(|error| Failure::bad_input(format!("--after: {error}")))?;
+        let after: After = after
+            .parse()
+            .map_err(|error| Failure::bad_input(format!("--after: {error}")))?;
         query.push(format!("after={}", encode(&after.to_string())));
     }
     query.extend(limit.map(|limit| format!("limit={limit}")));
@@ -72,7 +102,11 @@ fn query(args: &LsArgs) -> Result<String, Failure> {
     if args.delimiter {
         query.push("delimiter=%2F".to_owned());
     }
-    query.extend(args.regex.iter().map(|pattern| format!("regex={}", encode(pattern))));
+    query.extend(
+        args.regex
+            .iter()
+            .map(|pattern| format!("regex={}", encode(pattern))),
+    );
     if args.reverse {
         query.push("reverse=true".to_owned());
     }

@@ -83,16 +83,24 @@ fn execute(command: Command) -> Result<(), Failure> {
 fn report(failure: &Failure) -> ExitCode {
     if failure.exit != Exit::Done {
         // Standard error may be closed; the exit code says it all the same.
-        drop(std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("kvdb: {}\n", failure.message)));
+        drop(std::io::Write::write_fmt(
+            &mut std::io::stderr(),
+            format_args!("kvdb: {}\n", failure.message),
+        ));
     }
     failure.exit.into()
 }
 
 /// What clap says before its hints, on one line.
 fn first_paragraph(text: &str) -> String {
-    let lines = text.lines().map(str::trim).take_while(|line| !line.is_empty());
+    let lines = text
+        .lines()
+        .map(str::trim)
+        .take_while(|line| !line.is_empty());
     let text = lines.collect::<Vec<_>>().join(" ");
-    text.strip_prefix("error: ").map(str::to_owned).unwrap_or(text)
+    text.strip_prefix("error: ")
+        .map(str::to_owned)
+        .unwrap_or(text)
 }
 
 #[cfg(test)]
@@ -104,9 +112,15 @@ mod tests {
     #[test]
     fn no_two_commands_have_one_name() {
         fn check(command: &clap::Command) {
-            let names = command.get_subcommands().flat_map(|sub| std::iter::once(sub.get_name()).chain(sub.get_all_aliases()));
+            let names = command
+                .get_subcommands()
+                .flat_map(|sub| std::iter::once(sub.get_name()).chain(sub.get_all_aliases()));
             let names: Vec<&str> = names.collect();
-            assert_eq!(names.len(), names.iter().collect::<BTreeSet<_>>().len(), "{names:?}");
+            assert_eq!(
+                names.len(),
+                names.iter().collect::<BTreeSet<_>>().len(),
+                "{names:?}"
+            );
             command.get_subcommands().for_each(check);
         }
         check(&Cli::command());

@@ -22,8 +22,16 @@ pub(super) fn move_database(args: &MoveArgs) -> Result<(), Failure> {
         ControlFlow::Continue(())
     };
     let moved = move_it(&config.node, &args.name, &args.to, &mut step).map_err(failure)?;
-    let (name, from, to, bytes) = (&args.name, moved.from.display(), args.to.display(), moved.bytes);
-    let said = writeln!(std::io::stdout(), "database {name} moved from {from} to {to} bytes={bytes}");
+    let (name, from, to, bytes) = (
+        &args.name,
+        moved.from.display(),
+        args.to.display(),
+        moved.bytes,
+    );
+    let said = writeln!(
+        std::io::stdout(),
+        "database {name} moved from {from} to {to} bytes={bytes}"
+    );
     said.map_err(|error| Failure::output(&error))
 }
 

@@ -36,42 +36,98 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
     let client = args.show.server.work_client()?;
     let mut plan: Plan = client.get_json(ROUTE)?;
     if args.yes && plan.state == State::Planned {
-        let request = serde_json::to_vec(&Request { forget: plan.forget }).map_err(Failure::bad_input)?;
-        plan = read_json(client.send(Method::POST, ROUTE, "application/json", &request)?, false)?;
+        let request = serde_json::to_vec(&Request {
+            forget: plan.forget,
+        })
+        .map_err(Failure::bad_input)?;
+        plan = read_json(
+            client.send(Method::POST, ROUTE, "application/json", &request)?,
+            false,
+        )?;
     }
-    print(&if args.show.json { serde_json::to_string(&plan).map_err(Failure::bad_input)? } else { describe(&plan) })?;
-    match plan.databases.iter().filter(|database| database.risk == Risk::NoCopy).count() {
+    print(&if args.show.json {
+        serde_json::to_string(&plan).map_err(Failure::bad_input)?
+    } else {
+        describe(&plan)
+    })?;
+    match plan
+        .databases
+        .iter()
+        .filter(|database| database.risk == Risk::NoCopy)
+        .count()
+    {
         0 => Ok(()),
-        count => Err(Failure::new(Exit::Absent, format!("databases that stay unavailable for lack of a copy: {count}"))),
+        count => Err(Failure::new(
+            Exit::Absent,
+            format!("databases that stay unavailable for lack of a copy: {count}"),
+        )),
     }
 }
 
 fn describe(plan: &Plan) -> String {
-    let mut lines: Vec<String> = plan.present.iter().map(|peer| format!("keep member {peer}")).collect();
-    lines.extend(plan.forget.iter().map(|peer| format!("forget member {peer} (unreachable)")));
+    let mut lines: Vec<String> = plan
+        .present
+        .iter()
+        .map(|peer| format!("keep member {peer}"))
+        .collect();
+    lines.extend(
+        plan.forget
+            .iter()
+            .map(|peer| format!("forget member {peer} (unreachable)")),
+    );
     if plan.majority_lost {
-        lines.push("no quorum: anything that the unreachable members did without the others may be lost".to_owned());
+        lines.push(
+            "no quorum: anything that the unreachable members did without the others may be lost"
+                .to_owned(),
+        );
     }
     lines.extend(plan.databases.iter().flat_map(describe_database));
     let summary = match plan.state {
         State::NoChanges => "nothing to change",
-        State::Planned if plan.forget.is_empty() => "nothing was changed; repeat with --yes to apply this plan",
-        State::Planned => "nothing was changed; make sure that the unreachable members are stopped, then repeat with --yes",
-        State::Applied => "recovery applied; each database serves once its trusted copies are merged (see kvdb status)",
+        State::Planned if plan.forget.is_empty() => {
+            "nothing was changed; repeat with --yes to apply this plan"
+        }
+        State::Planned => {
+            "nothing was changed; make sure that the unreachable members are stopped, then repeat with --yes"
+        }
+        State::Applied => {
+            "recovery applied; each database serves once its trusted copies are merged (see kvdb status)"
+        }
     };
     lines.push(summary.to_owned());
     lines.join("\n")
 }
 
 fn describe_database(database: &Database) -> Vec<String> {
-    let Database { name, holders, durability, trusted, lost, risk } = database;
-    let mut lines = vec![format!("database {name} holders={holders} durability={durability}")];
-    lines.extend(trusted.iter().map(|copy| format!("  trust {} {} blocks={}", copy.peer_id, copy.kind, copy.blocks)));
-    lines.extend(lost.iter().map(|peer| format!("  lost the original copy on {peer}")));
+    let Database {
+        name,
+        holders,
+        durability,
+        trusted,
+        lost,
+        risk,
+    } = database;
+    let mut lines = vec![format!(
+        "database {name} holders={holders} durability={durability}"
+    )];
+    lines.extend(trusted.iter().map(|copy| {
+        format!(
+            "  trust {} {} blocks={}",
+            copy.peer_id, copy.kind, copy.blocks
+        )
+    }));
+    lines.extend(
+        lost.iter()
+            .map(|peer| format!("  lost the original copy on {peer}")),
+    );
     let risk = match risk {
         Risk::UnconfirmedWrites => "may lose: only writes that no write quorum confirmed",
-        Risk::ConfirmedWrites => "may lose: CONFIRMED writes that reached none of the trusted copies",
-        Risk::NoCopy => "no copy: stays unavailable; start a holder, restore a holder's backup, or drop the database",
+        Risk::ConfirmedWrites => {
+            "may lose: CONFIRMED writes that reached none of the trusted copies"
+        }
+        Risk::NoCopy => {
+            "no copy: stays unavailable; start a holder, restore a holder's backup, or drop the database"
+        }
     };
     lines.push(format!("  {risk}"));
     lines

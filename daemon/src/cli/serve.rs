@@ -25,14 +25,22 @@ pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
     let made = runtime()?.block_on(run::init(&args.data_dir, args.config.as_deref()));
     let (peer, file) = made.map_err(Failure::bad_input)?;
     let mut stdout = std::io::stdout().lock();
-    let written = writeln!(stdout, "peer {peer}\nconfiguration {file}\nnext: kvdb run --config {file}", file = file.display());
+    let written = writeln!(
+        stdout,
+        "peer {peer}\nconfiguration {file}\nnext: kvdb run --config {file}",
+        file = file.display()
+    );
     written.map_err(|error| Failure::output(&error))
 }
 
 /// `kvdb run`
 pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
     let raw = layers(args)?;
-    let defaults = if raw.fleet.holders.is_some() { DatabaseDefaults::Configured } else { DatabaseDefaults::Automatic };
+    let defaults = if raw.fleet.holders.is_some() {
+        DatabaseDefaults::Configured
+    } else {
+        DatabaseDefaults::Automatic
+    };
     let mut config = resolve(raw)?;
     start_log(&config.log);
     for name in unknown_variables() {
@@ -53,13 +61,24 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
 /// set such names on their own.
 fn unknown_variables() -> Vec<String> {
     fn collect(command: &clap::Command, names: &mut BTreeSet<OsString>) {
-        names.extend(command.get_arguments().filter_map(|argument| argument.get_env().map(OsString::from)));
-        command.get_subcommands().for_each(|command| collect(command, names));
+        names.extend(
+            command
+                .get_arguments()
+                .filter_map(|argument| argument.get_env().map(OsString::from)),
+        );
+        command
+            .get_subcommands()
+            .for_each(|command| collect(command, names));
     }
     let mut known = BTreeSet::new();
     collect(&Cli::command(), &mut known);
-    let given = std::env::vars_os().map(|(name, _)| name).filter(|name| !known.contains(name));
-    given.filter_map(|name| name.into_string().ok()).filter(|name| name.starts_with("KVDB_")).collect()
+    let given = std::env::vars_os()
+        .map(|(name, _)| name)
+        .filter(|name| !known.contains(name));
+    given
+        .filter_map(|name| name.into_string().ok())
+        .filter(|name| name.starts_with("KVDB_"))
+        .collect()
 }
 
 pub(super) fn configuration(args: RunArgs) -> Result<Config, Failure> {
@@ -67,7 +86,11 @@ pub(super) fn configuration(args: RunArgs) -> Result<Config, Failure> {
 }
 
 fn layers(args: RunArgs) -> Result<Raw, Failure> {
-    let beside: Option<PathBuf> = args.flags.data_dir().map(default_file).filter(|file| file.exists());
+    let beside: Option<PathBuf> = args
+        .flags
+        .data_dir()
+        .map(default_file)
+        .filter(|file| file.exists());
     let file = match args.config.or(beside) {
         Some(path) => Raw::read(&path).map_err(Failure::bad_input)?,
         None => Raw::default(),
@@ -102,7 +125,10 @@ fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
 fn runtime_for_peers() -> Result<tokio::runtime::Runtime, Failure> {
     // Set and not added to, because a thread begins with the value of the one that starts it, which may be one of these.
     #[cfg(target_os = "linux")]
-    let nice = rustix::process::getpriority_process(None).unwrap_or(0).saturating_add(PEERS_NICE).min(19);
+    let nice = rustix::process::getpriority_process(None)
+        .unwrap_or(0)
+        .saturating_add(PEERS_NICE)
+        .min(19);
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("kvdb-peers")
@@ -120,7 +146,9 @@ async fn serve(config: Config, defaults: DatabaseDefaults) -> Result<(), Failure
     let no_signals = |error| Failure::retry(format!("cannot wait for signals: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(no_signals)?;
-    let daemon = Daemon::start_with(config, defaults).await.map_err(|error| not_started(&error))?;
+    let daemon = Daemon::start_with(config, defaults)
+        .await
+        .map_err(|error| not_started(&error))?;
     let (url, peer) = (daemon.url(), daemon.node().peer_id());
     tracing::info!(%url, %peer, listen = ?daemon.node().listen_addresses(), "started");
     // For scripts that wait for it; nobody may be reading.
@@ -144,9 +172,19 @@ async fn serve(config: Config, defaults: DatabaseDefaults) -> Result<(), Failure
 }
 
 fn stopped_at_once() -> Failure {
-    Failure::new(Exit::Unknown, "stopped immediately on a second signal; requests in progress were aborted")
+    Failure::new(
+        Exit::Unknown,
+        "stopped immediately on a second signal; requests in progress were aborted",
+    )
 }
 
 fn not_started(error: &StartError) -> Failure {
-    Failure::new(if error.is_taken() { Exit::Retry } else { Exit::BadInput }, error)
+    Failure::new(
+        if error.is_taken() {
+            Exit::Retry
+        } else {
+            Exit::BadInput
+        },
+        error,
+    )
 }

@@ -12,7 +12,10 @@ use serde_json::json;
 use super::args::{ExportArgs, ImportArgs};
 use super::failure::Failure;
 use crate::encoding::Encoding;
-use crate::limits::{IMPORT_ATTEMPTS, IMPORT_BATCH_BYTES, IMPORT_BATCH_OPS, IMPORT_PAUSE, MAX_VALUE_BYTES, MAX_WRITER_SIBLINGS};
+use crate::limits::{
+    IMPORT_ATTEMPTS, IMPORT_BATCH_BYTES, IMPORT_BATCH_OPS, IMPORT_PAUSE, MAX_VALUE_BYTES,
+    MAX_WRITER_SIBLINGS,
+};
 use crate::problem::{Code, Outcome};
 
 /// One line of an export.
@@ -69,8 +72,17 @@ impl SiblingsLine {
     fn values(self) -> impl Iterator<Item = ValueLine> {
         let Self { key, siblings } = self;
         siblings.into_iter().rev().map(move |sibling| {
-            let SiblingValue { encoding, value, expires_ms } = sibling;
-            ValueLine { key: key.clone(), encoding, value, expires_ms }
+            let SiblingValue {
+                encoding,
+                value,
+                expires_ms,
+            } = sibling;
+            ValueLine {
+                key: key.clone(),
+                encoding,
+                value,
+                expires_ms,
+            }
         })
     }
 }
@@ -80,17 +92,29 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
     let prefix = Prefix::parse(&args.prefix).map_err(Failure::bad_input)?;
     let client = args.client.database()?;
     let options = args.read.options().query();
-    let mut records = client.records(&format!("list?prefix={}{options}", encode(prefix.as_str())))?;
+    let mut records =
+        client.records(&format!("list?prefix={}{options}", encode(prefix.as_str())))?;
     let mut output = BufWriter::new(std::io::stdout().lock());
     let mut count = 0;
     loop {
         let line = match records.next() {
             Ok(Next::Record(record, line)) => match (record.key, record.encoding, record.value) {
-                (Some(key), ..) if args.siblings => siblings(&client, &options, &key, record.siblings, line)?,
-                (Some(key), Some(encoding), Some(value)) => {
-                    json!(ValueLine { key, encoding, value, expires_ms: record.expires_ms })
+                (Some(key), ..) if args.siblings => {
+                    siblings(&client, &options, &key, record.siblings, line)?
                 }
-                _ => return Err(Failure::retry("the listing contains a record without a key or value")),
+                (Some(key), Some(encoding), Some(value)) => {
+                    json!(ValueLine {
+                        key,
+                        encoding,
+                        value,
+                        expires_ms: record.expires_ms
+                    })
+                }
+                _ => {
+                    return Err(Failure::retry(
+                        "the listing contains a record without a key or value",
+                    ));
+                }
             },
             Ok(Next::End(_)) => break,
             Err(error) => {
@@ -101,8 +125,12 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
         count += 1;
         writeln!(output, "{line}").map_err(|error| Failure::output(&error))?;
     }
-    let end = json!(EndLine { end: Count { count } });
-    writeln!(output, "{end}").and_then(|()| output.flush()).map_err(|error| Failure::output(&error))
+    let end = json!(EndLine {
+        end: Count { count }
+    });
+    writeln!(output, "{end}")
+        .and_then(|()| output.flush())
+        .map_err(|error| Failure::output(&error))
 }
 
 /// All that is alive at a key, as a line: from the listing's record, unless there is more than that tells.
@@ -113,17 +141,30 @@ fn siblings(
     count: Option<usize>,
     line: &[u8],
 ) -> Result<serde_json::Value, Failure> {
-    let malformed = |error| Failure::retry(format!("the listing contains an invalid record: {error}"));
+    let malformed =
+        |error| Failure::retry(format!("the listing contains an invalid record: {error}"));
     let mut winner: serde_json::Value = serde_json::from_slice(line).map_err(malformed)?;
     if let Some(fields) = winner.as_object_mut() {
-        fields.retain(|field, _| ["dot", "stamp", "expires_ms", "encoding", "value"].contains(&field.as_str()));
+        fields.retain(|field, _| {
+            ["dot", "stamp", "expires_ms", "encoding", "value"].contains(&field.as_str())
+        });
     }
     let mut all = json!([winner]);
     if count != Some(1) {
-        let answer: serde_json::Value =
-            read_json(client.send(Method::GET, &format!("siblings?key={}{options}", encode(key)), "", &[])?, true)?;
+        let answer: serde_json::Value = read_json(
+            client.send(
+                Method::GET,
+                &format!("siblings?key={}{options}", encode(key)),
+                "",
+                &[],
+            )?,
+            true,
+        )?;
         // Deleted since the listing was begun: then its winner stands.
-        if let Some(found) = answer.get("siblings").filter(|found| found.as_array().is_some_and(|found| !found.is_empty())) {
+        if let Some(found) = answer
+            .get("siblings")
+            .filter(|found| found.as_array().is_some_and(|found| !found.is_empty()))
+        {
             all = found.clone();
         }
     }
@@ -145,15 +186,29 @@ pub(super) fn import(args: &ImportArgs) -> Result<(), Failure> {
         Box::new(std::io::stdin().lock())
     } else {
         let opened = File::open(&args.file);
-        Box::new(opened.map_err(|error| Failure::bad_input(format!("cannot read {}: {error}", args.file.display())))?)
+        Box::new(opened.map_err(|error| {
+            Failure::bad_input(format!("cannot read {}: {error}", args.file.display()))
+        })?)
     };
     let ended = import.read(input);
     import.progress.finish();
-    let ended = ended.map_err(|failure| failure.and(&format!("; {} keys were imported before the error", import.imported)))?;
+    let ended = ended.map_err(|failure| {
+        failure.and(&format!(
+            "; {} keys were imported before the error",
+            import.imported
+        ))
+    })?;
     if !ended {
-        drop(writeln!(std::io::stderr(), "kvdb: the input has no end record and may be incomplete"));
+        drop(writeln!(
+            std::io::stderr(),
+            "kvdb: the input has no end record and may be incomplete"
+        ));
     }
-    drop(writeln!(std::io::stderr(), "kvdb: imported {} keys", import.imported));
+    drop(writeln!(
+        std::io::stderr(),
+        "kvdb: imported {} keys",
+        import.imported
+    ));
     Ok(())
 }
 
@@ -177,8 +232,11 @@ impl Import {
         let mut ended = false;
         loop {
             number += 1;
-            let at_line = |what: &dyn std::fmt::Display| Failure::bad_input(format!("line {number}: {what}"));
-            let Some(line) = lines.next().map_err(|error| at_line(&error))? else { break };
+            let at_line =
+                |what: &dyn std::fmt::Display| Failure::bad_input(format!("line {number}: {what}"));
+            let Some(line) = lines.next().map_err(|error| at_line(&error))? else {
+                break;
+            };
             if line.trim_ascii().is_empty() {
                 continue;
             }
@@ -189,7 +247,12 @@ impl Import {
             match line {
                 Line::Value(line) => {
                     records += 1;
-                    self.add(check(line).map_err(|error| at_line(&error))?.into_iter().collect())?;
+                    self.add(
+                        check(line)
+                            .map_err(|error| at_line(&error))?
+                            .into_iter()
+                            .collect(),
+                    )?;
                 }
                 Line::Siblings(line) => {
                     records += 1;
@@ -199,12 +262,21 @@ impl Import {
                             "{key} has {count} values; the limit is {MAX_WRITER_SIBLINGS} siblings per writer"
                         )));
                     }
-                    let ops = line.values().filter_map(|value| check(value).transpose()).collect::<Result<_, _>>();
+                    let ops = line
+                        .values()
+                        .filter_map(|value| check(value).transpose())
+                        .collect::<Result<_, _>>();
                     self.add(ops.map_err(|error| at_line(&error))?)?;
                 }
-                Line::End(EndLine { end: Count { count } }) if count == records => ended = true,
-                Line::End(EndLine { end: Count { count } }) => {
-                    return Err(at_line(&format!("the end record counts {count} records, the input has {records}")));
+                Line::End(EndLine {
+                    end: Count { count },
+                }) if count == records => ended = true,
+                Line::End(EndLine {
+                    end: Count { count },
+                }) => {
+                    return Err(at_line(&format!(
+                        "the end record counts {count} records, the input has {records}"
+                    )));
                 }
             }
         }
@@ -235,7 +307,10 @@ impl Import {
     fn flush(&mut self) -> Result<(), Failure> {
         let batches = std::mem::replace(&mut self.batches, vec![Vec::new()]);
         let keys = batches.first().map_or(0, Vec::len);
-        batches.into_iter().filter(|batch| !batch.is_empty()).try_for_each(|batch| self.send(&batch))?;
+        batches
+            .into_iter()
+            .filter(|batch| !batch.is_empty())
+            .try_for_each(|batch| self.send(&batch))?;
         self.bytes = 0;
         self.imported += keys;
         self.progress.show(self.imported);
@@ -248,12 +323,22 @@ impl Import {
         let mut attempt = 1;
         let mut unknown = false;
         let response = loop {
-            let sent = self.client.send(Method::POST, &path, "application/json", body.as_bytes());
-            match sent.map_err(|error| if unknown { error.after_unknown() } else { error }) {
+            let sent = self
+                .client
+                .send(Method::POST, &path, "application/json", body.as_bytes());
+            match sent.map_err(|error| {
+                if unknown {
+                    error.after_unknown()
+                } else {
+                    error
+                }
+            }) {
                 Err(error) if error.code() == Some(Code::QueueFull) => {
                     unknown = error.outcome != Outcome::NotWritten;
                     if attempt == IMPORT_ATTEMPTS {
-                        return Err(Failure::from(error).and(&format!("; tried {IMPORT_ATTEMPTS} times")));
+                        return Err(
+                            Failure::from(error).and(&format!("; tried {IMPORT_ATTEMPTS} times"))
+                        );
                     }
                     attempt += 1;
                     std::thread::sleep(IMPORT_PAUSE);
@@ -270,17 +355,33 @@ const NO_RECORD: &str = "invalid record; expected {\"key\": text, \"encoding\": 
 
 /// Checks a record here, so that a fault is named by its line. `None` when it has expired.
 fn check(line: ValueLine) -> Result<Option<(serde_json::Value, usize)>, String> {
-    let ValueLine { key, encoding, value, expires_ms } = line;
+    let ValueLine {
+        key,
+        encoding,
+        value,
+        expires_ms,
+    } = line;
     let key = Key::parse(&key).map_err(|error| error.to_string())?;
     let mut op = json!({ "put": key.as_str(), "encoding": encoding, "value": value });
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis();
     let left = expires_ms.map(|at| u128::from(at).saturating_sub(now));
     if let (Some(left), Some(fields)) = (left, op.as_object_mut()) {
-        fields.insert("ttl_ms".to_owned(), json!(u64::try_from(left).unwrap_or(u64::MAX)));
+        fields.insert(
+            "ttl_ms".to_owned(),
+            json!(u64::try_from(left).unwrap_or(u64::MAX)),
+        );
     }
-    let bytes = encoding.decode(value).map_err(|error| error.to_string())?.len();
+    let bytes = encoding
+        .decode(value)
+        .map_err(|error| error.to_string())?
+        .len();
     if bytes > MAX_VALUE_BYTES {
-        return Err(format!("the value has {bytes} bytes, the limit is {MAX_VALUE_BYTES}"));
+        return Err(format!(
+            "the value has {bytes} bytes, the limit is {MAX_VALUE_BYTES}"
+        ));
     }
     Ok((left != Some(0)).then(|| (op, key.as_bytes().len() + bytes)))
 }
@@ -295,11 +396,19 @@ struct Progress {
 impl Progress {
     fn new(forced: bool) -> Self {
         let terminal = std::io::stderr().is_terminal();
-        Self { shown: terminal || forced, terminal, last: None }
+        Self {
+            shown: terminal || forced,
+            terminal,
+            last: None,
+        }
     }
 
     fn show(&mut self, imported: usize) {
-        let pause = if self.terminal { Duration::from_millis(100) } else { Duration::from_secs(1) };
+        let pause = if self.terminal {
+            Duration::from_millis(100)
+        } else {
+            Duration::from_secs(1)
+        };
         if !self.shown || self.last.is_some_and(|last| last.elapsed() < pause) {
             return;
         }

@@ -83,7 +83,10 @@ pub struct RawP2p {
 impl std::fmt::Debug for RawP2p {
     // Without the key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RawP2p").field("listen", &self.listen).field("bootstrap", &self.bootstrap).finish_non_exhaustive()
+        f.debug_struct("RawP2p")
+            .field("listen", &self.listen)
+            .field("bootstrap", &self.bootstrap)
+            .finish_non_exhaustive()
     }
 }
 
@@ -115,7 +118,9 @@ fn accepted_loss<'de, D: Deserializer<'de>>(value: D) -> Result<Option<u32>, D::
     match Value::deserialize(value) {
         Ok(Value::Number(number)) => Ok(Some(number)),
         Ok(Value::Switch(false)) => Ok(None),
-        _ => Err(D::Error::custom("accept_loss must be the number shown in the startup error")),
+        _ => Err(D::Error::custom(
+            "accept_loss must be the number shown in the startup error",
+        )),
     }
 }
 
@@ -198,25 +203,51 @@ pub struct RunFlags {
     #[arg(long, env = "KVDB_HTTP_LISTEN", value_name = "IP:PORT")]
     http_listen: Option<String>,
     /// Comma-separated tokens, each like `read+write=SECRET`; prefer the variable, because other local users can see flags
-    #[arg(long, env = "KVDB_HTTP_TOKENS", value_delimiter = ',', hide_env_values = true, value_name = "SCOPES=SECRET")]
+    #[arg(
+        long,
+        env = "KVDB_HTTP_TOKENS",
+        value_delimiter = ',',
+        hide_env_values = true,
+        value_name = "SCOPES=SECRET"
+    )]
     http_tokens: Option<Vec<String>>,
     /// Enable replication
     #[arg(long, env = "KVDB_P2P_ENABLED", value_name = "true|false")]
     p2p_enabled: Option<bool>,
     /// Addresses to listen on for other nodes, separated by commas
-    #[arg(long, env = "KVDB_P2P_LISTEN", value_delimiter = ',', value_name = "MULTIADDR")]
+    #[arg(
+        long,
+        env = "KVDB_P2P_LISTEN",
+        value_delimiter = ',',
+        value_name = "MULTIADDR"
+    )]
     p2p_listen: Option<Vec<String>>,
     /// Nodes to connect to, separated by commas
-    #[arg(long, env = "KVDB_P2P_BOOTSTRAP", value_delimiter = ',', value_name = "MULTIADDR")]
+    #[arg(
+        long,
+        env = "KVDB_P2P_BOOTSTRAP",
+        value_delimiter = ',',
+        value_name = "MULTIADDR"
+    )]
     p2p_bootstrap: Option<Vec<String>>,
     /// Pre-shared network key in hex; prefer the key file, because other local users can see flags
-    #[arg(long, env = "KVDB_P2P_NETWORK_KEY", hide_env_values = true, value_name = "HEX")]
+    #[arg(
+        long,
+        env = "KVDB_P2P_NETWORK_KEY",
+        hide_env_values = true,
+        value_name = "HEX"
+    )]
     p2p_network_key: Option<String>,
     /// A file with the network key
     #[arg(long, env = "KVDB_P2P_NETWORK_KEY_FILE", value_name = "FILE")]
     p2p_network_key_file: Option<PathBuf>,
     /// Peer ids allowed to connect, separated by commas
-    #[arg(long, env = "KVDB_P2P_ALLOW", value_delimiter = ',', value_name = "PEER_ID")]
+    #[arg(
+        long,
+        env = "KVDB_P2P_ALLOW",
+        value_delimiter = ',',
+        value_name = "PEER_ID"
+    )]
     p2p_allow: Option<Vec<String>>,
     /// Discover peers and advertise this node on the local network with mDNS
     #[arg(long, env = "KVDB_P2P_MDNS", value_name = "true|false")]
@@ -225,7 +256,12 @@ pub struct RunFlags {
     #[arg(long, env = "KVDB_P2P_REBROADCAST_SECONDS", value_name = "SECONDS")]
     p2p_rebroadcast_seconds: Option<u64>,
     /// Further data directories on other disks, separated by commas
-    #[arg(long, env = "KVDB_STORE_DIRECTORIES", value_delimiter = ',', value_name = "DIR")]
+    #[arg(
+        long,
+        env = "KVDB_STORE_DIRECTORIES",
+        value_delimiter = ',',
+        value_name = "DIR"
+    )]
     store_directories: Option<Vec<PathBuf>>,
     /// Read cache size
     #[arg(long, env = "KVDB_STORE_BLOCK_CACHE_MIB", value_name = "MIB")]
@@ -275,34 +311,84 @@ struct FleetFlags {
     #[arg(long = "single", id = "fleet_single", env = "KVDB_FLEET_SINGLE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
     single: Option<bool>,
     /// Default number of holders for a new database
-    #[arg(long = "fleet-holders", id = "fleet_holders", env = "KVDB_FLEET_HOLDERS", value_name = "NODES")]
+    #[arg(
+        long = "fleet-holders",
+        id = "fleet_holders",
+        env = "KVDB_FLEET_HOLDERS",
+        value_name = "NODES"
+    )]
     holders: Option<u64>,
     /// This node's weight in placement
-    #[arg(long = "fleet-capacity", id = "fleet_capacity", env = "KVDB_FLEET_CAPACITY", value_name = "WEIGHT")]
+    #[arg(
+        long = "fleet-capacity",
+        id = "fleet_capacity",
+        env = "KVDB_FLEET_CAPACITY",
+        value_name = "WEIGHT"
+    )]
     capacity: Option<u64>,
     /// Default request deadline
-    #[arg(long = "fleet-deadline-ms", id = "fleet_deadline_ms", env = "KVDB_FLEET_DEADLINE_MS", value_name = "MS")]
+    #[arg(
+        long = "fleet-deadline-ms",
+        id = "fleet_deadline_ms",
+        env = "KVDB_FLEET_DEADLINE_MS",
+        value_name = "MS"
+    )]
     deadline_ms: Option<u64>,
     /// Time between heartbeats
-    #[arg(long = "fleet-beat-ms", id = "fleet_beat_ms", env = "KVDB_FLEET_BEAT_MS", value_name = "MS")]
+    #[arg(
+        long = "fleet-beat-ms",
+        id = "fleet_beat_ms",
+        env = "KVDB_FLEET_BEAT_MS",
+        value_name = "MS"
+    )]
     beat_ms: Option<u64>,
     /// Silence after which a member is probed
-    #[arg(long = "fleet-suspect-ms", id = "fleet_suspect_ms", env = "KVDB_FLEET_SUSPECT_MS", value_name = "MS")]
+    #[arg(
+        long = "fleet-suspect-ms",
+        id = "fleet_suspect_ms",
+        env = "KVDB_FLEET_SUSPECT_MS",
+        value_name = "MS"
+    )]
     suspect_ms: Option<u64>,
     /// Silence after which a member is probed through others
-    #[arg(long = "fleet-indirect-ms", id = "fleet_indirect_ms", env = "KVDB_FLEET_INDIRECT_MS", value_name = "MS")]
+    #[arg(
+        long = "fleet-indirect-ms",
+        id = "fleet_indirect_ms",
+        env = "KVDB_FLEET_INDIRECT_MS",
+        value_name = "MS"
+    )]
     indirect_ms: Option<u64>,
     /// Silence after which a member is dead
-    #[arg(long = "fleet-dead-ms", id = "fleet_dead_ms", env = "KVDB_FLEET_DEAD_MS", value_name = "MS")]
+    #[arg(
+        long = "fleet-dead-ms",
+        id = "fleet_dead_ms",
+        env = "KVDB_FLEET_DEAD_MS",
+        value_name = "MS"
+    )]
     dead_ms: Option<u64>,
     /// Retry interval for requests between members
-    #[arg(long = "fleet-ask-again-ms", id = "fleet_ask_again_ms", env = "KVDB_FLEET_ASK_AGAIN_MS", value_name = "MS")]
+    #[arg(
+        long = "fleet-ask-again-ms",
+        id = "fleet_ask_again_ms",
+        env = "KVDB_FLEET_ASK_AGAIN_MS",
+        value_name = "MS"
+    )]
     ask_again_ms: Option<u64>,
     /// Longest wait for all members at startup before databases move
-    #[arg(long = "fleet-settle-ms", id = "fleet_settle_ms", env = "KVDB_FLEET_SETTLE_MS", value_name = "MS")]
+    #[arg(
+        long = "fleet-settle-ms",
+        id = "fleet_settle_ms",
+        env = "KVDB_FLEET_SETTLE_MS",
+        value_name = "MS"
+    )]
     settle_ms: Option<u64>,
     /// Delay before a surplus holder hands off a database
-    #[arg(long = "fleet-quiet-ms", id = "fleet_quiet_ms", env = "KVDB_FLEET_QUIET_MS", value_name = "MS")]
+    #[arg(
+        long = "fleet-quiet-ms",
+        id = "fleet_quiet_ms",
+        env = "KVDB_FLEET_QUIET_MS",
+        value_name = "MS"
+    )]
     quiet_ms: Option<u64>,
     /// Timeout of one handoff or eviction attempt
     #[arg(
@@ -329,10 +415,20 @@ struct FleetFlags {
     )]
     max_open_databases: Option<u64>,
     /// Maximum concurrent joins, and maximum concurrent handoffs
-    #[arg(long = "fleet-max-moving", id = "fleet_max_moving", env = "KVDB_FLEET_MAX_MOVING", value_name = "DATABASES")]
+    #[arg(
+        long = "fleet-max-moving",
+        id = "fleet_max_moving",
+        env = "KVDB_FLEET_MAX_MOVING",
+        value_name = "DATABASES"
+    )]
     max_moving: Option<u64>,
     /// Free disk space below which this node declines new databases
-    #[arg(long = "fleet-reserve-mib", id = "fleet_reserve_mib", env = "KVDB_FLEET_RESERVE_MIB", value_name = "MIB")]
+    #[arg(
+        long = "fleet-reserve-mib",
+        id = "fleet_reserve_mib",
+        env = "KVDB_FLEET_RESERVE_MIB",
+        value_name = "MIB"
+    )]
     reserve_mib: Option<u64>,
 }
 
@@ -400,7 +496,10 @@ impl RunFlags {
     pub fn into_raw(self) -> Raw {
         let token = |text: String| {
             let (scopes, token) = text.split_once('=').unwrap_or(("", &text));
-            RawToken { token: token.to_owned(), scopes: scopes.split('+').map(str::to_owned).collect() }
+            RawToken {
+                token: token.to_owned(),
+                scopes: scopes.split('+').map(str::to_owned).collect(),
+            }
         };
         Raw {
             data_dir: self.data_dir,
@@ -410,7 +509,9 @@ impl RunFlags {
             log: self.log,
             http: RawHttp {
                 listen: self.http_listen,
-                tokens: self.http_tokens.map(|tokens| without_empty(tokens).into_iter().map(token).collect()),
+                tokens: self
+                    .http_tokens
+                    .map(|tokens| without_empty(tokens).into_iter().map(token).collect()),
             },
             p2p: RawP2p {
                 enabled: self.p2p_enabled,
@@ -423,9 +524,11 @@ impl RunFlags {
                 rebroadcast_seconds: self.p2p_rebroadcast_seconds,
             },
             store: RawStore {
-                directories: self
-                    .store_directories
-                    .map(|all| all.into_iter().filter(|dir| !dir.as_os_str().is_empty()).collect()),
+                directories: self.store_directories.map(|all| {
+                    all.into_iter()
+                        .filter(|dir| !dir.as_os_str().is_empty())
+                        .collect()
+                }),
                 block_cache_mib: self.store_block_cache_mib,
                 write_buffer_mib: self.store_write_buffer_mib,
                 max_wal_mib: self.store_max_wal_mib,
@@ -451,7 +554,9 @@ fn without_empty(list: Vec<String>) -> Vec<String> {
 /// The parser's message without the value that it quotes when that is of a wrong type: it may be a secret.
 fn without_value(message: &str) -> String {
     match (message.split_once(": "), message.rsplit_once(", expected ")) {
-        (Some((what @ ("invalid type" | "invalid value"), _)), Some((_, wanted))) => format!("{what}, expected {wanted}"),
+        (Some((what @ ("invalid type" | "invalid value"), _)), Some((_, wanted))) => {
+            format!("{what}, expected {wanted}")
+        }
         _ => message.to_owned(),
     }
 }
@@ -462,18 +567,32 @@ impl Raw {
     /// # Errors
     /// If the file cannot be read or parsed. The one-line message names the file and the cause.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        let text = std::fs::read_to_string(path)
+            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         let base = path.parent().unwrap_or(Path::new(""));
         Self::parse(&text, base).map_err(|error| format!("{}: {error}", path.display()))
     }
 
     fn parse(text: &str, base: &Path) -> Result<Self, String> {
         let mut raw: Self = toml::from_str(text).map_err(|error| {
-            let line = error.span().map_or(1, |span| 1 + text.bytes().take(span.start).filter(|b| *b == b'\n').count());
-            format!("line {line}: {}", without_value(error.message()).replace('\n', " "))
+            let line = error.span().map_or(1, |span| {
+                1 + text
+                    .bytes()
+                    .take(span.start)
+                    .filter(|b| *b == b'\n')
+                    .count()
+            });
+            format!(
+                "line {line}: {}",
+                without_value(error.message()).replace('\n', " ")
+            )
         })?;
         let several = raw.store.directories.iter_mut().flatten();
-        for path in [&mut raw.data_dir, &mut raw.p2p.network_key_file].into_iter().flatten().chain(several) {
+        for path in [&mut raw.data_dir, &mut raw.p2p.network_key_file]
+            .into_iter()
+            .flatten()
+            .chain(several)
+        {
             *path = base.join(&path);
         }
         Ok(raw)
@@ -495,7 +614,10 @@ impl Raw {
             durability: self.durability.or(lower.durability),
             expiry_grace_seconds: self.expiry_grace_seconds.or(lower.expiry_grace_seconds),
             log: self.log.or(lower.log),
-            http: RawHttp { listen: self.http.listen.or(lower.http.listen), tokens: self.http.tokens.or(lower.http.tokens) },
+            http: RawHttp {
+                listen: self.http.listen.or(lower.http.listen),
+                tokens: self.http.tokens.or(lower.http.tokens),
+            },
             p2p: RawP2p {
                 enabled: self.p2p.enabled.or(lower.p2p.enabled),
                 listen: self.p2p.listen.or(lower.p2p.listen),
@@ -504,7 +626,10 @@ impl Raw {
                 network_key_file,
                 allow: self.p2p.allow.or(lower.p2p.allow),
                 mdns: self.p2p.mdns.or(lower.p2p.mdns),
-                rebroadcast_seconds: self.p2p.rebroadcast_seconds.or(lower.p2p.rebroadcast_seconds),
+                rebroadcast_seconds: self
+                    .p2p
+                    .rebroadcast_seconds
+                    .or(lower.p2p.rebroadcast_seconds),
             },
             store: RawStore {
                 directories: self.store.directories.or(lower.store.directories),
@@ -515,10 +640,16 @@ impl Raw {
             },
             history: RawHistory {
                 holders: self.history.holders.or(lower.history.holders),
-                min_age_seconds: self.history.min_age_seconds.or(lower.history.min_age_seconds),
+                min_age_seconds: self
+                    .history
+                    .min_age_seconds
+                    .or(lower.history.min_age_seconds),
                 max_mib: self.history.max_mib.or(lower.history.max_mib),
                 hard_mib: self.history.hard_mib.or(lower.history.hard_mib),
-                interval_seconds: self.history.interval_seconds.or(lower.history.interval_seconds),
+                interval_seconds: self
+                    .history
+                    .interval_seconds
+                    .or(lower.history.interval_seconds),
             },
             fleet: self.fleet.over(lower.fleet),
         }
@@ -531,8 +662,15 @@ mod tests {
 
     #[test]
     fn a_file_names_its_faults_by_line_and_its_paths_count_from_it() {
-        let error = Raw::parse("durability = \"sync\"\n[http]\nlissten = \"x\"\n", Path::new("/etc")).unwrap_err();
-        assert!(error.starts_with("line 3: ") && error.contains("lissten"), "{error}");
+        let error = Raw::parse(
+            "durability = \"sync\"\n[http]\nlissten = \"x\"\n",
+            Path::new("/etc"),
+        )
+        .unwrap_err();
+        assert!(
+            error.starts_with("line 3: ") && error.contains("lissten"),
+            "{error}"
+        );
         let error = Raw::parse("[store]\nblock_cache_mib = -1\n", Path::new("/etc")).unwrap_err();
         assert!(error.starts_with("line 2: "), "{error}");
         let raw = Raw::parse("data_dir = \"data\"\n", Path::new("/etc/kvdb")).unwrap();
@@ -548,7 +686,10 @@ mod tests {
             "[p2p]\nnetwork_key = 1234554321\n".to_owned(),
         ] {
             let error = Raw::parse(&text, Path::new("")).unwrap_err();
-            assert!(error.contains("invalid type, expected ") && !error.contains("1234554321"), "{error}");
+            assert!(
+                error.contains("invalid type, expected ") && !error.contains("1234554321"),
+                "{error}"
+            );
         }
     }
 
@@ -573,7 +714,11 @@ mod tests {
 
     #[test]
     fn the_upper_layer_wins_and_lists_are_replaced() {
-        let lower = Raw::parse("log = \"warn\"\ndatabases = [\"a\"]\n[p2p]\nnetwork_key_file = \"k\"\n", Path::new("")).unwrap();
+        let lower = Raw::parse(
+            "log = \"warn\"\ndatabases = [\"a\"]\n[p2p]\nnetwork_key_file = \"k\"\n",
+            Path::new(""),
+        )
+        .unwrap();
         let flags = RunFlags {
             databases: Some(vec!["b".into(), String::new()]),
             p2p_network_key: Some("00".into()),
@@ -581,15 +726,25 @@ mod tests {
             ..RunFlags::default()
         };
         let both = flags.into_raw().over(lower);
-        assert_eq!((both.log.as_deref(), both.databases), (Some("warn"), Some(vec!["b".to_owned()])));
-        assert_eq!((both.p2p.network_key.as_deref(), both.p2p.network_key_file), (Some("00"), None));
-        let token = RawToken { token: "secret=1".into(), scopes: vec!["read".into(), "write".into()] };
+        assert_eq!(
+            (both.log.as_deref(), both.databases),
+            (Some("warn"), Some(vec!["b".to_owned()]))
+        );
+        assert_eq!(
+            (both.p2p.network_key.as_deref(), both.p2p.network_key_file),
+            (Some("00"), None)
+        );
+        let token = RawToken {
+            token: "secret=1".into(),
+            scopes: vec!["read".into(), "write".into()],
+        };
         assert_eq!(both.http.tokens, Some(vec![token]));
     }
 
     #[test]
     fn s07_a_loss_is_accepted_by_its_number_only() {
-        let parse = |value: &str| Raw::parse(&format!("[store]\naccept_loss = {value}\n"), Path::new(""));
+        let parse =
+            |value: &str| Raw::parse(&format!("[store]\naccept_loss = {value}\n"), Path::new(""));
         assert_eq!(parse("7").unwrap().store.accept_loss, Some(7));
         assert_eq!(parse("false").unwrap().store.accept_loss, None);
         assert!(parse("true").is_err() && parse("-1").is_err());
@@ -601,7 +756,13 @@ mod tests {
         let raw = Raw::parse(&template, Path::new("/")).unwrap();
         assert_eq!(raw.data_dir, Some(PathBuf::from("/var/lib/kv \"db\"")));
         let written = super::super::Config::resolve(raw).unwrap();
-        let bare = Raw { data_dir: Some(PathBuf::from("/var/lib/kv \"db\"")), ..Raw::default() };
-        assert_eq!(format!("{written:?}"), format!("{:?}", super::super::Config::resolve(bare).unwrap()));
+        let bare = Raw {
+            data_dir: Some(PathBuf::from("/var/lib/kv \"db\"")),
+            ..Raw::default()
+        };
+        assert_eq!(
+            format!("{written:?}"),
+            format!("{:?}", super::super::Config::resolve(bare).unwrap())
+        );
     }
 }

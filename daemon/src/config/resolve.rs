@@ -7,13 +7,18 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use kvdb::{DatabaseName, Durability, HistoryOptions, Multiaddr, NetworkKey, NetworkOptions, NodeOptions, PeerId, StoreOptions};
+use kvdb::{
+    DatabaseName, Durability, HistoryOptions, Multiaddr, NetworkKey, NetworkOptions, NodeOptions,
+    PeerId, StoreOptions,
+};
 use thiserror::Error;
 use tracing_subscriber::EnvFilter;
 
 use super::fleet::FleetConfig;
 use super::raw::{Raw, RawHistory, RawHttp, RawP2p, RawStore, RawToken};
-use crate::limits::{MAX_HISTORY_HOLDERS, MAX_HISTORY_SECONDS, MAX_SIZE_MIB, MIN_TOKEN_BYTES, REBROADCAST_SECONDS};
+use crate::limits::{
+    MAX_HISTORY_HOLDERS, MAX_HISTORY_SECONDS, MAX_SIZE_MIB, MIN_TOKEN_BYTES, REBROADCAST_SECONDS,
+};
 use kvdb::limits::MAX_SHARDS;
 
 const DEFAULT_HTTP: &str = "127.0.0.1:7070";
@@ -98,24 +103,46 @@ pub(super) struct Faults(Vec<Fault>);
 
 impl Faults {
     pub(super) fn add(&mut self, key: &'static str, value: impl Display, problem: impl Display) {
-        self.0.push(Fault { key, value: value.to_string(), problem: problem.to_string() });
+        self.0.push(Fault {
+            key,
+            value: value.to_string(),
+            problem: problem.to_string(),
+        });
     }
 
     fn parse<T: FromStr>(&mut self, key: &'static str, text: &str, wanted: &str) -> Option<T>
     where
         T::Err: Display,
     {
-        text.parse().map_err(|error: T::Err| self.add(key, format!("{text:?}"), format!("{wanted} ({error})"))).ok()
+        text.parse()
+            .map_err(|error: T::Err| {
+                self.add(key, format!("{text:?}"), format!("{wanted} ({error})"))
+            })
+            .ok()
     }
 
-    pub(super) fn parse_all<T: FromStr>(&mut self, key: &'static str, texts: &[String], wanted: &str) -> Vec<T>
+    pub(super) fn parse_all<T: FromStr>(
+        &mut self,
+        key: &'static str,
+        texts: &[String],
+        wanted: &str,
+    ) -> Vec<T>
     where
         T::Err: Display,
     {
-        texts.iter().filter_map(|text| self.parse(key, text, wanted)).collect()
+        texts
+            .iter()
+            .filter_map(|text| self.parse(key, text, wanted))
+            .collect()
     }
 
-    pub(super) fn within(&mut self, key: &'static str, number: Option<u64>, default: u64, (low, high): (u64, u64)) -> u64 {
+    pub(super) fn within(
+        &mut self,
+        key: &'static str,
+        number: Option<u64>,
+        default: u64,
+        (low, high): (u64, u64),
+    ) -> u64 {
         let number = number.unwrap_or(default);
         if !(low..=high).contains(&number) {
             self.add(key, number, format!("must be from {low} to {high}"));
@@ -133,22 +160,36 @@ impl Config {
         let mut faults = Faults::default();
         let data_dir = raw.data_dir.unwrap_or_default();
         if data_dir.as_os_str().is_empty() {
-            faults.add("data_dir", "\"\"", "not set: give --data-dir, KVDB_DATA_DIR, or data_dir in the file");
+            faults.add(
+                "data_dir",
+                "\"\"",
+                "not set: give --data-dir, KVDB_DATA_DIR, or data_dir in the file",
+            );
         }
         let databases = raw.databases.unwrap_or_else(|| vec!["default".into()]);
-        let databases: BTreeSet<DatabaseName> =
-            faults.parse_all("databases", &databases, "not a database name").into_iter().collect();
+        let databases: BTreeSet<DatabaseName> = faults
+            .parse_all("databases", &databases, "not a database name")
+            .into_iter()
+            .collect();
         let durability = match raw.durability.as_deref() {
             None | Some("sync") => Durability::Sync,
             Some("buffered") => Durability::Buffered,
             Some(other) => {
-                faults.add("durability", format!("{other:?}"), "must be \"sync\" or \"buffered\"");
+                faults.add(
+                    "durability",
+                    format!("{other:?}"),
+                    "must be \"sync\" or \"buffered\"",
+                );
                 Durability::Sync
             }
         };
         let log = raw.log.unwrap_or_else(|| "info".into());
         if let Err(error) = EnvFilter::try_new(&log) {
-            faults.add("log", format!("{log:?}"), format!("not a log filter ({error})"));
+            faults.add(
+                "log",
+                format!("{log:?}"),
+                format!("not a log filter ({error})"),
+            );
         }
         let http = http(raw.http, &mut faults);
         let fleet = FleetConfig::resolve(&raw.fleet, &mut faults);
@@ -159,14 +200,22 @@ impl Config {
         let store = store(&raw.store, &mut faults);
         let directories = raw.store.directories.unwrap_or_default();
         if directories.len() >= MAX_SHARDS {
-            faults.add("store.directories", directories.len(), format!("at most {} besides data_dir", MAX_SHARDS - 1));
+            faults.add(
+                "store.directories",
+                directories.len(),
+                format!("at most {} besides data_dir", MAX_SHARDS - 1),
+            );
         }
         for (at, directory) in directories.iter().enumerate() {
             if directory.as_os_str().is_empty()
                 || *directory == data_dir
                 || directories.iter().take(at).any(|other| other == directory)
             {
-                faults.add("store.directories", directory.display(), "must be non-empty, unique and different from data_dir");
+                faults.add(
+                    "store.directories",
+                    directory.display(),
+                    "must be non-empty, unique and different from data_dir",
+                );
             }
         }
         let history = history(&raw.history, &mut faults);
@@ -174,21 +223,45 @@ impl Config {
         if !faults.0.is_empty() {
             return Err(ConfigError(faults.0));
         }
-        let node = NodeOptions { directories, store, network, durability, history, expiry_grace, ..NodeOptions::new(data_dir) };
-        Ok(Self { node, databases: databases.into_iter().collect(), log, http, fleet })
+        let node = NodeOptions {
+            directories,
+            store,
+            network,
+            durability,
+            history,
+            expiry_grace,
+            ..NodeOptions::new(data_dir)
+        };
+        Ok(Self {
+            node,
+            databases: databases.into_iter().collect(),
+            log,
+            http,
+            fleet,
+        })
     }
 }
 
 fn http(raw: RawHttp, faults: &mut Faults) -> HttpConfig {
     let text = raw.listen.unwrap_or_else(|| DEFAULT_HTTP.into());
-    let listen = faults.parse("http.listen", &text, "must be an IP address and a port, such as 127.0.0.1:7070");
+    let listen = faults.parse(
+        "http.listen",
+        &text,
+        "must be an IP address and a port, such as 127.0.0.1:7070",
+    );
     let listen = listen.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
     let mut tokens: Vec<Token> = Vec::new();
-    for RawToken { token: secret, scopes: words } in raw.tokens.unwrap_or_default() {
+    for RawToken {
+        token: secret,
+        scopes: words,
+    } in raw.tokens.unwrap_or_default()
+    {
         let visible = secret.bytes().all(|byte| byte.is_ascii_graphic());
         if secret.len() < MIN_TOKEN_BYTES || !visible {
-            let wanted =
-                format!("a token must have at least {MIN_TOKEN_BYTES} bytes, all visible ASCII; this one has {}", secret.len());
+            let wanted = format!(
+                "a token must have at least {MIN_TOKEN_BYTES} bytes, all visible ASCII; this one has {}",
+                secret.len()
+            );
             faults.add("http.tokens", "(hidden)", wanted);
         }
         if tokens.iter().any(|other| other.secret == secret) {
@@ -201,16 +274,28 @@ fn http(raw: RawHttp, faults: &mut Faults) -> HttpConfig {
                 "write" => _ = scopes.insert(Scope::Write),
                 "admin" => _ = scopes.insert(Scope::Admin),
                 // A part of the secret, if somebody has mixed up the two.
-                _ => faults.add("http.tokens", "(hidden)", "a scope must be read, write or admin"),
+                _ => faults.add(
+                    "http.tokens",
+                    "(hidden)",
+                    "a scope must be read, write or admin",
+                ),
             }
         }
         if words.is_empty() {
-            faults.add("http.tokens", "[]", "a token needs at least one scope: read, write or admin");
+            faults.add(
+                "http.tokens",
+                "[]",
+                "a token needs at least one scope: read, write or admin",
+            );
         }
         tokens.push(Token { secret, scopes });
     }
     if tokens.is_empty() && !listen.ip().is_loopback() {
-        faults.add("http.listen", listen, "an address other than loopback needs http.tokens");
+        faults.add(
+            "http.listen",
+            listen,
+            "an address other than loopback needs http.tokens",
+        );
     }
     HttpConfig { listen, tokens }
 }
@@ -218,19 +303,40 @@ fn http(raw: RawHttp, faults: &mut Faults) -> HttpConfig {
 fn network(raw: RawP2p, faults: &mut Faults) -> Option<NetworkOptions> {
     let network_key = network_key(raw.network_key, raw.network_key_file.as_deref(), faults);
     let default = || vec![DEFAULT_TCP.to_owned(), DEFAULT_QUIC.to_owned()];
-    let listen: Vec<Multiaddr> =
-        faults.parse_all("p2p.listen", &raw.listen.unwrap_or_else(default), "must be a multiaddr such as /ip4/0.0.0.0/tcp/7071");
+    let listen: Vec<Multiaddr> = faults.parse_all(
+        "p2p.listen",
+        &raw.listen.unwrap_or_else(default),
+        "must be a multiaddr such as /ip4/0.0.0.0/tcp/7071",
+    );
     let bootstrap = faults.parse_all(
         "p2p.bootstrap",
         &raw.bootstrap.unwrap_or_default(),
         "must be a multiaddr such as /ip4/10.0.0.2/tcp/7071",
     );
-    let allow = raw.allow.map(|peers| faults.parse_all::<PeerId>("p2p.allow", &peers, "must be a peer id").into_iter().collect());
-    let seconds = faults.within("p2p.rebroadcast_seconds", raw.rebroadcast_seconds, 10, REBROADCAST_SECONDS);
+    let allow = raw.allow.map(|peers| {
+        faults
+            .parse_all::<PeerId>("p2p.allow", &peers, "must be a peer id")
+            .into_iter()
+            .collect()
+    });
+    let seconds = faults.within(
+        "p2p.rebroadcast_seconds",
+        raw.rebroadcast_seconds,
+        10,
+        REBROADCAST_SECONDS,
+    );
     let rebroadcast_interval = Duration::from_secs(seconds);
     let enabled = raw.enabled.unwrap_or(true);
     let mdns = raw.mdns.unwrap_or(false);
-    enabled.then(|| NetworkOptions { listen, bootstrap, network_key, allow, mdns, rebroadcast_interval, runtime: None })
+    enabled.then(|| NetworkOptions {
+        listen,
+        bootstrap,
+        network_key,
+        allow,
+        mdns,
+        rebroadcast_interval,
+        runtime: None,
+    })
 }
 
 /// Whoever is let in can write the fleet's own records: unless the operator says otherwise these are its members only.
@@ -238,9 +344,15 @@ fn admit_members(fleet: &FleetConfig, network: Option<&mut NetworkOptions>, faul
     let members = &fleet.options.members;
     match network {
         None => faults.add("p2p.enabled", false, "must be true in a fleet"),
-        Some(NetworkOptions { allow: Some(allow), .. }) => {
+        Some(NetworkOptions {
+            allow: Some(allow), ..
+        }) => {
             for peer in members.iter().filter(|peer| !allow.contains(*peer)) {
-                faults.add("p2p.allow", peer, "this peer is in fleet.members; add it to p2p.allow");
+                faults.add(
+                    "p2p.allow",
+                    peer,
+                    "this peer is in fleet.members; add it to p2p.allow",
+                );
             }
         }
         // A fleet of one lets nobody in; its own id is not known yet, and is not needed.
@@ -248,28 +360,50 @@ fn admit_members(fleet: &FleetConfig, network: Option<&mut NetworkOptions>, faul
     }
 }
 
-fn network_key(key: Option<String>, file: Option<&Path>, faults: &mut Faults) -> Option<NetworkKey> {
+fn network_key(
+    key: Option<String>,
+    file: Option<&Path>,
+    faults: &mut Faults,
+) -> Option<NetworkKey> {
     let text = match (key, file) {
         (None, None) => return None,
         (Some(_), Some(file)) => {
-            faults.add("p2p.network_key_file", file.display(), "conflicts with p2p.network_key; set only one");
+            faults.add(
+                "p2p.network_key_file",
+                file.display(),
+                "conflicts with p2p.network_key; set only one",
+            );
             return None;
         }
         (Some(key), None) => key,
         (None, Some(file)) => match std::fs::read_to_string(file) {
             Ok(text) => text,
             Err(error) => {
-                faults.add("p2p.network_key_file", file.display(), format!("cannot be read ({error})"));
+                faults.add(
+                    "p2p.network_key_file",
+                    file.display(),
+                    format!("cannot be read ({error})"),
+                );
                 return None;
             }
         },
     };
-    let name = if file.is_some() { "p2p.network_key_file" } else { "p2p.network_key" };
-    NetworkKey::from_hex(text.trim()).map_err(|error| faults.add(name, "(hidden)", error)).ok()
+    let name = if file.is_some() {
+        "p2p.network_key_file"
+    } else {
+        "p2p.network_key"
+    };
+    NetworkKey::from_hex(text.trim())
+        .map_err(|error| faults.add(name, "(hidden)", error))
+        .ok()
 }
 
 fn store(raw: &RawStore, faults: &mut Faults) -> StoreOptions {
-    let mut bytes = |key, mib: Option<u64>, default| faults.within(key, mib, default, (1, MAX_SIZE_MIB)).saturating_mul(1 << 20);
+    let mut bytes = |key, mib: Option<u64>, default| {
+        faults
+            .within(key, mib, default, (1, MAX_SIZE_MIB))
+            .saturating_mul(1 << 20)
+    };
     let block_cache = bytes("store.block_cache_mib", raw.block_cache_mib, 64);
     let write_buffer = bytes("store.write_buffer_mib", raw.write_buffer_mib, 128);
     let max_wal_bytes = bytes("store.max_wal_mib", raw.max_wal_mib, 64);
@@ -284,18 +418,44 @@ fn store(raw: &RawStore, faults: &mut Faults) -> StoreOptions {
 
 fn expiry_grace(seconds: Option<u64>, faults: &mut Faults) -> Duration {
     let usual = kvdb::limits::EXPIRY_GRACE.as_secs();
-    Duration::from_secs(faults.within("expiry_grace_seconds", seconds, usual, (0, MAX_HISTORY_SECONDS)))
+    Duration::from_secs(faults.within(
+        "expiry_grace_seconds",
+        seconds,
+        usual,
+        (0, MAX_HISTORY_SECONDS),
+    ))
 }
 
 fn history(raw: &RawHistory, faults: &mut Faults) -> HistoryOptions {
     let usual = HistoryOptions::default();
-    let holders = faults.within("history.holders", raw.holders, usual.holders as u64, (0, MAX_HISTORY_HOLDERS));
-    let min_age =
-        faults.within("history.min_age_seconds", raw.min_age_seconds, usual.min_age.as_secs(), (0, MAX_HISTORY_SECONDS));
+    let holders = faults.within(
+        "history.holders",
+        raw.holders,
+        usual.holders as u64,
+        (0, MAX_HISTORY_HOLDERS),
+    );
+    let min_age = faults.within(
+        "history.min_age_seconds",
+        raw.min_age_seconds,
+        usual.min_age.as_secs(),
+        (0, MAX_HISTORY_SECONDS),
+    );
     let seconds = usual.interval.map_or(0, |interval| interval.as_secs());
-    let interval = faults.within("history.interval_seconds", raw.interval_seconds, seconds, (0, MAX_HISTORY_SECONDS));
-    let hard = faults.within("history.hard_mib", raw.hard_mib, usual.hard_bytes >> 20, (1, MAX_SIZE_MIB));
-    let max = raw.max_mib.map(|mib| faults.within("history.max_mib", Some(mib), 0, (0, hard)));
+    let interval = faults.within(
+        "history.interval_seconds",
+        raw.interval_seconds,
+        seconds,
+        (0, MAX_HISTORY_SECONDS),
+    );
+    let hard = faults.within(
+        "history.hard_mib",
+        raw.hard_mib,
+        usual.hard_bytes >> 20,
+        (1, MAX_SIZE_MIB),
+    );
+    let max = raw
+        .max_mib
+        .map(|mib| faults.within("history.max_mib", Some(mib), 0, (0, hard)));
     HistoryOptions {
         holders: usize::try_from(holders).unwrap_or(usize::MAX),
         min_age: Duration::from_secs(min_age),
@@ -315,7 +475,10 @@ mod tests {
     use super::*;
 
     fn faults(text: &str) -> Vec<Fault> {
-        Config::resolve(toml::from_str(text).unwrap()).err().map(|error| error.0).unwrap_or_default()
+        Config::resolve(toml::from_str(text).unwrap())
+            .err()
+            .map(|error| error.0)
+            .unwrap_or_default()
     }
 
     #[test]
@@ -371,8 +534,14 @@ mod tests {
         ];
         assert_eq!(keys, expected);
         let text = ConfigError(found).to_string();
-        assert!(text.contains("p2p.rebroadcast_seconds = 0: must be from 1 to 3600"), "{text}");
-        assert!(text.contains("store.block_cache_mib = 0: must be from 1 to 1048576"), "{text}");
+        assert!(
+            text.contains("p2p.rebroadcast_seconds = 0: must be from 1 to 3600"),
+            "{text}"
+        );
+        assert!(
+            text.contains("store.block_cache_mib = 0: must be from 1 to 1048576"),
+            "{text}"
+        );
         assert!(!text.contains("\"12\""), "a network key is never shown");
     }
 
@@ -381,7 +550,12 @@ mod tests {
         let year = MAX_HISTORY_SECONDS;
         for (section, key, low, high) in [
             ("", "expiry_grace_seconds", 0, year),
-            ("p2p", "rebroadcast_seconds", REBROADCAST_SECONDS.0, REBROADCAST_SECONDS.1),
+            (
+                "p2p",
+                "rebroadcast_seconds",
+                REBROADCAST_SECONDS.0,
+                REBROADCAST_SECONDS.1,
+            ),
             ("store", "block_cache_mib", 1, MAX_SIZE_MIB),
             ("store", "write_buffer_mib", 1, MAX_SIZE_MIB),
             ("store", "max_wal_mib", 1, MAX_SIZE_MIB),
@@ -391,7 +565,11 @@ mod tests {
             ("history", "hard_mib", 1, MAX_SIZE_MIB),
         ] {
             let with = |number: u64| {
-                let section = if section.is_empty() { String::new() } else { format!("[{section}]\n") };
+                let section = if section.is_empty() {
+                    String::new()
+                } else {
+                    format!("[{section}]\n")
+                };
                 faults(&format!("data_dir = \"d\"\n{section}{key} = {number}\n"))
             };
             for good in [low, high] {
@@ -399,7 +577,10 @@ mod tests {
             }
             for bad in [low.checked_sub(1), Some(high + 1)].into_iter().flatten() {
                 let text = ConfigError(with(bad)).to_string();
-                assert!(text.contains(&format!("{key} = {bad}: must be from {low} to {high}")), "{text}");
+                assert!(
+                    text.contains(&format!("{key} = {bad}: must be from {low} to {high}")),
+                    "{text}"
+                );
             }
         }
     }
@@ -408,7 +589,11 @@ mod tests {
     fn x10_only_loopback_is_open_without_tokens_and_bad_tokens_stop_the_start() {
         let open = "data_dir = \"d\"\n[http]\nlisten = \"0.0.0.0:7070\"\n";
         assert!(faults(open)[0].problem.contains("http.tokens"));
-        let with = |token: &str, scopes: &str| faults(&format!("{open}[[http.tokens]]\ntoken = {token:?}\nscopes = {scopes}\n"));
+        let with = |token: &str, scopes: &str| {
+            faults(&format!(
+                "{open}[[http.tokens]]\ntoken = {token:?}\nscopes = {scopes}\n"
+            ))
+        };
         assert!(with("sixteen-bytes-at-least", "[\"read\"]").is_empty());
         for (token, scopes) in [
             ("", "[\"read\"]"),
@@ -423,8 +608,10 @@ mod tests {
         }
     }
 
-    const MEMBERS: [&str; 2] =
-        ["12D3KooWGzBAoAtC4QRaWwqWnLkBqhEmjrmMbPpKUHDVSGgVFLjR", "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"];
+    const MEMBERS: [&str; 2] = [
+        "12D3KooWGzBAoAtC4QRaWwqWnLkBqhEmjrmMbPpKUHDVSGgVFLjR",
+        "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X",
+    ];
 
     #[test]
     fn only_members_are_let_in_unless_more_are_named_and_half_a_fleet_is_refused() {
@@ -436,31 +623,60 @@ mod tests {
         let config = fleet("", &members).unwrap();
         let allow = config.node.network.unwrap().allow.unwrap();
         assert_eq!(allow.len(), 2);
-        assert_eq!(config.fleet.map(|fleet| (fleet.holders, fleet.options.members.len())), Some((2, 2)));
+        assert_eq!(
+            config
+                .fleet
+                .map(|fleet| (fleet.holders, fleet.options.members.len())),
+            Some((2, 2))
+        );
         let single = fleet("", "single = true").unwrap();
         assert_eq!(single.fleet.map(|fleet| fleet.holders), Some(1));
-        assert_eq!(single.node.network.unwrap().allow.map(|allow| allow.len()), Some(0));
+        assert_eq!(
+            single.node.network.unwrap().allow.map(|allow| allow.len()),
+            Some(0)
+        );
         assert_eq!(fleet("", "members = []").unwrap().fleet, None);
         for (p2p, text, key) in [
             ("enabled = false", members.clone(), "p2p.enabled"),
-            (&format!("allow = [{:?}]", MEMBERS[0]), members.clone(), "p2p.allow"),
+            (
+                &format!("allow = [{:?}]", MEMBERS[0]),
+                members.clone(),
+                "p2p.allow",
+            ),
             ("", "holders = 2".to_owned(), "fleet.members"),
             ("", "single = true\nholders = 2".to_owned(), "fleet.holders"),
             ("", format!("{members}\nsingle = true"), "fleet.single"),
             ("", format!("{members}\nholders = 3"), "fleet.holders"),
             ("", format!("{members}\ndead_ms = 3000"), "fleet.dead_ms"),
-            ("", format!("{members}\nindirect_ms = 6001"), "fleet.indirect_ms"),
-            ("", format!("{members}\nask_again_ms = 49"), "fleet.ask_again_ms"),
-            ("", format!("{members}\nleave_attempt_ms = 600001"), "fleet.leave_attempt_ms"),
+            (
+                "",
+                format!("{members}\nindirect_ms = 6001"),
+                "fleet.indirect_ms",
+            ),
+            (
+                "",
+                format!("{members}\nask_again_ms = 49"),
+                "fleet.ask_again_ms",
+            ),
+            (
+                "",
+                format!("{members}\nleave_attempt_ms = 600001"),
+                "fleet.leave_attempt_ms",
+            ),
         ] {
             let faults = fleet(p2p, &text).unwrap_err().0;
-            assert!(faults.iter().any(|fault| fault.key == key), "{p2p} {text}: {faults:?}");
+            assert!(
+                faults.iter().any(|fault| fault.key == key),
+                "{p2p} {text}: {faults:?}"
+            );
         }
     }
 
     #[test]
     fn replication_can_be_turned_off() {
-        let config = Config::resolve(toml::from_str("data_dir = \"d\"\n[p2p]\nenabled = false\n").unwrap()).unwrap();
+        let config =
+            Config::resolve(toml::from_str("data_dir = \"d\"\n[p2p]\nenabled = false\n").unwrap())
+                .unwrap();
         assert!(config.node.network.is_none());
     }
 }

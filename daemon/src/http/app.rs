@@ -17,7 +17,9 @@ use super::guard::Guard;
 use super::metrics::Metrics;
 use super::route::{KeyMethod, Query, Route};
 use super::stall::Place;
-use super::{backup, batch, compact, database, keys, list, metrics, node, quarantine, repair, watch};
+use super::{
+    backup, batch, compact, database, keys, list, metrics, node, quarantine, repair, watch,
+};
 use crate::config::{DatabaseDefaults, FleetConfig, HttpConfig};
 use crate::limits::PLACE_WAIT;
 use crate::problem::{Code, Problem};
@@ -54,7 +56,11 @@ pub(super) struct Call {
 
 impl App {
     /// Creates the API for a node. A fleet member also serves the databases of other members.
-    pub fn new(node: Node, http: &HttpConfig, fleet: Option<(hoarder::Fleet, &FleetConfig)>) -> Self {
+    pub fn new(
+        node: Node,
+        http: &HttpConfig,
+        fleet: Option<(hoarder::Fleet, &FleetConfig)>,
+    ) -> Self {
         Self::with_defaults(node, http, fleet, DatabaseDefaults::Configured)
     }
 
@@ -68,7 +74,16 @@ impl App {
         let (metrics, open) = (Metrics::default(), Mutex::default());
         let (stopping, places_wanted) = (signal::Sender::new(false), signal::Sender::new(None));
         let member = fleet.and_then(|(fleet, config)| Member::new(fleet, &node, config, defaults));
-        let app = Self(Arc::new(Inner { node, member, guard, metrics, started: Instant::now(), stopping, places_wanted, open }));
+        let app = Self(Arc::new(Inner {
+            node,
+            member,
+            guard,
+            metrics,
+            started: Instant::now(),
+            stopping,
+            places_wanted,
+            open,
+        }));
         if let Some(member) = app.member() {
             member.accept(&app);
         }
@@ -119,7 +134,9 @@ impl App {
         let end = Instant::now() + PLACE_WAIT;
         loop {
             let opened = blocking(open.clone()).await;
-            let full = |problem: &Problem| matches!(problem.code, Code::TooManyStreams | Code::TooManyWatchers);
+            let full = |problem: &Problem| {
+                matches!(problem.code, Code::TooManyStreams | Code::TooManyWatchers)
+            };
             if Instant::now() >= end || !opened.as_ref().is_err_and(full) {
                 return opened;
             }
@@ -141,11 +158,19 @@ impl App {
         let answered = async {
             self.0.guard.check_source(&head.headers, &head.uri)?;
             // A caller without the scope learns nothing, not even which routes there are.
-            let scope = route.as_ref().map_or(Some(crate::config::Scope::Read), Route::scope);
+            let scope = route
+                .as_ref()
+                .map_or(Some(crate::config::Scope::Read), Route::scope);
             self.0.guard.check_token(&head.headers, scope)?;
             let query = Query::parse(head.uri.query())?;
             let target = target(&head.uri);
-            let call = Call { method: head.method.clone(), target, query, headers: head.headers, body: upload.clone() };
+            let call = Call {
+                method: head.method.clone(),
+                target,
+                query,
+                headers: head.headers,
+                body: upload.clone(),
+            };
             self.dispatch(route?, call, Asker::Client).await
         };
         let mut response = match answered.await {
@@ -161,7 +186,10 @@ impl App {
         tracing::debug!(method = %head.method, route = label, status, "answered");
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        headers.insert(
+            header::X_CONTENT_TYPE_OPTIONS,
+            HeaderValue::from_static("nosniff"),
+        );
         if head.method == Method::HEAD {
             // The length of what GET would send was set by the handler.
             *response.body_mut() = Body::empty();
@@ -175,7 +203,13 @@ impl App {
         let answered = async {
             let route = Route::find(&head.method, head.uri.path())?;
             let query = Query::parse(head.uri.query())?;
-            let call = Call { method: head.method, target: head.uri, query, headers: head.headers, body: Upload::new(body) };
+            let call = Call {
+                method: head.method,
+                target: head.uri,
+                query,
+                headers: head.headers,
+                body: Upload::new(body),
+            };
             self.dispatch(route, call, Asker::Member).await
         };
         answered.await.unwrap_or_else(IntoResponse::into_response)
@@ -195,7 +229,12 @@ impl App {
     }
 
     /// Answers a request by what is on this node: `database` is the one that the route names, if it works on an open one.
-    pub(super) async fn local(&self, route: Route, database: Option<Database>, call: Call) -> Result<Response, Problem> {
+    pub(super) async fn local(
+        &self,
+        route: Route,
+        database: Option<Database>,
+        call: Call,
+    ) -> Result<Response, Problem> {
         match (route, database) {
             (Route::Health, _) => node::health(call),
             (Route::Ready, _) => node::ready(self, call).await,
@@ -217,27 +256,48 @@ impl App {
                 KeyMethod::Put => keys::put(&Target::Here(database), text, call).await,
                 KeyMethod::Delete => keys::delete(&Target::Here(database), text, call).await,
             },
-            (Route::List(_), Some(database)) => list::list(self, &database, list::Which::All, call).await,
-            (Route::Conflicts(_), Some(database)) => list::list(self, &database, list::Which::Conflicts, call).await,
+            (Route::List(_), Some(database)) => {
+                list::list(self, &database, list::Which::All, call).await
+            }
+            (Route::Conflicts(_), Some(database)) => {
+                list::list(self, &database, list::Which::Conflicts, call).await
+            }
             (Route::Verify(_), Some(database)) => repair::verify(&database, call).await,
-            (Route::Disagreements(_), Some(database)) => repair::disagreements(&database, call).await,
+            (Route::Disagreements(_), Some(database)) => {
+                repair::disagreements(&database, call).await
+            }
             (Route::Quarantine(_), Some(database)) => quarantine::list(database, call).await,
-            (Route::ForgetQuarantined(_), Some(database)) => quarantine::forget(database, call).await,
-            (Route::KnownPeers(_), Some(database)) => quarantine::known_peers(&database, call).await,
-            (Route::ForgetPeer(_), Some(database)) => quarantine::forget_peer(&database, call).await,
+            (Route::ForgetQuarantined(_), Some(database)) => {
+                quarantine::forget(database, call).await
+            }
+            (Route::KnownPeers(_), Some(database)) => {
+                quarantine::known_peers(&database, call).await
+            }
+            (Route::ForgetPeer(_), Some(database)) => {
+                quarantine::forget_peer(&database, call).await
+            }
             (Route::Repair(_), Some(database)) => repair::repair(self, &database, call).await,
             (Route::Compact(_), Some(database)) => compact::compact(database, call),
             (Route::Batch(_), Some(database)) => batch::batch(&Target::Here(database), call).await,
             (Route::Siblings(_), Some(database)) => keys::siblings(database, call).await,
             (Route::Wait(_), Some(database)) => database::wait(self, &database, call).await,
             (Route::Watch(_), Some(database)) => watch::watch(self, database, call).await,
-            _ => Err(Problem::new(Code::Internal, "the route is missing its database name")),
+            _ => Err(Problem::new(
+                Code::Internal,
+                "the route is missing its database name",
+            )),
         }
     }
 
     /// A database that is there; it is opened when it is not open.
     pub(super) async fn database(&self, name: &DatabaseName) -> Result<Database, Problem> {
-        let known = self.0.open.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
+        let known = self
+            .0
+            .open
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(name)
+            .cloned();
         if let Some(database) = known.filter(|database| !database.is_closed()) {
             return Ok(database);
         }
@@ -259,7 +319,9 @@ impl App {
     /// The name of an open database.
     pub(super) fn name_of(&self, id: DatabaseId) -> Option<String> {
         let open = self.0.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.values().find(|database| database.id() == id).map(|database| database.name().to_string())
+        open.values()
+            .find(|database| database.id() == id)
+            .map(|database| database.name().to_string())
     }
 
     /// Whether the database is in the catalogue.
@@ -285,14 +347,19 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 /// An answer of one JSON document.
 pub(super) fn json(status: StatusCode, document: &impl Serialize) -> Result<Response, Problem> {
-    let body = serde_json::to_vec(document).map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let body = serde_json::to_vec(document)
+        .map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json"),
+    );
     Ok(response)
 }
 
 /// Path and query alone.
 fn target(uri: &Uri) -> Uri {
-    uri.path_and_query().map_or_else(Uri::default, |target| Uri::from(target.clone()))
+    uri.path_and_query()
+        .map_or_else(Uri::default, |target| Uri::from(target.clone()))
 }

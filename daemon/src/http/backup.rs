@@ -17,13 +17,20 @@ pub(super) fn backup(app: &App, mut call: Call) -> Result<Response, Problem> {
     let keep = call.query.take_number("keep", 1..=MAX_BACKUPS_KEPT)?;
     call.query.finish()?;
     if !to.is_absolute() {
-        return Err(Problem::new(Code::BadRequest, "to= must be an absolute path on the node's machine"));
+        return Err(Problem::new(
+            Code::BadRequest,
+            "to= must be an absolute path on the node's machine",
+        ));
     }
     let mut options = BackupOptions::default();
-    options.keep = keep.and_then(|keep| usize::try_from(keep).ok()).unwrap_or(options.keep);
+    options.keep = keep
+        .and_then(|keep| usize::try_from(keep).ok())
+        .unwrap_or(options.keep);
     let node = app.node().clone();
     let work = |told: Told| async move {
-        let progress = move |at: BackupProgress| told.tell(&json!({ "copying": { "bytes": at.bytes, "of": at.of } }));
+        let progress = move |at: BackupProgress| {
+            told.tell(&json!({ "copying": { "bytes": at.bytes, "of": at.of } }))
+        };
         node.backup(&to, &options, progress).await
     };
     Ok(records(work, outcome))
@@ -41,7 +48,9 @@ impl From<BackupError> for Problem {
             BackupError::Busy { .. } => Code::BackupBusy,
             BackupError::Unavailable { .. } => Code::DirectoryUnavailable,
             BackupError::Closed => Code::Closed,
-            BackupError::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => Code::DiskFull,
+            BackupError::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
+                Code::DiskFull
+            }
             _ => Code::BackupFailed,
         };
         Self::new(code, detail)

@@ -28,7 +28,9 @@ impl Upload {
     pub(super) async fn discard(&self, headers: &HeaderMap) {
         // Who asked before sending is told not to.
         let waits = headers.contains_key(header::EXPECT);
-        let Some(body) = self.take().filter(|_| !waits) else { return };
+        let Some(body) = self.take().filter(|_| !waits) else {
+            return;
+        };
         let mut left = MAX_BATCH_BODY_BYTES;
         let mut data = body.into_data_stream();
         let read = async {
@@ -47,12 +49,19 @@ impl Upload {
 ///
 /// # Errors
 /// When it is longer (without reading on), slow, or breaks off.
-pub(super) async fn read(body: Upload, headers: &HeaderMap, limit: usize, code: Code) -> Result<Bytes, Problem> {
+pub(super) async fn read(
+    body: Upload,
+    headers: &HeaderMap,
+    limit: usize,
+    code: Code,
+) -> Result<Bytes, Problem> {
     let too_long = || {
         let detail = format!("the body exceeds the limit of {limit} bytes");
         Problem::new(code, detail).with_limit(limit)
     };
-    let announced = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+    let announced = headers
+        .get(header::CONTENT_LENGTH)
+        .and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     if announced.is_some_and(|length| length > limit as u64) {
         return Err(too_long());
     }
@@ -60,8 +69,14 @@ pub(super) async fn read(body: Upload, headers: &HeaderMap, limit: usize, code: 
     match tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, limit)).await {
         Ok(Ok(bytes)) => Ok(bytes),
         Ok(Err(error)) if is_length_limit(&error) => Err(too_long()),
-        Ok(Err(_)) => Err(Problem::new(Code::BadRequest, "the request body is truncated")),
-        Err(_) => Err(Problem::new(Code::BodyTimeout, format!("the body took longer than {} s", BODY_TIMEOUT.as_secs()))),
+        Ok(Err(_)) => Err(Problem::new(
+            Code::BadRequest,
+            "the request body is truncated",
+        )),
+        Err(_) => Err(Problem::new(
+            Code::BodyTimeout,
+            format!("the body took longer than {} s", BODY_TIMEOUT.as_secs()),
+        )),
     }
 }
 

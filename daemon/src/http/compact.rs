@@ -13,18 +13,24 @@ use crate::problem::{Code, Problem};
 /// `POST …/compact`. A client that goes away ends it after the piece under way.
 pub(super) fn compact(database: Database, mut call: Call) -> Result<Response, Problem> {
     let options = CompactOptions {
-        min_age: call.query.take_number("min_age_seconds", 0..=u64::from(u32::MAX))?.map(Duration::from_secs),
+        min_age: call
+            .query
+            .take_number("min_age_seconds", 0..=u64::from(u32::MAX))?
+            .map(Duration::from_secs),
         max_bytes: call.query.take_number("max_bytes", 0..=u64::MAX)?,
         alone: call.query.take_flag("alone")?,
     };
     call.query.finish()?;
-    let work = |told: Told| async move { database.compact(&options, |at| told.tell(&step(at))).await };
+    let work =
+        |told: Told| async move { database.compact(&options, |at| told.tell(&step(at))).await };
     Ok(records(work, outcome))
 }
 
 fn step(progress: CompactProgress) -> Value {
     match progress {
-        CompactProgress::Dropping { blocks, of } => json!({ "dropping": { "blocks": blocks, "of": of } }),
+        CompactProgress::Dropping { blocks, of } => {
+            json!({ "dropping": { "blocks": blocks, "of": of } })
+        }
         _ => json!({ "rewriting": true }),
     }
 }

@@ -16,7 +16,10 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) fn new(http: &HttpConfig) -> Self {
-        Self { tokens: http.tokens.clone(), listen: http.listen }
+        Self {
+            tokens: http.tokens.clone(),
+            listen: http.listen,
+        }
     }
 
     /// Without tokens, refuses what a browser sends for a foreign page: a name that was rebound to this address, or a
@@ -28,7 +31,10 @@ impl Guard {
         if !self.tokens.is_empty() {
             return Ok(());
         }
-        let hosts = headers.get_all(header::HOST).iter().map(|host| host.to_str().unwrap_or("?"));
+        let hosts = headers
+            .get_all(header::HOST)
+            .iter()
+            .map(|host| host.to_str().unwrap_or("?"));
         for host in hosts.chain(uri.authority().map(Authority::as_str)) {
             if !self.is_ours(host) {
                 let detail = "Host must be localhost, 127.0.0.1 or [::1] unless http.tokens is set";
@@ -36,32 +42,53 @@ impl Guard {
             }
         }
         for origin in headers.get_all(header::ORIGIN) {
-            let host = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map_or("?", |(_, host)| host);
+            let host = origin
+                .to_str()
+                .ok()
+                .and_then(|origin| origin.split_once("://"))
+                .map_or("?", |(_, host)| host);
             if !self.is_ours(host) {
-                return Err(Problem::new(Code::OriginRefused, "Origin must be this machine unless http.tokens is set"));
+                return Err(Problem::new(
+                    Code::OriginRefused,
+                    "Origin must be this machine unless http.tokens is set",
+                ));
             }
         }
         Ok(())
     }
 
     fn is_ours(&self, host: &str) -> bool {
-        let Ok(authority) = host.parse::<Authority>() else { return false };
+        let Ok(authority) = host.parse::<Authority>() else {
+            return false;
+        };
         let name = authority.host();
-        let address = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-        name.eq_ignore_ascii_case("localhost") || address.is_ok_and(|ip| ip.is_loopback() || ip == self.listen.ip())
+        let address = name
+            .trim_start_matches('[')
+            .trim_end_matches(']')
+            .parse::<IpAddr>();
+        name.eq_ignore_ascii_case("localhost")
+            || address.is_ok_and(|ip| ip.is_loopback() || ip == self.listen.ip())
     }
 
     /// Checks the bearer token against the scope.
     ///
     /// # Errors
     /// When there are tokens and none that is known, or with the scope, was sent.
-    pub(super) fn check_token(&self, headers: &HeaderMap, scope: Option<Scope>) -> Result<(), Problem> {
+    pub(super) fn check_token(
+        &self,
+        headers: &HeaderMap,
+        scope: Option<Scope>,
+    ) -> Result<(), Problem> {
         let Some(scope) = scope else { return Ok(()) };
         if self.tokens.is_empty() {
             return Ok(());
         }
-        let sent = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let sent = sent.and_then(|value| value.split_once(' ')).filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+        let sent = headers
+            .get(header::AUTHORIZATION)
+            .and_then(|value| value.to_str().ok());
+        let sent = sent
+            .and_then(|value| value.split_once(' '))
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
         let Some((_, secret)) = sent else {
             return Err(Problem::new(
                 Code::Unauthorized,
@@ -76,17 +103,26 @@ impl Guard {
             }
         }
         match known {
-            None => Err(Problem::new(Code::Unauthorized, "unknown token; use one from the node's http.tokens")),
-            Some(token) if !token.scopes.contains(&scope) => {
-                Err(Problem::new(Code::Forbidden, format!("the token lacks the scope {scope:?}").to_lowercase()))
-            }
+            None => Err(Problem::new(
+                Code::Unauthorized,
+                "unknown token; use one from the node's http.tokens",
+            )),
+            Some(token) if !token.scopes.contains(&scope) => Err(Problem::new(
+                Code::Forbidden,
+                format!("the token lacks the scope {scope:?}").to_lowercase(),
+            )),
             Some(_) => Ok(()),
         }
     }
 }
 
 fn same(left: &[u8], right: &[u8]) -> bool {
-    left.len() == right.len() && left.iter().zip(right).fold(0, |difference, (l, r)| difference | (l ^ r)) == 0
+    left.len() == right.len()
+        && left
+            .iter()
+            .zip(right)
+            .fold(0, |difference, (l, r)| difference | (l ^ r))
+            == 0
 }
 
 #[cfg(test)]
@@ -94,25 +130,50 @@ mod tests {
     use super::*;
 
     fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
-        pairs.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+            .collect()
     }
 
     fn open() -> Guard {
-        Guard::new(&HttpConfig { listen: "127.0.0.1:7070".parse().unwrap(), tokens: Vec::new() })
+        Guard::new(&HttpConfig {
+            listen: "127.0.0.1:7070".parse().unwrap(),
+            tokens: Vec::new(),
+        })
     }
 
     #[test]
     fn x10_without_tokens_a_rebound_name_or_a_foreign_page_is_refused() {
         let code = |pairs: &[(&str, &str)]| {
-            open().check_source(&headers(pairs), &"/v1/status".parse().unwrap()).err().map(|problem| problem.code)
+            open()
+                .check_source(&headers(pairs), &"/v1/status".parse().unwrap())
+                .err()
+                .map(|problem| problem.code)
         };
-        for good in ["localhost", "localhost:7070", "LOCALHOST", "127.0.0.1:1", "[::1]:7070"] {
+        for good in [
+            "localhost",
+            "localhost:7070",
+            "LOCALHOST",
+            "127.0.0.1:1",
+            "[::1]:7070",
+        ] {
             assert_eq!(code(&[("host", good)]), None, "{good}");
         }
-        for bad in ["evil.example", "127.0.0.1.evil.example", "10.0.0.1", "localhost@evil.example:80", ""] {
+        for bad in [
+            "evil.example",
+            "127.0.0.1.evil.example",
+            "10.0.0.1",
+            "localhost@evil.example:80",
+            "",
+        ] {
             assert_eq!(code(&[("host", bad)]), Some(Code::HostRefused), "{bad}");
         }
-        for (origin, refused) in [("http://localhost:3000", false), ("http://evil.example", true), ("null", true)] {
+        for (origin, refused) in [
+            ("http://localhost:3000", false),
+            ("http://evil.example", true),
+            ("null", true),
+        ] {
             let found = code(&[("host", "localhost"), ("origin", origin)]);
             assert_eq!(found, refused.then_some(Code::OriginRefused), "{origin}");
         }
@@ -122,16 +183,38 @@ mod tests {
 
     #[test]
     fn x10_a_token_allows_its_scopes_only() {
-        let token = Token { secret: "sixteen-bytes-at-least".into(), scopes: [Scope::Read].into() };
-        let guard = Guard::new(&HttpConfig { listen: "0.0.0.0:1".parse().unwrap(), tokens: vec![token] });
+        let token = Token {
+            secret: "sixteen-bytes-at-least".into(),
+            scopes: [Scope::Read].into(),
+        };
+        let guard = Guard::new(&HttpConfig {
+            listen: "0.0.0.0:1".parse().unwrap(),
+            tokens: vec![token],
+        });
         let code = |value: &str, scope| {
-            guard.check_token(&headers(&[("authorization", value)]), Some(scope)).err().map(|problem| problem.code)
+            guard
+                .check_token(&headers(&[("authorization", value)]), Some(scope))
+                .err()
+                .map(|problem| problem.code)
         };
         assert_eq!(code("Bearer sixteen-bytes-at-least", Scope::Read), None);
-        assert_eq!(code("bearer sixteen-bytes-at-least", Scope::Write), Some(Code::Forbidden));
-        assert_eq!(code("Bearer sixteen-bytes-at-leasT", Scope::Read), Some(Code::Unauthorized));
-        assert_eq!(code("Basic sixteen-bytes-at-least", Scope::Read), Some(Code::Unauthorized));
+        assert_eq!(
+            code("bearer sixteen-bytes-at-least", Scope::Write),
+            Some(Code::Forbidden)
+        );
+        assert_eq!(
+            code("Bearer sixteen-bytes-at-leasT", Scope::Read),
+            Some(Code::Unauthorized)
+        );
+        assert_eq!(
+            code("Basic sixteen-bytes-at-least", Scope::Read),
+            Some(Code::Unauthorized)
+        );
         assert!(guard.check_token(&HeaderMap::new(), None).is_ok());
-        assert!(guard.check_source(&headers(&[("host", "any.example")]), &"/".parse().unwrap()).is_ok());
+        assert!(
+            guard
+                .check_source(&headers(&[("host", "any.example")]), &"/".parse().unwrap())
+                .is_ok()
+        );
     }
 }

@@ -34,8 +34,14 @@ pub(super) enum Values {
 impl Values {
     /// Takes `values=` and `keys_only=` out of a query.
     pub(super) fn of(query: &mut Query) -> Result<Self, Problem> {
-        let values = query.take_word("values", &[("auto", Self::Auto), ("base64", Self::Base64)])?.unwrap_or(Self::Auto);
-        Ok(if query.take_flag("keys_only")? { Self::None } else { values })
+        let values = query
+            .take_word("values", &[("auto", Self::Auto), ("base64", Self::Base64)])?
+            .unwrap_or(Self::Auto);
+        Ok(if query.take_flag("keys_only")? {
+            Self::None
+        } else {
+            values
+        })
     }
 
     /// Adds a value to a record.
@@ -59,11 +65,20 @@ pub(super) enum Which {
 }
 
 /// `GET …/list` and `GET …/conflicts`
-pub(super) async fn list(app: &App, database: &Database, which: Which, mut call: Call) -> Result<Response, Problem> {
+pub(super) async fn list(
+    app: &App,
+    database: &Database,
+    which: Which,
+    mut call: Call,
+) -> Result<Response, Problem> {
     let (options, values) = options(&mut call.query)?;
     cover(database, &mut call.query).await?;
     call.query.finish()?;
-    let options = if which == Which::Conflicts { options.conflicts() } else { options };
+    let options = if which == Which::Conflicts {
+        options.conflicts()
+    } else {
+        options
+    };
     let limit = options.limit;
     // One item more than asked tells whether there is more.
     let options = match limit {
@@ -71,7 +86,11 @@ pub(super) async fn list(app: &App, database: &Database, which: Which, mut call:
         None => options,
     };
     let listed = database.clone();
-    let items = app.open_stream(Place::Listing, move || Ok(listed.list_stream(options.clone())?)).await?;
+    let items = app
+        .open_stream(Place::Listing, move || {
+            Ok(listed.list_stream(options.clone())?)
+        })
+        .await?;
     let (sender, receiver) = mpsc::channel(STREAM_CHUNKS);
     tokio::spawn(feed(items, limit, values, STREAM_STALL_TIMEOUT, sender));
     let chunks = futures::stream::unfold(receiver, |mut receiver| async {
@@ -79,7 +98,10 @@ pub(super) async fn list(app: &App, database: &Database, which: Which, mut call:
         Some((chunk, receiver))
     });
     let mut response = Response::new(Body::from_stream(chunks));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/x-ndjson"),
+    );
     Ok(response)
 }
 
@@ -103,7 +125,14 @@ fn options(query: &mut Query) -> Result<(ListOptions, Values), Problem> {
         options = options.matching(Patterns::new(patterns)?);
     }
     let values = Values::of(query)?;
-    Ok((if values == Values::None { options.keys_only() } else { options }, values))
+    Ok((
+        if values == Values::None {
+            options.keys_only()
+        } else {
+            options
+        },
+        values,
+    ))
 }
 
 /// Writes the listing into the channel at the pace of its reader. A reader that is silent for very long is cut off: it
@@ -163,7 +192,11 @@ async fn feed(
     }
 }
 
-async fn send(sender: &mpsc::Sender<Result<Bytes, std::io::Error>>, stall: Duration, chunk: &mut BytesMut) -> bool {
+async fn send(
+    sender: &mpsc::Sender<Result<Bytes, std::io::Error>>,
+    stall: Duration,
+    chunk: &mut BytesMut,
+) -> bool {
     let sent = tokio::time::timeout(stall, sender.send(Ok(chunk.split().freeze()))).await;
     match sent {
         Ok(sent) => sent.is_ok(),
@@ -209,12 +242,26 @@ mod tests {
     #[tokio::test]
     async fn a05_a_failure_half_way_is_an_error_record_and_no_end() {
         let prefix = ListItem::CommonPrefix(Prefix::parse("/a").unwrap());
-        let items = vec![Ok(prefix), Err(ReadError::Store { cause: "bad sector".into() })];
+        let items = vec![
+            Ok(prefix),
+            Err(ReadError::Store {
+                cause: "bad sector".into(),
+            }),
+        ];
         let (sender, mut receiver) = mpsc::channel(8);
-        feed(futures::stream::iter(items), None, Values::Auto, STREAM_STALL_TIMEOUT, sender).await;
+        feed(
+            futures::stream::iter(items),
+            None,
+            Values::Auto,
+            STREAM_STALL_TIMEOUT,
+            sender,
+        )
+        .await;
         let text = receiver.recv().await.unwrap().unwrap();
-        let lines: Vec<serde_json::Value> =
-            text.split(|b| *b == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect();
+        let lines: Vec<serde_json::Value> = text
+            .split(|b| *b == b'\n')
+            .filter_map(|line| serde_json::from_slice(line).ok())
+            .collect();
         assert_eq!(lines[0], json!({ "prefix": "/a" }));
         assert_eq!(lines[1]["error"]["code"], "read_failed");
         assert_eq!((lines.len(), receiver.recv().await.is_none()), (2, true));
@@ -222,21 +269,35 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_search_shows_what_it_has_found_and_ends_with_its_reader() {
-        let found = futures::stream::iter([Ok(ListItem::CommonPrefix(Prefix::parse("/a").unwrap()))]);
+        let found =
+            futures::stream::iter([Ok(ListItem::CommonPrefix(Prefix::parse("/a").unwrap()))]);
         let (sender, mut receiver) = mpsc::channel(8);
-        let task = tokio::spawn(feed(found.chain(futures::stream::pending()), None, Values::Auto, STREAM_STALL_TIMEOUT, sender));
-        assert_eq!(receiver.recv().await.unwrap().unwrap(), "{\"prefix\":\"/a\"}\n");
+        let task = tokio::spawn(feed(
+            found.chain(futures::stream::pending()),
+            None,
+            Values::Auto,
+            STREAM_STALL_TIMEOUT,
+            sender,
+        ));
+        assert_eq!(
+            receiver.recv().await.unwrap().unwrap(),
+            "{\"prefix\":\"/a\"}\n"
+        );
         drop(receiver);
         task.await.unwrap();
     }
 
     #[tokio::test]
     async fn r15_a_silent_reader_loses_nothing_and_one_silent_for_too_long_sees_no_end() {
-        let prefix = ListItem::CommonPrefix(Prefix::parse(&format!("/{}", "p".repeat(1_000))).unwrap());
+        let prefix =
+            ListItem::CommonPrefix(Prefix::parse(&format!("/{}", "p".repeat(1_000))).unwrap());
         let start = |stall| {
             let items = futures::stream::iter(vec![prefix.clone(); 200].into_iter().map(Ok));
             let (sender, receiver) = mpsc::channel(STREAM_CHUNKS);
-            (tokio::spawn(feed(items, None, Values::Auto, stall, sender)), receiver)
+            (
+                tokio::spawn(feed(items, None, Values::Auto, stall, sender)),
+                receiver,
+            )
         };
         let read = async |mut receiver: mpsc::Receiver<Result<Bytes, std::io::Error>>| {
             let mut text = Vec::new();
@@ -256,7 +317,11 @@ mod tests {
             text.extend_from_slice(&chunk.unwrap());
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
-        assert!(String::from_utf8(text).unwrap().contains("\"end\":{\"count\":200"));
+        assert!(
+            String::from_utf8(text)
+                .unwrap()
+                .contains("\"end\":{\"count\":200")
+        );
         let (task, receiver) = start(Duration::from_millis(1));
         task.await.unwrap();
         assert!(!read(receiver).await.contains("\"end\""));

@@ -22,22 +22,39 @@ pub(super) fn health(call: Call) -> Result<Response, Problem> {
 pub(super) async fn ready(app: &App, call: Call) -> Result<Response, Problem> {
     call.query.finish()?;
     let status = app.node().status();
-    let lost = status.shards.iter().find_map(|shard| Some((&shard.directory, shard.unavailable.as_ref()?)));
+    let lost = status
+        .shards
+        .iter()
+        .find_map(|shard| Some((&shard.directory, shard.unavailable.as_ref()?)));
     if let Some((directory, cause)) = lost {
-        let detail = format!("cannot open {}: {cause}; the other data directories remain available", directory.display());
+        let detail = format!(
+            "cannot open {}: {cause}; the other data directories remain available",
+            directory.display()
+        );
         return Err(Problem::new(Code::DirectoryUnavailable, detail));
     }
     match status.poisoned {
-        Some(cause) => Err(Problem::new(Code::Poisoned, format!("the store refuses writes: {cause}"))),
-        None if let Some(member) = app.member() => member.check_ready().await.map(|()| text("ready\n")),
+        Some(cause) => Err(Problem::new(
+            Code::Poisoned,
+            format!("the store refuses writes: {cause}"),
+        )),
+        None if let Some(member) = app.member() => {
+            member.check_ready().await.map(|()| text("ready\n"))
+        }
         None if status.caught_up => Ok(text("ready\n")),
-        None => Err(Problem::new(Code::NotCaughtUp, "this node is catching up with its peers")),
+        None => Err(Problem::new(
+            Code::NotCaughtUp,
+            "this node is catching up with its peers",
+        )),
     }
 }
 
 fn text(text: &'static str) -> Response {
     let mut response = Response::new(Body::from(text));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
     response
 }
 
@@ -50,11 +67,19 @@ pub(super) async fn status(app: &App, call: Call) -> Result<Response, Problem> {
         let name = database.name().clone();
         let figures = blocking(move || database::figures(&database)).await;
         // One that cannot be read says so, and hides no other.
-        databases.push(figures.unwrap_or_else(|problem| json!({ "name": name.as_str(), "failing": problem.detail })));
+        databases.push(
+            figures.unwrap_or_else(
+                |problem| json!({ "name": name.as_str(), "failing": problem.detail }),
+            ),
+        );
     }
     let disk = disk_use(app).await?;
     let status = node.status();
-    let addresses: Vec<String> = node.listen_addresses().iter().map(ToString::to_string).collect();
+    let addresses: Vec<String> = node
+        .listen_addresses()
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     let mut document = json!({
         "version": env!("CARGO_PKG_VERSION"), "peer_id": node.peer_id().to_string(), "listen": addresses,
         "uptime_seconds": app.uptime_seconds(), "poisoned": status.poisoned, "waiting_bytes": status.waiting_bytes, "caught_up": status.caught_up,
@@ -105,7 +130,12 @@ pub(super) async fn open_databases(app: &App) -> Result<Vec<kvdb::Database>, Pro
 /// `GET /v1/peers`
 pub(super) fn peers(app: &App, call: Call) -> Result<Response, Problem> {
     call.query.finish()?;
-    let peers: Vec<Value> = app.node().peers().iter().map(|status| peer(app, status)).collect();
+    let peers: Vec<Value> = app
+        .node()
+        .peers()
+        .iter()
+        .map(|status| peer(app, status))
+        .collect();
     json(StatusCode::OK, &json!({ "peers": peers }))
 }
 
@@ -136,13 +166,28 @@ struct DialDocument {
 /// `POST /v1/peers`: connects to a peer now.
 pub(super) async fn dial(app: &App, call: Call) -> Result<Response, Problem> {
     call.query.finish()?;
-    let body = body::read(call.body, &call.headers, MAX_JSON_BODY_BYTES, Code::BodyTooLong).await?;
-    let document: DialDocument = serde_json::from_slice(&body)
-        .map_err(|error| Problem::new(Code::BadRequest, format!("the body must be {{\"address\": multiaddr}}: {error}")))?;
-    let address: Multiaddr = document
-        .address
-        .parse()
-        .map_err(|error| Problem::new(Code::BadRequest, format!("address {:?} is not a multiaddr: {error}", document.address)))?;
+    let body = body::read(
+        call.body,
+        &call.headers,
+        MAX_JSON_BODY_BYTES,
+        Code::BodyTooLong,
+    )
+    .await?;
+    let document: DialDocument = serde_json::from_slice(&body).map_err(|error| {
+        Problem::new(
+            Code::BadRequest,
+            format!("the body must be {{\"address\": multiaddr}}: {error}"),
+        )
+    })?;
+    let address: Multiaddr = document.address.parse().map_err(|error| {
+        Problem::new(
+            Code::BadRequest,
+            format!("address {:?} is not a multiaddr: {error}", document.address),
+        )
+    })?;
     app.node().dial(address.clone()).await?;
-    json(StatusCode::OK, &json!({ "address": address.to_string(), "connected": true }))
+    json(
+        StatusCode::OK,
+        &json!({ "address": address.to_string(), "connected": true }),
+    )
 }

@@ -12,12 +12,21 @@ use crate::problem::{Code, Problem};
 pub(super) async fn list(database: Database, call: Call) -> Result<Response, Problem> {
     call.query.finish()?;
     let blocks = blocking(move || Ok(database.quarantine()?)).await?;
-    json(StatusCode::OK, &json!({ "blocks": blocks.iter().map(block).collect::<Vec<_>>() }))
+    json(
+        StatusCode::OK,
+        &json!({ "blocks": blocks.iter().map(block).collect::<Vec<_>>() }),
+    )
 }
 
 fn block(block: &Quarantined) -> Value {
-    let Quarantined { hash, dot, since, reason } = block;
-    let mut document = json!({ "cid": hash.cid().to_string(), "dot": dot.to_string(), "since_unix_ms": since.0 });
+    let Quarantined {
+        hash,
+        dot,
+        since,
+        reason,
+    } = block;
+    let mut document =
+        json!({ "cid": hash.cid().to_string(), "dot": dot.to_string(), "since_unix_ms": since.0 });
     let more = match reason {
         QuarantineReason::Waits { missing, bytes } => {
             json!({ "reason": "waits", "missing": missing.to_string(), "bytes": bytes })
@@ -38,13 +47,17 @@ fn block(block: &Quarantined) -> Value {
 /// `DELETE …/quarantine?cid=` or `?all=true`
 pub(super) async fn forget(database: Database, mut call: Call) -> Result<Response, Problem> {
     let parse = |text: String| {
-        text.parse::<BlockHash>().map_err(|error| Problem::new(Code::BadRequest, format!("cid={text:?}: {error}")))
+        text.parse::<BlockHash>()
+            .map_err(|error| Problem::new(Code::BadRequest, format!("cid={text:?}: {error}")))
     };
     let which = call.query.take("cid").map(parse).transpose()?;
     let all = call.query.take_flag("all")?;
     call.query.finish()?;
     if which.is_some() == all {
-        return Err(Problem::new(Code::BadRequest, "specify either cid=CID or all=true"));
+        return Err(Problem::new(
+            Code::BadRequest,
+            "specify either cid=CID or all=true",
+        ));
     }
     let forgotten = blocking(move || Ok(database.forget_quarantined(which)?)).await?;
     json(StatusCode::OK, &json!({ "forgotten": forgotten }))
@@ -62,7 +75,14 @@ pub(super) async fn known_peers(database: &Database, call: Call) -> Result<Respo
 pub(super) async fn forget_peer(database: &Database, mut call: Call) -> Result<Response, Problem> {
     let text = call.query.need("peer")?;
     call.query.finish()?;
-    let peer: PeerId =
-        text.parse().map_err(|error| Problem::new(Code::BadRequest, format!("peer={text:?} is not a peer id: {error}")))?;
-    json(StatusCode::OK, &json!({ "forgotten": database.forget_peer(peer).await }))
+    let peer: PeerId = text.parse().map_err(|error| {
+        Problem::new(
+            Code::BadRequest,
+            format!("peer={text:?} is not a peer id: {error}"),
+        )
+    })?;
+    json(
+        StatusCode::OK,
+        &json!({ "forgotten": database.forget_peer(peer).await }),
+    )
 }

@@ -104,7 +104,13 @@ impl Route {
     /// # Errors
     /// For a path or method that no route has, and for a database name or encoding that is none.
     pub(super) fn find(method: &Method, path: &str) -> Result<Self, Problem> {
-        let get = |route| if method == Method::GET { Ok(route) } else { Err(not_allowed(method, "GET")) };
+        let get = |route| {
+            if method == Method::GET {
+                Ok(route)
+            } else {
+                Err(not_allowed(method, "GET"))
+            }
+        };
         match path {
             "/healthz" => return get(Self::Health),
             "/readyz" => return get(Self::Ready),
@@ -121,8 +127,12 @@ impl Route {
         if let Some(below) = path.strip_prefix("/v1/fleet/") {
             return Self::of_fleet(method, path, below);
         }
-        let rest = path.strip_prefix("/v1/databases/").ok_or_else(|| no_route(path))?;
-        let (name, below) = rest.split_once('/').map_or((rest, None), |(name, below)| (name, Some(below)));
+        let rest = path
+            .strip_prefix("/v1/databases/")
+            .ok_or_else(|| no_route(path))?;
+        let (name, below) = rest
+            .split_once('/')
+            .map_or((rest, None), |(name, below)| (name, Some(below)));
         let name = DatabaseName::parse(&decode(name)?)?;
         match below {
             None if method == Method::PUT => Ok(Self::CreateDatabase(name)),
@@ -139,7 +149,9 @@ impl Route {
             Some("disagreements") => get(Self::Disagreements(name)),
             Some("quarantine") if method == Method::DELETE => Ok(Self::ForgetQuarantined(name)),
             Some("known-peers") if method == Method::DELETE => Ok(Self::ForgetPeer(name)),
-            Some("quarantine" | "known-peers") if method != Method::GET => Err(not_allowed(method, "GET, DELETE")),
+            Some("quarantine" | "known-peers") if method != Method::GET => {
+                Err(not_allowed(method, "GET, DELETE"))
+            }
             Some("quarantine") => Ok(Self::Quarantine(name)),
             Some("known-peers") => Ok(Self::KnownPeers(name)),
             Some("repair") if method == Method::POST => Ok(Self::Repair(name)),
@@ -156,8 +168,13 @@ impl Route {
     }
 
     fn of_fleet(method: &Method, path: &str, below: &str) -> Result<Self, Problem> {
-        let only =
-            |allowed: &Method, route| if method == allowed { Ok(route) } else { Err(not_allowed(method, allowed.as_str())) };
+        let only = |allowed: &Method, route| {
+            if method == allowed {
+                Ok(route)
+            } else {
+                Err(not_allowed(method, allowed.as_str()))
+            }
+        };
         match below.split_once('/') {
             None if below == "members" => only(&Method::GET, Self::Members),
             None if below == "placement" => only(&Method::GET, Self::Placements),
@@ -168,15 +185,29 @@ impl Route {
                 Method::POST => Ok(Self::Recover),
                 _ => Err(not_allowed(method, "GET, POST")),
             },
-            Some(("placement", name)) => only(&Method::GET, Self::Placement(DatabaseName::parse(&decode(name)?)?)),
+            Some(("placement", name)) => only(
+                &Method::GET,
+                Self::Placement(DatabaseName::parse(&decode(name)?)?),
+            ),
             Some(("members", rest)) => {
-                let (peer, forget) = rest.strip_suffix("/forget").map_or((rest, false), |peer| (peer, true));
+                let (peer, forget) = rest
+                    .strip_suffix("/forget")
+                    .map_or((rest, false), |peer| (peer, true));
                 if peer.contains('/') {
                     return Err(no_route(path));
                 }
-                let bad = |error| Problem::new(Code::BadRequest, format!("{peer:?} is not a peer id: {error}"));
+                let bad = |error| {
+                    Problem::new(
+                        Code::BadRequest,
+                        format!("{peer:?} is not a peer id: {error}"),
+                    )
+                };
                 let peer = peer.parse().map_err(bad)?;
-                if forget { only(&Method::POST, Self::Forget(peer)) } else { only(&Method::PUT, Self::AddMember(peer)) }
+                if forget {
+                    only(&Method::POST, Self::Forget(peer))
+                } else {
+                    only(&Method::PUT, Self::AddMember(peer))
+                }
             }
             _ => Err(no_route(path)),
         }
@@ -281,7 +312,9 @@ impl Route {
             | Self::RecoveryPlan
             | Self::Recover
             | Self::Drain => Some(Scope::Admin),
-            Self::Key(_, KeyMethod::Put | KeyMethod::Delete, _) | Self::Batch(_) => Some(Scope::Write),
+            Self::Key(_, KeyMethod::Put | KeyMethod::Delete, _) | Self::Batch(_) => {
+                Some(Scope::Write)
+            }
             _ => Some(Scope::Read),
         }
     }
@@ -300,7 +333,10 @@ impl KeyMethod {
 }
 
 fn not_allowed(method: &Method, allowed: &str) -> Problem {
-    Problem::new(Code::MethodNotAllowed, format!("{method} is not allowed here; allowed: {allowed}"))
+    Problem::new(
+        Code::MethodNotAllowed,
+        format!("{method} is not allowed here; allowed: {allowed}"),
+    )
 }
 
 fn no_route(path: &str) -> Problem {
@@ -315,12 +351,18 @@ fn no_route(path: &str) -> Problem {
 pub(super) fn decode(text: &str) -> Result<String, Problem> {
     let bytes = text.as_bytes();
     let hex = |at: usize| bytes.get(at).is_some_and(u8::is_ascii_hexdigit);
-    if let Some(at) = (0..bytes.len()).find(|&at| bytes.get(at) == Some(&b'%') && !(hex(at + 1) && hex(at + 2))) {
-        let detail = format!("the percent sign at byte {at} is not followed by two hex digits; a percent sign itself is %25");
+    if let Some(at) =
+        (0..bytes.len()).find(|&at| bytes.get(at) == Some(&b'%') && !(hex(at + 1) && hex(at + 2)))
+    {
+        let detail = format!(
+            "the percent sign at byte {at} is not followed by two hex digits; a percent sign itself is %25"
+        );
         return Err(Problem::new(Code::BadEncoding, detail));
     }
     let decoded = percent_decode_str(text).decode_utf8();
-    decoded.map(Into::into).map_err(|_| Problem::new(Code::BadEncoding, "the decoded text is not UTF-8"))
+    decoded
+        .map(Into::into)
+        .map_err(|_| Problem::new(Code::BadEncoding, "the decoded text is not UTF-8"))
 }
 
 /// Parameters that may be given several times.
@@ -338,7 +380,10 @@ impl Query {
     pub(super) fn parse(query: Option<&str>) -> Result<Self, Problem> {
         let query = query.unwrap_or_default();
         if query.len() > MAX_QUERY_BYTES {
-            let detail = format!("the query has {} bytes, the limit is {MAX_QUERY_BYTES}", query.len());
+            let detail = format!(
+                "the query has {} bytes, the limit is {MAX_QUERY_BYTES}",
+                query.len()
+            );
             return Err(Problem::new(Code::QueryTooLong, detail));
         }
         let mut pairs: Vec<(String, String)> = Vec::new();
@@ -346,7 +391,10 @@ impl Query {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = decode(&name.replace('+', " "))?;
             if !REPEATED.contains(&name.as_str()) && pairs.iter().any(|(other, _)| *other == name) {
-                return Err(Problem::new(Code::BadRequest, format!("the parameter {name:?} is given twice")));
+                return Err(Problem::new(
+                    Code::BadRequest,
+                    format!("the parameter {name:?} is given twice"),
+                ));
             }
             pairs.push((name, decode(&value.replace('+', " "))?));
         }
@@ -355,7 +403,10 @@ impl Query {
 
     /// A parameter, left where it is.
     pub(super) fn peek(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .find(|(other, _)| other == name)
+            .map(|(_, value)| value.as_str())
     }
 
     /// Takes a parameter out.
@@ -366,7 +417,9 @@ impl Query {
 
     /// Takes all values of a parameter that may be repeated, in their order.
     pub(super) fn take_all(&mut self, name: &str) -> Vec<String> {
-        let (taken, left) = std::mem::take(&mut self.0).into_iter().partition(|(other, _)| other == name);
+        let (taken, left) = std::mem::take(&mut self.0)
+            .into_iter()
+            .partition(|(other, _)| other == name);
         self.0 = left;
         let taken: Vec<(String, String)> = taken;
         taken.into_iter().map(|(_, value)| value).collect()
@@ -377,28 +430,48 @@ impl Query {
     /// # Errors
     /// When it is not.
     pub(super) fn need(&mut self, name: &str) -> Result<String, Problem> {
-        self.take(name).ok_or_else(|| Problem::new(Code::BadRequest, format!("the parameter {name:?} is missing")))
+        self.take(name).ok_or_else(|| {
+            Problem::new(
+                Code::BadRequest,
+                format!("the parameter {name:?} is missing"),
+            )
+        })
     }
 
     /// Takes a whole number within bounds.
     ///
     /// # Errors
     /// When it is none, or out of bounds.
-    pub(super) fn take_number(&mut self, name: &str, bounds: std::ops::RangeInclusive<u64>) -> Result<Option<u64>, Problem> {
-        self.take(name).map(|text| whole_number(name, &text, bounds)).transpose()
+    pub(super) fn take_number(
+        &mut self,
+        name: &str,
+        bounds: std::ops::RangeInclusive<u64>,
+    ) -> Result<Option<u64>, Problem> {
+        self.take(name)
+            .map(|text| whole_number(name, &text, bounds))
+            .transpose()
     }
 
     /// Takes one of the words that the parameter may be.
     ///
     /// # Errors
     /// When it is another.
-    pub(super) fn take_word<T: Copy>(&mut self, name: &str, words: &[(&str, T)]) -> Result<Option<T>, Problem> {
-        let Some(text) = self.take(name) else { return Ok(None) };
+    pub(super) fn take_word<T: Copy>(
+        &mut self,
+        name: &str,
+        words: &[(&str, T)],
+    ) -> Result<Option<T>, Problem> {
+        let Some(text) = self.take(name) else {
+            return Ok(None);
+        };
         if let Some((_, value)) = words.iter().find(|(word, _)| *word == text) {
             return Ok(Some(*value));
         }
         let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-        Err(Problem::new(Code::BadRequest, format!("{name}={text:?}: expected one of {}", known.join(", "))))
+        Err(Problem::new(
+            Code::BadRequest,
+            format!("{name}={text:?}: expected one of {}", known.join(", ")),
+        ))
     }
 
     /// Takes `true` or `false`; absent is `false`.
@@ -406,7 +479,12 @@ impl Query {
     /// # Errors
     /// When it is another word.
     pub(super) fn take_flag(&mut self, name: &str) -> Result<bool, Problem> {
-        Ok(self.take_word(name, &[("true", true), ("false", false), ("1", true), ("0", false)])?.unwrap_or(false))
+        Ok(self
+            .take_word(
+                name,
+                &[("true", true), ("false", false), ("1", true), ("0", false)],
+            )?
+            .unwrap_or(false))
     }
 
     /// Makes sure that nothing is left over.
@@ -416,7 +494,10 @@ impl Query {
     pub(super) fn finish(self) -> Result<(), Problem> {
         match self.0.first() {
             None => Ok(()),
-            Some((name, _)) => Err(Problem::new(Code::BadRequest, format!("unknown parameter {name:?}"))),
+            Some((name, _)) => Err(Problem::new(
+                Code::BadRequest,
+                format!("unknown parameter {name:?}"),
+            )),
         }
     }
 }
@@ -425,11 +506,22 @@ impl Query {
 ///
 /// # Errors
 /// When it is none, or out of bounds.
-pub(super) fn whole_number(name: &str, text: &str, bounds: std::ops::RangeInclusive<u64>) -> Result<u64, Problem> {
-    text.parse().ok().filter(|number| bounds.contains(number)).ok_or_else(|| {
-        let detail = format!("{name}={text:?}: expected a whole number from {} to {}", bounds.start(), bounds.end());
-        Problem::new(Code::BadRequest, detail)
-    })
+pub(super) fn whole_number(
+    name: &str,
+    text: &str,
+    bounds: std::ops::RangeInclusive<u64>,
+) -> Result<u64, Problem> {
+    text.parse()
+        .ok()
+        .filter(|number| bounds.contains(number))
+        .ok_or_else(|| {
+            let detail = format!(
+                "{name}={text:?}: expected a whole number from {} to {}",
+                bounds.start(),
+                bounds.end()
+            );
+            Problem::new(Code::BadRequest, detail)
+        })
 }
 
 #[cfg(test)]
@@ -437,7 +529,9 @@ mod tests {
     use super::*;
 
     fn key_of(path: &str) -> Result<String, Code> {
-        match Route::find(&Method::GET, &format!("/v1/databases/d/keys/{path}")).map_err(|problem| problem.code)? {
+        match Route::find(&Method::GET, &format!("/v1/databases/d/keys/{path}"))
+            .map_err(|problem| problem.code)?
+        {
             Route::Key(_, KeyMethod::Get, Some(text)) => Ok(text),
             other => panic!("{other:?}"),
         }
@@ -489,14 +583,34 @@ mod tests {
     #[test]
     fn unknown_paths_and_methods_are_told_apart() {
         let code = |method: Method, path| Route::find(&method, path).unwrap_err().code;
-        for path in ["/", "/v1", "/v1/", "//v1/status", "/v1/databases/", "/v1/databases/d/", "/v1/databases/d/nope"] {
+        for path in [
+            "/",
+            "/v1",
+            "/v1/",
+            "//v1/status",
+            "/v1/databases/",
+            "/v1/databases/d/",
+            "/v1/databases/d/nope",
+        ] {
             let code = code(Method::GET, path);
-            assert!(matches!(code, Code::RouteNotFound | Code::BadDatabaseName), "{path} {code:?}");
+            assert!(
+                matches!(code, Code::RouteNotFound | Code::BadDatabaseName),
+                "{path} {code:?}"
+            );
         }
         assert_eq!(code(Method::POST, "/v1/status"), Code::MethodNotAllowed);
-        assert_eq!(code(Method::GET, "/v1/databases/d/batch"), Code::MethodNotAllowed);
-        assert_eq!(code(Method::POST, "/v1/databases/d/keys/a"), Code::MethodNotAllowed);
-        assert_eq!(code(Method::GET, "/v1/databases/a%2Fb"), Code::BadDatabaseName);
+        assert_eq!(
+            code(Method::GET, "/v1/databases/d/batch"),
+            Code::MethodNotAllowed
+        );
+        assert_eq!(
+            code(Method::POST, "/v1/databases/d/keys/a"),
+            Code::MethodNotAllowed
+        );
+        assert_eq!(
+            code(Method::GET, "/v1/databases/a%2Fb"),
+            Code::BadDatabaseName
+        );
     }
 
     #[test]
@@ -510,6 +624,12 @@ mod tests {
         let long = Query::parse(Some(&"a".repeat(MAX_QUERY_BYTES + 1))).unwrap_err();
         assert_eq!((long.status, long.limit), (414, Some(MAX_QUERY_BYTES)));
         let mut query = Query::parse(Some("limit=-1")).unwrap();
-        assert!(query.take_number("limit", 1..=5).unwrap_err().detail.contains("from 1 to 5"));
+        assert!(
+            query
+                .take_number("limit", 1..=5)
+                .unwrap_err()
+                .detail
+                .contains("from 1 to 5")
+        );
     }
 }

@@ -49,8 +49,20 @@ impl Server {
         let address = listener.local_addr()?;
         let (stop, stopped) = watch::channel(false);
         let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        let accepting = tokio::spawn(accept(listener, app.clone(), patience, Arc::clone(&places), stopped));
-        Ok(Self { address, stop, accepting, app, places })
+        let accepting = tokio::spawn(accept(
+            listener,
+            app.clone(),
+            patience,
+            Arc::clone(&places),
+            stopped,
+        ));
+        Ok(Self {
+            address,
+            stop,
+            accepting,
+            app,
+            places,
+        })
     }
 
     /// The listening address.
@@ -64,14 +76,27 @@ impl Server {
         self.app.stop_streams();
         drop(self.accepting.await);
         let all = u32::try_from(MAX_CONNECTIONS).unwrap_or(u32::MAX);
-        if tokio::time::timeout(DRAIN_TIMEOUT, self.places.acquire_many(all)).await.is_err() {
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.places.acquire_many(all))
+            .await
+            .is_err()
+        {
             let open = MAX_CONNECTIONS.saturating_sub(self.places.available_permits());
-            tracing::warn!(open, "aborting requests still in progress {} s after shutdown began", DRAIN_TIMEOUT.as_secs());
+            tracing::warn!(
+                open,
+                "aborting requests still in progress {} s after shutdown began",
+                DRAIN_TIMEOUT.as_secs()
+            );
         }
     }
 }
 
-async fn accept(listener: TcpListener, app: App, patience: Judge, places: Arc<Semaphore>, mut stopped: watch::Receiver<bool>) {
+async fn accept(
+    listener: TcpListener,
+    app: App,
+    patience: Judge,
+    places: Arc<Semaphore>,
+    mut stopped: watch::Receiver<bool>,
+) {
     let crowded = watch::Sender::new(());
     loop {
         let accepted = tokio::select! {
@@ -100,7 +125,11 @@ async fn accept(listener: TcpListener, app: App, patience: Judge, places: Arc<Se
 
 /// A place for one more connection. When all are taken, connections without a request make room, or clients that keep theirs
 /// would shut out all others.
-async fn place(places: &Arc<Semaphore>, crowded: &watch::Sender<()>, app: &App) -> Option<OwnedSemaphorePermit> {
+async fn place(
+    places: &Arc<Semaphore>,
+    crowded: &watch::Sender<()>,
+    app: &App,
+) -> Option<OwnedSemaphorePermit> {
     if places.available_permits() == 0 {
         let times = app.metrics().connection_waited();
         if times.is_power_of_two() {
@@ -180,7 +209,10 @@ mod tests {
     async fn serving(dir: &TempDir, patience: Judge) -> (Node, App, Server) {
         let node = Node::open(NodeOptions::new(dir.path())).await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let http = HttpConfig { listen: listener.local_addr().unwrap(), tokens: Vec::new() };
+        let http = HttpConfig {
+            listen: listener.local_addr().unwrap(),
+            tokens: Vec::new(),
+        };
         let app = App::new(node.clone(), &http, None);
         let server = Server::with(listener, app.clone(), patience).unwrap();
         (node, app, server)
@@ -189,7 +221,10 @@ mod tests {
     /// Whether what comes next begins like this.
     async fn hears(client: &mut TcpStream, words: &[u8]) -> bool {
         let mut answer = [0; 4_096];
-        client.read(&mut answer).await.is_ok_and(|_| answer.starts_with(words))
+        client
+            .read(&mut answer)
+            .await
+            .is_ok_and(|_| answer.starts_with(words))
     }
 
     async fn ask(client: &mut TcpStream) -> bool {
@@ -205,11 +240,19 @@ mod tests {
         let connect = || TcpStream::connect(address);
         // All places but one are taken by requests that go on.
         let others = u32::try_from(MAX_CONNECTIONS - 1).unwrap();
-        let busy = Arc::clone(&server.places).try_acquire_many_owned(others).unwrap();
+        let busy = Arc::clone(&server.places)
+            .try_acquire_many_owned(others)
+            .unwrap();
         let mut idle = connect().await.unwrap();
-        assert!(ask(&mut idle).await && ask(&mut idle).await, "the last place, kept between requests");
+        assert!(
+            ask(&mut idle).await && ask(&mut idle).await,
+            "the last place, kept between requests"
+        );
         let mut next = connect().await.unwrap();
-        assert!(timeout(HEAD_TIMEOUT / 2, ask(&mut next)).await.unwrap(), "an idle connection makes room");
+        assert!(
+            timeout(HEAD_TIMEOUT / 2, ask(&mut next)).await.unwrap(),
+            "an idle connection makes room"
+        );
         assert!(!ask(&mut idle).await, "it is closed");
         // Half a request is one.
         let mut half = connect().await.unwrap();
@@ -217,10 +260,22 @@ mod tests {
         half.write_all(head).await.unwrap();
         assert!(hears(&mut half, b"HTTP/1.1 100").await);
         let mut late = connect().await.unwrap();
-        assert!(timeout(Duration::from_millis(300), ask(&mut late)).await.is_err(), "no place");
+        assert!(
+            timeout(Duration::from_millis(300), ask(&mut late))
+                .await
+                .is_err(),
+            "no place"
+        );
         drop(half);
-        assert!(timeout(HEAD_TIMEOUT / 2, hears(&mut late, b"HTTP/1.1 200")).await.unwrap());
-        assert!(app.metrics().connection_waited() > 3, "each of the three that waited was counted");
+        assert!(
+            timeout(HEAD_TIMEOUT / 2, hears(&mut late, b"HTTP/1.1 200"))
+                .await
+                .unwrap()
+        );
+        assert!(
+            app.metrics().connection_waited() > 3,
+            "each of the three that waited was counted"
+        );
         drop((busy, late));
         server.stop().await;
         node.close().await.unwrap();
@@ -231,7 +286,10 @@ mod tests {
         let database = node.database(&"d".parse().unwrap()).await.unwrap();
         for n in 0..200 {
             let key = Key::parse(&format!("/large/{n}")).unwrap();
-            database.put_with(&key, vec![b'x'; 60_000], Durability::Buffered).await.unwrap();
+            database
+                .put_with(&key, vec![b'x'; 60_000], Durability::Buffered)
+                .await
+                .unwrap();
         }
         database
     }
@@ -249,8 +307,12 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn listings_that_nobody_reads_make_room_for_one_that_is_wanted() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, _, server) =
-            serving(&dir, |answer| Patience { usual: STREAM_STALL_TIMEOUT, crowded: Duration::ZERO, ..patience(answer) }).await;
+        let (node, _, server) = serving(&dir, |answer| Patience {
+            usual: STREAM_STALL_TIMEOUT,
+            crowded: Duration::ZERO,
+            ..patience(answer)
+        })
+        .await;
         filled(&node).await;
         for kind in ["list?prefix=/large", "watch?prefix=/large&from=list"] {
             let mut unread = Vec::new();
@@ -258,28 +320,43 @@ mod tests {
                 unread.push(begin(&server, kind).await.expect("there is a place"));
             }
             let one_more = async { while begin(&server, kind).await.is_none() {} };
-            timeout(2 * HEAD_TIMEOUT, one_more).await.expect("a place of one that nobody reads");
+            timeout(2 * HEAD_TIMEOUT, one_more)
+                .await
+                .expect("a place of one that nobody reads");
         }
         server.stop().await;
         node.close().await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_watch_that_nobody_reads_gives_its_place_back_and_one_with_nothing_to_tell_keeps_it() {
+    async fn a_watch_that_nobody_reads_gives_its_place_back_and_one_with_nothing_to_tell_keeps_it()
+    {
         let dir = tempfile::tempdir().unwrap();
-        let (node, _, server) =
-            serving(&dir, |answer| Patience { usual: Duration::from_millis(200), crowded: HEAD_TIMEOUT, ..patience(answer) })
-                .await;
+        let (node, _, server) = serving(&dir, |answer| Patience {
+            usual: Duration::from_millis(200),
+            crowded: HEAD_TIMEOUT,
+            ..patience(answer)
+        })
+        .await;
         let database = filled(&node).await;
         let mut idle = begin(&server, "watch?prefix=/small").await.unwrap();
-        let _unread = begin(&server, "watch?prefix=/large&from=list").await.unwrap();
+        let _unread = begin(&server, "watch?prefix=/large&from=list")
+            .await
+            .unwrap();
         let given_back = async {
-            while node.status().watchers > 1 || server.places.available_permits() < MAX_CONNECTIONS - 1 {
+            while node.status().watchers > 1
+                || server.places.available_permits() < MAX_CONNECTIONS - 1
+            {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(HEAD_TIMEOUT, given_back).await.expect("the places of the one that nobody reads");
-        database.put(&Key::parse("/small/1").unwrap(), "x").await.unwrap();
+        timeout(HEAD_TIMEOUT, given_back)
+            .await
+            .expect("the places of the one that nobody reads");
+        database
+            .put(&Key::parse("/small/1").unwrap(), "x")
+            .await
+            .unwrap();
         let mut told = String::new();
         while !told.contains("/small/1") {
             let mut part = [0; 4_096];

@@ -34,7 +34,11 @@ impl Terms {
     /// a lost update.
     pub(super) fn take(headers: &HeaderMap, query: &mut Query) -> Result<Self, Problem> {
         let seen = query.take("seen").map(|text| dots(&text)).transpose()?;
-        Ok(Self { condition: condition(headers)?, seen, way: Way::take(headers, query)? })
+        Ok(Self {
+            condition: condition(headers)?,
+            seen,
+            way: Way::take(headers, query)?,
+        })
     }
 
     /// The write as asked.
@@ -44,35 +48,63 @@ impl Terms {
             Some(Condition::IfAbsent) => op.if_absent(),
             Some(Condition::IfMatch(dot)) => op.if_match(dot),
         };
-        if let Some(seen) = self.seen { op.seen(seen) } else { op }
+        if let Some(seen) = self.seen {
+            op.seen(seen)
+        } else {
+            op
+        }
     }
 }
 
 /// Takes `ttl_ms=`, or the header `kvdb-ttl-ms`.
 pub(super) fn ttl(headers: &HeaderMap, query: &mut Query) -> Result<Option<Duration>, Problem> {
     let text = either(headers, query, "kvdb-ttl-ms", "ttl_ms")?;
-    Ok(text.map(|text| whole_number("ttl_ms", &text, 1..=MAX_TTL_MS)).transpose()?.map(Duration::from_millis))
+    Ok(text
+        .map(|text| whole_number("ttl_ms", &text, 1..=MAX_TTL_MS))
+        .transpose()?
+        .map(Duration::from_millis))
 }
 
 /// A value from a header or from a parameter.
-pub(super) fn either(headers: &HeaderMap, query: &mut Query, header: &str, name: &str) -> Result<Option<String>, Problem> {
+pub(super) fn either(
+    headers: &HeaderMap,
+    query: &mut Query,
+    header: &str,
+    name: &str,
+) -> Result<Option<String>, Problem> {
     match (headers.get(header), query.take(name)) {
         (None, said) => Ok(said),
-        (Some(_), Some(_)) => {
-            Err(Problem::new(Code::BadRequest, format!("give the header {header} or the parameter {name}, not both")))
-        }
+        (Some(_), Some(_)) => Err(Problem::new(
+            Code::BadRequest,
+            format!("give the header {header} or the parameter {name}, not both"),
+        )),
         (Some(value), None) => match value.to_str() {
             Ok(text) => Ok(Some(text.trim().to_owned())),
-            Err(_) => Err(Problem::new(Code::BadRequest, format!("the header {header} is not ASCII"))),
+            Err(_) => Err(Problem::new(
+                Code::BadRequest,
+                format!("the header {header} is not ASCII"),
+            )),
         },
     }
 }
 
 /// A request id from its text.
 pub(super) fn request_id(text: &str) -> Result<RequestId, Problem> {
-    let digits = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
-    let id = if digits { u128::from_str_radix(text, 16).ok() } else { None };
-    let bad = || Problem::new(Code::BadRequest, format!("request={text:?}: expected 32 lower-case hex digits"));
+    let digits = text.len() == 32
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
+    let id = if digits {
+        u128::from_str_radix(text, 16).ok()
+    } else {
+        None
+    };
+    let bad = || {
+        Problem::new(
+            Code::BadRequest,
+            format!("request={text:?}: expected 32 lower-case hex digits"),
+        )
+    };
     id.map(|id| RequestId(id.to_be_bytes())).ok_or_else(bad)
 }
 
@@ -94,33 +126,53 @@ pub(super) fn at(query: &mut Query) -> Result<Option<(Dot, Duration)>, Problem> 
     match (at, wait) {
         (None, None) => Ok(None),
         (None, Some(_)) => Err(Problem::new(Code::BadRequest, "wait= requires at=")),
-        (Some(dot), wait) => Ok(Some((dot, Duration::from_millis(wait.unwrap_or(DEFAULT_WAIT_MS))))),
+        (Some(dot), wait) => Ok(Some((
+            dot,
+            Duration::from_millis(wait.unwrap_or(DEFAULT_WAIT_MS)),
+        ))),
     }
 }
 
 /// A dot in its one form.
 pub(super) fn dot(text: &str) -> Result<Dot, Problem> {
-    text.parse().map_err(|error| Problem::new(Code::BadRequest, format!("{text:?}: {error}")))
+    text.parse()
+        .map_err(|error| Problem::new(Code::BadRequest, format!("{text:?}: {error}")))
 }
 
 fn dots(text: &str) -> Result<Vec<Dot>, Problem> {
-    text.split(',').filter(|part| !part.is_empty()).map(dot).collect()
+    text.split(',')
+        .filter(|part| !part.is_empty())
+        .map(dot)
+        .collect()
 }
 
 fn condition(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
-    for name in [header::IF_UNMODIFIED_SINCE, header::IF_MODIFIED_SINCE, header::IF_RANGE] {
+    for name in [
+        header::IF_UNMODIFIED_SINCE,
+        header::IF_MODIFIED_SINCE,
+        header::IF_RANGE,
+    ] {
         if headers.contains_key(&name) {
             return Err(unsupported(&name, "is not supported"));
         }
     }
-    match (only(headers, &header::IF_MATCH)?, only(headers, &header::IF_NONE_MATCH)?) {
+    match (
+        only(headers, &header::IF_MATCH)?,
+        only(headers, &header::IF_NONE_MATCH)?,
+    ) {
         (None, None) => Ok(None),
-        (Some(_), Some(_)) => Err(Problem::new(Code::BadRequest, "if-match and if-none-match are mutually exclusive")),
+        (Some(_), Some(_)) => Err(Problem::new(
+            Code::BadRequest,
+            "if-match and if-none-match are mutually exclusive",
+        )),
         (None, Some("*")) => Ok(Some(Condition::IfAbsent)),
         (None, Some(_)) => Err(unsupported(&header::IF_NONE_MATCH, "must be * on a write")),
         (Some(tag), None) => match tag.strip_prefix('"').and_then(|tag| tag.strip_suffix('"')) {
             Some(tag) if !tag.contains('"') => Ok(Some(Condition::IfMatch(dot(tag)?))),
-            _ => Err(unsupported(&header::IF_MATCH, "must be a single quoted ETag")),
+            _ => Err(unsupported(
+                &header::IF_MATCH,
+                "must be a single quoted ETag",
+            )),
         },
     }
 }
@@ -128,7 +180,9 @@ fn condition(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
 /// The one value of a header.
 fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Problem> {
     let mut values = headers.get_all(name).iter();
-    let Some(value) = values.next() else { return Ok(None) };
+    let Some(value) = values.next() else {
+        return Ok(None);
+    };
     match value.to_str() {
         Ok(text) if values.next().is_none() => Ok(Some(text.trim())),
         _ => Err(unsupported(name, "must be ASCII and appear only once")),
@@ -136,7 +190,10 @@ fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>
 }
 
 fn unsupported(name: &HeaderName, what: &str) -> Problem {
-    Problem::new(Code::ConditionUnsupported, format!("{name} {what}; nothing was written"))
+    Problem::new(
+        Code::ConditionUnsupported,
+        format!("{name} {what}; nothing was written"),
+    )
 }
 
 #[cfg(test)]
@@ -147,7 +204,9 @@ mod tests {
     fn a_condition_is_understood_or_refused_and_never_ignored() {
         let dot = format!("{}-7", "ab".repeat(16));
         let read = |pairs: &[(&str, &str)]| {
-            let pairs = pairs.iter().map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap()));
+            let pairs = pairs
+                .iter()
+                .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap()));
             let mut headers = HeaderMap::new();
             for (name, value) in pairs {
                 headers.append(name, value);
@@ -155,18 +214,42 @@ mod tests {
             condition(&headers).map_err(|problem| problem.code)
         };
         assert_eq!(read(&[]), Ok(None));
-        assert_eq!(read(&[("if-none-match", "*")]), Ok(Some(Condition::IfAbsent)));
-        assert_eq!(read(&[("if-match", &format!("\"{dot}\""))]), Ok(Some(Condition::IfMatch(dot.parse().unwrap()))));
+        assert_eq!(
+            read(&[("if-none-match", "*")]),
+            Ok(Some(Condition::IfAbsent))
+        );
+        assert_eq!(
+            read(&[("if-match", &format!("\"{dot}\""))]),
+            Ok(Some(Condition::IfMatch(dot.parse().unwrap())))
+        );
         for (pairs, code) in [
-            (&[("if-none-match", "\"x\"")][..], Code::ConditionUnsupported),
+            (
+                &[("if-none-match", "\"x\"")][..],
+                Code::ConditionUnsupported,
+            ),
             (&[("if-match", "*")], Code::ConditionUnsupported),
             (&[("if-match", &dot)], Code::ConditionUnsupported),
-            (&[("if-match", &format!("W/\"{dot}\""))], Code::ConditionUnsupported),
-            (&[("if-match", &format!("\"{dot}\", \"{dot}\""))], Code::ConditionUnsupported),
-            (&[("if-match", "\"a\""), ("if-match", "\"b\"")], Code::ConditionUnsupported),
-            (&[("if-modified-since", "Mon, 30 Nov 2026 21:00:00 GMT")], Code::ConditionUnsupported),
+            (
+                &[("if-match", &format!("W/\"{dot}\""))],
+                Code::ConditionUnsupported,
+            ),
+            (
+                &[("if-match", &format!("\"{dot}\", \"{dot}\""))],
+                Code::ConditionUnsupported,
+            ),
+            (
+                &[("if-match", "\"a\""), ("if-match", "\"b\"")],
+                Code::ConditionUnsupported,
+            ),
+            (
+                &[("if-modified-since", "Mon, 30 Nov 2026 21:00:00 GMT")],
+                Code::ConditionUnsupported,
+            ),
             (&[("if-match", "\"7\"")], Code::BadRequest),
-            (&[("if-match", &format!("\"{dot}\"")), ("if-none-match", "*")], Code::BadRequest),
+            (
+                &[("if-match", &format!("\"{dot}\"")), ("if-none-match", "*")],
+                Code::BadRequest,
+            ),
         ] {
             assert_eq!(read(pairs), Err(code), "{pairs:?}");
         }

@@ -10,8 +10,8 @@ use futures::future::{BoxFuture, OptionFuture};
 use futures::{StreamExt as _, stream};
 use hoarder::limits::{WATCH_CATCH_UP, WATCH_REPLICATION_TIMEOUT};
 use kvdb::{
-    Database, PeerId, Prefix, WatchChange, WatchCursor, WatchCursors, WatchError, WatchEvent, WatchFrom, WatchOptions,
-    WatchStream, WatchToken,
+    Database, PeerId, Prefix, WatchChange, WatchCursor, WatchCursors, WatchError, WatchEvent,
+    WatchFrom, WatchOptions, WatchStream, WatchToken,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -63,24 +63,57 @@ pub(super) async fn watch_until(
     cover(&database, &mut call.query).await?;
     call.query.finish()?;
     let open = |from| {
-        let (database, options) =
-            (database.clone(), WatchOptions { prefix: prefix.clone(), from, keys_only: values == Values::None });
+        let (database, options) = (
+            database.clone(),
+            WatchOptions {
+                prefix: prefix.clone(),
+                from,
+                keys_only: values == Values::None,
+            },
+        );
         app.open_stream(Place::Watch, move || Ok(database.watch(options.clone())?))
     };
     let opened = match last_event.as_ref().or(from.as_ref()) {
-        Some(id) => async { open(WatchFrom::Token(id.local_token(app, &database).await?)).await }.await,
+        Some(id) => {
+            async { open(WatchFrom::Token(id.local_token(app, &database).await?)).await }.await
+        }
         None => open(start).await,
     };
     let (stream, reset) = match opened {
         // A client that reconnects by itself, such as a browser, gives up for good on an error status.
-        Err(problem) if problem.code == Code::TooOld && last_event.is_some() => (open(start).await?, true),
+        Err(problem) if problem.code == Code::TooOld && last_event.is_some() => {
+            (open(start).await?, true)
+        }
         opened => (opened?, false),
     };
-    let replication_timeout = if cut_off.is_some() { WATCH_REPLICATION_TIMEOUT } else { Duration::ZERO };
-    let issuer = app.member().map(|member| (member.id(), WatchCursors::new(database, replication_timeout)));
-    let mut events = Events { stream, issuer, values, listed: 0 };
+    let replication_timeout = if cut_off.is_some() {
+        WATCH_REPLICATION_TIMEOUT
+    } else {
+        Duration::ZERO
+    };
+    let issuer = app.member().map(|member| {
+        (
+            member.id(),
+            WatchCursors::new(database, replication_timeout),
+        )
+    });
+    let mut events = Events {
+        stream,
+        issuer,
+        values,
+        listed: 0,
+    };
     let token = events.stream.token();
-    let first = if reset { events.tell(WatchEvent { change: WatchChange::Reset, token }).await } else { events.alive().await };
+    let first = if reset {
+        events
+            .tell(WatchEvent {
+                change: WatchChange::Reset,
+                token,
+            })
+            .await
+    } else {
+        events.alive().await
+    };
     let interruption = Box::pin(interruption(app.stopping(), cut_off));
     let following = stream::unfold(Some((events, interruption)), |state| async move {
         let (mut events, mut interruption) = state?;
@@ -88,13 +121,24 @@ pub(super) async fn watch_until(
             next = events.next() => next?.map_err(|error| record("error", &error_data(error.into()))),
             last = &mut interruption => Err(last),
         };
-        Some(next.map_or_else(|last| (last, None), |event| (event, Some((events, interruption)))))
+        Some(next.map_or_else(
+            |last| (last, None),
+            |event| (event, Some((events, interruption))),
+        ))
     });
-    Ok(Sse::new(stream::iter([first]).chain(following).map(Ok::<_, Infallible>)).into_response())
+    Ok(Sse::new(
+        stream::iter([first])
+            .chain(following)
+            .map(Ok::<_, Infallible>),
+    )
+    .into_response())
 }
 
 /// The last event of a watch that this node can no longer serve.
-async fn interruption(mut stopping: watch::Receiver<bool>, cut_off: Option<BoxFuture<'static, ()>>) -> Event {
+async fn interruption(
+    mut stopping: watch::Receiver<bool>,
+    cut_off: Option<BoxFuture<'static, ()>>,
+) -> Event {
     tokio::select! {
         Some(()) = OptionFuture::from(cut_off) => {
             let detail = "this member no longer receives the database's writes; resume the watch at another member";
@@ -115,9 +159,16 @@ struct EventId {
 impl EventId {
     fn parse(name: &str, text: &str) -> Result<Self, Problem> {
         let cursor = text.rsplit_once('@').map_or(text, |(cursor, _)| cursor);
-        let malformed =
-            |error| Problem::new(Code::BadRequest, format!("{name} {text:?}: {error}; expected a watch token, now or list"));
-        Ok(Self { cursor: cursor.parse().map_err(malformed)?, from_fleet: text.contains('@') })
+        let malformed = |error| {
+            Problem::new(
+                Code::BadRequest,
+                format!("{name} {text:?}: {error}; expected a watch token, now or list"),
+            )
+        };
+        Ok(Self {
+            cursor: cursor.parse().map_err(malformed)?,
+            from_fleet: text.contains('@'),
+        })
     }
 
     async fn local_token(&self, app: &App, database: &Database) -> Result<WatchToken, WatchError> {
@@ -131,7 +182,10 @@ impl EventId {
 
 /// The last event that a reconnecting client received. It overrides `from`.
 fn last_event(headers: &HeaderMap) -> Result<Option<EventId>, Problem> {
-    headers.get(LAST_EVENT_ID).map(|value| EventId::parse("Last-Event-ID", value.to_str().unwrap_or("?"))).transpose()
+    headers
+        .get(LAST_EVENT_ID)
+        .map(|value| EventId::parse("Last-Event-ID", value.to_str().unwrap_or("?")))
+        .transpose()
 }
 
 struct Events {
@@ -144,17 +198,20 @@ struct Events {
 
 impl Events {
     async fn next(&mut self) -> Option<Result<Event, WatchError>> {
-        Some(match tokio::time::timeout(WATCH_KEEP_ALIVE, self.stream.next()).await {
-            Ok(None) => return None,
-            Ok(Some(Ok(event))) => Ok(self.tell(event).await),
-            Ok(Some(Err(error))) => Err(error),
-            Err(_) => Ok(self.alive().await),
-        })
+        Some(
+            match tokio::time::timeout(WATCH_KEEP_ALIVE, self.stream.next()).await {
+                Ok(None) => return None,
+                Ok(Some(Ok(event))) => Ok(self.tell(event).await),
+                Ok(Some(Err(error))) => Err(error),
+                Err(_) => Ok(self.alive().await),
+            },
+        )
     }
 
     /// A keep-alive comment. Its id advances the position without an event.
     async fn alive(&mut self) -> Event {
-        self.with_id(Event::default().comment("alive"), self.stream.token()).await
+        self.with_id(Event::default().comment("alive"), self.stream.token())
+            .await
     }
 
     async fn tell(&mut self, event: WatchEvent) -> Event {
@@ -162,7 +219,9 @@ impl Events {
             // The empty id keeps the client from resuming at its previous one.
             WatchChange::Reset if event.token.is_none() => record("reset", RESET_DATA).id(""),
             WatchChange::Reset => record("reset", RESET_DATA),
-            WatchChange::Deleted(key) => record("delete", &json!({ "key": key.as_str() }).to_string()),
+            WatchChange::Deleted(key) => {
+                record("delete", &json!({ "key": key.as_str() }).to_string())
+            }
             WatchChange::Listed => record("listed", &json!({ "count": self.listed }).to_string()),
             WatchChange::Put(put) => {
                 self.listed += 1;
@@ -203,9 +262,20 @@ mod tests {
     fn event_ids_parse_with_and_without_writers_and_member() {
         let dot = format!("{}-3", "ab".repeat(16));
         let token = format!("7-{dot}-00000000000000ff");
-        for (cursor, member) in [("0", ""), (&token, ""), (&token, "@12D3Koo"), (&format!("{token}@{dot}_"), "@12D3Koo")] {
-            let expected = EventId { cursor: cursor.parse().unwrap(), from_fleet: !member.is_empty() };
-            assert_eq!(EventId::parse("from", &format!("{cursor}{member}")), Ok(expected));
+        for (cursor, member) in [
+            ("0", ""),
+            (&token, ""),
+            (&token, "@12D3Koo"),
+            (&format!("{token}@{dot}_"), "@12D3Koo"),
+        ] {
+            let expected = EventId {
+                cursor: cursor.parse().unwrap(),
+                from_fleet: !member.is_empty(),
+            };
+            assert_eq!(
+                EventId::parse("from", &format!("{cursor}{member}")),
+                Ok(expected)
+            );
         }
         assert!(EventId::parse("from", "7@12D3Koo").is_err());
     }

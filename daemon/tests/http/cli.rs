@@ -38,7 +38,10 @@ fn exit_codes_tell_absent_from_bad_from_unreachable() {
         &["peers", "--dial", "nowhere"],
     ] {
         let (code, line) = failed(&node.kvdb(args, b""));
-        assert!(code == 2 && line.starts_with("kvdb: "), "{args:?}: {code} {line}");
+        assert!(
+            code == 2 && line.starts_with("kvdb: "),
+            "{args:?}: {code} {line}"
+        );
     }
     for bad in [
         "{\"key\":\"/a\",\"value\":\"no encoding\"}",
@@ -50,18 +53,33 @@ fn exit_codes_tell_absent_from_bad_from_unreachable() {
     ] {
         let good = "{\"key\":\"/good\",\"encoding\":\"utf8\",\"value\":\"\"}";
         let (code, line) = failed(&node.kvdb(&["import"], format!("{good}\n\n{bad}\n").as_bytes()));
-        assert!(code == 2 && line.contains("line 3") && line.contains("0 keys were imported"), "{bad}: {line}");
+        assert!(
+            code == 2 && line.contains("line 3") && line.contains("0 keys were imported"),
+            "{bad}: {line}"
+        );
     }
     assert_eq!(node.list("").0.len(), 0);
     assert!(node.kvdb(&["--help"], b"").status.success());
     let made = node.kvdb(&["db", "create", "new"], b"");
     assert!(String::from_utf8_lossy(&made.stdout).contains("made"));
     assert_eq!(node.kvdb(&["db", "list"], b"").stdout, b"d\nnew\n");
-    assert!(node.kvdb(&["put", "/a", "--db", "new", "--", "-x"], b"").status.success());
+    assert!(
+        node.kvdb(&["put", "/a", "--db", "new", "--", "-x"], b"")
+            .status
+            .success()
+    );
     assert_eq!(node.kvdb(&["get", "/a", "--db", "new"], b"").stdout, b"-x");
-    for args in [&["get", "/a"][..], &["put", "/a", "v"], &["ls"], &["status"]] {
+    for args in [
+        &["get", "/a"][..],
+        &["put", "/a", "v"],
+        &["ls"],
+        &["status"],
+    ] {
         let (code, line) = failed(&kvdb(NOBODY, args, b""));
-        assert!(code == 3 && line.contains("cannot reach"), "{args:?}: {code} {line}");
+        assert!(
+            code == 3 && line.contains("cannot reach"),
+            "{args:?}: {code} {line}"
+        );
     }
 }
 
@@ -83,13 +101,28 @@ fn answer_once(answer: &'static [u8]) -> String {
 
 #[test]
 fn a_write_without_an_answer_is_unknown_and_a_read_is_not() {
-    for answer in [&b""[..], b"HTTP/1.1 200 OK\r\ncontent-le", b"HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n{"] {
+    for answer in [
+        &b""[..],
+        b"HTTP/1.1 200 OK\r\ncontent-le",
+        b"HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n{",
+    ] {
         assert_eq!(failed(&kvdb(&answer_once(answer), &["rm", "/a"], b"")).0, 4);
-        assert_eq!(failed(&kvdb(&answer_once(answer), &["get", "/a"], b"")).0, 3);
+        assert_eq!(
+            failed(&kvdb(&answer_once(answer), &["get", "/a"], b"")).0,
+            3
+        );
     }
-    assert_eq!(failed(&kvdb(&answer_once(b""), &["put", "/a", "v"], b"")).0, 4);
     assert_eq!(
-        failed(&kvdb(&answer_once(b"HTTP/1.1 302 Found\r\nlocation: /x\r\ncontent-length: 0\r\n\r\n"), &["get", "/a"], b"")).0,
+        failed(&kvdb(&answer_once(b""), &["put", "/a", "v"], b"")).0,
+        4
+    );
+    assert_eq!(
+        failed(&kvdb(
+            &answer_once(b"HTTP/1.1 302 Found\r\nlocation: /x\r\ncontent-length: 0\r\n\r\n"),
+            &["get", "/a"],
+            b""
+        ))
+        .0,
         3
     );
 }
@@ -100,36 +133,73 @@ fn of_several_nodes_the_next_is_asked_when_one_fails_and_nothing_is_written_twic
     let url = node.url();
     let gone = NOBODY.to_owned();
     // One is not there, one takes the request and never answers.
-    for (number, first) in [gone.clone(), answer_once(b""), format!("{gone},{gone}")].into_iter().enumerate() {
+    for (number, first) in [gone.clone(), answer_once(b""), format!("{gone},{gone}")]
+        .into_iter()
+        .enumerate()
+    {
         let key = format!("/several/{number}");
         let put = kvdb(&format!("{first},{url}"), &["put", &key, "v"], b"");
-        assert!(put.status.success(), "{}", String::from_utf8_lossy(&put.stderr));
+        assert!(
+            put.status.success(),
+            "{}",
+            String::from_utf8_lossy(&put.stderr)
+        );
     }
-    assert_eq!(kvdb(&format!("{gone}, {url}/"), &["get", "/several/1"], b"").stdout, b"v");
+    assert_eq!(
+        kvdb(&format!("{gone}, {url}/"), &["get", "/several/1"], b"").stdout,
+        b"v"
+    );
     // An answer of the first is the answer, also when it says no.
-    assert_eq!(failed(&kvdb(&format!("{url},{gone}"), &["get", "/none"], b"")).0, 1);
-    assert_eq!(failed(&kvdb(&format!("{gone},{gone}"), &["put", "/a", "v"], b"")).0, 3);
+    assert_eq!(
+        failed(&kvdb(&format!("{url},{gone}"), &["get", "/none"], b"")).0,
+        1
+    );
+    assert_eq!(
+        failed(&kvdb(&format!("{gone},{gone}"), &["put", "/a", "v"], b"")).0,
+        3
+    );
     // What the first may have written is not taken back by the second, which was not reached.
-    let (code, line) = failed(&kvdb(&format!("{},{gone}", answer_once(b"")), &["put", "/a", "v"], b""));
-    assert!(code == 4 && line.contains("may have been written") && line.contains("--request"), "{line}");
+    let (code, line) = failed(&kvdb(
+        &format!("{},{gone}", answer_once(b"")),
+        &["put", "/a", "v"],
+        b"",
+    ));
+    assert!(
+        code == 4 && line.contains("may have been written") && line.contains("--request"),
+        "{line}"
+    );
     // Nor by one that refuses: there is another value by now, or no such database.
     for more in [&["--if-absent"][..], &["--db", "none"]] {
         let args = [&["put", "/several/1", "v"], more].concat();
         let (code, line) = failed(&kvdb(&format!("{},{url}", answer_once(b"")), &args, b""));
-        assert!(code == 4 && line.contains("may have been written") && line.contains("--request"), "{more:?}: {line}");
+        assert!(
+            code == 4 && line.contains("may have been written") && line.contains("--request"),
+            "{more:?}: {line}"
+        );
     }
-    assert_eq!(failed(&kvdb(&format!("{url},localhost"), &["get", "/a"], b"")).0, 2);
+    assert_eq!(
+        failed(&kvdb(&format!("{url},localhost"), &["get", "/a"], b"")).0,
+        2
+    );
     // What is meant for one node is not done on another.
     let peer = "12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA";
     for args in [
         &["compact"][..],
         &["quarantine", "d", "--all"],
-        &["quarantine", "d", "--forget", "bafyreihyrpefhacm6kkp4ql6j6udakdit7g3dmkzfriqfykhjw6cad5lrm"],
+        &[
+            "quarantine",
+            "d",
+            "--forget",
+            "bafyreihyrpefhacm6kkp4ql6j6udakdit7g3dmkzfriqfykhjw6cad5lrm",
+        ],
         &["known-peers", "d", "--forget", peer],
         &["peers", "--dial", "/ip4/127.0.0.1/tcp/1"],
     ] {
         let (code, line) = failed(&kvdb(&format!("{gone},{url}"), args, b""));
-        assert!(code == 2 && line.contains("pass a single URL"), "{args:?}: {code} {line}");
+        assert!(
+            code == 2 && line.contains("pass a single URL"),
+            "{args:?}: {code} {line}"
+        );
     }
 }
 
@@ -137,16 +207,37 @@ fn of_several_nodes_the_next_is_asked_when_one_fails_and_nothing_is_written_twic
 fn a_write_that_may_exist_names_the_request_by_which_a_retry_is_safe() {
     // As a node says it that is in no fleet.
     let problem = json!(Problem::new(Code::CommitFailed, "bad sector")).to_string();
-    let url = serve(Router::new().fallback(move |_body: String| async move { (StatusCode::SERVICE_UNAVAILABLE, problem) }));
+    let url =
+        serve(Router::new().fallback(move |_body: String| async move {
+            (StatusCode::SERVICE_UNAVAILABLE, problem)
+        }));
     let id = "00112233445566778899aabbccddeeff";
-    for args in [&["put", "/a", "v", "--request", id][..], &["rm", "/a", "--request", id], &["batch", "--request", id]] {
+    for args in [
+        &["put", "/a", "v", "--request", id][..],
+        &["rm", "/a", "--request", id],
+        &["batch", "--request", id],
+    ] {
         let (code, line) = failed(&kvdb(&url, args, b"{\"delete\":\"/a\"}\n"));
-        assert!(code == 4 && line.contains("bad sector"), "{args:?}: {code} {line}");
-        assert_eq!(line.matches(&format!("--request {id}")).count(), 1, "{line}");
+        assert!(
+            code == 4 && line.contains("bad sector"),
+            "{args:?}: {code} {line}"
+        );
+        assert_eq!(
+            line.matches(&format!("--request {id}")).count(),
+            1,
+            "{line}"
+        );
     }
     // An import has no such argument: it is repeated as it is.
-    let (code, line) = failed(&kvdb(&url, &["import"], b"{\"key\":\"/a\",\"encoding\":\"utf8\",\"value\":\"v\"}\n"));
-    assert!(code == 4 && line.contains("bad sector") && !line.contains("--request"), "{code} {line}");
+    let (code, line) = failed(&kvdb(
+        &url,
+        &["import"],
+        b"{\"key\":\"/a\",\"encoding\":\"utf8\",\"value\":\"v\"}\n",
+    ));
+    assert!(
+        code == 4 && line.contains("bad sector") && !line.contains("--request"),
+        "{code} {line}"
+    );
 }
 
 #[test]
@@ -154,11 +245,18 @@ fn a_closed_standard_error_stops_no_command() {
     let node = TestNode::start();
     let records =
         b"{\"key\":\"/a\",\"encoding\":\"utf8\",\"value\":\"\"}\n{\"key\":\"/b\",\"encoding\":\"utf8\",\"value\":\"\"}\n";
-    for (args, input) in [(&["import", "--progress"][..], &records[..]), (&["ls", "--limit", "1"], b"")] {
+    for (args, input) in [
+        (&["import", "--progress"][..], &records[..]),
+        (&["ls", "--limit", "1"], b""),
+    ] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let mut command = command(args);
-        command.env("KVDB_SERVER", node.url()).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(writer);
+        command
+            .env("KVDB_SERVER", node.url())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(writer);
         let mut child = command.spawn().unwrap();
         child.stdin.take().unwrap().write_all(input).unwrap();
         assert_eq!(child.wait().unwrap().code(), Some(0), "{args:?}");
@@ -186,7 +284,10 @@ fn a05_a_listing_cut_short_is_told_from_a_whole_one() {
         let answer: &'static str = Box::leak(cut.into_boxed_str());
         for args in [&["ls"][..], &["ls", "--json"], &["export"]] {
             let (code, line) = failed(&kvdb(&answer_once(answer.as_bytes()), args, b""));
-            assert!(code == 3 && line.contains("is incomplete"), "{args:?}: {line}");
+            assert!(
+                code == 3 && line.contains("is incomplete"),
+                "{args:?}: {line}"
+            );
         }
     }
 }
@@ -197,37 +298,86 @@ fn databases_are_shown_whole_and_page_by_page_and_waits_name_the_holders() {
     let mut names = vec!["d".to_owned()];
     for n in 0..7 {
         names.push(format!("more-{n}"));
-        assert_eq!(node.send("PUT", &format!("/v1/databases/more-{n}"), &[], b"").status, 201);
+        assert_eq!(
+            node.send("PUT", &format!("/v1/databases/more-{n}"), &[], b"")
+                .status,
+            201
+        );
     }
     let page = node.send("GET", "/v1/databases?limit=3", &[], b"").json();
-    assert_eq!((page["databases"].as_array().unwrap().len(), page["next"].as_str()), (3, Some("more-1")));
-    let rest = node.send("GET", "/v1/databases?after=more-1&limit=1000", &[], b"").json();
-    assert_eq!((rest["databases"].as_array().unwrap().len(), rest["next"].is_null()), (5, true));
+    assert_eq!(
+        (
+            page["databases"].as_array().unwrap().len(),
+            page["next"].as_str()
+        ),
+        (3, Some("more-1"))
+    );
+    let rest = node
+        .send("GET", "/v1/databases?after=more-1&limit=1000", &[], b"")
+        .json();
+    assert_eq!(
+        (
+            rest["databases"].as_array().unwrap().len(),
+            rest["next"].is_null()
+        ),
+        (5, true)
+    );
     for bad in ["limit=0", "limit=1001", "after=.x", "page=2"] {
-        assert_eq!(node.send("GET", &format!("/v1/databases?{bad}"), &[], b"").status, 400, "{bad}");
+        assert_eq!(
+            node.send("GET", &format!("/v1/databases?{bad}"), &[], b"")
+                .status,
+            400,
+            "{bad}"
+        );
     }
     let put = node.db("PUT", "keys/a", b"1");
     let shown = String::from_utf8(node.kvdb(&["databases"], b"").stdout).unwrap();
-    assert_eq!(shown.lines().filter_map(|line| line.split(' ').nth(1)).collect::<Vec<_>>(), names);
+    assert_eq!(
+        shown
+            .lines()
+            .filter_map(|line| line.split(' ').nth(1))
+            .collect::<Vec<_>>(),
+        names
+    );
     let figures = node.send("GET", "/v1/databases/d", &[], b"").json();
     let digest = figures["digest"].as_str().unwrap();
     assert!(
-        shown.lines().next().unwrap().starts_with(&format!("database d open keys=1 digest={digest} revision=1 id=")),
+        shown.lines().next().unwrap().starts_with(&format!(
+            "database d open keys=1 digest={digest} revision=1 id="
+        )),
         "{shown}"
     );
     let dot = put.header("kvdb-dot").unwrap();
     let held = node.kvdb(&["wait", dot, "--holders", "1"], b"");
-    let peer = node.send("GET", "/v1/status", &[], b"").json()["peer_id"].as_str().unwrap().to_owned();
-    assert_eq!((held.status.code(), String::from_utf8(held.stdout).unwrap()), (Some(0), format!("{peer}\n")));
+    let peer = node.send("GET", "/v1/status", &[], b"").json()["peer_id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    assert_eq!(
+        (held.status.code(), String::from_utf8(held.stdout).unwrap()),
+        (Some(0), format!("{peer}\n"))
+    );
     assert_eq!(node.kvdb(&["wait", dot], b"").status.code(), Some(0));
     // This node has no network: nobody else will ever have it.
     let refused = node.db("GET", &format!("wait?dot={dot}&holders=2"), b"");
-    assert_eq!((refused.status, refused.json()["code"].as_str()), (409, Some("no_network")));
+    assert_eq!(
+        (refused.status, refused.json()["code"].as_str()),
+        (409, Some("no_network"))
+    );
     let unknown = format!("{dot}9");
-    let (code, line) = failed(&node.kvdb(&["wait", &unknown, "--holders", "1", "--wait", "50ms"], b""));
+    let (code, line) =
+        failed(&node.kvdb(&["wait", &unknown, "--holders", "1", "--wait", "50ms"], b""));
     assert!(code == 3 && line.contains("0 of 1"), "{line}");
-    assert_eq!(node.db("GET", &format!("wait?dot={dot}&holders=0"), b"").status, 400);
-    assert_eq!(node.db("GET", &format!("wait?dot={dot}&holders=513"), b"").status, 400);
+    assert_eq!(
+        node.db("GET", &format!("wait?dot={dot}&holders=0"), b"")
+            .status,
+        400
+    );
+    assert_eq!(
+        node.db("GET", &format!("wait?dot={dot}&holders=513"), b"")
+            .status,
+        400
+    );
 }
 
 /// Answers all requests so, and tells where.
@@ -236,7 +386,10 @@ fn serve(router: Router) -> String {
     listener.set_nonblocking(true).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
             axum::serve(listener, router).await
@@ -263,7 +416,11 @@ fn import_into_full(times: usize) -> JoinHandle<(Output, Vec<Uri>)> {
     };
     let url = serve(Router::new().fallback(answer));
     std::thread::spawn(move || {
-        let output = kvdb(&url, &["import"], b"{\"key\":\"/a\",\"encoding\":\"utf8\",\"value\":\"v\"}\n");
+        let output = kvdb(
+            &url,
+            &["import"],
+            b"{\"key\":\"/a\",\"encoding\":\"utf8\",\"value\":\"v\"}\n",
+        );
         (output, seen.lock().unwrap().clone())
     })
 }
@@ -275,12 +432,22 @@ fn an_import_asks_a_full_node_twenty_times_by_one_name_and_no_more() {
     let (output, requests) = in_time.join().unwrap();
     assert!(output.status.success(), "{output:?}");
     assert_eq!(requests.len(), 20);
-    assert!(requests[0].query().is_some_and(|query| query.contains("request=")), "{requests:?}");
-    assert!(requests.iter().all(|request| *request == requests[0]), "a retry has the name of the first: {requests:?}");
+    assert!(
+        requests[0]
+            .query()
+            .is_some_and(|query| query.contains("request=")),
+        "{requests:?}"
+    );
+    assert!(
+        requests.iter().all(|request| *request == requests[0]),
+        "a retry has the name of the first: {requests:?}"
+    );
     let (output, requests) = too_late.join().unwrap();
     let (code, line) = failed(&output);
     assert!(
-        code == 3 && line.contains("the queue is full; tried 20 times") && line.contains("0 keys were imported"),
+        code == 3
+            && line.contains("the queue is full; tried 20 times")
+            && line.contains("0 keys were imported"),
         "{code} {line}"
     );
     assert_eq!(requests.len(), 20);

@@ -28,27 +28,68 @@ fn a_program_without_a_store_reads_writes_lists_and_watches() {
         }
         told.join().unwrap()
     });
-    assert!(matches!(&told, Told::Event { kind, token, .. } if kind == "put" && !token.is_empty()), "{told:?}");
-    assert_eq!(told.record().and_then(kvdb_client::Record::entry).unwrap().value, bytes);
+    assert!(
+        matches!(&told, Told::Event { kind, token, .. } if kind == "put" && !token.is_empty()),
+        "{told:?}"
+    );
+    assert_eq!(
+        told.record()
+            .and_then(kvdb_client::Record::entry)
+            .unwrap()
+            .value,
+        bytes
+    );
     let found = database.get(&key("/a/b"), &read).unwrap().unwrap();
     assert_eq!(found.bytes, bytes);
 
     // A condition that does not hold is an error that says that nothing was written; the same write twice happens once.
-    let absent = WriteOptions { condition: Some(Condition::IfAbsent), ..write.clone() };
+    let absent = WriteOptions {
+        condition: Some(Condition::IfAbsent),
+        ..write.clone()
+    };
     let refused = database.put(&key("/a/b"), b"2", &absent).unwrap_err();
-    assert_eq!((refused.code(), refused.outcome, refused.retry), (Some(Code::ConditionFailed), Outcome::NotWritten, false));
+    assert_eq!(
+        (refused.code(), refused.outcome, refused.retry),
+        (Some(Code::ConditionFailed), Outcome::NotWritten, false)
+    );
     let there = Condition::IfMatch(found.dot.parse().unwrap());
-    let named = WriteOptions { condition: Some(there), request: Some(new_request()), ..write.clone() };
+    let named = WriteOptions {
+        condition: Some(there),
+        request: Some(new_request()),
+        ..write.clone()
+    };
     let first = database.put(&key("/a/b"), b"2", &named).unwrap();
-    assert_eq!(database.put(&key("/a/b"), b"2", &named).unwrap().dot, first.dot);
+    assert_eq!(
+        database.put(&key("/a/b"), b"2", &named).unwrap().dot,
+        first.dot
+    );
 
-    let ops = [Op::Put(key("/a/c"), bytes.to_vec()), Op::Delete(key("/a/none"))];
-    assert!(database.batch(&ops, &absent).is_err(), "a condition that nobody looks at is refused");
+    let ops = [
+        Op::Put(key("/a/c"), bytes.to_vec()),
+        Op::Delete(key("/a/none")),
+    ];
+    assert!(
+        database.batch(&ops, &absent).is_err(),
+        "a condition that nobody looks at is refused"
+    );
     let written = database.batch(&ops, &write).unwrap();
     assert_eq!(written.ops.unwrap(), ["put", "absent"]);
-    let all: Vec<_> = database.list("/a").unwrap().map(|entry| entry.map(|entry| (entry.key, entry.value)).unwrap()).collect();
-    assert_eq!(all, [("/a/b".to_owned(), b"2".to_vec()), ("/a/c".to_owned(), bytes.to_vec())]);
-    assert_eq!(database.delete(&key("/a/b"), &write).unwrap().op.as_deref(), Some("deleted"));
+    let all: Vec<_> = database
+        .list("/a")
+        .unwrap()
+        .map(|entry| entry.map(|entry| (entry.key, entry.value)).unwrap())
+        .collect();
+    assert_eq!(
+        all,
+        [
+            ("/a/b".to_owned(), b"2".to_vec()),
+            ("/a/c".to_owned(), bytes.to_vec())
+        ]
+    );
+    assert_eq!(
+        database.delete(&key("/a/b"), &write).unwrap().op.as_deref(),
+        Some("deleted")
+    );
     assert_eq!(database.delete(&key("/a/b"), &write).unwrap().dot, None);
 }
 
@@ -58,10 +99,18 @@ fn a_node_that_is_not_reached_is_an_error_and_never_an_absence() {
     let client = Client::new([node.url()]).unwrap();
     node.stop();
     let database = client.database(&"d".parse().unwrap());
-    let error = database.get(&key("/a"), &ReadOptions::default()).unwrap_err();
+    let error = database
+        .get(&key("/a"), &ReadOptions::default())
+        .unwrap_err();
     assert!(error.retry && error.problem.is_none(), "{error:?}");
-    let error = database.put(&key("/a"), b"1", &WriteOptions::default()).unwrap_err();
-    assert_eq!((error.outcome, error.retry), (Outcome::NotWritten, true), "{error}");
+    let error = database
+        .put(&key("/a"), b"1", &WriteOptions::default())
+        .unwrap_err();
+    assert_eq!(
+        (error.outcome, error.retry),
+        (Outcome::NotWritten, true),
+        "{error}"
+    );
     assert!(database.list("").is_err() && database.watch("", "now", true).next().is_err());
     assert!(Client::new(["https://localhost"]).is_err() && Client::new([""; 0]).is_err());
 }

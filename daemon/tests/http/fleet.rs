@@ -34,7 +34,11 @@ fn a_database_that_is_there_otherwise_is_not_taken_for_what_was_asked_for() {
         assert_eq!(answer.status, status, "{settings}: {}", answer.text());
         if status == 409 {
             assert_eq!(answer.json()["code"], "database_exists");
-            assert!(answer.text().contains("durability local, not "), "{}", answer.text());
+            assert!(
+                answer.text().contains("durability local, not "),
+                "{}",
+                answer.text()
+            );
         }
     }
 }
@@ -47,16 +51,44 @@ fn the_durability_of_a_database_is_changed_while_it_is_in_use() {
         fleet[0].send("PATCH", "/v1/databases/d", &[], body.as_bytes())
     };
     until(|| change("local"), |answer| answer.status == 200);
-    for (word, status) in [("require(2)", 400), ("sync", 400), ("prefer(1)", 200), ("prefer(0)", 400)] {
+    for (word, status) in [
+        ("require(2)", 400),
+        ("sync", 400),
+        ("prefer(1)", 200),
+        ("prefer(0)", 400),
+    ] {
         assert_eq!(change(word).status, status, "{word}");
     }
     let view = fleet[0].send("GET", "/v1/fleet/placement/d", &[], b"");
     assert_eq!(view.json()["durability"], "prefer(1)", "{}", view.text());
     let changed = fleet[0].kvdb(&["db", "durability", "d", "require(1)"], b"");
-    assert_eq!(String::from_utf8(changed.stdout).unwrap(), "database d has durability require(1)\n");
-    assert_eq!(fleet[0].send("PATCH", "/v1/databases/d", &[], br#"{"holders": 1, "durability": "require(2)"}"#).status, 400);
-    assert!(fleet[0].kvdb(&["db", "holders", "d", "1", "--durability", "local"], b"").status.success());
-    assert_eq!(fleet[0].send("GET", "/v1/fleet/placement/d", &[], b"").json()["durability"], "local");
+    assert_eq!(
+        String::from_utf8(changed.stdout).unwrap(),
+        "database d has durability require(1)\n"
+    );
+    assert_eq!(
+        fleet[0]
+            .send(
+                "PATCH",
+                "/v1/databases/d",
+                &[],
+                br#"{"holders": 1, "durability": "require(2)"}"#
+            )
+            .status,
+        400
+    );
+    assert!(
+        fleet[0]
+            .kvdb(&["db", "holders", "d", "1", "--durability", "local"], b"")
+            .status
+            .success()
+    );
+    assert_eq!(
+        fleet[0]
+            .send("GET", "/v1/fleet/placement/d", &[], b"")
+            .json()["durability"],
+        "local"
+    );
 }
 
 /// The two members of a fleet: the first holds the database `d`, and the second nothing any more.
@@ -71,7 +103,13 @@ fn holder_and_other() -> [TestNode; 2] {
         let one = |field: &str| view[field].as_array().is_some_and(|list| list.len() == 1);
         one("ready") && one("claims") && view["ready"] == view["desired"]
     };
-    let look = |node: &TestNode| until(|| node.send("GET", "/v1/fleet/placement/d", &[], b""), is_settled).json();
+    let look = |node: &TestNode| {
+        until(
+            || node.send("GET", "/v1/fleet/placement/d", &[], b""),
+            is_settled,
+        )
+        .json()
+    };
     let views: Vec<_> = fleet.iter().map(look).collect();
     fleet.sort_by_key(|node| views[0]["ready"][0] != node.node().peer_id().to_string());
     fleet.try_into().ok().unwrap()
@@ -80,14 +118,26 @@ fn holder_and_other() -> [TestNode; 2] {
 #[test]
 fn a_read_waits_for_a_holder_as_long_as_it_says() {
     let [mut holder, node] = holder_and_other();
-    assert_eq!(node.db("GET", "keys/a?deadline_ms=60001", b"").json()["code"], "bad_request");
+    assert_eq!(
+        node.db("GET", "keys/a?deadline_ms=60001", b"").json()["code"],
+        "bad_request"
+    );
     holder.stop();
     for read in ["keys/a", "list"] {
         let began = Instant::now();
         let late = node.db("GET", &format!("{read}?deadline_ms=500"), b"");
-        assert_eq!((late.status, late.json()["code"].as_str()), (503, Some("not_ready")), "{read}: {}", late.text());
+        assert_eq!(
+            (late.status, late.json()["code"].as_str()),
+            (503, Some("not_ready")),
+            "{read}: {}",
+            late.text()
+        );
         // The node's own is 30 s.
-        assert!(began.elapsed() < Duration::from_secs(15), "{read}: {:?}", began.elapsed());
+        assert!(
+            began.elapsed() < Duration::from_secs(15),
+            "{read}: {:?}",
+            began.elapsed()
+        );
     }
 }
 
@@ -96,23 +146,48 @@ fn a_read_at_a_member_that_holds_nothing_waits_for_a_write_as_long_as_it_says() 
     let [holder, node] = holder_and_other();
     let holder = holder.node().peer_id().to_string();
     let holder = holder.as_str();
-    let put = until(|| node.db("PUT", "keys/a", b"v"), |answer| answer.status == 200);
+    let put = until(
+        || node.db("PUT", "keys/a", b"v"),
+        |answer| answer.status == 200,
+    );
     let dot = put.json()["dot"].as_str().unwrap().to_owned();
     let read = node.db("GET", &format!("keys/a?at={dot}"), b"");
-    assert_eq!((read.status, read.body.as_slice(), read.header("kvdb-served-by")), (200, &b"v"[..], Some(holder)));
+    assert_eq!(
+        (
+            read.status,
+            read.body.as_slice(),
+            read.header("kvdb-served-by")
+        ),
+        (200, &b"v"[..], Some(holder))
+    );
     let head = node.db("HEAD", &format!("keys/a?at={dot}"), b"");
-    assert_eq!((head.status, head.body.len(), head.header("content-length")), (200, 0, Some("1")));
+    assert_eq!(
+        (head.status, head.body.len(), head.header("content-length")),
+        (200, 0, Some("1"))
+    );
     let began = Instant::now();
     let late = node.db("GET", &format!("keys/a?at={dot}9&wait=100"), b"");
-    assert_eq!((late.status, late.json()["code"].as_str()), (503, Some("not_covered")), "{}", late.text());
+    assert_eq!(
+        (late.status, late.json()["code"].as_str()),
+        (503, Some("not_covered")),
+        "{}",
+        late.text()
+    );
     // The 30 s of the fleet's deadline are for reaching a holder.
-    assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() < Duration::from_secs(15),
+        "{:?}",
+        began.elapsed()
+    );
 }
 
 #[test]
 fn metrics_tell_of_members_claims_and_writes() {
     let fleet = TestNode::fleet(1);
-    until(|| fleet[0].db("PUT", "keys/a?durability=require(1)", b"v"), |answer| answer.status == 200);
+    until(
+        || fleet[0].db("PUT", "keys/a?durability=require(1)", b"v"),
+        |answer| answer.status == 200,
+    );
     let lines = [
         "kvdb_fleet_members 1",
         "kvdb_fleet_members_live 1",
@@ -125,7 +200,11 @@ fn metrics_tell_of_members_claims_and_writes() {
         "kvdb_fleet_refused_records_total 0",
         "kvdb_fleet_writes_total{outcome=\"confirmed\"} 1",
     ];
-    let has_all = |answer: &Answer| lines.iter().all(|line| answer.text().lines().any(|other| other == *line));
+    let has_all = |answer: &Answer| {
+        lines
+            .iter()
+            .all(|line| answer.text().lines().any(|other| other == *line))
+    };
     until(|| fleet[0].send("GET", "/metrics", &[], b""), has_all);
 }
 
@@ -134,7 +213,9 @@ fn heartbeats_of_other_members_are_counted() {
     let fleet = TestNode::fleet(2);
     let heard = |answer: &Answer| {
         let text = answer.text();
-        let count = text.lines().find_map(|line| line.strip_prefix("kvdb_fleet_heartbeats_total{worth=\"counted\"} "));
+        let count = text
+            .lines()
+            .find_map(|line| line.strip_prefix("kvdb_fleet_heartbeats_total{worth=\"counted\"} "));
         count.is_some_and(|count| count != "0")
     };
     until(|| fleet[0].send("GET", "/metrics", &[], b""), heard);
@@ -144,13 +225,29 @@ fn heartbeats_of_other_members_are_counted() {
 fn the_placement_of_all_databases_is_told_page_by_page() {
     let fleet = TestNode::fleet(1);
     for name in ["a", "d", "e"] {
-        until(|| fleet[0].send("PUT", &format!("/v1/databases/{name}"), &[], b""), |answer| answer.status < 300);
+        until(
+            || fleet[0].send("PUT", &format!("/v1/databases/{name}"), &[], b""),
+            |answer| answer.status < 300,
+        );
     }
-    for (query, names, next) in
-        [("limit=3", &["a", "d", "e"][..], None), ("limit=2", &["a", "d"], Some("d")), ("limit=2&after=d", &["e"], None)]
-    {
-        let page = fleet[0].send("GET", &format!("/v1/fleet/placement?{query}"), &[], b"").json();
-        let found: Vec<&str> = page["databases"].as_array().unwrap().iter().map(|view| view["name"].as_str().unwrap()).collect();
-        assert_eq!((found.as_slice(), page["next"].as_str()), (names, next), "{query}");
+    for (query, names, next) in [
+        ("limit=3", &["a", "d", "e"][..], None),
+        ("limit=2", &["a", "d"], Some("d")),
+        ("limit=2&after=d", &["e"], None),
+    ] {
+        let page = fleet[0]
+            .send("GET", &format!("/v1/fleet/placement?{query}"), &[], b"")
+            .json();
+        let found: Vec<&str> = page["databases"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|view| view["name"].as_str().unwrap())
+            .collect();
+        assert_eq!(
+            (found.as_slice(), page["next"].as_str()),
+            (names, next),
+            "{query}"
+        );
     }
 }

@@ -9,7 +9,10 @@ use serde_json::json;
 use crate::support::{Answer, TestNode};
 
 fn detail(answer: &Answer) -> String {
-    answer.json()["detail"].as_str().unwrap_or_default().to_owned()
+    answer.json()["detail"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 #[test]
@@ -23,9 +26,19 @@ fn numbers_of_requests_at_their_limits_and_above() {
     for (method, path, low, high) in [
         ("GET", wait("timeout_ms"), 0, 60_000),
         ("GET", read, 0, 60_000),
-        ("PUT", "/v1/databases/d/keys/k?ttl_ms=".to_owned(), 1, 3_153_600_000_000),
+        (
+            "PUT",
+            "/v1/databases/d/keys/k?ttl_ms=".to_owned(),
+            1,
+            3_153_600_000_000,
+        ),
         ("GET", "/v1/databases?limit=".to_owned(), 1, 1_000),
-        ("GET", "/v1/databases/d/list?limit=".to_owned(), 1, u64::from(u32::MAX)),
+        (
+            "GET",
+            "/v1/databases/d/list?limit=".to_owned(),
+            1,
+            u64::from(u32::MAX),
+        ),
     ] {
         let send = |number: i128| node.send(method, &format!("{path}{number}"), &[], b"v");
         for good in [low, high] {
@@ -34,21 +47,47 @@ fn numbers_of_requests_at_their_limits_and_above() {
         }
         for bad in [i128::from(low) - 1, i128::from(high) + 1] {
             let answer = send(bad);
-            assert_eq!((answer.status, answer.json()["code"].as_str()), (400, Some("bad_request")), "{path}{bad}");
-            assert!(detail(&answer).contains(&format!("from {low} to {high}")), "{path}{bad}: {}", detail(&answer));
+            assert_eq!(
+                (answer.status, answer.json()["code"].as_str()),
+                (400, Some("bad_request")),
+                "{path}{bad}"
+            );
+            assert!(
+                detail(&answer).contains(&format!("from {low} to {high}")),
+                "{path}{bad}: {}",
+                detail(&answer)
+            );
         }
     }
     // A node without others: nobody to wait for, but the number itself is judged first.
     for (holders, good) in [(0, false), (1, true), (512, true), (513, false)] {
-        let answer = node.send("GET", &format!("{}{holders}&timeout_ms=0", wait("holders")), &[], b"");
-        assert_eq!(detail(&answer).contains("from 1 to 512"), !good, "{holders}: {}", answer.text());
+        let answer = node.send(
+            "GET",
+            &format!("{}{holders}&timeout_ms=0", wait("holders")),
+            &[],
+            b"",
+        );
+        assert_eq!(
+            detail(&answer).contains("from 1 to 512"),
+            !good,
+            "{holders}: {}",
+            answer.text()
+        );
         assert_eq!(answer.status == 400, !good, "{holders}: {}", answer.text());
     }
     // Backups that are kept: nothing is backed up to a place that is not absolute, but the number is judged before it.
     for (keep, good) in [(0, false), (1, true), (10_000, true), (10_001, false)] {
         let answer = node.send("POST", &format!("/v1/backup?to=here&keep={keep}"), &[], b"");
-        let says = if good { "absolute path" } else { "from 1 to 10000" };
-        assert!(answer.status == 400 && detail(&answer).contains(says), "{keep}: {}", answer.text());
+        let says = if good {
+            "absolute path"
+        } else {
+            "from 1 to 10000"
+        };
+        assert!(
+            answer.status == 400 && detail(&answer).contains(says),
+            "{keep}: {}",
+            answer.text()
+        );
     }
 }
 
@@ -59,31 +98,61 @@ fn lengths_of_requests_at_their_limits_and_above() {
     let query = |bytes: usize| {
         let key = format!("key=%2F{}", "k".repeat(100));
         let rest = "+".repeat(bytes - key.len() - "&after=".len());
-        node.send("GET", &format!("/v1/databases/d/list?{key}&after={rest}"), &[], b"")
+        node.send(
+            "GET",
+            &format!("/v1/databases/d/list?{key}&after={rest}"),
+            &[],
+            b"",
+        )
     };
     assert_ne!(query(8_192).status, 414);
     let long = query(8_193);
-    assert_eq!((long.status, long.json()["limit"].as_u64()), (414, Some(8_192)));
-    assert!(detail(&long).contains("8193") && detail(&long).contains("8192"), "{}", detail(&long));
+    assert_eq!(
+        (long.status, long.json()["limit"].as_u64()),
+        (414, Some(8_192))
+    );
+    assert!(
+        detail(&long).contains("8193") && detail(&long).contains("8192"),
+        "{}",
+        detail(&long)
+    );
     // A batch, filled up with blanks.
     let batch = |bytes: usize| {
         let text = json!({ "ops": [{ "put": "/k", "value": "v" }] }).to_string();
-        node.db("POST", "batch", format!("{text}{}", " ".repeat(bytes - text.len())).as_bytes())
+        node.db(
+            "POST",
+            "batch",
+            format!("{text}{}", " ".repeat(bytes - text.len())).as_bytes(),
+        )
     };
     assert_eq!(batch(8 << 20).status, 200);
     let long = batch((8 << 20) + 1);
     assert_eq!(
-        (long.status, long.json()["limit"].as_u64(), long.json()["outcome"].as_str()),
+        (
+            long.status,
+            long.json()["limit"].as_u64(),
+            long.json()["outcome"].as_str()
+        ),
         (413, Some(8 << 20), Some("not_written"))
     );
     // Any other body.
     let other = |bytes: usize| {
         let text = r#"{"address": "nowhere"}"#;
-        node.send("POST", "/v1/peers", &[], format!("{text}{}", " ".repeat(bytes - text.len())).as_bytes())
+        node.send(
+            "POST",
+            "/v1/peers",
+            &[],
+            format!("{text}{}", " ".repeat(bytes - text.len())).as_bytes(),
+        )
     };
     assert_eq!(other(16 << 10).status, 400, "{}", other(16 << 10).text());
     let long = other((16 << 10) + 1);
-    assert_eq!((long.status, long.json()["limit"].as_u64()), (413, Some(16 << 10)), "{}", long.text());
+    assert_eq!(
+        (long.status, long.json()["limit"].as_u64()),
+        (413, Some(16 << 10)),
+        "{}",
+        long.text()
+    );
     assert!(detail(&long).contains("16384"), "{}", detail(&long));
 }
 
@@ -94,8 +163,14 @@ fn a_client_that_does_not_finish_its_head_or_its_body_or_asks_nothing_more_is_cu
     // All at once, since the server waits for half a minute, and for a whole one for a body.
     let clients = [
         ("GET /healthz HTTP/1.1\r\nhost: local", ""),
-        ("GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n", "HTTP/1.1 200 "),
-        ("PUT /v1/databases/d/keys/k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\n\r\nhalf", "HTTP/1.1 408 "),
+        (
+            "GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n",
+            "HTTP/1.1 200 ",
+        ),
+        (
+            "PUT /v1/databases/d/keys/k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\n\r\nhalf",
+            "HTTP/1.1 408 ",
+        ),
     ];
     let clients = clients.map(|(said, answer)| {
         let mut client = TcpStream::connect(url.strip_prefix("http://").unwrap()).unwrap();
@@ -105,8 +180,14 @@ fn a_client_that_does_not_finish_its_head_or_its_body_or_asks_nothing_more_is_cu
     });
     for (mut client, answer) in clients {
         let mut heard = String::new();
-        client.read_to_string(&mut heard).expect("the server closes the connection");
+        client
+            .read_to_string(&mut heard)
+            .expect("the server closes the connection");
         assert!(heard.starts_with(answer), "{heard}");
     }
-    assert_eq!(node.db("GET", "keys/k", b"").status, 404, "half a value was written");
+    assert_eq!(
+        node.db("GET", "keys/k", b"").status,
+        404,
+        "half a value was written"
+    );
 }

@@ -19,13 +19,37 @@ fn d15_joining_is_no_wait_for_data_and_a_wait_for_the_peer_is() {
     for part in 0..20 {
         let put = |n| json!({"put": format!("/{part:02}/{n:03}"), "value": "x".repeat(500)});
         let ops: Vec<Value> = (0..keys / 20).map(put).collect();
-        assert_eq!(old.db("POST", "batch", json!({ "ops": ops }).to_string().as_bytes()).status, 200);
+        assert_eq!(
+            old.db(
+                "POST",
+                "batch",
+                json!({ "ops": ops }).to_string().as_bytes()
+            )
+            .status,
+            200
+        );
     }
     let help = String::from_utf8(new.kvdb(&["peers", "--help"], b"").stdout).unwrap();
-    assert!(help.contains("kvdb wait"), "whoever joins is told that this does not wait: {help}");
-    assert!(new.kvdb(&["peers", "--dial", &address(&old)], b"").status.success());
-    let waited = old.db("GET", &format!("wait?peer={}&timeout_ms=60000", id(&new)), b"");
-    assert_eq!((waited.status, waited.json()["peer"].as_str()), (200, Some(id(&new).as_str())), "{}", waited.text());
+    assert!(
+        help.contains("kvdb wait"),
+        "whoever joins is told that this does not wait: {help}"
+    );
+    assert!(
+        new.kvdb(&["peers", "--dial", &address(&old)], b"")
+            .status
+            .success()
+    );
+    let waited = old.db(
+        "GET",
+        &format!("wait?peer={}&timeout_ms=60000", id(&new)),
+        b"",
+    );
+    assert_eq!(
+        (waited.status, waited.json()["peer"].as_str()),
+        (200, Some(id(&new).as_str())),
+        "{}",
+        waited.text()
+    );
     // At once, without another look.
     assert_eq!(new.list("keys_only=true").0.len(), keys);
 }
@@ -34,7 +58,10 @@ fn d15_joining_is_no_wait_for_data_and_a_wait_for_the_peer_is() {
 fn a_wait_for_a_peer_ends_in_time_and_goes_with_nothing_else() {
     let (node, other) = (TestNode::with_network(), TestNode::with_network());
     let (me, peer) = (id(&node), id(&other));
-    let dot = node.db("PUT", "keys/a", b"1").json()["dot"].as_str().unwrap().to_owned();
+    let dot = node.db("PUT", "keys/a", b"1").json()["dot"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     for (query, said) in [
         ("peer=x".to_owned(), "not a peer id"),
         (format!("peer={me}"), "this node itself"),
@@ -45,28 +72,55 @@ fn a_wait_for_a_peer_ends_in_time_and_goes_with_nothing_else() {
     ] {
         let answer = node.db("GET", &format!("wait?{query}"), b"");
         let problem = answer.json();
-        assert_eq!((answer.status, problem["code"].as_str()), (400, Some("bad_request")), "{query}");
-        assert!(problem["detail"].as_str().unwrap().contains(said), "{query}: {problem}");
+        assert_eq!(
+            (answer.status, problem["code"].as_str()),
+            (400, Some("bad_request")),
+            "{query}"
+        );
+        assert!(
+            problem["detail"].as_str().unwrap().contains(said),
+            "{query}: {problem}"
+        );
     }
     for args in [
         &["wait"][..],
         &["wait", &dot, "--peer", &peer],
         &["wait", "--peer", &peer, "--holders", "1"],
         &["wait", "--peer", "x"],
-        &["wait", "--peer", &peer, "--server", &format!("{},{}", node.url(), other.url())],
+        &[
+            "wait",
+            "--peer",
+            &peer,
+            "--server",
+            &format!("{},{}", node.url(), other.url()),
+        ],
     ] {
         assert_eq!(failed(&node.kvdb(args, b"")).0, 2, "{args:?}");
     }
     // Not connected yet.
     let late = node.db("GET", &format!("wait?peer={peer}&timeout_ms=50"), b"");
-    assert_eq!((late.status, late.json()["code"].as_str()), (503, Some("not_held")), "{}", late.text());
+    assert_eq!(
+        (late.status, late.json()["code"].as_str()),
+        (503, Some("not_held")),
+        "{}",
+        late.text()
+    );
     let (code, line) = failed(&node.kvdb(&["wait", "--peer", &peer, "--wait", "50ms"], b""));
     assert!(code == 3 && line.contains(&peer), "{line}");
     let there = json!({ "address": address(&other) }).to_string();
-    assert_eq!(node.send("POST", "/v1/peers", &[], there.as_bytes()).status, 200);
+    assert_eq!(
+        node.send("POST", "/v1/peers", &[], there.as_bytes()).status,
+        200
+    );
     let waited = node.kvdb(&["wait", "--peer", &peer, "--wait", "1m"], b"");
-    assert!(waited.status.success() && waited.stdout.is_empty(), "{waited:?}");
+    assert!(
+        waited.status.success() && waited.stdout.is_empty(),
+        "{waited:?}"
+    );
     assert_eq!(other.db("GET", "keys/a", b"").body, b"1");
     let alone = TestNode::start().db("GET", &format!("wait?peer={peer}"), b"");
-    assert_eq!((alone.status, alone.json()["code"].as_str()), (409, Some("no_network")));
+    assert_eq!(
+        (alone.status, alone.json()["code"].as_str()),
+        (409, Some("no_network"))
+    );
 }

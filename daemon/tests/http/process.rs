@@ -26,8 +26,14 @@ fn run(args: &[&str], env: &[(&str, &str)]) -> Running {
         .spawn()
         .unwrap();
     let mut line = String::new();
-    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    let url = line.split(' ').nth(1).unwrap_or_else(|| panic!("not ready: {line:?}")).to_owned();
+    BufReader::new(child.stdout.take().unwrap())
+        .read_line(&mut line)
+        .unwrap();
+    let url = line
+        .split(' ')
+        .nth(1)
+        .unwrap_or_else(|| panic!("not ready: {line:?}"))
+        .to_owned();
     let mut stderr = child.stderr.take().unwrap();
     let log = std::thread::spawn(move || {
         let mut log = String::new();
@@ -41,7 +47,13 @@ impl Running {
     /// Stops it gracefully and returns what it logged.
     fn stop(mut self) -> String {
         let pid = self.child.id().to_string();
-        assert!(std::process::Command::new("kill").args(["-TERM", &pid]).status().unwrap().success());
+        assert!(
+            std::process::Command::new("kill")
+                .args(["-TERM", &pid])
+                .status()
+                .unwrap()
+                .success()
+        );
         let log = self.log.join().unwrap();
         assert_eq!(self.child.wait().unwrap().code(), Some(0), "{log}");
         log
@@ -60,28 +72,74 @@ fn text(path: &Path) -> &str {
 fn init_run_stop_and_run_again() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
-    let made = command(&["init", "--data-dir", text(&data)]).output().unwrap();
+    let made = command(&["init", "--data-dir", text(&data)])
+        .output()
+        .unwrap();
     let said = String::from_utf8(made.stdout).unwrap();
-    assert!(made.status.success() && said.contains("peer ") && said.contains("next: kvdb run --config "), "{said}");
+    assert!(
+        made.status.success()
+            && said.contains("peer ")
+            && said.contains("next: kvdb run --config "),
+        "{said}"
+    );
     let config = std::fs::read_to_string(data.join("kvdb.toml")).unwrap();
     let (code, line) = refused(&["init", "--data-dir", text(&data)]);
     assert!(code == 2 && line.contains("already exists"), "{line}");
-    assert_eq!(std::fs::read_to_string(data.join("kvdb.toml")).unwrap(), config);
+    assert_eq!(
+        std::fs::read_to_string(data.join("kvdb.toml")).unwrap(),
+        config
+    );
     // The file names the database default, the environment wins over it, the flag over both.
     let node = run(&["--data-dir", text(&data)], &[]);
-    assert!(kvdb(&node.url, &["put", "/a", "kept", "--db", "default"], b"").status.success());
+    assert!(
+        kvdb(&node.url, &["put", "/a", "kept", "--db", "default"], b"")
+            .status
+            .success()
+    );
     node.stop();
     let node = run(
-        &["--config", text(&data.join("kvdb.toml")), "--databases", "flag"],
-        &[("KVDB_DATABASES", "env"), ("KVDB_LOG", "warn"), ("KVDB_HTTP_LISTN", "typo")],
+        &[
+            "--config",
+            text(&data.join("kvdb.toml")),
+            "--databases",
+            "flag",
+        ],
+        &[
+            ("KVDB_DATABASES", "env"),
+            ("KVDB_LOG", "warn"),
+            ("KVDB_HTTP_LISTN", "typo"),
+        ],
     );
-    assert_eq!(kvdb(&node.url, &["get", "/a", "--db", "default"], b"").stdout, b"kept");
-    assert_eq!(kvdb(&node.url, &["db", "list"], b"").stdout, b"default\nflag\n");
-    let peer = said.lines().next().unwrap().strip_prefix("peer ").unwrap().to_owned();
-    assert!(String::from_utf8(kvdb(&node.url, &["status"], b"").stdout).unwrap().contains(&peer), "the identity stays");
+    assert_eq!(
+        kvdb(&node.url, &["get", "/a", "--db", "default"], b"").stdout,
+        b"kept"
+    );
+    assert_eq!(
+        kvdb(&node.url, &["db", "list"], b"").stdout,
+        b"default\nflag\n"
+    );
+    let peer = said
+        .lines()
+        .next()
+        .unwrap()
+        .strip_prefix("peer ")
+        .unwrap()
+        .to_owned();
+    assert!(
+        String::from_utf8(kvdb(&node.url, &["status"], b"").stdout)
+            .unwrap()
+            .contains(&peer),
+        "the identity stays"
+    );
     let log = node.stop();
-    assert!(!log.contains("INFO"), "the log filter comes from the environment");
-    assert!(log.contains("KVDB_HTTP_LISTN"), "a mistyped variable is seen");
+    assert!(
+        !log.contains("INFO"),
+        "the log filter comes from the environment"
+    );
+    assert!(
+        log.contains("KVDB_HTTP_LISTN"),
+        "a mistyped variable is seen"
+    );
 }
 
 #[test]
@@ -89,19 +147,48 @@ fn what_keeps_a_daemon_from_starting_is_one_line_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let node = run(&["--data-dir", text(&data)], &[]);
-    let (code, line) = refused(&["run", "--data-dir", text(&data), "--http-listen", "127.0.0.1:0", "--p2p-enabled", "false"]);
+    let (code, line) = refused(&[
+        "run",
+        "--data-dir",
+        text(&data),
+        "--http-listen",
+        "127.0.0.1:0",
+        "--p2p-enabled",
+        "false",
+    ]);
     assert!(code == 3 && line.contains("in use"), "{code} {line}");
     let other = dir.path().join("other");
     let busy = node.url.strip_prefix("http://").unwrap();
     let (code, line) = refused(&["run", "--data-dir", text(&other), "--http-listen", busy]);
-    assert!(code == 3 && line.contains(busy) && line.contains("in use"), "{code} {line}");
-    assert!(!other.exists(), "a busy port is found before anything is made");
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    assert!(
+        code == 3 && line.contains(busy) && line.contains("in use"),
+        "{code} {line}"
+    );
+    assert!(
+        !other.exists(),
+        "a busy port is found before anything is made"
+    );
+    let taken = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
     let shared = format!("/ip4/127.0.0.1/tcp/{taken}");
     let third = dir.path().join("third");
     let first = run(&["--data-dir", text(&third), "--p2p-listen", &shared], &[]);
-    let (code, line) = refused(&["run", "--data-dir", text(&other), "--http-listen", "127.0.0.1:0", "--p2p-listen", &shared]);
-    assert!(code == 3 && line.contains(&shared) && line.contains("in use"), "{code} {line}");
+    let (code, line) = refused(&[
+        "run",
+        "--data-dir",
+        text(&other),
+        "--http-listen",
+        "127.0.0.1:0",
+        "--p2p-listen",
+        &shared,
+    ]);
+    assert!(
+        code == 3 && line.contains(&shared) && line.contains("in use"),
+        "{code} {line}"
+    );
     first.stop();
     let file = dir.path().join("file");
     std::fs::write(&file, "not a directory").unwrap();
@@ -109,17 +196,55 @@ fn what_keeps_a_daemon_from_starting_is_one_line_and_changes_nothing() {
         (&["--data-dir", text(&file)][..], "file"),
         (&["--data-dir", text(&file.join("below"))], "below"),
         (&[], "data_dir"),
-        (&["--data-dir", text(&other), "--http-listen", "0.0.0.0:0"], "http.tokens"),
-        (&["--data-dir", text(&other), "--http-listen", "nonsense"], "http.listen"),
-        (&["--data-dir", text(&other), "--databases", ".x,ok"], "databases"),
-        (&["--data-dir", text(&other), "--store-block-cache-mib", "0"], "from 1 to"),
-        (&["--data-dir", text(&other), "--store-block-cache-mib", "many"], "many"),
-        (&["--data-dir", text(&other), "--config", text(&dir.path().join("none.toml"))], "none.toml"),
-        (&["--data-dir", text(&other), "--config", text(&file)], "line 1"),
+        (
+            &["--data-dir", text(&other), "--http-listen", "0.0.0.0:0"],
+            "http.tokens",
+        ),
+        (
+            &["--data-dir", text(&other), "--http-listen", "nonsense"],
+            "http.listen",
+        ),
+        (
+            &["--data-dir", text(&other), "--databases", ".x,ok"],
+            "databases",
+        ),
+        (
+            &["--data-dir", text(&other), "--store-block-cache-mib", "0"],
+            "from 1 to",
+        ),
+        (
+            &[
+                "--data-dir",
+                text(&other),
+                "--store-block-cache-mib",
+                "many",
+            ],
+            "many",
+        ),
+        (
+            &[
+                "--data-dir",
+                text(&other),
+                "--config",
+                text(&dir.path().join("none.toml")),
+            ],
+            "none.toml",
+        ),
+        (
+            &["--data-dir", text(&other), "--config", text(&file)],
+            "line 1",
+        ),
         (&["--data-dir", text(&other), "--log", "a=b=c"], "log"),
-        (&["--data-dir", text(&other), "--p2p-network-key", "12"], "p2p.network_key"),
+        (
+            &["--data-dir", text(&other), "--p2p-network-key", "12"],
+            "p2p.network_key",
+        ),
     ] {
-        let port: &[&str] = if args.contains(&"--http-listen") { &[] } else { &["--http-listen", "127.0.0.1:0"] };
+        let port: &[&str] = if args.contains(&"--http-listen") {
+            &[]
+        } else {
+            &["--http-listen", "127.0.0.1:0"]
+        };
         let (code, line) = refused(&[&["run"], port, args].concat());
         assert!(code == 2 && line.contains(said), "{args:?}: {code} {line}");
     }
@@ -132,7 +257,15 @@ fn what_keeps_a_daemon_from_starting_is_one_line_and_changes_nothing() {
 #[test]
 fn r16_values_never_appear_in_logs() {
     let dir = tempfile::tempdir().unwrap();
-    let node = run(&["--data-dir", text(&dir.path().join("data")), "--databases", "d"], &[("KVDB_LOG", "trace")]);
+    let node = run(
+        &[
+            "--data-dir",
+            text(&dir.path().join("data")),
+            "--databases",
+            "d",
+        ],
+        &[("KVDB_LOG", "trace")],
+    );
     let secret = "swordfish";
     let batch = format!(
         "{{\"ops\":[{{\"put\":\"/b\",\"value\":\"{secret}\"}},{{\"put\":\"/c\",\"value\":\"{secret}\",\"encoding\":\"base64\"}}]}}"
@@ -140,15 +273,35 @@ fn r16_values_never_appear_in_logs() {
     for (method, below, body) in [
         ("PUT", "keys/a", secret),
         ("POST", "batch", &batch),
-        ("POST", "batch", &batch.replace(",\"encoding\":\"base64\"", "")),
+        (
+            "POST",
+            "batch",
+            &batch.replace(",\"encoding\":\"base64\"", ""),
+        ),
         ("POST", "batch", &format!("{{\"ops\": \"{secret}\"}}")),
-        ("POST", "batch", &format!("{{\"ops\": [{{\"put\": \"/a\", \"value\": \"\", \"encoding\": \"{secret}\"}}]}}")),
+        (
+            "POST",
+            "batch",
+            &format!(
+                "{{\"ops\": [{{\"put\": \"/a\", \"value\": \"\", \"encoding\": \"{secret}\"}}]}}"
+            ),
+        ),
         ("GET", "list", ""),
         ("GET", "keys/a", ""),
         ("GET", "siblings?key=/a", ""),
     ] {
-        let answer = send(&node.url, method, &format!("/v1/databases/d/{below}"), &[], body.as_bytes());
-        assert!(answer.status == 200 || !answer.text().contains(secret), "{}", answer.text());
+        let answer = send(
+            &node.url,
+            method,
+            &format!("/v1/databases/d/{below}"),
+            &[],
+            body.as_bytes(),
+        );
+        assert!(
+            answer.status == 200 || !answer.text().contains(secret),
+            "{}",
+            answer.text()
+        );
     }
     let log = node.stop();
     // Nor as a list of numbers, as bytes are shown by default, nor in base64.
@@ -165,8 +318,18 @@ fn a08_what_was_answered_survives_a_kill_and_a_stop() {
     for round in 0..3 {
         let mut node = run(&["--data-dir", text(&data), "--databases", "d"], &[]);
         for at in &written {
-            let answer = send(&node.url, "GET", &format!("/v1/databases/d/keys/{at}"), &[], b"");
-            assert_eq!((answer.status, answer.body.as_slice()), (200, b"v".as_slice()), "{at} in round {round}");
+            let answer = send(
+                &node.url,
+                "GET",
+                &format!("/v1/databases/d/keys/{at}"),
+                &[],
+                b"",
+            );
+            assert_eq!(
+                (answer.status, answer.body.as_slice()),
+                (200, b"v".as_slice()),
+                "{at} in round {round}"
+            );
         }
         for durability in ["sync", "buffered"] {
             for n in 0..50 {
@@ -192,21 +355,54 @@ fn s07_a_damaged_log_is_refused_with_a_number_and_what_is_lost_by_it_is_shown() 
     let args = ["--data-dir", text(&data), "--databases", "d"];
     let mut node = run(&args, &[]);
     for n in 0..50 {
-        assert_eq!(send(&node.url, "PUT", &format!("/v1/databases/d/keys/{n}"), &[], b"v").status, 200);
+        assert_eq!(
+            send(
+                &node.url,
+                "PUT",
+                &format!("/v1/databases/d/keys/{n}"),
+                &[],
+                b"v"
+            )
+            .status,
+            200
+        );
     }
     node.child.kill().unwrap();
     node.child.wait().unwrap();
-    let files = std::fs::read_dir(data.join("store")).unwrap().map(|file| file.unwrap().path());
-    let log = files.filter(|path| path.extension().is_some_and(|ending| ending == "log")).max().unwrap();
+    let files = std::fs::read_dir(data.join("store"))
+        .unwrap()
+        .map(|file| file.unwrap().path());
+    let log = files
+        .filter(|path| path.extension().is_some_and(|ending| ending == "log"))
+        .max()
+        .unwrap();
     let mut bytes = std::fs::read(&log).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&log, bytes).unwrap();
-    let (code, line) = refused(&[&["run", "--http-listen", "127.0.0.1:0", "--p2p-enabled", "false"], &args[..]].concat());
-    let (_, number) = line.trim().rsplit_once("store.accept_loss = ").unwrap_or_else(|| panic!("{code} {line}"));
+    let (code, line) = refused(
+        &[
+            &[
+                "run",
+                "--http-listen",
+                "127.0.0.1:0",
+                "--p2p-enabled",
+                "false",
+            ],
+            &args[..],
+        ]
+        .concat(),
+    );
+    let (_, number) = line
+        .trim()
+        .rsplit_once("store.accept_loss = ")
+        .unwrap_or_else(|| panic!("{code} {line}"));
     let node = run(&[&args[..], &["--store-accept-loss", number]].concat(), &[]);
     let status = String::from_utf8(kvdb(&node.url, &["status"], b"").stdout).unwrap();
     assert!(status.contains("LOST WRITES: in "), "{status}");
     let log = node.stop();
-    assert!(log.contains("ERROR") && log.contains("a damaged record stands before whole ones"), "{log}");
+    assert!(
+        log.contains("ERROR") && log.contains("a damaged record stands before whole ones"),
+        "{log}"
+    );
 }

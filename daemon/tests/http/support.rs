@@ -44,7 +44,13 @@ impl TestNode {
     /// Members of one fleet, in which a database has one holder and nobody is called dead.
     pub(crate) fn fleet(count: usize) -> Vec<Self> {
         let mut nodes: Vec<Self> = (0..count).map(|_| Self::closed("", "")).collect();
-        let init = |node: &Self| node.runtime.block_on(daemon::run::init(&node.path("data"), None)).unwrap().0.to_string();
+        let init = |node: &Self| {
+            node.runtime
+                .block_on(daemon::run::init(&node.path("data"), None))
+                .unwrap()
+                .0
+                .to_string()
+        };
         let members: Vec<String> = nodes.iter().map(init).collect();
         let times = "beat_ms = 200\nsuspect_ms = 1000\ndead_ms = 300000\nsettle_ms = 1000\nquiet_ms = 500\ndeadline_ms = 30000";
         let mut started: Vec<String> = Vec::new();
@@ -65,8 +71,18 @@ impl TestNode {
 
     fn closed(more: &str, p2p: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        Self { runtime, daemon: None, dir, more: more.to_owned(), p2p: p2p.to_owned() }
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap();
+        Self {
+            runtime,
+            daemon: None,
+            dir,
+            more: more.to_owned(),
+            p2p: p2p.to_owned(),
+        }
     }
 
     fn open(&mut self) {
@@ -103,7 +119,9 @@ impl TestNode {
 
     /// The database `d` by the library.
     pub(crate) fn database(&self) -> kvdb::Database {
-        self.runtime.block_on(self.node().database(&"d".parse().unwrap())).unwrap()
+        self.runtime
+            .block_on(self.node().database(&"d".parse().unwrap()))
+            .unwrap()
     }
 
     pub(crate) fn path(&self, name: &str) -> std::path::PathBuf {
@@ -115,7 +133,13 @@ impl TestNode {
         self.send(method, &format!("/v1/databases/d/{below}"), &[], body)
     }
 
-    pub(crate) fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+    pub(crate) fn send(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Answer {
         send(&self.url(), method, path, headers, body)
     }
 
@@ -123,7 +147,11 @@ impl TestNode {
     pub(crate) fn list(&self, query: &str) -> (Vec<Value>, Value) {
         let answer = self.db("GET", &format!("list?{query}"), b"");
         assert_eq!(answer.status, 200, "{query}: {}", answer.text());
-        let mut records: Vec<Value> = answer.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let mut records: Vec<Value> = answer
+            .text()
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
         let end = records.pop().unwrap()["end"].take();
         assert_eq!(end["count"], records.len(), "{query}");
         (records, end)
@@ -152,17 +180,36 @@ impl Answer {
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         let mut pairs = self.head.lines().filter_map(|line| line.split_once(": "));
-        pairs.find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+        pairs
+            .find(|(other, _)| other.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value)
     }
 }
 
 /// Sends one request with the path byte by byte as given.
-pub(crate) fn send(url: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+pub(crate) fn send(
+    url: &str,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> Answer {
     let address = url.strip_prefix("http://").unwrap();
-    let given: String = headers.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]).collect();
-    let host = if headers.iter().any(|(name, _)| *name == "host") { String::new() } else { format!("host: {address}\r\n") };
+    let given: String = headers
+        .iter()
+        .flat_map(|(name, value)| [name, ": ", value, "\r\n"])
+        .collect();
+    let host = if headers.iter().any(|(name, _)| *name == "host") {
+        String::new()
+    } else {
+        format!("host: {address}\r\n")
+    };
     let chunked = headers.iter().any(|(name, _)| *name == "transfer-encoding");
-    let length = if chunked { String::new() } else { format!("content-length: {}\r\n", body.len()) };
+    let length = if chunked {
+        String::new()
+    } else {
+        format!("content-length: {}\r\n", body.len())
+    };
     let head = format!("{method} {path} HTTP/1.1\r\nconnection: close\r\n{length}{host}{given}");
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(format!("{head}\r\n").as_bytes()).unwrap();
@@ -170,10 +217,17 @@ pub(crate) fn send(url: &str, method: &str, path: &str, headers: &[(&str, &str)]
     drop(stream.write_all(body));
     let mut bytes = Vec::new();
     drop(stream.read_to_end(&mut bytes));
-    let split = bytes.windows(4).position(|four| four == b"\r\n\r\n").expect("a whole head");
+    let split = bytes
+        .windows(4)
+        .position(|four| four == b"\r\n\r\n")
+        .expect("a whole head");
     let head = String::from_utf8(bytes[..split].to_vec()).unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    let mut answer = Answer { status, head, body: bytes[split + 4..].to_vec() };
+    let mut answer = Answer {
+        status,
+        head,
+        body: bytes[split + 4..].to_vec(),
+    };
     if answer.header("transfer-encoding") == Some("chunked") {
         answer.body = unchunk(&answer.body);
     }
@@ -183,8 +237,12 @@ pub(crate) fn send(url: &str, method: &str, path: &str, headers: &[(&str, &str)]
 fn unchunk(mut bytes: &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
     loop {
-        let line = bytes.windows(2).position(|two| two == b"\r\n").expect("a chunk's length");
-        let length = usize::from_str_radix(std::str::from_utf8(&bytes[..line]).unwrap(), 16).unwrap();
+        let line = bytes
+            .windows(2)
+            .position(|two| two == b"\r\n")
+            .expect("a chunk's length");
+        let length =
+            usize::from_str_radix(std::str::from_utf8(&bytes[..line]).unwrap(), 16).unwrap();
         if length == 0 {
             return body;
         }
@@ -202,7 +260,11 @@ pub(crate) fn command(args: &[&str]) -> Command {
 
 pub(crate) fn kvdb(url: &str, args: &[&str], input: &[u8]) -> Output {
     let mut command = command(args);
-    command.env("KVDB_SERVER", url).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .env("KVDB_SERVER", url)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     let input = input.to_vec();

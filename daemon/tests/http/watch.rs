@@ -32,13 +32,23 @@ impl Watch {
         let url = node.url();
         let address = url.strip_prefix("http://").unwrap();
         let mut stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        stream
+            .set_read_timeout(Some(Duration::from_secs(60)))
+            .unwrap();
         // An answer to HTTP/1.0 has no chunks.
         let request = format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n{headers}\r\n");
         stream.write_all(request.as_bytes()).unwrap();
-        let mut watch = Self { head: String::new(), lines: BufReader::new(stream), id: String::new() };
+        let mut watch = Self {
+            head: String::new(),
+            lines: BufReader::new(stream),
+            id: String::new(),
+        };
         while !watch.head.ends_with("\r\n\r\n") {
-            assert!(watch.lines.read_line(&mut watch.head).unwrap() > 0, "{}", watch.head);
+            assert!(
+                watch.lines.read_line(&mut watch.head).unwrap() > 0,
+                "{}",
+                watch.head
+            );
         }
         watch
     }
@@ -66,40 +76,75 @@ impl Watch {
 
     fn told(&mut self) -> String {
         let (kind, data, _) = self.next().expect("an event");
-        format!("{kind} {} {}", data["key"].as_str().unwrap_or("-"), data["value"].as_str().unwrap_or("-"))
+        format!(
+            "{kind} {} {}",
+            data["key"].as_str().unwrap_or("-"),
+            data["value"].as_str().unwrap_or("-")
+        )
     }
 }
 
 fn put(node: &TestNode, key: &str, value: &str) {
-    assert_eq!(node.db("PUT", &format!("keys{key}"), value.as_bytes()).status, 200);
+    assert_eq!(
+        node.db("PUT", &format!("keys{key}"), value.as_bytes())
+            .status,
+        200
+    );
 }
 
 #[test]
 fn f01_events_carry_key_value_and_the_token_to_resume_from() {
     let mut node = TestNode::start();
     let mut watch = Watch::open(&node, "prefix=/a", "");
-    assert!(watch.head.starts_with("HTTP/1.0 200") && watch.head.contains("text/event-stream"), "{}", watch.head);
+    assert!(
+        watch.head.starts_with("HTTP/1.0 200") && watch.head.contains("text/event-stream"),
+        "{}",
+        watch.head
+    );
     put(&node, "/b/1", "elsewhere");
     put(&node, "/a/1", "one");
     let (kind, data, token) = watch.next().unwrap();
-    assert_eq!((kind.as_str(), data["key"].as_str(), data["value"].as_str()), ("put", Some("/a/1"), Some("one")));
-    assert_eq!((data["encoding"].as_str(), data["length"].as_u64()), (Some("utf8"), Some(3)));
-    assert_eq!(node.db("GET", "keys/a/1", b"").header("kvdb-dot"), data["dot"].as_str());
+    assert_eq!(
+        (kind.as_str(), data["key"].as_str(), data["value"].as_str()),
+        ("put", Some("/a/1"), Some("one"))
+    );
+    assert_eq!(
+        (data["encoding"].as_str(), data["length"].as_u64()),
+        (Some("utf8"), Some(3))
+    );
+    assert_eq!(
+        node.db("GET", "keys/a/1", b"").header("kvdb-dot"),
+        data["dot"].as_str()
+    );
     drop(watch);
     put(&node, "/a/2", "two");
     assert_eq!(node.db("DELETE", "keys/a/1", b"").status, 200);
     node.restart();
-    for (query, header) in
-        [(format!("prefix=/a&from={token}"), String::new()), ("prefix=/a".to_owned(), format!("last-event-id: {token}\r\n"))]
-    {
+    for (query, header) in [
+        (format!("prefix=/a&from={token}"), String::new()),
+        (
+            "prefix=/a".to_owned(),
+            format!("last-event-id: {token}\r\n"),
+        ),
+    ] {
         let mut watch = Watch::open(&node, &query, &header);
-        assert_eq!([watch.told(), watch.told()], ["delete /a/1 -", "put /a/2 two"], "{query} {header}");
+        assert_eq!(
+            [watch.told(), watch.told()],
+            ["delete /a/1 -", "put /a/2 two"],
+            "{query} {header}"
+        );
     }
     let mut listed = Watch::open(&node, "from=list&values=base64", "");
-    assert_eq!([listed.told(), listed.told(), listed.told()], ["put /a/2 dHdv", "put /b/1 ZWxzZXdoZXJl", "listed - -"]);
+    assert_eq!(
+        [listed.told(), listed.told(), listed.told()],
+        ["put /a/2 dHdv", "put /b/1 ZWxzZXdoZXJl", "listed - -"]
+    );
     put(&node, "/a/3", &"x".repeat(MAX_WATCH_VALUE_BYTES + 1));
     let (_, data, _) = listed.next().unwrap();
-    assert_eq!((data["value"].as_str(), data["length"].as_u64()), (None, Some(MAX_WATCH_VALUE_BYTES as u64 + 1)));
+    assert_eq!(
+        (data["value"].as_str(), data["length"].as_u64()),
+        (None, Some(MAX_WATCH_VALUE_BYTES as u64 + 1))
+    );
     let mut keys = Watch::open(&node, "from=list&keys_only=true&prefix=/b", "");
     assert_eq!(keys.told(), "put /b/1 -");
 }
@@ -114,17 +159,30 @@ fn a_token_that_is_no_longer_good_is_refused_or_told_by_a_reset() {
     assert!(token.starts_with("1-"), "{token}");
     put(&other, "/b", "1");
     let refused = other.db("GET", &format!("watch?from={token}"), b"");
-    assert_eq!((refused.status, refused.json()["code"].as_str()), (410, Some("too_old")));
+    assert_eq!(
+        (refused.status, refused.json()["code"].as_str()),
+        (410, Some("too_old"))
+    );
     // Whoever connects again by itself gets a stream that says so.
     let mut watch = Watch::open(&other, "", &format!("last-event-id: {token}\r\n"));
     assert_eq!(watch.next().unwrap().0, "reset");
     put(&other, "/c", "1");
     assert_eq!(watch.told(), "put /c 1");
-    for bad in ["from=1", "from=yesterday", "prefix=..", "values=hex", "limit=3"] {
+    for bad in [
+        "from=1",
+        "from=yesterday",
+        "prefix=..",
+        "values=hex",
+        "limit=3",
+    ] {
         let refused = node.db("GET", &format!("watch?{bad}"), b"");
         assert_eq!(refused.status, 400, "{bad}: {}", refused.text());
     }
-    assert_eq!(node.send("GET", "/v1/databases/none/watch", &[], b"").status, 404);
+    assert_eq!(
+        node.send("GET", "/v1/databases/none/watch", &[], b"")
+            .status,
+        404
+    );
     assert_eq!(node.db("POST", "watch", b"").status, 405);
 }
 
@@ -136,7 +194,10 @@ fn a_watch_that_the_node_ends_says_so() {
     node.stop();
     let (last, after) = reading.join().unwrap();
     let (kind, data, _) = last.expect("the end is told, not cut off");
-    assert_eq!((kind.as_str(), data["end"]["reason"].is_string(), after), ("end", true, None));
+    assert_eq!(
+        (kind.as_str(), data["end"]["reason"].is_string(), after),
+        ("end", true, None)
+    );
 }
 
 #[test]
@@ -144,11 +205,20 @@ fn watches_are_limited_with_the_number_and_a_figure() {
     let node = TestNode::start();
     let database = node.database();
     let options = WatchOptions::new(Prefix::root());
-    let open: Vec<_> = (1..MAX_WATCHERS).map(|_| database.watch(options.clone()).unwrap()).collect();
+    let open: Vec<_> = (1..MAX_WATCHERS)
+        .map(|_| database.watch(options.clone()).unwrap())
+        .collect();
     let mut watch = Watch::open(&node, "", "");
-    assert!(node.send("GET", "/metrics", &[], b"").text().contains(&format!("kvdb_watchers {MAX_WATCHERS}\n")));
+    assert!(
+        node.send("GET", "/metrics", &[], b"")
+            .text()
+            .contains(&format!("kvdb_watchers {MAX_WATCHERS}\n"))
+    );
     let refused = node.db("GET", "watch", b"").json();
-    assert_eq!((refused["code"].as_str(), refused["limit"].as_u64()), (Some("too_many_watchers"), Some(MAX_WATCHERS as u64)));
+    assert_eq!(
+        (refused["code"].as_str(), refused["limit"].as_u64()),
+        (Some("too_many_watchers"), Some(MAX_WATCHERS as u64))
+    );
     assert_eq!(refused["retry"].as_bool(), Some(true));
     put(&node, "/a", "1");
     assert_eq!(watch.told(), "put /a 1");
@@ -160,10 +230,16 @@ fn watches_are_limited_with_the_number_and_a_figure() {
 fn as_many_watches_over_http_as_there_can_be_shut_out_nobody_else() {
     let node = TestNode::start();
     let is_open = |watch: &Watch| watch.head.starts_with("HTTP/1.0 200");
-    let mut unread: Vec<Watch> = (0..MAX_WATCHERS).map(|_| Watch::open(&node, "", "")).collect();
+    let mut unread: Vec<Watch> = (0..MAX_WATCHERS)
+        .map(|_| Watch::open(&node, "", ""))
+        .collect();
     assert!(unread.iter().all(is_open));
     let others = || {
-        assert!(Watch::ask(&node, "/healthz", "").head.starts_with("HTTP/1.0 200"));
+        assert!(
+            Watch::ask(&node, "/healthz", "")
+                .head
+                .starts_with("HTTP/1.0 200")
+        );
         put(&node, "/a", &"x".repeat(10_000));
     };
     others();
@@ -171,7 +247,10 @@ fn as_many_watches_over_http_as_there_can_be_shut_out_nobody_else() {
     others();
     let refused = node.db("GET", "watch", b"");
     let problem = refused.json();
-    assert_eq!((refused.status, problem["code"].as_str()), (429, Some("too_many_watchers")));
+    assert_eq!(
+        (refused.status, problem["code"].as_str()),
+        (429, Some("too_many_watchers"))
+    );
     assert_eq!(problem["limit"].as_u64(), Some(MAX_WATCHERS as u64));
     // One that goes makes room for one.
     unread.pop();
@@ -199,15 +278,31 @@ impl Proxy {
         let (to, kept) = (Arc::clone(&target), Arc::clone(&streams));
         std::thread::spawn(move || {
             for near in listener.incoming().flatten() {
-                let address = to.lock().unwrap().strip_prefix("http://").unwrap().to_owned();
-                let Ok(far) = TcpStream::connect(address) else { continue };
-                kept.lock().unwrap().extend([near.try_clone().unwrap(), far.try_clone().unwrap()]);
-                for (from, to) in [(near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near)] {
+                let address = to
+                    .lock()
+                    .unwrap()
+                    .strip_prefix("http://")
+                    .unwrap()
+                    .to_owned();
+                let Ok(far) = TcpStream::connect(address) else {
+                    continue;
+                };
+                kept.lock()
+                    .unwrap()
+                    .extend([near.try_clone().unwrap(), far.try_clone().unwrap()]);
+                for (from, to) in [
+                    (near.try_clone().unwrap(), far.try_clone().unwrap()),
+                    (far, near),
+                ] {
                     std::thread::spawn(move || copy(from, to));
                 }
             }
         });
-        Self { url, target, streams }
+        Self {
+            url,
+            target,
+            streams,
+        }
     }
 
     fn lead_to(&self, node: &TestNode) {
@@ -240,7 +335,10 @@ struct Command {
 impl Command {
     fn start(url: &str, args: &[&str]) -> Self {
         let mut command = command(&[&["watch"], args].concat());
-        let piped = command.env("KVDB_SERVER", url).stdout(Stdio::piped()).stderr(Stdio::null());
+        let piped = command
+            .env("KVDB_SERVER", url)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let mut child = piped.spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap());
         Self { child, lines }
@@ -250,7 +348,10 @@ impl Command {
     fn told(&mut self) -> String {
         let mut line = String::new();
         self.lines.read_line(&mut line).unwrap();
-        line.split_whitespace().take(2).collect::<Vec<_>>().join(" ")
+        line.split_whitespace()
+            .take(2)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 }
 
@@ -271,7 +372,11 @@ fn the_command_goes_on_over_broken_connections_and_lists_again_when_it_must() {
     assert_eq!([watch.told(), watch.told()], ["put /w/a", "listed"]);
     proxy.cut();
     put(&node, "/w/b", "1");
-    assert_eq!(watch.told(), "put /w/b", "what happened meanwhile, and nothing else");
+    assert_eq!(
+        watch.told(),
+        "put /w/b",
+        "what happened meanwhile, and nothing else"
+    );
     // The node stops and starts again elsewhere, with the same log.
     node.stop();
     node.restart();
@@ -281,7 +386,10 @@ fn the_command_goes_on_over_broken_connections_and_lists_again_when_it_must() {
     // Another node's log does not know the token.
     proxy.lead_to(&other);
     proxy.cut();
-    assert_eq!([watch.told(), watch.told(), watch.told()], ["reset", "put /w/z", "listed"]);
+    assert_eq!(
+        [watch.told(), watch.told(), watch.told()],
+        ["reset", "put /w/z", "listed"]
+    );
     assert_eq!(other.db("DELETE", "keys/w/z", b"").status, 200);
     assert_eq!(watch.told(), "delete /w/z");
 }
@@ -292,22 +400,38 @@ fn k02_a_watched_prefix_is_made_of_whole_segments_in_http_and_cli() {
     for key in ["/foo", "/foo/1", "/foobar", "/foo-1"] {
         put(&node, key, "x");
     }
-    for (prefix, expected) in
-        [("/foo", vec!["/foo/1"]), ("/foo/", vec!["/foo/1"]), ("/fo", vec![]), ("/", vec!["/foo", "/foo-1", "/foo/1", "/foobar"])]
-    {
+    for (prefix, expected) in [
+        ("/foo", vec!["/foo/1"]),
+        ("/foo/", vec!["/foo/1"]),
+        ("/fo", vec![]),
+        ("/", vec!["/foo", "/foo-1", "/foo/1", "/foobar"]),
+    ] {
         let limit = (expected.len() + 1).to_string();
-        let shown = node.kvdb(&["watch", prefix, "--list", "--json", "--limit", &limit], b"");
+        let shown = node.kvdb(
+            &["watch", prefix, "--list", "--json", "--limit", &limit],
+            b"",
+        );
         assert_eq!(shown.status.code(), Some(0));
         let text = String::from_utf8(shown.stdout).unwrap();
-        let records: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-        let keys: Vec<&str> = records.iter().filter_map(|record| record["key"].as_str()).collect();
+        let records: Vec<Value> = text
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
+        let keys: Vec<&str> = records
+            .iter()
+            .filter_map(|record| record["key"].as_str())
+            .collect();
         assert_eq!(keys, expected, "{prefix}");
         let last = records.last().unwrap();
-        assert_eq!((last["event"].as_str(), last["count"].as_u64()), (Some("listed"), Some(expected.len() as u64)));
+        assert_eq!(
+            (last["event"].as_str(), last["count"].as_u64()),
+            (Some("listed"), Some(expected.len() as u64))
+        );
         assert!(last["token"].is_string());
     }
     let (code, line) = crate::support::failed(&node.kvdb(&["watch", "--from", "x"], b""));
     assert!(code == 2 && line.contains("token"), "{line}");
-    let (code, line) = crate::support::failed(&crate::support::kvdb("http://127.0.0.1:1", &["watch"], b""));
+    let (code, line) =
+        crate::support::failed(&crate::support::kvdb("http://127.0.0.1:1", &["watch"], b""));
     assert!(code == 3 && line.contains("cannot reach"), "{line}");
 }

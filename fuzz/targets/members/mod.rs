@@ -50,6 +50,7 @@ pub mod error {
 pub mod limits {
     pub use super::fleet_limits::*;
     pub use super::kvdb_limits::{
-        MAX_CURSOR_WRITERS, MAX_PATTERN_BYTES, MAX_PATTERN_MEMORY, MAX_PATTERNS, MAX_WATCH_VALUE_BYTES, WATCH_CURSOR_WINDOW,
+        MAX_CURSOR_WRITERS, MAX_PATTERN_BYTES, MAX_PATTERN_MEMORY, MAX_PATTERNS,
+        MAX_WATCH_VALUE_BYTES, WATCH_CURSOR_WINDOW,
     };
 }

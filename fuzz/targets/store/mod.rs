@@ -30,7 +30,9 @@ impl Error {
 
 /// Reads the data as a record of each kind: the first byte is the length of its key.
 pub fn read_record(data: &[u8]) {
-    let Some((len, rest)) = data.split_first() else { return };
+    let Some((len, rest)) = data.split_first() else {
+        return;
+    };
     let (key, record) = rest.split_at(rest.len().min(usize::from(*len)));
     layout::read_any(key, record);
     entry::read_any(key, record);

@@ -32,7 +32,14 @@ pub struct Burial {
 impl Burial {
     /// Starts an attempt. The caller requests reports from all reachable claimants.
     #[must_use]
-    pub fn new(me: PeerId, gone: BTreeSet<PeerId>, reachable: BTreeSet<PeerId>, change: u64, attempt: u64, now: Moment) -> Self {
+    pub fn new(
+        me: PeerId,
+        gone: BTreeSet<PeerId>,
+        reachable: BTreeSet<PeerId>,
+        change: u64,
+        attempt: u64,
+        now: Moment,
+    ) -> Self {
         Self {
             me,
             started: now,
@@ -63,7 +70,9 @@ impl Burial {
     pub fn report(&mut self, from: PeerId, report: Option<&Report>) {
         if self.reachable.contains(&from) {
             // Who has nothing confirms nothing.
-            let said = report.map_or((VersionVector::default(), u8::MAX), |report| (report.vv.clone(), report.holders));
+            let said = report.map_or((VersionVector::default(), u8::MAX), |report| {
+                (report.vv.clone(), report.holders)
+            });
             self.reports.insert(from, said);
         }
     }
@@ -78,7 +87,12 @@ impl Burial {
         for (replica, seq) in self.reports.values().flat_map(|(vv, _)| vv.iter()) {
             all.raise(replica, seq);
         }
-        Some(Cover { attempt: self.attempt, database, purpose: Purpose::HandOver, vv: all })
+        Some(Cover {
+            attempt: self.attempt,
+            database,
+            purpose: Purpose::HandOver,
+            vv: all,
+        })
     }
 
     /// Records a holder's response to that request.
@@ -90,10 +104,22 @@ impl Burial {
 
     /// Whether `holders` holders have every write confirmed before the attempt.
     #[must_use]
-    pub fn is_done(&self, claims: &BTreeMap<PeerId, Claim>, live: &BTreeSet<PeerId>, holders: u8) -> bool {
-        let counted = self.yes.iter().filter(|peer| claims.contains_key(peer)).count();
+    pub fn is_done(
+        &self,
+        claims: &BTreeMap<PeerId, Claim>,
+        live: &BTreeSet<PeerId>,
+        holders: u8,
+    ) -> bool {
+        let counted = self
+            .yes
+            .iter()
+            .filter(|peer| claims.contains_key(peer))
+            .count();
         // A claimant that has come since was not asked.
-        let all_asked = claims.keys().filter(|peer| live.contains(peer)).all(|peer| self.asked_of(peer));
+        let all_asked = claims
+            .keys()
+            .filter(|peer| live.contains(peer))
+            .all(|peer| self.asked_of(peer));
         counted >= usize::from(holders) && all_asked && !self.ended
     }
 
@@ -109,7 +135,11 @@ impl Burial {
     /// The members whose claims a completed attempt may evict: those that are still dead.
     #[must_use]
     pub fn gone(&self, live: &BTreeSet<PeerId>) -> Vec<PeerId> {
-        self.gone.iter().copied().filter(|peer| !live.contains(peer)).collect()
+        self.gone
+            .iter()
+            .copied()
+            .filter(|peer| !live.contains(peer))
+            .collect()
     }
 
     /// Whether a completed attempt may raise `least`: every claimant enforces the current write quorum, so that many holders have
@@ -117,8 +147,13 @@ impl Burial {
     /// been lower in between.
     #[must_use]
     pub fn may_raise(&self, claims: &BTreeMap<PeerId, Claim>, settings: &Settings) -> bool {
-        let acts = |peer: &PeerId| self.reports.get(peer).is_some_and(|(_, acts_on)| *acts_on >= settings.write_quorum());
-        let all = self.change == settings.change && claims.keys().all(|peer| *peer == self.me || acts(peer));
+        let acts = |peer: &PeerId| {
+            self.reports
+                .get(peer)
+                .is_some_and(|(_, acts_on)| *acts_on >= settings.write_quorum())
+        };
+        let all = self.change == settings.change
+            && claims.keys().all(|peer| *peer == self.me || acts(peer));
         all || active(Mutation::FleetLeastRaised)
     }
 }
@@ -129,7 +164,13 @@ mod tests {
     use crate::Durability;
 
     fn settings(creator: PeerId) -> Settings {
-        Settings { holders: 2, least: 1, durability: Durability::Local, creator, change: 1 }
+        Settings {
+            holders: 2,
+            least: 1,
+            durability: Durability::Local,
+            creator,
+            change: 1,
+        }
     }
 
     #[test]
@@ -137,17 +178,37 @@ mod tests {
         let me = PeerId::random();
         let burial = Burial::new(me, BTreeSet::new(), BTreeSet::new(), 1, 7, Moment::ZERO);
         assert!(burial.may_raise(&BTreeMap::new(), &settings(me)));
-        assert!(!burial.may_raise(&BTreeMap::new(), &Settings { change: 2, ..settings(me) }));
+        assert!(!burial.may_raise(
+            &BTreeMap::new(),
+            &Settings {
+                change: 2,
+                ..settings(me)
+            }
+        ));
     }
 
     #[test]
     fn what_follows_from_one_attempt_is_written_once_even_if_that_fails() {
         let (me, gone, live) = (PeerId::random(), PeerId::random(), BTreeSet::new());
         let (database, claims) = (DatabaseId([1; 32]), BTreeMap::new());
-        let mut burial = Burial::new(me, BTreeSet::from([gone]), BTreeSet::new(), 1, 7, Moment::ZERO);
-        assert!(burial.question(database, &VersionVector::default()).is_some());
+        let mut burial = Burial::new(
+            me,
+            BTreeSet::from([gone]),
+            BTreeSet::new(),
+            1,
+            7,
+            Moment::ZERO,
+        );
+        assert!(
+            burial
+                .question(database, &VersionVector::default())
+                .is_some()
+        );
         assert!(burial.is_done(&claims, &live, 0) && burial.gone(&live) == [gone]);
         burial.end();
-        assert!(!burial.is_done(&claims, &live, 0), "the next attempt has its time");
+        assert!(
+            !burial.is_done(&claims, &live, 0),
+            "the next attempt has its time"
+        );
     }
 }

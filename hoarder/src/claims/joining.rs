@@ -25,8 +25,15 @@ pub(super) enum Joining {
 
 impl Holding {
     /// One pass of a joiner; whether the phase or stage has changed.
-    pub(super) fn join(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
-        let Phase::Joining(joining) = &self.phase else { return false };
+    pub(super) fn join(
+        &mut self,
+        context: &Context<'_>,
+        own: Option<&Claim>,
+        wants: &mut Vec<Want>,
+    ) -> bool {
+        let Phase::Joining(joining) = &self.phase else {
+            return false;
+        };
         if self.gives_up(context, own) {
             wants.push(Want::Unclaim);
             self.phase = Phase::Withdrawing;
@@ -36,7 +43,9 @@ impl Holding {
             Joining::Claiming => self.claiming(context, own, wants),
             // Removed meanwhile: whether there is to be one again is decided as at the beginning, on a whole view.
             _ if own.is_none() => Some(Phase::Idle),
-            _ if own.is_some_and(|claim| claim.store != context.store) => Some(Phase::Joining(Joining::Claiming)),
+            _ if own.is_some_and(|claim| claim.store != context.store) => {
+                Some(Phase::Joining(Joining::Claiming))
+            }
             Joining::Comparing(number) if context.compared >= *number => {
                 // Only what is said from now on counts.
                 self.ask_anew();
@@ -60,17 +69,33 @@ impl Holding {
 
     /// A joiner that nobody wants any more and that was never ready anywhere.
     fn gives_up(&self, context: &Context<'_>, own: Option<&Claim>) -> bool {
-        let creator = context.settings.is_some_and(|settings| settings.creator == context.me);
-        let quiet = self.undesired.is_some_and(|since| context.now >= since + context.options.quiet_time);
-        let served = context.claims.iter().any(|(peer, claim)| *peer != context.me && claim.ever_ready);
-        quiet && context.may_move && (served || !creator) && own.is_some_and(|claim| !claim.ever_ready)
+        let creator = context
+            .settings
+            .is_some_and(|settings| settings.creator == context.me);
+        let quiet = self
+            .undesired
+            .is_some_and(|since| context.now >= since + context.options.quiet_time);
+        let served = context
+            .claims
+            .iter()
+            .any(|(peer, claim)| *peer != context.me && claim.ever_ready);
+        quiet
+            && context.may_move
+            && (served || !creator)
+            && own.is_some_and(|claim| !claim.ever_ready)
     }
 
-    fn claiming(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> Option<Phase> {
+    fn claiming(
+        &mut self,
+        context: &Context<'_>,
+        own: Option<&Claim>,
+        wants: &mut Vec<Want>,
+    ) -> Option<Phase> {
         // Ready by its claim, and nothing is here: the data were damaged. Nobody may count on what was here, this node neither.
         let emptied = !self.open && own.is_some_and(|claim| claim.was_ready);
-        let standing =
-            own.filter(|claim| claim.store == context.store && claim.state != ClaimState::Leaving).filter(|_| !emptied);
+        let standing = own
+            .filter(|claim| claim.store == context.store && claim.state != ClaimState::Leaving)
+            .filter(|_| !emptied);
         match standing {
             // A claim is marked ready only when more than half know that it was ready.
             Some(claim) if claim.state == ClaimState::Ready || context.claim_durable => {
@@ -87,16 +112,27 @@ impl Holding {
             // Removed by others before this node knew: right after a start it knows too little to claim anew.
             None if own.is_none() && !context.may_move => Some(Phase::Idle),
             None => {
-                let was_ready = !emptied && own.is_some_and(|claim| claim.store == context.store && claim.was_ready);
+                let was_ready = !emptied
+                    && own.is_some_and(|claim| claim.store == context.store && claim.was_ready);
                 let ever_ready = own.is_some_and(|claim| claim.ever_ready);
-                let claim = Claim { state: ClaimState::Joining, store: context.store, was_ready, ever_ready };
+                let claim = Claim {
+                    state: ClaimState::Joining,
+                    store: context.store,
+                    was_ready,
+                    ever_ready,
+                };
                 wants.push(Want::Claim(claim));
                 None
             }
         }
     }
 
-    fn gathering(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> Option<Phase> {
+    fn gathering(
+        &mut self,
+        context: &Context<'_>,
+        own: Option<&Claim>,
+        wants: &mut Vec<Want>,
+    ) -> Option<Phase> {
         let own = own?;
         let since = *self.gathering_since.get_or_insert(context.now);
         // Whoever is there is waited for a while, also by one that has enough in itself: others may know that it should have more.
@@ -104,7 +140,10 @@ impl Holding {
         let patient = context.now < since + 2 * context.options.ask_again;
         let awaited = |(peer, claim): (&PeerId, &Claim)| {
             let there = context.live.contains(peer) || !context.may_move;
-            *peer != context.me && there && claim.was_ready && !self.is_covered(peer, claim, context.durable)
+            *peer != context.me
+                && there
+                && claim.was_ready
+                && !self.is_covered(peer, claim, context.durable)
         };
         let pending = patient && context.claims.iter().any(awaited);
         if context.healthy && !pending && self.has_enough(context, own) {
@@ -112,13 +151,25 @@ impl Holding {
                 return Some(Phase::Ready);
             }
             if !own.was_ready {
-                wants.push(Want::Claim(Claim { was_ready: true, ever_ready: true, ..*own }));
+                wants.push(Want::Claim(Claim {
+                    was_ready: true,
+                    ever_ready: true,
+                    ..*own
+                }));
             }
             return Some(Phase::Joining(Joining::Announcing));
         }
-        if self.asked.is_none_or(|at| context.now >= at + context.options.ask_again) {
+        if self
+            .asked
+            .is_none_or(|at| context.now >= at + context.options.ask_again)
+        {
             self.asked = Some(context.now);
-            let others: Vec<PeerId> = context.claims.keys().copied().filter(|peer| *peer != context.me).collect();
+            let others: Vec<PeerId> = context
+                .claims
+                .keys()
+                .copied()
+                .filter(|peer| *peer != context.me)
+                .collect();
             if !others.is_empty() {
                 wants.push(Want::Ask(others));
             }
@@ -128,15 +179,25 @@ impl Holding {
 
     /// Whether every confirmed write must be here.
     fn has_enough(&self, context: &Context<'_>, own: &Claim) -> bool {
-        let Some(settings) = context.settings else { return false };
+        let Some(settings) = context.settings else {
+            return false;
+        };
         if active(Mutation::FleetServesAtOnce) {
             return true;
         }
         if !context.claims.values().any(|claim| claim.ever_ready) {
             return settings.creator == context.me && self.others_yield(context);
         }
-        let own = (own.was_ready && own.store == context.store) || active(Mutation::FleetAsksNobody);
-        is_enough(context.claims, &context.me, own, settings.least, &self.reports, context.durable)
+        let own =
+            (own.was_ready && own.store == context.store) || active(Mutation::FleetAsksNobody);
+        is_enough(
+            context.claims,
+            &context.me,
+            own,
+            settings.least,
+            &self.reports,
+            context.durable,
+        )
     }
 
     fn is_covered(&self, peer: &PeerId, claim: &Claim, durable: &VersionVector) -> bool {
@@ -151,7 +212,11 @@ impl Holding {
             .claims
             .keys()
             .filter(|peer| **peer != context.me)
-            .all(|peer| self.reports.get(peer).is_some_and(|report| report.as_ref().is_none_or(yields)))
+            .all(|peer| {
+                self.reports
+                    .get(peer)
+                    .is_some_and(|report| report.as_ref().is_none_or(yields))
+            })
     }
 }
 
@@ -166,7 +231,9 @@ pub fn is_enough(
     reports: &BTreeMap<PeerId, Option<Report>>,
     durable: &VersionVector,
 ) -> bool {
-    let others = claims.iter().filter(|(peer, claim)| *peer != me && claim.was_ready && covers(reports, peer, claim, durable));
+    let others = claims.iter().filter(|(peer, claim)| {
+        *peer != me && claim.was_ready && covers(reports, peer, claim, durable)
+    });
     others.count() + usize::from(counts_itself) >= read_quorum(claims, least)
 }
 
@@ -177,12 +244,19 @@ pub(crate) fn read_quorum(claims: &BTreeMap<PeerId, Claim>, least: u8) -> usize 
 }
 
 /// Whether this member still has the store on which it was ready, and all that it has there is here.
-fn covers(reports: &BTreeMap<PeerId, Option<Report>>, peer: &PeerId, claim: &Claim, durable: &VersionVector) -> bool {
+fn covers(
+    reports: &BTreeMap<PeerId, Option<Report>>,
+    peer: &PeerId,
+    claim: &Claim,
+    durable: &VersionVector,
+) -> bool {
     let report = reports.get(peer).and_then(Option::as_ref);
     if active(Mutation::FleetStoreIgnored) {
         return report.is_some_and(|report| durable.dominates(&report.vv));
     }
-    report.is_some_and(|report| report.was_ready && report.store == claim.store && durable.dominates(&report.vv))
+    report.is_some_and(|report| {
+        report.was_ready && report.store == claim.store && durable.dominates(&report.vv)
+    })
 }
 
 /// First more than half are to know that it was ready, then it says that it is.
@@ -191,13 +265,18 @@ fn announcing(context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>)
     if !own.was_ready {
         // Nothing is being written, and the claim does not say it: the registry has refused it. Meanwhile the others may have
         // confirmed more.
-        return context.claim_durable.then_some(Phase::Joining(Joining::Comparing(context.next_comparison)));
+        return context
+            .claim_durable
+            .then_some(Phase::Joining(Joining::Comparing(context.next_comparison)));
     }
     if own.state == ClaimState::Ready {
         return context.healthy.then_some(Phase::Ready);
     }
     if context.claim_durable {
-        wants.push(Want::Claim(Claim { state: ClaimState::Ready, ..*own }));
+        wants.push(Want::Claim(Claim {
+            state: ClaimState::Ready,
+            ..*own
+        }));
     }
     None
 }
@@ -214,13 +293,34 @@ mod tests {
     use crate::{Durability, Moment, StoreId};
 
     #[test]
-    fn a_joiner_whose_registry_refused_that_it_was_ready_compares_anew_and_does_not_wait_for_ever() {
+    fn a_joiner_whose_registry_refused_that_it_was_ready_compares_anew_and_does_not_wait_for_ever()
+    {
         let (me, other, store) = (PeerId::random(), PeerId::random(), StoreId([1; 16]));
-        let settings = Settings { holders: 2, least: 2, durability: Durability::Require(2), creator: other, change: 0 };
-        let own = Claim { state: ClaimState::Joining, store, was_ready: false, ever_ready: false };
-        let ready = Claim { state: ClaimState::Ready, store, was_ready: true, ever_ready: true };
+        let settings = Settings {
+            holders: 2,
+            least: 2,
+            durability: Durability::Require(2),
+            creator: other,
+            change: 0,
+        };
+        let own = Claim {
+            state: ClaimState::Joining,
+            store,
+            was_ready: false,
+            ever_ready: false,
+        };
+        let ready = Claim {
+            state: ClaimState::Ready,
+            store,
+            was_ready: true,
+            ever_ready: true,
+        };
         let claims = BTreeMap::from([(me, own), (other, ready)]);
-        let (live, durable, options) = (BTreeSet::from([me, other]), VersionVector::default(), ClaimOptions::default());
+        let (live, durable, options) = (
+            BTreeSet::from([me, other]),
+            VersionVector::default(),
+            ClaimOptions::default(),
+        );
         for (claim_durable, wanted) in [(false, Vec::new()), (true, vec![Want::Compare(8)])] {
             let mut holding = Holding::new(DatabaseId([1; 32]), true);
             holding.phase = Phase::Joining(Joining::Announcing);

@@ -27,7 +27,14 @@ pub(super) struct Leaving {
 
 impl Leaving {
     pub(super) fn new(now: Moment) -> Self {
-        Self { started: now, attempt: None, asked: now, attempts: 0, yes: BTreeSet::new(), going_too: BTreeSet::new() }
+        Self {
+            started: now,
+            attempt: None,
+            asked: now,
+            attempts: 0,
+            yes: BTreeSet::new(),
+            going_too: BTreeSet::new(),
+        }
     }
 
     pub(super) fn answered(&mut self, from: PeerId, answer: &CoverAnswer) {
@@ -48,12 +55,27 @@ impl Leaving {
 
 impl Holding {
     /// One pass of one that lets go; whether the phase has changed.
-    pub(super) fn leave(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
-        let Phase::Leaving(leaving) = &mut self.phase else { return false };
-        let needed = if active(Mutation::FleetReleasesAlone) { 0 } else { usize::from(context.holders) };
+    pub(super) fn leave(
+        &mut self,
+        context: &Context<'_>,
+        own: Option<&Claim>,
+        wants: &mut Vec<Want>,
+    ) -> bool {
+        let Phase::Leaving(leaving) = &mut self.phase else {
+            return false;
+        };
+        let needed = if active(Mutation::FleetReleasesAlone) {
+            0
+        } else {
+            usize::from(context.holders)
+        };
         let others = ready_others(context);
         // Who has lost its claim meanwhile is no holder any more, whatever it said.
-        let yes = leaving.yes.iter().filter(|peer| others.contains(peer)).count();
+        let yes = leaving
+            .yes
+            .iter()
+            .filter(|peer| others.contains(peer))
+            .count();
         if yes >= needed {
             if own.is_some() {
                 wants.push(Want::Unclaim);
@@ -71,21 +93,39 @@ impl Holding {
             leaving.yes.clear();
             leaving.going_too.clear();
         }
-        let stays = context.desired || outranks || others.len() < needed || leaving.attempts >= MAX_LEAVE_ATTEMPTS;
+        let stays = context.desired
+            || outranks
+            || others.len() < needed
+            || leaving.attempts >= MAX_LEAVE_ATTEMPTS;
         if stays || !context.may_move {
             return self.stay(context, own, wants);
         }
         if let Some(own) = own.filter(|own| own.state != ClaimState::Leaving) {
-            wants.push(Want::Claim(Claim { state: ClaimState::Leaving, ..*own }));
+            wants.push(Want::Claim(Claim {
+                state: ClaimState::Leaving,
+                ..*own
+            }));
             return false;
         }
-        let again = leaving.attempt.is_none() || context.now >= leaving.asked + context.options.ask_again;
+        let again =
+            leaving.attempt.is_none() || context.now >= leaving.asked + context.options.ask_again;
         if context.frozen && again {
             let attempt = *leaving.attempt.get_or_insert(context.random);
             leaving.asked = context.now;
-            let missing = others.into_iter().filter(|peer| !leaving.yes.contains(peer)).collect();
+            let missing = others
+                .into_iter()
+                .filter(|peer| !leaving.yes.contains(peer))
+                .collect();
             let vv = context.durable.clone();
-            wants.push(Want::Cover(missing, Cover { attempt, database: self.database, purpose: Purpose::HandOver, vv }));
+            wants.push(Want::Cover(
+                missing,
+                Cover {
+                    attempt,
+                    database: self.database,
+                    purpose: Purpose::HandOver,
+                    vv,
+                },
+            ));
         }
         false
     }
@@ -118,10 +158,34 @@ mod tests {
     #[test]
     fn whoever_lets_go_in_vain_joins_again_after_so_many_attempts() {
         let (me, other, store) = (PeerId::random(), PeerId::random(), StoreId([1; 16]));
-        let settings = Settings { holders: 1, least: 1, durability: Durability::Local, creator: me, change: 0 };
-        let own = Claim { state: ClaimState::Leaving, store, was_ready: true, ever_ready: true };
-        let claims = BTreeMap::from([(me, own), (other, Claim { state: ClaimState::Ready, ..own })]);
-        let (live, durable, options) = (BTreeSet::from([me, other]), VersionVector::default(), ClaimOptions::default());
+        let settings = Settings {
+            holders: 1,
+            least: 1,
+            durability: Durability::Local,
+            creator: me,
+            change: 0,
+        };
+        let own = Claim {
+            state: ClaimState::Leaving,
+            store,
+            was_ready: true,
+            ever_ready: true,
+        };
+        let claims = BTreeMap::from([
+            (me, own),
+            (
+                other,
+                Claim {
+                    state: ClaimState::Ready,
+                    ..own
+                },
+            ),
+        ]);
+        let (live, durable, options) = (
+            BTreeSet::from([me, other]),
+            VersionVector::default(),
+            ClaimOptions::default(),
+        );
         let mut holding = Holding::new(DatabaseId([1; 32]), true);
         holding.phase = Phase::Leaving(Leaving::new(Moment::ZERO));
         // The other holder never answers.

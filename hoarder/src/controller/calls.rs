@@ -50,8 +50,14 @@ impl Controller {
     ) -> Vec<Output> {
         self.notice_pause(now);
         let request = RequestId(u128::from(self.id()).to_be_bytes());
-        let operation = Operation::Read { stale: false, confirmed, payload: NOTHING };
-        if let Some(call) = self.begin_call(Origin::Here(token), request, database, operation, deadline) {
+        let operation = Operation::Read {
+            stale: false,
+            confirmed,
+            payload: NOTHING,
+        };
+        if let Some(call) =
+            self.begin_call(Origin::Here(token), request, database, operation, deadline)
+        {
             self.calls.check_only(call);
             self.route(call, now);
         }
@@ -67,21 +73,34 @@ impl Controller {
         mut operation: Operation,
         deadline: Moment,
     ) -> Option<u64> {
-        if let Operation::Write { durability: asked @ None, .. } = &mut operation {
+        if let Operation::Write {
+            durability: asked @ None,
+            ..
+        } = &mut operation
+        {
             // Routing must know that the database's default needs no quorum.
-            *asked = Some(self.durability(&database, None)).filter(|durability| *durability == Durability::Local);
+            *asked = Some(self.durability(&database, None))
+                .filter(|durability| *durability == Durability::Local);
         }
         if self.registry.live(&database).is_none() {
             // Unknown here may only mean that the registry has not brought it yet; dropped is dropped.
-            let code = if self.registry.is_dropped(&database) || self.store_checked { Code::NoDatabase } else { Code::NotReady };
+            let code = if self.registry.is_dropped(&database) || self.store_checked {
+                Code::NoDatabase
+            } else {
+                Code::NotReady
+            };
             self.reply(origin, code, Answer::plain(self.me, NOTHING));
             return None;
         }
-        match self.calls.begin(origin, request, database, operation, deadline) {
+        match self
+            .calls
+            .begin(origin, request, database, operation, deadline)
+        {
             Begun::New(call) => Some(call),
             Begun::Joined => None,
             Begun::Full => {
-                let cause = format!("reached the limit of {MAX_CALLS} concurrent calls; retry later");
+                let cause =
+                    format!("reached the limit of {MAX_CALLS} concurrent calls; retry later");
                 let refusal = Refusal::Busy { cause }.encode();
                 self.reply(origin, Code::Refused, Answer::plain(self.me, refusal));
                 None
@@ -94,14 +113,27 @@ impl Controller {
             // The others would not take it, and what is here grows old.
             return self.finish(number, Code::NotReady, Answer::plain(self.me, NOTHING));
         }
-        let Some(call) = self.calls.get(number) else { return };
+        let Some(call) = self.calls.get(number) else {
+            return;
+        };
         let (database, request) = (call.database, call.request);
-        let going = self.databases.holding(&database).is_some_and(Holding::is_going);
-        let readiness = if going { Readiness::Leaving } else { self.readiness(&database) };
+        let going = self
+            .databases
+            .holding(&database)
+            .is_some_and(Holding::is_going);
+        let readiness = if going {
+            Readiness::Leaving
+        } else {
+            self.readiness(&database)
+        };
         // A read that accepts a stale copy, and a write that asks for one disk, never wait for the network if they can help it.
         let local = match call.operation {
-            Operation::Read { stale, confirmed, .. } => stale && !confirmed,
-            Operation::Write { stale, durability, .. } => stale && durability == Some(Durability::Local) && self.is_isolated(now),
+            Operation::Read {
+                stale, confirmed, ..
+            } => stale && !confirmed,
+            Operation::Write {
+                stale, durability, ..
+            } => stale && durability == Some(Durability::Local) && self.is_isolated(now),
         };
         let here = readiness == Readiness::Ready || (readiness == Readiness::Stale && local);
         // Finding the other holders costs more than all the rest.
@@ -109,10 +141,21 @@ impl Controller {
             (Vec::new(), None)
         } else {
             // A write sent into silence could never be reported as not written.
-            let holders = self.asked(&database).into_iter().filter(|peer| self.is_reachable(peer)).collect();
-            (holders, self.decider(&database).filter(|peer| self.is_reachable(peer)))
+            let holders = self
+                .asked(&database)
+                .into_iter()
+                .filter(|peer| self.is_reachable(peer))
+                .collect();
+            (
+                holders,
+                self.decider(&database)
+                    .filter(|peer| self.is_reachable(peer)),
+            )
         };
-        match self.calls.route(number, self.me, readiness, &holders, decider, now) {
+        match self
+            .calls
+            .route(number, self.me, readiness, &holders, decider, now)
+        {
             Route::End(code) => match self.is_deserted(now).then(|| self.admit(number, now)) {
                 Some(Err(refused)) => self.refuse_write(number, refused),
                 _ => self.finish(number, code, Answer::plain(self.me, NOTHING)),
@@ -123,12 +166,18 @@ impl Controller {
     }
 
     fn forward(&mut self, number: u64, peer: PeerId, request: RequestId, now: Moment) {
-        let Some(call) = self.calls.get(number) else { return };
+        let Some(call) = self.calls.get(number) else {
+            return;
+        };
         let frame = Frame::Call {
             call: number,
             epoch: self.epoch,
             // Its answer is to be here before this node's own patience ends: it says more than that none came.
-            deadline_ms: left(call.deadline.saturating_sub(WAY_BACK.min(call.deadline.saturating_sub(now) / 4)), now),
+            deadline_ms: left(
+                call.deadline
+                    .saturating_sub(WAY_BACK.min(call.deadline.saturating_sub(now) / 4)),
+                now,
+            ),
             request: request.0,
             database: call.database,
             body: call.operation.encode(),
@@ -141,28 +190,46 @@ impl Controller {
         if let Err(refused) = self.admit(number, now) {
             return self.refuse_write(number, refused);
         }
-        let Some(call) = self.calls.get(number) else { return };
+        let Some(call) = self.calls.get(number) else {
+            return;
+        };
         let database = call.database;
         let need = match call.operation {
             _ if stale_copy => None,
-            Operation::Read { confirmed: true, .. } => Some(Need::Unleased),
-            Operation::Read { stale, .. } => (!stale && !Defect::ReadSkipsQuorum.is_active()).then_some(Need::Required),
-            Operation::Write { durability, attempt, conditional, .. } => {
+            Operation::Read {
+                confirmed: true, ..
+            } => Some(Need::Unleased),
+            Operation::Read { stale, .. } => {
+                (!stale && !Defect::ReadSkipsQuorum.is_active()).then_some(Need::Required)
+            }
+            Operation::Write {
+                durability,
+                attempt,
+                conditional,
+                ..
+            } => {
                 let durability = self.durability(&database, durability);
                 let strict = matches!(durability, Durability::Require(_)) && !attempt;
                 let reachable = self.reachable_holders(&database);
                 if strict && reachable < usize::from(durability.needed()) {
                     // If only one of this node's links is cut, another holder can confirm the write.
-                    let detour = reachable > 1 && self.serving(&database).len() >= usize::from(durability.needed());
+                    let detour = reachable > 1
+                        && self.serving(&database).len() >= usize::from(durability.needed());
                     if detour && !conditional && call.may_forward() && self.calls.unable(number) {
                         return self.route(number, now);
                     }
                     return self.hold(number, database, now);
                 }
-                if conditional && !active(Mutation::FleetAllDecide) && !self.take_over(database, now) {
+                if conditional
+                    && !active(Mutation::FleetAllDecide)
+                    && !self.take_over(database, now)
+                {
                     return self.hold(number, database, now);
                 }
-                let quorum = self.registry.live(&database).map_or(1, |live| live.settings.write_quorum());
+                let quorum = self
+                    .registry
+                    .live(&database)
+                    .map_or(1, |live| live.settings.write_quorum());
                 let promised = durability != Durability::Local && durability.needed() >= quorum;
                 (promised && !Defect::WriteSkipsQuorum.is_active()).then_some(if strict {
                     Need::Required
@@ -185,17 +252,28 @@ impl Controller {
 
     /// Hands a call to the store.
     pub(super) fn execute(&mut self, number: u64, now: Moment) {
-        let Some(call) = self.calls.get(number) else { return };
+        let Some(call) = self.calls.get(number) else {
+            return;
+        };
         let database = call.database;
         let output = match &call.operation {
-            _ if call.is_check_only() => return self.finish(number, Code::Done, Answer::plain(self.me, NOTHING)),
-            _ if now > call.deadline => return self.finish(number, Code::NotReady, Answer::plain(self.me, NOTHING)),
+            _ if call.is_check_only() => {
+                return self.finish(number, Code::Done, Answer::plain(self.me, NOTHING));
+            }
+            _ if now > call.deadline => {
+                return self.finish(number, Code::NotReady, Answer::plain(self.me, NOTHING));
+            }
             // The view changed during the quorum check.
-            _ if call.is_conditional() && !self.decides(&database) && !active(Mutation::FleetAllDecide) => {
+            _ if call.is_conditional()
+                && !self.decides(&database)
+                && !active(Mutation::FleetAllDecide) =>
+            {
                 return self.hold(number, database, now);
             }
             Operation::Read { payload, .. } => Output::Read(number, database, payload.clone()),
-            Operation::Write { payload, .. } => Output::Commit(number, database, call.request, payload.clone()),
+            Operation::Write { payload, .. } => {
+                Output::Commit(number, database, call.request, payload.clone())
+            }
         };
         self.calls.release(number);
         self.out.push(output);
@@ -203,36 +281,69 @@ impl Controller {
 
     /// Refuses a write that has no prospect of being confirmed.
     fn admit(&self, number: u64, now: Moment) -> Result<(), Refused> {
-        let Some(Call { database, operation: Operation::Write { durability, attempt, .. }, .. }) = self.calls.get(number) else {
+        let Some(Call {
+            database,
+            operation:
+                Operation::Write {
+                    durability,
+                    attempt,
+                    ..
+                },
+            ..
+        }) = self.calls.get(number)
+        else {
             return Ok(());
         };
         let durability = self.durability(database, *durability);
         let ready = self.able(database, now);
         let enough = *attempt || ready >= usize::from(durability.needed());
-        let joining = if enough { usize::from(*attempt) } else { self.prospects(database, now) };
-        admit(durability, self.holders_of(database), ready, joining, self.barrier.waiting(database))
+        let joining = if enough {
+            usize::from(*attempt)
+        } else {
+            self.prospects(database, now)
+        };
+        admit(
+            durability,
+            self.holders_of(database),
+            ready,
+            joining,
+            self.barrier.waiting(database),
+        )
     }
 
     fn refuse_write(&mut self, number: u64, refused: Refused) {
-        self.finish(number, refused.into(), Answer::plain(self.me, Refusal::from(refused).encode()));
+        self.finish(
+            number,
+            refused.into(),
+            Answer::plain(self.me, Refusal::from(refused).encode()),
+        );
     }
 
     /// Whether a member with a claim is gone: its claims stand for a while, and it confirms nothing. But who was there a moment ago
     /// may be back in time.
     fn is_gone(&self, peer: &PeerId, now: Moment) -> bool {
         let grace = self.options.membership.suspect_after + self.options.beat_interval;
-        self.dead_since.get(peer).is_some_and(|since| now >= *since + grace)
+        self.dead_since
+            .get(peer)
+            .is_some_and(|since| now >= *since + grace)
     }
 
     /// Whether this node is isolated, and not merely resuming from a pause. Calls that need a quorum then fail at once.
     #[must_use]
     pub fn is_deserted(&self, now: Moment) -> bool {
-        self.is_isolated(now) && self.membership.others().all(|peer| self.is_gone(&peer, now))
+        self.is_isolated(now)
+            && self
+                .membership
+                .others()
+                .all(|peer| self.is_gone(&peer, now))
     }
 
     /// How many holders may confirm a write.
     fn able(&self, database: &DatabaseId, now: Moment) -> usize {
-        self.ready_holders(database).iter().filter(|peer| !self.is_gone(peer, now)).count()
+        self.ready_holders(database)
+            .iter()
+            .filter(|peer| !self.is_gone(peer, now))
+            .count()
     }
 
     /// How many more will be able to unless something happens. While fewer than half of the members are there nobody becomes a holder.
@@ -241,68 +352,139 @@ impl Controller {
             return 0;
         }
         // A lower quorum that is about to take effect is as good as another holder.
-        if self.databases.get(database).is_some_and(|state| state.lowering.is_some()) {
+        if self
+            .databases
+            .get(database)
+            .is_some_and(|state| state.lowering.is_some())
+        {
             return 1;
         }
         let claims = self.registry.claims(database);
         let joins = |claim: &Claim| claim.state == ClaimState::Joining;
-        let joining = claims.iter().filter(|(peer, claim)| joins(claim) && !self.is_gone(peer, now)).count();
-        joining + self.desired(database).iter().filter(|peer| !claims.contains_key(peer)).count()
+        let joining = claims
+            .iter()
+            .filter(|(peer, claim)| joins(claim) && !self.is_gone(peer, now))
+            .count();
+        joining
+            + self
+                .desired(database)
+                .iter()
+                .filter(|peer| !claims.contains_key(peer))
+                .count()
     }
 
     /// The durability of a write: its own, or else the database's with the write quorum in force.
     #[must_use]
     pub fn durability(&self, database: &DatabaseId, asked: Option<Durability>) -> Durability {
-        asked.unwrap_or_else(|| match self.registry.live(database).map(|live| live.settings.durability) {
-            Some(Durability::Require(_)) | None => Durability::Require(self.write_quorum(database)),
-            Some(Durability::Prefer(_)) => Durability::Prefer(self.write_quorum(database)),
-            Some(Durability::Local) => Durability::Local,
+        asked.unwrap_or_else(|| {
+            match self
+                .registry
+                .live(database)
+                .map(|live| live.settings.durability)
+            {
+                Some(Durability::Require(_)) | None => {
+                    Durability::Require(self.write_quorum(database))
+                }
+                Some(Durability::Prefer(_)) => Durability::Prefer(self.write_quorum(database)),
+                Some(Durability::Local) => Durability::Local,
+            }
         })
     }
 
     /// The write is in the store; whether on disk, `Durable` says.
     pub(super) fn committed(&mut self, number: u64, dot: Dot, payload: Bytes, now: Moment) {
-        let Some(call) = self.calls.get(number) else { return };
+        let Some(call) = self.calls.get(number) else {
+            return;
+        };
         let (database, deadline) = (call.database, call.deadline);
-        let Operation::Write { durability, conditional, .. } = call.operation else { return };
+        let Operation::Write {
+            durability,
+            conditional,
+            ..
+        } = call.operation
+        else {
+            return;
+        };
         let durability = self.durability(&database, durability);
-        let agreement = conditional.then(|| Agreement::new((self.random)() >> 1, self.epoch, self.me));
+        let agreement =
+            conditional.then(|| Agreement::new((self.random)() >> 1, self.epoch, self.me));
         if let Some(agreement) = &agreement {
             let vv: VersionVector = [(dot.replica, dot.seq)].into_iter().collect();
-            let cover = Cover { attempt: agreement.attempt, database, purpose: Purpose::Confirm, vv };
+            let cover = Cover {
+                attempt: agreement.attempt,
+                database,
+                purpose: Purpose::Confirm,
+                vv,
+            };
             self.ask_to_agree(number, cover, now);
         }
         self.payloads.insert(number, payload);
         self.calls.waits(number, now);
-        self.barrier.wait(database, dot, number, durability, deadline, agreement);
+        self.barrier
+            .wait(database, dot, number, durability, deadline, agreement);
         // Else the acknowledgement that covers it lets it go, with all others.
-        if self.barrier.acked(&database, &self.me).is_some_and(|vv| vv.covers(&dot)) {
+        if self
+            .barrier
+            .acked(&database, &self.me)
+            .is_some_and(|vv| vv.covers(&dot))
+        {
             self.settle(database);
         }
     }
 
     /// There was nothing to write.
-    pub(super) fn needless(&mut self, number: u64, merged: &VersionVector, payload: Bytes, now: Moment) {
-        let Some(call) = self.calls.get(number) else { return };
+    pub(super) fn needless(
+        &mut self,
+        number: u64,
+        merged: &VersionVector,
+        payload: Bytes,
+        now: Moment,
+    ) {
+        let Some(call) = self.calls.get(number) else {
+            return;
+        };
         let (database, deadline) = (call.database, call.deadline);
-        let Operation::Write { durability, .. } = call.operation else { return };
+        let Operation::Write { durability, .. } = call.operation else {
+            return;
+        };
         let durability = self.durability(&database, durability);
         self.payloads.insert(number, payload);
         self.calls.waits(number, now);
         let holders = self.ready_holders(&database);
-        self.barrier.wait_for_all(database, merged, &holders, number, durability, deadline);
+        self.barrier
+            .wait_for_all(database, merged, &holders, number, durability, deadline);
         self.settle(database);
     }
 
     /// The store has answered a read, or refused a write. What was read where this node is no ready holder any more may lack what
     /// was confirmed since: who did not allow that is served elsewhere.
     pub(super) fn answered(&mut self, number: u64, code: Code, payload: Bytes, now: Moment) {
-        let Some(call) = self.calls.get(number) else { return };
+        let Some(call) = self.calls.get(number) else {
+            return;
+        };
         if code == Code::Unconfirmed {
-            let (dot, reason) = (crate::replay::contested_dot(&payload), Some(UnconfirmedReason::Views));
-            return self.finish(number, code, Answer { dot, reason, ..Answer::plain(self.me, NOTHING) });
+            let (dot, reason) = (
+                crate::replay::contested_dot(&payload),
+                Some(UnconfirmedReason::Views),
+            );
+            return self.finish(
+                number,
+                code,
+                Answer {
+                    dot,
+                    reason,
+                    ..Answer::plain(self.me, NOTHING)
+                },
+            );
         }
-        let strict = matches!(call.operation, Operation::Read { stale: false, .. } | Operation::Read { confirmed: true, .. });
+        let strict = matches!(
+            call.operation,
+            Operation::Read { stale: false, .. }
+                | Operation::Read {
+                    confirmed: true,
+                    ..
+                }
+        );
         if strict
             && !code.is_retried()
             && self.readiness(&call.database) != Readiness::Ready
@@ -317,20 +499,46 @@ impl Controller {
     }
 
     fn ask_to_agree(&mut self, call: u64, cover: Cover, now: Moment) {
-        for peer in self.ready_holders(&cover.database).into_iter().filter(|peer| *peer != self.me) {
-            self.out.push(Output::Send(peer, Frame::Cover(cover.clone())));
+        for peer in self
+            .ready_holders(&cover.database)
+            .into_iter()
+            .filter(|peer| *peer != self.me)
+        {
+            self.out
+                .push(Output::Send(peer, Frame::Cover(cover.clone())));
         }
-        self.agreeing.entry(call).or_insert(Agreeing { cover, epoch: self.epoch, committed: now, asked: now }).asked = now;
+        self.agreeing
+            .entry(call)
+            .or_insert(Agreeing {
+                cover,
+                epoch: self.epoch,
+                committed: now,
+                asked: now,
+            })
+            .asked = now;
     }
 
     /// Asks again whoever is to agree to conditional writes that still wait: a frame may be lost, and who was not ready may be
     /// by now.
     pub(super) fn ask_again_to_agree(&mut self, now: Moment) {
         // A write of a term that has ended cannot be retried until the remaining holders have responded.
-        let current = |write: &Agreeing| write.epoch == self.epoch && self.decides(&write.cover.database);
-        let again = |write| if current(write) { self.options.claims.ask_again } else { CHECK_RETRY };
-        let due = self.agreeing.iter().filter(|(_, write)| now >= write.asked + again(write));
-        for (call, cover) in due.map(|(call, write)| (*call, write.cover.clone())).collect::<Vec<_>>() {
+        let current =
+            |write: &Agreeing| write.epoch == self.epoch && self.decides(&write.cover.database);
+        let again = |write| {
+            if current(write) {
+                self.options.claims.ask_again
+            } else {
+                CHECK_RETRY
+            }
+        };
+        let due = self
+            .agreeing
+            .iter()
+            .filter(|(_, write)| now >= write.asked + again(write));
+        for (call, cover) in due
+            .map(|(call, write)| (*call, write.cover.clone()))
+            .collect::<Vec<_>>()
+        {
             self.ask_to_agree(call, cover, now);
         }
     }
@@ -341,7 +549,10 @@ impl Controller {
             return;
         }
         let holders = self.ready_holders(&database);
-        for (call, outcome) in self.barrier.settle(&database, &holders, self.membership.live()) {
+        for (call, outcome) in self
+            .barrier
+            .settle(&database, &holders, self.membership.live())
+        {
             self.outcome(call, outcome);
         }
     }
@@ -349,23 +560,40 @@ impl Controller {
     /// Whether another holder may have decided conditions while this conditional write waited. Agreement does not rule that out:
     /// a view that returns has the same epoch as before.
     fn may_have_rival(&self, number: u64) -> bool {
-        let Some(write) = self.agreeing.get(&number).filter(|_| !active(Mutation::FleetAllDecide)) else { return false };
-        self.last >= write.committed + self.options.membership.suspect_after || !self.decides(&write.cover.database)
+        let Some(write) = self
+            .agreeing
+            .get(&number)
+            .filter(|_| !active(Mutation::FleetAllDecide))
+        else {
+            return false;
+        };
+        self.last >= write.committed + self.options.membership.suspect_after
+            || !self.decides(&write.cover.database)
     }
 
     pub(super) fn outcome(&mut self, number: u64, outcome: Outcome) {
-        if outcome.unconfirmed.is_none() && !outcome.short && outcome.holders.len() > 1 && self.may_have_rival(number) {
+        if outcome.unconfirmed.is_none()
+            && !outcome.short
+            && outcome.holders.len() > 1
+            && self.may_have_rival(number)
+        {
             // The caller's retry passes a new quorum check, and then the check in `replay`.
             return self.finish(number, Code::Broken, Answer::plain(self.me, NOTHING));
         }
         let payload = self.payloads.remove(&number).unwrap_or_default();
-        let code = if outcome.unconfirmed.is_some() { Code::Unconfirmed } else { Code::Done };
+        let code = if outcome.unconfirmed.is_some() {
+            Code::Unconfirmed
+        } else {
+            Code::Done
+        };
         let answer = Answer {
             served_by: self.me,
             stale: false,
             dot: outcome.dot,
             holders: outcome.holders,
-            reason: outcome.unconfirmed.or(outcome.short.then_some(UnconfirmedReason::Deadline)),
+            reason: outcome
+                .unconfirmed
+                .or(outcome.short.then_some(UnconfirmedReason::Deadline)),
             payload,
         };
         self.finish(number, code, answer);
@@ -375,7 +603,10 @@ impl Controller {
     pub(super) fn expire(&mut self, now: Moment) {
         let (registry, this) = (&self.registry, &self.me);
         let ready = |database: &DatabaseId| {
-            let claims = registry.claims(database).iter().filter(|(_, claim)| claim.state == ClaimState::Ready);
+            let claims = registry
+                .claims(database)
+                .iter()
+                .filter(|(_, claim)| claim.state == ClaimState::Ready);
             claims.map(|(peer, _)| *peer).chain([*this]).collect()
         };
         for (_, call, outcome) in self.barrier.expire(now, ready) {
@@ -386,17 +617,35 @@ impl Controller {
             self.route(call, now);
         }
         for (peer, call) in self.calls.underway(now) {
-            self.out.push(Output::Send(peer, Frame::Reply { call, code: Code::Underway, body: NOTHING }));
+            self.out.push(Output::Send(
+                peer,
+                Frame::Reply {
+                    call,
+                    code: Code::Underway,
+                    body: NOTHING,
+                },
+            ));
         }
         for call in ended {
-            let code = if self.calls.is_unknown(call) { Code::Broken } else { Code::NotReady };
+            let code = if self.calls.is_unknown(call) {
+                Code::Broken
+            } else {
+                Code::NotReady
+            };
             self.finish(call, code, Answer::plain(self.me, NOTHING));
         }
         self.changes_on(now);
     }
 
     /// An answer of a member to which a call was passed on.
-    pub(super) fn replied(&mut self, from: PeerId, call: u64, code: Code, body: Bytes, now: Moment) {
+    pub(super) fn replied(
+        &mut self,
+        from: PeerId,
+        call: u64,
+        code: Code,
+        body: Bytes,
+        now: Moment,
+    ) {
         if code == Code::Underway {
             return self.calls.is_underway(call, from);
         }
@@ -411,9 +660,13 @@ impl Controller {
     }
 
     pub(super) fn finish(&mut self, number: u64, code: Code, mut answer: Answer) {
-        let Some(call) = self.calls.get(number) else { return };
+        let Some(call) = self.calls.get(number) else {
+            return;
+        };
         // An earlier attempt may have been carried out where nobody has answered: it is not said that nothing was written.
-        let unknown = code.is_unwritten() && self.calls.was_broken(number) && matches!(call.operation, Operation::Write { .. });
+        let unknown = code.is_unwritten()
+            && self.calls.was_broken(number)
+            && matches!(call.operation, Operation::Write { .. });
         let code = if unknown { Code::Broken } else { code };
         if unknown {
             answer.payload = NOTHING;
@@ -423,12 +676,19 @@ impl Controller {
         if open {
             answer.reason = Some(UnconfirmedReason::Deadline);
         }
-        let strict = |asked| matches!(self.durability(&call.database, asked), Durability::Require(_));
+        let strict = |asked| {
+            matches!(
+                self.durability(&call.database, asked),
+                Durability::Require(_)
+            )
+        };
         let code = match call.operation {
             Operation::Write { durability, .. } if open && strict(durability) => Code::Unconfirmed,
             _ => code,
         };
-        answer.stale |= call.here && answer.served_by == self.me && self.readiness(&call.database) != Readiness::Ready;
+        answer.stale |= call.here
+            && answer.served_by == self.me
+            && self.readiness(&call.database) != Readiness::Ready;
         self.withdraw(number);
         for origin in self.calls.end(number) {
             self.reply(origin, code, answer.clone());
@@ -440,7 +700,14 @@ impl Controller {
     pub(super) fn reply(&mut self, origin: Origin, code: Code, answer: Answer) {
         self.out.push(match origin {
             Origin::Here(token) => Output::Reply(token, code, answer),
-            Origin::Member(peer, call) => Output::Send(peer, Frame::Reply { call, code, body: answer.encode() }),
+            Origin::Member(peer, call) => Output::Send(
+                peer,
+                Frame::Reply {
+                    call,
+                    code,
+                    body: answer.encode(),
+                },
+            ),
         });
     }
 }

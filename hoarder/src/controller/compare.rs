@@ -37,7 +37,10 @@ struct Running {
 impl Comparisons {
     /// The number of the next one that begins.
     pub(super) fn next(&self) -> u64 {
-        self.running.as_ref().map_or(self.done, |running| running.number) + 1
+        self.running
+            .as_ref()
+            .map_or(self.done, |running| running.number)
+            + 1
     }
 
     /// Repeats the outstanding requests at the next opportunity.
@@ -60,25 +63,55 @@ impl Controller {
         }
         if self.comparisons.running.is_none() && self.comparisons.wanted > self.comparisons.done {
             let number = self.comparisons.next();
-            self.comparisons.running = Some(Running { number, started: now, asked: None, answers: BTreeMap::new() });
+            self.comparisons.running = Some(Running {
+                number,
+                started: now,
+                asked: None,
+                answers: BTreeMap::new(),
+            });
         }
         let again = self.options.claims.ask_again;
-        let Some(running) = &mut self.comparisons.running else { return };
+        let Some(running) = &mut self.comparisons.running else {
+            return;
+        };
         if running.asked.is_none_or(|at| now >= at + again) {
             running.asked = Some(now);
             let number = running.number;
-            let missing: Vec<PeerId> = self.membership.others().filter(|peer| !running.answers.contains_key(peer)).collect();
+            let missing: Vec<PeerId> = self
+                .membership
+                .others()
+                .filter(|peer| !running.answers.contains_key(peer))
+                .collect();
             for peer in missing {
                 self.probe_link(peer, now);
                 let id = self.ask(Ask::Comparison(number));
-                self.out.push(Output::Send(peer, Frame::State { id, database: self.registry_id }));
+                self.out.push(Output::Send(
+                    peer,
+                    Frame::State {
+                        id,
+                        database: self.registry_id,
+                    },
+                ));
             }
         }
         self.compared(now);
     }
 
-    pub(super) fn comparison_answer(&mut self, number: u64, from: PeerId, report: Option<Report>, now: Moment) {
-        let Some(running) = self.comparisons.running.as_mut().filter(|running| running.number == number) else { return };
+    pub(super) fn comparison_answer(
+        &mut self,
+        number: u64,
+        from: PeerId,
+        report: Option<Report>,
+        now: Moment,
+    ) {
+        let Some(running) = self
+            .comparisons
+            .running
+            .as_mut()
+            .filter(|running| running.number == number)
+        else {
+            return;
+        };
         if let Some(report) = report {
             running.answers.insert(from, (report.vv, report.was_ready));
         }
@@ -89,7 +122,9 @@ impl Controller {
     /// before, since an empty one knows nothing; or all of them, which is how a fleet begins. Everybody who is live is waited
     /// for a while, so that one registry that is older than it should be is made good by the others.
     pub(super) fn compared(&mut self, now: Moment) {
-        let Some(running) = &self.comparisons.running else { return };
+        let Some(running) = &self.comparisons.running else {
+            return;
+        };
         let mine = self.own(&self.registry_id);
         let covered: BTreeMap<&PeerId, bool> = running
             .answers
@@ -99,10 +134,19 @@ impl Controller {
             .collect();
         let counts = |peer: &PeerId| {
             let seasoned = |seasoned: &bool| *seasoned || active(Mutation::FleetUnseasonedCounts);
-            if *peer == self.me { self.is_seasoned() } else { covered.get(peer).is_some_and(seasoned) }
+            if *peer == self.me {
+                self.is_seasoned()
+            } else {
+                covered.get(peer).is_some_and(seasoned)
+            }
         };
         let seasoned = self.membership.is_share(half, counts);
-        let others = || self.membership.voters().copied().filter(|peer| *peer != self.me);
+        let others = || {
+            self.membership
+                .voters()
+                .copied()
+                .filter(|peer| *peer != self.me)
+        };
         let all = others().all(|peer| covered.contains_key(&peer));
         // The first one after a start waits for everybody, whoever is live: others may know that this store is an old one.
         let first = !self.store_checked;
@@ -110,7 +154,13 @@ impl Controller {
         let live = awaited.into_iter().all(|peer| covered.contains_key(&peer));
         // Whoever is silent is not waited for as long as a fleet may take to call a member dead.
         let patience = self.options.membership.dead_after;
-        let patient = now < running.started + if first { patience } else { patience.min(DEAD_AFTER) };
+        let patient = now
+            < running.started
+                + if first {
+                    patience
+                } else {
+                    patience.min(DEAD_AFTER)
+                };
         let enough = all || (seasoned && (live || !patient));
         if !enough && !active(Mutation::FleetComparesNothing) {
             return;
@@ -126,7 +176,9 @@ impl Controller {
 
     /// This store's registry has been compared before: it has this store's record.
     pub(super) fn is_seasoned(&self) -> bool {
-        self.registry.store(&self.me).is_some_and(|record| record.store == self.store)
+        self.registry
+            .store(&self.me)
+            .is_some_and(|record| record.store == self.store)
     }
 
     /// After the first comparison: an older image of a store finds that it was opened more often than it knows.
@@ -135,7 +187,8 @@ impl Controller {
             return;
         }
         let record = self.registry.store(&self.me).copied();
-        let older = record.is_some_and(|record| record.store == self.store && record.opening >= self.opening);
+        let older = record
+            .is_some_and(|record| record.store == self.store && record.opening >= self.opening);
         if older && !active(Mutation::FleetImageUnnoticed) {
             self.renew_store();
         } else {
@@ -160,10 +213,19 @@ impl Controller {
     }
 
     fn record_store(&mut self) {
-        let record = StoreRecord { store: self.store, opening: self.opening };
+        let record = StoreRecord {
+            store: self.store,
+            opening: self.opening,
+        };
         let token = self.id();
-        let entries = [(store_key(&self.me), record.encode()), (protocol_key(&self.me), encode_number(PROTOCOL_LEVEL))];
-        let entries = entries.into_iter().filter_map(|(key, value)| Some((key?, Some(value))));
-        self.out.push(Output::WriteRegistry(token, entries.collect()));
+        let entries = [
+            (store_key(&self.me), record.encode()),
+            (protocol_key(&self.me), encode_number(PROTOCOL_LEVEL)),
+        ];
+        let entries = entries
+            .into_iter()
+            .filter_map(|(key, value)| Some((key?, Some(value))));
+        self.out
+            .push(Output::WriteRegistry(token, entries.collect()));
     }
 }

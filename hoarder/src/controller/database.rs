@@ -70,7 +70,10 @@ pub(super) struct Sizes {
 
 impl Sizes {
     pub(super) fn of(settings: &Settings) -> Self {
-        Self { holders: settings.holders, quorum: settings.write_quorum() }
+        Self {
+            holders: settings.holders,
+            quorum: settings.write_quorum(),
+        }
     }
 }
 
@@ -131,7 +134,9 @@ impl Databases {
     }
 
     pub(super) fn entry(&mut self, id: DatabaseId) -> &mut Database {
-        self.all.entry(id).or_insert_with(|| Database::new(id, false))
+        self.all
+            .entry(id)
+            .or_insert_with(|| Database::new(id, false))
     }
 
     /// Registers a database found on disk.
@@ -155,16 +160,26 @@ impl Databases {
         let is = |test: fn(&Database) -> bool| self.all.get(&id).is_some_and(test);
         let joining = is(|database| database.holding.is_joining());
         let leaving = is(|database| database.holding.readiness() == Readiness::Leaving);
-        let copied = is(|database| database.admission.as_deref().is_some_and(Fence::is_expiring));
+        let copied = is(|database| {
+            database
+                .admission
+                .as_deref()
+                .is_some_and(Fence::is_expiring)
+        });
         let fenced = is(|database| database.admission.is_some() || database.lowering.is_some());
         let surplus = !desired && is(|database| database.holding.has_data());
-        let pending = is(|database| database.claim_retry.is_some() || database.eviction.is_some() || database.blocks_calls());
+        let pending = is(|database| {
+            database.claim_retry.is_some() || database.eviction.is_some() || database.blocks_calls()
+        });
         for (set, member) in [
             (&mut self.joining, joining),
             (&mut self.leaving, leaving),
             (&mut self.copied, copied),
             (&mut self.fenced, fenced && !copied),
-            (&mut self.unsettled, joining || leaving || fenced || surplus || pending),
+            (
+                &mut self.unsettled,
+                joining || leaving || fenced || surplus || pending,
+            ),
         ] {
             if member {
                 set.insert(id);

@@ -27,33 +27,58 @@ impl Controller {
             return Some(problem.to_owned());
         }
         if let Some(name) = self.imports().next() {
-            return Some(format!("database {name} is waiting for the fleet's holders to merge this node's standalone copy"));
+            return Some(format!(
+                "database {name} is waiting for the fleet's holders to merge this node's standalone copy"
+            ));
         }
         // A rolling restart must not continue while this holder is catching up.
-        let behind = |id: &DatabaseId| self.readiness(id) == Readiness::Stale && self.is_readable(id);
-        let database = self.databases.joining.iter().copied().find(behind).or_else(|| {
-            let (first, _) = self.registry.all().next()?;
-            self.registry.all().all(|(id, _)| !self.is_readable(&id)).then_some(first)
-        })?;
-        Some(format!("database {} is waiting for {}", self.name(&database), self.waiting_for(&database, now)?))
+        let behind =
+            |id: &DatabaseId| self.readiness(id) == Readiness::Stale && self.is_readable(id);
+        let database = self
+            .databases
+            .joining
+            .iter()
+            .copied()
+            .find(behind)
+            .or_else(|| {
+                let (first, _) = self.registry.all().next()?;
+                self.registry
+                    .all()
+                    .all(|(id, _)| !self.is_readable(&id))
+                    .then_some(first)
+            })?;
+        Some(format!(
+            "database {} is waiting for {}",
+            self.name(&database),
+            self.waiting_for(&database, now)?
+        ))
     }
 
     /// Up to `limit` databases that are waiting for something, by name.
     #[must_use]
     pub fn waiting(&self, limit: usize, now: Moment) -> Vec<Waiting> {
         let all = self.registry.all();
-        all.filter_map(|(id, live)| Some(Waiting { cause: self.waiting_for(&id, now)?, name: live.name.clone() }))
-            .take(limit)
-            .collect()
+        all.filter_map(|(id, live)| {
+            Some(Waiting {
+                cause: self.waiting_for(&id, now)?,
+                name: live.name.clone(),
+            })
+        })
+        .take(limit)
+        .collect()
     }
 
     pub(super) fn member_problem(&self, now: Moment) -> Option<&'static str> {
         if !self.is_member() {
-            Some("this node was forgotten and is no longer a fleet member; rejoin with a new identity")
+            Some(
+                "this node was forgotten and is no longer a fleet member; rejoin with a new identity",
+            )
         } else if self.membership.is_twice(now) {
             Some("another process runs under this node's identity; stop one of them")
         } else if self.is_isolated(now) {
-            Some("no other member of the fleet is reachable; start them, or run `kvdb fleet recover` if they are lost")
+            Some(
+                "no other member of the fleet is reachable; start them, or run `kvdb fleet recover` if they are lost",
+            )
         } else if !self.store_checked {
             Some(
                 "the fleet's registry has not been synced with enough members yet; start the other members, or run `kvdb fleet recover` if they are lost",
@@ -65,7 +90,11 @@ impl Controller {
 
     /// The reachable holders that still have their copy.
     pub(super) fn copies(&self, database: &DatabaseId) -> usize {
-        self.registry.claims(database).iter().filter(|(peer, claim)| claim.was_ready && self.is_reachable(peer)).count()
+        self.registry
+            .claims(database)
+            .iter()
+            .filter(|(peer, claim)| claim.was_ready && self.is_reachable(peer))
+            .count()
     }
 
     fn is_readable(&self, database: &DatabaseId) -> bool {
@@ -76,9 +105,21 @@ impl Controller {
 
     fn waiting_for(&self, database: &DatabaseId, now: Moment) -> Option<String> {
         let settings = self.registry.live(database)?.settings;
-        if !self.registry.claims(database).values().any(|claim| claim.ever_ready) {
-            let settling = if self.may_move(now) { "" } else { ", once the membership has settled" };
-            return Some(format!("its creator {} to become the first holder{settling}", settings.creator));
+        if !self
+            .registry
+            .claims(database)
+            .values()
+            .any(|claim| claim.ever_ready)
+        {
+            let settling = if self.may_move(now) {
+                ""
+            } else {
+                ", once the membership has settled"
+            };
+            return Some(format!(
+                "its creator {} to become the first holder{settling}",
+                settings.creator
+            ));
         }
         let copies = self.copies(database);
         let quorum = self.read_quorum(database);
@@ -88,39 +129,63 @@ impl Controller {
             Durability::Prefer(_) | Durability::Local => 1,
         };
         let cause = if copies < quorum {
-            format!("a read quorum ({copies} of {quorum} copies available); start its holders, or run `kvdb fleet recover`")
+            format!(
+                "a read quorum ({copies} of {quorum} copies available); start its holders, or run `kvdb fleet recover`"
+            )
         } else if self.is_paused(database) {
             "free disk space on this node".to_owned()
-        } else if let Some(stage) = self.databases.holding(database).and_then(crate::claims::Holding::waiting_for) {
+        } else if let Some(stage) = self
+            .databases
+            .holding(database)
+            .and_then(crate::claims::Holding::waiting_for)
+        {
             stage.to_owned()
         } else if ready < usize::from(needed) {
             format!("a write quorum ({ready} of {needed} holders ready)")
         } else if !self.is_readable(database) {
             "half of the members to be reachable".to_owned()
         } else if ready < usize::from(settings.holders) {
-            format!("full redundancy ({ready} of {} holders ready, still serving)", settings.holders)
+            format!(
+                "full redundancy ({ready} of {} holders ready, still serving)",
+                settings.holders
+            )
         } else {
             return None;
         };
-        Some([cause].into_iter().chain(self.missing_holders(database)).collect::<Vec<_>>().join("; "))
+        Some(
+            [cause]
+                .into_iter()
+                .chain(self.missing_holders(database))
+                .collect::<Vec<_>>()
+                .join("; "),
+        )
     }
 
     fn missing_holders(&self, database: &DatabaseId) -> impl Iterator<Item = String> {
-        self.registry.claims(database).iter().filter_map(|(peer, claim)| {
-            let state = match claim.state {
-                _ if !self.membership.is_member(peer) => "is no longer a member",
-                _ if !self.is_reachable(peer) => "is unreachable",
-                _ if claim.ever_ready && !claim.was_ready => "has a new or restored store",
-                ClaimState::Joining => "is joining",
-                ClaimState::Ready | ClaimState::Leaving => return None,
-            };
-            Some(format!("{peer} {state}"))
-        })
+        self.registry
+            .claims(database)
+            .iter()
+            .filter_map(|(peer, claim)| {
+                let state = match claim.state {
+                    _ if !self.membership.is_member(peer) => "is no longer a member",
+                    _ if !self.is_reachable(peer) => "is unreachable",
+                    _ if claim.ever_ready && !claim.was_ready => "has a new or restored store",
+                    ClaimState::Joining => "is joining",
+                    ClaimState::Ready | ClaimState::Leaving => return None,
+                };
+                Some(format!("{peer} {state}"))
+            })
     }
 
     pub(super) fn name(&self, database: &DatabaseId) -> &str {
-        let unlisted = if *database == self.registry_id { REGISTRY_NAME } else { "(unknown)" };
-        self.registry.name_of(database).map_or(unlisted, |(name, _)| name.as_str())
+        let unlisted = if *database == self.registry_id {
+            REGISTRY_NAME
+        } else {
+            "(unknown)"
+        };
+        self.registry
+            .name_of(database)
+            .map_or(unlisted, |(name, _)| name.as_str())
     }
 
     pub(super) fn log_readiness(&mut self, id: DatabaseId, now: Moment) {
@@ -130,15 +195,32 @@ impl Controller {
         }
         let database = self.name(&id);
         match readiness {
-            Readiness::Ready => tracing::info!(database, reason = "caught up with a read quorum", "holder is ready"),
-            Readiness::Leaving => tracing::info!(database, reason = self.why_leaving(&id), "holder is leaving"),
+            Readiness::Ready => tracing::info!(
+                database,
+                reason = "caught up with a read quorum",
+                "holder is ready"
+            ),
+            Readiness::Leaving => tracing::info!(
+                database,
+                reason = self.why_leaving(&id),
+                "holder is leaving"
+            ),
             Readiness::None if !self.has_data(&id) => {
-                tracing::info!(database, reason = self.why_leaving(&id), "local copy removed");
+                tracing::info!(
+                    database,
+                    reason = self.why_leaving(&id),
+                    "local copy removed"
+                );
             }
             Readiness::None | Readiness::Stale => {
                 let reason = self.member_problem(now).map(str::to_owned);
-                let reason = reason.or_else(|| Some(format!("waiting for {}", self.waiting_for(&id, now)?)));
-                tracing::info!(database, reason = reason.as_deref().unwrap_or("its claim was removed"), "holder is not ready");
+                let reason =
+                    reason.or_else(|| Some(format!("waiting for {}", self.waiting_for(&id, now)?)));
+                tracing::info!(
+                    database,
+                    reason = reason.as_deref().unwrap_or("its claim was removed"),
+                    "holder is not ready"
+                );
             }
         }
     }
@@ -146,11 +228,23 @@ impl Controller {
     pub(super) fn log_claim(&self, id: &DatabaseId, claim: Option<Claim>) {
         let (state, reason) = match claim {
             None => ("none", self.why_leaving(id)),
-            Some(Claim { state: ClaimState::Leaving, .. }) => ("leaving", self.why_leaving(id)),
-            Some(Claim { state: ClaimState::Ready, .. }) => ("ready", "the fleet knows of this holder"),
-            Some(Claim { was_ready: true, .. }) => ("joining", "this node has a full copy"),
-            Some(Claim { ever_ready: true, .. }) => ("joining", "the store is new or was restored"),
-            Some(_) if self.registry.claims(id).is_empty() => ("joining", "this node created the database"),
+            Some(Claim {
+                state: ClaimState::Leaving,
+                ..
+            }) => ("leaving", self.why_leaving(id)),
+            Some(Claim {
+                state: ClaimState::Ready,
+                ..
+            }) => ("ready", "the fleet knows of this holder"),
+            Some(Claim {
+                was_ready: true, ..
+            }) => ("joining", "this node has a full copy"),
+            Some(Claim {
+                ever_ready: true, ..
+            }) => ("joining", "the store is new or was restored"),
+            Some(_) if self.registry.claims(id).is_empty() => {
+                ("joining", "this node created the database")
+            }
             Some(_) => ("joining", "placement selected this node"),
         };
         tracing::info!(database = self.name(id), state, reason, "changing claim");

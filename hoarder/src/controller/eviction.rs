@@ -18,57 +18,92 @@ impl Controller {
     /// Whether earlier writes may be on fewer holders than the write quorum in force.
     fn awaits_raise(&self, database: &DatabaseId) -> bool {
         let sizes = self.databases.get(database).and_then(|state| state.sizes);
-        self.registry
-            .live(database)
-            .is_some_and(|live| live.least < live.settings.write_quorum() && sizes == Some(Sizes::of(live.settings)))
+        self.registry.live(database).is_some_and(|live| {
+            live.least < live.settings.write_quorum() && sizes == Some(Sizes::of(live.settings))
+        })
     }
 
     /// The first ready holder does both, once N holders have everything that any reachable claimant has.
     pub(super) fn evict(&mut self, database: DatabaseId, now: Moment) {
         let grace = self.options.claims.dead_claim_grace;
         let serving = self.serving(&database);
-        let Some(live) = self.registry.live(&database) else { return };
+        let Some(live) = self.registry.live(&database) else {
+            return;
+        };
         let claims = self.registry.claims(&database);
         let gone = |peer: &PeerId| {
-            let dead = self.dead_since.get(peer).is_some_and(|since| now >= *since + grace);
+            let dead = self
+                .dead_since
+                .get(peer)
+                .is_some_and(|since| now >= *since + grace);
             dead || !self.membership.is_member(peer)
         };
-        let gone: BTreeSet<PeerId> = claims.keys().copied().filter(|peer| *peer != self.me && gone(peer)).collect();
+        let gone: BTreeSet<PeerId> = claims
+            .keys()
+            .copied()
+            .filter(|peer| *peer != self.me && gone(peer))
+            .collect();
         let holders = self.holders_of(&database);
         let raise = self.awaits_raise(&database);
         // A whole write quorum that is away may have the only copies of a write. Only `forget` gives those up.
-        let away = claims
-            .iter()
-            .filter(|(peer, claim)| claim.was_ready && self.membership.is_member(peer) && !self.membership.live().contains(peer));
+        let away = claims.iter().filter(|(peer, claim)| {
+            claim.was_ready
+                && self.membership.is_member(peer)
+                && !self.membership.live().contains(peer)
+        });
         let safe = away.count() < usize::from(live.least) || active(Mutation::FleetLeastRaised);
         let change = live.settings.change;
-        let able = serving.first() == Some(&self.me) && serving.len() >= usize::from(holders) && self.may_move(now);
+        let able = serving.first() == Some(&self.me)
+            && serving.len() >= usize::from(holders)
+            && self.may_move(now);
         if !able || !safe || (gone.is_empty() && !raise) {
             self.databases.entry(database).eviction = None;
             return;
         }
         let live = self.membership.live();
-        let reachable: BTreeSet<PeerId> = claims.keys().copied().filter(|peer| *peer != self.me && live.contains(peer)).collect();
+        let reachable: BTreeSet<PeerId> = claims
+            .keys()
+            .copied()
+            .filter(|peer| *peer != self.me && live.contains(peer))
+            .collect();
         let stale = |burial: &Burial| now >= burial.started() + self.options.claims.leave_attempt;
-        if self.databases.get(&database).and_then(|state| state.eviction.as_deref()).is_none_or(stale) {
+        if self
+            .databases
+            .get(&database)
+            .and_then(|state| state.eviction.as_deref())
+            .is_none_or(stale)
+        {
             let attempt = (self.random)() >> 1;
             for peer in &reachable {
                 let id = self.ask(Ask::Burial(database, attempt));
-                self.out.push(Output::Send(*peer, Frame::State { id, database }));
+                self.out
+                    .push(Output::Send(*peer, Frame::State { id, database }));
             }
-            self.databases.entry(database).eviction = Some(Box::new(Burial::new(self.me, gone, reachable, change, attempt, now)));
+            self.databases.entry(database).eviction = Some(Box::new(Burial::new(
+                self.me, gone, reachable, change, attempt, now,
+            )));
         }
         self.advance_eviction(database, holders, &serving);
     }
 
     fn advance_eviction(&mut self, database: DatabaseId, holders: u8, serving: &[PeerId]) {
         let own = self.own(&database);
-        let Some(burial) = self.databases.get_mut(&database).and_then(|state| state.eviction.as_mut()) else { return };
+        let Some(burial) = self
+            .databases
+            .get_mut(&database)
+            .and_then(|state| state.eviction.as_mut())
+        else {
+            return;
+        };
         if let Some(cover) = burial.question(database, &own) {
             for peer in serving.iter().filter(|peer| **peer != self.me) {
-                self.out.push(Output::Send(*peer, Frame::Cover(cover.clone())));
+                self.out
+                    .push(Output::Send(*peer, Frame::Cover(cover.clone())));
             }
-            self.databases.entry(database).questions.push((self.me, cover));
+            self.databases
+                .entry(database)
+                .questions
+                .push((self.me, cover));
             self.reconcile.want(database);
         }
         let claims = self.registry.claims(&database);
@@ -84,13 +119,26 @@ impl Controller {
         for peer in &gone {
             tracing::info!(database = self.name(&database), %peer, reason = "the member is gone and was replaced", "evicting claim");
         }
-        let mut changes: Vec<_> = gone.iter().filter_map(|peer| claim_key(&database, peer)).map(|key| (key, None)).collect();
-        let live = self.registry.live(&database).filter(|_| self.awaits_raise(&database));
+        let mut changes: Vec<_> = gone
+            .iter()
+            .filter_map(|peer| claim_key(&database, peer))
+            .map(|key| (key, None))
+            .collect();
+        let live = self
+            .registry
+            .live(&database)
+            .filter(|_| self.awaits_raise(&database));
         if let Some(live) = live.filter(|live| burial.may_raise(claims, live.settings)) {
             // Not into the settings: an operator may be changing them at another member.
-            changes.extend(raised_key(&database).map(|key| (key, Some(encode_number(live.settings.change)))));
+            changes.extend(
+                raised_key(&database).map(|key| (key, Some(encode_number(live.settings.change)))),
+            );
         }
-        if let Some(burial) = self.databases.get_mut(&database).and_then(|state| state.eviction.as_mut()) {
+        if let Some(burial) = self
+            .databases
+            .get_mut(&database)
+            .and_then(|state| state.eviction.as_mut())
+        {
             burial.end();
         }
         if !changes.is_empty() {

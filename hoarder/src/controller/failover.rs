@@ -22,18 +22,31 @@ impl Controller {
     pub(crate) fn monitor(&mut self, peer: PeerId, now: Moment) -> (bool, Vec<Output>) {
         self.notice_pause(now);
         self.probe_link(peer, now);
-        (self.membership.is_member(&peer) && self.links.is_responsive(&peer), std::mem::take(&mut self.out))
+        (
+            self.membership.is_member(&peer) && self.links.is_responsive(&peer),
+            std::mem::take(&mut self.out),
+        )
     }
 
     pub(super) fn probe_link(&mut self, peer: PeerId, now: Moment) {
-        if peer != self.me && self.membership.is_member(&peer) && self.links.is_probe_due(&peer, now) {
+        if peer != self.me
+            && self.membership.is_member(&peer)
+            && self.links.is_probe_due(&peer, now)
+        {
             self.probe(Action::Probe(peer), now);
         }
     }
 
     /// Lets an idle link recover before the next call needs it.
     pub(super) fn probe_unresponsive(&mut self, now: Moment) {
-        for peer in self.membership.live().iter().copied().filter(|peer| !self.links.is_responsive(peer)).collect::<Vec<_>>() {
+        for peer in self
+            .membership
+            .live()
+            .iter()
+            .copied()
+            .filter(|peer| !self.links.is_responsive(peer))
+            .collect::<Vec<_>>()
+        {
             self.probe_link(peer, now);
         }
     }
@@ -42,7 +55,8 @@ impl Controller {
         if self.membership.is_member(&peer) {
             tracing::info!(%peer, "connection to member closed");
             self.links.closed(peer);
-            self.membership.disconnected(&peer, self.links.timeout(&peer), now);
+            self.membership
+                .disconnected(&peer, self.links.timeout(&peer), now);
         }
         for call in self.calls.lost(&peer) {
             self.route(call, now);
@@ -51,13 +65,27 @@ impl Controller {
 
     /// The part of a tick that calls wait for.
     pub(super) fn fail_over(&mut self, now: Moment) {
-        for peer in self.links.expire(now).into_iter().filter(|peer| self.membership.live().contains(peer)) {
+        for peer in self
+            .links
+            .expire(now)
+            .into_iter()
+            .filter(|peer| self.membership.live().contains(peer))
+        {
             tracing::warn!(%peer, timeout = ?self.links.timeout(&peer), "member does not respond; routing around it");
         }
         let mut needed = BTreeSet::new();
         for database in self.calls.databases() {
-            needed.extend(self.registry.claims(&database).keys().filter(|peer| self.membership.live().contains(peer)));
-            if self.databases.get(&database).is_some_and(super::database::Database::blocks_calls) {
+            needed.extend(
+                self.registry
+                    .claims(&database)
+                    .keys()
+                    .filter(|peer| self.membership.live().contains(peer)),
+            );
+            if self
+                .databases
+                .get(&database)
+                .is_some_and(super::database::Database::blocks_calls)
+            {
                 self.reconcile.want(database);
             }
         }
@@ -65,7 +93,12 @@ impl Controller {
             self.probe_link(target, now);
             // Any member may be the next in the placement, and learns from these probes that the link is cut.
             if self.links.take_relay(target, now) {
-                for via in self.membership.others().filter(|peer| self.is_reachable(peer)).collect::<Vec<_>>() {
+                for via in self
+                    .membership
+                    .others()
+                    .filter(|peer| self.is_reachable(peer))
+                    .collect::<Vec<_>>()
+                {
                     self.probe(Action::ProbeFor { via, target }, now);
                 }
             }
@@ -73,7 +106,10 @@ impl Controller {
         for peer in self.links.awaited().collect::<Vec<_>>() {
             self.probe_link(peer, now);
         }
-        let stuck = self.calls.forwarded().filter(|(call, to)| !self.links.is_responsive(to) && self.may_reroute(*call, to));
+        let stuck = self
+            .calls
+            .forwarded()
+            .filter(|(call, to)| !self.links.is_responsive(to) && self.may_reroute(*call, to));
         for (call, _) in stuck.collect::<Vec<_>>() {
             self.calls.abandon(call);
             self.route(call, now);
@@ -86,24 +122,47 @@ impl Controller {
     /// withdrawal follows on the same stream, and normally arrives while that attempt waits for its quorum check. Members of
     /// protocol level 1 refuse it as malformed, which is harmless.
     pub(super) fn withdraw(&mut self, number: u64) {
-        let Some(call) = self.calls.get(number).filter(|call| matches!(call.operation, Operation::Write { .. })) else { return };
+        let Some(call) = self
+            .calls
+            .get(number)
+            .filter(|call| matches!(call.operation, Operation::Write { .. }))
+        else {
+            return;
+        };
         let (epoch, request, database) = (self.epoch, call.request.0, call.database);
         for peer in call.abandoned() {
-            self.out
-                .push(Output::Send(peer, Frame::Call { call: number, epoch, deadline_ms: 0, request, database, body: NOTHING }));
+            self.out.push(Output::Send(
+                peer,
+                Frame::Call {
+                    call: number,
+                    epoch,
+                    deadline_ms: 0,
+                    request,
+                    database,
+                    body: NOTHING,
+                },
+            ));
         }
     }
 
     /// A write that is sent to a second holder may be applied twice, so a call moves only if it can succeed elsewhere.
     fn may_reroute(&self, call: u64, from: &PeerId) -> bool {
-        let Some(call) = self.calls.get(call) else { return false };
+        let Some(call) = self.calls.get(call) else {
+            return false;
+        };
         let needed = match &call.operation {
             Operation::Read { .. } => 1,
             // The probe may only be queued behind a large write.
-            Operation::Write { conditional, payload, .. } if *conditional || payload.len() > MAX_REROUTED_BYTES => {
+            Operation::Write {
+                conditional,
+                payload,
+                ..
+            } if *conditional || payload.len() > MAX_REROUTED_BYTES => {
                 return !self.membership.live().contains(from);
             }
-            Operation::Write { durability, .. } => self.durability(&call.database, *durability).needed(),
+            Operation::Write { durability, .. } => {
+                self.durability(&call.database, *durability).needed()
+            }
         };
         self.reachable_holders(&call.database) >= usize::from(needed)
     }

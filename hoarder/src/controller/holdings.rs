@@ -26,10 +26,17 @@ impl Controller {
         if database == self.registry_id {
             return;
         }
-        self.databases.entry(database).claim_retry.take_if(|at| now >= *at);
+        self.databases
+            .entry(database)
+            .claim_retry
+            .take_if(|at| now >= *at);
         self.lower_sizes(database, now);
         let before = self.readiness(&database);
-        let wants = if self.is_reserved(&database) { Vec::new() } else { self.step(database, now) };
+        let wants = if self.is_reserved(&database) {
+            Vec::new()
+        } else {
+            self.step(database, now)
+        };
         for want in wants {
             self.carry_out(database, want, now);
         }
@@ -51,7 +58,10 @@ impl Controller {
 
     fn step(&mut self, database: DatabaseId, now: Moment) -> Vec<Want> {
         let random = (self.random)() >> 1;
-        let writing = matches!(self.databases.entry(database).claim, ClaimWrite::Writing(..));
+        let writing = matches!(
+            self.databases.entry(database).claim,
+            ClaimWrite::Writing(..)
+        );
         let claimed = self.registry.claims(&database).contains_key(&self.me) && !writing;
         let claim_durable = claimed && self.claim_is_published(database, now);
         let live = self.registry.live(&database);
@@ -59,8 +69,19 @@ impl Controller {
         let claims = self.registry.claims(&database);
         let durable = self.own(&database);
         // One whose store takes no writes can neither take over nor let go.
-        let able = |peer: &&PeerId| !self.membership.last_beat(peer, now).is_some_and(|beat| beat.stuck);
-        let able: BTreeSet<PeerId> = self.membership.live().iter().filter(able).copied().collect();
+        let able = |peer: &&PeerId| {
+            !self
+                .membership
+                .last_beat(peer, now)
+                .is_some_and(|beat| beat.stuck)
+        };
+        let able: BTreeSet<PeerId> = self
+            .membership
+            .live()
+            .iter()
+            .filter(able)
+            .copied()
+            .collect();
         let yields = claims.iter().any(|(peer, claim)| {
             let ready = claim.state == ClaimState::Ready && able.contains(peer);
             ready && *peer < self.me && !desired.contains(peer)
@@ -74,15 +95,22 @@ impl Controller {
         let mut holders = self.holders_of(&database);
         if declines && claims.get(&self.me).is_none_or(|claim| !claim.ever_ready) {
             // It never held it: what has come is to be with all who serve, and not to wait for another who has room.
-            let serves =
-                |(peer, claim): &(&PeerId, &Claim)| **peer != self.me && claim.state == ClaimState::Ready && able.contains(peer);
+            let serves = |(peer, claim): &(&PeerId, &Claim)| {
+                **peer != self.me && claim.state == ClaimState::Ready && able.contains(peer)
+            };
             let serving = claims.iter().filter(serves).count();
             holders = holders.min(u8::try_from(serving).unwrap_or(u8::MAX)).max(1);
         }
         // What is merged here no more grows old. Alone it is still better than nothing.
         let relieved = self.is_stuck()
-            && self.serving(&database).iter().any(|peer| *peer != self.me && self.topology.candidates.contains_key(peer));
-        let settings = live.map(|live| Settings { least: live.least, ..live.settings.clone() });
+            && self
+                .serving(&database)
+                .iter()
+                .any(|peer| *peer != self.me && self.topology.candidates.contains_key(peer));
+        let settings = live.map(|live| Settings {
+            least: live.least,
+            ..live.settings.clone()
+        });
         let context = Context {
             now,
             me: self.me,
@@ -96,7 +124,10 @@ impl Controller {
             may_move: self.may_move(now),
             may_join: self.databases.joins() < self.options.max_joining,
             may_leave: self.databases.leaves() < self.options.max_leaving,
-            healthy: self.is_healthy(now) && self.store_checked && !relieved && !self.is_paused(&database),
+            healthy: self.is_healthy(now)
+                && self.store_checked
+                && !relieved
+                && !self.is_paused(&database),
             compared: self.comparisons.done,
             compared_at: self.comparisons.done_at,
             next_comparison: self.comparisons.next(),
@@ -105,7 +136,10 @@ impl Controller {
             yields,
             in_use: self.calls.serves(&database),
             durable: &durable,
-            frozen: self.databases.get(&database).is_some_and(|state| state.merging == Merging::Frozen),
+            frozen: self
+                .databases
+                .get(&database)
+                .is_some_and(|state| state.merging == Merging::Frozen),
             random,
         };
         if live.is_none() && !self.registry.is_dropped(&database) {
@@ -131,7 +165,10 @@ impl Controller {
         if !own.is_some_and(|claim| claim.was_ready && claim.state == ClaimState::Joining) {
             return self.is_durable(&mark);
         }
-        let mut fence = state.admission.take().unwrap_or_else(|| Box::new(Fence::new(mark)));
+        let mut fence = state
+            .admission
+            .take()
+            .unwrap_or_else(|| Box::new(Fence::new(mark)));
         let open = self.pass_fence(&database, &mut fence, now);
         self.databases.entry(database).admission = Some(fence);
         open
@@ -148,15 +185,20 @@ impl Controller {
                 self.compare_on(now);
             }
             Want::Ask(peers) => {
-                let generation = self.databases.holding(&database).map_or(0, Holding::generation);
+                let generation = self
+                    .databases
+                    .holding(&database)
+                    .map_or(0, Holding::generation);
                 for peer in peers {
                     let id = self.ask(Ask::Holding(database, generation));
-                    self.out.push(Output::Send(peer, Frame::State { id, database }));
+                    self.out
+                        .push(Output::Send(peer, Frame::State { id, database }));
                 }
             }
             Want::Cover(peers, cover) => {
                 for peer in peers {
-                    self.out.push(Output::Send(peer, Frame::Cover(cover.clone())));
+                    self.out
+                        .push(Output::Send(peer, Frame::Cover(cover.clone())));
                 }
             }
             Want::Freeze => {
@@ -183,16 +225,31 @@ impl Controller {
 
     /// Keeps the sets by which the work is bounded and timed.
     fn index(&mut self, database: DatabaseId) {
-        if self.databases.holding(&database).is_some_and(Holding::is_idle) && self.registry.live(&database).is_none() {
+        if self
+            .databases
+            .holding(&database)
+            .is_some_and(Holding::is_idle)
+            && self.registry.live(&database).is_none()
+        {
             self.databases.all.remove(&database);
         }
         let desired = self.desired(&database).contains(&self.me);
         self.databases.index(database, desired);
         // One with each look: it takes the room, or the next one is looked at after it.
-        let to_join = if self.databases.joins() < self.options.max_joining { self.databases.to_join.pop_first() } else { None };
-        let to_leave =
-            if self.databases.leaves() < self.options.max_leaving { self.databases.to_leave.pop_first() } else { None };
-        to_join.into_iter().chain(to_leave).for_each(|database| self.reconcile.want(database));
+        let to_join = if self.databases.joins() < self.options.max_joining {
+            self.databases.to_join.pop_first()
+        } else {
+            None
+        };
+        let to_leave = if self.databases.leaves() < self.options.max_leaving {
+            self.databases.to_leave.pop_first()
+        } else {
+            None
+        };
+        to_join
+            .into_iter()
+            .chain(to_leave)
+            .for_each(|database| self.reconcile.want(database));
     }
 
     /// Answers who asked whether this node covers something, as far as it can be answered now.
@@ -211,9 +268,19 @@ impl Controller {
                 None => left.push((peer, cover)),
                 Some(verdict) => {
                     let decider = self.decider(&database);
-                    let answer = CoverAnswer { attempt: cover.attempt, database, verdict, epoch: self.epoch, decider };
+                    let answer = CoverAnswer {
+                        attempt: cover.attempt,
+                        database,
+                        verdict,
+                        epoch: self.epoch,
+                        decider,
+                    };
                     if peer == self.me {
-                        if let Some(burial) = self.databases.get_mut(&database).and_then(|state| state.eviction.as_mut()) {
+                        if let Some(burial) = self
+                            .databases
+                            .get_mut(&database)
+                            .and_then(|state| state.eviction.as_mut())
+                        {
                             burial.covered(peer, &answer);
                         }
                         self.reconcile.want(database);

@@ -40,9 +40,16 @@ impl Leases {
     }
 
     fn advance(&mut self, own: &VersionVector) {
-        for Lease { pending, merged, .. } in self.0.values_mut() {
+        for Lease {
+            pending, merged, ..
+        } in self.0.values_mut()
+        {
             let covered = pending.extract_if(.., |(_, report)| own.dominates(&report.vv));
-            *merged = merged.take().into_iter().chain(covered).max_by_key(|(asked, _)| *asked);
+            *merged = merged
+                .take()
+                .into_iter()
+                .chain(covered)
+                .max_by_key(|(asked, _)| *asked);
         }
     }
 
@@ -52,7 +59,8 @@ impl Leases {
 
     /// A member on a new store may have lost registry entries, and vouches for nothing.
     fn is_valid(&self, peer: &PeerId, at: Moment) -> bool {
-        self.merged(peer).is_some_and(|(asked, report)| report.was_ready && at <= *asked + REGISTRY_LEASE)
+        self.merged(peer)
+            .is_some_and(|(asked, report)| report.was_ready && at <= *asked + REGISTRY_LEASE)
     }
 }
 
@@ -70,7 +78,12 @@ pub(super) struct Fence {
 
 impl Fence {
     pub(super) fn new(mark: VersionVector) -> Self {
-        Self { mark, asked: BTreeSet::new(), since: None, awaits_response: true }
+        Self {
+            mark,
+            asked: BTreeSet::new(),
+            since: None,
+            awaits_response: true,
+        }
     }
 
     /// Whether only the passing of time can open the fence.
@@ -82,22 +95,32 @@ impl Fence {
 impl Controller {
     /// Whether this node knows every holder that could have acknowledged a write before `at`.
     pub(super) fn has_lease(&self, database: &DatabaseId, at: Moment) -> bool {
-        Defect::LeaseNeverExpires.is_active() || self.grants_lease(database, |peer| self.leases.is_valid(peer, at))
+        Defect::LeaseNeverExpires.is_active()
+            || self.grants_lease(database, |peer| self.leases.is_valid(peer, at))
     }
 
     /// Whether these members, together with this node, are enough for a lease.
-    pub(super) fn grants_lease(&self, database: &DatabaseId, counts: impl Fn(&PeerId) -> bool) -> bool {
+    pub(super) fn grants_lease(
+        &self,
+        database: &DatabaseId,
+        counts: impl Fn(&PeerId) -> bool,
+    ) -> bool {
         let counts = |peer: &PeerId| *peer == self.me || counts(peer);
         self.membership.is_share(half, counts) || {
             let claims = self.registry.claims(database).iter();
-            let holders = claims.filter(|(peer, claim)| claim.was_ready && counts(peer) && self.follows_registry(peer));
+            let holders = claims.filter(|(peer, claim)| {
+                claim.was_ready && counts(peer) && self.follows_registry(peer)
+            });
             holders.count() >= usize::from(self.write_quorum(database))
         }
     }
 
     /// A member whose store refuses writes cannot merge the registry: it grants no lease as a holder, and no fence needs it.
     fn follows_registry(&self, peer: &PeerId) -> bool {
-        let stuck = self.membership.last_beat(peer, self.last).is_some_and(|beat| beat.stuck);
+        let stuck = self
+            .membership
+            .last_beat(peer, self.last)
+            .is_some_and(|beat| beat.stuck);
         self.membership.is_member(peer) && !stuck && !(*peer == self.me && self.is_stuck())
     }
 
@@ -105,9 +128,15 @@ impl Controller {
     pub(super) fn renew_leases(&mut self, until: Moment, now: Moment) {
         let due = |peer: &PeerId| {
             let asked = self.leases.0.get(peer).and_then(|lease| lease.asked);
-            asked.is_none_or(|asked| now >= asked + REGISTRY_LEASE / 2 || until > asked + REGISTRY_LEASE)
+            asked.is_none_or(|asked| {
+                now >= asked + REGISTRY_LEASE / 2 || until > asked + REGISTRY_LEASE
+            })
         };
-        let peers: Vec<PeerId> = self.membership.others().filter(|peer| due(peer) && self.links.is_responsive(peer)).collect();
+        let peers: Vec<PeerId> = self
+            .membership
+            .others()
+            .filter(|peer| due(peer) && self.links.is_responsive(peer))
+            .collect();
         for peer in peers {
             self.request_lease(peer, now);
         }
@@ -116,7 +145,13 @@ impl Controller {
     fn request_lease(&mut self, peer: PeerId, now: Moment) {
         self.leases.0.entry(peer).or_default().asked = Some(now);
         let id = self.ask(Ask::Lease(now));
-        self.out.push(Output::Send(peer, Frame::State { id, database: self.registry_id }));
+        self.out.push(Output::Send(
+            peer,
+            Frame::State {
+                id,
+                database: self.registry_id,
+            },
+        ));
     }
 
     /// Resumes what waits for a lease or a fence, after a registry version changed or was reported.
@@ -131,20 +166,35 @@ impl Controller {
     }
 
     /// Whether the change behind the fence may take effect.
-    pub(super) fn pass_fence(&mut self, database: &DatabaseId, fence: &mut Fence, now: Moment) -> bool {
+    pub(super) fn pass_fence(
+        &mut self,
+        database: &DatabaseId,
+        fence: &mut Fence,
+        now: Moment,
+    ) -> bool {
         if !self.is_durable(&fence.mark) {
             return false;
         }
         // The report must also be merged here: of two concurrent joiners, one then learns of the other and waits for it.
         let has_seen = |peer: &PeerId| {
-            *peer == self.me || self.leases.merged(peer).is_some_and(|(_, report)| report.vv.dominates(&fence.mark))
+            *peer == self.me
+                || self
+                    .leases
+                    .merged(peer)
+                    .is_some_and(|(_, report)| report.vv.dominates(&fence.mark))
         };
         let claims = self.registry.claims(database);
-        let unaware: Vec<PeerId> = claims.keys().copied().filter(|peer| !has_seen(peer)).collect();
+        let unaware: Vec<PeerId> = claims
+            .keys()
+            .copied()
+            .filter(|peer| !has_seen(peer))
+            .collect();
         if unaware.is_empty() || fence.since.is_some_and(|since| now >= since + LEASE_EXPIRY) {
             return true;
         }
-        let aware = claims.iter().filter(|(peer, claim)| claim.ever_ready && (has_seen(peer) || !self.follows_registry(peer)));
+        let aware = claims.iter().filter(|(peer, claim)| {
+            claim.ever_ready && (has_seen(peer) || !self.follows_registry(peer))
+        });
         if aware.count() >= self.read_quorum(database) {
             fence.since.get_or_insert(now);
         }

@@ -71,16 +71,27 @@ impl Controller {
     /// Whether every member that has ever started supports this release's protocol level.
     #[must_use]
     pub fn is_upgraded(&self) -> bool {
-        self.membership.others().all(|peer| self.registry.protocol(&peer).is_none_or(|level| level >= PROTOCOL_LEVEL))
+        self.membership.others().all(|peer| {
+            self.registry
+                .protocol(&peer)
+                .is_none_or(|level| level >= PROTOCOL_LEVEL)
+        })
     }
 
     /// Sorts the newcomers into learners and members in transition.
     pub(super) fn update_learners(&mut self) {
         let upgraded = self.is_upgraded();
-        let new = self.registry.added().iter().filter(|(peer, known)| !**known && !self.registry.forgotten().contains(peer));
-        let (learners, started): (BTreeSet<PeerId>, BTreeSet<PeerId>) =
-            new.map(|(peer, _)| *peer).partition(|peer| upgraded && self.registry.store(peer).is_none());
-        self.newcomers.marks.retain(|peer, _| started.contains(peer));
+        let new = self
+            .registry
+            .added()
+            .iter()
+            .filter(|(peer, known)| !**known && !self.registry.forgotten().contains(peer));
+        let (learners, started): (BTreeSet<PeerId>, BTreeSet<PeerId>) = new
+            .map(|(peer, _)| *peer)
+            .partition(|peer| upgraded && self.registry.store(peer).is_none());
+        self.newcomers
+            .marks
+            .retain(|peer, _| started.contains(peer));
         for peer in started {
             let mark = self.registry_mark();
             self.newcomers.marks.entry(peer).or_insert(mark);
@@ -90,12 +101,20 @@ impl Controller {
 
     /// Says of whom all the others know by now; the first live member does it.
     pub(super) fn settle_newcomers(&mut self) {
-        if self.newcomers.marks.is_empty() || self.newcomers.writing.is_some() || self.membership.live().first() != Some(&self.me)
+        if self.newcomers.marks.is_empty()
+            || self.newcomers.writing.is_some()
+            || self.membership.live().first() != Some(&self.me)
         {
             return;
         }
-        let known = self.newcomers.marks.iter().filter(|(_, mark)| self.has_with_old(|old| old, mark));
-        let changes: Vec<_> = known.filter_map(|(peer, _)| Some((member_key(peer)?, Some(encode_number(1))))).collect();
+        let known = self
+            .newcomers
+            .marks
+            .iter()
+            .filter(|(_, mark)| self.has_with_old(|old| old, mark));
+        let changes: Vec<_> = known
+            .filter_map(|(peer, _)| Some((member_key(peer)?, Some(encode_number(1)))))
+            .collect();
         if !changes.is_empty() {
             let token = self.id();
             self.newcomers.writing = Some(token);
@@ -109,6 +128,7 @@ impl Controller {
     }
 
     fn has_with_old(&self, share: fn(usize) -> usize, mark: &VersionVector) -> bool {
-        self.membership.is_share_of_old(share, |peer| self.has_registry(peer, mark))
+        self.membership
+            .is_share_of_old(share, |peer| self.has_registry(peer, mark))
     }
 }

@@ -9,7 +9,8 @@ use thiserror::Error;
 
 use crate::claims::ClaimOptions;
 use crate::limits::{
-    BEAT_INTERVAL, MAX_CAPACITY, MAX_JOINING, MAX_LEAVING, MAX_MEMBERS, MAX_OPEN, MAX_OPTION_TIME, RESERVE_BYTES,
+    BEAT_INTERVAL, MAX_CAPACITY, MAX_JOINING, MAX_LEAVING, MAX_MEMBERS, MAX_OPEN, MAX_OPTION_TIME,
+    RESERVE_BYTES,
 };
 use crate::membership::MembershipOptions;
 
@@ -109,12 +110,21 @@ impl Options {
         if !self.members.contains(&me) {
             return Err(OptionsError::NoMember { me, members });
         }
-        let (detector, claims, instant) = (&self.membership, &self.claims, Duration::from_millis(1));
+        let (detector, claims, instant) =
+            (&self.membership, &self.claims, Duration::from_millis(1));
         // Each longer than the one before: at least one beat may be late before anybody is suspected.
         for (name, value, least) in [
             ("beat_interval", self.beat_interval, instant),
-            ("suspect_after", detector.suspect_after, self.beat_interval + instant),
-            ("dead_after", detector.dead_after, detector.suspect_after.saturating_add(instant)),
+            (
+                "suspect_after",
+                detector.suspect_after,
+                self.beat_interval + instant,
+            ),
+            (
+                "dead_after",
+                detector.dead_after,
+                detector.suspect_after.saturating_add(instant),
+            ),
             ("settle_window", detector.settle_window, Duration::ZERO),
             ("quiet_time", claims.quiet_time, Duration::ZERO),
             ("leave_attempt", claims.leave_attempt, instant),
@@ -123,25 +133,53 @@ impl Options {
         ] {
             within(name, value, least, MAX_OPTION_TIME)?;
         }
-        within("indirect_after", detector.indirect_after, detector.suspect_after, detector.dead_after)?;
+        within(
+            "indirect_after",
+            detector.indirect_after,
+            detector.suspect_after,
+            detector.dead_after,
+        )?;
         let many = u64::from(u32::MAX);
         for (name, value, most) in [
             ("capacity", self.capacity, MAX_CAPACITY),
             ("max_joining", number(self.max_joining), many),
             ("max_leaving", number(self.max_leaving), many),
             // The registry is one as well.
-            ("max_open_databases", number(self.max_open_databases), number(MAX_OPEN_DATABASES - 1)),
+            (
+                "max_open_databases",
+                number(self.max_open_databases),
+                number(MAX_OPEN_DATABASES - 1),
+            ),
         ] {
             if !(1..=most).contains(&value) {
-                return Err(OptionsError::Number { name, value, least: 1, most });
+                return Err(OptionsError::Number {
+                    name,
+                    value,
+                    least: 1,
+                    most,
+                });
             }
         }
         Ok(())
     }
 }
 
-fn within(name: &'static str, value: Duration, least: Duration, most: Duration) -> Result<(), OptionsError> {
-    if (least..=most).contains(&value) { Ok(()) } else { Err(OptionsError::Time { name, value, least, most }) }
+fn within(
+    name: &'static str,
+    value: Duration,
+    least: Duration,
+    most: Duration,
+) -> Result<(), OptionsError> {
+    if (least..=most).contains(&value) {
+        Ok(())
+    } else {
+        Err(OptionsError::Time {
+            name,
+            value,
+            least,
+            most,
+        })
+    }
 }
 
 fn number(value: usize) -> u64 {
@@ -156,7 +194,10 @@ mod tests {
     #[test]
     fn absurd_options_are_refused_with_their_number() {
         let me = peer(1);
-        let good = Options { members: BTreeSet::from([me, peer(2)]), ..Options::default() };
+        let good = Options {
+            members: BTreeSet::from([me, peer(2)]),
+            ..Options::default()
+        };
         assert_eq!(good.check(me), Ok(()));
         let refused = |change: fn(&mut Options), says: &str| {
             let mut options = good.clone();
@@ -170,23 +211,61 @@ mod tests {
         all(&mut most);
         assert_eq!((most.members.len(), most.check(me)), (MAX_MEMBERS, Ok(())));
         most.members.insert(PeerId::random());
-        assert!(most.check(me).unwrap_err().to_string().contains("257 members, the limit is 256"));
-        refused(|options| options.beat_interval = Duration::ZERO, "beat_interval is 0ns");
-        refused(|options| options.membership.suspect_after = Duration::from_secs(1), "suspect_after is 1s, it must be 1.001s");
-        refused(|options| options.membership.dead_after = options.membership.suspect_after, "dead_after is 3s");
+        assert!(
+            most.check(me)
+                .unwrap_err()
+                .to_string()
+                .contains("257 members, the limit is 256")
+        );
+        refused(
+            |options| options.beat_interval = Duration::ZERO,
+            "beat_interval is 0ns",
+        );
+        refused(
+            |options| options.membership.suspect_after = Duration::from_secs(1),
+            "suspect_after is 1s, it must be 1.001s",
+        );
+        refused(
+            |options| options.membership.dead_after = options.membership.suspect_after,
+            "dead_after is 3s",
+        );
         refused(
             |options| options.membership.indirect_after = Duration::from_secs(7),
             "indirect_after is 7s, it must be 3s to 6s",
         );
-        refused(|options| options.membership.settle_window = Duration::MAX, "settle_window");
-        refused(|options| options.claims.leave_attempt = Duration::ZERO, "leave_attempt is 0ns");
-        refused(|options| options.claims.ask_again = Duration::ZERO, "ask_again is 0ns");
-        refused(|options| options.claims.dead_claim_grace = Duration::ZERO, "dead_claim_grace is 0ns");
-        refused(|options| options.capacity = 0, "capacity is 0, it must be 1 to");
-        refused(|options| options.capacity = MAX_CAPACITY + 1, "capacity is 1048577");
+        refused(
+            |options| options.membership.settle_window = Duration::MAX,
+            "settle_window",
+        );
+        refused(
+            |options| options.claims.leave_attempt = Duration::ZERO,
+            "leave_attempt is 0ns",
+        );
+        refused(
+            |options| options.claims.ask_again = Duration::ZERO,
+            "ask_again is 0ns",
+        );
+        refused(
+            |options| options.claims.dead_claim_grace = Duration::ZERO,
+            "dead_claim_grace is 0ns",
+        );
+        refused(
+            |options| options.capacity = 0,
+            "capacity is 0, it must be 1 to",
+        );
+        refused(
+            |options| options.capacity = MAX_CAPACITY + 1,
+            "capacity is 1048577",
+        );
         refused(|options| options.max_joining = 0, "max_joining is 0");
         refused(|options| options.max_leaving = 0, "max_leaving is 0");
-        refused(|options| options.max_open_databases = 0, "max_open_databases is 0");
-        refused(|options| options.max_open_databases = 1_024, "max_open_databases is 1024, it must be 1 to 1023");
+        refused(
+            |options| options.max_open_databases = 0,
+            "max_open_databases is 0",
+        );
+        refused(
+            |options| options.max_open_databases = 1_024,
+            "max_open_databases is 1024, it must be 1 to 1023",
+        );
     }
 }

@@ -56,13 +56,19 @@ impl Check {
     pub(super) fn report(&mut self, id: u64, from: PeerId, report: Option<&Report>) -> bool {
         let ours = self.asked.is_some_and(|(asked, _)| asked == id);
         if ours && let Some(report) = report.filter(|report| report.was_ready) {
-            self.reports.entry(from).or_insert_with(|| Some(report.clone()));
+            self.reports
+                .entry(from)
+                .or_insert_with(|| Some(report.clone()));
         }
         ours
     }
 
     fn lease(&self) -> Moment {
-        self.waiters.iter().map(|waiter| waiter.lease).max().unwrap_or_default()
+        self.waiters
+            .iter()
+            .map(|waiter| waiter.lease)
+            .max()
+            .unwrap_or_default()
     }
 }
 
@@ -70,26 +76,41 @@ impl Controller {
     /// How many holders together have every confirmed write.
     #[must_use]
     pub fn read_quorum(&self, database: &DatabaseId) -> usize {
-        self.registry.live(database).map_or(1, |live| read_quorum(self.registry.claims(database), live.least))
+        self.registry.live(database).map_or(1, |live| {
+            read_quorum(self.registry.claims(database), live.least)
+        })
     }
 
     /// Executes a call once this node has every write that was confirmed before now.
     pub(super) fn check(&mut self, call: u64, database: DatabaseId, need: Need, now: Moment) {
-        if need != Need::Unleased && self.read_quorum(&database) == 1 && self.has_lease(&database, now) {
+        if need != Need::Unleased
+            && self.read_quorum(&database) == 1
+            && self.has_lease(&database, now)
+        {
             self.renew_leases(now, now);
             return self.execute(call, now);
         }
-        let left = self.calls.get(call).map_or(Moment::ZERO, |call| call.deadline.saturating_sub(now));
+        let left = self
+            .calls
+            .get(call)
+            .map_or(Moment::ZERO, |call| call.deadline.saturating_sub(now));
         let waiter = Waiter {
             call,
-            lease: if need == Need::Unleased { now + REGISTRY_LEASE } else { now },
+            lease: if need == Need::Unleased {
+                now + REGISTRY_LEASE
+            } else {
+                now
+            },
             gives_up: (need == Need::BestEffort).then(|| now + BEST_EFFORT_CHECK.min(left / 4)),
         };
         self.calls.hold(call, now);
         match &mut self.databases.entry(database).check {
             Some(check) => check.next.push(waiter),
             idle => {
-                *idle = Some(Box::new(Check { waiters: vec![waiter], ..Check::default() }));
+                *idle = Some(Box::new(Check {
+                    waiters: vec![waiter],
+                    ..Check::default()
+                }));
                 self.advance_check(database, now);
             }
         }
@@ -97,7 +118,13 @@ impl Controller {
 
     /// Completes the round if it can, and starts the next.
     pub(super) fn advance_check(&mut self, database: DatabaseId, now: Moment) {
-        let Some(mut check) = self.databases.get_mut(&database).and_then(|state| state.check.take()) else { return };
+        let Some(mut check) = self
+            .databases
+            .get_mut(&database)
+            .and_then(|state| state.check.take())
+        else {
+            return;
+        };
         let ready = self.readiness(&database) == Readiness::Ready;
         let mut passed = Vec::new();
         while ready && !check.waiters.is_empty() && self.is_complete(&database, &check) {
@@ -108,7 +135,9 @@ impl Controller {
         let mut failed = Vec::new();
         for waiters in [&mut check.waiters, &mut check.next] {
             waiters.retain(|waiter| self.calls.get(waiter.call).is_some());
-            failed.extend(waiters.extract_if(.., |waiter| hopeless || waiter.gives_up.is_some_and(|at| now >= at)));
+            failed.extend(waiters.extract_if(.., |waiter| {
+                hopeless || waiter.gives_up.is_some_and(|at| now >= at)
+            }));
         }
         if check.waiters.is_empty() {
             check.restart();
@@ -134,16 +163,33 @@ impl Controller {
     }
 
     fn is_complete(&self, database: &DatabaseId, check: &Check) -> bool {
-        let Some(live) = self.registry.live(database) else { return false };
-        let least = if Defect::CheckWaitsForAll.is_active() { 1 } else { live.least };
-        is_enough(self.registry.claims(database), &self.me, true, least, &check.reports, &self.own(database))
-            && self.has_lease(database, check.lease())
+        let Some(live) = self.registry.live(database) else {
+            return false;
+        };
+        let least = if Defect::CheckWaitsForAll.is_active() {
+            1
+        } else {
+            live.least
+        };
+        is_enough(
+            self.registry.claims(database),
+            &self.me,
+            true,
+            least,
+            &check.reports,
+            &self.own(database),
+        ) && self.has_lease(database, check.lease())
     }
 
     /// Whether enough members respond for a check to complete.
     fn can_check(&self, database: &DatabaseId) -> bool {
-        let responds = |peer: &PeerId| self.membership.is_member(peer) && self.links.is_responsive(peer);
-        let holders = self.registry.claims(database).iter().filter(|(peer, claim)| claim.was_ready && responds(peer));
+        let responds =
+            |peer: &PeerId| self.membership.is_member(peer) && self.links.is_responsive(peer);
+        let holders = self
+            .registry
+            .claims(database)
+            .iter()
+            .filter(|(peer, claim)| claim.was_ready && responds(peer));
         holders.count() >= self.read_quorum(database) && self.grants_lease(database, responds)
     }
 
@@ -159,8 +205,13 @@ impl Controller {
             return;
         }
         for (peer, claim) in self.registry.claims(&database) {
-            if *peer != self.me && claim.was_ready && !check.reports.contains_key(peer) && self.links.is_responsive(peer) {
-                self.out.push(Output::Send(*peer, Frame::State { id, database }));
+            if *peer != self.me
+                && claim.was_ready
+                && !check.reports.contains_key(peer)
+                && self.links.is_responsive(peer)
+            {
+                self.out
+                    .push(Output::Send(*peer, Frame::State { id, database }));
             }
         }
     }

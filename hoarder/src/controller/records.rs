@@ -12,7 +12,9 @@ use super::{Controller, Output};
 use crate::barrier::Durability;
 use crate::claims::read_quorum;
 use crate::limits::{DEFAULT_HOLDERS, MAX_DATABASES, MAX_HOLDERS, MAX_MEMBERS};
-use crate::registry::{Claim, Settings, Touched, claim_key, database_key, dropped_key, encode_number, forgotten_key};
+use crate::registry::{
+    Claim, Settings, Touched, claim_key, database_key, dropped_key, encode_number, forgotten_key,
+};
 use crate::{Moment, StoreId};
 
 /// The result of a registry operation.
@@ -38,7 +40,9 @@ pub enum RecordError {
     #[error("the database already exists; nothing was written")]
     Exists,
     /// The fleet has reached its database limit; nothing was written.
-    #[error("the fleet has reached its limit of {MAX_DATABASES} databases; drop one first; nothing was written")]
+    #[error(
+        "the fleet has reached its limit of {MAX_DATABASES} databases; drop one first; nothing was written"
+    )]
     TooMany,
     /// There is no such database or, when forgetting, no such other member; nothing was written.
     #[error("no such database or member; nothing was written")]
@@ -60,7 +64,9 @@ pub enum RecordError {
         members: usize,
     },
     /// The write quorum is 0 or exceeds the holder count; nothing was written.
-    #[error("the write quorum must be between 1 and the number of holders ({holders}), not {needed}; nothing was written")]
+    #[error(
+        "the write quorum must be between 1 and the number of holders ({holders}), not {needed}; nothing was written"
+    )]
     Durability {
         /// The requested write quorum W.
         needed: u8,
@@ -73,22 +79,32 @@ pub enum RecordError {
     )]
     Away,
     /// The member was forgotten; nothing was written.
-    #[error("the member was forgotten and can rejoin only with a new identity; nothing was written")]
+    #[error(
+        "the member was forgotten and can rejoin only with a new identity; nothing was written"
+    )]
     Gone,
     /// The peer id is not an ed25519 identity; nothing was written.
-    #[error("the peer id is not an ed25519 identity; use the id that the node generated; nothing was written")]
+    #[error(
+        "the peer id is not an ed25519 identity; use the id that the node generated; nothing was written"
+    )]
     Identity,
     /// The fleet has reached its member limit; nothing was written.
-    #[error("the fleet has reached its limit of {MAX_MEMBERS} members; forget one first; nothing was written")]
+    #[error(
+        "the fleet has reached its limit of {MAX_MEMBERS} members; forget one first; nothing was written"
+    )]
     TooManyMembers,
     /// This node has not synced its registry yet, or cannot reach enough members; nothing was written.
-    #[error("this node is not in sync with the fleet's registry; retry, or use another member; nothing was written")]
+    #[error(
+        "this node is not in sync with the fleet's registry; retry, or use another member; nothing was written"
+    )]
     NotReady,
     /// The registry could not be written; the change may exist.
     #[error("the registry could not be written; the change may exist")]
     Unknown,
     /// The change is stored locally and will replicate, but did not reach a majority by the deadline.
-    #[error("the change is stored on this node and will replicate, but did not reach a majority of the members by the deadline")]
+    #[error(
+        "the change is stored on this node and will replicate, but did not reach a majority of the members by the deadline"
+    )]
     Unconfirmed,
 }
 
@@ -159,9 +175,16 @@ impl Controller {
         self.note_trusted_claim(database);
         // A member that speaks of another store, or whose claim went, does not have what it acknowledged before.
         let claims = self.registry.claims(&database);
-        let stands =
-            |peer: &PeerId, store: &StoreId| claims.get(peer).is_some_and(|claim| claim.store == *store && claim.was_ready);
-        let acked = |peer: &PeerId| self.replicas.store(database, *peer).is_some_and(|store| !stands(peer, &store));
+        let stands = |peer: &PeerId, store: &StoreId| {
+            claims
+                .get(peer)
+                .is_some_and(|claim| claim.store == *store && claim.was_ready)
+        };
+        let acked = |peer: &PeerId| {
+            self.replicas
+                .store(database, *peer)
+                .is_some_and(|store| !stands(peer, &store))
+        };
         let moved: Vec<PeerId> = self.membership.others().filter(acked).collect();
         for peer in moved {
             self.barrier.forget(&database, &peer);
@@ -171,20 +194,35 @@ impl Controller {
 
     /// A higher N or W takes effect at once. A lower one waits behind a fence, so that readers know how few may have a write.
     fn update_sizes(&mut self, database: DatabaseId) {
-        let Some(wanted) = self.registry.live(&database).map(|live| Sizes::of(live.settings)) else { return };
+        let Some(wanted) = self
+            .registry
+            .live(&database)
+            .map(|live| Sizes::of(live.settings))
+        else {
+            return;
+        };
         let mark = self.registry_mark();
         let state = self.databases.entry(database);
         let sizes = state.sizes.get_or_insert(wanted);
-        *sizes = Sizes { holders: sizes.holders.max(wanted.holders), quorum: sizes.quorum.max(wanted.quorum) };
+        *sizes = Sizes {
+            holders: sizes.holders.max(wanted.holders),
+            quorum: sizes.quorum.max(wanted.quorum),
+        };
         if *sizes == wanted {
             state.lowering = None;
-        } else if state.lowering.as_deref().is_none_or(|(to, _)| *to != wanted) {
+        } else if state
+            .lowering
+            .as_deref()
+            .is_none_or(|(to, _)| *to != wanted)
+        {
             state.lowering = Some(Box::new((wanted, Fence::new(mark))));
         }
     }
 
     pub(super) fn lower_sizes(&mut self, database: DatabaseId, now: Moment) {
-        let Some(mut lowering) = self.databases.entry(database).lowering.take() else { return };
+        let Some(mut lowering) = self.databases.entry(database).lowering.take() else {
+            return;
+        };
         let (to, fence) = &mut *lowering;
         if self.pass_fence(&database, fence, now) || active(Mutation::FleetLoweredAtOnce) {
             self.databases.entry(database).sizes = Some(*to);
@@ -196,32 +234,46 @@ impl Controller {
     /// The number of holders N in force at this node.
     #[must_use]
     pub fn holders_of(&self, database: &DatabaseId) -> u8 {
-        self.databases.get(database).and_then(|state| state.sizes).map_or(DEFAULT_HOLDERS, |sizes| sizes.holders)
+        self.databases
+            .get(database)
+            .and_then(|state| state.sizes)
+            .map_or(DEFAULT_HOLDERS, |sizes| sizes.holders)
     }
 
     /// The write quorum W in force at this node.
     #[must_use]
     pub fn write_quorum(&self, database: &DatabaseId) -> u8 {
-        self.databases.get(database).and_then(|state| state.sizes).map_or(DEFAULT_HOLDERS, |sizes| sizes.quorum)
+        self.databases
+            .get(database)
+            .and_then(|state| state.sizes)
+            .map_or(DEFAULT_HOLDERS, |sizes| sizes.quorum)
     }
 
     pub(super) fn write_claim(&mut self, database: DatabaseId, claim: Option<Claim>) {
-        let Some(key) = claim_key(&database, &self.me) else { return };
+        let Some(key) = claim_key(&database, &self.me) else {
+            return;
+        };
         let token = self.id();
         let state = self.databases.entry(database);
-        if state.claim_retry.is_some() || matches!(state.claim, ClaimWrite::Writing(_, writing) if writing == claim) {
+        if state.claim_retry.is_some()
+            || matches!(state.claim, ClaimWrite::Writing(_, writing) if writing == claim)
+        {
             return;
         }
         state.claim = ClaimWrite::Writing(token, claim);
         state.admission = None;
         self.claim_writes.insert(token, database);
         self.log_claim(&database, claim);
-        self.out.push(Output::WriteRegistry(token, vec![(key, claim.map(|claim| claim.encode()))]));
+        self.out.push(Output::WriteRegistry(
+            token,
+            vec![(key, claim.map(|claim| claim.encode()))],
+        ));
     }
 
     /// A write of the registry is on disk here.
     pub(super) fn written(&mut self, token: u64, dot: Option<Dot>, now: Moment) {
-        let mark: Option<VersionVector> = dot.map(|dot| [(dot.replica, dot.seq)].into_iter().collect());
+        let mark: Option<VersionVector> =
+            dot.map(|dot| [(dot.replica, dot.seq)].into_iter().collect());
         self.newcomers.written(token);
         self.recovery_written(token, dot.is_some(), now);
         if let Some(database) = self.claim_writes.remove(&token)
@@ -230,7 +282,9 @@ impl Controller {
         {
             // An immediate retry on a full disk would spin.
             state.claim_retry = mark.is_none().then(|| now + self.options.claims.ask_again);
-            state.claim = mark.clone().map_or(ClaimWrite::Unknown, ClaimWrite::Written);
+            state.claim = mark
+                .clone()
+                .map_or(ClaimWrite::Unknown, ClaimWrite::Written);
             self.reconcile.want(database);
         }
         match (self.changes.get_mut(&token), mark) {
@@ -246,13 +300,21 @@ impl Controller {
         let outcome = |change: &Change| match &change.until {
             Until::Durable(mark) if self.is_durable(mark) => Some(change.outcome),
             // The new one is to come only now.
-            Until::Durable(mark) if change.outcome == Ok(RecordDone::Added) && self.is_known_to_old(mark) => Some(change.outcome),
+            Until::Durable(mark)
+                if change.outcome == Ok(RecordDone::Added) && self.is_known_to_old(mark) =>
+            {
+                Some(change.outcome)
+            }
             Until::Compared(number) if self.comparisons.done >= *number => Some(change.outcome),
             _ if now < change.deadline => None,
             Until::Compared(_) => Some(Err(RecordError::NotReady)),
             Until::Written | Until::Durable(_) => Some(Err(RecordError::Unconfirmed)),
         };
-        let ended: Vec<_> = self.changes.iter().filter_map(|(number, change)| Some((*number, outcome(change)?))).collect();
+        let ended: Vec<_> = self
+            .changes
+            .iter()
+            .filter_map(|(number, change)| Some((*number, outcome(change)?)))
+            .collect();
         for (number, outcome) in ended {
             self.end_change(number, outcome);
         }
@@ -264,20 +326,48 @@ impl Controller {
         }
     }
 
-    pub(super) fn change(&mut self, token: u64, done: RecordDone, deadline: Moment, entry: Option<(Key, Bytes)>) {
+    pub(super) fn change(
+        &mut self,
+        token: u64,
+        done: RecordDone,
+        deadline: Moment,
+        entry: Option<(Key, Bytes)>,
+    ) {
         self.change_all(token, done, deadline, entry, Vec::new());
     }
 
     /// As [`Self::change`], with entries that are removed in the same block.
-    fn change_all(&mut self, token: u64, done: RecordDone, deadline: Moment, entry: Option<(Key, Bytes)>, removed: Vec<Key>) {
-        let Some((key, value)) = entry else { return self.out.push(Output::Record(token, Err(RecordError::NotThere))) };
+    fn change_all(
+        &mut self,
+        token: u64,
+        done: RecordDone,
+        deadline: Moment,
+        entry: Option<(Key, Bytes)>,
+        removed: Vec<Key>,
+    ) {
+        let Some((key, value)) = entry else {
+            return self
+                .out
+                .push(Output::Record(token, Err(RecordError::NotThere)));
+        };
         if !self.is_member() {
             return self.refuse(token, RecordError::NotReady);
         }
         let number = self.id();
-        self.changes.insert(number, Change { token, outcome: Ok(done), deadline, until: Until::Written });
+        self.changes.insert(
+            number,
+            Change {
+                token,
+                outcome: Ok(done),
+                deadline,
+                until: Until::Written,
+            },
+        );
         let removed = removed.into_iter().map(|key| (key, None));
-        self.out.push(Output::WriteRegistry(number, [(key, Some(value))].into_iter().chain(removed).collect()));
+        self.out.push(Output::WriteRegistry(
+            number,
+            [(key, Some(value))].into_iter().chain(removed).collect(),
+        ));
     }
 
     fn check_holders(&self, holders: u8) -> Result<(), RecordError> {
@@ -285,7 +375,11 @@ impl Controller {
             return Err(RecordError::Holders { holders });
         }
         let members = self.membership.known();
-        if usize::from(holders) > members { Err(RecordError::Members { holders, members }) } else { Ok(()) }
+        if usize::from(holders) > members {
+            Err(RecordError::Members { holders, members })
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn refuse(&mut self, token: u64, error: RecordError) {
@@ -298,9 +392,22 @@ impl Controller {
         self.answer_known(token, Err(error), deadline);
     }
 
-    pub(super) fn answer_known(&mut self, token: u64, outcome: Result<RecordDone, RecordError>, deadline: Moment) {
+    pub(super) fn answer_known(
+        &mut self,
+        token: u64,
+        outcome: Result<RecordDone, RecordError>,
+        deadline: Moment,
+    ) {
         let (number, until) = (self.id(), Until::Durable(self.registry_merged.clone()));
-        self.changes.insert(number, Change { token, outcome, deadline, until });
+        self.changes.insert(
+            number,
+            Change {
+                token,
+                outcome,
+                deadline,
+                until,
+            },
+        );
         self.changes_on(self.last);
     }
 
@@ -316,12 +423,27 @@ impl Controller {
     pub(super) fn compare(&mut self, token: u64, deadline: Moment) {
         let (number, comparison) = (self.id(), self.comparisons.next());
         let (outcome, until) = (Ok(RecordDone::Compared), Until::Compared(comparison));
-        self.changes.insert(number, Change { token, outcome, deadline, until });
+        self.changes.insert(
+            number,
+            Change {
+                token,
+                outcome,
+                deadline,
+                until,
+            },
+        );
         self.comparisons.want(comparison);
         self.compare_on(self.last);
     }
 
-    pub(super) fn create(&mut self, token: u64, name: &DatabaseName, holders: u8, durability: Durability, deadline: Moment) {
+    pub(super) fn create(
+        &mut self,
+        token: u64,
+        name: &DatabaseName,
+        holders: u8,
+        durability: Durability,
+        deadline: Moment,
+    ) {
         if let Err(error) = self.check_holders(holders) {
             return self.refuse(token, error);
         }
@@ -343,14 +465,30 @@ impl Controller {
         }
         let generation = self.registry.dropped_below(name);
         let change = (self.random)() >> 1;
-        let settings = Settings { holders, least: holders, durability, creator: self.me, change };
-        let settings = Settings { least: settings.write_quorum(), ..settings };
+        let settings = Settings {
+            holders,
+            least: holders,
+            durability,
+            creator: self.me,
+            change,
+        };
+        let settings = Settings {
+            least: settings.write_quorum(),
+            ..settings
+        };
         let entry = database_key(name, generation).map(|key| (key, settings.encode()));
-        self.change(token, RecordDone::Created(DatabaseId::of(name, generation)), deadline, entry);
+        self.change(
+            token,
+            RecordDone::Created(DatabaseId::of(name, generation)),
+            deadline,
+            entry,
+        );
     }
 
     pub(super) fn drop_database(&mut self, token: u64, name: &DatabaseName, deadline: Moment) {
-        let Some((id, live)) = self.registry.current(name) else { return self.refuse_absent(token, name, deadline) };
+        let Some((id, live)) = self.registry.current(name) else {
+            return self.refuse_absent(token, name, deadline);
+        };
         let below = live.generation + 1;
         let entry = dropped_key(name, &self.me).map(|key| (key, encode_number(below)));
         self.change(token, RecordDone::Dropped(id), deadline, entry);
@@ -381,9 +519,13 @@ impl Controller {
             return self.refuse(token, error);
         }
         let change = (self.random)() >> 1;
-        let Some((id, live)) = self.registry.current(name) else { return self.refuse_absent(token, name, deadline) };
+        let Some((id, live)) = self.registry.current(name) else {
+            return self.refuse_absent(token, name, deadline);
+        };
         let (claims, alive) = (self.registry.claims(&id), self.membership.live());
-        let (members, gone): (Vec<_>, Vec<_>) = claims.iter().partition(|(peer, _)| self.membership.is_member(peer));
+        let (members, gone): (Vec<_>, Vec<_>) = claims
+            .iter()
+            .partition(|(peer, _)| self.membership.is_member(peer));
         let mut least = live.least;
         let mut removed = Vec::new();
         if holders < live.settings.holders {
@@ -391,9 +533,16 @@ impl Controller {
             // any other is removed once enough hold the database, and there may not be so many members any more.
             let lost = gone.iter().filter(|(_, claim)| claim.ever_ready).count();
             least = least.saturating_sub(u8::try_from(lost).unwrap_or(u8::MAX));
-            removed = gone.iter().filter_map(|(peer, _)| claim_key(&id, peer)).collect();
+            removed = gone
+                .iter()
+                .filter_map(|(peer, _)| claim_key(&id, peer))
+                .collect();
             // With fewer holders, what a member lost with its disk could be all there was: not while one recovers from that, or is away.
-            if least == 0 || members.iter().any(|(peer, claim)| !alive.contains(peer) || claim.ever_ready != claim.was_ready) {
+            if least == 0
+                || members.iter().any(|(peer, claim)| {
+                    !alive.contains(peer) || claim.ever_ready != claim.was_ready
+                })
+            {
                 return self.refuse(token, RecordError::Away);
             }
         }
@@ -404,7 +553,13 @@ impl Controller {
             other => other,
         };
         let (least, creator) = (least.min(holders), live.settings.creator);
-        let mut settings = Settings { holders, least, durability: kept, creator, change };
+        let mut settings = Settings {
+            holders,
+            least,
+            durability: kept,
+            creator,
+            change,
+        };
         if let Some(durability) = durability
             && let Err(error) = self.change_durability(&id, &mut settings, durability)
         {
@@ -414,10 +569,22 @@ impl Controller {
         self.change_all(token, RecordDone::Changed, deadline, entry, removed);
     }
 
-    pub(super) fn set_durability(&mut self, token: u64, name: &DatabaseName, durability: Durability, deadline: Moment) {
+    pub(super) fn set_durability(
+        &mut self,
+        token: u64,
+        name: &DatabaseName,
+        durability: Durability,
+        deadline: Moment,
+    ) {
         let change = (self.random)() >> 1;
-        let Some((id, live)) = self.registry.current(name) else { return self.refuse_absent(token, name, deadline) };
-        let mut settings = Settings { least: live.least, change, ..live.settings.clone() };
+        let Some((id, live)) = self.registry.current(name) else {
+            return self.refuse_absent(token, name, deadline);
+        };
+        let mut settings = Settings {
+            least: live.least,
+            change,
+            ..live.settings.clone()
+        };
         if let Err(error) = self.change_durability(&id, &mut settings, durability) {
             return self.refuse(token, error);
         }
@@ -425,17 +592,27 @@ impl Controller {
         self.change(token, RecordDone::Changed, deadline, entry);
     }
 
-    fn change_durability(&self, id: &DatabaseId, settings: &mut Settings, durability: Durability) -> Result<(), RecordError> {
+    fn change_durability(
+        &self,
+        id: &DatabaseId,
+        settings: &mut Settings,
+        durability: Durability,
+    ) -> Result<(), RecordError> {
         let needed = durability.needed();
         if !(1..=settings.holders).contains(&needed) {
-            return Err(RecordError::Durability { needed, holders: settings.holders });
+            return Err(RecordError::Durability {
+                needed,
+                holders: settings.holders,
+            });
         }
         settings.durability = durability;
         if settings.write_quorum() < settings.least {
             settings.least = settings.write_quorum();
             // A lower write quorum means a higher read quorum; without it the database would stop serving.
             let claims = self.registry.claims(id);
-            if claims.values().any(|claim| claim.ever_ready) && self.copies(id) < read_quorum(claims, settings.least) {
+            if claims.values().any(|claim| claim.ever_ready)
+                && self.copies(id) < read_quorum(claims, settings.least)
+            {
                 return Err(RecordError::Away);
             }
         }

@@ -10,7 +10,9 @@ use super::talk::Ask;
 use super::{Controller, Output};
 use crate::claims::Readiness;
 use crate::membership::Membership;
-use crate::recovery::{Adoption, Changes, FleetView, Origin, Plan, RecoveryError, STALL_TIMEOUT, Survey};
+use crate::recovery::{
+    Adoption, Changes, FleetView, Origin, Plan, RecoveryError, STALL_TIMEOUT, Survey,
+};
 use crate::registry::{ClaimState, Registry};
 use crate::wire::{Frame, Report};
 use crate::{DatabaseSettings, Durability, Moment, StoreId};
@@ -53,19 +55,33 @@ impl Controller {
     ///
     /// # Errors
     /// [`RecoveryError::Busy`] until the previous outcome has been taken.
-    pub fn begin_recovery(&mut self, forget: Option<BTreeSet<PeerId>>, now: Moment) -> Result<(), RecoveryError> {
+    pub fn begin_recovery(
+        &mut self,
+        forget: Option<BTreeSet<PeerId>>,
+        now: Moment,
+    ) -> Result<(), RecoveryError> {
         if self.recovery.run.is_some() {
             return Err(RecoveryError::Busy);
         }
         // A member that is only restarting has time to come back.
         let survey = Survey::new(now + self.options.membership.dead_after);
-        self.recovery.run = Some(Run { progress: now, stage: Stage::Surveying { survey, approved: forget } });
+        self.recovery.run = Some(Run {
+            progress: now,
+            stage: Stage::Surveying {
+                survey,
+                approved: forget,
+            },
+        });
         Ok(())
     }
 
     /// Tells a running recovery which peers have an open connection. It never takes those for lost.
     pub fn recovery_connections(&mut self, connected: BTreeSet<PeerId>) {
-        if let Some(Run { stage: Stage::Surveying { survey, .. }, .. }) = &mut self.recovery.run {
+        if let Some(Run {
+            stage: Stage::Surveying { survey, .. },
+            ..
+        }) = &mut self.recovery.run
+        {
             survey.connected = connected;
         }
     }
@@ -73,7 +89,10 @@ impl Controller {
     /// The outcome of [`Self::begin_recovery`], once.
     pub fn take_recovery(&mut self) -> Option<Result<Plan, RecoveryError>> {
         match self.recovery.run.take()? {
-            Run { stage: Stage::Done(outcome), .. } => Some(outcome),
+            Run {
+                stage: Stage::Done(outcome),
+                ..
+            } => Some(outcome),
             run => {
                 self.recovery.run = Some(run);
                 None
@@ -84,16 +103,25 @@ impl Controller {
     /// Whether calls for this name must wait, because the answer could miss keys that a standalone node has brought.
     #[must_use]
     pub fn is_importing(&self, name: &DatabaseName) -> bool {
-        let standalone = self.registry.offers(name).iter().filter(|(_, offer)| offer.origin == Origin::Standalone);
-        standalone.map(|(peer, _)| peer).any(|peer| match self.registry.current(name) {
-            Some((id, _)) => *peer == self.me && self.readiness(&id) != Readiness::Ready,
-            None => self.membership.is_member(peer),
-        })
+        let standalone = self
+            .registry
+            .offers(name)
+            .iter()
+            .filter(|(_, offer)| offer.origin == Origin::Standalone);
+        standalone
+            .map(|(peer, _)| peer)
+            .any(|peer| match self.registry.current(name) {
+                Some((id, _)) => *peer == self.me && self.readiness(&id) != Readiness::Ready,
+                None => self.membership.is_member(peer),
+            })
     }
 
     /// The standalone databases of this node that the fleet's holders have not merged yet.
     pub(super) fn imports(&self) -> impl Iterator<Item = &DatabaseName> {
-        self.registry.offers_by(self.me).filter(|(_, offer)| offer.origin == Origin::Standalone).map(|(name, _)| name)
+        self.registry
+            .offers_by(self.me)
+            .filter(|(_, offer)| offer.origin == Origin::Standalone)
+            .map(|(name, _)| name)
     }
 
     pub(crate) fn import_with(&mut self, settings: Option<DatabaseSettings>) {
@@ -115,12 +143,23 @@ impl Controller {
 
     /// Whether the claim protocol must leave a database alone because of this node's offer.
     pub(super) fn is_reserved(&self, database: &DatabaseId) -> bool {
-        let Some((name, generation)) = self.registry.name_of(database) else { return false };
-        let Some(offer) = self.registry.offers(name).get(&self.me) else { return false };
+        let Some((name, generation)) = self.registry.name_of(database) else {
+            return false;
+        };
+        let Some(offer) = self.registry.offers(name).get(&self.me) else {
+            return false;
+        };
         // Both destroying a dropped generation and opening a newer one would delete the offered copy.
-        let Some(live) = self.registry.live(database).filter(|_| generation == offer.generation) else { return true };
+        let Some(live) = self
+            .registry
+            .live(database)
+            .filter(|_| generation == offer.generation)
+        else {
+            return true;
+        };
         let claims = self.registry.claims(database);
-        if claims.contains_key(&self.me) || (claims.is_empty() && live.settings.creator == self.me) {
+        if claims.contains_key(&self.me) || (claims.is_empty() && live.settings.creator == self.me)
+        {
             return false;
         }
         // A hand-off would close the copy before it is merged, and a new claim would race with the one that trusts the copy.
@@ -130,12 +169,21 @@ impl Controller {
 
     /// The serving holders, without those that are ready only by a claim from before their disk was restored or wiped.
     fn intact_holders(&self, database: &DatabaseId) -> Vec<PeerId> {
-        let offers = self.registry.name_of(database).map(|(name, _)| self.registry.offers(name));
+        let offers = self
+            .registry
+            .name_of(database)
+            .map(|(name, _)| self.registry.offers(name));
         let mut holders = self.serving(database);
         holders.retain(|peer| {
-            let offered = offers.and_then(|offers| offers.get(peer)).map(|offer| offer.store);
+            let offered = offers
+                .and_then(|offers| offers.get(peer))
+                .map(|offer| offer.store);
             let store = offered.or_else(|| self.registry.store(peer).map(|record| record.store));
-            self.registry.claims(database).get(peer).map(|claim| claim.store) == store
+            self.registry
+                .claims(database)
+                .get(peer)
+                .map(|claim| claim.store)
+                == store
         });
         holders
     }
@@ -156,12 +204,18 @@ impl Controller {
     pub(super) fn advance_recovery(&mut self, now: Moment) {
         if let Some(Run { progress, stage }) = self.recovery.run.take() {
             let timed_out = now >= progress + self.options.membership.dead_after + STALL_TIMEOUT;
-            self.recovery.run = Some(Run { progress, stage: self.advance_run(stage, timed_out, now) });
+            self.recovery.run = Some(Run {
+                progress,
+                stage: self.advance_run(stage, timed_out, now),
+            });
             return;
         }
         let may_write = self.recovery.writing.is_none() && self.is_compared() && self.is_member();
         if may_write && self.registry.offers_by(self.me).next().is_some() {
-            let (mut adoption, change) = (std::mem::take(&mut self.recovery.adoption), (self.random)() >> 1);
+            let (mut adoption, change) = (
+                std::mem::take(&mut self.recovery.adoption),
+                (self.random)() >> 1,
+            );
             let step = adoption.step(self, change);
             self.recovery.adoption = adoption;
             self.out.extend(step.open.into_iter().map(Output::Open));
@@ -171,12 +225,18 @@ impl Controller {
 
     fn advance_run(&mut self, stage: Stage, timed_out: bool, now: Moment) -> Stage {
         match stage {
-            Stage::Surveying { .. } if !self.is_member() => Stage::Done(Err(RecoveryError::Forgotten)),
-            Stage::Surveying { mut survey, approved } => match (survey.step(self, now, timed_out), approved) {
+            Stage::Surveying { .. } if !self.is_member() => {
+                Stage::Done(Err(RecoveryError::Forgotten))
+            }
+            Stage::Surveying {
+                mut survey,
+                approved,
+            } => match (survey.step(self, now, timed_out), approved) {
                 (None, approved) => {
                     for (peer, database) in survey.requests(now, self.options.claims.ask_again) {
                         let id = self.ask(Ask::Survey);
-                        self.out.push(Output::Send(peer, Frame::State { id, database }));
+                        self.out
+                            .push(Output::Send(peer, Frame::State { id, database }));
                     }
                     Stage::Surveying { survey, approved }
                 }
@@ -189,13 +249,15 @@ impl Controller {
                 }
                 (Some(outcome), _) => Stage::Done(outcome),
             },
-            Stage::Writing(plan, mut blocks) if self.recovery.writing.is_none() => match blocks.pop_front() {
-                Some(block) => {
-                    self.write_recovery(block);
-                    Stage::Writing(plan, blocks)
+            Stage::Writing(plan, mut blocks) if self.recovery.writing.is_none() => {
+                match blocks.pop_front() {
+                    Some(block) => {
+                        self.write_recovery(block);
+                        Stage::Writing(plan, blocks)
+                    }
+                    None => Stage::Confirming(plan, self.registry_mark()),
                 }
-                None => Stage::Confirming(plan, self.registry_mark()),
-            },
+            }
             Stage::Confirming(plan, mark) if self.is_durable(&mark) => Stage::Done(Ok(plan)),
             // Writing has no timeout: giving up on a slow disk would leave the plan half applied.
             Stage::Confirming(..) if timed_out => Stage::Done(Err(RecoveryError::Unconfirmed)),
@@ -212,10 +274,20 @@ impl Controller {
     }
 
     pub(super) fn recovery_written(&mut self, token: u64, succeeded: bool, now: Moment) {
-        if self.recovery.writing.take_if(|writing| *writing == token).is_none() {
+        if self
+            .recovery
+            .writing
+            .take_if(|writing| *writing == token)
+            .is_none()
+        {
             return;
         }
-        if let Some(run) = self.recovery.run.as_mut().filter(|run| matches!(run.stage, Stage::Writing(..))) {
+        if let Some(run) = self
+            .recovery
+            .run
+            .as_mut()
+            .filter(|run| matches!(run.stage, Stage::Writing(..)))
+        {
             run.progress = now;
             if !succeeded {
                 run.stage = Stage::Done(Err(RecoveryError::Unconfirmed));
@@ -224,8 +296,17 @@ impl Controller {
         }
     }
 
-    pub(super) fn survey_report(&mut self, from: PeerId, database: DatabaseId, report: Option<Report>, now: Moment) {
-        if let Some(Run { progress, stage: Stage::Surveying { survey, .. } }) = &mut self.recovery.run
+    pub(super) fn survey_report(
+        &mut self,
+        from: PeerId,
+        database: DatabaseId,
+        report: Option<Report>,
+        now: Moment,
+    ) {
+        if let Some(Run {
+            progress,
+            stage: Stage::Surveying { survey, .. },
+        }) = &mut self.recovery.run
             && survey.report(from, database, report)
         {
             *progress = now;
@@ -256,16 +337,34 @@ impl FleetView for Controller {
     }
 
     fn is_replicated(&self, database: &DatabaseId, writes: &VersionVector) -> bool {
-        let has = |peer: &PeerId| writes.is_empty() || self.barrier.acked(database, peer).is_some_and(|vv| vv.dominates(writes));
+        let has = |peer: &PeerId| {
+            writes.is_empty()
+                || self
+                    .barrier
+                    .acked(database, peer)
+                    .is_some_and(|vv| vv.dominates(writes))
+        };
         let serving = self.intact_holders(database);
-        self.registry.live(database).is_some_and(|live| serving.len() >= usize::from(live.least)) && serving.iter().all(has)
+        self.registry
+            .live(database)
+            .is_some_and(|live| serving.len() >= usize::from(live.least))
+            && serving.iter().all(has)
     }
 
     fn import_settings(&self) -> Option<(u8, Durability)> {
         // The default depends on the members' protocol versions, which they register together with their stores.
-        let registered = self.membership.live().iter().all(|peer| self.registry.store(peer).is_some());
-        let settings = self.recovery.import_settings.unwrap_or_else(|| DatabaseSettings::suited_to(self));
-        let durability = settings.durability.unwrap_or(Durability::Require(settings.holders));
+        let registered = self
+            .membership
+            .live()
+            .iter()
+            .all(|peer| self.registry.store(peer).is_some());
+        let settings = self
+            .recovery
+            .import_settings
+            .unwrap_or_else(|| DatabaseSettings::suited_to(self));
+        let durability = settings
+            .durability
+            .unwrap_or(Durability::Require(settings.holders));
         (registered && self.may_move(self.last)).then_some((settings.holders, durability))
     }
 }

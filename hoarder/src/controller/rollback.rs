@@ -32,9 +32,20 @@ impl Replicas {
         self.all.get(&(database, peer)).map(|replica| replica.store)
     }
 
-    pub(super) fn acknowledged(&mut self, database: DatabaseId, peer: PeerId, store: Option<StoreId>) {
+    pub(super) fn acknowledged(
+        &mut self,
+        database: DatabaseId,
+        peer: PeerId,
+        store: Option<StoreId>,
+    ) {
         if let Some(store) = store.filter(|store| self.store(database, peer) != Some(*store)) {
-            self.all.insert((database, peer), Replica { store, suspected: None });
+            self.all.insert(
+                (database, peer),
+                Replica {
+                    store,
+                    suspected: None,
+                },
+            );
         }
     }
 
@@ -43,7 +54,8 @@ impl Replicas {
     }
 
     pub(super) fn restarted(&mut self, member: PeerId) {
-        self.restarted.extend(self.all.keys().filter(|(_, peer)| *peer == member));
+        self.restarted
+            .extend(self.all.keys().filter(|(_, peer)| *peer == member));
     }
 }
 
@@ -51,27 +63,66 @@ impl Controller {
     /// Verifies one batch of the replicas of restarted members.
     pub(super) fn ask_restarted(&mut self) {
         for _ in 0..RECONCILE_BATCH {
-            let Some((database, peer)) = self.replicas.restarted.pop_first() else { return };
+            let Some((database, peer)) = self.replicas.restarted.pop_first() else {
+                return;
+            };
             let id = self.ask(Ask::Rollback);
-            self.out.push(Output::Send(peer, Frame::State { id, database }));
+            self.out
+                .push(Output::Send(peer, Frame::State { id, database }));
         }
     }
 
     /// Notifies a member that reports less than it acknowledged on the same store. Acknowledgements can overtake a report, so
     /// the member is asked again first, and only the response to the latest such request counts.
-    pub(super) fn detect_rollback(&mut self, from: PeerId, id: u64, database: DatabaseId, ask: Ask, report: &Report) {
+    pub(super) fn detect_rollback(
+        &mut self,
+        from: PeerId,
+        id: u64,
+        database: DatabaseId,
+        ask: Ask,
+        report: &Report,
+    ) {
         let key = (database, from);
-        let Some(replica) = self.replicas.all.get_mut(&key).filter(|replica| replica.store == report.store) else { return };
+        let Some(replica) = self
+            .replicas
+            .all
+            .get_mut(&key)
+            .filter(|replica| replica.store == report.store)
+        else {
+            return;
+        };
         if ask == Ask::ConfirmRollback {
-            if replica.suspected.take_if(|(last, _)| *last == id).is_some_and(|(_, acked)| !report.vv.dominates(&acked)) {
+            if replica
+                .suspected
+                .take_if(|(last, _)| *last == id)
+                .is_some_and(|(_, acked)| !report.vv.dominates(&acked))
+            {
                 tracing::warn!(peer = %from, database = self.name(&database), "member has lost writes that it acknowledged");
                 self.barrier.forget(&database, &from);
-                self.out.push(Output::Send(from, Frame::Fallen { database, store: report.store }));
+                self.out.push(Output::Send(
+                    from,
+                    Frame::Fallen {
+                        database,
+                        store: report.store,
+                    },
+                ));
             }
-        } else if let Some(acked) = self.barrier.acked(&database, &from).filter(|acked| !report.vv.dominates(acked)).cloned() {
+        } else if let Some(acked) = self
+            .barrier
+            .acked(&database, &from)
+            .filter(|acked| !report.vv.dominates(acked))
+            .cloned()
+        {
             let id = self.ask(Ask::ConfirmRollback);
-            self.replicas.all.insert(key, Replica { store: report.store, suspected: Some((id, acked)) });
-            self.out.push(Output::Send(from, Frame::State { id, database }));
+            self.replicas.all.insert(
+                key,
+                Replica {
+                    store: report.store,
+                    suspected: Some((id, acked)),
+                },
+            );
+            self.out
+                .push(Output::Send(from, Frame::State { id, database }));
         }
     }
 }

@@ -26,15 +26,23 @@ impl Controller {
     /// The databases that need periodic [`super::Input::Room`] reports.
     #[must_use]
     pub fn cramped(&self) -> Vec<DatabaseId> {
-        let newcomers =
-            self.databases.joining.iter().copied().filter(|database| self.is_newcomer(database) || self.is_paused(database));
-        newcomers.chain(self.registry.declined_by(&self.me)).collect()
+        let newcomers = self
+            .databases
+            .joining
+            .iter()
+            .copied()
+            .filter(|database| self.is_newcomer(database) || self.is_paused(database));
+        newcomers
+            .chain(self.registry.declined_by(&self.me))
+            .collect()
     }
 
     /// Whether merging into the database is paused.
     #[must_use]
     pub fn stands_still(&self, database: &DatabaseId) -> bool {
-        self.databases.get(database).is_some_and(|state| state.merging != Merging::Running)
+        self.databases
+            .get(database)
+            .is_some_and(|state| state.merging != Merging::Running)
     }
 
     /// Whether this node has said that it has no room for a database.
@@ -45,19 +53,33 @@ impl Controller {
     /// Whether this node joins a database that it never held, and that another one serves.
     fn is_newcomer(&self, database: &DatabaseId) -> bool {
         let claim = self.registry.claims(database).get(&self.me);
-        let joins = self.databases.holding(database).is_some_and(Holding::is_joining);
-        joins && claim.is_some_and(|claim| !claim.ever_ready) && self.serving(database).iter().any(|peer| *peer != self.me)
+        let joins = self
+            .databases
+            .holding(database)
+            .is_some_and(Holding::is_joining);
+        joins
+            && claim.is_some_and(|claim| !claim.ever_ready)
+            && self.serving(database).iter().any(|peer| *peer != self.me)
     }
 
     /// Whether it is joined, and stands still until there is room.
     pub(super) fn is_paused(&self, database: &DatabaseId) -> bool {
-        self.stands_still(database) && self.databases.holding(database).is_some_and(Holding::is_joining)
+        self.stands_still(database)
+            && self
+                .databases
+                .holding(database)
+                .is_some_and(Holding::is_joining)
     }
 
     /// So many bytes are free on the disk on which a database is, or would be.
     pub(super) fn room(&mut self, database: DatabaseId, free: u64, now: Moment) {
-        let (short, declines, joins) = (free < self.options.reserve, self.declines(&database), self.is_newcomer(&database));
-        if short && (joins || declines) && self.has_data(&database) && !self.stands_still(&database) {
+        let (short, declines, joins) = (
+            free < self.options.reserve,
+            self.declines(&database),
+            self.is_newcomer(&database),
+        );
+        if short && (joins || declines) && self.has_data(&database) && !self.stands_still(&database)
+        {
             self.carry_out(database, Want::Freeze, now);
         } else if !short && self.is_paused(&database) {
             self.carry_out(database, Want::Thaw, now);
@@ -66,7 +88,10 @@ impl Controller {
             return self.reconsider(database, free, now);
         }
         // One at a time: once it is gone there may be room for the others.
-        let going = self.registry.declined_by(&self.me).any(|other| self.has_data(&other));
+        let going = self
+            .registry
+            .declined_by(&self.me)
+            .any(|other| self.has_data(&other));
         if joins && short && !going {
             self.decline(database, true, now);
         }
@@ -83,11 +108,16 @@ impl Controller {
             }
             return;
         }
-        let (wanted, until) =
-            self.databases.entry(database).declined.as_mut().map_or((self.options.reserve, Moment::MAX), |declined| {
+        let (wanted, until) = self.databases.entry(database).declined.as_mut().map_or(
+            (self.options.reserve, Moment::MAX),
+            |declined| {
                 let (left, since) = *declined.left.get_or_insert((free, now));
-                (left.saturating_add((left / 4).max(self.options.reserve)), since + DECLINE_TIME)
-            });
+                (
+                    left.saturating_add((left / 4).max(self.options.reserve)),
+                    since + DECLINE_TIME,
+                )
+            },
+        );
         if dropped || free >= wanted || now >= until {
             self.decline(database, false, now);
         }
@@ -95,7 +125,11 @@ impl Controller {
 
     fn decline(&mut self, database: DatabaseId, declined: bool, now: Moment) {
         let again = self.options.claims.ask_again;
-        let entry = self.databases.entry(database).declined.get_or_insert_default();
+        let entry = self
+            .databases
+            .entry(database)
+            .declined
+            .get_or_insert_default();
         if entry.written.is_some_and(|at| now < at + again) {
             return;
         }
@@ -103,8 +137,13 @@ impl Controller {
         if declined {
             entry.left = None;
         }
-        let Some(key) = declined_key(&database, &self.me) else { return };
+        let Some(key) = declined_key(&database, &self.me) else {
+            return;
+        };
         let token = self.id();
-        self.out.push(Output::WriteRegistry(token, vec![(key, declined.then(|| encode_number(0)))]));
+        self.out.push(Output::WriteRegistry(
+            token,
+            vec![(key, declined.then(|| encode_number(0)))],
+        ));
     }
 }

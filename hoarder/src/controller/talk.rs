@@ -8,7 +8,9 @@ use crate::Moment;
 use crate::limits::MAX_WAITING_QUESTIONS;
 use crate::membership::Action;
 use crate::routing::Origin;
-use crate::wire::{Answer, Beat, Code, Cover, CoverAnswer, Frame, Operation, Purpose, Refusal, Report, Verdict};
+use crate::wire::{
+    Answer, Beat, Code, Cover, CoverAnswer, Frame, Operation, Purpose, Refusal, Report, Verdict,
+};
 
 /// Most questions of this node that wait for an answer; the oldest is given up, and asked again by whoever needs it.
 const MAX_ASKS: usize = 16_384;
@@ -53,8 +55,19 @@ impl Controller {
             self.links.probed(peer, now);
         }
         let (to, frame) = match action {
-            Action::Probe(peer) => (peer, Frame::Probe { id: self.ask(Ask::Probe(now)) }),
-            Action::ProbeFor { via, target } => (via, Frame::ProbeFor { id: self.ask(Ask::Probe(now)), target }),
+            Action::Probe(peer) => (
+                peer,
+                Frame::Probe {
+                    id: self.ask(Ask::Probe(now)),
+                },
+            ),
+            Action::ProbeFor { via, target } => (
+                via,
+                Frame::ProbeFor {
+                    id: self.ask(Ask::Probe(now)),
+                    target,
+                },
+            ),
         };
         self.out.push(Output::Send(to, frame));
     }
@@ -68,7 +81,10 @@ impl Controller {
         if !self.membership.is_member(&from) || from == self.me {
             return;
         }
-        if matches!(frame, Frame::Alive { .. } | Frame::StateIs { .. } | Frame::Covered(_) | Frame::Reply { .. }) {
+        if matches!(
+            frame,
+            Frame::Alive { .. } | Frame::StateIs { .. } | Frame::Covered(_) | Frame::Reply { .. }
+        ) {
             if self.links.responded(from) {
                 tracing::info!(peer = %from, "member responds");
                 // This response was delayed, and says nothing about the round-trip time.
@@ -81,7 +97,14 @@ impl Controller {
             Frame::Beat(beat) => {
                 self.membership.beat(beat, self.verifier.as_mut(), now);
             }
-            Frame::Probe { id } => self.send(from, Frame::Alive { id, member: self.me, boot: self.boot }),
+            Frame::Probe { id } => self.send(
+                from,
+                Frame::Alive {
+                    id,
+                    member: self.me,
+                    boot: self.boot,
+                },
+            ),
             Frame::Alive { id, member, boot } => self.alive(from, id, member, boot, now),
             Frame::ProbeFor { id, target } => {
                 let id = self.ask(Ask::ProbeFor(from, id));
@@ -95,30 +118,71 @@ impl Controller {
             Frame::View { live, .. } => self.membership.hint(&live),
             Frame::State { id, database } => {
                 let report = self.report(&database);
-                self.send(from, Frame::StateIs { id, database, report });
+                self.send(
+                    from,
+                    Frame::StateIs {
+                        id,
+                        database,
+                        report,
+                    },
+                );
             }
-            Frame::StateIs { id, database, report } => self.state_is(from, id, database, report, now),
+            Frame::StateIs {
+                id,
+                database,
+                report,
+            } => self.state_is(from, id, database, report, now),
             Frame::Cover(cover) => self.asked_to_cover(from, cover),
             Frame::Covered(answer) => self.covered(from, &answer),
             Frame::Fallen { database, store } => {
                 // Somebody remembers more than is here: whatever else is lost, nobody knows.
-                if store == self.store && (database == self.registry_id || self.databases.get(&database).is_some()) {
+                if store == self.store
+                    && (database == self.registry_id || self.databases.get(&database).is_some())
+                {
                     self.renew_store();
                 }
             }
-            Frame::Call { call, deadline_ms: 0, request, database, body, .. } if body.is_empty() => {
-                self.calls.withdrawn(Origin::Member(from, call), database, crdt::RequestId(request));
+            Frame::Call {
+                call,
+                deadline_ms: 0,
+                request,
+                database,
+                body,
+                ..
+            } if body.is_empty() => {
+                self.calls.withdrawn(
+                    Origin::Member(from, call),
+                    database,
+                    crdt::RequestId(request),
+                );
             }
-            Frame::Call { call, epoch, deadline_ms, request, database, body } => {
+            Frame::Call {
+                call,
+                epoch,
+                deadline_ms,
+                request,
+                database,
+                body,
+            } => {
                 if epoch != self.epoch {
                     self.send_view(from, 0);
                 }
                 let origin = Origin::Member(from, call);
                 let deadline = crate::barrier::deadline(deadline_ms, now);
                 match Operation::decode(body) {
-                    Ok(operation) => self.call(origin, crdt::RequestId(request), database, operation, deadline, now),
+                    Ok(operation) => self.call(
+                        origin,
+                        crdt::RequestId(request),
+                        database,
+                        operation,
+                        deadline,
+                        now,
+                    ),
                     Err(error) => {
-                        let refusal = Refusal::Malformed { cause: error.to_string() }.encode();
+                        let refusal = Refusal::Malformed {
+                            cause: error.to_string(),
+                        }
+                        .encode();
                         self.reply(origin, Code::Refused, Answer::plain(self.me, refusal));
                     }
                 }
@@ -140,7 +204,14 @@ impl Controller {
 
     fn send_view(&mut self, to: PeerId, id: u64) {
         let live = self.membership.live().iter().copied().collect();
-        self.send(to, Frame::View { id, epoch: self.epoch, live });
+        self.send(
+            to,
+            Frame::View {
+                id,
+                epoch: self.epoch,
+                live,
+            },
+        );
     }
 
     fn alive(&mut self, from: PeerId, id: u64, member: PeerId, boot: u64, now: Moment) {
@@ -154,7 +225,14 @@ impl Controller {
             Some(Ask::ProbeFor(asker, theirs)) if member == from => {
                 self.is_there(member, boot, now);
                 self.cuts.relayed(asker, member, now);
-                self.send(asker, Frame::Alive { id: theirs, member, boot });
+                self.send(
+                    asker,
+                    Frame::Alive {
+                        id: theirs,
+                        member,
+                        boot,
+                    },
+                );
                 // What it says of itself goes along, signed as it is: who hears of it through others only would else know that
                 // it is there, and give to others what it is to hold.
                 if let Some(beat) = self.membership.last_beat(&member, now).map(Beat::encode) {
@@ -171,7 +249,11 @@ impl Controller {
             self.replicas.restarted(member);
             self.ask_restarted();
             // It missed what was sent before it started.
-            self.out.extend(self.heartbeat.clone().map(|beat| Output::Send(member, Frame::Beat(beat))));
+            self.out.extend(
+                self.heartbeat
+                    .clone()
+                    .map(|beat| Output::Send(member, Frame::Beat(beat))),
+            );
             self.comparisons.retry();
             self.compare_on(now);
         }
@@ -190,22 +272,48 @@ impl Controller {
                 vv,
             });
         }
-        let holding = self.databases.holding(database).filter(|holding| holding.has_data())?;
+        let holding = self
+            .databases
+            .holding(database)
+            .filter(|holding| holding.has_data())?;
         let claim = self.registry.claims(database).get(&self.me);
         // Right after a start an older image of the store would still take itself for it.
         let same = self.store_checked;
-        let was_ready = same && claim.is_some_and(|claim| claim.was_ready && claim.store == self.store);
+        let was_ready =
+            same && claim.is_some_and(|claim| claim.was_ready && claim.store == self.store);
         let ready = holding.readiness() == crate::claims::Readiness::Ready;
-        let creator = self.registry.live(database).map(|live| live.settings.creator);
-        Some(Report { store: self.store, was_ready, ready, holders: self.write_quorum(database), creator, vv })
+        let creator = self
+            .registry
+            .live(database)
+            .map(|live| live.settings.creator);
+        Some(Report {
+            store: self.store,
+            was_ready,
+            ready,
+            holders: self.write_quorum(database),
+            creator,
+            vv,
+        })
     }
 
-    fn state_is(&mut self, from: PeerId, id: u64, database: DatabaseId, report: Option<Report>, now: Moment) {
-        let check = self.databases.get_mut(&database).and_then(|state| state.check.as_mut());
+    fn state_is(
+        &mut self,
+        from: PeerId,
+        id: u64,
+        database: DatabaseId,
+        report: Option<Report>,
+        now: Moment,
+    ) {
+        let check = self
+            .databases
+            .get_mut(&database)
+            .and_then(|state| state.check.as_mut());
         if check.is_some_and(|check| check.report(id, from, report.as_ref())) {
             return self.advance_check(database, now);
         }
-        let Some(ask) = self.asks.remove(&id) else { return };
+        let Some(ask) = self.asks.remove(&id) else {
+            return;
+        };
         if let Some(report) = &report {
             self.detect_rollback(from, id, database, ask, report);
         }
@@ -217,7 +325,9 @@ impl Controller {
                 }
             }
             Ask::Survey => self.survey_report(from, database, report, now),
-            Ask::Comparison(number) if database == self.registry_id => self.comparison_answer(number, from, report, now),
+            Ask::Comparison(number) if database == self.registry_id => {
+                self.comparison_answer(number, from, report, now)
+            }
             Ask::Holding(asked, generation) if asked == database => {
                 let holding = self
                     .databases
@@ -230,12 +340,18 @@ impl Controller {
                 self.reconcile.want(database);
             }
             Ask::Burial(asked, _) if asked == database => {
-                if let Some(burial) = self.databases.get_mut(&database).and_then(|state| state.eviction.as_mut()) {
+                if let Some(burial) = self
+                    .databases
+                    .get_mut(&database)
+                    .and_then(|state| state.eviction.as_mut())
+                {
                     burial.report(from, report.as_ref());
                 }
                 self.reconcile.want(database);
             }
-            Ask::Deciding(asked, attempt) if asked == database => self.decider_report(database, attempt, from, report),
+            Ask::Deciding(asked, attempt) if asked == database => {
+                self.decider_report(database, attempt, from, report)
+            }
             _ => {}
         }
     }
@@ -243,13 +359,20 @@ impl Controller {
     fn asked_to_cover(&mut self, from: PeerId, cover: Cover) {
         let database = cover.database;
         if self.databases.get(&database).is_none() {
-            let answer =
-                CoverAnswer { attempt: cover.attempt, database, verdict: Verdict::Unknown, epoch: self.epoch, decider: None };
+            let answer = CoverAnswer {
+                attempt: cover.attempt,
+                database,
+                verdict: Verdict::Unknown,
+                epoch: self.epoch,
+                decider: None,
+            };
             return self.send(from, Frame::Covered(answer));
         }
         let waiting = &mut self.databases.entry(database).questions;
         // A question that is asked again replaces the one before it.
-        waiting.retain(|(peer, waiting)| (*peer, waiting.purpose) != (from, cover.purpose) || cover.purpose == Purpose::Confirm);
+        waiting.retain(|(peer, waiting)| {
+            (*peer, waiting.purpose) != (from, cover.purpose) || cover.purpose == Purpose::Confirm
+        });
         if waiting.iter().filter(|(peer, _)| *peer == from).count() < MAX_WAITING_QUESTIONS {
             waiting.push((from, cover));
         }
@@ -258,29 +381,53 @@ impl Controller {
 
     fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
         let database = answer.database;
-        if let Some(holding) = self.databases.get_mut(&database).map(|state| &mut state.holding) {
+        if let Some(holding) = self
+            .databases
+            .get_mut(&database)
+            .map(|state| &mut state.holding)
+        {
             holding.covered(from, answer);
         }
-        if let Some(burial) = self.databases.get_mut(&database).and_then(|state| state.eviction.as_mut()) {
+        if let Some(burial) = self
+            .databases
+            .get_mut(&database)
+            .and_then(|state| state.eviction.as_mut())
+        {
             burial.covered(from, answer);
         }
         self.endorsement(from, answer);
         if answer.verdict == Verdict::Yes {
-            self.barrier.agreed(&database, from, answer.attempt, answer.epoch, answer.decider);
+            self.barrier.agreed(
+                &database,
+                from,
+                answer.attempt,
+                answer.epoch,
+                answer.decider,
+            );
             self.settle(database);
         }
         self.reconcile.want(database);
     }
 
     /// A member, or this node, has this on disk.
-    pub(super) fn durable(&mut self, database: DatabaseId, from: PeerId, vv: &VersionVector, now: Moment) {
+    pub(super) fn durable(
+        &mut self,
+        database: DatabaseId,
+        from: PeerId,
+        vv: &VersionVector,
+        now: Moment,
+    ) {
         if !self.membership.is_member(&from) {
             return;
         }
         let store = if database == self.registry_id {
             self.registry.store(&from).map(|record| record.store)
         } else {
-            self.registry.claims(&database).get(&from).filter(|claim| claim.was_ready).map(|claim| claim.store)
+            self.registry
+                .claims(&database)
+                .get(&from)
+                .filter(|claim| claim.was_ready)
+                .map(|claim| claim.store)
         };
         self.replicas.acknowledged(database, from, store);
         self.barrier.ack(database, from, vv);
@@ -303,7 +450,10 @@ impl Controller {
 
     /// Whether what is on somebody's disk may lead to more than confirmations.
     fn awaits_durable(&self, database: &DatabaseId) -> bool {
-        let asked = self.databases.get(database).is_some_and(|state| !state.questions.is_empty() || !state.held.is_empty());
+        let asked = self
+            .databases
+            .get(database)
+            .is_some_and(|state| !state.questions.is_empty() || !state.held.is_empty());
         asked || self.databases.unsettled.contains(database)
     }
 }

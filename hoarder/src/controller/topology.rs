@@ -38,12 +38,25 @@ impl Controller {
         for peer in self.membership.others().filter(|peer| !live.contains(peer)) {
             self.dead_since.entry(peer).or_insert(now);
         }
-        let candidates = self.membership.candidates(self.options.capacity, self.is_draining(), now);
-        let others = self.membership.others().filter(|peer| !candidates.contains_key(peer));
-        let absent = others.filter_map(|peer| Some((peer, self.absence(&peer, now)?))).collect();
+        let candidates = self
+            .membership
+            .candidates(self.options.capacity, self.is_draining(), now);
+        let others = self
+            .membership
+            .others()
+            .filter(|peer| !candidates.contains_key(peer));
+        let absent = others
+            .filter_map(|peer| Some((peer, self.absence(&peer, now)?)))
+            .collect();
         let cuts = self.cuts.current(&self.options.membership, now);
-        let topology =
-            Topology { live, candidates, absent, cuts, may_move: self.may_move(now), problem: self.member_problem(now) };
+        let topology = Topology {
+            live,
+            candidates,
+            absent,
+            cuts,
+            may_move: self.may_move(now),
+            problem: self.member_problem(now),
+        };
         if topology != self.topology {
             self.log_changes(&topology, now);
             self.topology = topology;
@@ -54,26 +67,51 @@ impl Controller {
 
     fn absence(&self, peer: &PeerId, now: Moment) -> Option<(u64, Absence)> {
         let (heard, beat) = self.membership.last_heard(peer);
-        let expired = self.dead_since.get(peer).is_some_and(|since| now >= *since + self.options.claims.dead_claim_grace);
-        if expired || beat.is_some_and(|beat| beat.draining || beat.stuck) || Defect::ReplacesAtOnce.is_active() {
+        let expired = self
+            .dead_since
+            .get(peer)
+            .is_some_and(|since| now >= *since + self.options.claims.dead_claim_grace);
+        if expired
+            || beat.is_some_and(|beat| beat.draining || beat.stuck)
+            || Defect::ReplacesAtOnce.is_active()
+        {
             return None;
         }
         // The member may have run for one more heartbeat interval after it was last heard.
-        let restart = self.options.membership.suspect_after.min(SUSPECT_AFTER) + self.options.beat_interval;
-        let absence = if now < heard + restart { Absence::Brief } else { Absence::Long };
-        Some((beat.map_or(self.options.capacity, |beat| beat.capacity), absence))
+        let restart =
+            self.options.membership.suspect_after.min(SUSPECT_AFTER) + self.options.beat_interval;
+        let absence = if now < heard + restart {
+            Absence::Brief
+        } else {
+            Absence::Long
+        };
+        Some((
+            beat.map_or(self.options.capacity, |beat| beat.capacity),
+            absence,
+        ))
     }
 
     fn log_changes(&self, new: &Topology, now: Moment) {
         let old = &self.topology;
-        for peer in new.live.difference(&old.live).filter(|peer| **peer != self.me) {
+        for peer in new
+            .live
+            .difference(&old.live)
+            .filter(|peer| **peer != self.me)
+        {
             tracing::info!(%peer, live = new.live.len(), members = self.membership.known(), "member is up");
         }
-        for peer in old.live.difference(&new.live).filter(|peer| **peer != self.me) {
+        for peer in old
+            .live
+            .difference(&new.live)
+            .filter(|peer| **peer != self.me)
+        {
             tracing::warn!(%peer, reason = self.membership.why_down(peer, now), live = new.live.len(), "member is down");
         }
         for peer in new.live.intersection(&old.live) {
-            match (old.candidates.contains_key(peer), new.candidates.contains_key(peer)) {
+            match (
+                old.candidates.contains_key(peer),
+                new.candidates.contains_key(peer),
+            ) {
                 (true, false) if !new.absent.contains_key(peer) => {
                     tracing::info!(%peer, "member is draining, or its store refuses writes");
                 }
@@ -97,27 +135,54 @@ impl Controller {
     /// two of them cannot reach each other, the next member is added.
     #[must_use]
     pub fn desired(&self, database: &DatabaseId) -> Vec<PeerId> {
-        let Topology { live, candidates, absent, cuts, .. } = &self.topology;
+        let Topology {
+            live,
+            candidates,
+            absent,
+            cuts,
+            ..
+        } = &self.topology;
         let holders = self.holders_of(database);
         let quorum = self.write_quorum(database);
         let claims = self.registry.claims(database);
-        let former = claims.iter().filter(|(_, claim)| claim.was_ready).map(|(peer, _)| peer);
-        let present = former.clone().filter(|peer| live.contains(peer) && !absent.contains_key(peer)).count();
+        let former = claims
+            .iter()
+            .filter(|(_, claim)| claim.was_ready)
+            .map(|(peer, _)| peer);
+        let present = former
+            .clone()
+            .filter(|peer| live.contains(peer) && !absent.contains_key(peer))
+            .count();
         let declined = self.registry.declined(database);
         let mut eligible = candidates.clone();
         eligible.retain(|peer, _| !declined.contains(peer));
         // A surplus copy, such as the creator's, completes the count without being a replacement that placement chose.
         let would_copy = former.clone().any(|peer| absent.contains_key(peer))
-            && former.clone().filter(|peer| eligible.contains_key(peer)).count() >= usize::from(holders)
-            && placement::desired(database, &eligible, holders).iter().any(|peer| !claims.contains_key(peer));
+            && former
+                .clone()
+                .filter(|peer| eligible.contains_key(peer))
+                .count()
+                >= usize::from(holders)
+            && placement::desired(database, &eligible, holders)
+                .iter()
+                .any(|peer| !claims.contains_key(peer));
         if present < usize::from(holders) || would_copy {
-            eligible.extend(former.filter(|peer| !declined.contains(peer)).filter_map(|peer| {
-                let (weight, absence) = absent.get(peer)?;
-                (*absence == Absence::Brief || present >= usize::from(quorum)).then_some((*peer, *weight))
-            }));
+            eligible.extend(
+                former
+                    .filter(|peer| !declined.contains(peer))
+                    .filter_map(|peer| {
+                        let (weight, absence) = absent.get(peer)?;
+                        (*absence == Absence::Brief || present >= usize::from(quorum))
+                            .then_some((*peer, *weight))
+                    }),
+            );
         }
         let desired = placement::desired(database, &eligible, holders);
-        if quorum == holders && cuts.iter().any(|(one, other)| desired.contains(one) && desired.contains(other)) {
+        if quorum == holders
+            && cuts
+                .iter()
+                .any(|(one, other)| desired.contains(one) && desired.contains(other))
+        {
             return placement::desired(database, &eligible, holders + 1);
         }
         desired

@@ -98,9 +98,20 @@ impl Controller {
             let mine = peer == self.me;
             MemberView {
                 peer,
-                standing: self.membership.standing(&peer, now).unwrap_or(Standing::Dead),
-                draining: if mine { self.is_draining() } else { beat.is_some_and(|beat| beat.draining || beat.stuck) },
-                capacity: if mine { Some(self.options.capacity) } else { beat.map(|beat| beat.capacity) },
+                standing: self
+                    .membership
+                    .standing(&peer, now)
+                    .unwrap_or(Standing::Dead),
+                draining: if mine {
+                    self.is_draining()
+                } else {
+                    beat.is_some_and(|beat| beat.draining || beat.stuck)
+                },
+                capacity: if mine {
+                    Some(self.options.capacity)
+                } else {
+                    beat.map(|beat| beat.capacity)
+                },
             }
         };
         members.into_iter().map(view).collect()
@@ -109,20 +120,29 @@ impl Controller {
     /// Whether this node has a copy of the database, open or closed.
     #[must_use]
     pub fn has_data(&self, database: &DatabaseId) -> bool {
-        self.databases.holding(database).is_some_and(Holding::has_data)
+        self.databases
+            .holding(database)
+            .is_some_and(Holding::has_data)
     }
 
     /// Whether no call or member request on this node is waiting for the database.
     #[must_use]
     pub fn is_unused(&self, database: &DatabaseId) -> bool {
-        let asked = self.databases.get(database).is_some_and(|state| !state.questions.is_empty());
+        let asked = self
+            .databases
+            .get(database)
+            .is_some_and(|state| !state.questions.is_empty());
         !asked && !self.calls.uses(database) && self.barrier.waiting(database) == 0
     }
 
     /// Whether this node is a ready holder with no catch-up pending.
     #[must_use]
     pub fn is_settled(&self, database: &DatabaseId) -> bool {
-        self.readiness(database) == Readiness::Ready && !self.databases.get(database).is_some_and(Database::blocks_calls)
+        self.readiness(database) == Readiness::Ready
+            && !self
+                .databases
+                .get(database)
+                .is_some_and(Database::blocks_calls)
     }
 
     /// The other claimants that have not acknowledged all of this node's blocks, and whether each is live.
@@ -132,13 +152,22 @@ impl Controller {
             let acked = self.barrier.acked(database, peer);
             own.is_none_or(|own| own.is_empty() || acked.is_some_and(|acked| acked.dominates(own)))
         };
-        let others = self.registry.claims(database).keys().filter(|peer| **peer != self.me && self.membership.is_member(peer));
-        others.filter(move |peer| !has(peer)).map(|peer| (*peer, self.membership.live().contains(peer)))
+        let others = self
+            .registry
+            .claims(database)
+            .keys()
+            .filter(|peer| **peer != self.me && self.membership.is_member(peer));
+        others
+            .filter(move |peer| !has(peer))
+            .map(|peer| (*peer, self.membership.live().contains(peer)))
     }
 
     /// The databases on which this node must catch up.
     pub fn unready(&self) -> impl Iterator<Item = DatabaseId> {
-        let blocked = self.calls.databases().filter(|id| self.databases.get(id).is_some_and(Database::blocks_calls));
+        let blocked = self
+            .calls
+            .databases()
+            .filter(|id| self.databases.get(id).is_some_and(Database::blocks_calls));
         self.databases.joining.iter().copied().chain(blocked)
     }
 
@@ -155,14 +184,23 @@ impl Controller {
             desired: self.desired(&database),
             ready: self.serving(&database),
             declined: self.registry.declined(&database).iter().copied().collect(),
-            claims: self.registry.claims(&database).iter().map(|(peer, claim)| (*peer, *claim)).collect(),
+            claims: self
+                .registry
+                .claims(&database)
+                .iter()
+                .map(|(peer, claim)| (*peer, *claim))
+                .collect(),
         })
     }
 
     /// Up to `limit` databases after a name, by name.
     #[must_use]
     pub fn databases_view(&self, after: Option<&DatabaseName>, limit: usize) -> Vec<DatabaseView> {
-        let names = self.registry.all_after(after).take(limit).map(|(_, live)| live.name);
+        let names = self
+            .registry
+            .all_after(after)
+            .take(limit)
+            .map(|(_, live)| live.name);
         names.filter_map(|name| self.database_view(name)).collect()
     }
 
@@ -170,7 +208,12 @@ impl Controller {
     #[must_use]
     pub fn figures(&self, now: Moment) -> Figures {
         let mut claims = BTreeMap::new();
-        for claim in self.databases.all.keys().filter_map(|database| self.registry.claims(database).get(&self.me)) {
+        for claim in self
+            .databases
+            .all
+            .keys()
+            .filter_map(|database| self.registry.claims(database).get(&self.me))
+        {
             *claims.entry(claim.state).or_insert(0) += 1;
         }
         let ready = |database: &&DatabaseId| self.readiness(database) == Readiness::Ready;
@@ -187,7 +230,12 @@ impl Controller {
             databases: self.registry.count(),
             serving: self.databases.all.keys().filter(ready).count(),
             claims,
-            waiting: self.databases.all.keys().map(|database| self.barrier.waiting(database)).sum(),
+            waiting: self
+                .databases
+                .all
+                .keys()
+                .map(|database| self.barrier.waiting(database))
+                .sum(),
             calls: self.calls.len(),
             heard: self.membership.counts().clone(),
             refused: self.registry.refused(),

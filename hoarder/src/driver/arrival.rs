@@ -25,13 +25,25 @@ pub(crate) struct Imports {
 }
 
 /// Opens the registry and writes this node's offers to it.
-pub(super) async fn open_registry(node: &Node, directory: &Path, store: StoreId, exclusive: bool) -> Result<Database, Failure> {
-    let (name, marker, me) = (DatabaseName::parse(REGISTRY_NAME)?, directory.join(JOINING), node.peer_id());
+pub(super) async fn open_registry(
+    node: &Node,
+    directory: &Path,
+    store: StoreId,
+    exclusive: bool,
+) -> Result<Database, Failure> {
+    let (name, marker, me) = (
+        DatabaseName::parse(REGISTRY_NAME)?,
+        directory.join(JOINING),
+        node.peer_id(),
+    );
     if !node.has_database(&name)? {
         File::create(&marker)?;
         File::open(directory)?.sync_all()?;
     }
-    let (joining, source) = (marker.try_exists()?, kvdb::backup::restored_from(node.data_dir())?);
+    let (joining, source) = (
+        marker.try_exists()?,
+        kvdb::backup::restored_from(node.data_dir())?,
+    );
     let database = node.database(&name).await?;
     let mut registry = Registry::default();
     for (key, value) in &list_all(&database)? {
@@ -43,13 +55,26 @@ pub(super) async fn open_registry(node: &Node, directory: &Path, store: StoreId,
         migration::resume(node, name, offer.generation, owner).await?;
     }
     let origin = |info: &DatabaseInfo| {
-        let (claims, earlier) = (registry.claims(&info.id), registry.offers(&info.name).get(&owner).map(|offer| offer.origin));
+        let (claims, earlier) = (
+            registry.claims(&info.id),
+            registry
+                .offers(&info.name)
+                .get(&owner)
+                .map(|offer| offer.origin),
+        );
         // A registry without the node's store record is incomplete, and may lack databases of the fleet.
-        let unknown = registry.store(&owner).is_some() && registry.name_of(&info.id).is_none() && claims.is_empty();
-        if joining || (exclusive && unknown && info.unavailable.is_none()) || earlier == Some(Origin::Standalone) {
+        let unknown = registry.store(&owner).is_some()
+            && registry.name_of(&info.id).is_none()
+            && claims.is_empty();
+        if joining
+            || (exclusive && unknown && info.unavailable.is_none())
+            || earlier == Some(Origin::Standalone)
+        {
             return Some(Origin::Standalone);
         }
-        source.filter(|source| claims.get(source).is_some_and(|claim| claim.was_ready)).map(Origin::Backup)
+        source
+            .filter(|source| claims.get(source).is_some_and(|claim| claim.was_ready))
+            .map(Origin::Backup)
     };
     let (mut offers, mut imports) = (Vec::new(), joining);
     for info in node.databases()?.iter().filter(|info| info.name != name) {
@@ -58,19 +83,36 @@ pub(super) async fn open_registry(node: &Node, directory: &Path, store: StoreId,
             // Without a readable copy the offer would be withdrawn, and the fleet could serve the name empty.
             if let Some(cause) = &info.unavailable {
                 let next = "start the node standalone, and repair or drop the database";
-                return Err(format!("database {} cannot be brought into the fleet: {cause}; {next}", info.name).into());
+                return Err(format!(
+                    "database {} cannot be brought into the fleet: {cause}; {next}",
+                    info.name
+                )
+                .into());
             }
             imports = true;
         }
         tracing::info!(database = %info.name, keys = info.keys, ?origin, "offering the local copy to the fleet");
-        offers.extend(offer_key(&info.name, &me).map(|key| (key, Offer { generation: info.generation, store, origin })));
+        offers.extend(offer_key(&info.name, &me).map(|key| {
+            (
+                key,
+                Offer {
+                    generation: info.generation,
+                    store,
+                    origin,
+                },
+            )
+        }));
     }
     if imports {
         node.forget_drops().await?;
     }
     for block in offers.chunks(MAX_BLOCK_CHANGES) {
-        let batch = block.iter().fold(Batch::new(), |batch, (key, offer)| batch.put(key.clone(), offer.encode()));
-        database.batch(batch.durability(crdt::Durability::Sync)).await?;
+        let batch = block.iter().fold(Batch::new(), |batch, (key, offer)| {
+            batch.put(key.clone(), offer.encode())
+        });
+        database
+            .batch(batch.durability(crdt::Durability::Sync))
+            .await?;
     }
     if joining {
         fs::remove_file(&marker)?;

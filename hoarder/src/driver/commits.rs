@@ -33,7 +33,11 @@ impl Commits {
                     bytes += ops.len();
                     before < MAX_GROUP_BYTES
                 };
-                let count = waiting.iter().take(MAX_GROUP_WRITES).take_while(fits).count();
+                let count = waiting
+                    .iter()
+                    .take(MAX_GROUP_WRITES)
+                    .take_while(fits)
+                    .count();
                 groups.push((*database, waiting.drain(..count).collect()));
             }
             !waiting.is_empty()
@@ -53,7 +57,10 @@ mod tests {
     fn commits(numbers: std::ops::Range<usize>, bytes: usize) -> Commits {
         let mut commits = Commits::default();
         for number in numbers {
-            commits.add(DatabaseId([1; 32]), (number as u64, RequestId([0; 16]), vec![0; bytes].into()));
+            commits.add(
+                DatabaseId([1; 32]),
+                (number as u64, RequestId([0; 16]), vec![0; bytes].into()),
+            );
         }
         commits
     }
@@ -62,7 +69,10 @@ mod tests {
         let mut sizes = Vec::new();
         while let [(database, group)] = commits.begin().as_slice() {
             sizes.push(group.len());
-            assert!(commits.begin().is_empty(), "one group of a database at a time");
+            assert!(
+                commits.begin().is_empty(),
+                "one group of a database at a time"
+            );
             commits.done(database);
         }
         sizes
@@ -71,13 +81,27 @@ mod tests {
     #[test]
     fn what_comes_meanwhile_goes_together_in_order_within_the_limits_of_a_group() {
         assert_eq!(groups(commits(0..MAX_GROUP_WRITES, 1)), [MAX_GROUP_WRITES]);
-        assert_eq!(groups(commits(0..MAX_GROUP_WRITES + 1, 1)), [MAX_GROUP_WRITES, 1]);
+        assert_eq!(
+            groups(commits(0..MAX_GROUP_WRITES + 1, 1)),
+            [MAX_GROUP_WRITES, 1]
+        );
         assert_eq!(groups(commits(0..5, MAX_GROUP_BYTES / 4)), [4, 1]);
-        assert_eq!(groups(commits(0..2, MAX_GROUP_BYTES)), [1, 1], "one of any size goes alone");
+        assert_eq!(
+            groups(commits(0..2, MAX_GROUP_BYTES)),
+            [1, 1],
+            "one of any size goes alone"
+        );
         let mut both = commits(0..3, 1);
         both.add(DatabaseId([2; 32]), (3, RequestId([0; 16]), Bytes::new()));
         let begun = both.begin();
-        let numbers: Vec<Vec<u64>> = begun.iter().map(|(_, group)| group.iter().map(|(number, ..)| *number).collect()).collect();
-        assert_eq!(numbers, [vec![0, 1, 2], vec![3]], "databases do not wait for each other");
+        let numbers: Vec<Vec<u64>> = begun
+            .iter()
+            .map(|(_, group)| group.iter().map(|(number, ..)| *number).collect())
+            .collect();
+        assert_eq!(
+            numbers,
+            [vec![0, 1, 2], vec![3]],
+            "databases do not wait for each other"
+        );
     }
 }

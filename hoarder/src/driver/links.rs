@@ -36,7 +36,10 @@ pub(crate) struct Lost {
 impl Lost {
     /// Because too many waited; because the member was not reached.
     pub(crate) fn counts(&self) -> (u64, u64) {
-        (self.full.load(Ordering::Relaxed), self.unreached.load(Ordering::Relaxed))
+        (
+            self.full.load(Ordering::Relaxed),
+            self.unreached.load(Ordering::Relaxed),
+        )
     }
 
     fn unreached(&self) {
@@ -58,7 +61,14 @@ struct Outbox {
 impl Outbox {
     fn new(lost: Arc<Lost>) -> (Self, mpsc::Receiver<Waiting>) {
         let (queue, frames) = mpsc::channel(MAX_WAITING_FRAMES);
-        (Self { queue, room: Arc::new(Semaphore::new(MAX_WAITING_FRAME_BYTES)), lost }, frames)
+        (
+            Self {
+                queue,
+                room: Arc::new(Semaphore::new(MAX_WAITING_FRAME_BYTES)),
+                lost,
+            },
+            frames,
+        )
     }
 
     fn offer(&self, frame: Bytes) {
@@ -89,13 +99,21 @@ impl Links {
         lost: &Arc<Lost>,
     ) -> Option<Self> {
         let ended = events.clone();
-        let mut incoming = Box::pin(streams.accept(FLEET)?.take_until(async move { ended.closed().await }));
+        let mut incoming = Box::pin(
+            streams
+                .accept(FLEET)?
+                .take_until(async move { ended.closed().await }),
+        );
         let allowed = Arc::new(RwLock::new(members.clone()));
         let known = Arc::clone(&allowed);
         tokio::spawn(async move {
             let mut readers: BTreeMap<PeerId, tokio::task::AbortHandle> = BTreeMap::new();
             while let Some((peer, stream)) = incoming.next().await {
-                if !known.read().unwrap_or_else(PoisonError::into_inner).contains(&peer) {
+                if !known
+                    .read()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .contains(&peer)
+                {
                     tracing::warn!(%peer, "rejecting a stream from a non-member");
                     continue;
                 }
@@ -106,7 +124,12 @@ impl Links {
                 }
             }
         });
-        let mut links = Self { queues: BTreeMap::new(), streams, lost: Arc::clone(lost), members: allowed };
+        let mut links = Self {
+            queues: BTreeMap::new(),
+            streams,
+            lost: Arc::clone(lost),
+            members: allowed,
+        };
         for peer in members {
             links.add(peer);
         }
@@ -117,10 +140,18 @@ impl Links {
     pub(super) fn add(&mut self, peer: PeerId) {
         self.queues.entry(peer).or_insert_with(|| {
             let (outbox, frames) = Outbox::new(Arc::clone(&self.lost));
-            tokio::spawn(write(peer, self.streams.clone(), frames, Arc::clone(&self.lost)));
+            tokio::spawn(write(
+                peer,
+                self.streams.clone(),
+                frames,
+                Arc::clone(&self.lost),
+            ));
             outbox
         });
-        self.members.write().unwrap_or_else(PoisonError::into_inner).insert(peer);
+        self.members
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(peer);
     }
 
     pub(super) fn send(&self, peer: PeerId, frame: &Frame) {
@@ -150,7 +181,9 @@ pub(crate) async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Option<Byt
 
 /// Writes a frame, which may stay in the writer's buffer.
 pub(crate) async fn put(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> io::Result<()> {
-    stream.write_all(&header(frame).map_err(io::Error::other)?).await?;
+    stream
+        .write_all(&header(frame).map_err(io::Error::other)?)
+        .await?;
     stream.write_all(frame).await
 }
 
@@ -164,7 +197,11 @@ async fn read(peer: PeerId, mut stream: Stream, events: mpsc::Sender<Event>) {
     while let Some(body) = receive(&mut stream).await {
         match Frame::decode(body) {
             Ok(frame) => {
-                if events.send(Event::Input(Box::new(Input::Frame(peer, frame)))).await.is_err() {
+                if events
+                    .send(Event::Input(Box::new(Input::Frame(peer, frame))))
+                    .await
+                    .is_err()
+                {
                     return;
                 }
             }
@@ -183,7 +220,12 @@ fn is_old(waited: Duration) -> bool {
     waited > WRITE_TIMEOUT
 }
 
-async fn write(peer: PeerId, mut streams: Streams, mut frames: mpsc::Receiver<Waiting>, lost: Arc<Lost>) {
+async fn write(
+    peer: PeerId,
+    mut streams: Streams,
+    mut frames: mpsc::Receiver<Waiting>,
+    lost: Arc<Lost>,
+) {
     let mut stream: Option<Stream> = None;
     while let Some((frame, since, _room)) = frames.recv().await {
         if is_old(since.elapsed()) {
@@ -200,7 +242,9 @@ async fn write(peer: PeerId, mut streams: Streams, mut frames: mpsc::Receiver<Wa
                 }
             }
         }
-        let Some(open) = stream.as_mut() else { continue };
+        let Some(open) = stream.as_mut() else {
+            continue;
+        };
         if !matches!(timeout(WRITE_TIMEOUT, send(open, &frame)).await, Ok(Ok(()))) {
             lost.unreached();
             stream = None;
@@ -222,7 +266,13 @@ mod tests {
 
     #[test]
     fn what_waits_for_a_member_is_bounded_in_frames_and_in_bytes_and_what_is_lost_is_counted() {
-        assert_eq!((lost_of(MAX_WAITING_FRAMES, 1), lost_of(MAX_WAITING_FRAMES + 1, 1)), (0, 1));
+        assert_eq!(
+            (
+                lost_of(MAX_WAITING_FRAMES, 1),
+                lost_of(MAX_WAITING_FRAMES + 1, 1)
+            ),
+            (0, 1)
+        );
         let piece = MAX_WAITING_FRAME_BYTES / 8;
         assert_eq!((lost_of(8, piece), lost_of(9, piece)), (0, 1));
         assert_eq!(lost_of(1, MAX_FRAME_BYTES), 0, "one of the largest fits");

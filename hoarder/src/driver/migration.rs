@@ -15,17 +15,30 @@ const BATCH_BYTES: usize = MAX_BLOCK_BYTES / 2;
 pub(super) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Gives the local database `name` the given generation. Returns what is on disk of it; the database is closed.
-pub(super) async fn migrate(node: &Node, name: &DatabaseName, generation: u64) -> Result<VersionVector, Failure> {
+pub(super) async fn migrate(
+    node: &Node,
+    name: &DatabaseName,
+    generation: u64,
+) -> Result<VersionVector, Failure> {
     let staging = staging_name(name, node.peer_id())?;
     if let Err(OpenDatabaseError::Generation { here }) = node.database_at(name, generation).await {
-        copy(&node.existing_database(name).await?, &node.database_at(&staging, 0).await?).await?;
+        copy(
+            &node.existing_database(name).await?,
+            &node.database_at(&staging, 0).await?,
+        )
+        .await?;
         node.remove_copy(name, here).await?;
     }
     unstage(node, &staging, node.database_at(name, generation).await?).await
 }
 
 /// Moves what an interrupted migration of `owner` has staged back into the database, whichever generation that has now.
-pub(super) async fn resume(node: &Node, name: &DatabaseName, generation: u64, owner: PeerId) -> Result<(), Failure> {
+pub(super) async fn resume(
+    node: &Node,
+    name: &DatabaseName,
+    generation: u64,
+    owner: PeerId,
+) -> Result<(), Failure> {
     let staging = staging_name(name, owner)?;
     if node.has_database(&staging)? {
         tracing::info!(database = %name, "resuming an interrupted import");
@@ -40,10 +53,17 @@ pub(super) async fn resume(node: &Node, name: &DatabaseName, generation: u64, ow
 
 /// The peer id keeps the staging databases of two nodes from replicating to each other.
 fn staging_name(name: &DatabaseName, owner: PeerId) -> Result<DatabaseName, Failure> {
-    Ok(DatabaseName::parse(&format!("_import.{}.{owner}", DatabaseId::of(name, 0)))?)
+    Ok(DatabaseName::parse(&format!(
+        "_import.{}.{owner}",
+        DatabaseId::of(name, 0)
+    ))?)
 }
 
-async fn unstage(node: &Node, staging: &DatabaseName, database: Database) -> Result<VersionVector, Failure> {
+async fn unstage(
+    node: &Node,
+    staging: &DatabaseName,
+    database: Database,
+) -> Result<VersionVector, Failure> {
     if node.has_database(staging)? {
         copy(&node.existing_database(staging).await?, &database).await?;
         node.remove_copy(staging, 0).await?;
@@ -64,10 +84,18 @@ async fn copy_pages(from: &Database, to: &Database) -> Result<(), Failure> {
         let page = from.list(&options)?;
         let (mut batch, mut bytes) = (Batch::new(), 0);
         for item in page.items {
-            let ListItem::Entry(entry) = item else { continue };
+            let ListItem::Entry(entry) = item else {
+                continue;
+            };
             let present = to.siblings(&entry.key)?;
-            let values = if entry.siblings > 1 { from.siblings(&entry.key)? } else { vec![entry] };
-            let missing = values.into_iter().filter(|value| present.iter().all(|other| other.value != value.value));
+            let values = if entry.siblings > 1 {
+                from.siblings(&entry.key)?
+            } else {
+                vec![entry]
+            };
+            let missing = values
+                .into_iter()
+                .filter(|value| present.iter().all(|other| other.value != value.value));
             // The winner is written last, so that it wins again.
             for (index, value) in missing.rev().enumerate() {
                 // A batch keeps only its last op on a key.
@@ -93,7 +121,9 @@ async fn copy_pages(from: &Database, to: &Database) -> Result<(), Failure> {
 
 async fn write(database: &Database, batch: Batch) -> Result<(), Failure> {
     if !batch.ops().is_empty() {
-        database.batch(batch.durability(Durability::Buffered)).await?;
+        database
+            .batch(batch.durability(Durability::Buffered))
+            .await?;
     }
     Ok(())
 }
@@ -107,35 +137,61 @@ mod tests {
 
     fn contents(database: &Database) -> Vec<(Key, bytes::Bytes, Option<Expiry>)> {
         let keys = super::super::store::list_all(database).unwrap().into_keys();
-        keys.flat_map(|key| database.siblings(&key).unwrap()).map(|entry| (entry.key, entry.value, entry.expiry)).collect()
+        keys.flat_map(|key| database.siblings(&key).unwrap())
+            .map(|entry| (entry.key, entry.value, entry.expiry))
+            .collect()
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn migration_keeps_values_siblings_and_expiries_when_interrupted_after_any_step() {
         for steps in 0..5 {
             let directory = tempfile::tempdir().unwrap();
-            let node = Node::open(NodeOptions::new(directory.path())).await.unwrap();
-            let (name, key) = (DatabaseName::parse("a").unwrap(), |n: usize| Key::parse(&format!("/{n}")).unwrap());
+            let node = Node::open(NodeOptions::new(directory.path()))
+                .await
+                .unwrap();
+            let (name, key) = (DatabaseName::parse("a").unwrap(), |n: usize| {
+                Key::parse(&format!("/{n}")).unwrap()
+            });
             let old = node.database_at(&name, 1).await.unwrap();
-            old.batch((0..=PAGE_KEYS).fold(Batch::new(), |batch, n| batch.put(key(n), "v"))).await.unwrap();
-            old.batch(Op::put_for(key(0), "sibling", std::time::Duration::from_secs(86_400)).seen([])).await.unwrap();
+            old.batch((0..=PAGE_KEYS).fold(Batch::new(), |batch, n| batch.put(key(n), "v")))
+                .await
+                .unwrap();
+            old.batch(
+                Op::put_for(key(0), "sibling", std::time::Duration::from_secs(86_400)).seen([]),
+            )
+            .await
+            .unwrap();
             for n in 1..6 {
-                old.put(&key(n), vec![7; crdt::limits::MAX_VALUE_BYTES]).await.unwrap();
+                old.put(&key(n), vec![7; crdt::limits::MAX_VALUE_BYTES])
+                    .await
+                    .unwrap();
             }
             let before = contents(&old);
-            let staging = node.database(&staging_name(&name, node.peer_id()).unwrap()).await.unwrap();
+            let staging = node
+                .database(&staging_name(&name, node.peer_id()).unwrap())
+                .await
+                .unwrap();
             for step in 0..steps {
                 match step {
                     0 => copy(&old, &staging).await.unwrap(),
                     1 => node.remove_copy(&name, 1).await.unwrap(),
                     2 => drop(node.database_at(&name, 0).await.unwrap()),
-                    _ => copy(&staging, &node.database(&name).await.unwrap()).await.unwrap(),
+                    _ => copy(&staging, &node.database(&name).await.unwrap())
+                        .await
+                        .unwrap(),
                 }
             }
             resume(&node, &name, 1, node.peer_id()).await.unwrap();
             migrate(&node, &name, 0).await.unwrap();
-            assert!(contents(&node.database_at(&name, 0).await.unwrap()) == before, "interrupted after {steps} steps");
-            assert_eq!(node.databases().unwrap().len(), 1, "the staging database is removed");
+            assert!(
+                contents(&node.database_at(&name, 0).await.unwrap()) == before,
+                "interrupted after {steps} steps"
+            );
+            assert_eq!(
+                node.databases().unwrap().len(),
+                1,
+                "the staging database is removed"
+            );
         }
     }
 }

@@ -53,17 +53,23 @@ impl<H> Opened<H> {
 
     /// How many more may be opened at once.
     pub(super) fn room(&self) -> usize {
-        self.limit.saturating_sub(self.open.len() + self.opening.len() + self.closing.len())
+        self.limit
+            .saturating_sub(self.open.len() + self.opening.len() + self.closing.len())
     }
 
     pub(super) fn after(&self, start: Option<DatabaseId>) -> impl Iterator<Item = DatabaseId> + '_ {
         let start = start.map_or(Bound::Unbounded, Bound::Excluded);
-        self.open.range((start, Bound::Unbounded)).map(|(database, _)| *database)
+        self.open
+            .range((start, Bound::Unbounded))
+            .map(|(database, _)| *database)
     }
 
     /// Asks for a database to be opened, unless it is open or asked for already.
     pub(super) fn want(&mut self, database: DatabaseId) {
-        if !self.open.contains_key(&database) && !self.opening.contains(&database) && self.queued.insert(database) {
+        if !self.open.contains_key(&database)
+            && !self.opening.contains(&database)
+            && self.queued.insert(database)
+        {
             self.wanted.push_back(database);
         }
     }
@@ -74,7 +80,10 @@ impl<H> Opened<H> {
             return None;
         }
         // One that is being closed has to be closed first.
-        let at = self.wanted.iter().position(|database| !self.closing.contains(database))?;
+        let at = self
+            .wanted
+            .iter()
+            .position(|database| !self.closing.contains(database))?;
         let database = self.wanted.remove(at)?;
         self.queued.remove(&database);
         self.opening.insert(database);
@@ -102,11 +111,16 @@ impl<H> Opened<H> {
 
     /// How many more are to be closed, so that those that are wanted find room.
     pub(super) fn missing(&self) -> usize {
-        self.wanted.len().saturating_sub(self.room() + self.closing.len())
+        self.wanted
+            .len()
+            .saturating_sub(self.room() + self.closing.len())
     }
 
     /// The open one, with the time of its last use, that was not used for longest; or the next one after that.
-    pub(super) fn oldest(&self, after: Option<(Moment, DatabaseId)>) -> Option<(Moment, DatabaseId)> {
+    pub(super) fn oldest(
+        &self,
+        after: Option<(Moment, DatabaseId)>,
+    ) -> Option<(Moment, DatabaseId)> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.ages.range((start, Bound::Unbounded)).next().copied()
     }
@@ -165,9 +179,16 @@ mod tests {
         // Asked for twice is opened once.
         opened.want(id(0));
         assert_eq!(open(&mut opened, at(1)), (0..4).map(id).collect::<Vec<_>>());
-        assert_eq!((opened.len(), opened.missing(), opened.begin()), (4, 1, None));
+        assert_eq!(
+            (opened.len(), opened.missing(), opened.begin()),
+            (4, 1, None)
+        );
         opened.touch(&id(0), at(2));
-        assert_eq!(opened.oldest(None), Some((at(1), id(1))), "the oldest use first");
+        assert_eq!(
+            opened.oldest(None),
+            Some((at(1), id(1))),
+            "the oldest use first"
+        );
         assert_eq!(opened.oldest(Some((at(1), id(3)))), Some((at(2), id(0))));
         assert_eq!(opened.oldest(Some((at(2), id(0)))), None);
         assert_eq!(opened.close(&id(1)), Some(0));

@@ -28,7 +28,11 @@ enum Found {
 
 impl Records {
     pub(super) fn new(registry: Database) -> Self {
-        Self { registry, follower: None, told: BTreeMap::new() }
+        Self {
+            registry,
+            follower: None,
+            told: BTreeMap::new(),
+        }
     }
 
     /// What is different from what was told last, of all that is merged by now.
@@ -36,22 +40,37 @@ impl Records {
     /// # Errors
     /// When the registry cannot be read. What was not told then comes with the next look.
     pub(super) async fn changes(&mut self) -> Result<Vec<Record>, WatchError> {
-        if self.follower.as_mut().is_some_and(|follower| !follower.has_changes()) {
+        if self
+            .follower
+            .as_mut()
+            .is_some_and(|follower| !follower.has_changes())
+        {
             return Ok(Vec::new());
         }
         let (registry, follower) = (self.registry.clone(), self.follower.take());
         let look = tokio::task::spawn_blocking(move || look(&registry, follower)).await;
-        let (follower, found) = look.map_err(|error| ReadError::Store { cause: error.to_string() })??;
+        let (follower, found) = look.map_err(|error| ReadError::Store {
+            cause: error.to_string(),
+        })??;
         self.follower = Some(follower);
         let changes = match found {
             Found::Changes(changes) => changes,
             Found::All(all) => {
-                let gone: Vec<Record> =
-                    self.told.keys().filter(|key| !all.contains_key(*key)).map(|key| (key.clone(), None)).collect();
-                gone.into_iter().chain(all.into_iter().map(|(key, value)| (key, Some(value)))).collect()
+                let gone: Vec<Record> = self
+                    .told
+                    .keys()
+                    .filter(|key| !all.contains_key(*key))
+                    .map(|key| (key.clone(), None))
+                    .collect();
+                gone.into_iter()
+                    .chain(all.into_iter().map(|(key, value)| (key, Some(value))))
+                    .collect()
             }
         };
-        Ok(changes.into_iter().filter(|(key, value)| self.tell(key, value.as_ref())).collect())
+        Ok(changes
+            .into_iter()
+            .filter(|(key, value)| self.tell(key, value.as_ref()))
+            .collect())
     }
 
     /// Whether it is different from what was told.

@@ -35,7 +35,8 @@ impl Driver {
 
     fn report_connections(&mut self) {
         if self.recovery.caller.is_some() {
-            self.controller.recovery_connections(self.node.peers().iter().map(|status| status.peer).collect());
+            self.controller
+                .recovery_connections(self.node.peers().iter().map(|status| status.peer).collect());
         }
     }
 
@@ -54,12 +55,18 @@ impl Driver {
         if self.recovery.migration.is_empty()
             && let Some((name, generation)) = self.controller.migration()
         {
-            self.recovery.migration.spawn(migrate(self.node.clone(), name, generation));
+            self.recovery
+                .migration
+                .spawn(migrate(self.node.clone(), name, generation));
         }
     }
 }
 
-async fn migrate(node: Node, name: DatabaseName, generation: u64) -> (DatabaseName, u64, VersionVector) {
+async fn migrate(
+    node: Node,
+    name: DatabaseName,
+    generation: u64,
+) -> (DatabaseName, u64, VersionVector) {
     loop {
         match migration::migrate(&node, &name, generation).await {
             Ok(vv) => return (name, generation, vv),

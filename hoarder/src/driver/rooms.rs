@@ -30,7 +30,10 @@ impl Driver {
     pub(super) fn use_open(&mut self, database: DatabaseId, work: Deferred) {
         let now = self.now();
         if self.opened.touch(&database, now).is_none() && self.may_open(&database) {
-            self.waiting.entry(database).or_default().push((now + OPEN_PATIENCE, work));
+            self.waiting
+                .entry(database)
+                .or_default()
+                .push((now + OPEN_PATIENCE, work));
             self.opened.want(database);
             self.turn_over();
         } else {
@@ -41,7 +44,9 @@ impl Driver {
     fn work(&mut self, database: DatabaseId, work: Deferred) {
         let open = self.opened.get(&database).cloned();
         match work {
-            Deferred::Commit(call, request, payload) => self.commits.add(database, (call, request, payload)),
+            Deferred::Commit(call, request, payload) => {
+                self.commits.add(database, (call, request, payload))
+            }
             Deferred::Read(call, payload) => store::read(open, call, payload, self.events.clone()),
             Deferred::Serving(name, reply) => drop(reply.send(self.serving(&name))),
         }
@@ -56,7 +61,8 @@ impl Driver {
             }
             self.commits.done(&database);
             for (call, ..) in group {
-                self.input(Input::Answered(call, Code::NotReady, Bytes::new())).await;
+                self.input(Input::Answered(call, Code::NotReady, Bytes::new()))
+                    .await;
             }
         }
     }
@@ -71,7 +77,11 @@ impl Driver {
     pub(super) fn give_up(&mut self) {
         let (now, mut late) = (self.now(), Vec::new());
         self.waiting.retain(|database, works| {
-            late.extend(works.extract_if(.., |(until, _)| now >= *until).map(|(_, work)| (*database, work)));
+            late.extend(
+                works
+                    .extract_if(.., |(until, _)| now >= *until)
+                    .map(|(_, work)| (*database, work)),
+            );
             !works.is_empty()
         });
         for (database, work) in late {
@@ -81,7 +91,8 @@ impl Driver {
 
     /// Whether it is here, and not being let go of.
     fn may_open(&self, database: &DatabaseId) -> bool {
-        let still = self.controller.stands_still(database) || self.controller.readiness(database) == Readiness::Leaving;
+        let still = self.controller.stands_still(database)
+            || self.controller.readiness(database) == Readiness::Leaving;
         self.controller.has_data(database) && !still
     }
 
@@ -97,7 +108,11 @@ impl Driver {
     pub(super) fn turn_over(&mut self) {
         while let Some(database) = self.opened.begin() {
             match self.controller.registry().live(&database) {
-                Some(live) => store::open(self.node.clone(), (database, live.name.clone(), live.generation), self.events.clone()),
+                Some(live) => store::open(
+                    self.node.clone(),
+                    (database, live.name.clone(), live.generation),
+                    self.events.clone(),
+                ),
                 None => self.not_opened(database),
             }
         }
@@ -105,8 +120,12 @@ impl Driver {
         let mut missing = self.opened.missing();
         for _ in 0..IDLE_LOOKS {
             self.searched = self.opened.oldest(self.searched).filter(|_| missing > 0);
-            let Some((used, database)) = self.searched else { break };
-            if self.is_idle(&database) && (self.controller.is_settled(&database) || now >= used + ROTATE_AFTER) {
+            let Some((used, database)) = self.searched else {
+                break;
+            };
+            if self.is_idle(&database)
+                && (self.controller.is_settled(&database) || now >= used + ROTATE_AFTER)
+            {
                 self.close(database);
                 missing -= 1;
             }
@@ -116,8 +135,13 @@ impl Driver {
 
     /// Nobody at this node uses it, and no live member lacks something of it.
     fn is_idle(&self, database: &DatabaseId) -> bool {
-        let held = self.opened.get(database).is_none_or(kvdb::Database::is_shared);
-        !held && self.controller.is_unused(database) && self.controller.lacking(database).all(|(_, live)| !live)
+        let held = self
+            .opened
+            .get(database)
+            .is_none_or(kvdb::Database::is_shared);
+        !held
+            && self.controller.is_unused(database)
+            && self.controller.lacking(database).all(|(_, live)| !live)
     }
 
     fn close(&mut self, database: DatabaseId) {
@@ -125,7 +149,9 @@ impl Driver {
         if self.controller.lacking(&database).next().is_some() {
             self.owed.insert(database);
         }
-        let Some(open) = self.opened.close(&database) else { return };
+        let Some(open) = self.opened.close(&database) else {
+            return;
+        };
         let events = self.events.clone();
         tokio::spawn(async move {
             let told = open.close_and_tell().await;
@@ -175,7 +201,12 @@ impl Driver {
     /// Members that lack something, and do not have the database open with this node, are asked to open it.
     pub(super) fn wake_others(&mut self, database: DatabaseId, connected: &[PeerId]) {
         let now = self.now();
-        let lacking: Vec<PeerId> = self.controller.lacking(&database).filter(|(_, live)| *live).map(|(peer, _)| peer).collect();
+        let lacking: Vec<PeerId> = self
+            .controller
+            .lacking(&database)
+            .filter(|(_, live)| *live)
+            .map(|(peer, _)| peer)
+            .collect();
         if lacking.is_empty() {
             self.behind.remove(&database);
             return;
@@ -195,7 +226,10 @@ impl Driver {
     /// What is to be open although nobody asks for it: what this node still has to catch up in, and what a member lacks that
     /// is back.
     pub(super) fn want_again(&mut self) {
-        let back = self.owed.iter().filter(|database| self.controller.lacking(database).any(|(_, live)| live));
+        let back = self
+            .owed
+            .iter()
+            .filter(|database| self.controller.lacking(database).any(|(_, live)| live));
         let wanted: Vec<DatabaseId> = back.copied().chain(self.controller.unready()).collect();
         for database in wanted {
             if self.opened.get(&database).is_none() && self.may_open(&database) {

@@ -32,13 +32,23 @@ impl State {
             Ok(file) => {
                 let mut text = String::new();
                 file.take(MAX_BYTES).read_to_string(&mut text)?;
-                let parsed = parse(&text).ok_or_else(|| std::io::Error::other(format!("{} is corrupt", path.display())))?;
+                let parsed = parse(&text).ok_or_else(|| {
+                    std::io::Error::other(format!("{} is corrupt", path.display()))
+                })?;
                 let (store, opening, draining) = parsed;
-                Self { path, store, opening, draining }
+                Self {
+                    path,
+                    store,
+                    opening,
+                    draining,
+                }
             }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                Self { path, store: StoreId(rand::random()), opening: 0, draining: false }
-            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Self {
+                path,
+                store: StoreId(rand::random()),
+                opening: 0,
+                draining: false,
+            },
             Err(error) => return Err(error),
         };
         state.opening += 1;
@@ -71,22 +81,40 @@ impl State {
 
     fn write(&self) -> std::io::Result<()> {
         let scratch = self.path.with_extension("new");
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(&scratch)?;
-        writeln!(file, "{:?} {}{}", self.store, self.opening, if self.draining { DRAINING } else { "" })?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&scratch)?;
+        writeln!(
+            file,
+            "{:?} {}{}",
+            self.store,
+            self.opening,
+            if self.draining { DRAINING } else { "" }
+        )?;
         file.sync_all()?;
         std::fs::rename(&scratch, &self.path)?;
-        self.path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        self.path
+            .parent()
+            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     }
 }
 
 fn parse(text: &str) -> Option<(StoreId, u64, bool)> {
     let text = text.trim_end();
-    let (text, draining) = text.strip_suffix(DRAINING).map_or((text, false), |text| (text, true));
+    let (text, draining) = text
+        .strip_suffix(DRAINING)
+        .map_or((text, false), |text| (text, true));
     let (hex, opening) = text.split_once(' ')?;
     if hex.len() != 32 || !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }
-    Some((StoreId(u128::from_str_radix(hex, 16).ok()?.to_be_bytes()), opening.parse().ok()?, draining))
+    Some((
+        StoreId(u128::from_str_radix(hex, 16).ok()?.to_be_bytes()),
+        opening.parse().ok()?,
+        draining,
+    ))
 }
 
 #[cfg(test)]
@@ -98,7 +126,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let first = State::open(directory.path()).unwrap();
         let second = State::open(directory.path()).unwrap();
-        assert_eq!((first.store, first.opening + 1), (second.store, second.opening));
+        assert_eq!(
+            (first.store, first.opening + 1),
+            (second.store, second.opening)
+        );
         std::fs::write(directory.path().join(FILE), "x").unwrap();
         assert!(State::open(directory.path()).is_err());
     }
@@ -114,7 +145,10 @@ mod tests {
         assert_eq!((state.draining, state.opening), (true, 2));
         state.renew(StoreId([7; 16])).await;
         let mut state = open();
-        assert_eq!((state.draining, state.store, state.opening), (true, StoreId([7; 16]), 2));
+        assert_eq!(
+            (state.draining, state.store, state.opening),
+            (true, StoreId([7; 16]), 2)
+        );
         state.drain(false).await.unwrap();
         assert!(!open().draining);
     }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Dot, Key, Signer};
 use kvdb::{
-    Batch, Database, DropError, ListItem, ListOptions, Node, OpenDatabaseError, Prefix, ReadError, WaitError, WriteError, Written,
+    Batch, Database, DropError, ListItem, ListOptions, Node, OpenDatabaseError, Prefix, ReadError,
+    WaitError, WriteError, Written,
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -62,7 +63,11 @@ fn tell(events: mpsc::Sender<Event>, answer: impl Future<Output = Input> + Send 
 }
 
 /// Opens a database, making it if it is not there. An older generation that is here was dropped, or there were no newer one.
-pub(super) fn open(node: Node, place: (DatabaseId, DatabaseName, u64), events: mpsc::Sender<Event>) {
+pub(super) fn open(
+    node: Node,
+    place: (DatabaseId, DatabaseName, u64),
+    events: mpsc::Sender<Event>,
+) {
     let (database, name, generation) = place;
     tokio::spawn(async move {
         while !events.is_closed() {
@@ -88,15 +93,27 @@ pub(super) fn open(node: Node, place: (DatabaseId, DatabaseName, u64), events: m
 }
 
 /// Deletes what is here of one generation of a database, and says so when it is unlinked on disk.
-pub(super) fn destroy(node: Node, place: (DatabaseName, u64, DatabaseId), dropped: bool, events: mpsc::Sender<Event>) {
+pub(super) fn destroy(
+    node: Node,
+    place: (DatabaseName, u64, DatabaseId),
+    dropped: bool,
+    events: mpsc::Sender<Event>,
+) {
     let (name, generation, database) = place;
     tokio::spawn(async move {
         while !events.is_closed() {
-            let gone =
-                if dropped { node.drop_generation(&name, generation).await } else { node.remove_copy(&name, generation).await };
+            let gone = if dropped {
+                node.drop_generation(&name, generation).await
+            } else {
+                node.remove_copy(&name, generation).await
+            };
             match gone {
                 Ok(()) | Err(DropError::NotFound(_)) => {
-                    return drop(events.send(Event::Input(Box::new(Input::Destroyed(database)))).await);
+                    return drop(
+                        events
+                            .send(Event::Input(Box::new(Input::Destroyed(database))))
+                            .await,
+                    );
                 }
                 Err(DropError::Closed) => return,
                 Err(error) => {
@@ -109,11 +126,17 @@ pub(super) fn destroy(node: Node, place: (DatabaseName, u64, DatabaseId), droppe
 }
 
 /// Says how much room there is for each of these. Of what cannot be measured nothing is said.
-pub(super) fn measure(node: Node, databases: Vec<(DatabaseId, DatabaseName)>, events: mpsc::Sender<Event>) -> JoinHandle<()> {
+pub(super) fn measure(
+    node: Node,
+    databases: Vec<(DatabaseId, DatabaseName)>,
+    events: mpsc::Sender<Event>,
+) -> JoinHandle<()> {
     tokio::task::spawn_blocking(move || {
         for (database, name) in databases {
             let told = match node.free_bytes(&name) {
-                Ok(free) => events.blocking_send(Event::Input(Box::new(Input::Room(database, free)))),
+                Ok(free) => {
+                    events.blocking_send(Event::Input(Box::new(Input::Room(database, free))))
+                }
                 Err(error) => {
                     tracing::warn!(%name, %error, "cannot determine free disk space");
                     continue;
@@ -127,14 +150,23 @@ pub(super) fn measure(node: Node, databases: Vec<(DatabaseId, DatabaseName)>, ev
     })
 }
 
-pub(super) fn write_registry(registry: Database, token: u64, changes: Vec<(Key, Option<Bytes>)>, events: mpsc::Sender<Event>) {
+pub(super) fn write_registry(
+    registry: Database,
+    token: u64,
+    changes: Vec<(Key, Option<Bytes>)>,
+    events: mpsc::Sender<Event>,
+) {
     tell(events, async move {
-        let batch = changes.into_iter().fold(Batch::new(), |batch, (key, value)| match value {
-            Some(value) => batch.put(key, value),
-            None => batch.delete(key),
-        });
-        let written: Result<Option<Dot>, WriteError> =
-            registry.batch(batch.durability(crdt::Durability::Sync)).await.map(|written| written.dot);
+        let batch = changes
+            .into_iter()
+            .fold(Batch::new(), |batch, (key, value)| match value {
+                Some(value) => batch.put(key, value),
+                None => batch.delete(key),
+            });
+        let written: Result<Option<Dot>, WriteError> = registry
+            .batch(batch.durability(crdt::Durability::Sync))
+            .await
+            .map(|written| written.dot);
         let dot = written.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot write the fleet's registry");
             None
@@ -146,18 +178,27 @@ pub(super) fn write_registry(registry: Database, token: u64, changes: Vec<(Key, 
 /// Commits a group of writes.
 pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sender<Event>) {
     tokio::spawn(async move {
-        let (mut answers, mut calls, mut batches) = (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
+        let (mut answers, mut calls, mut batches) =
+            (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
         for (call, request, payload) in group {
             match decode_ops(payload) {
                 Ok(ops) => {
                     calls.push((call, replay::exclusive_keys(&ops)));
-                    let batch = ops.into_iter().fold(Batch::new(), |batch, op| batch.op(op.into()));
+                    let batch = ops
+                        .into_iter()
+                        .fold(Batch::new(), |batch, op| batch.op(op.into()));
                     // The other holders receive it and bring it to their disks while this one does: a confirmation takes one
                     // sync, not two.
-                    batches.push(batch.request(request).durability(crdt::Durability::Buffered));
+                    batches.push(
+                        batch
+                            .request(request)
+                            .durability(crdt::Durability::Buffered),
+                    );
                 }
                 Err(error) => {
-                    let refusal = Refusal::Malformed { cause: error.to_string() };
+                    let refusal = Refusal::Malformed {
+                        cause: error.to_string(),
+                    };
                     answers.push(Input::Answered(call, Code::Refused, refusal.encode()));
                 }
             }
@@ -166,7 +207,11 @@ pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sende
         database.sync_soon();
         for ((call, exclusive), written) in calls.into_iter().zip(written) {
             let objection = match &written {
-                Ok(Written { dot: Some(dot), ops, .. }) if !exclusive.is_empty() && replay::is_replay(ops) => {
+                Ok(Written {
+                    dot: Some(dot),
+                    ops,
+                    ..
+                }) if !exclusive.is_empty() && replay::is_replay(ops) => {
                     check_replay(database.clone(), call, *dot, exclusive).await
                 }
                 _ => None,
@@ -182,15 +227,25 @@ pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sende
 async fn check_replay(database: Database, call: u64, dot: Dot, keys: Vec<Key>) -> Option<Input> {
     let unknown = move || Some(Input::Answered(call, Code::Broken, Bytes::new()));
     let check = move |key: &Key| match database.siblings(key) {
-        Ok(siblings) => replay::contested(call, dot, &siblings.iter().map(|entry| entry.dot).collect::<Vec<_>>()),
+        Ok(siblings) => replay::contested(
+            call,
+            dot,
+            &siblings.iter().map(|entry| entry.dot).collect::<Vec<_>>(),
+        ),
         Err(_) => unknown(),
     };
-    tokio::task::spawn_blocking(move || keys.iter().find_map(check)).await.unwrap_or_else(|_| unknown())
+    tokio::task::spawn_blocking(move || keys.iter().find_map(check))
+        .await
+        .unwrap_or_else(|_| unknown())
 }
 
 fn answer(database: &Database, call: u64, written: Result<Written, WriteError>) -> Input {
     match written {
-        Ok(Written { dot: Some(dot), ops, .. }) => Input::Committed(call, dot, encode_outcomes(&ops)),
+        Ok(Written {
+            dot: Some(dot),
+            ops,
+            ..
+        }) => Input::Committed(call, dot, encode_outcomes(&ops)),
         Ok(Written { ops, .. }) => Input::Needless(call, database.merged(), encode_outcomes(&ops)),
         Err(error @ WriteError::Unknown { .. }) => {
             tracing::error!(database = %database.name(), %error, "a write failed");
@@ -204,13 +259,28 @@ fn answer(database: &Database, call: u64, written: Result<Written, WriteError>) 
     }
 }
 
-pub(super) fn read(database: Option<Database>, call: u64, payload: Bytes, events: mpsc::Sender<Event>) {
+pub(super) fn read(
+    database: Option<Database>,
+    call: u64,
+    payload: Bytes,
+    events: mpsc::Sender<Event>,
+) {
     tell(events, async move {
         let said = |code, payload: Bytes| Input::Answered(call, code, payload);
-        let Some(database) = database else { return said(Code::NotReady, Bytes::new()) };
+        let Some(database) = database else {
+            return said(Code::NotReady, Bytes::new());
+        };
         let get = match Get::decode(payload) {
             Ok(get) => get,
-            Err(error) => return said(Code::Refused, Refusal::Malformed { cause: error.to_string() }.encode()),
+            Err(error) => {
+                return said(
+                    Code::Refused,
+                    Refusal::Malformed {
+                        cause: error.to_string(),
+                    }
+                    .encode(),
+                );
+            }
         };
         if let Some(dot) = get.at {
             let wait = Duration::from_millis(get.wait_ms).min(DOT_PATIENCE);

@@ -11,11 +11,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crdt::{DatabaseName, Dot, Key};
-use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter};
+use futures::io::{
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
+};
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, Stream};
 use kvdb::net::Streams;
-use kvdb::{Database, Entry, ListItem, ListOptions, PeerId, WatchChange, WatchEvent, WatchOptions, WatchToken};
+use kvdb::{
+    Database, Entry, ListItem, ListOptions, PeerId, WatchChange, WatchEvent, WatchOptions,
+    WatchToken,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -24,8 +29,8 @@ use self::liveness::WeakFleet;
 use super::{Fleet, FleetError, ReadOptions, Serving};
 use crate::driver::{self, AGAIN, put, receive, send};
 use crate::limits::{
-    ANSWER_GRACE, DOT_PATIENCE, FORWARD_PATIENCE, LISTING_GRACE, MAX_DEADLINE, MAX_READERS, MAX_READINGS, READER_PAUSE,
-    WATCH_GRACE,
+    ANSWER_GRACE, DOT_PATIENCE, FORWARD_PATIENCE, LISTING_GRACE, MAX_DEADLINE, MAX_READERS,
+    MAX_READINGS, READER_PAUSE, WATCH_GRACE,
 };
 use crate::wire::{Ask, Failure, Piece, Question, Refusal, Reply};
 
@@ -62,7 +67,12 @@ type Found = BoxStream<'static, Result<Piece, FleetError>>;
 impl<T> Reading<T> {
     fn new(begun: Begun, wanted: fn(Piece) -> Option<T>) -> Self {
         let Begun { found, source } = begun;
-        Self { pieces: found.map_ok(move |piece| (source, piece)).boxed(), source, wanted, token: None }
+        Self {
+            pieces: found.map_ok(move |piece| (source, piece)).boxed(),
+            source,
+            wanted,
+            token: None,
+        }
     }
 
     /// The holder that serves the reading; it changes when a watch fails over.
@@ -89,7 +99,10 @@ impl Reading<WatchEvent> {
 
 impl<T> std::fmt::Debug for Reading<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Reading").field("served_by", &self.served_by()).field("stale", &self.is_stale()).finish_non_exhaustive()
+        f.debug_struct("Reading")
+            .field("served_by", &self.served_by())
+            .field("stale", &self.is_stale())
+            .finish_non_exhaustive()
     }
 }
 
@@ -107,7 +120,11 @@ impl<T> Stream for Reading<T> {
                 None => return Poll::Ready(None),
             };
             match &piece {
-                Piece::Event(event) if event.token.is_some() || event.change == WatchChange::Reset => self.token = event.token,
+                Piece::Event(event)
+                    if event.token.is_some() || event.change == WatchChange::Reset =>
+                {
+                    self.token = event.token
+                }
                 Piece::Token(token) => self.token = Some(*token),
                 _ => {}
             }
@@ -119,11 +136,19 @@ impl<T> Stream for Reading<T> {
 }
 
 fn item(piece: Piece) -> Option<ListItem> {
-    if let Piece::Item(item) = piece { Some(item) } else { None }
+    if let Piece::Item(item) = piece {
+        Some(item)
+    } else {
+        None
+    }
 }
 
 fn event(piece: Piece) -> Option<WatchEvent> {
-    if let Piece::Event(event) = piece { Some(event) } else { None }
+    if let Piece::Event(event) = piece {
+        Some(event)
+    } else {
+        None
+    }
 }
 
 /// What the handles of a user share to read at other members.
@@ -136,7 +161,10 @@ pub(super) struct Readings {
 
 impl Readings {
     pub(super) fn new(streams: Option<Streams>) -> Self {
-        Self { streams, places: Arc::new(Semaphore::new(MAX_READINGS)) }
+        Self {
+            streams,
+            places: Arc::new(Semaphore::new(MAX_READINGS)),
+        }
     }
 }
 
@@ -153,20 +181,41 @@ impl Fleet {
         list: ListOptions,
         options: ReadOptions,
     ) -> Result<Reading<ListItem>, FleetError> {
-        Ok(Reading::new(self.reading(database, Question::List(list), options).await?, item))
+        Ok(Reading::new(
+            self.reading(database, Question::List(list), options)
+                .await?,
+            item,
+        ))
     }
 
     /// All siblings at a key, winner first. Several siblings are a conflict, which a later write resolves.
     ///
     /// # Errors
     /// As [`Fleet::list`].
-    pub async fn siblings(&self, database: &DatabaseName, key: &Key, options: ReadOptions) -> Result<Vec<Entry>, FleetError> {
+    pub async fn siblings(
+        &self,
+        database: &DatabaseName,
+        key: &Key,
+        options: ReadOptions,
+    ) -> Result<Vec<Entry>, FleetError> {
         let found = async {
-            let found = Reading::new(self.reading(database, Question::Siblings(key.clone()), options).await?, item);
-            let entry = |item| async { if let ListItem::Entry(entry) = item { Ok(Some(entry)) } else { Ok(None) } };
+            let found = Reading::new(
+                self.reading(database, Question::Siblings(key.clone()), options)
+                    .await?,
+                item,
+            );
+            let entry = |item| async {
+                if let ListItem::Entry(entry) = item {
+                    Ok(Some(entry))
+                } else {
+                    Ok(None)
+                }
+            };
             found.try_filter_map(entry).try_collect().await
         };
-        timeout(options.deadline.min(MAX_DEADLINE) + ANSWER_GRACE, found).await.map_err(|_| FleetError::NotReady)?
+        timeout(options.deadline.min(MAX_DEADLINE) + ANSWER_GRACE, found)
+            .await
+            .map_err(|_| FleetError::NotReady)?
     }
 
     /// Watches a database at a ready holder, as [`Database::watch`] does. When the holder fails, is cut off or hands the
@@ -182,37 +231,83 @@ impl Fleet {
         watch: WatchOptions,
         options: ReadOptions,
     ) -> Result<Reading<WatchEvent>, FleetError> {
-        let begun = self.reading(database, Question::PortableWatch(watch.clone(), None), options).await?;
+        let begun = self
+            .reading(
+                database,
+                Question::PortableWatch(watch.clone(), None),
+                options,
+            )
+            .await?;
         let source = begun.source;
         let pieces = Failover::new(self, database.clone(), watch, options, begun).into_stream();
-        Ok(Reading { pieces, source, wanted: event, token: None })
+        Ok(Reading {
+            pieces,
+            source,
+            wanted: event,
+            token: None,
+        })
     }
 
     /// Waits until a ready holder has merged the write, and returns that holder.
     ///
     /// # Errors
     /// As [`Fleet::get`].
-    pub async fn wait_for(&self, database: &DatabaseName, dot: Dot, deadline: Duration) -> Result<PeerId, FleetError> {
-        let options = ReadOptions { at: Some(dot), deadline, ..ReadOptions::default() };
+    pub async fn wait_for(
+        &self,
+        database: &DatabaseName,
+        dot: Dot,
+        deadline: Duration,
+    ) -> Result<PeerId, FleetError> {
+        let options = ReadOptions {
+            at: Some(dot),
+            deadline,
+            ..ReadOptions::default()
+        };
         Ok(self.get(database, &any_key()?, options).await?.served_by)
     }
 
     /// Begins to read, tried again until the deadline while nobody is ready.
-    async fn reading(&self, database: &DatabaseName, question: Question, options: ReadOptions) -> Result<Begun, FleetError> {
-        let ReadOptions { stale, confirmed, at, deadline } = options;
+    async fn reading(
+        &self,
+        database: &DatabaseName,
+        question: Question,
+        options: ReadOptions,
+    ) -> Result<Begun, FleetError> {
+        let ReadOptions {
+            stale,
+            confirmed,
+            at,
+            deadline,
+        } = options;
         let (began, patience) = (driver::now(), deadline.min(MAX_DEADLINE));
         if patience.is_zero() {
             return Err(FleetError::NoTime);
         }
         let question = match question {
-            Question::PortableWatch(watch, _) if !self.look(|fleet, _| fleet.is_upgraded()).await? => Question::Watch(watch),
+            Question::PortableWatch(watch, _)
+                if !self.look(|fleet, _| fleet.is_upgraded()).await? =>
+            {
+                Question::Watch(watch)
+            }
             question => question,
         };
-        let mut ask = Ask { database: database.clone(), stale, confirmed, at, patience, question };
+        let mut ask = Ask {
+            database: database.clone(),
+            stale,
+            confirmed,
+            at,
+            patience,
+            question,
+        };
         // What was said last by somebody who had something to say.
         let mut failed = FleetError::NotReady;
         loop {
-            if let Ok(Some(begun)) = timeout(ask.patience + ANSWER_GRACE, self.at_a_holder(&ask, &mut failed)).await {
+            if let Ok(Some(begun)) = timeout(
+                ask.patience + ANSWER_GRACE,
+                self.at_a_holder(&ask, &mut failed),
+            )
+            .await
+            {
                 return Ok(begun);
             }
             ask.patience = patience.saturating_sub(began.elapsed() + AGAIN);
@@ -236,8 +331,12 @@ impl Fleet {
             }
         };
         // Each has a share of the time, of which its answer needs some.
-        let share = (ask.patience / u32::try_from(holders.len()).unwrap_or(u32::MAX).max(1)).min(FORWARD_PATIENCE);
-        let ask = Ask { patience: share / 2, ..ask.clone() };
+        let share = (ask.patience / u32::try_from(holders.len()).unwrap_or(u32::MAX).max(1))
+            .min(FORWARD_PATIENCE);
+        let ask = Ask {
+            patience: share / 2,
+            ..ask.clone()
+        };
         for &holder in &holders {
             let attempt = tokio::select! {
                 biased;
@@ -259,26 +358,55 @@ impl Fleet {
             let cause = format!("reached the limit of {MAX_READINGS} listings and watches open on other members; retry later");
             FleetError::Refused(Refusal::Busy { cause })
         })?;
-        let opened = self.readings.streams.clone().ok_or(FleetError::Closed)?.open(holder, READ).await;
+        let opened = self
+            .readings
+            .streams
+            .clone()
+            .ok_or(FleetError::Closed)?
+            .open(holder, READ)
+            .await;
         let mut stream = opened.map_err(|_| FleetError::NotReady)?;
-        send(&mut stream, &ask.encode()).await.map_err(|_| FleetError::NotReady)?;
+        send(&mut stream, &ask.encode())
+            .await
+            .map_err(|_| FleetError::NotReady)?;
         let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
         let stale = match next(&mut stream).await {
             Some(Reply::Begun(stale)) => stale,
             Some(Reply::Failed(failure)) => return Err(error(failure, ask.at)),
             _ => return Err(FleetError::NotReady),
         };
-        let remote = Remote { stream, fleet: WeakFleet::new(self), holder, grace: LISTING_GRACE, _place: place };
-        let found = stream::try_unfold(remote, async |mut remote| Ok(remote.next().await?.map(|piece| (piece, remote))));
-        Ok(Begun { found: found.fuse().boxed(), source: Source { served_by: holder, stale } })
+        let remote = Remote {
+            stream,
+            fleet: WeakFleet::new(self),
+            holder,
+            grace: LISTING_GRACE,
+            _place: place,
+        };
+        let found = stream::try_unfold(remote, async |mut remote| {
+            Ok(remote.next().await?.map(|piece| (piece, remote)))
+        });
+        Ok(Begun {
+            found: found.fuse().boxed(),
+            source: Source {
+                served_by: holder,
+                stale,
+            },
+        })
     }
 
     /// Begins to read here, or says who may be asked instead.
     async fn here(&self, ask: &Ask) -> Result<Result<Begun, Vec<PeerId>>, FleetError> {
-        let options = ReadOptions { stale: ask.stale, confirmed: ask.confirmed, at: None, deadline: ask.patience };
+        let options = ReadOptions {
+            stale: ask.stale,
+            confirmed: ask.confirmed,
+            at: None,
+            deadline: ask.patience,
+        };
         match self.readable(&ask.database, options).await? {
             Serving::Here(database) => self.begin(database, false, ask).await.map(Ok),
-            Serving::Stale(database, _) if ask.stale && !ask.confirmed => self.begin(database, true, ask).await.map(Ok),
+            Serving::Stale(database, _) if ask.stale && !ask.confirmed => {
+                self.begin(database, true, ask).await.map(Ok)
+            }
             Serving::There(holders) | Serving::Stale(_, holders) => Ok(Err(holders)),
         }
     }
@@ -286,8 +414,18 @@ impl Fleet {
     async fn begin(&self, database: Database, stale: bool, ask: &Ask) -> Result<Begun, FleetError> {
         if ask.at.is_some() {
             // A read of any key waits for the dot.
-            let options = ReadOptions { stale: ask.stale, confirmed: false, at: ask.at, deadline: ask.patience };
-            if self.get(&ask.database, &any_key()?, options).await?.served_by != self.me {
+            let options = ReadOptions {
+                stale: ask.stale,
+                confirmed: false,
+                at: ask.at,
+                deadline: ask.patience,
+            };
+            if self
+                .get(&ask.database, &any_key()?, options)
+                .await?
+                .served_by
+                != self.me
+            {
                 return Err(FleetError::NotReady);
             }
         }
@@ -296,14 +434,28 @@ impl Fleet {
         if !stale && self.served(&ask.database).await?.is_none() {
             return Err(FleetError::NotReady);
         }
-        Ok(Begun { found, source: Source { served_by: self.me, stale } })
+        Ok(Begun {
+            found,
+            source: Source {
+                served_by: self.me,
+                stale,
+            },
+        })
     }
 
     /// Answers what the other members ask, until the fleet has ended.
-    pub(super) fn answer_readers(&self, ended: impl Future<Output = ()> + Send + 'static) -> Result<(), FleetError> {
-        let incoming = self.readings.streams.clone().and_then(|mut streams| streams.accept(READ));
-        let incoming =
-            incoming.ok_or_else(|| FleetError::Start { cause: "a fleet is already running on this node".to_owned() })?;
+    pub(super) fn answer_readers(
+        &self,
+        ended: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<(), FleetError> {
+        let incoming = self
+            .readings
+            .streams
+            .clone()
+            .and_then(|mut streams| streams.accept(READ));
+        let incoming = incoming.ok_or_else(|| FleetError::Start {
+            cause: "a fleet is already running on this node".to_owned(),
+        })?;
         let fleet = WeakFleet::new(self);
         let places = Arc::new(Semaphore::new(MAX_READERS));
         tokio::spawn(async move {
@@ -345,14 +497,19 @@ impl Remote {
         };
         match reply {
             Some(Reply::Piece(piece)) => {
-                if matches!(piece, Piece::Token(_) | Piece::Event(WatchEvent { token: Some(_), .. })) {
+                if matches!(
+                    piece,
+                    Piece::Token(_) | Piece::Event(WatchEvent { token: Some(_), .. })
+                ) {
                     self.grace = WATCH_GRACE;
                 }
                 Ok(Some(piece))
             }
             Some(Reply::End) => Ok(None),
             Some(Reply::Failed(failure)) => Err(error(failure, None)),
-            _ => Err(FleetError::CutShort { cause: format!("holder {} stopped responding", self.holder) }),
+            _ => Err(FleetError::CutShort {
+                cause: format!("holder {} stopped responding", self.holder),
+            }),
         }
     }
 }
@@ -365,7 +522,9 @@ fn note(failed: &mut FleetError, error: FleetError) {
 }
 
 fn any_key() -> Result<Key, FleetError> {
-    Key::parse("/-").map_err(|error| FleetError::CutShort { cause: error.to_string() })
+    Key::parse("/-").map_err(|error| FleetError::CutShort {
+        cause: error.to_string(),
+    })
 }
 
 async fn next(stream: &mut (impl AsyncRead + Unpin)) -> Option<Reply> {
@@ -376,15 +535,27 @@ async fn next(stream: &mut (impl AsyncRead + Unpin)) -> Option<Reply> {
 async fn answer(fleet: Fleet, peer: PeerId, stream: impl AsyncRead + AsyncWrite) -> io::Result<()> {
     let (mut reader, writer) = stream.split();
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
-    let asked = timeout(FORWARD_PATIENCE, receive(&mut reader)).await.ok().flatten();
-    let Some(Ok(mut ask)) = asked.map(Ask::decode) else { return Ok(()) };
-    if !fleet.look(move |fleet, _| fleet.membership().is_member(&peer)).await.unwrap_or(false) {
+    let asked = timeout(FORWARD_PATIENCE, receive(&mut reader))
+        .await
+        .ok()
+        .flatten();
+    let Some(Ok(mut ask)) = asked.map(Ask::decode) else {
+        return Ok(());
+    };
+    if !fleet
+        .look(move |fleet, _| fleet.membership().is_member(&peer))
+        .await
+        .unwrap_or(false)
+    {
         tracing::warn!(%peer, "rejecting a read from a non-member");
         return Ok(());
     }
     // He is to hear that a dot is lacking here, not nothing.
     ask.patience = ask.patience.min(DOT_PATIENCE);
-    let begun = fleet.here(&ask).await.and_then(|here| here.map_err(|_| FleetError::NotReady));
+    let begun = fleet
+        .here(&ask)
+        .await
+        .and_then(|here| here.map_err(|_| FleetError::NotReady));
     // Whoever reads for long does not make this node a member for longer.
     drop(fleet);
     let saying = async {
@@ -457,8 +628,13 @@ mod tests {
     async fn so_many_readings_at_others_are_open_and_the_next_is_told_the_number() {
         let (commands, mut asked) = mpsc::channel(1);
         let readings = Arc::new(Readings::new(None));
-        let fleet =
-            Fleet { commands, lost: Arc::default(), room: Arc::default(), me: member(0), readings: Arc::clone(&readings) };
+        let fleet = Fleet {
+            commands,
+            lost: Arc::default(),
+            room: Arc::default(),
+            me: member(0),
+            readings: Arc::clone(&readings),
+        };
         let driver = tokio::spawn(async move {
             while let Some(Command::Readable(_, _, reply)) = asked.recv().await {
                 drop(reply.send(Ok(Serving::There(vec![member(1)]))));
@@ -466,11 +642,18 @@ mod tests {
         });
         let list = async || {
             let list = ListOptions::new(kvdb::Prefix::root());
-            fleet.list(&"a".parse().unwrap(), list, ReadOptions::default()).await.unwrap_err()
+            fleet
+                .list(&"a".parse().unwrap(), list, ReadOptions::default())
+                .await
+                .unwrap_err()
         };
         let most = u32::try_from(MAX_READINGS).unwrap();
-        let places = Arc::clone(&readings.places).try_acquire_many_owned(most).unwrap();
-        let FleetError::Refused(Refusal::Busy { cause }) = list().await else { panic!("not refused") };
+        let places = Arc::clone(&readings.places)
+            .try_acquire_many_owned(most)
+            .unwrap();
+        let FleetError::Refused(Refusal::Busy { cause }) = list().await else {
+            panic!("not refused")
+        };
         assert!(cause.contains("128"), "{cause}");
         drop(places);
         assert_eq!(list().await, FleetError::Closed, "there is no network here");

@@ -16,7 +16,9 @@ impl Fleet {
     /// # Errors
     /// See [`RecoveryError`].
     pub async fn recovery_plan(&self) -> Result<Plan, RecoveryError> {
-        self.ask(|reply| Command::Recover(None, reply)).await.unwrap_or(Err(RecoveryError::Closed))
+        self.ask(|reply| Command::Recover(None, reply))
+            .await
+            .unwrap_or(Err(RecoveryError::Closed))
     }
 
     /// Makes the fleet serve again after the loss of a majority or of holders, **possibly losing confirmed writes**. Plans anew,
@@ -32,7 +34,9 @@ impl Fleet {
     /// # Cancel safety
     /// Once polled, the recovery continues when the future is dropped.
     pub async fn recover(&self, forget: &BTreeSet<PeerId>) -> Result<Plan, RecoveryError> {
-        self.ask(|reply| Command::Recover(Some(forget.clone()), reply)).await.unwrap_or(Err(RecoveryError::Closed))
+        self.ask(|reply| Command::Recover(Some(forget.clone()), reply))
+            .await
+            .unwrap_or(Err(RecoveryError::Closed))
     }
 
     /// Waits, for at most the default deadline, while a standalone database of this name is being imported.
@@ -40,7 +44,9 @@ impl Fleet {
         let began = driver::now();
         loop {
             let name = name.clone();
-            if began.elapsed() >= DEFAULT_DEADLINE || !self.look(move |fleet, _| fleet.is_importing(&name)).await? {
+            if began.elapsed() >= DEFAULT_DEADLINE
+                || !self.look(move |fleet, _| fleet.is_importing(&name)).await?
+            {
                 return Ok(());
             }
             tokio::time::sleep(AGAIN).await;

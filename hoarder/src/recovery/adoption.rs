@@ -40,7 +40,8 @@ impl Adoption {
     /// Advances every offer of this node. The changes of the previous step must be in the registry, or have failed.
     pub(crate) fn step(&mut self, fleet: &impl FleetView, change: u64) -> Step {
         let (me, registry, mut step) = (fleet.me(), fleet.registry(), Step::default());
-        self.phases.retain(|name, _| registry.offers(name).contains_key(&me));
+        self.phases
+            .retain(|name, _| registry.offers(name).contains_key(&me));
         for (name, offer) in registry.offers_by(me) {
             let changes = match offer.origin {
                 Origin::Standalone => self.import(fleet, name, offer, change, &mut step.open),
@@ -84,19 +85,27 @@ impl Adoption {
         if fleet.copy(&id).is_none() {
             return withdraw(me, name, "the copy is no longer on this node");
         }
-        let current = Offer { generation, store: fleet.store(), ..*offer };
+        let current = Offer {
+            generation,
+            store: fleet.store(),
+            ..*offer
+        };
         if current != *offer {
             return Some(vec![(offer_key(name, &me)?, Some(current.encode()))]);
         }
         // A drop from before the import concerned another database of this name; a later one concerns this copy too.
-        let joined = matches!(phase, Some(Phase::Merging(_))) || registry.claims(&id).contains_key(&me);
+        let joined =
+            matches!(phase, Some(Phase::Merging(_))) || registry.claims(&id).contains_key(&me);
         if joined && registry.is_dropped(&id) {
             return withdraw(me, name, "the database was dropped");
         }
         let offers = offers(fleet, name, |offer| offer.origin == Origin::Standalone);
         let target = match registry.current(name) {
             Some((_, live)) => live.generation,
-            None => offers.values().map(|offer| offer.generation).fold(registry.dropped_below(name), u64::max),
+            None => offers
+                .values()
+                .map(|offer| offer.generation)
+                .fold(registry.dropped_below(name), u64::max),
         };
         if target != generation {
             tracing::warn!(database = %name, generation, target, "copying a standalone database into the fleet's generation of its name");
@@ -106,14 +115,28 @@ impl Adoption {
         if registry.live(&id).is_some() {
             return self.merge(fleet, name, id, open);
         }
-        if offers.values().any(|offer| offer.generation != generation) || registry.count() >= MAX_DATABASES {
+        if offers.values().any(|offer| offer.generation != generation)
+            || registry.count() >= MAX_DATABASES
+        {
             return None;
         }
-        let (copies, (holders, durability)) = (coordinate(fleet, &offers)?, fleet.import_settings()?);
+        let (copies, (holders, durability)) =
+            (coordinate(fleet, &offers)?, fleet.import_settings()?);
         let (holders, durability) = fit(holders, durability, fleet.membership().known());
         tracing::info!(database = %name, copies = copies.len(), holders, "adding a standalone database to the fleet");
-        let trust = Trust { name, generation, holders, durability, copies };
-        Some(trust.changes(registry, me, |peer| fleet.membership().is_member(peer), change))
+        let trust = Trust {
+            name,
+            generation,
+            holders,
+            durability,
+            copies,
+        };
+        Some(trust.changes(
+            registry,
+            me,
+            |peer| fleet.membership().is_member(peer),
+            change,
+        ))
     }
 
     fn restore(
@@ -124,27 +147,49 @@ impl Adoption {
         change: u64,
         open: &mut Vec<DatabaseId>,
     ) -> Option<Changes> {
-        let (me, registry, membership, generation) = (fleet.me(), fleet.registry(), fleet.membership(), offer.generation);
+        let (me, registry, membership, generation) = (
+            fleet.me(),
+            fleet.registry(),
+            fleet.membership(),
+            offer.generation,
+        );
         let id = DatabaseId::of(name, generation);
-        let Some(live) = registry.live(&id) else { return withdraw(me, name, "the database was dropped after the backup") };
+        let Some(live) = registry.live(&id) else {
+            return withdraw(me, name, "the database was dropped after the backup");
+        };
         if offer.store != fleet.store() || fleet.copy(&id).is_none() {
             return withdraw(me, name, "the copy is no longer on this node");
         }
         let claims = registry.claims(&id);
-        if claims.get(&me).is_some_and(|claim| claim.was_ready && claim.store == offer.store) {
+        if claims
+            .get(&me)
+            .is_some_and(|claim| claim.was_ready && claim.store == offer.store)
+        {
             return withdraw(me, name, "the restored copy counts in read quorums again");
         }
-        let offers = offers(fleet, name, |offer| offer.origin != Origin::Standalone && offer.generation == generation);
+        let offers = offers(fleet, name, |offer| {
+            offer.origin != Origin::Standalone && offer.generation == generation
+        });
         if !all_holders_restored(claims, &offers, membership) {
             return self.merge(fleet, name, id, open);
         }
         let copies = coordinate(fleet, &offers)?;
-        let (holders, durability) = fit(live.settings.holders, live.settings.durability, membership.known());
+        let (holders, durability) = fit(
+            live.settings.holders,
+            live.settings.durability,
+            membership.known(),
+        );
         tracing::warn!(
             database = %name, copies = copies.len(), holders,
             "trusting restored copies because every holder was restored; writes made after the backups are lost"
         );
-        let trust = Trust { name, generation, holders, durability, copies };
+        let trust = Trust {
+            name,
+            generation,
+            holders,
+            durability,
+            copies,
+        };
         Some(trust.changes(registry, me, |peer| membership.is_member(peer), change))
     }
 
@@ -157,44 +202,68 @@ impl Adoption {
         open: &mut Vec<DatabaseId>,
     ) -> Option<Changes> {
         let Some(Phase::Merging(writes)) = self.phases.get(name) else {
-            self.phases.insert(name.clone(), Phase::Merging(fleet.copy(&id)?));
+            self.phases
+                .insert(name.clone(), Phase::Merging(fleet.copy(&id)?));
             open.push(id);
             return None;
         };
-        if fleet.is_replicated(&id, writes) { withdraw(fleet.me(), name, "the holders have merged the copy") } else { None }
+        if fleet.is_replicated(&id, writes) {
+            withdraw(fleet.me(), name, "the holders have merged the copy")
+        } else {
+            None
+        }
     }
 }
 
 /// The matching offers of current members.
-fn offers(fleet: &impl FleetView, name: &DatabaseName, matches: impl Fn(&Offer) -> bool) -> BTreeMap<PeerId, Offer> {
+fn offers(
+    fleet: &impl FleetView,
+    name: &DatabaseName,
+    matches: impl Fn(&Offer) -> bool,
+) -> BTreeMap<PeerId, Offer> {
     let mut offers = fleet.registry().offers(name).clone();
     offers.retain(|peer, offer| fleet.membership().is_member(peer) && matches(offer));
     offers
 }
 
 /// The offered copies, if this node is to trust them now: it has the lowest peer id, and every owner has registered its store.
-fn coordinate(fleet: &impl FleetView, offers: &BTreeMap<PeerId, Offer>) -> Option<BTreeMap<PeerId, StoreId>> {
+fn coordinate(
+    fleet: &impl FleetView,
+    offers: &BTreeMap<PeerId, Offer>,
+) -> Option<BTreeMap<PeerId, StoreId>> {
     if offers.keys().next() != Some(&fleet.me()) {
         return None;
     }
-    let copy =
-        |(peer, offer): (&PeerId, &Offer)| (fleet.registry().store(peer)?.store == offer.store).then_some((*peer, offer.store));
+    let copy = |(peer, offer): (&PeerId, &Offer)| {
+        (fleet.registry().store(peer)?.store == offer.store).then_some((*peer, offer.store))
+    };
     offers.iter().map(copy).collect()
 }
 
 /// Whether every holder's backup is present, and no member can have a better copy.
-fn all_holders_restored(claims: &BTreeMap<PeerId, Claim>, offers: &BTreeMap<PeerId, Offer>, membership: &Membership) -> bool {
+fn all_holders_restored(
+    claims: &BTreeMap<PeerId, Claim>,
+    offers: &BTreeMap<PeerId, Offer>,
+    membership: &Membership,
+) -> bool {
     // A restored member first moves its claim to its new store. That write must not race with the claim that trusts it.
     let waiting = |(peer, offer): (&PeerId, &Offer)| {
-        membership.live().contains(peer) && claims.get(peer).is_none_or(|claim| claim.store == offer.store && !claim.was_ready)
+        membership.live().contains(peer)
+            && claims
+                .get(peer)
+                .is_none_or(|claim| claim.store == offer.store && !claim.was_ready)
     };
     // A backup under a new identity does not replace a holder that is still a member: the holder may return with newer data.
     let restored = |holder: &PeerId| {
-        offers
-            .iter()
-            .any(|(peer, offer)| offer.origin == Origin::Backup(*holder) && (peer == holder || !membership.is_member(holder)))
+        offers.iter().any(|(peer, offer)| {
+            offer.origin == Origin::Backup(*holder)
+                && (peer == holder || !membership.is_member(holder))
+        })
     };
-    offers.iter().all(waiting) && claims.iter().all(|(holder, claim)| !claim.ever_ready || restored(holder))
+    offers.iter().all(waiting)
+        && claims
+            .iter()
+            .all(|(holder, claim)| !claim.ever_ready || restored(holder))
 }
 
 fn withdraw(me: PeerId, name: &DatabaseName, reason: &str) -> Option<Changes> {

@@ -43,7 +43,11 @@ impl Offer {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
-        writer.array(4).uint(VERSION).uint(self.generation).bytes(&self.store.0);
+        writer
+            .array(4)
+            .uint(VERSION)
+            .uint(self.generation)
+            .bytes(&self.store.0);
         let source = match &self.origin {
             Origin::Standalone => None,
             Origin::Backup(peer) => Some(peer),
@@ -57,7 +61,11 @@ impl Offer {
         let (generation, store) = (reader.uint("a generation")?, store(&mut reader)?);
         let origin = optional_peer(&mut reader)?.map_or(Origin::Standalone, Origin::Backup);
         reader.finish()?;
-        Ok(Self { generation, store, origin })
+        Ok(Self {
+            generation,
+            store,
+            origin,
+        })
     }
 }
 
@@ -67,9 +75,22 @@ mod tests {
 
     #[test]
     fn offers_have_stable_bytes_and_reject_truncation() {
-        let standalone = Offer { generation: 2, store: StoreId([5; 16]), origin: Origin::Standalone };
-        assert_eq!(standalone.encode(), [&[0x84, 1, 2, 0x50][..], &[5; 16], &[0x40]].concat());
-        for offer in [standalone, Offer { origin: Origin::Backup(crate::testing::member(1)), ..standalone }] {
+        let standalone = Offer {
+            generation: 2,
+            store: StoreId([5; 16]),
+            origin: Origin::Standalone,
+        };
+        assert_eq!(
+            standalone.encode(),
+            [&[0x84, 1, 2, 0x50][..], &[5; 16], &[0x40]].concat()
+        );
+        for offer in [
+            standalone,
+            Offer {
+                origin: Origin::Backup(crate::testing::member(1)),
+                ..standalone
+            },
+        ] {
             let bytes = offer.encode();
             assert_eq!(Offer::decode(&bytes), Ok(offer));
             assert!((0..bytes.len()).all(|length| Offer::decode(&bytes.slice(..length)).is_err()));

@@ -87,13 +87,19 @@ pub enum Risk {
 #[non_exhaustive]
 pub enum RecoveryError {
     /// This member is already planning or applying a recovery.
-    #[error("another recovery is running on this member; nothing was changed; retry when it has finished")]
+    #[error(
+        "another recovery is running on this member; nothing was changed; retry when it has finished"
+    )]
     Busy,
     /// This node was forgotten.
-    #[error("this node was forgotten by its fleet; nothing was changed; run the recovery on a remaining member")]
+    #[error(
+        "this node was forgotten by its fleet; nothing was changed; run the recovery on a remaining member"
+    )]
     Forgotten,
     /// The reachable members have empty disks.
-    #[error("no reachable member has any data of this fleet; nothing was changed; start the other members or restore a backup")]
+    #[error(
+        "no reachable member has any data of this fleet; nothing was changed; start the other members or restore a backup"
+    )]
     NoData,
     /// A member is alive or connected, but did not report its state.
     #[error(
@@ -105,16 +111,22 @@ pub enum RecoveryError {
         peer: PeerId,
     },
     /// The recovery would forget a member that the caller did not name.
-    #[error("member {peer} is unreachable but not among those to forget; nothing was changed; review the plan again")]
+    #[error(
+        "member {peer} is unreachable but not among those to forget; nothing was changed; review the plan again"
+    )]
     NotApproved {
         /// The member.
         peer: PeerId,
     },
     /// The changes could not be written, or did not reach a majority of the remaining members in time.
-    #[error("the recovery is not on disk at a majority of the remaining members and may be partly applied; run it again")]
+    #[error(
+        "the recovery is not on disk at a majority of the remaining members and may be partly applied; run it again"
+    )]
     Unconfirmed,
     /// The fleet was closed.
-    #[error("the fleet is closed; the recovery may be partly applied; run it again after a restart")]
+    #[error(
+        "the fleet is closed; the recovery may be partly applied; run it again after a restart"
+    )]
     Closed,
 }
 
@@ -135,11 +147,19 @@ impl Findings {
     /// Whether the reachable members cannot serve default reads and writes of a database.
     fn is_blocked(&self, live: &Live<'_>, claims: &BTreeMap<PeerId, Claim>) -> bool {
         let readable = if claims.values().all(|claim| !claim.ever_ready) {
-            claims.keys().chain([&live.settings.creator]).all(|peer| self.stores.contains_key(peer))
+            claims
+                .keys()
+                .chain([&live.settings.creator])
+                .all(|peer| self.stores.contains_key(peer))
         } else {
-            claims.iter().filter(|(peer, claim)| self.is_intact(peer, claim)).count() >= read_quorum(claims, live.least)
+            claims
+                .iter()
+                .filter(|(peer, claim)| self.is_intact(peer, claim))
+                .count()
+                >= read_quorum(claims, live.least)
         };
-        !readable || matches!(live.settings.durability, Durability::Require(quorum) if usize::from(quorum) > self.stores.len())
+        !readable
+            || matches!(live.settings.durability, Durability::Require(quorum) if usize::from(quorum) > self.stores.len())
     }
 
     /// Whether a recovery would change the database.
@@ -147,11 +167,20 @@ impl Findings {
         self.is_blocked(live, claims) || usize::from(live.settings.holders) > self.stores.len()
     }
 
-    pub(super) fn plan(&self, registry: &Registry, absent: BTreeSet<PeerId>, majority_lost: bool) -> Plan {
+    pub(super) fn plan(
+        &self,
+        registry: &Registry,
+        absent: BTreeSet<PeerId>,
+        majority_lost: bool,
+    ) -> Plan {
         let (mut databases, mut needed) = (Vec::new(), majority_lost);
         for (id, live) in registry.all() {
             let claims = registry.claims(&id);
-            if let Some(copies) = self.copies.get(&id).filter(|_| self.is_affected(&live, claims)) {
+            if let Some(copies) = self
+                .copies
+                .get(&id)
+                .filter(|_| self.is_affected(&live, claims))
+            {
                 let database = self.plan_database(registry, &live, claims, copies);
                 needed |= database.risk != Risk::NoCopy && self.is_blocked(&live, claims);
                 databases.push(database);
@@ -160,7 +189,12 @@ impl Findings {
         // A fleet that serves all it can is left alone, even with members down.
         databases.retain(|database| needed || database.risk == Risk::NoCopy);
         let forget = if needed { absent } else { BTreeSet::new() };
-        Plan { present: self.stores.keys().copied().collect(), forget, majority_lost, databases }
+        Plan {
+            present: self.stores.keys().copied().collect(),
+            forget,
+            majority_lost,
+            databases,
+        }
     }
 
     fn plan_database(
@@ -173,22 +207,41 @@ impl Findings {
         let trust = |(&peer, &blocks): (&PeerId, &u64)| {
             let store = *self.stores.get(&peer)?;
             let offer = registry.offers(live.name).get(&peer);
-            let kind = if claims.get(&peer).is_some_and(|claim| self.is_intact(&peer, claim)) {
+            let kind = if claims
+                .get(&peer)
+                .is_some_and(|claim| self.is_intact(&peer, claim))
+            {
                 CopyKind::Intact
-            } else if offer.is_some_and(|offer| offer.store == store && offer.origin != Origin::Standalone) {
+            } else if offer
+                .is_some_and(|offer| offer.store == store && offer.origin != Origin::Standalone)
+            {
                 CopyKind::Restored
             } else {
                 CopyKind::Unverified
             };
             // A joiner on a wiped disk has an empty copy, which says nothing about the database.
-            (kind != CopyKind::Unverified || blocks > 0).then_some(TrustedCopy { peer, store, kind, blocks })
+            (kind != CopyKind::Unverified || blocks > 0).then_some(TrustedCopy {
+                peer,
+                store,
+                kind,
+                blocks,
+            })
         };
         let trusted: Vec<TrustedCopy> = copies.iter().filter_map(trust).collect();
-        let is_intact = |peer: &PeerId| trusted.iter().any(|copy| copy.peer == *peer && copy.kind == CopyKind::Intact);
-        let (intact, lost): (Vec<PeerId>, Vec<PeerId>) =
-            claims.iter().filter(|(_, claim)| claim.ever_ready).map(|(peer, _)| *peer).partition(is_intact);
+        let is_intact = |peer: &PeerId| {
+            trusted
+                .iter()
+                .any(|copy| copy.peer == *peer && copy.kind == CopyKind::Intact)
+        };
+        let (intact, lost): (Vec<PeerId>, Vec<PeerId>) = claims
+            .iter()
+            .filter(|(_, claim)| claim.ever_ready)
+            .map(|(peer, _)| *peer)
+            .partition(is_intact);
         // A minority may not have heard that a database began to serve, so a creator that is gone counts as a lost copy.
-        let risk = if trusted.is_empty() && !(lost.is_empty() && self.stores.contains_key(&live.settings.creator)) {
+        let risk = if trusted.is_empty()
+            && !(lost.is_empty() && self.stores.contains_key(&live.settings.creator))
+        {
             Risk::NoCopy
         } else if intact.len() >= read_quorum(claims, live.least) {
             Risk::UnconfirmedWrites
@@ -198,9 +251,21 @@ impl Findings {
         let (holders, durability) = fit(
             live.settings.holders,
             live.settings.durability,
-            if risk == Risk::NoCopy { usize::MAX } else { self.stores.len() },
+            if risk == Risk::NoCopy {
+                usize::MAX
+            } else {
+                self.stores.len()
+            },
         );
-        DatabasePlan { name: live.name.clone(), generation: live.generation, trusted, lost, risk, holders, durability }
+        DatabasePlan {
+            name: live.name.clone(),
+            generation: live.generation,
+            trusted,
+            lost,
+            risk,
+            holders,
+            durability,
+        }
     }
 }
 
@@ -212,7 +277,9 @@ impl Plan {
     }
 
     fn recovered(&self) -> impl Iterator<Item = &DatabasePlan> {
-        self.databases.iter().filter(|database| database.risk != Risk::NoCopy)
+        self.databases
+            .iter()
+            .filter(|database| database.risk != Risk::NoCopy)
     }
 
     /// The registry blocks to write, in order.
@@ -221,10 +288,27 @@ impl Plan {
     pub(crate) fn blocks(&self, registry: &Registry, me: PeerId, change: u64) -> VecDeque<Changes> {
         let (mut blocks, mut block) = (VecDeque::new(), Changes::new());
         for database in self.recovered() {
-            let DatabasePlan { ref name, generation, holders, durability, risk, .. } = *database;
-            let copies = database.trusted.iter().map(|copy| (copy.peer, copy.store)).collect();
+            let DatabasePlan {
+                ref name,
+                generation,
+                holders,
+                durability,
+                risk,
+                ..
+            } = *database;
+            let copies = database
+                .trusted
+                .iter()
+                .map(|copy| (copy.peer, copy.store))
+                .collect();
             tracing::warn!(database = %name, ?copies, lost = ?database.lost, ?risk, holders, "trusting copies at the operator's request");
-            let trust = Trust { name, generation, holders, durability, copies };
+            let trust = Trust {
+                name,
+                generation,
+                holders,
+                durability,
+                copies,
+            };
             block.extend(trust.changes(registry, me, |peer| self.present.contains(peer), change));
             if block.len() >= MAX_BLOCK_CHANGES {
                 blocks.push_back(std::mem::take(&mut block));

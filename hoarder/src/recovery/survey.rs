@@ -42,14 +42,25 @@ impl Survey {
     }
 
     /// Takes a member's response. Returns whether the survey was waiting for it.
-    pub(crate) fn report(&mut self, from: PeerId, database: DatabaseId, report: Option<Report>) -> bool {
+    pub(crate) fn report(
+        &mut self,
+        from: PeerId,
+        database: DatabaseId,
+        report: Option<Report>,
+    ) -> bool {
         if self.requests.remove(&(from, database)).is_none() {
             return false;
         }
         match (&mut self.findings, report) {
             (None, Some(report)) => drop(self.registries.insert(from, report)),
             (None, None) => return false,
-            (Some(findings), Some(report)) => drop(findings.copies.entry(database).or_default().insert(from, blocks(&report.vv))),
+            (Some(findings), Some(report)) => drop(
+                findings
+                    .copies
+                    .entry(database)
+                    .or_default()
+                    .insert(from, blocks(&report.vv)),
+            ),
             (Some(_), None) => {}
         }
         true
@@ -66,20 +77,39 @@ impl Survey {
     }
 
     /// Advances the survey. Returns the outcome once there is one, and at the latest when the caller has `timed_out`.
-    pub(crate) fn step(&mut self, fleet: &impl FleetView, now: Moment, timed_out: bool) -> Option<Result<Plan, RecoveryError>> {
-        if let Some(peer) = self.roll_call(fleet, now).or_else(|| self.inventory(fleet, now)) {
+    pub(crate) fn step(
+        &mut self,
+        fleet: &impl FleetView,
+        now: Moment,
+        timed_out: bool,
+    ) -> Option<Result<Plan, RecoveryError>> {
+        if let Some(peer) = self
+            .roll_call(fleet, now)
+            .or_else(|| self.inventory(fleet, now))
+        {
             return timed_out.then_some(Err(RecoveryError::NoReport { peer }));
         }
-        let (findings, registry, membership) = (self.findings.as_ref()?, fleet.registry(), fleet.membership());
+        let (findings, registry, membership) = (
+            self.findings.as_ref()?,
+            fleet.registry(),
+            fleet.membership(),
+        );
         let is_present = |peer: &PeerId| findings.stores.contains_key(peer);
-        let absent: BTreeSet<PeerId> = membership.others().filter(|peer| !is_present(peer)).collect();
+        let absent: BTreeSet<PeerId> = membership
+            .others()
+            .filter(|peer| !is_present(peer))
+            .collect();
         if !absent.is_empty() && fleet.copy(&registry_id()).is_none_or(|vv| vv.is_empty()) {
             return Some(Err(RecoveryError::NoData));
         }
         // A registry comparison counts only stores that have been in the fleet before, unless all members take part.
-        let is_known =
-            |peer: &PeerId| registry.store(peer).is_some_and(|record| findings.stores.get(peer) == Some(&record.store));
-        let quorum = absent.is_empty() || (membership.is_share(majority, is_present) && membership.is_share(half, is_known));
+        let is_known = |peer: &PeerId| {
+            registry
+                .store(peer)
+                .is_some_and(|record| findings.stores.get(peer) == Some(&record.store))
+        };
+        let quorum = absent.is_empty()
+            || (membership.is_share(majority, is_present) && membership.is_share(half, is_known));
         Some(Ok(findings.plan(registry, absent, !quorum)))
     }
 
@@ -89,20 +119,37 @@ impl Survey {
             return None;
         }
         let (registry, membership) = (fleet.registry(), fleet.membership());
-        for peer in membership.others().filter(|peer| !self.registries.contains_key(peer)) {
+        for peer in membership
+            .others()
+            .filter(|peer| !self.registries.contains_key(peer))
+        {
             self.requests.entry((peer, registry_id())).or_insert(now);
         }
         let merged = fleet.copy(&registry_id()).unwrap_or_default();
-        let awaited = membership.others().find(|peer| match self.registries.get(peer) {
-            Some(report) => !merged.dominates(&report.vv),
-            None => now < self.roll_call_ends || membership.live().contains(peer) || self.connected.contains(peer),
-        });
+        let awaited = membership
+            .others()
+            .find(|peer| match self.registries.get(peer) {
+                Some(report) => !merged.dominates(&report.vv),
+                None => {
+                    now < self.roll_call_ends
+                        || membership.live().contains(peer)
+                        || self.connected.contains(peer)
+                }
+            });
         if awaited.is_none() {
             self.requests.clear();
             self.registries.retain(|peer, _| membership.is_member(peer));
-            let stores = self.registries.iter().map(|(peer, report)| (*peer, report.store));
-            let findings = Findings { stores: stores.chain([(fleet.me(), fleet.store())]).collect(), copies: BTreeMap::new() };
-            let affected = registry.all().filter(|(id, live)| findings.is_affected(live, registry.claims(id)));
+            let stores = self
+                .registries
+                .iter()
+                .map(|(peer, report)| (*peer, report.store));
+            let findings = Findings {
+                stores: stores.chain([(fleet.me(), fleet.store())]).collect(),
+                copies: BTreeMap::new(),
+            };
+            let affected = registry
+                .all()
+                .filter(|(id, live)| findings.is_affected(live, registry.claims(id)));
             self.queue = affected.map(|(id, _)| id).collect();
             self.findings = Some(findings);
         }
@@ -112,11 +159,17 @@ impl Survey {
     /// Returns a member that the inventory still waits for.
     fn inventory(&mut self, fleet: &impl FleetView, now: Moment) -> Option<PeerId> {
         let findings = self.findings.as_mut()?;
-        while (self.requests.is_empty() || self.requests.len() + self.registries.len() <= MAX_SURVEY_REQUESTS)
+        while (self.requests.is_empty()
+            || self.requests.len() + self.registries.len() <= MAX_SURVEY_REQUESTS)
             && let Some(database) = self.queue.pop()
         {
-            findings.copies.entry(database).or_default().extend(fleet.copy(&database).map(|vv| (fleet.me(), blocks(&vv))));
-            self.requests.extend(self.registries.keys().map(|peer| ((*peer, database), now)));
+            findings
+                .copies
+                .entry(database)
+                .or_default()
+                .extend(fleet.copy(&database).map(|vv| (fleet.me(), blocks(&vv))));
+            self.requests
+                .extend(self.registries.keys().map(|peer| ((*peer, database), now)));
         }
         self.requests.keys().next().map(|(peer, _)| *peer)
     }

@@ -22,14 +22,34 @@ impl Trust<'_> {
     /// The entries to write in one block. `stays` says which peers are members afterwards; `change` is a random number.
     ///
     /// Without copies the database starts empty at `me`, which is right only if it has never served.
-    pub(super) fn changes(&self, registry: &Registry, me: PeerId, stays: impl Fn(&PeerId) -> bool, change: u64) -> Changes {
+    pub(super) fn changes(
+        &self,
+        registry: &Registry,
+        me: PeerId,
+        stays: impl Fn(&PeerId) -> bool,
+        change: u64,
+    ) -> Changes {
         let id = DatabaseId::of(self.name, self.generation);
         // The creator may become ready alone while no claim has ever been ready, so it must have a copy.
         let creator = self.copies.keys().next().copied().unwrap_or(me);
-        let settings = Settings { holders: self.holders, least: 1, durability: self.durability, creator, change };
-        let mut changes = vec![(database_key(self.name, self.generation), Some(settings.encode()))];
+        let settings = Settings {
+            holders: self.holders,
+            least: 1,
+            durability: self.durability,
+            creator,
+            change,
+        };
+        let mut changes = vec![(
+            database_key(self.name, self.generation),
+            Some(settings.encode()),
+        )];
         for (peer, store) in &self.copies {
-            let claim = Claim { state: ClaimState::Joining, store: *store, was_ready: true, ever_ready: true };
+            let claim = Claim {
+                state: ClaimState::Joining,
+                store: *store,
+                was_ready: true,
+                ever_ready: true,
+            };
             changes.push((claim_key(&id, peer), Some(claim.encode())));
         }
         for (peer, claim) in registry.claims(&id) {
@@ -37,7 +57,10 @@ impl Trust<'_> {
                 changes.push((claim_key(&id, peer), None));
             }
         }
-        changes.into_iter().filter_map(|(key, value)| Some((key?, value))).collect()
+        changes
+            .into_iter()
+            .filter_map(|(key, value)| Some((key?, value)))
+            .collect()
     }
 }
 

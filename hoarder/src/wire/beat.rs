@@ -48,7 +48,11 @@ impl Beat {
     /// Whether the member signed it.
     #[must_use]
     pub fn verify(&self, verifier: &mut dyn Verifier) -> bool {
-        let signed = Signed { public_key: self.member, signature: self.signature, message: self.message() };
+        let signed = Signed {
+            public_key: self.member,
+            signature: self.signature,
+            message: self.message(),
+        };
         verifier.verify(&[signed]) == [true]
     }
 
@@ -67,7 +71,9 @@ impl Beat {
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         if bytes.len() > MAX_BEAT_BYTES {
-            return Err(WireError::FrameLength { bytes: bytes.len() as u64 });
+            return Err(WireError::FrameLength {
+                bytes: bytes.len() as u64,
+            });
         }
         let (mut reader, count, kind) = open(bytes)?;
         if kind != BEAT {
@@ -93,7 +99,11 @@ impl Beat {
             signature: reader.bytes_of("a signature")?,
         };
         reader.finish()?;
-        if (1..=MAX_CAPACITY).contains(&beat.capacity) { Ok(beat) } else { Err(WireError::Value { what: "a capacity" }) }
+        if (1..=MAX_CAPACITY).contains(&beat.capacity) {
+            Ok(beat)
+        } else {
+            Err(WireError::Value { what: "a capacity" })
+        }
     }
 
     fn message(&self) -> Vec<u8> {
@@ -104,7 +114,13 @@ impl Beat {
     }
 
     fn write_body(&self, writer: &mut Writer) {
-        writer.array(10).uint(BEAT).bytes(&self.member).uint(self.boot).uint(self.counter).uint(self.capacity);
+        writer
+            .array(10)
+            .uint(BEAT)
+            .bytes(&self.member)
+            .uint(self.boot)
+            .uint(self.counter)
+            .uint(self.capacity);
         writer
             .uint(u64::from(self.draining) | u64::from(self.stuck) << 1)
             .uint(u64::from(self.leaving))

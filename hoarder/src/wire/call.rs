@@ -44,12 +44,31 @@ impl Operation {
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::with_capacity(64);
         match self {
-            Self::Read { stale, confirmed, payload } => {
-                writer.array(4).uint(0).uint(u64::from(*stale)).uint(u64::from(*confirmed)).bytes(payload)
-            }
-            Self::Write { durability, conditional, attempt, stale, payload } => {
+            Self::Read {
+                stale,
+                confirmed,
+                payload,
+            } => writer
+                .array(4)
+                .uint(0)
+                .uint(u64::from(*stale))
+                .uint(u64::from(*confirmed))
+                .bytes(payload),
+            Self::Write {
+                durability,
+                conditional,
+                attempt,
+                stale,
+                payload,
+            } => {
                 let (mode, k) = durability.map_or((3, 0), Durability::numbers);
-                writer.array(7).uint(1).uint(mode).uint(k).uint(u64::from(*conditional)).uint(u64::from(*attempt));
+                writer
+                    .array(7)
+                    .uint(1)
+                    .uint(mode)
+                    .uint(k)
+                    .uint(u64::from(*conditional))
+                    .uint(u64::from(*attempt));
                 writer.uint(u64::from(*stale)).bytes(payload)
             }
         };
@@ -65,20 +84,39 @@ impl Operation {
         let operation = match kind {
             0 => {
                 fields(count, 4)?;
-                let (stale, confirmed) = (flag(&mut reader, "stale")?, flag(&mut reader, "confirmed")?);
-                Self::Read { stale, confirmed, payload: reader.bytes("a payload", MAX_CALL_BYTES)? }
+                let (stale, confirmed) =
+                    (flag(&mut reader, "stale")?, flag(&mut reader, "confirmed")?);
+                Self::Read {
+                    stale,
+                    confirmed,
+                    payload: reader.bytes("a payload", MAX_CALL_BYTES)?,
+                }
             }
             1 => {
                 fields(count, 7)?;
-                let (mode, k) = (reader.uint("a durability")?, reader.uint("a number of holders")?);
+                let (mode, k) = (
+                    reader.uint("a durability")?,
+                    reader.uint("a number of holders")?,
+                );
                 let durability = match (mode, k) {
                     (3, 0) => None,
-                    _ => Some(Durability::from_numbers(mode, k).ok_or(WireError::Value { what: "a durability" })?),
+                    _ => Some(Durability::from_numbers(mode, k).ok_or(WireError::Value {
+                        what: "a durability",
+                    })?),
                 };
-                let (conditional, attempt) = (flag(&mut reader, "conditional")?, flag(&mut reader, "attempt")?);
+                let (conditional, attempt) = (
+                    flag(&mut reader, "conditional")?,
+                    flag(&mut reader, "attempt")?,
+                );
                 let stale = flag(&mut reader, "stale")?;
                 let payload = reader.bytes("a payload", MAX_CALL_BYTES)?;
-                Self::Write { durability, conditional, attempt, stale, payload }
+                Self::Write {
+                    durability,
+                    conditional,
+                    attempt,
+                    stale,
+                    payload,
+                }
             }
             kind => return Err(WireError::UnknownKind { kind }),
         };
@@ -108,7 +146,14 @@ impl Answer {
     /// Creates a response with only a payload.
     #[must_use]
     pub fn plain(served_by: PeerId, payload: Bytes) -> Self {
-        Self { served_by, stale: false, dot: None, holders: Vec::new(), reason: None, payload }
+        Self {
+            served_by,
+            stale: false,
+            dot: None,
+            holders: Vec::new(),
+            reason: None,
+            payload,
+        }
     }
 
     /// The body's bytes.
@@ -121,7 +166,11 @@ impl Answer {
             Some(UnconfirmedReason::Dropped) => 2,
             Some(UnconfirmedReason::Views) => 3,
         };
-        writer.array(8).uint(0).bytes(&self.served_by.to_bytes()).uint(u64::from(self.stale));
+        writer
+            .array(8)
+            .uint(0)
+            .bytes(&self.served_by.to_bytes())
+            .uint(u64::from(self.stale));
         write_optional_dot(&mut writer, self.dot);
         writer.array(self.holders.len());
         for holder in &self.holders {
@@ -151,7 +200,14 @@ impl Answer {
             3 => Some(UnconfirmedReason::Views),
             _ => return Err(WireError::Value { what: "a reason" }),
         };
-        let answer = Self { served_by, stale, dot, holders, reason, payload: reader.bytes("a payload", MAX_CALL_BYTES)? };
+        let answer = Self {
+            served_by,
+            stale,
+            dot,
+            holders,
+            reason,
+            payload: reader.bytes("a payload", MAX_CALL_BYTES)?,
+        };
         reader.finish()?;
         Ok(answer)
     }

@@ -6,7 +6,8 @@ use crdt::{DatabaseId, VersionVector};
 use kvdb::PeerId;
 
 use super::{
-    WireError, database, epoch, fields, flag, open, optional_peer, peer, peers, store, vv, write_optional_peer, write_vv,
+    WireError, database, epoch, fields, flag, open, optional_peer, peer, peers, store, vv,
+    write_optional_peer, write_vv,
 };
 use crate::limits::{MAX_BEAT_BYTES, MAX_CALL_BYTES, MAX_FRAME_BYTES};
 use crate::{Epoch, StoreId};
@@ -129,11 +130,21 @@ impl Code {
     /// Whether the code guarantees that nothing was written.
     #[must_use]
     pub fn is_unwritten(self) -> bool {
-        matches!(self, Self::NoDatabase | Self::Refused | Self::NotEnoughHolders | Self::NotReady | Self::StaleView)
+        matches!(
+            self,
+            Self::NoDatabase
+                | Self::Refused
+                | Self::NotEnoughHolders
+                | Self::NotReady
+                | Self::StaleView
+        )
     }
 
     fn number(self) -> u64 {
-        Self::ALL.iter().position(|code| *code == self).unwrap_or_default() as u64
+        Self::ALL
+            .iter()
+            .position(|code| *code == self)
+            .unwrap_or_default() as u64
     }
 }
 
@@ -237,7 +248,9 @@ pub enum Frame {
 /// # Errors
 /// When the body is empty or longer than a frame may be.
 pub fn header(body: &[u8]) -> Result<[u8; 4], WireError> {
-    let error = WireError::FrameLength { bytes: body.len() as u64 };
+    let error = WireError::FrameLength {
+        bytes: body.len() as u64,
+    };
     match u32::try_from(body.len()) {
         Ok(len) if len > 0 && body.len() <= MAX_FRAME_BYTES => Ok(len.to_be_bytes()),
         _ => Err(error),
@@ -252,7 +265,9 @@ pub fn frame_len(header: [u8; 4]) -> Result<usize, WireError> {
     let bytes = u32::from_be_bytes(header);
     match usize::try_from(bytes) {
         Ok(len) if len > 0 && len <= MAX_FRAME_BYTES => Ok(len),
-        _ => Err(WireError::FrameLength { bytes: u64::from(bytes) }),
+        _ => Err(WireError::FrameLength {
+            bytes: u64::from(bytes),
+        }),
     }
 }
 
@@ -263,21 +278,39 @@ impl Frame {
         let mut w = Writer::with_capacity(128);
         match self {
             Self::Probe { id } => w.array(2).uint(0).uint(*id),
-            Self::Alive { id, member, boot } => w.array(4).uint(1).uint(*id).bytes(&member.to_bytes()).uint(*boot),
+            Self::Alive { id, member, boot } => w
+                .array(4)
+                .uint(1)
+                .uint(*id)
+                .bytes(&member.to_bytes())
+                .uint(*boot),
             Self::ProbeFor { id, target } => w.array(3).uint(2).uint(*id).bytes(&target.to_bytes()),
             Self::Lookup { id, epoch } => w.array(3).uint(3).uint(*id).bytes(&epoch.0),
             Self::View { id, epoch, live } => {
-                w.array(4).uint(4).uint(*id).bytes(&epoch.0).array(live.len());
+                w.array(4)
+                    .uint(4)
+                    .uint(*id)
+                    .bytes(&epoch.0)
+                    .array(live.len());
                 for peer in live {
                     w.bytes(&peer.to_bytes());
                 }
                 &mut w
             }
             Self::State { id, database } => w.array(3).uint(5).uint(*id).bytes(&database.0),
-            Self::StateIs { id, database, report } => {
-                w.array(if report.is_some() { 9 } else { 3 }).uint(6).uint(*id).bytes(&database.0);
+            Self::StateIs {
+                id,
+                database,
+                report,
+            } => {
+                w.array(if report.is_some() { 9 } else { 3 })
+                    .uint(6)
+                    .uint(*id)
+                    .bytes(&database.0);
                 if let Some(report) = report {
-                    w.bytes(&report.store.0).uint(u64::from(report.was_ready)).uint(u64::from(report.ready));
+                    w.bytes(&report.store.0)
+                        .uint(u64::from(report.was_ready))
+                        .uint(u64::from(report.ready));
                     w.uint(u64::from(report.holders));
                     write_optional_peer(&mut w, report.creator.as_ref());
                     write_vv(&mut w, &report.vv);
@@ -289,7 +322,11 @@ impl Frame {
                     Purpose::HandOver => 0,
                     Purpose::Confirm => 1,
                 };
-                w.array(5).uint(7).uint(cover.attempt).bytes(&cover.database.0).uint(purpose);
+                w.array(5)
+                    .uint(7)
+                    .uint(cover.attempt)
+                    .bytes(&cover.database.0)
+                    .uint(purpose);
                 write_vv(&mut w, &cover.vv);
                 &mut w
             }
@@ -300,16 +337,41 @@ impl Frame {
                     Verdict::Leaving => 2,
                     Verdict::Unknown => 3,
                 };
-                w.array(6).uint(8).uint(answer.attempt).bytes(&answer.database.0).uint(verdict).bytes(&answer.epoch.0);
+                w.array(6)
+                    .uint(8)
+                    .uint(answer.attempt)
+                    .bytes(&answer.database.0)
+                    .uint(verdict)
+                    .bytes(&answer.epoch.0);
                 write_optional_peer(&mut w, answer.decider.as_ref());
                 &mut w
             }
-            Self::Fallen { database, store } => w.array(3).uint(9).bytes(&database.0).bytes(&store.0),
-            Self::Call { call, epoch, deadline_ms, request, database, body } => {
-                w.array(7).uint(10).uint(*call).bytes(&epoch.0).uint(*deadline_ms).bytes(request).bytes(&database.0).bytes(body)
+            Self::Fallen { database, store } => {
+                w.array(3).uint(9).bytes(&database.0).bytes(&store.0)
             }
+            Self::Call {
+                call,
+                epoch,
+                deadline_ms,
+                request,
+                database,
+                body,
+            } => w
+                .array(7)
+                .uint(10)
+                .uint(*call)
+                .bytes(&epoch.0)
+                .uint(*deadline_ms)
+                .bytes(request)
+                .bytes(&database.0)
+                .bytes(body),
             Self::Beat(beat) => w.array(2).uint(12).bytes(beat),
-            Self::Reply { call, code, body } => w.array(4).uint(11).uint(*call).uint(code.number()).bytes(body),
+            Self::Reply { call, code, body } => w
+                .array(4)
+                .uint(11)
+                .uint(*call)
+                .uint(code.number())
+                .bytes(body),
         };
         w.into_bytes()
     }
@@ -320,7 +382,9 @@ impl Frame {
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         if bytes.len() > MAX_FRAME_BYTES {
-            return Err(WireError::FrameLength { bytes: bytes.len() as u64 });
+            return Err(WireError::FrameLength {
+                bytes: bytes.len() as u64,
+            });
         }
         let (mut reader, count, kind) = open(bytes)?;
         let r = &mut reader;
@@ -342,21 +406,51 @@ impl Frame {
         };
         fields(count, wanted)?;
         let frame = match kind {
-            0 => Self::Probe { id: r.uint("an id")? },
-            1 => Self::Alive { id: r.uint("an id")?, member: peer(r)?, boot: r.uint("a boot id")? },
-            2 => Self::ProbeFor { id: r.uint("an id")?, target: peer(r)? },
-            3 => Self::Lookup { id: r.uint("an id")?, epoch: epoch(r)? },
-            4 => Self::View { id: r.uint("an id")?, epoch: epoch(r)?, live: peers(r)? },
-            5 => Self::State { id: r.uint("an id")?, database: database(r)? },
+            0 => Self::Probe {
+                id: r.uint("an id")?,
+            },
+            1 => Self::Alive {
+                id: r.uint("an id")?,
+                member: peer(r)?,
+                boot: r.uint("a boot id")?,
+            },
+            2 => Self::ProbeFor {
+                id: r.uint("an id")?,
+                target: peer(r)?,
+            },
+            3 => Self::Lookup {
+                id: r.uint("an id")?,
+                epoch: epoch(r)?,
+            },
+            4 => Self::View {
+                id: r.uint("an id")?,
+                epoch: epoch(r)?,
+                live: peers(r)?,
+            },
+            5 => Self::State {
+                id: r.uint("an id")?,
+                database: database(r)?,
+            },
             6 => {
                 let (id, database) = (r.uint("an id")?, database(r)?);
-                let report = if count == 9 { Some(Report::read(r)?) } else { None };
-                Self::StateIs { id, database, report }
+                let report = if count == 9 {
+                    Some(Report::read(r)?)
+                } else {
+                    None
+                };
+                Self::StateIs {
+                    id,
+                    database,
+                    report,
+                }
             }
             7 => Self::Cover(Cover::read(r)?),
             8 => Self::Covered(CoverAnswer::read(r)?),
             12 => Self::Beat(r.bytes("a beat", MAX_BEAT_BYTES)?),
-            9 => Self::Fallen { database: database(r)?, store: store(r)? },
+            9 => Self::Fallen {
+                database: database(r)?,
+                store: store(r)?,
+            },
             10 => Self::Call {
                 call: r.uint("a call")?,
                 epoch: epoch(r)?,
@@ -367,9 +461,16 @@ impl Frame {
             },
             _ => {
                 let (call, number) = (r.uint("a call")?, r.uint("a code")?);
-                let code = usize::try_from(number).ok().and_then(|at| Code::ALL.get(at)).copied();
+                let code = usize::try_from(number)
+                    .ok()
+                    .and_then(|at| Code::ALL.get(at))
+                    .copied();
                 let code = code.ok_or(WireError::Value { what: "a code" })?;
-                Self::Reply { call, code, body: r.bytes("an answer", MAX_CALL_BYTES)? }
+                Self::Reply {
+                    call,
+                    code,
+                    body: r.bytes("an answer", MAX_CALL_BYTES)?,
+                }
             }
         };
         reader.finish()?;
@@ -383,7 +484,8 @@ impl Report {
             store: store(reader)?,
             was_ready: flag(reader, "was ready")?,
             ready: flag(reader, "ready")?,
-            holders: u8::try_from(reader.uint("holders")?).map_err(|_| WireError::Value { what: "holders" })?,
+            holders: u8::try_from(reader.uint("holders")?)
+                .map_err(|_| WireError::Value { what: "holders" })?,
             creator: optional_peer(reader)?,
             vv: vv(reader)?,
         })
@@ -398,7 +500,12 @@ impl Cover {
             1 => Purpose::Confirm,
             _ => return Err(WireError::Value { what: "a purpose" }),
         };
-        Ok(Self { attempt, database, purpose, vv: vv(reader)? })
+        Ok(Self {
+            attempt,
+            database,
+            purpose,
+            vv: vv(reader)?,
+        })
     }
 }
 
@@ -412,6 +519,12 @@ impl CoverAnswer {
             3 => Verdict::Unknown,
             _ => return Err(WireError::Value { what: "a verdict" }),
         };
-        Ok(Self { attempt, database, verdict, epoch: epoch(reader)?, decider: optional_peer(reader)? })
+        Ok(Self {
+            attempt,
+            database,
+            verdict,
+            epoch: epoch(reader)?,
+            decider: optional_peer(reader)?,
+        })
     }
 }

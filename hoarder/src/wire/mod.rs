@@ -18,7 +18,9 @@ pub use beat::Beat;
 pub use call::{Answer, Operation};
 pub use frame::{Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict, frame_len, header};
 pub use payload::Refusal;
-pub(crate) use payload::{Get, decode_entry, decode_ops, decode_outcomes, encode_entry, encode_ops, encode_outcomes};
+pub(crate) use payload::{
+    Get, decode_entry, decode_ops, decode_outcomes, encode_entry, encode_ops, encode_outcomes,
+};
 pub(crate) use reading::{Ask, Failure, Piece, Question, Reply};
 
 use crate::limits::{MAX_FRAME_BYTES, MAX_FRAME_ENTRIES, MAX_MEMBERS, MAX_PEER_BYTES};
@@ -74,7 +76,9 @@ pub(crate) fn optional_peer(reader: &mut Reader) -> Result<Option<PeerId>, WireE
     if bytes.is_empty() {
         return Ok(None);
     }
-    PeerId::from_bytes(&bytes).map(Some).map_err(|_| WireError::Value { what: "a peer id" })
+    PeerId::from_bytes(&bytes)
+        .map(Some)
+        .map_err(|_| WireError::Value { what: "a peer id" })
 }
 
 pub(crate) fn write_optional_peer(writer: &mut Writer, peer: Option<&PeerId>) {
@@ -96,7 +100,9 @@ fn peers(reader: &mut Reader) -> Result<Vec<PeerId>, WireError> {
     for _ in 0..count {
         let peer = peer(reader)?;
         if peers.last().is_some_and(|last| *last >= peer) {
-            return Err(WireError::Value { what: "the order of members" });
+            return Err(WireError::Value {
+                what: "the order of members",
+            });
         }
         peers.push(peer);
     }
@@ -107,7 +113,9 @@ fn peers(reader: &mut Reader) -> Result<Vec<PeerId>, WireError> {
 fn vv(reader: &mut Reader) -> Result<VersionVector, WireError> {
     let items = reader.array("entries", 2 * MAX_FRAME_ENTRIES)?;
     if items % 2 == 1 {
-        return Err(WireError::Value { what: "the number of entries" });
+        return Err(WireError::Value {
+            what: "the number of entries",
+        });
     }
     let mut vector = VersionVector::default();
     let mut last = None;
@@ -131,7 +139,13 @@ fn write_vv(writer: &mut Writer, vector: &VersionVector) {
 }
 
 fn fields(found: usize, wanted: usize) -> Result<(), WireError> {
-    if found == wanted { Ok(()) } else { Err(WireError::Value { what: "the number of fields" }) }
+    if found == wanted {
+        Ok(())
+    } else {
+        Err(WireError::Value {
+            what: "the number of fields",
+        })
+    }
 }
 
 /// Reads `[kind, …]`: the number of items and the kind.
@@ -139,7 +153,9 @@ fn open(bytes: Bytes) -> Result<(Reader, usize, u64), WireError> {
     let mut reader = Reader::new(bytes);
     let count = reader.array("a frame", 16)?;
     if count == 0 {
-        return Err(WireError::Value { what: "the number of fields" });
+        return Err(WireError::Value {
+            what: "the number of fields",
+        });
     }
     let kind = reader.uint("a kind")?;
     Ok((reader, count, kind))

@@ -78,10 +78,18 @@ impl Refusal {
             Self::Full { cause } => said(&mut writer, 5, cause),
             Self::Malformed { cause } => said(&mut writer, 6, cause),
             Self::NotEnoughHolders { ready, needed } => {
-                writer.array(3).uint(3).uint(*ready).uint(u64::from(*needed));
+                writer
+                    .array(3)
+                    .uint(3)
+                    .uint(*ready)
+                    .uint(u64::from(*needed));
             }
             Self::MoreThanHolders { needed, holders } => {
-                writer.array(3).uint(4).uint(u64::from(*needed)).uint(u64::from(*holders));
+                writer
+                    .array(3)
+                    .uint(4)
+                    .uint(u64::from(*needed))
+                    .uint(u64::from(*holders));
             }
         }
         writer.into_bytes()
@@ -102,21 +110,56 @@ impl Refusal {
             },
         )?;
         let holders = |reader: &mut Reader| {
-            let number = u8::try_from(reader.uint("a number of holders")?).ok().filter(|number| *number <= MAX_HOLDERS);
-            number.ok_or(WireError::Value { what: "a number of holders" })
+            let number = u8::try_from(reader.uint("a number of holders")?)
+                .ok()
+                .filter(|number| *number <= MAX_HOLDERS);
+            number.ok_or(WireError::Value {
+                what: "a number of holders",
+            })
         };
         let refusal = match kind {
-            0 => WriteRefusal::Condition { key: key(&mut reader)?, current: optional_dot(&mut reader)? }.into(),
-            1 => WriteRefusal::BatchTooLarge { bytes: number(&mut reader)? }.into(),
-            2 => Self::Busy { cause: cause(&mut reader)? },
-            3 => Self::NotEnoughHolders { ready: reader.uint("ready holders")?, needed: holders(&mut reader)? },
-            4 => Self::MoreThanHolders { needed: holders(&mut reader)?, holders: holders(&mut reader)? },
-            5 => Self::Full { cause: cause(&mut reader)? },
-            6 => Self::Malformed { cause: cause(&mut reader)? },
-            7 => WriteRefusal::TooManySiblings { key: key(&mut reader)? }.into(),
-            8 => WriteRefusal::TooManyOps { ops: number(&mut reader)? }.into(),
-            9 => WriteRefusal::ValueTooLarge { bytes: number(&mut reader)? }.into(),
-            10 => WriteRefusal::TooManySeen { dots: number(&mut reader)? }.into(),
+            0 => WriteRefusal::Condition {
+                key: key(&mut reader)?,
+                current: optional_dot(&mut reader)?,
+            }
+            .into(),
+            1 => WriteRefusal::BatchTooLarge {
+                bytes: number(&mut reader)?,
+            }
+            .into(),
+            2 => Self::Busy {
+                cause: cause(&mut reader)?,
+            },
+            3 => Self::NotEnoughHolders {
+                ready: reader.uint("ready holders")?,
+                needed: holders(&mut reader)?,
+            },
+            4 => Self::MoreThanHolders {
+                needed: holders(&mut reader)?,
+                holders: holders(&mut reader)?,
+            },
+            5 => Self::Full {
+                cause: cause(&mut reader)?,
+            },
+            6 => Self::Malformed {
+                cause: cause(&mut reader)?,
+            },
+            7 => WriteRefusal::TooManySiblings {
+                key: key(&mut reader)?,
+            }
+            .into(),
+            8 => WriteRefusal::TooManyOps {
+                ops: number(&mut reader)?,
+            }
+            .into(),
+            9 => WriteRefusal::ValueTooLarge {
+                bytes: number(&mut reader)?,
+            }
+            .into(),
+            10 => WriteRefusal::TooManySeen {
+                dots: number(&mut reader)?,
+            }
+            .into(),
             kind => return Err(WireError::UnknownKind { kind }),
         };
         reader.finish()?;
@@ -145,16 +188,26 @@ fn write_refusal(writer: &mut Writer, refusal: &WriteRefusal) {
 
 /// Words, cut to what may be read.
 fn said(writer: &mut Writer, kind: u64, words: &str) {
-    let cut = words.as_bytes().get(..MAX_REASON_BYTES).unwrap_or(words.as_bytes());
+    let cut = words
+        .as_bytes()
+        .get(..MAX_REASON_BYTES)
+        .unwrap_or(words.as_bytes());
     writer.array(2).uint(kind).bytes(cut);
 }
 
 impl From<Refused> for Refusal {
     fn from(refused: Refused) -> Self {
         match refused {
-            Refused::NotEnoughHolders { ready, needed } => Self::NotEnoughHolders { ready: ready as u64, needed },
-            Refused::MoreThanHolders { needed, holders } => Self::MoreThanHolders { needed, holders },
-            Refused::TooManyWaiting => Self::Busy { cause: refused.to_string() },
+            Refused::NotEnoughHolders { ready, needed } => Self::NotEnoughHolders {
+                ready: ready as u64,
+                needed,
+            },
+            Refused::MoreThanHolders { needed, holders } => {
+                Self::MoreThanHolders { needed, holders }
+            }
+            Refused::TooManyWaiting => Self::Busy {
+                cause: refused.to_string(),
+            },
         }
     }
 }
@@ -169,7 +222,8 @@ fn cause(reader: &mut Reader) -> Result<String, WireError> {
 }
 
 pub(super) fn key(reader: &mut Reader) -> Result<Key, WireError> {
-    Key::from_normal(&reader.text("a key", MAX_KEY_BYTES)?).map_err(|_| WireError::Value { what: "a key" })
+    Key::from_normal(&reader.text("a key", MAX_KEY_BYTES)?)
+        .map_err(|_| WireError::Value { what: "a key" })
 }
 
 /// A dot as replica and seq, or the empty string and 0 for none.
@@ -184,7 +238,10 @@ pub(super) fn optional_dot(reader: &mut Reader) -> Result<Option<Dot>, WireError
     let (replica, seq) = (reader.bytes("a replica", 16)?, reader.uint("a seq")?);
     match (<[u8; 16]>::try_from(replica.as_ref()), seq) {
         (Err(_), 0) if replica.is_empty() => Ok(None),
-        (Ok(replica), 1..) => Ok(Some(Dot { replica: ReplicaId(replica), seq })),
+        (Ok(replica), 1..) => Ok(Some(Dot {
+            replica: ReplicaId(replica),
+            seq,
+        })),
         _ => Err(WireError::Value { what: "a dot" }),
     }
 }
@@ -197,7 +254,9 @@ pub(super) fn dot(reader: &mut Reader) -> Result<Dot, WireError> {
 pub(super) fn expiry(reader: &mut Reader) -> Result<Option<Expiry>, WireError> {
     match reader.uint("an expiry")? {
         0 => Ok(None),
-        at => Expiry::at_unix_ms(at).map(Some).ok_or(WireError::Value { what: "an expiry" }),
+        at => Expiry::at_unix_ms(at)
+            .map(Some)
+            .ok_or(WireError::Value { what: "an expiry" }),
     }
 }
 
@@ -208,7 +267,9 @@ pub(crate) fn encode_ops(ops: &[LocalOp]) -> Bytes {
     for op in ops {
         writer.array(8).text(op.key.as_str());
         match &op.change {
-            Change::Put { value, expiry } => writer.bytes(value).uint(expiry.map_or(0, Expiry::unix_ms)),
+            Change::Put { value, expiry } => {
+                writer.bytes(value).uint(expiry.map_or(0, Expiry::unix_ms))
+            }
             Change::Tombstone => writer.null().uint(0),
         };
         let terms = op.terms.as_deref();
@@ -220,7 +281,9 @@ pub(crate) fn encode_ops(ops: &[LocalOp]) -> Bytes {
         writer.uint(condition);
         write_optional_dot(&mut writer, dot);
         let seen = terms.and_then(|terms| terms.seen.as_ref());
-        writer.uint(u64::from(seen.is_some())).array(2 * seen.map_or(0, Vec::len));
+        writer
+            .uint(u64::from(seen.is_some()))
+            .array(2 * seen.map_or(0, Vec::len));
         for dot in seen.into_iter().flatten() {
             writer.bytes(&dot.replica.0).uint(dot.seq);
         }
@@ -231,7 +294,9 @@ pub(crate) fn encode_ops(ops: &[LocalOp]) -> Bytes {
 pub(crate) fn decode_ops(bytes: Bytes) -> Result<Vec<LocalOp>, WireError> {
     let mut reader = Reader::new(bytes);
     let count = reader.array("ops", MAX_BLOCK_OPS)?;
-    let ops = (0..count).map(|_| decode_op(&mut reader)).collect::<Result<Vec<_>, _>>()?;
+    let ops = (0..count)
+        .map(|_| decode_op(&mut reader))
+        .collect::<Result<Vec<_>, _>>()?;
     reader.finish()?;
     Ok(ops)
 }
@@ -239,12 +304,21 @@ pub(crate) fn decode_ops(bytes: Bytes) -> Result<Vec<LocalOp>, WireError> {
 fn decode_op(reader: &mut Reader) -> Result<LocalOp, WireError> {
     reader.array_of("an op", 8)?;
     let key = key(reader)?;
-    let (value, expiry) = (reader.bytes_or_null("a value", MAX_VALUE_BYTES)?, reader.uint("an expiry")?);
+    let (value, expiry) = (
+        reader.bytes_or_null("a value", MAX_VALUE_BYTES)?,
+        reader.uint("an expiry")?,
+    );
     let change = match (value, expiry) {
-        (Some(value), 0) => Change::Put { value, expiry: None },
+        (Some(value), 0) => Change::Put {
+            value,
+            expiry: None,
+        },
         (Some(value), at) => {
             let expiry = Expiry::at_unix_ms(at).ok_or(WireError::Value { what: "an expiry" })?;
-            Change::Put { value, expiry: Some(expiry) }
+            Change::Put {
+                value,
+                expiry: Some(expiry),
+            }
         }
         (None, 0) => Change::Tombstone,
         (None, _) => return Err(WireError::Value { what: "an expiry" }),
@@ -253,27 +327,52 @@ fn decode_op(reader: &mut Reader) -> Result<LocalOp, WireError> {
         (0, None) => None,
         (1, None) => Some(Condition::IfAbsent),
         (2, Some(dot)) => Some(Condition::IfMatch(dot)),
-        _ => return Err(WireError::Value { what: "a condition" }),
+        _ => {
+            return Err(WireError::Value {
+                what: "a condition",
+            });
+        }
     };
-    let (has_seen, items) = (flag(reader, "seen")?, reader.array("dots seen", 2 * MAX_OP_SUPERSEDED)?);
+    let (has_seen, items) = (
+        flag(reader, "seen")?,
+        reader.array("dots seen", 2 * MAX_OP_SUPERSEDED)?,
+    );
     if items % 2 == 1 || (!has_seen && items > 0) {
-        return Err(WireError::Value { what: "the number of dots" });
+        return Err(WireError::Value {
+            what: "the number of dots",
+        });
     }
-    let seen = (0..items / 2).map(|_| dot(reader)).collect::<Result<Vec<_>, _>>()?;
-    let terms = Terms { condition, seen: has_seen.then_some(seen) };
+    let seen = (0..items / 2)
+        .map(|_| dot(reader))
+        .collect::<Result<Vec<_>, _>>()?;
+    let terms = Terms {
+        condition,
+        seen: has_seen.then_some(seen),
+    };
     let terms = (terms != Terms::default()).then(|| Box::new(terms));
     Ok(LocalOp { key, change, terms })
 }
 
-const OUTCOMES: [OpOutcome; 6] =
-    [OpOutcome::Put, OpOutcome::Deleted, OpOutcome::Absent, OpOutcome::Overridden, OpOutcome::Replaced, OpOutcome::Repeated];
+const OUTCOMES: [OpOutcome; 6] = [
+    OpOutcome::Put,
+    OpOutcome::Deleted,
+    OpOutcome::Absent,
+    OpOutcome::Overridden,
+    OpOutcome::Replaced,
+    OpOutcome::Repeated,
+];
 
 /// What became of each op.
 pub(crate) fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
     let mut writer = Writer::default();
     writer.array(outcomes.len());
     for outcome in outcomes {
-        writer.uint(OUTCOMES.iter().position(|known| known == outcome).unwrap_or_default() as u64);
+        writer.uint(
+            OUTCOMES
+                .iter()
+                .position(|known| known == outcome)
+                .unwrap_or_default() as u64,
+        );
     }
     writer.into_bytes()
 }
@@ -283,9 +382,14 @@ pub(crate) fn decode_outcomes(bytes: Bytes) -> Result<Vec<OpOutcome>, WireError>
     let count = reader.array("outcomes", MAX_BLOCK_OPS)?;
     let mut outcome = || {
         let at = usize::try_from(reader.uint("an outcome")?).unwrap_or(usize::MAX);
-        OUTCOMES.get(at).copied().ok_or(WireError::Value { what: "an outcome" })
+        OUTCOMES
+            .get(at)
+            .copied()
+            .ok_or(WireError::Value { what: "an outcome" })
     };
-    let outcomes = (0..count).map(|_| outcome()).collect::<Result<Vec<_>, _>>()?;
+    let outcomes = (0..count)
+        .map(|_| outcome())
+        .collect::<Result<Vec<_>, _>>()?;
     reader.finish()?;
     Ok(outcomes)
 }
@@ -312,7 +416,11 @@ impl Get {
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(bytes);
         reader.array_of("a read", 4)?;
-        let get = Self { key: key(&mut reader)?, at: optional_dot(&mut reader)?, wait_ms: reader.uint("a time")? };
+        let get = Self {
+            key: key(&mut reader)?,
+            at: optional_dot(&mut reader)?,
+            wait_ms: reader.uint("a time")?,
+        };
         reader.finish()?;
         Ok(get)
     }
@@ -323,7 +431,10 @@ pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
     let mut writer = Writer::with_capacity(entry.value.len() + 64);
     writer.array(6);
     write_optional_dot(&mut writer, Some(entry.dot));
-    writer.uint(entry.stamp.0).uint(entry.expiry.map_or(0, Expiry::unix_ms)).uint(entry.siblings as u64);
+    writer
+        .uint(entry.stamp.0)
+        .uint(entry.expiry.map_or(0, Expiry::unix_ms))
+        .uint(entry.siblings as u64);
     writer.bytes(&entry.value);
     writer.into_bytes()
 }
@@ -333,11 +444,20 @@ pub(crate) fn decode_entry(key: &Key, bytes: Bytes) -> Result<Entry, WireError> 
     reader.array_of("an entry", 6)?;
     let (dot, stamp) = (dot(&mut reader)?, Stamp(reader.uint("a stamp")?));
     let expiry = expiry(&mut reader)?;
-    let siblings = usize::try_from(reader.uint("siblings")?).map_err(|_| WireError::Value { what: "siblings" })?;
+    let siblings = usize::try_from(reader.uint("siblings")?)
+        .map_err(|_| WireError::Value { what: "siblings" })?;
     let value = reader.bytes("a value", MAX_VALUE_BYTES)?;
     reader.finish()?;
     let len = u32::try_from(value.len()).map_err(|_| WireError::Value { what: "a value" })?;
-    Ok(Entry { key: key.clone(), value, len, dot, stamp, expiry, siblings })
+    Ok(Entry {
+        key: key.clone(),
+        value,
+        len,
+        dot,
+        stamp,
+        expiry,
+        siblings,
+    })
 }
 
 #[cfg(test)]
@@ -345,20 +465,38 @@ mod tests {
     use super::*;
 
     fn dot(seq: u64) -> Dot {
-        Dot { replica: ReplicaId([7; 16]), seq }
+        Dot {
+            replica: ReplicaId([7; 16]),
+            seq,
+        }
     }
 
     fn ops() -> Vec<LocalOp> {
         let key = Key::parse("/a").unwrap();
-        let put = |expiry| Change::Put { value: Bytes::from_static(b"v"), expiry };
+        let put = |expiry| Change::Put {
+            value: Bytes::from_static(b"v"),
+            expiry,
+        };
         let with = |condition, seen| Some(Box::new(Terms { condition, seen }));
         vec![
             LocalOp::new(key.clone(), put(None)),
             LocalOp::new(key.clone(), put(Expiry::at_unix_ms(9))),
             LocalOp::new(key.clone(), Change::Tombstone),
-            LocalOp { key: key.clone(), change: put(None), terms: with(Some(Condition::IfAbsent), None) },
-            LocalOp { key: key.clone(), change: Change::Tombstone, terms: with(Some(Condition::IfMatch(dot(3))), Some(vec![])) },
-            LocalOp { key, change: put(None), terms: with(None, Some(vec![dot(1), dot(300)])) },
+            LocalOp {
+                key: key.clone(),
+                change: put(None),
+                terms: with(Some(Condition::IfAbsent), None),
+            },
+            LocalOp {
+                key: key.clone(),
+                change: Change::Tombstone,
+                terms: with(Some(Condition::IfMatch(dot(3))), Some(vec![])),
+            },
+            LocalOp {
+                key,
+                change: put(None),
+                terms: with(None, Some(vec![dot(1), dot(300)])),
+            },
         ]
     }
 
@@ -372,7 +510,10 @@ mod tests {
     #[test]
     fn writes_have_golden_bytes_and_round_trip() {
         let bytes = encode_ops(&ops()[..1]);
-        assert_eq!(bytes.as_ref(), b"\x81\x88\x62/a\x41v\x00\x00\x40\x00\x00\x80");
+        assert_eq!(
+            bytes.as_ref(),
+            b"\x81\x88\x62/a\x41v\x00\x00\x40\x00\x00\x80"
+        );
         let bytes = encode_ops(&ops());
         assert_eq!(decode_ops(bytes.clone()), Ok(ops()));
         no_cut_is_read(&bytes, decode_ops);
@@ -382,37 +523,71 @@ mod tests {
     fn reads_outcomes_and_refusals_round_trip() {
         let key = Key::parse("/a").unwrap();
         for at in [None, Some(dot(4))] {
-            let get = Get { key: key.clone(), at, wait_ms: 5 };
+            let get = Get {
+                key: key.clone(),
+                at,
+                wait_ms: 5,
+            };
             assert_eq!(Get::decode(get.encode()), Ok(get.clone()));
             no_cut_is_read(&get.encode(), Get::decode);
         }
-        assert_eq!(decode_outcomes(encode_outcomes(&OUTCOMES)), Ok(OUTCOMES.to_vec()));
+        assert_eq!(
+            decode_outcomes(encode_outcomes(&OUTCOMES)),
+            Ok(OUTCOMES.to_vec())
+        );
         assert!(decode_outcomes(Bytes::from_static(b"\x81\x06")).is_err());
         let value = Bytes::from_static(b"v");
-        let entry =
-            Entry { key: key.clone(), value, len: 1, dot: dot(2), stamp: Stamp(5), expiry: Expiry::at_unix_ms(7), siblings: 2 };
+        let entry = Entry {
+            key: key.clone(),
+            value,
+            len: 1,
+            dot: dot(2),
+            stamp: Stamp(5),
+            expiry: Expiry::at_unix_ms(7),
+            siblings: 2,
+        };
         let bytes = encode_entry(&entry);
         assert_eq!(decode_entry(&key, bytes.clone()), Ok(entry));
         no_cut_is_read(&bytes, |bytes| decode_entry(&key, bytes));
         let cause = "x".to_owned();
         for refusal in [
-            WriteRefusal::Condition { key: key.clone(), current: Some(dot(1)) }.into(),
-            WriteRefusal::Condition { key: key.clone(), current: None }.into(),
+            WriteRefusal::Condition {
+                key: key.clone(),
+                current: Some(dot(1)),
+            }
+            .into(),
+            WriteRefusal::Condition {
+                key: key.clone(),
+                current: None,
+            }
+            .into(),
             WriteRefusal::TooManySiblings { key }.into(),
             WriteRefusal::BatchTooLarge { bytes: 1 }.into(),
             WriteRefusal::TooManyOps { ops: 2 }.into(),
             WriteRefusal::ValueTooLarge { bytes: 300 }.into(),
             WriteRefusal::TooManySeen { dots: 70_000 }.into(),
-            Refusal::Busy { cause: cause.clone() },
-            Refusal::NotEnoughHolders { ready: 1, needed: 2 },
-            Refusal::MoreThanHolders { needed: 3, holders: 2 },
-            Refusal::Full { cause: cause.clone() },
+            Refusal::Busy {
+                cause: cause.clone(),
+            },
+            Refusal::NotEnoughHolders {
+                ready: 1,
+                needed: 2,
+            },
+            Refusal::MoreThanHolders {
+                needed: 3,
+                holders: 2,
+            },
+            Refusal::Full {
+                cause: cause.clone(),
+            },
             Refusal::Malformed { cause },
         ] {
             assert_eq!(Refusal::decode(refusal.encode()), Ok(refusal.clone()));
             no_cut_is_read(&refusal.encode(), Refusal::decode);
         }
-        let long = Refusal::Busy { cause: "ä".repeat(MAX_REASON_BYTES) };
+        let long = Refusal::Busy {
+            cause: "ä".repeat(MAX_REASON_BYTES),
+        };
         assert!(Refusal::decode(long.encode()).is_ok());
     }
 }

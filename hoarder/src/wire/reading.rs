@@ -8,7 +8,8 @@ use crdt::limits::{MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_UINT, MAX_VALUE_B
 use crdt::{DatabaseName, Dot, Expiry, Key, Order, Prefix, Stamp};
 use kvdb::limits::{MAX_CURSOR_WRITERS, MAX_PATTERN_BYTES, MAX_PATTERNS};
 use kvdb::{
-    Entry, ListItem, ListOptions, Patterns, WatchChange, WatchCursor, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken,
+    Entry, ListItem, ListOptions, Patterns, WatchChange, WatchCursor, WatchEvent, WatchFrom,
+    WatchOptions, WatchPut, WatchToken,
 };
 
 use super::payload::{dot, expiry, key, optional_dot, write_optional_dot};
@@ -85,13 +86,21 @@ fn text(reader: &mut Reader, what: &'static str, limit: usize) -> Result<String,
 }
 
 /// A text that may be empty, for none.
-fn optional<T: std::str::FromStr>(reader: &mut Reader, what: &'static str, limit: usize) -> Result<Option<T>, WireError> {
+fn optional<T: std::str::FromStr>(
+    reader: &mut Reader,
+    what: &'static str,
+    limit: usize,
+) -> Result<Option<T>, WireError> {
     let text = text(reader, what, limit)?;
-    (!text.is_empty()).then(|| text.parse()).transpose().map_err(|_| WireError::Value { what })
+    (!text.is_empty())
+        .then(|| text.parse())
+        .transpose()
+        .map_err(|_| WireError::Value { what })
 }
 
 fn prefix(reader: &mut Reader) -> Result<Prefix, WireError> {
-    Prefix::parse(&text(reader, "a prefix", MAX_KEY_BYTES)?).map_err(|_| WireError::Value { what: "a prefix" })
+    Prefix::parse(&text(reader, "a prefix", MAX_KEY_BYTES)?)
+        .map_err(|_| WireError::Value { what: "a prefix" })
 }
 
 fn size(reader: &mut Reader, what: &'static str) -> Result<usize, WireError> {
@@ -123,12 +132,26 @@ impl Ask {
         match &self.question {
             Question::List(list) => {
                 // One more than the limit, and 0 for none.
-                let limit = list.limit.map_or(0, |limit| (limit as u64).saturating_add(1).min(MAX_UINT));
-                writer.text(list.prefix.as_str()).text(&shown(list.after.as_ref())).uint(limit);
-                for flag in [list.order == Order::Descending, list.keys_only, list.delimiter, list.conflicts] {
+                let limit = list
+                    .limit
+                    .map_or(0, |limit| (limit as u64).saturating_add(1).min(MAX_UINT));
+                writer
+                    .text(list.prefix.as_str())
+                    .text(&shown(list.after.as_ref()))
+                    .uint(limit);
+                for flag in [
+                    list.order == Order::Descending,
+                    list.keys_only,
+                    list.delimiter,
+                    list.conflicts,
+                ] {
                     writer.uint(u64::from(flag));
                 }
-                let patterns = list.patterns.as_ref().map(Patterns::as_strings).unwrap_or_default();
+                let patterns = list
+                    .patterns
+                    .as_ref()
+                    .map(Patterns::as_strings)
+                    .unwrap_or_default();
                 writer.array(patterns.len());
                 for pattern in patterns {
                     writer.text(pattern);
@@ -141,7 +164,10 @@ impl Ask {
                     WatchFrom::List => "list".to_owned(),
                     WatchFrom::Token(token) => token.to_string(),
                 };
-                writer.text(watch.prefix.as_str()).text(&from).uint(u64::from(watch.keys_only));
+                writer
+                    .text(watch.prefix.as_str())
+                    .text(&from)
+                    .uint(u64::from(watch.keys_only));
             }
         }
         if let Question::PortableWatch(_, cursor) = &self.question {
@@ -153,9 +179,13 @@ impl Ask {
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let (mut reader, count, kind) = open(bytes)?;
         let name = text(&mut reader, "a database", MAX_DATABASE_NAME_BYTES)?;
-        let database = DatabaseName::parse(&name).map_err(|_| WireError::Value { what: "a database" })?;
+        let database =
+            DatabaseName::parse(&name).map_err(|_| WireError::Value { what: "a database" })?;
         let (stale, confirmed) = (flag(&mut reader, "stale")?, flag(&mut reader, "confirmed")?);
-        let (at, patience) = (optional_dot(&mut reader)?, Duration::from_millis(reader.uint("a time")?));
+        let (at, patience) = (
+            optional_dot(&mut reader)?,
+            Duration::from_millis(reader.uint("a time")?),
+        );
         let question = match kind {
             0 => {
                 fields(count, 15)?;
@@ -171,12 +201,22 @@ impl Ask {
             }
             3 => {
                 fields(count, 11)?;
-                Question::PortableWatch(watch(&mut reader)?, optional(&mut reader, "a cursor", MAX_CURSOR_BYTES)?)
+                Question::PortableWatch(
+                    watch(&mut reader)?,
+                    optional(&mut reader, "a cursor", MAX_CURSOR_BYTES)?,
+                )
             }
             kind => return Err(WireError::UnknownKind { kind }),
         };
         reader.finish()?;
-        Ok(Self { database, stale, confirmed, at, patience, question })
+        Ok(Self {
+            database,
+            stale,
+            confirmed,
+            at,
+            patience,
+            question,
+        })
     }
 }
 
@@ -185,9 +225,17 @@ fn watch(reader: &mut Reader) -> Result<WatchOptions, WireError> {
     let from = match text(reader, "a token", MAX_TOKEN_BYTES)?.as_str() {
         "" => WatchFrom::Now,
         "list" => WatchFrom::List,
-        token => WatchFrom::Token(token.parse().map_err(|_| WireError::Value { what: "a token" })?),
+        token => WatchFrom::Token(
+            token
+                .parse()
+                .map_err(|_| WireError::Value { what: "a token" })?,
+        ),
     };
-    Ok(WatchOptions { prefix, from, keys_only: flag(reader, "keys only")? })
+    Ok(WatchOptions {
+        prefix,
+        from,
+        keys_only: flag(reader, "keys only")?,
+    })
 }
 
 fn list(reader: &mut Reader) -> Result<ListOptions, WireError> {
@@ -199,10 +247,12 @@ fn list(reader: &mut Reader) -> Result<ListOptions, WireError> {
     }
     (list.keys_only, list.delimiter) = (flag(reader, "keys only")?, flag(reader, "a delimiter")?);
     list.conflicts = flag(reader, "conflicts")?;
-    let patterns = (0..reader.array("patterns", MAX_PATTERNS)?).map(|_| text(reader, "a pattern", MAX_PATTERN_BYTES));
+    let patterns = (0..reader.array("patterns", MAX_PATTERNS)?)
+        .map(|_| text(reader, "a pattern", MAX_PATTERN_BYTES));
     let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
     if !patterns.is_empty() {
-        list.patterns = Some(Patterns::new(patterns).map_err(|_| WireError::Value { what: "a pattern" })?);
+        list.patterns =
+            Some(Patterns::new(patterns).map_err(|_| WireError::Value { what: "a pattern" })?);
     }
     Ok(list)
 }
@@ -213,11 +263,16 @@ impl Reply {
         match self {
             Self::Begun(stale) => drop(writer.array(2).uint(0).uint(u64::from(*stale))),
             Self::End => drop(writer.array(1).uint(1)),
-            Self::Piece(Piece::Item(ListItem::CommonPrefix(prefix))) => drop(writer.array(2).uint(2).text(prefix.as_str())),
+            Self::Piece(Piece::Item(ListItem::CommonPrefix(prefix))) => {
+                drop(writer.array(2).uint(2).text(prefix.as_str()))
+            }
             Self::Piece(Piece::Item(ListItem::Entry(entry))) => {
                 writer.array(9).uint(3).text(entry.key.as_str());
                 write_optional_dot(&mut writer, Some(entry.dot));
-                writer.uint(entry.stamp.0).uint(entry.expiry.map_or(0, Expiry::unix_ms)).uint(entry.siblings as u64);
+                writer
+                    .uint(entry.stamp.0)
+                    .uint(entry.expiry.map_or(0, Expiry::unix_ms))
+                    .uint(entry.siblings as u64);
                 writer.uint(u64::from(entry.len)).bytes(&entry.value);
             }
             Self::Piece(Piece::Event(WatchEvent { change, token })) => {
@@ -225,11 +280,16 @@ impl Reply {
                 match change {
                     WatchChange::Listed => drop(writer.array(2).uint(4).text(&token)),
                     WatchChange::Reset => drop(writer.array(2).uint(5).text(&token)),
-                    WatchChange::Deleted(key) => drop(writer.array(3).uint(6).text(&token).text(key.as_str())),
+                    WatchChange::Deleted(key) => {
+                        drop(writer.array(3).uint(6).text(&token).text(key.as_str()))
+                    }
                     WatchChange::Put(put) => {
                         writer.array(9).uint(7).text(&token).text(put.key.as_str());
                         write_optional_dot(&mut writer, Some(put.dot));
-                        writer.uint(put.stamp.0).uint(put.siblings as u64).uint(u64::from(put.len));
+                        writer
+                            .uint(put.stamp.0)
+                            .uint(put.siblings as u64)
+                            .uint(u64::from(put.len));
                         match &put.value {
                             Some(value) => writer.bytes(value),
                             None => writer.null(),
@@ -237,8 +297,12 @@ impl Reply {
                     }
                 }
             }
-            Self::Piece(Piece::Token(token)) => drop(writer.array(2).uint(9).text(&token.to_string())),
-            Self::Piece(Piece::Cursor(cursor)) => drop(writer.array(2).uint(10).text(&cursor.to_string())),
+            Self::Piece(Piece::Token(token)) => {
+                drop(writer.array(2).uint(9).text(&token.to_string()))
+            }
+            Self::Piece(Piece::Cursor(cursor)) => {
+                drop(writer.array(2).uint(10).text(&cursor.to_string()))
+            }
             Self::Failed(failure) => {
                 let (kind, words) = match failure {
                     Failure::NotReady => (0, ""),
@@ -248,7 +312,10 @@ impl Reply {
                     Failure::Busy(cause) => (4, cause.as_str()),
                     Failure::Broken(cause) => (5, cause.as_str()),
                 };
-                let cut = words.as_bytes().get(..MAX_REASON_BYTES).unwrap_or(words.as_bytes());
+                let cut = words
+                    .as_bytes()
+                    .get(..MAX_REASON_BYTES)
+                    .unwrap_or(words.as_bytes());
                 writer.array(3).uint(8).uint(kind).bytes(cut);
             }
         }
@@ -281,13 +348,30 @@ impl Reply {
             }
             7 => {
                 let token = token(&mut reader)?;
-                let (key, dot, stamp) = (key(&mut reader)?, dot(&mut reader)?, Stamp(reader.uint("a stamp")?));
+                let (key, dot, stamp) = (
+                    key(&mut reader)?,
+                    dot(&mut reader)?,
+                    Stamp(reader.uint("a stamp")?),
+                );
                 let (siblings, len) = (size(&mut reader, "siblings")?, len(&mut reader)?);
                 let value = reader.bytes_or_null("a value", MAX_VALUE_BYTES)?;
-                event(WatchChange::Put(WatchPut { key, dot, stamp, siblings, len, value }), token)
+                event(
+                    WatchChange::Put(WatchPut {
+                        key,
+                        dot,
+                        stamp,
+                        siblings,
+                        len,
+                        value,
+                    }),
+                    token,
+                )
             }
             8 => {
-                let (kind, words) = (reader.uint("a failure")?, reader.bytes("a cause", MAX_REASON_BYTES)?);
+                let (kind, words) = (
+                    reader.uint("a failure")?,
+                    reader.bytes("a cause", MAX_REASON_BYTES)?,
+                );
                 let cause = String::from_utf8_lossy(&words).into_owned();
                 Self::Failed(match kind {
                     0 => Failure::NotReady,
@@ -304,7 +388,8 @@ impl Reply {
                 Self::Piece(Piece::Token(token))
             }
             10 => {
-                let cursor = optional(&mut reader, "a cursor", MAX_CURSOR_BYTES)?.ok_or(WireError::Value { what: "a cursor" })?;
+                let cursor = optional(&mut reader, "a cursor", MAX_CURSOR_BYTES)?
+                    .ok_or(WireError::Value { what: "a cursor" })?;
                 Self::Piece(Piece::Cursor(cursor))
             }
             kind => return Err(WireError::UnknownKind { kind }),
@@ -322,7 +407,15 @@ fn entry(reader: &mut Reader) -> Result<Entry, WireError> {
     let (key, dot, stamp) = (key(reader)?, dot(reader)?, Stamp(reader.uint("a stamp")?));
     let expiry = expiry(reader)?;
     let (siblings, len) = (size(reader, "siblings")?, len(reader)?);
-    Ok(Entry { key, value: reader.bytes("a value", MAX_VALUE_BYTES)?, len, dot, stamp, expiry, siblings })
+    Ok(Entry {
+        key,
+        value: reader.bytes("a value", MAX_VALUE_BYTES)?,
+        len,
+        dot,
+        stamp,
+        expiry,
+        siblings,
+    })
 }
 
 #[cfg(test)]
@@ -330,7 +423,10 @@ mod tests {
     use super::*;
     use crdt::ReplicaId;
 
-    const DOT: Dot = Dot { replica: ReplicaId([7; 16]), seq: 300 };
+    const DOT: Dot = Dot {
+        replica: ReplicaId([7; 16]),
+        seq: 300,
+    };
 
     fn round_trips<T: PartialEq + std::fmt::Debug>(
         all: Vec<T>,
@@ -351,10 +447,18 @@ mod tests {
     fn questions_round_trip() {
         let (key, prefix) = (Key::parse("/a/b").unwrap(), Prefix::parse("/a").unwrap());
         let plain = ListOptions::new(Prefix::root());
-        let full = ListOptions::new(prefix.clone()).after(Some("/a/b/".parse().unwrap())).limit(0).order(Order::Descending);
-        let full = full.keys_only().delimiter().conflicts().matching(Patterns::new(["^/a", "b$"]).unwrap());
+        let full = ListOptions::new(prefix.clone())
+            .after(Some("/a/b/".parse().unwrap()))
+            .limit(0)
+            .order(Order::Descending);
+        let full = full
+            .keys_only()
+            .delimiter()
+            .conflicts()
+            .matching(Patterns::new(["^/a", "b$"]).unwrap());
         let token = |text: &str| WatchFrom::Token(text.parse().unwrap());
-        let watch = |from| Question::Watch(WatchOptions::new(prefix.clone()).from(from).keys_only());
+        let watch =
+            |from| Question::Watch(WatchOptions::new(prefix.clone()).from(from).keys_only());
         let seen = format!("5-{DOT}-00000000000000ff-9-00000000000000aa");
         let questions = vec![
             Question::List(plain.clone()),
@@ -366,23 +470,62 @@ mod tests {
             watch(token("0")),
             watch(token(&seen)),
             Question::PortableWatch(WatchOptions::new(Prefix::root()), None),
-            Question::PortableWatch(WatchOptions::new(Prefix::root()), Some(format!("{seen}@_{DOT}").parse().unwrap())),
+            Question::PortableWatch(
+                WatchOptions::new(Prefix::root()),
+                Some(format!("{seen}@_{DOT}").parse().unwrap()),
+            ),
         ];
         let ask = |question| {
-            let (database, at, patience) = ("d".parse().unwrap(), Some(DOT), Duration::from_millis(5));
-            Ask { database, stale: true, confirmed: false, at, patience, question }
+            let (database, at, patience) =
+                ("d".parse().unwrap(), Some(DOT), Duration::from_millis(5));
+            Ask {
+                database,
+                stale: true,
+                confirmed: false,
+                at,
+                patience,
+                question,
+            }
         };
-        round_trips(questions.into_iter().map(ask).collect(), Ask::encode, Ask::decode);
+        round_trips(
+            questions.into_iter().map(ask).collect(),
+            Ask::encode,
+            Ask::decode,
+        );
     }
 
     #[test]
     fn answers_round_trip() {
-        let (key, value, stamp) = (Key::parse("/a/b").unwrap(), Bytes::from_static(b"v"), Stamp(5));
-        let entry =
-            Entry { key: key.clone(), value: value.clone(), len: 9, dot: DOT, stamp, expiry: Expiry::at_unix_ms(7), siblings: 2 };
-        let put = |value| WatchChange::Put(WatchPut { key: key.clone(), dot: DOT, stamp, siblings: 2, len: 9, value });
-        let event =
-            |change, token: Option<&str>| Piece::Event(WatchEvent { change, token: token.map(|text| text.parse().unwrap()) });
+        let (key, value, stamp) = (
+            Key::parse("/a/b").unwrap(),
+            Bytes::from_static(b"v"),
+            Stamp(5),
+        );
+        let entry = Entry {
+            key: key.clone(),
+            value: value.clone(),
+            len: 9,
+            dot: DOT,
+            stamp,
+            expiry: Expiry::at_unix_ms(7),
+            siblings: 2,
+        };
+        let put = |value| {
+            WatchChange::Put(WatchPut {
+                key: key.clone(),
+                dot: DOT,
+                stamp,
+                siblings: 2,
+                len: 9,
+                value,
+            })
+        };
+        let event = |change, token: Option<&str>| {
+            Piece::Event(WatchEvent {
+                change,
+                token: token.map(|text| text.parse().unwrap()),
+            })
+        };
         let pieces = vec![
             Piece::Item(ListItem::Entry(entry)),
             Piece::Item(ListItem::CommonPrefix(Prefix::parse("/a").unwrap())),
@@ -395,12 +538,24 @@ mod tests {
             Piece::Cursor(format!("0@{DOT}_{DOT}").parse().unwrap()),
         ];
         let words = || "w".repeat(MAX_REASON_BYTES);
-        let failures = [Failure::NotReady, Failure::Behind, Failure::NoDatabase, Failure::TooOld];
-        let failures = failures.into_iter().chain([Failure::Busy(words()), Failure::Broken(words())]);
+        let failures = [
+            Failure::NotReady,
+            Failure::Behind,
+            Failure::NoDatabase,
+            Failure::TooOld,
+        ];
+        let failures = failures
+            .into_iter()
+            .chain([Failure::Busy(words()), Failure::Broken(words())]);
         let replies = [Reply::Begun(true), Reply::Begun(false), Reply::End].into_iter();
-        let replies = replies.chain(pieces.into_iter().map(Reply::Piece)).chain(failures.map(Reply::Failed));
+        let replies = replies
+            .chain(pieces.into_iter().map(Reply::Piece))
+            .chain(failures.map(Reply::Failed));
         round_trips(replies.collect(), Reply::encode, Reply::decode);
         let long = Reply::Failed(Failure::Busy(words() + "w"));
-        assert_eq!(Reply::decode(long.encode()), Ok(Reply::Failed(Failure::Busy(words()))));
+        assert_eq!(
+            Reply::decode(long.encode()),
+            Ok(Reply::Failed(Failure::Busy(words())))
+        );
     }
 }

@@ -15,28 +15,76 @@ fn hex(bytes: &[u8]) -> String {
 
 fn frames() -> Vec<Frame> {
     let database = DatabaseId([0xdb; 32]);
-    let vv: VersionVector = [(ReplicaId([1; 16]), 1), (ReplicaId([2; 16]), 300)].into_iter().collect();
+    let vv: VersionVector = [(ReplicaId([1; 16]), 1), (ReplicaId([2; 16]), 300)]
+        .into_iter()
+        .collect();
     let (one, two) = (member(1), member(2));
     let mut live = vec![one, two];
     live.sort();
     let epoch = Epoch([0xee; 16]);
     let store = StoreId([0x55; 16]);
-    let report = Report { store, was_ready: true, ready: false, holders: 2, creator: Some(one), vv: vv.clone() };
+    let report = Report {
+        store,
+        was_ready: true,
+        ready: false,
+        holders: 2,
+        creator: Some(one),
+        vv: vv.clone(),
+    };
     vec![
         Frame::Probe { id: 1 },
-        Frame::Alive { id: 1, member: one, boot: 7 },
+        Frame::Alive {
+            id: 1,
+            member: one,
+            boot: 7,
+        },
         Frame::ProbeFor { id: 2, target: two },
         Frame::Lookup { id: 3, epoch },
         Frame::View { id: 3, epoch, live },
         Frame::State { id: 4, database },
-        Frame::StateIs { id: 4, database, report: None },
-        Frame::StateIs { id: 4, database, report: Some(report) },
-        Frame::Cover(Cover { attempt: 9, database, purpose: Purpose::HandOver, vv: vv.clone() }),
-        Frame::Cover(Cover { attempt: 9, database, purpose: Purpose::Confirm, vv }),
-        Frame::Covered(CoverAnswer { attempt: 9, database, verdict: Verdict::Leaving, epoch, decider: None }),
+        Frame::StateIs {
+            id: 4,
+            database,
+            report: None,
+        },
+        Frame::StateIs {
+            id: 4,
+            database,
+            report: Some(report),
+        },
+        Frame::Cover(Cover {
+            attempt: 9,
+            database,
+            purpose: Purpose::HandOver,
+            vv: vv.clone(),
+        }),
+        Frame::Cover(Cover {
+            attempt: 9,
+            database,
+            purpose: Purpose::Confirm,
+            vv,
+        }),
+        Frame::Covered(CoverAnswer {
+            attempt: 9,
+            database,
+            verdict: Verdict::Leaving,
+            epoch,
+            decider: None,
+        }),
         Frame::Fallen { database, store },
-        Frame::Call { call: 5, epoch, deadline_ms: 3_000, request: [3; 16], database, body: Bytes::from_static(b"op") },
-        Frame::Reply { call: 5, code: Code::StaleView, body: Bytes::new() },
+        Frame::Call {
+            call: 5,
+            epoch,
+            deadline_ms: 3_000,
+            request: [3; 16],
+            database,
+            body: Bytes::from_static(b"op"),
+        },
+        Frame::Reply {
+            call: 5,
+            code: Code::StaleView,
+            body: Bytes::new(),
+        },
         Frame::Beat(Bytes::from_static(b"b")),
     ]
 }
@@ -91,16 +139,36 @@ fn golden_beat_and_its_signature() {
     };
     let beat = beat.signed(&FakeSigner([7; 32]));
     let signature = hex(&beat.signature);
-    let text = format!("8a005820{}050618640100 50{}1903e85840{signature}", "07".repeat(32), "ee".repeat(16)).replace(' ', "");
+    let text = format!(
+        "8a005820{}050618640100 50{}1903e85840{signature}",
+        "07".repeat(32),
+        "ee".repeat(16)
+    )
+    .replace(' ', "");
     assert_eq!(hex(&beat.encode()), text);
     assert_eq!(Beat::decode(beat.encode()), Ok(beat.clone()));
     assert!(beat.verify(&mut FakeVerifier));
     for forged in [
-        Beat { counter: 7, ..beat.clone() },
-        Beat { boot: 6, ..beat.clone() },
-        Beat { leaving: true, ..beat.clone() },
-        Beat { stuck: true, ..beat.clone() },
-        Beat { member: key(2), ..beat.clone() },
+        Beat {
+            counter: 7,
+            ..beat.clone()
+        },
+        Beat {
+            boot: 6,
+            ..beat.clone()
+        },
+        Beat {
+            leaving: true,
+            ..beat.clone()
+        },
+        Beat {
+            stuck: true,
+            ..beat.clone()
+        },
+        Beat {
+            member: key(2),
+            ..beat.clone()
+        },
     ] {
         assert!(!forged.verify(&mut FakeVerifier), "{forged:?}");
     }
@@ -113,13 +181,21 @@ fn r29_every_cut_and_every_byte_more_is_refused_and_no_length_beyond_the_limit_i
     for frame in frames() {
         let body = frame.encode();
         for end in 0..body.len() {
-            assert!(Frame::decode(body.slice(..end)).is_err(), "{frame:?} cut at {end}");
+            assert!(
+                Frame::decode(body.slice(..end)).is_err(),
+                "{frame:?} cut at {end}"
+            );
         }
         let longer: Bytes = [body.as_ref(), &[0]].concat().into();
         assert!(Frame::decode(longer).is_err());
     }
     assert_eq!(frame_len([0; 4]), Err(WireError::FrameLength { bytes: 0 }));
-    assert_eq!(frame_len([0xff; 4]), Err(WireError::FrameLength { bytes: u64::from(u32::MAX) }));
+    assert_eq!(
+        frame_len([0xff; 4]),
+        Err(WireError::FrameLength {
+            bytes: u64::from(u32::MAX)
+        })
+    );
     let most = u32::try_from(MAX_FRAME_BYTES).unwrap();
     assert_eq!(frame_len(most.to_be_bytes()), Ok(MAX_FRAME_BYTES));
     assert!(frame_len((most + 1).to_be_bytes()).is_err());
@@ -132,15 +208,34 @@ fn what_members_send_each_other_is_read_at_its_limit_and_refused_above() {
     let of = |len: usize| Bytes::from(vec![0; len]);
     let frame = |which: &str, len: usize| match which {
         "a beat" => Frame::Beat(of(len)),
-        "an operation" => Frame::Call { call: 1, epoch, deadline_ms: 1, request: [0; 16], database, body: of(len) },
-        "an answer" => Frame::Reply { call: 1, code: Code::Done, body: of(len) },
+        "an operation" => Frame::Call {
+            call: 1,
+            epoch,
+            deadline_ms: 1,
+            request: [0; 16],
+            database,
+            body: of(len),
+        },
+        "an answer" => Frame::Reply {
+            call: 1,
+            code: Code::Done,
+            body: of(len),
+        },
         "entries" => {
-            let vv = (0..len).map(|n| (ReplicaId((n as u128).to_be_bytes()), 1)).collect();
-            Frame::Cover(Cover { attempt: 1, database, purpose: Purpose::Confirm, vv })
+            let vv = (0..len)
+                .map(|n| (ReplicaId((n as u128).to_be_bytes()), 1))
+                .collect();
+            Frame::Cover(Cover {
+                attempt: 1,
+                database,
+                purpose: Purpose::Confirm,
+                vv,
+            })
         }
         _ => panic!("{which}"),
     };
-    let is_too_long = |error: &WireError| matches!(error, WireError::Cbor(CborError::TooMany { .. }));
+    let is_too_long =
+        |error: &WireError| matches!(error, WireError::Cbor(CborError::TooMany { .. }));
     for (which, limit) in [
         ("a beat", MAX_BEAT_BYTES),
         ("an operation", MAX_CALL_BYTES),
@@ -148,9 +243,15 @@ fn what_members_send_each_other_is_read_at_its_limit_and_refused_above() {
         ("entries", MAX_FRAME_ENTRIES),
     ] {
         let most = frame(which, limit);
-        assert!(Frame::decode(most.encode()) == Ok(most), "{which} at {limit}");
+        assert!(
+            Frame::decode(most.encode()) == Ok(most),
+            "{which} at {limit}"
+        );
         let more = Frame::decode(frame(which, limit + 1).encode());
-        assert!(more.is_err_and(|error| is_too_long(&error)), "{which} at {limit} + 1");
+        assert!(
+            more.is_err_and(|error| is_too_long(&error)),
+            "{which} at {limit} + 1"
+        );
     }
     // No peer id and no beat that means anything is as long as it may be: at the limit it is looked at, above it is not.
     let peer = |len: usize| {
@@ -161,8 +262,16 @@ fn what_members_send_each_other_is_read_at_its_limit_and_refused_above() {
     assert_eq!(peer(MAX_PEER_BYTES), WireError::Value { what: "a peer id" });
     assert!(is_too_long(&peer(MAX_PEER_BYTES + 1)));
     let beat = |len: usize| Beat::decode(of(len)).unwrap_err();
-    assert!(!matches!(beat(MAX_BEAT_BYTES), WireError::FrameLength { .. }));
-    assert_eq!(beat(MAX_BEAT_BYTES + 1), WireError::FrameLength { bytes: MAX_BEAT_BYTES as u64 + 1 });
+    assert!(!matches!(
+        beat(MAX_BEAT_BYTES),
+        WireError::FrameLength { .. }
+    ));
+    assert_eq!(
+        beat(MAX_BEAT_BYTES + 1),
+        WireError::FrameLength {
+            bytes: MAX_BEAT_BYTES as u64 + 1
+        }
+    );
 }
 
 #[test]
@@ -201,22 +310,51 @@ fn only_three_codes_are_retried() {
 fn operations_and_answers_have_golden_bytes() {
     use crate::barrier::{Durability, UnconfirmedReason};
     let payload = Bytes::from_static(b"p");
-    let write =
-        |durability| Operation::Write { durability, conditional: true, attempt: false, stale: true, payload: payload.clone() };
+    let write = |durability| Operation::Write {
+        durability,
+        conditional: true,
+        attempt: false,
+        stale: true,
+        payload: payload.clone(),
+    };
     let operations = [
-        (Operation::Read { stale: true, confirmed: false, payload: payload.clone() }, "840001004170"),
+        (
+            Operation::Read {
+                stale: true,
+                confirmed: false,
+                payload: payload.clone(),
+            },
+            "840001004170",
+        ),
         (write(None), "8701030001000 14170"),
         (write(Some(Durability::Prefer(3))), "8701010301000 14170"),
     ];
     for (operation, expected) in operations {
-        assert_eq!(hex(&operation.encode()), expected.replace(' ', ""), "{operation:?}");
+        assert_eq!(
+            hex(&operation.encode()),
+            expected.replace(' ', ""),
+            "{operation:?}"
+        );
         assert_eq!(Operation::decode(operation.encode()), Ok(operation));
     }
     let one = member(1);
     let peer = format!("5826{}", hex(&one.to_bytes()));
-    let dot = Some(crdt::Dot { replica: ReplicaId([4; 16]), seq: 9 });
-    let full = Answer { served_by: one, stale: true, dot, holders: vec![one], reason: Some(UnconfirmedReason::Views), payload };
-    assert_eq!(hex(&full.encode()), format!("8800{peer}0150{}0981{peer}034170", "04".repeat(16)));
+    let dot = Some(crdt::Dot {
+        replica: ReplicaId([4; 16]),
+        seq: 9,
+    });
+    let full = Answer {
+        served_by: one,
+        stale: true,
+        dot,
+        holders: vec![one],
+        reason: Some(UnconfirmedReason::Views),
+        payload,
+    };
+    assert_eq!(
+        hex(&full.encode()),
+        format!("8800{peer}0150{}0981{peer}034170", "04".repeat(16))
+    );
     for answer in [full, Answer::plain(one, Bytes::new())] {
         assert_eq!(Answer::decode(answer.encode()), Ok(answer));
     }
@@ -227,18 +365,31 @@ fn operations_and_answers_have_golden_bytes() {
 fn inputs_that_are_kept_have_one_encoding() {
     let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
     let mut read = 0;
-    for file in std::fs::read_dir(std::path::Path::new(&package).join("../fuzz/corpus/fleet")).unwrap() {
+    for file in
+        std::fs::read_dir(std::path::Path::new(&package).join("../fuzz/corpus/fleet")).unwrap()
+    {
         let bytes: Bytes = std::fs::read(file.unwrap().path()).unwrap().into();
         for again in [
-            Frame::decode(bytes.clone()).ok().map(|frame| frame.encode()),
+            Frame::decode(bytes.clone())
+                .ok()
+                .map(|frame| frame.encode()),
             Beat::decode(bytes.clone()).ok().map(|beat| beat.encode()),
-            Operation::decode(bytes.clone()).ok().map(|operation| operation.encode()),
-            Answer::decode(bytes.clone()).ok().map(|answer| answer.encode()),
+            Operation::decode(bytes.clone())
+                .ok()
+                .map(|operation| operation.encode()),
+            Answer::decode(bytes.clone())
+                .ok()
+                .map(|answer| answer.encode()),
             Get::decode(bytes.clone()).ok().map(|get| get.encode()),
             Ask::decode(bytes.clone()).ok().map(|ask| ask.encode()),
-            Reply::decode(bytes.clone()).ok().map(|reply| reply.encode()),
+            Reply::decode(bytes.clone())
+                .ok()
+                .map(|reply| reply.encode()),
         ] {
-            assert!(again.as_ref().is_none_or(|again| *again == bytes), "{bytes:?}");
+            assert!(
+                again.as_ref().is_none_or(|again| *again == bytes),
+                "{bytes:?}"
+            );
             read += usize::from(again.is_some());
         }
     }

@@ -39,7 +39,9 @@ pub(crate) struct Disk {
 impl Replica {
     pub(crate) fn winner(&self, key: &Key) -> Option<Bytes> {
         let row = self.rows.get(key)?;
-        row.iter().max_by_key(|(dot, (stamp, _))| (*stamp, **dot)).map(|(_, (_, value))| value.clone())
+        row.iter()
+            .max_by_key(|(dot, (stamp, _))| (*stamp, **dot))
+            .map(|(_, (_, value))| value.clone())
     }
 
     /// Merges a block that is ready; the keys that it touches, or `None`.
@@ -54,7 +56,8 @@ impl Replica {
         }
         self.vv.raise(block.dot.replica, block.dot.seq);
         self.last = self.last.max(block.stamp);
-        self.requests.extend(block.request.map(|request| (request, block.dot)));
+        self.requests
+            .extend(block.request.map(|request| (request, block.dot)));
         self.log.push(block.clone());
         Some(block.ops.iter().map(|(key, _, _)| key.clone()).collect())
     }
@@ -67,19 +70,37 @@ impl Replica {
         changes: &[(Key, Option<Bytes>)],
     ) -> Block {
         let ops = changes.iter().map(|(key, value)| {
-            let seen = self.rows.get(key).map(|row| row.keys().copied().collect()).unwrap_or_default();
+            let seen = self
+                .rows
+                .get(key)
+                .map(|row| row.keys().copied().collect())
+                .unwrap_or_default();
             (key.clone(), value.clone(), seen)
         });
-        let dot = Dot { replica: me, seq: self.vv.get(&me) + 1 };
+        let dot = Dot {
+            replica: me,
+            seq: self.vv.get(&me) + 1,
+        };
         let stamp = (self.last + 1).max(wall);
-        let block = Block { dot, stamp, deps: self.vv.clone(), request, ops: ops.collect() };
+        let block = Block {
+            dot,
+            stamp,
+            deps: self.vv.clone(),
+            request,
+            ops: ops.collect(),
+        };
         self.merge(&block).expect("a block of one's own is ready");
         block
     }
 
     /// What a peer with this set lacks, in causal order.
     pub(crate) fn lacking(&self, vv: &VersionVector, most: usize) -> Vec<Block> {
-        self.log.iter().filter(|block| !vv.covers(&block.dot)).take(most).cloned().collect()
+        self.log
+            .iter()
+            .filter(|block| !vv.covers(&block.dot))
+            .take(most)
+            .cloned()
+            .collect()
     }
 
     /// What is left after a crash: a causally closed prefix of the log.

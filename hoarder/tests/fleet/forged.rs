@@ -19,14 +19,32 @@ const FLOOD: u64 = 10_000;
 
 fn heard(world: &World, node: usize, worth: Heard) -> u64 {
     let now = Duration::from_millis(world.now - world.nodes[node].born);
-    world.nodes[node].controller.as_ref().unwrap().figures(now).heard.get(&worth).copied().unwrap_or(0)
+    world.nodes[node]
+        .controller
+        .as_ref()
+        .unwrap()
+        .figures(now)
+        .heard
+        .get(&worth)
+        .copied()
+        .unwrap_or(0)
 }
 
 #[test]
-fn situation_11_forged_beats_claims_and_frames_and_a_flood_of_them_change_nothing_and_are_counted() {
+fn situation_11_forged_beats_claims_and_frames_and_a_flood_of_them_change_nothing_and_are_counted()
+{
     let (mut world, database) = with_database(1, 3, 2);
-    let [serving, other] = world.ready(&database)[..] else { panic!() };
-    let epoch = |world: &World| world.nodes[serving].controller.as_ref().unwrap().membership().epoch();
+    let [serving, other] = world.ready(&database)[..] else {
+        panic!()
+    };
+    let epoch = |world: &World| {
+        world.nodes[serving]
+            .controller
+            .as_ref()
+            .unwrap()
+            .membership()
+            .epoch()
+    };
     let (before, store) = (epoch(&world), world.nodes[serving].disk.store);
     let stranger = Ed25519Signer::from_seed([99; 32]).public_key();
     let stranger_id = kvdb::net::gossip::peer_of(&stranger).unwrap();
@@ -46,7 +64,16 @@ fn situation_11_forged_beats_claims_and_frames_and_a_flood_of_them_change_nothin
             signature: [0; 64],
         };
         let own = beat.signed(&FakeSigner(stranger));
-        world.input(serving, Input::Beat(Beat { member: victim, ..own.clone() }.encode()));
+        world.input(
+            serving,
+            Input::Beat(
+                Beat {
+                    member: victim,
+                    ..own.clone()
+                }
+                .encode(),
+            ),
+        );
         world.input(serving, Input::Beat(own.encode()));
         world.input(serving, Input::Beat(Bytes::from_static(b"no beat")));
     }
@@ -54,21 +81,52 @@ fn situation_11_forged_beats_claims_and_frames_and_a_flood_of_them_change_nothin
         assert_eq!(heard(&world, serving, worth), FLOOD, "{worth:?}");
     }
     // A claim of somebody who is no member, and its word that it has everything: the real holder hangs.
-    let claim = Claim { state: ClaimState::Ready, store: StoreId([9; 16]), was_ready: true, ever_ready: true };
-    world.input(serving, Input::Registry(vec![(claim_key(&database, &stranger_id).unwrap(), Some(claim.encode()))]));
+    let claim = Claim {
+        state: ClaimState::Ready,
+        store: StoreId([9; 16]),
+        was_ready: true,
+        ever_ready: true,
+    };
+    world.input(
+        serving,
+        Input::Registry(vec![(
+            claim_key(&database, &stranger_id).unwrap(),
+            Some(claim.encode()),
+        )]),
+    );
     world.pause(other, 20 * SECOND);
     world.write(serving, 10, 10, database, Durability::Require(2));
     world.run(SECOND / 2);
     let all: VersionVector = world.replica(serving, &database).unwrap().vv.clone();
     world.input(serving, Input::Durable(database, stranger_id, all.clone()));
-    let cover = Cover { attempt: 1, database, purpose: Purpose::HandOver, vv: all };
-    for frame in [Frame::Fallen { database, store }, Frame::Cover(cover), Frame::State { id: 1, database }] {
+    let cover = Cover {
+        attempt: 1,
+        database,
+        purpose: Purpose::HandOver,
+        vv: all,
+    };
+    for frame in [
+        Frame::Fallen { database, store },
+        Frame::Cover(cover),
+        Frame::State { id: 1, database },
+    ] {
         world.input(serving, Input::Frame(stranger_id, frame));
     }
     world.run(3 * SECOND);
-    assert!(world.replies.get(&10).is_none_or(|(code, _)| *code != Code::Done), "a stranger's word is no copy");
-    assert_eq!(world.nodes[serving].disk.store, store, "it has started anew because a stranger said so");
-    world.until("the other one goes on", 60, |world| world.ready(&database).len() == 2);
+    assert!(
+        world
+            .replies
+            .get(&10)
+            .is_none_or(|(code, _)| *code != Code::Done),
+        "a stranger's word is no copy"
+    );
+    assert_eq!(
+        world.nodes[serving].disk.store, store,
+        "it has started anew because a stranger said so"
+    );
+    world.until("the other one goes on", 60, |world| {
+        world.ready(&database).len() == 2
+    });
     world.until("all is as before", 60, |world| epoch(world) == before);
     world.write(serving, 11, 11, database, Durability::Require(2));
     world.until("answered", 15, |world| world.replies.contains_key(&11));
@@ -88,9 +146,17 @@ fn an_answer_that_is_older_than_an_acknowledgement_is_no_loss() {
     let mut asked = |input: Input, step: u64| {
         now += Duration::from_secs(step);
         let outputs = controller.handle(input, now);
-        assert!(!outputs.iter().any(|output| matches!(output, Output::Send(_, Frame::Fallen { .. }))));
+        assert!(
+            !outputs
+                .iter()
+                .any(|output| matches!(output, Output::Send(_, Frame::Fallen { .. })))
+        );
         let question = |output: &Output| match output {
-            Output::Send(to, Frame::State { id, database }) if (*to, *database) == (peer, registry) => Some(*id),
+            Output::Send(to, Frame::State { id, database })
+                if (*to, *database) == (peer, registry) =>
+            {
+                Some(*id)
+            }
             _ => None,
         };
         outputs.iter().find_map(question)
@@ -101,8 +167,22 @@ fn an_answer_that_is_older_than_an_acknowledgement_is_no_loss() {
         all.clone()
     };
     let answer = |id: Option<u64>, vv: VersionVector| {
-        let report = Report { store, was_ready: true, ready: false, holders: 0, creator: None, vv };
-        Input::Frame(peer, Frame::StateIs { id: id.unwrap(), database: registry, report: Some(report) })
+        let report = Report {
+            store,
+            was_ready: true,
+            ready: false,
+            holders: 0,
+            creator: None,
+            vv,
+        };
+        Input::Frame(
+            peer,
+            Frame::StateIs {
+                id: id.unwrap(),
+                database: registry,
+                report: Some(report),
+            },
+        )
     };
     let questions = [asked(Input::Tick(0), 2), asked(Input::Tick(0), 2)];
     let [one, two, three] = [1, 2, 3].map(&mut has);
@@ -120,12 +200,30 @@ fn whoever_lets_go_never_says_that_it_has_less_than_it_had() {
     let (mut world, database) = with_database(4, 4, 2);
     confirm(&mut world, 0, 10, database, 2);
     let one = world.ready(&database)[0];
-    let (had, asker) = (world.replica(one, &database).unwrap().vv.clone(), world.nodes[(one + 1) % 4].peer);
+    let (had, asker) = (
+        world.replica(one, &database).unwrap().vv.clone(),
+        world.nodes[(one + 1) % 4].peer,
+    );
     world.input(one, Input::Drain(true));
-    while world.nodes[one].controller.as_ref().unwrap().has_data(&database) || world.reports.last() != Some(&None) {
+    while world.nodes[one]
+        .controller
+        .as_ref()
+        .unwrap()
+        .has_data(&database)
+        || world.reports.last() != Some(&None)
+    {
         assert!(world.now < 600 * SECOND, "it does not let go");
         world.run(1);
-        world.input(one, Input::Frame(asker, Frame::State { id: QUESTION, database }));
+        world.input(
+            one,
+            Input::Frame(
+                asker,
+                Frame::State {
+                    id: QUESTION,
+                    database,
+                },
+            ),
+        );
     }
     let less = |report: &&Report| !report.vv.dominates(&had);
     assert_eq!(world.reports.iter().flatten().find(less), None);
@@ -134,7 +232,9 @@ fn whoever_lets_go_never_says_that_it_has_less_than_it_had() {
 #[test]
 fn so_many_questions_of_one_member_wait_until_they_can_be_answered() {
     let (mut world, database) = with_database(5, 3, 2);
-    let [one, other] = world.ready(&database)[..] else { panic!() };
+    let [one, other] = world.ready(&database)[..] else {
+        panic!()
+    };
     let (me, peer) = (world.nodes[one].peer, world.nodes[other].peer);
     let now = Duration::from_millis(world.now - world.nodes[one].born);
     // A block that is not here yet.
@@ -143,11 +243,22 @@ fn so_many_questions_of_one_member_wait_until_they_can_be_answered() {
     let controller = world.nodes[one].controller.as_mut().unwrap();
     let mut answers = |input: Input| {
         let outputs = controller.handle(input, now);
-        outputs.iter().filter(|output| matches!(output, Output::Send(to, Frame::Covered(_)) if *to == peer)).count()
+        outputs
+            .iter()
+            .filter(|output| matches!(output, Output::Send(to, Frame::Covered(_)) if *to == peer))
+            .count()
     };
     for attempt in 0..=MAX_WAITING_QUESTIONS as u64 {
-        let cover = Cover { attempt, database, purpose: Purpose::Confirm, vv: vv.clone() };
+        let cover = Cover {
+            attempt,
+            database,
+            purpose: Purpose::Confirm,
+            vv: vv.clone(),
+        };
         assert_eq!(answers(Input::Frame(peer, Frame::Cover(cover))), 0);
     }
-    assert_eq!(answers(Input::Durable(database, me, vv)), MAX_WAITING_QUESTIONS);
+    assert_eq!(
+        answers(Input::Durable(database, me, vv)),
+        MAX_WAITING_QUESTIONS
+    );
 }

@@ -10,7 +10,11 @@ use crate::world::{SECOND, World, name};
 /// Whoever is ready has the first confirmed write.
 fn assert_none_serves_empty(world: &World, database: &DatabaseId) {
     let dot = world.writes[0].dot;
-    let has = |node: &usize| world.replica(*node, database).is_some_and(|replica| replica.vv.covers(&dot));
+    let has = |node: &usize| {
+        world
+            .replica(*node, database)
+            .is_some_and(|replica| replica.vv.covers(&dot))
+    };
     assert!(world.ready(database).iter().all(has), "{}", world.picture());
 }
 
@@ -24,13 +28,17 @@ fn situation_14_an_older_image_claims_nothing_that_it_has_let_go_of_since() {
         world.start(holder);
         world.run(10 * SECOND);
         world.input(holder, Input::Drain(true));
-        world.until("let go of", 90, |world| world.replica(holder, &database).is_none());
+        world.until("let go of", 90, |world| {
+            world.replica(holder, &database).is_none()
+        });
         world.run(10 * SECOND);
         world.replace(holder, image);
         world.start(holder);
         world.run(5 * SECOND);
         world.input(holder, Input::Drain(true));
-        world.until("held by the other only", 60, |world| placed(world, &database));
+        world.until("held by the other only", 60, |world| {
+            placed(world, &database)
+        });
     }
 }
 
@@ -39,7 +47,9 @@ fn situation_14_a_replaced_disk_or_an_older_image_never_serves_alone() {
     // With five the fleet knows itself without the two, so that nothing but the rule keeps the empty one back.
     for (image, size) in [(false, 3), (true, 3), (false, 5), (true, 5)] {
         let (mut world, database) = with_database(18, size, 2);
-        let [one, other] = world.ready(&database)[..] else { panic!() };
+        let [one, other] = world.ready(&database)[..] else {
+            panic!()
+        };
         let old = world.nodes[one].disk.clone();
         if image {
             // The image is of the opening before this one.
@@ -68,7 +78,9 @@ fn situation_14_a_replaced_disk_or_an_older_image_never_serves_alone() {
 fn situation_14_one_database_that_was_lost_on_a_disk_joins_from_nothing() {
     for size in [3, 5] {
         let (mut world, database) = with_database(20, size, 2);
-        let [one, other] = world.ready(&database)[..] else { panic!() };
+        let [one, other] = world.ready(&database)[..] else {
+            panic!()
+        };
         confirm(&mut world, one, 10, database, 2);
         // Store and registry are as they were: only the claim says that there was something.
         let mut disk = world.nodes[one].disk.clone();
@@ -79,7 +91,11 @@ fn situation_14_one_database_that_was_lost_on_a_disk_joins_from_nothing() {
         for _ in 0..60 {
             world.run(SECOND);
             assert_none_serves_empty(&world, &database);
-            assert_ne!(world.readiness(one, &database), Readiness::Stale, "nor does it answer what it had");
+            assert_ne!(
+                world.readiness(one, &database),
+                Readiness::Stale,
+                "nor does it answer what it had"
+            );
         }
         world.start(other);
         world.until("well again", 120, |world| placed(world, &database));
@@ -89,7 +105,9 @@ fn situation_14_one_database_that_was_lost_on_a_disk_joins_from_nothing() {
 #[test]
 fn situation_14_a_holder_that_remembers_more_than_is_there_says_so() {
     let (mut world, database) = with_database(19, 2, 2);
-    let [one, other] = world.ready(&database)[..] else { panic!() };
+    let [one, other] = world.ready(&database)[..] else {
+        panic!()
+    };
     let store = world.nodes[one].disk.store;
     let mut old = world.nodes[one].disk.clone();
     confirm(&mut world, other, 10, database, 2);
@@ -100,7 +118,9 @@ fn situation_14_a_holder_that_remembers_more_than_is_there_says_so() {
     world.start(one);
     world.until("it was told", 60, |world| world.fallen > 0);
     world.deaf.clear();
-    world.until("it has started from nothing", 60, |world| world.nodes[one].disk.store != store);
+    world.until("it has started from nothing", 60, |world| {
+        world.nodes[one].disk.store != store
+    });
     world.until("well again", 60, |world| world.ready(&database).len() == 2);
 }
 
@@ -110,7 +130,10 @@ fn situation_14_a_whole_fleet_without_power_comes_back_by_itself_with_stale_regi
         let (mut world, database) = with_database(seed, 5, 2);
         confirm(&mut world, 0, 10, database, 2);
         // Two miss the latest of the registry.
-        let away: Vec<usize> = (0..5).filter(|node| !world.ready(&database).contains(node)).take(2).collect();
+        let away: Vec<usize> = (0..5)
+            .filter(|node| !world.ready(&database).contains(node))
+            .take(2)
+            .collect();
         for node in away {
             world.crash(node);
         }

@@ -36,20 +36,42 @@ fn a_change_that_was_not_confirmed_is_called_done_only_once_more_than_half_know_
     let forgotten = world.nodes[4].peer;
     let create = |token, _: PeerId| {
         let (name, holders, durability) = (name("b"), 2, Durability::Local);
-        Input::Create { token, name, holders, durability, patience: PATIENCE }
+        Input::Create {
+            token,
+            name,
+            holders,
+            durability,
+            patience: PATIENCE,
+        }
     };
-    let drop = |token, _: PeerId| Input::Drop { token, name: name("a"), patience: PATIENCE };
-    let forget = |token, peer: PeerId| Input::Forget { token, peer, patience: PATIENCE };
-    let changes: [(Change, RegistryError); 3] =
-        [(create, RegistryError::Exists), (drop, RegistryError::NotThere), (forget, RegistryError::NotThere)];
+    let drop = |token, _: PeerId| Input::Drop {
+        token,
+        name: name("a"),
+        patience: PATIENCE,
+    };
+    let forget = |token, peer: PeerId| Input::Forget {
+        token,
+        peer,
+        patience: PATIENCE,
+    };
+    let changes: [(Change, RegistryError); 3] = [
+        (create, RegistryError::Exists),
+        (drop, RegistryError::NotThere),
+        (forget, RegistryError::NotThere),
+    ];
     for ((change, done), token) in changes.into_iter().zip([10, 20, 30]) {
         cut_off(&mut world, 0);
         for token in [token, token + 1] {
-            assert_eq!(answer(&mut world, token, change(token, forgotten)), Err(RegistryError::Unconfirmed));
+            assert_eq!(
+                answer(&mut world, token, change(token, forgotten)),
+                Err(RegistryError::Unconfirmed)
+            );
         }
         world.input(0, change(token + 2, forgotten));
         world.cut.clear();
-        world.until("it has spread", 5, |world| world.records.contains_key(&(token + 2)));
+        world.until("it has spread", 5, |world| {
+            world.records.contains_key(&(token + 2))
+        });
         assert_eq!(world.records[&(token + 2)], Err(done));
     }
 }
@@ -57,15 +79,24 @@ fn a_change_that_was_not_confirmed_is_called_done_only_once_more_than_half_know_
 #[test]
 fn a_member_that_has_compared_its_registry_knows_every_database_that_was_confirmed_before() {
     let mut world = World::up(1, 3);
-    let compare = |token| Input::Compare { token, patience: PATIENCE };
+    let compare = |token| Input::Compare {
+        token,
+        patience: PATIENCE,
+    };
     // Nothing new reaches it, and then nothing at all.
     world.deaf.insert(0);
     let database = world.create(1, 1, "a", 2);
     world.until("created", 20, |world| world.records.contains_key(&1));
-    assert_eq!(answer(&mut world, 2, compare(2)), Err(RegistryError::NotReady));
+    assert_eq!(
+        answer(&mut world, 2, compare(2)),
+        Err(RegistryError::NotReady)
+    );
     cut_off(&mut world, 0);
     world.deaf.clear();
-    assert_eq!(answer(&mut world, 3, compare(3)), Err(RegistryError::NotReady));
+    assert_eq!(
+        answer(&mut world, 3, compare(3)),
+        Err(RegistryError::NotReady)
+    );
     assert!(!world.registry_seen(0, &database));
     world.cut.clear();
     assert_eq!(answer(&mut world, 4, compare(4)), Ok(RecordDone::Compared));
@@ -76,10 +107,16 @@ fn a_member_that_has_compared_its_registry_knows_every_database_that_was_confirm
 async fn a_name_is_denied_only_by_a_member_that_can_know() {
     let mut members = three().await;
     let key = Key::parse("/k").unwrap();
-    let options = ReadOptions { deadline: Duration::from_secs(60), ..ReadOptions::default() };
+    let options = ReadOptions {
+        deadline: Duration::from_secs(60),
+        ..ReadOptions::default()
+    };
     for number in 0..10 {
         let name: DatabaseName = format!("d{number}").parse().unwrap();
-        assert_eq!(fleet(&members[1]).get(&name, &key, options).await, Err(FleetError::NoDatabase));
+        assert_eq!(
+            fleet(&members[1]).get(&name, &key, options).await,
+            Err(FleetError::NoDatabase)
+        );
         create(&members[0], &name, 2).await;
         // Of the others one may not have heard of it yet.
         for member in &members {
@@ -89,10 +126,19 @@ async fn a_name_is_denied_only_by_a_member_that_can_know() {
     let alone = members.pop().unwrap();
     close(&members).await;
     let nowhere: DatabaseName = "nowhere".parse().unwrap();
-    let options = ReadOptions { deadline: Duration::from_secs(1), ..options };
-    assert_eq!(fleet(&alone).get(&nowhere, &key, options).await, Err(FleetError::NotReady));
+    let options = ReadOptions {
+        deadline: Duration::from_secs(1),
+        ..options
+    };
+    assert_eq!(
+        fleet(&alone).get(&nowhere, &key, options).await,
+        Err(FleetError::NotReady)
+    );
     let not_ready = FleetError::Registry(RegistryError::NotReady);
-    assert_eq!(fleet(&alone).placement(&nowhere).await, Err(not_ready.clone()));
+    assert_eq!(
+        fleet(&alone).placement(&nowhere).await,
+        Err(not_ready.clone())
+    );
     assert_eq!(fleet(&alone).drop_database(&nowhere).await, Err(not_ready));
     close(&[alone]).await;
 }

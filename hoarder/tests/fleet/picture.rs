@@ -8,7 +8,12 @@ impl World {
         let mut text = format!("at {}, cut {:?}\n", self.now, self.cut);
         for (number, node) in self.nodes.iter().enumerate() {
             let Some(controller) = &node.controller else {
-                writeln!(text, "{number}: down, has {:?}", node.disk.replicas.keys().collect::<Vec<_>>()).unwrap();
+                writeln!(
+                    text,
+                    "{number}: down, has {:?}",
+                    node.disk.replicas.keys().collect::<Vec<_>>()
+                )
+                .unwrap();
                 continue;
             };
             writeln!(
@@ -34,8 +39,14 @@ impl World {
                         )
                     })
                     .collect();
-                let desired: Vec<usize> = controller.desired(&database).iter().map(|peer| self.number(peer)).collect();
-                let vv = self.replica(number, &database).map(|replica| replica.vv.iter().map(|(_, seq)| seq).sum::<u64>());
+                let desired: Vec<usize> = controller
+                    .desired(&database)
+                    .iter()
+                    .map(|peer| self.number(peer))
+                    .collect();
+                let vv = self
+                    .replica(number, &database)
+                    .map(|replica| replica.vv.iter().map(|(_, seq)| seq).sum::<u64>());
                 writeln!(
                     text,
                     "   {} k{} least {}: {:?} has {vv:?} desired {desired:?} claims {claims:?}",

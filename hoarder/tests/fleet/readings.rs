@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use hoarder::{Durability, FleetError, ReadOptions, Reading};
 use kvdb::{
-    Batch, DatabaseName, Dot, Key, ListItem, ListOptions, Op, Prefix, ReplicaId, WatchChange, WatchEvent, WatchFrom,
-    WatchOptions, WatchToken,
+    Batch, DatabaseName, Dot, Key, ListItem, ListOptions, Op, Prefix, ReplicaId, WatchChange,
+    WatchEvent, WatchFrom, WatchOptions, WatchToken,
 };
 
 use crate::sockets::{Member, close, create, fleet, read, settled, three, until, write};
@@ -23,7 +23,9 @@ fn key(text: &str) -> Key {
 /// Everything that a listing has, which must be complete.
 async fn all(reading: Reading<ListItem>) -> Vec<String> {
     let text = |item| match item {
-        Ok(ListItem::Entry(entry)) => format!("{}={}", entry.key, String::from_utf8_lossy(&entry.value)),
+        Ok(ListItem::Entry(entry)) => {
+            format!("{}={}", entry.key, String::from_utf8_lossy(&entry.value))
+        }
         Ok(ListItem::CommonPrefix(prefix)) => format!("{prefix}/"),
         Err(error) => panic!("{error}"),
     };
@@ -31,7 +33,11 @@ async fn all(reading: Reading<ListItem>) -> Vec<String> {
 }
 
 async fn next(watch: &mut Reading<WatchEvent>) -> WatchEvent {
-    tokio::time::timeout(Duration::from_secs(120), watch.next()).await.unwrap().unwrap().unwrap()
+    tokio::time::timeout(Duration::from_secs(120), watch.next())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap()
 }
 
 /// The next put that a watch tells of.
@@ -55,7 +61,10 @@ async fn filled(members: &[Member], name: &DatabaseName) -> usize {
         write(&members[0], name, batch, BOTH).await.unwrap();
     }
     let holders = fleet(&members[0]).placement(name).await.unwrap().ready;
-    members.iter().position(|member| !holders.contains(&member.node.peer_id())).unwrap()
+    members
+        .iter()
+        .position(|member| !holders.contains(&member.node.peer_id()))
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -64,48 +73,121 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
     let name: DatabaseName = "a".parse().unwrap();
     let outside = filled(&members, &name).await;
     let (reader, me) = (fleet(&members[outside]), members[outside].node.peer_id());
-    let wanted: Vec<String> = (0..KEYS).map(|number| format!("/k/{number:05}={number}")).collect();
-    let confirmed = ReadOptions { confirmed: true, ..ReadOptions::default() };
-    let listing = async |list: &ListOptions| until("a listing", async || reader.list(&name, list.clone(), confirmed).await).await;
+    let wanted: Vec<String> = (0..KEYS)
+        .map(|number| format!("/k/{number:05}={number}"))
+        .collect();
+    let confirmed = ReadOptions {
+        confirmed: true,
+        ..ReadOptions::default()
+    };
+    let listing = async |list: &ListOptions| {
+        until("a listing", async || {
+            reader.list(&name, list.clone(), confirmed).await
+        })
+        .await
+    };
     let listed = listing(&ListOptions::new(Prefix::root())).await;
     assert!(listed.served_by() != me && !listed.is_stale());
     assert_eq!(all(listed).await, wanted);
-    assert_eq!(all(listing(&ListOptions::new(Prefix::root()).delimiter()).await).await, ["/k/"]);
-    let after = ListOptions::new(Prefix::root()).after(Some("/k/19997".parse().unwrap())).keys_only();
+    assert_eq!(
+        all(listing(&ListOptions::new(Prefix::root()).delimiter()).await).await,
+        ["/k/"]
+    );
+    let after = ListOptions::new(Prefix::root())
+        .after(Some("/k/19997".parse().unwrap()))
+        .keys_only();
     assert_eq!(all(listing(&after).await).await, ["/k/19998=", "/k/19999="]);
 
     // One whose answer is not taken holds nobody up, and is complete all the same.
     let slow = listing(&ListOptions::new(Prefix::root())).await;
     let watch = WatchOptions::new(Prefix::parse("/w").unwrap()).from(WatchFrom::List);
-    let mut watch = until("a watch", async || reader.watch(&name, watch.clone(), ReadOptions::default()).await).await;
+    let mut watch = until("a watch", async || {
+        reader
+            .watch(&name, watch.clone(), ReadOptions::default())
+            .await
+    })
+    .await;
     assert_eq!(next(&mut watch).await.change, WatchChange::Listed);
-    let dot = write(&members[0], &name, Op::put(key("/w/1"), "one").if_absent(), BOTH).await.unwrap().dot.unwrap();
-    assert_eq!(put(&mut watch).await, (key("/w/1"), Some(Bytes::from_static(b"one"))));
-    write(&members[0], &name, Op::delete(key("/w/1")), BOTH).await.unwrap();
+    let dot = write(
+        &members[0],
+        &name,
+        Op::put(key("/w/1"), "one").if_absent(),
+        BOTH,
+    )
+    .await
+    .unwrap()
+    .dot
+    .unwrap();
+    assert_eq!(
+        put(&mut watch).await,
+        (key("/w/1"), Some(Bytes::from_static(b"one")))
+    );
+    write(&members[0], &name, Op::delete(key("/w/1")), BOTH)
+        .await
+        .unwrap();
     let deleted = next(&mut watch).await;
     assert_eq!(deleted.change, WatchChange::Deleted(key("/w/1")));
     assert_eq!(all(slow).await, wanted);
 
     // Siblings, and a dot that is waited for.
-    let first = read(&members[1], &name, &key("/k/00000"), ReadOptions::default()).await.unwrap().entry.unwrap().dot;
+    let first = read(&members[1], &name, &key("/k/00000"), ReadOptions::default())
+        .await
+        .unwrap()
+        .entry
+        .unwrap()
+        .dot;
     let sibling = Op::put(key("/k/00000"), "other").seen([]).if_match(first);
-    let written = write(&members[1], &name, sibling, BOTH).await.unwrap().dot.unwrap();
-    let at = ReadOptions { at: Some(written), ..ReadOptions::default() };
-    let siblings = until("siblings", async || reader.siblings(&name, &key("/k/00000"), at).await).await;
+    let written = write(&members[1], &name, sibling, BOTH)
+        .await
+        .unwrap()
+        .dot
+        .unwrap();
+    let at = ReadOptions {
+        at: Some(written),
+        ..ReadOptions::default()
+    };
+    let siblings = until("siblings", async || {
+        reader.siblings(&name, &key("/k/00000"), at).await
+    })
+    .await;
     let mut values: Vec<&[u8]> = siblings.iter().map(|entry| entry.value.as_ref()).collect();
     values.sort_unstable();
     assert_eq!(values, [&b"0"[..], b"other"]);
-    let holder = until("a dot", async || reader.wait_for(&name, dot, Duration::from_secs(10)).await).await;
+    let holder = until("a dot", async || {
+        reader.wait_for(&name, dot, Duration::from_secs(10)).await
+    })
+    .await;
     assert_ne!(holder, me);
-    let nowhere = Dot { replica: ReplicaId([9; 16]), seq: 1 };
-    let at = ReadOptions { at: Some(nowhere), deadline: Duration::from_secs(5), ..ReadOptions::default() };
-    let behind = until("an answer", async || match reader.list(&name, ListOptions::new(Prefix::root()), at).await {
-        // Nobody could say so in time, as after a pause of the machine.
-        Err(late @ FleetError::NotReady) => Err(late),
-        outcome => Ok(outcome),
+    let nowhere = Dot {
+        replica: ReplicaId([9; 16]),
+        seq: 1,
+    };
+    let at = ReadOptions {
+        at: Some(nowhere),
+        deadline: Duration::from_secs(5),
+        ..ReadOptions::default()
+    };
+    let behind = until("an answer", async || {
+        match reader
+            .list(&name, ListOptions::new(Prefix::root()), at)
+            .await
+        {
+            // Nobody could say so in time, as after a pause of the machine.
+            Err(late @ FleetError::NotReady) => Err(late),
+            outcome => Ok(outcome),
+        }
     });
-    assert_eq!(behind.await.unwrap_err(), FleetError::Behind { dot: nowhere });
-    let missing = reader.list(&"none".parse().unwrap(), ListOptions::new(Prefix::root()), ReadOptions::default()).await;
+    assert_eq!(
+        behind.await.unwrap_err(),
+        FleetError::Behind { dot: nowhere }
+    );
+    let missing = reader
+        .list(
+            &"none".parse().unwrap(),
+            ListOptions::new(Prefix::root()),
+            ReadOptions::default(),
+        )
+        .await;
     assert_eq!(missing.unwrap_err(), FleetError::NoDatabase);
 
     // A watch goes on from its token, and from no other; it moves on when its holder goes.
@@ -117,20 +199,47 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
         }
     };
     let strange: WatchToken = format!("5-{nowhere}-00000000000000ff").parse().unwrap();
-    assert_eq!(until("an answer", async || from(strange).await).await.unwrap_err(), FleetError::TooOld);
+    assert_eq!(
+        until("an answer", async || from(strange).await)
+            .await
+            .unwrap_err(),
+        FleetError::TooOld
+    );
     let token = deleted.token.unwrap();
     let mut watch = until("a watch", async || from(token).await).await.unwrap();
-    write(&members[0], &name, Op::put(key("/w/2"), "two").if_absent(), BOTH).await.unwrap();
+    write(
+        &members[0],
+        &name,
+        Op::put(key("/w/2"), "two").if_absent(),
+        BOTH,
+    )
+    .await
+    .unwrap();
     assert_eq!(put(&mut watch).await.0, key("/w/2"));
-    let server = members.iter().find(|member| member.node.peer_id() == watch.served_by()).unwrap();
+    let server = members
+        .iter()
+        .find(|member| member.node.peer_id() == watch.served_by())
+        .unwrap();
     fleet(server).close().await;
     server.node.close().await.unwrap();
-    write(&members[outside], &name, Op::put(key("/w/3"), "three"), Durability::Local).await.unwrap();
+    write(
+        &members[outside],
+        &name,
+        Op::put(key("/w/3"), "three"),
+        Durability::Local,
+    )
+    .await
+    .unwrap();
     assert_eq!(put(&mut watch).await.0, key("/w/3"));
     assert_ne!(watch.served_by(), server.node.peer_id());
     let mut resumed = until("a watch", async || from(token).await).await.unwrap();
     assert_eq!(put(&mut resumed).await.0, key("/w/2"));
     close(&members).await;
-    let end = tokio::time::timeout(Duration::from_secs(120), watch.collect::<Vec<_>>()).await.unwrap();
-    assert!(matches!(end.last(), Some(Err(FleetError::CutShort { .. }))), "{end:?}");
+    let end = tokio::time::timeout(Duration::from_secs(120), watch.collect::<Vec<_>>())
+        .await
+        .unwrap();
+    assert!(
+        matches!(end.last(), Some(Err(FleetError::CutShort { .. }))),
+        "{end:?}"
+    );
 }

@@ -25,8 +25,16 @@ struct Faults {
     room: bool,
 }
 
-const ALL: Faults =
-    Faults { partitions: true, crashes: true, disks: true, images: true, pauses: true, drains: true, holders: true, room: false };
+const ALL: Faults = Faults {
+    partitions: true,
+    crashes: true,
+    disks: true,
+    images: true,
+    pauses: true,
+    drains: true,
+    holders: true,
+    room: false,
+};
 
 struct Run {
     world: World,
@@ -43,7 +51,13 @@ impl Run {
         let size = world.nodes.len();
         (0..size).for_each(|node| world.start(node));
         world.run(15 * SECOND);
-        Self { world, databases: Vec::new(), images: Vec::new(), token: 1_000, drained: vec![false; size] }
+        Self {
+            world,
+            databases: Vec::new(),
+            images: Vec::new(),
+            token: 1_000,
+            drained: vec![false; size],
+        }
     }
 
     fn token(&mut self) -> u64 {
@@ -55,7 +69,9 @@ impl Run {
         let holders = 1 + u8::try_from(self.world.random.below(3)).unwrap();
         let node = self.any();
         let token = self.token();
-        let database = self.world.create(node, token, &format!("db{number}"), holders);
+        let database = self
+            .world
+            .create(node, token, &format!("db{number}"), holders);
         self.world.least.insert(database, holders);
         self.databases.push(database);
     }
@@ -83,18 +99,31 @@ impl Run {
             _ => Durability::Require(self.world.least[&database].max(2)),
         };
         // Now and then a retry of an earlier request through another node.
-        let request = if self.world.random.chance(10) { token - self.world.random.below(20) } else { token };
+        let request = if self.world.random.chance(10) {
+            token - self.world.random.below(20)
+        } else {
+            token
+        };
         self.world.write(node, token, request, database, durability);
     }
 
     /// Whether the data of every database survive the loss of this node's disk: the rest is enough for a joiner.
     fn may_lose(&self, victim: usize) -> bool {
-        let members_up = self.world.nodes.iter().filter(|node| node.controller.is_some()).count();
+        let members_up = self
+            .world
+            .nodes
+            .iter()
+            .filter(|node| node.controller.is_some())
+            .count();
         if members_up < self.world.nodes.len() || !self.world.cut.is_empty() {
             return false;
         }
         // By everybody's registry: some know of a claim that others do not know of yet.
-        self.world.nodes.iter().filter_map(|node| node.controller.as_ref()).all(|controller| self.may_spare(controller, victim))
+        self.world
+            .nodes
+            .iter()
+            .filter_map(|node| node.controller.as_ref())
+            .all(|controller| self.may_spare(controller, victim))
     }
 
     fn may_spare(&self, controller: &Controller, victim: usize) -> bool {
@@ -143,13 +172,16 @@ impl Run {
                 self.images.push((node, disk));
             }
             8 if faults.images && !self.images.is_empty() => {
-                let at = usize::try_from(self.world.random.below(self.images.len() as u64)).unwrap();
+                let at =
+                    usize::try_from(self.world.random.below(self.images.len() as u64)).unwrap();
                 let (node, mut disk) = self.images[at].clone();
                 // An image of an earlier opening; one of the present opening is no different from a crash to the node.
-                let earlier =
-                    disk.opening < self.world.nodes[node].disk.opening && disk.store == self.world.nodes[node].disk.store;
+                let earlier = disk.opening < self.world.nodes[node].disk.opening
+                    && disk.store == self.world.nodes[node].disk.store;
                 if self.world.nodes[node].controller.is_some() && earlier && self.may_lose(node) {
-                    disk.replicas.values_mut().for_each(|replica| *replica = replica.crash());
+                    disk.replicas
+                        .values_mut()
+                        .for_each(|replica| *replica = replica.crash());
                     self.world.replace(node, disk);
                     self.world.restart_after(node, 500);
                 }
@@ -159,7 +191,8 @@ impl Run {
                 self.world.pause(node, duration);
             }
             10 if faults.pauses => {
-                self.world.nodes[node].skew = i64::try_from(self.world.random.below(200_000)).unwrap() - 100_000;
+                self.world.nodes[node].skew =
+                    i64::try_from(self.world.random.below(200_000)).unwrap() - 100_000;
             }
             11 if faults.drains => {
                 self.drained[node] = !self.drained[node];
@@ -179,7 +212,10 @@ impl Run {
 
     /// A disk becomes small, or large again.
     fn resize(&mut self) {
-        let (node, blocks) = (self.any(), usize::try_from(self.world.random.below(40)).unwrap());
+        let (node, blocks) = (
+            self.any(),
+            usize::try_from(self.world.random.below(40)).unwrap(),
+        );
         if self.world.capacity.remove(&node).is_none() {
             self.world.capacity.insert(node, blocks);
         }
@@ -187,7 +223,9 @@ impl Run {
 
     fn holders(&mut self, node: usize) {
         // Nobody lowers it while a disk has just been lost: the others may not know yet.
-        let long_up = |node: &crate::world::Node| node.controller.is_some() && self.world.now > node.born + 20 * SECOND;
+        let long_up = |node: &crate::world::Node| {
+            node.controller.is_some() && self.world.now > node.born + 20 * SECOND
+        };
         if !self.world.nodes.iter().all(long_up) {
             return;
         }
@@ -197,12 +235,25 @@ impl Run {
         let database = self.databases[at];
         let least = self.world.least[&database].min(holders);
         self.world.least.insert(database, least);
-        for write in self.world.writes.iter_mut().filter(|write| write.database == database) {
+        for write in self
+            .world
+            .writes
+            .iter_mut()
+            .filter(|write| write.database == database)
+        {
             write.k = write.k.min(holders);
         }
         let name = crate::world::name(&format!("db{at}"));
         let patience = std::time::Duration::from_secs(10);
-        self.world.input(node, Input::SetHolders { token, name, holders, patience });
+        self.world.input(
+            node,
+            Input::SetHolders {
+                token,
+                name,
+                holders,
+                patience,
+            },
+        );
     }
 
     fn heal(&mut self) {
@@ -224,7 +275,11 @@ impl Run {
                 continue;
             }
             let controller = self.world.nodes[0].controller.as_ref().unwrap();
-            let mut desired: Vec<usize> = controller.desired(&database).iter().map(|peer| self.world.number(peer)).collect();
+            let mut desired: Vec<usize> = controller
+                .desired(&database)
+                .iter()
+                .map(|peer| self.world.number(peer))
+                .collect();
             desired.sort_unstable();
             assert_eq!(
                 self.world.ready(&database),
@@ -232,23 +287,54 @@ impl Run {
                 "{database:?} is not held where it should be\n{}",
                 self.world.picture()
             );
-            let vvs: Vec<_> = desired.iter().map(|node| self.world.replica(*node, &database).unwrap().vv.clone()).collect();
-            assert!(vvs.windows(2).all(|pair| pair[0] == pair[1]), "holders differ\n{}", self.world.picture());
+            let vvs: Vec<_> = desired
+                .iter()
+                .map(|node| self.world.replica(*node, &database).unwrap().vv.clone())
+                .collect();
+            assert!(
+                vvs.windows(2).all(|pair| pair[0] == pair[1]),
+                "holders differ\n{}",
+                self.world.picture()
+            );
             for write in
-                self.world.writes.iter().filter(|write| write.database == database && write.losses < usize::from(write.k))
+                self.world.writes.iter().filter(|write| {
+                    write.database == database && write.losses < usize::from(write.k)
+                })
             {
-                assert!(vvs[0].covers(&write.dot), "{} is lost\n{}", write.dot, self.world.picture());
+                assert!(
+                    vvs[0].covers(&write.dot),
+                    "{} is lost\n{}",
+                    write.dot,
+                    self.world.picture()
+                );
             }
             let holders = u8::try_from(desired.len()).unwrap();
             for node in 0..self.world.nodes.len() {
                 let token = self.token();
-                self.world.write(node, token, token, database, Durability::Require(holders));
-                self.world.until("a write after all has healed", 10, |world| world.replies.contains_key(&token));
-                assert_eq!(self.world.replies[&token].0, Code::Done, "{}", self.world.picture());
+                self.world
+                    .write(node, token, token, database, Durability::Require(holders));
+                self.world
+                    .until("a write after all has healed", 10, |world| {
+                        world.replies.contains_key(&token)
+                    });
+                assert_eq!(
+                    self.world.replies[&token].0,
+                    Code::Done,
+                    "{}",
+                    self.world.picture()
+                );
                 let token = self.token();
                 self.world.read_confirmed(node, token, database);
-                self.world.until("a confirmed read after all has healed", 10, |world| world.replies.contains_key(&token));
-                assert_eq!(self.world.replies[&token].0, Code::Done, "{}", self.world.picture());
+                self.world
+                    .until("a confirmed read after all has healed", 10, |world| {
+                        world.replies.contains_key(&token)
+                    });
+                assert_eq!(
+                    self.world.replies[&token].0,
+                    Code::Done,
+                    "{}",
+                    self.world.picture()
+                );
             }
         }
     }
@@ -272,12 +358,17 @@ fn run(seed: u64, faults: Faults) -> usize {
     }
     run.heal();
     run.check_end();
-    assert!(run.world.fallen == 0 || faults.disks || faults.images, "a member was told that it has lost what it has");
+    assert!(
+        run.world.fallen == 0 || faults.disks || faults.images,
+        "a member was told that it has lost what it has"
+    );
     run.world.writes.len()
 }
 
 fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
-    let Ok(text) = std::env::var("SEEDS") else { return default };
+    let Ok(text) = std::env::var("SEEDS") else {
+        return default;
+    };
     let (from, to) = text.split_once("..").unwrap();
     from.parse().unwrap()..to.parse().unwrap()
 }
@@ -295,18 +386,33 @@ fn try_seeds(default: std::ops::Range<u64>, faults: Faults) {
 }
 
 #[test]
-fn under_any_faults_nothing_confirmed_is_lost_nobody_serves_what_it_lacks_and_all_comes_right_in_the_end() {
+fn under_any_faults_nothing_confirmed_is_lost_nobody_serves_what_it_lacks_and_all_comes_right_in_the_end()
+ {
     try_seeds(0..10, ALL);
 }
 
 #[test]
 fn without_faults_of_disks_too() {
-    try_seeds(1_000..1_004, Faults { disks: false, images: false, ..ALL });
+    try_seeds(
+        1_000..1_004,
+        Faults {
+            disks: false,
+            images: false,
+            ..ALL
+        },
+    );
 }
 
 #[test]
 fn with_losses_and_moves_only() {
-    let none = Faults { partitions: false, crashes: false, disks: false, images: false, pauses: false, ..ALL };
+    let none = Faults {
+        partitions: false,
+        crashes: false,
+        disks: false,
+        images: false,
+        pauses: false,
+        ..ALL
+    };
     try_seeds(2_000..2_004, none);
 }
 

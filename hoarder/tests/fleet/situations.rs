@@ -8,7 +8,9 @@ use crdt::DatabaseId;
 use hoarder::claims::Readiness;
 use hoarder::controller::{RecordDone, RegistryError};
 use hoarder::limits::MAX_DATABASES;
-use hoarder::registry::{ClaimState, Settings, database_key, dropped_key, encode_number, registry_id};
+use hoarder::registry::{
+    ClaimState, Settings, database_key, dropped_key, encode_number, registry_id,
+};
 use hoarder::wire::{Code, Operation};
 use hoarder::{Durability, Input};
 
@@ -31,16 +33,30 @@ pub(crate) fn with_database(seed: u64, size: usize, holders: u8) -> (World, Data
 
 /// Held by whom it should be, and by nobody else.
 pub(crate) fn placed(world: &World, database: &DatabaseId) -> bool {
-    let controllers: Vec<_> = world.nodes.iter().filter_map(|node| node.controller.as_ref()).collect();
-    let desired = |c: &&hoarder::Controller| c.desired(database).iter().map(|peer| world.number(peer)).collect::<BTreeSet<_>>();
+    let controllers: Vec<_> = world
+        .nodes
+        .iter()
+        .filter_map(|node| node.controller.as_ref())
+        .collect();
+    let desired = |c: &&hoarder::Controller| {
+        c.desired(database)
+            .iter()
+            .map(|peer| world.number(peer))
+            .collect::<BTreeSet<_>>()
+    };
     let views: BTreeSet<_> = controllers.iter().map(desired).collect();
     let agreed = |c: &&hoarder::Controller| {
         let claims = c.registry().claims(database);
-        claims.len() == world.ready(database).len() && claims.values().all(|claim| claim.state == ClaimState::Ready)
+        claims.len() == world.ready(database).len()
+            && claims
+                .values()
+                .all(|claim| claim.state == ClaimState::Ready)
     };
     controllers.iter().all(agreed)
         && views.len() == 1
-        && views.first().is_some_and(|wanted| wanted.iter().copied().eq(world.ready(database)))
+        && views
+            .first()
+            .is_some_and(|wanted| wanted.iter().copied().eq(world.ready(database)))
 }
 
 pub(crate) fn confirm(world: &mut World, node: usize, token: u64, database: DatabaseId, k: u8) {
@@ -54,7 +70,11 @@ fn code(world: &World, token: u64) -> Code {
 }
 
 fn read(world: &mut World, node: usize, token: u64, database: DatabaseId) -> Code {
-    let operation = Operation::Read { stale: false, confirmed: false, payload: Bytes::new() };
+    let operation = Operation::Read {
+        stale: false,
+        confirmed: false,
+        payload: Bytes::new(),
+    };
     world.call(node, token, token, database, operation);
     world.until("read", 15, |world| world.replies.contains_key(&token));
     code(world, token)
@@ -62,7 +82,9 @@ fn read(world: &mut World, node: usize, token: u64, database: DatabaseId) -> Cod
 
 fn other(world: &World, database: &DatabaseId) -> usize {
     let ready = world.ready(database);
-    (0..world.nodes.len()).find(|node| !ready.contains(node)).unwrap()
+    (0..world.nodes.len())
+        .find(|node| !ready.contains(node))
+        .unwrap()
 }
 
 #[test]
@@ -85,10 +107,17 @@ fn situation_01_a_confirmed_put_outlives_the_node_that_confirmed_it_and_its_disk
         world.until("one is confirmed", 10, |world| !world.writes.is_empty());
         world.wipe(server);
         world.until("moved", 60, |world| world.ready(&database).len() == 2);
-        let confirmed = world.writes.iter().map(|write| write.dot).collect::<Vec<_>>();
+        let confirmed = world
+            .writes
+            .iter()
+            .map(|write| write.dot)
+            .collect::<Vec<_>>();
         for node in world.ready(&database) {
             let replica = world.replica(node, &database).unwrap();
-            assert!(confirmed.iter().all(|dot| replica.vv.covers(dot)), "seed {seed}");
+            assert!(
+                confirmed.iter().all(|dot| replica.vv.covers(dot)),
+                "seed {seed}"
+            );
         }
         let caller = other(&world, &database);
         world.start(caller);
@@ -106,12 +135,15 @@ fn situation_01_who_takes_over_waits_for_nobody_who_is_dead() {
         let (gone, third) = (world.ready(&database)[0], other(&world, &database));
         world.crash(gone);
         // Six seconds to declare it dead, then its lease must expire; a caller waits for ten.
-        world.until("taken over", 9, |world| world.readiness(third, &database) == Readiness::Ready);
+        world.until("taken over", 9, |world| {
+            world.readiness(third, &database) == Readiness::Ready
+        });
     }
 }
 
 #[test]
-fn situation_02_a_holder_killed_at_any_moment_between_commit_and_ack_never_makes_an_unconfirmed_write_a_confirmed_one() {
+fn situation_02_a_holder_killed_at_any_moment_between_commit_and_ack_never_makes_an_unconfirmed_write_a_confirmed_one()
+ {
     // By default each fifth millisecond of the first eighty.
     for moment in (0..80).step_by(usize::try_from(5 / times(1).min(5)).unwrap()) {
         let (mut world, database) = with_database(moment, 3, 2);
@@ -134,7 +166,8 @@ fn situation_02_a_holder_killed_at_any_moment_between_commit_and_ack_never_makes
 }
 
 #[test]
-fn situation_03_a_hung_holder_beside_a_healthy_one_costs_nothing_and_alone_it_leaves_the_write_unconfirmed() {
+fn situation_03_a_hung_holder_beside_a_healthy_one_costs_nothing_and_alone_it_leaves_the_write_unconfirmed()
+ {
     let (mut world, database) = with_database(3, 4, 3);
     let holders = world.ready(&database);
     world.pause(holders[2], 5 * SECOND);
@@ -142,7 +175,9 @@ fn situation_03_a_hung_holder_beside_a_healthy_one_costs_nothing_and_alone_it_le
     assert!(world.now < 60 * SECOND, "the healthy one's ack is enough");
 
     let (mut world, database) = with_database(4, 2, 2);
-    let [serving, hung] = world.ready(&database)[..] else { panic!() };
+    let [serving, hung] = world.ready(&database)[..] else {
+        panic!()
+    };
     world.pause(hung, 20 * SECOND);
     world.write(serving, 10, 10, database, Durability::Require(2));
     world.write(serving, 11, 11, database, Durability::Prefer(2));
@@ -157,14 +192,23 @@ fn situation_03_a_hung_holder_beside_a_healthy_one_costs_nothing_and_alone_it_le
     world.write(asked, 9, 9, database, Durability::Local);
     world.until("answered", 5, |world| world.replies.contains_key(&9));
     let serving = world.replies[&9].1.served_by;
-    let hung = world.ready(&database).into_iter().find(|node| world.nodes[*node].peer != serving).unwrap();
+    let hung = world
+        .ready(&database)
+        .into_iter()
+        .find(|node| world.nodes[*node].peer != serving)
+        .unwrap();
     world.pause(hung, 60 * SECOND);
     world.write(asked, 10, 10, database, Durability::Prefer(2));
     world.until("answered", 12, |world| world.replies.contains_key(&10));
-    assert_eq!((code(&world, 10), world.replies[&10].1.served_by), (Code::Done, serving));
+    assert_eq!(
+        (code(&world, 10), world.replies[&10].1.served_by),
+        (Code::Done, serving)
+    );
 
     let (mut world, database) = with_database(5, 2, 2);
-    let [serving, cut] = world.ready(&database)[..] else { panic!() };
+    let [serving, cut] = world.ready(&database)[..] else {
+        panic!()
+    };
     world.cut.insert((cut, serving));
     world.write(serving, 10, 10, database, Durability::Require(2));
     world.until("answered", 10, |world| world.replies.contains_key(&10));
@@ -183,17 +227,30 @@ fn situation_03_where_too_few_are_left_nothing_is_written_unless_the_caller_want
     let written = |world: &World| world.replica(last, &database).unwrap().log.len();
     let before = written(&world);
     world.write(last, 10, 10, database, Durability::Require(2));
-    assert_eq!((code(&world, 10), written(&world)), (Code::NotEnoughHolders, before));
+    assert_eq!(
+        (code(&world, 10), written(&world)),
+        (Code::NotEnoughHolders, before)
+    );
     let payload = Bytes::from_static(b"x");
     let durability = Some(Durability::Require(2));
-    let operation = Operation::Write { durability, conditional: false, attempt: true, stale: true, payload };
+    let operation = Operation::Write {
+        durability,
+        conditional: false,
+        attempt: true,
+        stale: true,
+        payload,
+    };
     world.call(last, 11, 11, database, operation);
     world.until("answered", 15, |world| world.replies.contains_key(&11));
-    assert_eq!((code(&world, 11), written(&world)), (Code::Unconfirmed, before + 1));
+    assert_eq!(
+        (code(&world, 11), written(&world)),
+        (Code::Unconfirmed, before + 1)
+    );
 }
 
 #[test]
-fn situation_04_in_a_partition_the_side_without_enough_holders_confirms_nothing_and_all_converge_after_it() {
+fn situation_04_in_a_partition_the_side_without_enough_holders_confirms_nothing_and_all_converge_after_it()
+ {
     let (mut world, database) = with_database(6, 5, 2);
     let holders = world.ready(&database);
     let lonely = holders[0];
@@ -206,12 +263,26 @@ fn situation_04_in_a_partition_the_side_without_enough_holders_confirms_nothing_
         world.run(SECOND);
     }
     world.run(10 * SECOND);
-    assert!((10..40).step_by(2).all(|token| code(&world, token) != Code::Done), "alone, and confirmed");
-    assert!((11..40).step_by(2).any(|token| code(&world, token) == Code::Done), "the others have re-homed by now");
+    assert!(
+        (10..40)
+            .step_by(2)
+            .all(|token| code(&world, token) != Code::Done),
+        "alone, and confirmed"
+    );
+    assert!(
+        (11..40)
+            .step_by(2)
+            .any(|token| code(&world, token) == Code::Done),
+        "the others have re-homed by now"
+    );
     world.cut.clear();
     world.until("healed", 120, |world| placed(world, &database));
     world.run(5 * SECOND);
-    let vvs: Vec<_> = world.ready(&database).iter().map(|node| world.replica(*node, &database).unwrap().vv.clone()).collect();
+    let vvs: Vec<_> = world
+        .ready(&database)
+        .iter()
+        .map(|node| world.replica(*node, &database).unwrap().vv.clone())
+        .collect();
     assert_eq!(vvs[0], vvs[1]);
     assert!(world.writes.iter().all(|write| vvs[0].covers(&write.dot)));
 }
@@ -228,13 +299,30 @@ fn situation_05_r27_a_fresh_holder_serves_nothing_before_it_has_what_was_confirm
     world.cut.insert((left, fresh));
     for token in 20..40 {
         assert_ne!(world.readiness(fresh, &database), Readiness::Ready);
-        world.call(fresh, token, token, database, Operation::Read { stale: false, confirmed: false, payload: Bytes::new() });
+        world.call(
+            fresh,
+            token,
+            token,
+            database,
+            Operation::Read {
+                stale: false,
+                confirmed: false,
+                payload: Bytes::new(),
+            },
+        );
         world.run(SECOND);
     }
-    assert!((20..40).all(|token| world.replies.get(&token).is_none_or(|(code, _)| *code != Code::Done && *code != Code::Absent)));
+    assert!((20..40).all(|token| {
+        world
+            .replies
+            .get(&token)
+            .is_none_or(|(code, _)| *code != Code::Done && *code != Code::Absent)
+    }));
     world.cut.clear();
     // `World` checks at the moment it becomes ready that it has all that was confirmed.
-    world.until("ready", 60, |world| world.readiness(fresh, &database) == Readiness::Ready);
+    world.until("ready", 60, |world| {
+        world.readiness(fresh, &database) == Readiness::Ready
+    });
     assert_eq!(read(&mut world, fresh, 50, database), Code::Done);
 }
 
@@ -244,15 +332,47 @@ fn situation_06_three_join_at_once_and_every_node_is_replaced_one_after_the_othe
     confirm(&mut world, 0, 10, database, 2);
     let token = 11;
     let patience = Duration::from_secs(10);
-    world.input(0, Input::SetHolders { token, name: name("a"), holders: 5, patience });
-    world.until("five holders", 90, |world| world.ready(&database).len() == 5);
+    world.input(
+        0,
+        Input::SetHolders {
+            token,
+            name: name("a"),
+            holders: 5,
+            patience,
+        },
+    );
+    world.until("five holders", 90, |world| {
+        world.ready(&database).len() == 5
+    });
     confirm(&mut world, 1, 12, database, 5);
     // What was confirmed with two is with five by now, and is relied on only then.
-    let least = |world: &World| world.nodes[0].controller.as_ref().unwrap().registry().live(&database).unwrap().least;
+    let least = |world: &World| {
+        world.nodes[0]
+            .controller
+            .as_ref()
+            .unwrap()
+            .registry()
+            .live(&database)
+            .unwrap()
+            .least
+    };
     world.until("the least is raised", 90, |world| least(world) == 5);
-    world.writes.iter_mut().for_each(|write| write.k = write.k.min(2));
-    world.input(0, Input::SetHolders { token: 13, name: name("a"), holders: 2, patience });
-    world.until("two holders again", 120, |world| placed(world, &database) && world.ready(&database).len() == 2);
+    world
+        .writes
+        .iter_mut()
+        .for_each(|write| write.k = write.k.min(2));
+    world.input(
+        0,
+        Input::SetHolders {
+            token: 13,
+            name: name("a"),
+            holders: 2,
+            patience,
+        },
+    );
+    world.until("two holders again", 120, |world| {
+        placed(world, &database) && world.ready(&database).len() == 2
+    });
     world.check_copies();
     // Rolling replacement: each disk is lost once the one before has been made good.
     for node in 0..6 {
@@ -263,20 +383,43 @@ fn situation_06_three_join_at_once_and_every_node_is_replaced_one_after_the_othe
         confirm(&mut world, node, 100 + node as u64, database, 2);
     }
     let replica = world.replica(world.ready(&database)[0], &database).unwrap();
-    assert!(world.writes.iter().all(|write| replica.vv.covers(&write.dot)));
+    assert!(
+        world
+            .writes
+            .iter()
+            .all(|write| replica.vv.covers(&write.dot))
+    );
 }
 
 #[test]
-fn situation_06_a_number_of_holders_that_is_changed_while_the_last_change_is_carried_out_stays_changed() {
+fn situation_06_a_number_of_holders_that_is_changed_while_the_last_change_is_carried_out_stays_changed()
+ {
     let set = |world: &mut World, node, token, holders| {
-        world.input(node, Input::SetHolders { token, name: name("a"), holders, patience: Duration::from_secs(10) });
+        world.input(
+            node,
+            Input::SetHolders {
+                token,
+                name: name("a"),
+                holders,
+                patience: Duration::from_secs(10),
+            },
+        );
     };
     let raise = || {
         let (mut world, database) = with_database(28, 3, 2);
         set(&mut world, 0, 10, 3);
         (world, database)
     };
-    let least = |world: &World, database| world.nodes[0].controller.as_ref().unwrap().registry().live(&database).unwrap().least;
+    let least = |world: &World, database| {
+        world.nodes[0]
+            .controller
+            .as_ref()
+            .unwrap()
+            .registry()
+            .live(&database)
+            .unwrap()
+            .least
+    };
     let (mut world, database) = raise();
     let begun = world.now;
     while least(&world, database) < 3 {
@@ -292,21 +435,34 @@ fn situation_06_a_number_of_holders_that_is_changed_while_the_last_change_is_car
         assert_eq!(world.records[&11], Ok(RecordDone::Changed));
         world.run(5 * SECOND);
         for member in &world.nodes {
-            let holders = member.controller.as_ref().unwrap().registry().live(&database).unwrap().settings.holders;
+            let holders = member
+                .controller
+                .as_ref()
+                .unwrap()
+                .registry()
+                .live(&database)
+                .unwrap()
+                .settings
+                .holders;
             assert_eq!(holders, 2, "at {node}, {before} ms before");
         }
     }
 }
 
 #[test]
-fn situation_06_a_node_that_returns_after_long_finds_its_claim_gone_and_catches_up_before_it_serves() {
+fn situation_06_a_node_that_returns_after_long_finds_its_claim_gone_and_catches_up_before_it_serves()
+ {
     let (mut world, database) = with_database(9, 3, 2);
     confirm(&mut world, 0, 10, database, 2);
     let away = world.ready(&database)[0];
     world.crash(away);
     let peer = world.nodes[away].peer;
     let seen = |world: &World| {
-        let node = world.nodes.iter().find_map(|node| node.controller.as_ref()).unwrap();
+        let node = world
+            .nodes
+            .iter()
+            .find_map(|node| node.controller.as_ref())
+            .unwrap();
         node.registry().claims(&database).contains_key(&peer)
     };
     world.until("its claim is removed", 120, |world| !seen(world));
@@ -326,8 +482,11 @@ fn situation_06_a_rolling_restart_confirms_all_along() {
         world.crash(node);
         world.run(500);
         world.start(node);
-        let is_compared = |world: &World| world.nodes[node].controller.as_ref().unwrap().is_compared();
-        world.until("served again", 60, |world| world.ready(&database).len() >= 2 && is_compared(world));
+        let is_compared =
+            |world: &World| world.nodes[node].controller.as_ref().unwrap().is_compared();
+        world.until("served again", 60, |world| {
+            world.ready(&database).len() >= 2 && is_compared(world)
+        });
         confirm(&mut world, node, 10 + round as u64, database, 2);
     }
 }
@@ -339,19 +498,33 @@ fn situation_06_a_holder_whose_disk_is_full_is_relieved_until_there_is_room() {
     let (full, third) = (world.ready(&database)[0], other(&world, &database));
     world.fill(full, true);
     world.run(5 * SECOND);
-    assert_eq!(world.readiness(full, &database), Readiness::Ready, "a moment is no reason to move anything");
+    assert_eq!(
+        world.readiness(full, &database),
+        Readiness::Ready,
+        "a moment is no reason to move anything"
+    );
     world.until("taken over", 60, |world| {
-        world.readiness(third, &database) == Readiness::Ready && world.readiness(full, &database) != Readiness::Ready
+        world.readiness(third, &database) == Readiness::Ready
+            && world.readiness(full, &database) != Readiness::Ready
     });
     confirm(&mut world, full, 11, database, 2);
     assert_eq!(read(&mut world, full, 12, database), Code::Done);
-    assert_ne!(world.replies[&12].1.served_by, world.nodes[full].peer, "what it has grows old");
+    assert_ne!(
+        world.replies[&12].1.served_by, world.nodes[full].peer,
+        "what it has grows old"
+    );
     // Whoever is first without it decides conditional writes.
     for node in 0..3 {
         let token = 20 + node as u64;
         let durability = Some(Durability::Require(2));
         let payload = Bytes::from_static(b"c");
-        let operation = Operation::Write { durability, conditional: true, attempt: false, stale: false, payload };
+        let operation = Operation::Write {
+            durability,
+            conditional: true,
+            attempt: false,
+            stale: false,
+            payload,
+        };
         world.call(node, token, token, database, operation);
         world.until("answered", 15, |world| world.replies.contains_key(&token));
         assert_eq!(code(&world, token), Code::Done);
@@ -375,23 +548,48 @@ fn situation_06_fewer_hold_it_once_a_holder_that_is_gone_for_good_is_forgotten()
         world.wipe(0);
         world.run(10 * SECOND);
         let lower = |world: &mut World, token| {
-            world.input(1, Input::SetHolders { token, name: name("a"), holders: holders - 1, patience });
+            world.input(
+                1,
+                Input::SetHolders {
+                    token,
+                    name: name("a"),
+                    holders: holders - 1,
+                    patience,
+                },
+            );
             world.until("answered", 15, |world| world.records.contains_key(&token));
             world.records[&token]
         };
         assert_eq!(lower(&mut world, 11), Err(RegistryError::Away));
-        world.input(1, Input::Forget { token: 12, peer: gone, patience });
+        world.input(
+            1,
+            Input::Forget {
+                token: 12,
+                peer: gone,
+                patience,
+            },
+        );
         world.until("forgotten", 15, |world| world.records.contains_key(&12));
         assert_eq!(lower(&mut world, 13), Ok(RecordDone::Changed));
-        world.until("fewer are enough", 30, |world| world.ready(&database).len() == size - 1);
+        world.until("fewer are enough", 30, |world| {
+            world.ready(&database).len() == size - 1
+        });
         confirm(&mut world, 1, 14, database, holders - 1);
         // Those that are left know that they have everything, also after a restart.
         for node in 1..size {
             world.crash(node);
             world.start(node);
         }
-        world.until("ready again", 90, |world| world.ready(&database).len() == size - 1);
-        assert!(world.writes.iter().all(|write| world.replica(1, &database).unwrap().vv.covers(&write.dot)));
+        world.until("ready again", 90, |world| {
+            world.ready(&database).len() == size - 1
+        });
+        assert!(
+            world.writes.iter().all(|write| world
+                .replica(1, &database)
+                .unwrap()
+                .vv
+                .covers(&write.dot))
+        );
     }
 }
 
@@ -402,7 +600,13 @@ fn situation_07_r30_paused_and_isolated_nodes_claim_nothing_and_confirm_nothing(
     for duration in [SECOND, 7 * SECOND, 3_600 * SECOND] {
         world.pause(holder, duration);
         world.run(duration / 2);
-        world.write(holder, 1_000 + duration, 1_000 + duration, database, Durability::Require(2));
+        world.write(
+            holder,
+            1_000 + duration,
+            1_000 + duration,
+            database,
+            Durability::Require(2),
+        );
         world.run(duration / 2 + 1);
         world.until("well again", 120, |world| placed(world, &database));
     }
@@ -422,7 +626,11 @@ fn situation_07_r30_paused_and_isolated_nodes_claim_nothing_and_confirm_nothing(
     }
     world.run(10 * SECOND);
     assert!((20..50).all(|token| code(&world, token) != Code::Done));
-    assert_eq!(world.nodes[holder].disk.replicas[&registry_id()].log.len(), claims, "it wrote to the registry");
+    assert_eq!(
+        world.nodes[holder].disk.replicas[&registry_id()].log.len(),
+        claims,
+        "it wrote to the registry"
+    );
     world.cut.clear();
     world.start(fresh);
     world.until("well again", 120, |world| placed(world, &database));
@@ -453,14 +661,31 @@ fn situation_08_two_drained_at_once_let_go_one_after_the_other_and_never_leave_f
             // Writers on all along.
             if step % 10 == 0 {
                 let node = usize::try_from(step % 5).unwrap();
-                world.write(node, 1_000 + step, 1_000 + step, database, Durability::Require(2));
+                world.write(
+                    node,
+                    1_000 + step,
+                    1_000 + step,
+                    database,
+                    Durability::Require(2),
+                );
             }
             world.run(100);
-            assert!(world.ready(&database).len() >= 2, "seed {seed}: {}", world.picture());
+            assert!(
+                world.ready(&database).len() >= 2,
+                "seed {seed}: {}",
+                world.picture()
+            );
         }
         world.until("drained", 60, |world| placed(world, &database));
-        assert!(both.iter().all(|node| world.replica(*node, &database).is_none()), "the data are gone from both");
-        assert!(world.replies.values().all(|(code, _)| *code == Code::Done), "seed {seed}: a write failed during the move");
+        assert!(
+            both.iter()
+                .all(|node| world.replica(*node, &database).is_none()),
+            "the data are gone from both"
+        );
+        assert!(
+            world.replies.values().all(|(code, _)| *code == Code::Done),
+            "seed {seed}: a write failed during the move"
+        );
     }
 }
 
@@ -478,57 +703,95 @@ fn situation_08_a_holder_that_is_drained_lets_go_though_it_is_never_unused() {
         assert!(token < 10_000, "{}", world.picture());
     }
     world.run(10 * SECOND);
-    assert!(world.replies.values().all(|(code, _)| *code == Code::Done), "a write failed during the move");
+    assert!(
+        world.replies.values().all(|(code, _)| *code == Code::Done),
+        "a write failed during the move"
+    );
 }
 
 #[test]
 fn situation_09_a_retry_through_another_node_is_the_same_write() {
     let (mut world, database) = with_database(13, 3, 2);
-    let [first, second] = world.ready(&database)[..] else { panic!() };
+    let [first, second] = world.ready(&database)[..] else {
+        panic!()
+    };
     // The same request three times at once, and once more while the one who answered is gone: the answer was lost.
     for token in [10, 11, 12] {
         world.write(first, token, 77, database, Durability::Require(2));
     }
-    world.until("answered", 15, |world| (10..13).all(|token| world.replies.contains_key(&token)));
+    world.until("answered", 15, |world| {
+        (10..13).all(|token| world.replies.contains_key(&token))
+    });
     world.crash(first);
     let caller = 3 - first - second;
     for token in [13, 14] {
         world.write(caller, token, 77, database, Durability::Require(1));
         world.until("answered", 15, |world| world.replies.contains_key(&token));
     }
-    let log: Vec<_> = world.replica(second, &database).unwrap().log.iter().map(|block| block.dot).collect();
+    let log: Vec<_> = world
+        .replica(second, &database)
+        .unwrap()
+        .log
+        .iter()
+        .map(|block| block.dot)
+        .collect();
     assert_eq!(log.len(), 1, "written once");
-    assert!((10..15).all(|token| world.replies[&token].1.dot == Some(log[0])), "and every answer names it");
+    assert!(
+        (10..15).all(|token| world.replies[&token].1.dot == Some(log[0])),
+        "and every answer names it"
+    );
 }
 
 #[test]
 fn situation_12_d22_many_databases_move_a_few_at_a_time() {
     let mut world = World::up(14, 3);
-    let databases: Vec<_> = (0..40).map(|n| world.create(0, 100 + n, &format!("db{n}"), 2)).collect();
-    world.until("all held", 300, |world| databases.iter().all(|database| placed(world, database)));
+    let databases: Vec<_> = (0..40)
+        .map(|n| world.create(0, 100 + n, &format!("db{n}"), 2))
+        .collect();
+    world.until("all held", 300, |world| {
+        databases.iter().all(|database| placed(world, database))
+    });
     world.crash(2);
     for _ in 0..600 {
         world.run(100);
         for node in 0..2 {
             let joining = databases.iter().filter(|database| {
                 let controller = world.nodes[node].controller.as_ref().unwrap();
-                let claim = controller.registry().claims(database).get(&world.nodes[node].peer);
+                let claim = controller
+                    .registry()
+                    .claims(database)
+                    .get(&world.nodes[node].peer);
                 claim.is_some_and(|claim| !claim.ever_ready)
             });
             assert!(joining.count() <= world.options.max_joining);
         }
     }
-    world.until("re-homed", 200, |world| databases.iter().all(|database| world.ready(database) == [0, 1]));
+    world.until("re-homed", 200, |world| {
+        databases
+            .iter()
+            .all(|database| world.ready(database) == [0, 1])
+    });
 }
 
 #[test]
 fn situation_12_the_death_of_one_of_five_moves_only_what_it_held() {
     let mut world = World::up(16, 5);
-    let databases: Vec<_> = (0..40).map(|n| world.create(0, 100 + n, &format!("db{n}"), 2)).collect();
+    let databases: Vec<_> = (0..40)
+        .map(|n| world.create(0, 100 + n, &format!("db{n}"), 2))
+        .collect();
     let all_placed = |world: &World| databases.iter().all(|database| placed(world, database));
     world.until("all held", 300, all_placed);
-    let (dead, before) = (4, databases.iter().map(|database| world.ready(database)).collect::<Vec<_>>());
-    let (moved, untouched): (Vec<_>, Vec<_>) = databases.iter().zip(&before).partition(|(_, held)| held.contains(&dead));
+    let (dead, before) = (
+        4,
+        databases
+            .iter()
+            .map(|database| world.ready(database))
+            .collect::<Vec<_>>(),
+    );
+    let (moved, untouched): (Vec<_>, Vec<_>) = databases
+        .iter()
+        .zip(&before)
+        .partition(|(_, held)| held.contains(&dead));
     assert!(!moved.is_empty() && !untouched.is_empty());
     world.crash(dead);
     // The others are with the same all along, and do not only come back to them.
@@ -547,15 +810,30 @@ fn situation_12_the_death_of_one_of_five_moves_only_what_it_held() {
 #[test]
 fn situation_12_d22_whoever_waits_for_room_takes_it_as_soon_as_it_is_there() {
     let mut world = World::up(15, 3);
-    let databases: Vec<_> = (0..300).map(|n| world.create(0, 100 + n, &format!("db{n}"), 2)).collect();
-    world.until("all held", 40, |world| databases.iter().all(|database| placed(world, database)));
+    let databases: Vec<_> = (0..300)
+        .map(|n| world.create(0, 100 + n, &format!("db{n}"), 2))
+        .collect();
+    world.until("all held", 40, |world| {
+        databases.iter().all(|database| placed(world, database))
+    });
     // And let go of as quickly.
     world.input(0, Input::Drain(true));
-    world.until("nothing is left", 80, |world| databases.iter().all(|database| world.ready(database) == [1, 2]));
+    world.until("nothing is left", 80, |world| {
+        databases
+            .iter()
+            .all(|database| world.ready(database) == [1, 2])
+    });
 }
 
 fn drop_it(world: &mut World, node: usize, token: u64) {
-    world.input(node, Input::Drop { token, name: name("a"), patience: Duration::from_secs(20) });
+    world.input(
+        node,
+        Input::Drop {
+            token,
+            name: name("a"),
+            patience: Duration::from_secs(20),
+        },
+    );
     world.until("dropped", 25, |world| world.records.contains_key(&token));
 }
 
@@ -569,7 +847,9 @@ fn situation_13_dropped_and_made_again_while_a_holder_was_away() {
     let node = (away + 1) % 3;
     drop_it(&mut world, node, 11);
     assert_eq!(world.records[&11], Ok(RecordDone::Dropped(old)));
-    world.until("destroyed", 30, |world| (0..3).all(|other| other == away || world.replica(other, &old).is_none()));
+    world.until("destroyed", 30, |world| {
+        (0..3).all(|other| other == away || world.replica(other, &old).is_none())
+    });
     world.create(node, 12, "a", 2);
     world.until("made again", 25, |world| world.records.contains_key(&12));
     let new = crdt::DatabaseId::of(&name("a"), 1);
@@ -577,7 +857,9 @@ fn situation_13_dropped_and_made_again_while_a_holder_was_away() {
     world.until("held", 90, |world| placed(world, &new));
     confirm(&mut world, node, 13, new, 2);
     world.start(away);
-    world.until("nothing of the old one is left", 90, |world| world.replica(away, &old).is_none() && placed(world, &new));
+    world.until("nothing of the old one is left", 90, |world| {
+        world.replica(away, &old).is_none() && placed(world, &new)
+    });
     let replica = world.replica(world.ready(&new)[0], &new).unwrap();
     assert_eq!(replica.log.len(), 1);
     world.write(node, 14, 14, old, Durability::Require(2));
@@ -608,10 +890,15 @@ fn situation_13_a_creator_that_dies_at_once_leaves_a_name_that_can_be_dropped_an
     let mut world = World::up(16, 3);
     let old = world.create(0, 1, "a", 2);
     // The record has reached the others, the creator's claim has not.
-    world.until("seen", 5, |world| world.registry_seen(1, &old) && world.registry_seen(2, &old));
+    world.until("seen", 5, |world| {
+        world.registry_seen(1, &old) && world.registry_seen(2, &old)
+    });
     world.wipe(0);
     world.run(20 * SECOND);
-    assert!(world.ready(&old).is_empty(), "nobody takes an empty database for the real one");
+    assert!(
+        world.ready(&old).is_empty(),
+        "nobody takes an empty database for the real one"
+    );
     world.input(
         1,
         Input::Create {
@@ -635,12 +922,21 @@ fn situation_13_a_creator_that_dies_at_once_leaves_a_name_that_can_be_dropped_an
 fn situation_13_a_drop_that_races_writes_confirms_none_after_it() {
     let (mut world, database) = with_database(17, 3, 2);
     for token in 10..30 {
-        world.write(usize::try_from(token % 3).unwrap(), token, token, database, Durability::Require(2));
+        world.write(
+            usize::try_from(token % 3).unwrap(),
+            token,
+            token,
+            database,
+            Durability::Require(2),
+        );
     }
     world.dropped.insert(database);
     drop_it(&mut world, 1, 5);
     world.run(10 * SECOND);
-    assert!((10..30).all(|token| world.replies.contains_key(&token)), "somebody waits for ever");
+    assert!(
+        (10..30).all(|token| world.replies.contains_key(&token)),
+        "somebody waits for ever"
+    );
     assert!((0..3).all(|node| world.replica(node, &database).is_none()));
 }
 
@@ -659,7 +955,9 @@ fn situation_08_a_holder_that_dies_the_moment_it_lets_go_has_let_go() {
         assert!(world.replica(holder, &database).is_none(), "seed {seed}");
         world.crash(holder);
         world.start(holder);
-        world.until("held where it should be", 90, |world| placed(world, &database));
+        world.until("held where it should be", 90, |world| {
+            placed(world, &database)
+        });
     }
 }
 
@@ -672,12 +970,30 @@ fn situation_15_after_a_pause_of_hours_while_others_took_over_nothing_stale_is_s
     confirm(&mut world, (paused + 1) % 3, 10, database, 2);
     // It wakes with a read in its queue: the first thing it notices is the pause.
     world.run(4 * 3_600 * SECOND - 60 * SECOND - 100);
-    world.call(paused, 11, 11, database, Operation::Read { stale: false, confirmed: false, payload: Bytes::new() });
+    world.call(
+        paused,
+        11,
+        11,
+        database,
+        Operation::Read {
+            stale: false,
+            confirmed: false,
+            payload: Bytes::new(),
+        },
+    );
     world.run(200);
-    let stale =
-        world.replies.get(&11).is_some_and(|(code, answer)| *code == Code::Done && answer.served_by == world.nodes[paused].peer);
-    let caught_up = world.replica(paused, &database).unwrap().vv.covers(&world.writes[0].dot);
-    assert!(!stale || caught_up, "it answered from what it had hours ago");
+    let stale = world.replies.get(&11).is_some_and(|(code, answer)| {
+        *code == Code::Done && answer.served_by == world.nodes[paused].peer
+    });
+    let caught_up = world
+        .replica(paused, &database)
+        .unwrap()
+        .vv
+        .covers(&world.writes[0].dot);
+    assert!(
+        !stale || caught_up,
+        "it answered from what it had hours ago"
+    );
     world.until("well again", 120, |world| placed(world, &database));
 }
 
@@ -685,7 +1001,17 @@ fn situation_15_after_a_pause_of_hours_while_others_took_over_nothing_stale_is_s
 fn what_was_read_before_a_pause_is_not_told_to_whoever_wants_a_ready_holder() {
     let (mut world, database) = with_database(1, 3, 2);
     let reader = world.ready(&database)[0];
-    world.call(reader, 10, 10, database, Operation::Read { stale: false, confirmed: false, payload: Bytes::new() });
+    world.call(
+        reader,
+        10,
+        10,
+        database,
+        Operation::Read {
+            stale: false,
+            confirmed: false,
+            payload: Bytes::new(),
+        },
+    );
     // The store's answer is the first thing that it hears when it goes on, and by then others may have confirmed more.
     world.pause(reader, 7 * SECOND);
     world.until("answered", 20, |world| world.replies.contains_key(&10));
@@ -698,7 +1024,12 @@ fn beats_that_waited_while_a_node_stood_still_do_not_make_its_view_a_whole_one()
     let mut world = World::up(1, 3);
     let settled = |world: &World| {
         let now = Duration::from_millis(world.now - world.nodes[0].born);
-        world.nodes[0].controller.as_ref().unwrap().figures(now).settled
+        world.nodes[0]
+            .controller
+            .as_ref()
+            .unwrap()
+            .figures(now)
+            .settled
     };
     assert!(settled(&world));
     world.pause(0, 60 * SECOND);
@@ -716,12 +1047,22 @@ fn whoever_is_heard_through_others_only_counts_in_placement_all_the_same() {
     let database = world.create(1, 1, "a", 2);
     world.run(40 * SECOND);
     // Members that see the cut may add a third holder.
-    let desired: BTreeSet<_> =
-        world.nodes.iter().map(|node| node.controller.as_ref().unwrap().desired(&database)[..2].to_vec()).collect();
+    let desired: BTreeSet<_> = world
+        .nodes
+        .iter()
+        .map(|node| node.controller.as_ref().unwrap().desired(&database)[..2].to_vec())
+        .collect();
     assert_eq!(desired.len(), 1, "{desired:?}");
     let now = |node: usize| Duration::from_millis(world.now - world.nodes[node].born);
-    let members = world.nodes[3].controller.as_ref().unwrap().members_view(now(3));
-    assert!(members.len() == 4 && members.iter().all(|member| member.capacity.is_some()), "{members:?}");
+    let members = world.nodes[3]
+        .controller
+        .as_ref()
+        .unwrap()
+        .members_view(now(3));
+    assert!(
+        members.len() == 4 && members.iter().all(|member| member.capacity.is_some()),
+        "{members:?}"
+    );
 }
 
 #[test]
@@ -730,20 +1071,46 @@ fn an_answer_to_an_earlier_freezing_is_not_taken_for_one_to_the_last() {
     let away = world.ready(&database)[0];
     let (peer, other) = (world.nodes[away].peer, (away + 1) % 4);
     world.crash(away);
-    let claims = |world: &World| world.nodes[other].controller.as_ref().unwrap().registry().claims(&database).clone();
-    world.until("its claim is gone", 120, |world| !claims(world).contains_key(&peer) && world.ready(&database).len() == 2);
+    let claims = |world: &World| {
+        world.nodes[other]
+            .controller
+            .as_ref()
+            .unwrap()
+            .registry()
+            .claims(&database)
+            .clone()
+    };
+    world.until("its claim is gone", 120, |world| {
+        !claims(world).contains_key(&peer) && world.ready(&database).len() == 2
+    });
     // It comes back with its data, is to hold nothing, and its driver is slow to close a database.
     world.held = Some(Vec::new());
     world.start(away);
     world.input(away, Input::Drain(true));
-    let mine = |world: &World| world.held.iter().flatten().filter(|(node, _)| *node == away).count();
+    let mine = |world: &World| {
+        world
+            .held
+            .iter()
+            .flatten()
+            .filter(|(node, _)| *node == away)
+            .count()
+    };
     // It tires of waiting, goes on, and tries again.
     world.until("frozen twice", 120, |world| mine(world) == 2);
-    let answers: Vec<Input> =
-        world.held.take().unwrap().into_iter().filter(|(node, _)| *node == away).map(|(_, input)| input).collect();
+    let answers: Vec<Input> = world
+        .held
+        .take()
+        .unwrap()
+        .into_iter()
+        .filter(|(node, _)| *node == away)
+        .map(|(_, input)| input)
+        .collect();
     world.input(away, answers[0].clone());
     world.run(3 * SECOND);
-    assert!(world.replica(away, &database).is_some() && world.destroyed == 0, "let go of while it may still take something in");
+    assert!(
+        world.replica(away, &database).is_some() && world.destroyed == 0,
+        "let go of while it may still take something in"
+    );
     world.input(away, answers[1].clone());
     world.until("let go of", 60, |world| world.destroyed == 1);
 }
@@ -758,23 +1125,48 @@ fn a_claim_that_cannot_be_written_is_tried_again_but_not_without_end() {
     world.run(20 * SECOND);
     let tried = world.refusing.remove(&joiner).unwrap();
     assert!((2..=20).contains(&tried), "{tried}");
-    world.until("placed", 60, |world| world.ready(&database).contains(&joiner));
+    world.until("placed", 60, |world| {
+        world.ready(&database).contains(&joiner)
+    });
 }
 
 #[test]
 fn a_fleet_has_so_many_databases_and_dropped_ones_do_not_count() {
     let mut world = World::up(27, 1);
     let (creator, patience) = (world.nodes[0].peer, Duration::from_secs(10));
-    let settings = Settings { holders: 1, least: 1, durability: Durability::Local, creator, change: 0 }.encode();
-    let made = |number: usize| (database_key(&name(&format!("d{number}")), 0).unwrap(), Some(settings.clone()));
+    let settings = Settings {
+        holders: 1,
+        least: 1,
+        durability: Durability::Local,
+        creator,
+        change: 0,
+    }
+    .encode();
+    let made = |number: usize| {
+        (
+            database_key(&name(&format!("d{number}")), 0).unwrap(),
+            Some(settings.clone()),
+        )
+    };
     world.input(0, Input::Registry((0..MAX_DATABASES).map(made).collect()));
     let create = |world: &mut World, token| {
-        world.input(0, Input::Create { token, name: name("one-more"), holders: 1, durability: Durability::Local, patience });
+        world.input(
+            0,
+            Input::Create {
+                token,
+                name: name("one-more"),
+                holders: 1,
+                durability: Durability::Local,
+                patience,
+            },
+        );
         world.run(SECOND);
         world.records[&token]
     };
     assert_eq!(create(&mut world, 1), Err(RegistryError::TooMany));
-    let dropped = dropped_key(&name("d0"), &creator).map(|key| (key, Some(encode_number(1)))).unwrap();
+    let dropped = dropped_key(&name("d0"), &creator)
+        .map(|key| (key, Some(encode_number(1))))
+        .unwrap();
     world.input(0, Input::Registry(vec![dropped]));
     assert!(matches!(create(&mut world, 2), Ok(RecordDone::Created(_))));
 }

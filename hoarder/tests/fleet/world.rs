@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::testing::{FakeSigner, FakeVerifier};
-use crdt::{DatabaseId, DatabaseName, Dot, Ed25519Signer, Key, ReplicaId, RequestId, Signer as _, VersionVector};
+use crdt::{
+    DatabaseId, DatabaseName, Dot, Ed25519Signer, Key, ReplicaId, RequestId, Signer as _,
+    VersionVector,
+};
 use hoarder::claims::Readiness;
 use hoarder::controller::{Options, RecordDone, RegistryError, Start};
 use hoarder::registry::registry_id;
@@ -174,7 +177,11 @@ impl World {
         }
         nodes.sort_by_key(|node| node.peer);
         let members = nodes.iter().map(|node| node.peer).collect();
-        let mut options = Options { members, reserve: 4, ..Options::default() };
+        let mut options = Options {
+            members,
+            reserve: 4,
+            ..Options::default()
+        };
         options.claims.quiet_time = Duration::from_secs(5);
         options.claims.dead_claim_grace = Duration::from_secs(40);
         Self {
@@ -227,7 +234,11 @@ impl World {
 
     pub(crate) fn run(&mut self, duration: Time) {
         let end = self.now + duration;
-        while let Some(((at, _), event)) = self.events.first_key_value().map(|(at, event)| (*at, event.clone())) {
+        while let Some(((at, _), event)) = self
+            .events
+            .first_key_value()
+            .map(|(at, event)| (*at, event.clone()))
+        {
             if at > end {
                 break;
             }
@@ -246,29 +257,42 @@ impl World {
             }
             self.run(SECOND / 10);
         }
-        assert!(condition(self), "not within {seconds} s: {what}\n{}", self.picture());
+        assert!(
+            condition(self),
+            "not within {seconds} s: {what}\n{}",
+            self.picture()
+        );
     }
 
     fn target(event: &Event) -> usize {
         match event {
             Event::Deliver(to, ..) => *to,
-            Event::Tick(node, _) | Event::Synced(node, ..) | Event::Done(node, ..) | Event::Start(node) | Event::Resume(node) => {
-                *node
-            }
+            Event::Tick(node, _)
+            | Event::Synced(node, ..)
+            | Event::Done(node, ..)
+            | Event::Start(node)
+            | Event::Resume(node) => *node,
         }
     }
 
     fn event(&mut self, event: Event) {
         let node = Self::target(&event);
-        if let (Some(waiting), false) = (&mut self.nodes[node].paused, matches!(event, Event::Resume(_))) {
+        if let (Some(waiting), false) = (
+            &mut self.nodes[node].paused,
+            matches!(event, Event::Resume(_)),
+        ) {
             waiting.push(Event2(event));
             return;
         }
         match event {
             Event::Deliver(to, from, message) => self.deliver(to, from, message),
             Event::Tick(node, boot) => self.tick(node, boot),
-            Event::Synced(node, boot, database, vv) if boot == self.nodes[node].boot => self.synced(node, database, &vv),
-            Event::Done(node, boot, input) if boot == self.nodes[node].boot => self.input(node, input),
+            Event::Synced(node, boot, database, vv) if boot == self.nodes[node].boot => {
+                self.synced(node, database, &vv)
+            }
+            Event::Done(node, boot, input) if boot == self.nodes[node].boot => {
+                self.input(node, input)
+            }
             Event::Synced(..) | Event::Done(..) => {}
             Event::Start(node) => self.start(node),
             Event::Resume(node) => {
@@ -285,7 +309,11 @@ impl World {
         if self.nodes[number].controller.is_some() {
             return;
         }
-        let (boot, replica, seed) = (self.random.next() >> 1, self.random.next(), self.random.next());
+        let (boot, replica, seed) = (
+            self.random.next() >> 1,
+            self.random.next(),
+            self.random.next(),
+        );
         let node = &mut self.nodes[number];
         node.disk.opening += 1;
         node.boot = boot;
@@ -294,17 +322,45 @@ impl World {
         node.replica.0[..8].copy_from_slice(&replica.to_be_bytes());
         node.frozen.clear();
         node.disk.replicas.entry(registry_id()).or_default();
-        let databases = node.disk.replicas.keys().copied().filter(|database| *database != registry_id()).collect();
-        let start = Start { me: node.peer, boot, store: node.disk.store, opening: node.disk.opening, databases };
+        let databases = node
+            .disk
+            .replicas
+            .keys()
+            .copied()
+            .filter(|database| *database != registry_id())
+            .collect();
+        let start = Start {
+            me: node.peer,
+            boot,
+            store: node.disk.store,
+            opening: node.disk.opening,
+            databases,
+        };
         let mut random = Random::new(seed);
         let random = Box::new(move || random.next());
         let signer = Box::new(FakeSigner(node.key));
         let options = self.options.clone();
-        node.controller = Some(Controller::new(start, options, signer, Box::new(FakeVerifier), random, Duration::ZERO));
+        node.controller = Some(Controller::new(
+            start,
+            options,
+            signer,
+            Box::new(FakeVerifier),
+            random,
+            Duration::ZERO,
+        ));
         let registry = &node.disk.replicas[&registry_id()];
         let merged = registry.vv.clone();
-        let entries = registry.rows.keys().map(|key| (key.clone(), registry.winner(key))).collect();
-        let durable: Vec<_> = node.disk.replicas.iter().map(|(database, replica)| (*database, replica.durable.clone())).collect();
+        let entries = registry
+            .rows
+            .keys()
+            .map(|key| (key.clone(), registry.winner(key)))
+            .collect();
+        let durable: Vec<_> = node
+            .disk
+            .replicas
+            .iter()
+            .map(|(database, replica)| (*database, replica.durable.clone()))
+            .collect();
         self.trace(|| format!("start {number}"));
         self.input(number, Input::RegistryMerged(merged));
         self.input(number, Input::Registry(entries));
@@ -334,7 +390,10 @@ impl World {
         node.boot = 0;
         node.paused = None;
         node.ready.clear();
-        node.disk.replicas.values_mut().for_each(|replica| *replica = replica.crash());
+        node.disk
+            .replicas
+            .values_mut()
+            .for_each(|replica| *replica = replica.crash());
         self.check_copies();
     }
 
@@ -352,13 +411,27 @@ impl World {
     pub(crate) fn replace(&mut self, number: usize, disk: Disk) {
         let before = std::mem::replace(&mut self.nodes[number].disk, disk);
         let after = &self.nodes[number].disk.replicas;
-        let has = |database| after.get(database).map(|replica| replica.durable.clone()).unwrap_or_default();
-        let lost = before.replicas.iter().map(|(database, replica)| (*database, replica.durable.clone(), has(database)));
+        let has = |database| {
+            after
+                .get(database)
+                .map(|replica| replica.durable.clone())
+                .unwrap_or_default()
+        };
+        let lost = before
+            .replicas
+            .iter()
+            .map(|(database, replica)| (*database, replica.durable.clone(), has(database)));
         self.lost.extend(lost);
         for write in &mut self.writes {
-            let had = before.replicas.get(&write.database).is_some_and(|replica| replica.durable.covers(&write.dot));
-            let has =
-                self.nodes[number].disk.replicas.get(&write.database).is_some_and(|replica| replica.durable.covers(&write.dot));
+            let had = before
+                .replicas
+                .get(&write.database)
+                .is_some_and(|replica| replica.durable.covers(&write.dot));
+            let has = self.nodes[number]
+                .disk
+                .replicas
+                .get(&write.database)
+                .is_some_and(|replica| replica.durable.covers(&write.dot));
             write.losses += usize::from(had && !has);
         }
         self.trace(|| format!("disk of {number} replaced"));
@@ -379,13 +452,19 @@ impl World {
         }
         let wall = self.wall(number);
         self.input(number, Input::Refuses(self.full.contains(&number)));
-        for database in self.nodes[number].controller.as_ref().map(Controller::cramped).unwrap_or_default() {
+        for database in self.nodes[number]
+            .controller
+            .as_ref()
+            .map(Controller::cramped)
+            .unwrap_or_default()
+        {
             self.input(number, Input::Room(database, self.free(number)));
         }
         self.input(number, Input::Tick(wall));
         // Now and then everybody says what it has, whether it changed or not.
         if self.random.chance(50) {
-            let databases: Vec<DatabaseId> = self.nodes[number].disk.replicas.keys().copied().collect();
+            let databases: Vec<DatabaseId> =
+                self.nodes[number].disk.replicas.keys().copied().collect();
             for database in databases {
                 self.have(number, database);
             }
@@ -395,9 +474,18 @@ impl World {
 
     /// The room on a node's disk, one byte for each block.
     fn free(&self, number: usize) -> u64 {
-        let Some(capacity) = self.capacity.get(&number) else { return u64::MAX };
-        let replicas = self.nodes[number].disk.replicas.iter().filter(|(database, _)| **database != registry_id());
-        let used: u64 = replicas.flat_map(|(_, replica)| replica.vv.iter()).map(|(_, seq)| seq).sum();
+        let Some(capacity) = self.capacity.get(&number) else {
+            return u64::MAX;
+        };
+        let replicas = self.nodes[number]
+            .disk
+            .replicas
+            .iter()
+            .filter(|(database, _)| **database != registry_id());
+        let used: u64 = replicas
+            .flat_map(|(_, replica)| replica.vv.iter())
+            .map(|(_, seq)| seq)
+            .sum();
         (*capacity as u64).saturating_sub(used)
     }
 
@@ -408,7 +496,9 @@ impl World {
     pub(crate) fn input(&mut self, number: usize, input: Input) {
         let node = &mut self.nodes[number];
         let now = Duration::from_millis(self.now - node.born);
-        let Some(controller) = &mut node.controller else { return };
+        let Some(controller) = &mut node.controller else {
+            return;
+        };
         let outputs = controller.handle(input, now);
         self.note_ready(number);
         for output in outputs {
@@ -424,7 +514,12 @@ impl World {
             Output::Send(to, frame) => {
                 assert_eq!(Frame::decode(frame.encode()).as_ref(), Ok(&frame));
                 self.fallen += usize::from(matches!(frame, Frame::Fallen { .. }));
-                if let Frame::StateIs { id: QUESTION, report, .. } = &frame {
+                if let Frame::StateIs {
+                    id: QUESTION,
+                    report,
+                    ..
+                } = &frame
+                {
                     self.reports.push(report.clone());
                 }
                 // A claim in the registry may name anybody.
@@ -433,12 +528,21 @@ impl World {
                 }
             }
             Output::Open(database) => {
-                self.nodes[number].disk.replicas.entry(database).or_default();
+                self.nodes[number]
+                    .disk
+                    .replicas
+                    .entry(database)
+                    .or_default();
                 self.have(number, database);
             }
             Output::Freeze(database, freeze) => {
                 self.nodes[number].frozen.insert(database);
-                let vv = self.nodes[number].disk.replicas.get(&database).map(|replica| replica.vv.clone()).unwrap_or_default();
+                let vv = self.nodes[number]
+                    .disk
+                    .replicas
+                    .get(&database)
+                    .map(|replica| replica.vv.clone())
+                    .unwrap_or_default();
                 self.synced(number, database, &vv);
                 let frozen = Input::Frozen(database, freeze);
                 match &mut self.held {
@@ -450,12 +554,20 @@ impl World {
             Output::Destroy(database) => self.destroy(number, database),
             Output::WriteRegistry(token, _) if self.refusing.contains_key(&number) => {
                 *self.refusing.entry(number).or_default() += 1;
-                self.after(5, Event::Done(number, boot, Input::RegistryWritten(token, None)));
+                self.after(
+                    5,
+                    Event::Done(number, boot, Input::RegistryWritten(token, None)),
+                );
             }
             Output::WriteRegistry(token, changes) => {
                 self.trace(|| {
-                    let keys = changes.iter().map(|(key, value)| format!("{}{key}", if value.is_none() { "-" } else { "" }));
-                    format!("node {number} writes {}", keys.collect::<Vec<_>>().join(" "))
+                    let keys = changes.iter().map(|(key, value)| {
+                        format!("{}{key}", if value.is_none() { "-" } else { "" })
+                    });
+                    format!(
+                        "node {number} writes {}",
+                        keys.collect::<Vec<_>>().join(" ")
+                    )
                 });
                 let wall = self.wall(number);
                 let node = &mut self.nodes[number];
@@ -465,40 +577,82 @@ impl World {
                 self.sync_later(number, registry_id());
                 self.have(number, registry_id());
                 // Synced: the answer comes after the disk.
-                self.after(60, Event::Done(number, boot, Input::RegistryWritten(token, Some(block.dot))));
+                self.after(
+                    60,
+                    Event::Done(number, boot, Input::RegistryWritten(token, Some(block.dot))),
+                );
             }
             Output::SetStore(store) => {
                 self.nodes[number].disk.store = store;
                 self.nodes[number].disk.opening = 1;
             }
-            Output::Commit(call, database, request, payload) => self.commit(number, call, database, request, payload),
+            Output::Commit(call, database, request, payload) => {
+                self.commit(number, call, database, request, payload)
+            }
             Output::Read(call, database, payload) => {
                 let missed = self.missed(number, &database, &payload);
-                self.after(1, Event::Done(number, boot, Input::Answered(call, Code::Done, missed)));
+                self.after(
+                    1,
+                    Event::Done(number, boot, Input::Answered(call, Code::Done, missed)),
+                );
             }
             Output::Reply(token, code, answer) => self.reply(token, code, answer),
             Output::Record(token, outcome) => drop(self.records.insert(token, outcome)),
         }
     }
 
-    fn commit(&mut self, number: usize, call: u64, database: DatabaseId, request: RequestId, payload: Bytes) {
+    fn commit(
+        &mut self,
+        number: usize,
+        call: u64,
+        database: DatabaseId,
+        request: RequestId,
+        payload: Bytes,
+    ) {
         let wall = self.wall(number);
         let node = &mut self.nodes[number];
         let boot = node.boot;
-        assert!(!node.frozen.contains(&database), "a write into a database that is let go of");
+        assert!(
+            !node.frozen.contains(&database),
+            "a write into a database that is let go of"
+        );
         if self.full.contains(&number) {
-            return self.after(1, Event::Done(number, boot, Input::Answered(call, Code::NotReady, Bytes::new())));
+            return self.after(
+                1,
+                Event::Done(
+                    number,
+                    boot,
+                    Input::Answered(call, Code::NotReady, Bytes::new()),
+                ),
+            );
         }
         let Some(replica) = node.disk.replicas.get_mut(&database) else {
-            return self.after(1, Event::Done(number, boot, Input::Answered(call, Code::NotReady, Bytes::new())));
+            return self.after(
+                1,
+                Event::Done(
+                    number,
+                    boot,
+                    Input::Answered(call, Code::NotReady, Bytes::new()),
+                ),
+            );
         };
         let dot = replica.requests.get(&request).copied().unwrap_or_else(|| {
             let value = (payload.len() == 1).then(|| payload.clone());
-            replica.write(node.replica, wall, Some(request), &[(key(payload[0]), value)]).dot
+            replica
+                .write(
+                    node.replica,
+                    wall,
+                    Some(request),
+                    &[(key(payload[0]), value)],
+                )
+                .dot
         });
         self.sync_later(number, database);
         self.have(number, database);
-        self.after(1, Event::Done(number, boot, Input::Committed(call, dot, payload)));
+        self.after(
+            1,
+            Event::Done(number, boot, Input::Committed(call, dot, payload)),
+        );
     }
 
     fn destroy(&mut self, number: usize, database: DatabaseId) {
@@ -513,7 +667,9 @@ impl World {
 
     fn sync_later(&mut self, number: usize, database: DatabaseId) {
         let node = &self.nodes[number];
-        let Some(replica) = node.disk.replicas.get(&database) else { return };
+        let Some(replica) = node.disk.replicas.get(&database) else {
+            return;
+        };
         let (boot, vv) = (node.boot, replica.vv.clone());
         let delay = 1 + self.random.below(50);
         self.after(delay, Event::Synced(number, boot, database, vv));
@@ -521,8 +677,11 @@ impl World {
 
     fn synced(&mut self, number: usize, database: DatabaseId, vv: &VersionVector) {
         let node = &mut self.nodes[number];
-        let Some(replica) = node.disk.replicas.get_mut(&database) else { return };
-        vv.iter().for_each(|(writer, seq)| replica.durable.raise(writer, seq));
+        let Some(replica) = node.disk.replicas.get_mut(&database) else {
+            return;
+        };
+        vv.iter()
+            .for_each(|(writer, seq)| replica.durable.raise(writer, seq));
         let (peer, durable) = (node.peer, replica.durable.clone());
         self.input(number, Input::Durable(database, peer, durable));
         self.have(number, database);
@@ -530,7 +689,10 @@ impl World {
 
     fn registry_changed(&mut self, number: usize, keys: BTreeSet<Key>) {
         let registry = &self.nodes[number].disk.replicas[&registry_id()];
-        let entries = keys.into_iter().map(|key| (key.clone(), registry.winner(&key))).collect();
+        let entries = keys
+            .into_iter()
+            .map(|key| (key.clone(), registry.winner(&key)))
+            .collect();
         let merged = registry.vv.clone();
         self.input(number, Input::RegistryMerged(merged));
         self.input(number, Input::Registry(entries));
@@ -539,7 +701,10 @@ impl World {
     // Network.
 
     pub(crate) fn number(&self, peer: &PeerId) -> usize {
-        self.nodes.iter().position(|node| node.peer == *peer).unwrap()
+        self.nodes
+            .iter()
+            .position(|node| node.peer == *peer)
+            .unwrap()
     }
 
     fn send(&mut self, from: usize, to: usize, message: Message) {
@@ -557,7 +722,9 @@ impl World {
     }
 
     fn have(&mut self, number: usize, database: DatabaseId) {
-        let Some(replica) = self.nodes[number].disk.replicas.get(&database) else { return };
+        let Some(replica) = self.nodes[number].disk.replicas.get(&database) else {
+            return;
+        };
         let message = Message::Have(database, replica.vv.clone(), replica.durable.clone());
         self.all(number, &message);
     }
@@ -572,7 +739,9 @@ impl World {
             Message::Frame(frame) => self.input(to, Input::Frame(peer, frame)),
             Message::Have(database, vv, durable) => {
                 // Sync exists only between two that both have the database open.
-                let Some(replica) = self.nodes[to].disk.replicas.get(&database) else { return };
+                let Some(replica) = self.nodes[to].disk.replicas.get(&database) else {
+                    return;
+                };
                 let lacking = replica.lacking(&vv, 64);
                 if !lacking.is_empty() {
                     self.send(to, from, Message::Blocks(database, lacking));
@@ -586,12 +755,24 @@ impl World {
     fn merge(&mut self, number: usize, database: DatabaseId, blocks: &[Block]) {
         let room = usize::try_from(self.free(number)).unwrap_or(usize::MAX);
         let node = &mut self.nodes[number];
-        if node.frozen.contains(&database) || self.deaf.contains(&number) || self.full.contains(&number) {
+        if node.frozen.contains(&database)
+            || self.deaf.contains(&number)
+            || self.full.contains(&number)
+        {
             return;
         }
-        let Some(replica) = node.disk.replicas.get_mut(&database) else { return };
-        let blocks = if database == registry_id() { blocks } else { &blocks[..blocks.len().min(room)] };
-        let touched: Vec<BTreeSet<Key>> = blocks.iter().filter_map(|block| replica.merge(block)).collect();
+        let Some(replica) = node.disk.replicas.get_mut(&database) else {
+            return;
+        };
+        let blocks = if database == registry_id() {
+            blocks
+        } else {
+            &blocks[..blocks.len().min(room)]
+        };
+        let touched: Vec<BTreeSet<Key>> = blocks
+            .iter()
+            .filter_map(|block| replica.merge(block))
+            .collect();
         if touched.is_empty() {
             return;
         }
@@ -604,17 +785,46 @@ impl World {
 
     // Callers.
 
-    pub(crate) fn create(&mut self, number: usize, token: u64, text: &str, holders: u8) -> DatabaseId {
+    pub(crate) fn create(
+        &mut self,
+        number: usize,
+        token: u64,
+        text: &str,
+        holders: u8,
+    ) -> DatabaseId {
         let patience = Duration::from_secs(20);
         let durability = Durability::Require(holders);
-        self.input(number, Input::Create { token, name: name(text), holders, durability, patience });
+        self.input(
+            number,
+            Input::Create {
+                token,
+                name: name(text),
+                holders,
+                durability,
+                patience,
+            },
+        );
         let generation = self.records.get(&token).map_or(0, |_| 0);
         DatabaseId::of(&name(text), generation)
     }
 
     /// A put; which key, the request says.
-    pub(crate) fn write(&mut self, number: usize, token: u64, request: u64, database: DatabaseId, durability: Durability) {
-        self.change(number, token, request, database, durability, &request.to_be_bytes()[7..]);
+    pub(crate) fn write(
+        &mut self,
+        number: usize,
+        token: u64,
+        request: u64,
+        database: DatabaseId,
+        durability: Durability,
+    ) {
+        self.change(
+            number,
+            token,
+            request,
+            database,
+            durability,
+            &request.to_be_bytes()[7..],
+        );
     }
 
     /// A put of a key that is named by one byte, or its delete, if another byte follows.
@@ -631,8 +841,13 @@ impl World {
             self.asked.insert(token, (database, k));
         }
         let payload = Bytes::copy_from_slice(payload);
-        let operation =
-            Operation::Write { durability: Some(durability), conditional: false, attempt: false, stale: true, payload };
+        let operation = Operation::Write {
+            durability: Some(durability),
+            conditional: false,
+            attempt: false,
+            stale: true,
+            payload,
+        };
         self.call(number, token, request, database, operation);
     }
 
@@ -640,59 +855,134 @@ impl World {
     pub(crate) fn read_confirmed(&mut self, number: usize, token: u64, database: DatabaseId) {
         self.reads.insert(token, self.now);
         let payload = Bytes::copy_from_slice(&token.to_be_bytes());
-        self.call(number, token, token, database, Operation::Read { stale: false, confirmed: true, payload });
+        self.call(
+            number,
+            token,
+            token,
+            database,
+            Operation::Read {
+                stale: false,
+                confirmed: true,
+                payload,
+            },
+        );
     }
 
     /// What of the confirmed writes a read does not see: of those before it began if it is a confirmed one, else of all.
     fn missed(&self, number: usize, database: &DatabaseId, payload: &Bytes) -> Bytes {
         let token = payload.as_ref().try_into().map(u64::from_be_bytes).ok();
-        let began = token.and_then(|token| self.reads.get(&token)).copied().unwrap_or(self.now);
+        let began = token
+            .and_then(|token| self.reads.get(&token))
+            .copied()
+            .unwrap_or(self.now);
         let replica = self.replica(number, database);
         let counts = |write: &&Write| write.database == *database && write.at < began && write.full;
-        let lost = |write: &&Write| write.losses >= usize::from(write.k) || self.dropped.contains(database);
-        let missed = self.writes.iter().filter(counts).filter(|write| !lost(write));
-        let missed = missed.filter(|write| !replica.is_some_and(|replica| replica.vv.covers(&write.dot)));
-        missed.map(|write| write.dot.to_string()).collect::<Vec<_>>().join(" ").into()
+        let lost = |write: &&Write| {
+            write.losses >= usize::from(write.k) || self.dropped.contains(database)
+        };
+        let missed = self
+            .writes
+            .iter()
+            .filter(counts)
+            .filter(|write| !lost(write));
+        let missed =
+            missed.filter(|write| !replica.is_some_and(|replica| replica.vv.covers(&write.dot)));
+        missed
+            .map(|write| write.dot.to_string())
+            .collect::<Vec<_>>()
+            .join(" ")
+            .into()
     }
 
-    pub(crate) fn call(&mut self, number: usize, token: u64, request: u64, database: DatabaseId, operation: Operation) {
+    pub(crate) fn call(
+        &mut self,
+        number: usize,
+        token: u64,
+        request: u64,
+        database: DatabaseId,
+        operation: Operation,
+    ) {
         let mut id = [0; 16];
         id[..8].copy_from_slice(&request.to_be_bytes());
         let patience = Duration::from_secs(8);
-        self.input(number, Input::Call { token, request: RequestId(id), database, operation, patience });
+        self.input(
+            number,
+            Input::Call {
+                token,
+                request: RequestId(id),
+                database,
+                operation,
+                patience,
+            },
+        );
     }
 
     fn reply(&mut self, token: u64, code: Code, answer: Answer) {
         if self.reads.remove(&token).is_some() && code == Code::Done {
-            assert!(answer.payload.is_empty(), "a confirmed read has missed {:?}\n{}", answer.payload, self.picture());
+            assert!(
+                answer.payload.is_empty(),
+                "a confirmed read has missed {:?}\n{}",
+                answer.payload,
+                self.picture()
+            );
         }
-        if let (Code::Done, Some((database, k)), Some(dot)) = (code, self.asked.remove(&token), answer.dot) {
-            assert!(answer.holders.len() >= usize::from(k), "confirmed with too few holders");
+        if let (Code::Done, Some((database, k)), Some(dot)) =
+            (code, self.asked.remove(&token), answer.dot)
+        {
+            assert!(
+                answer.holders.len() >= usize::from(k),
+                "confirmed with too few holders"
+            );
             for holder in &answer.holders {
                 let node = &self.nodes[self.number(holder)];
-                let has = node.disk.replicas.get(&database).is_some_and(|replica| replica.durable.covers(&dot));
+                let has = node
+                    .disk
+                    .replicas
+                    .get(&database)
+                    .is_some_and(|replica| replica.durable.covers(&dot));
                 // A holder may have let go, or lost its disk, after it acknowledged and before the answer arrived.
                 if !has {
                     self.trace(|| format!("holder {holder} no longer has {dot}"));
                 }
             }
             self.trace(|| {
-                format!("confirmed {dot} k={k} by {:?}", answer.holders.iter().map(|peer| self.number(peer)).collect::<Vec<_>>())
+                format!(
+                    "confirmed {dot} k={k} by {:?}",
+                    answer
+                        .holders
+                        .iter()
+                        .map(|peer| self.number(peer))
+                        .collect::<Vec<_>>()
+                )
             });
-            let server = self.nodes[self.number(&answer.served_by)].controller.as_ref();
+            let server = self.nodes[self.number(&answer.served_by)]
+                .controller
+                .as_ref();
             let full = server.is_some_and(|server| k >= server.holders_of(&database));
             // Somebody may act on a lower number already.
-            let others = self.nodes.iter().filter_map(|node| node.controller.as_ref());
+            let others = self
+                .nodes
+                .iter()
+                .filter_map(|node| node.controller.as_ref());
             let lowest = others.map(|controller| {
                 let live = controller.registry().live(&database);
-                live.map_or(u8::MAX, |live| live.settings.holders.min(controller.holders_of(&database)))
+                live.map_or(u8::MAX, |live| {
+                    live.settings.holders.min(controller.holders_of(&database))
+                })
             });
             // Or will, once it is up again.
             let asked_for = self.least.get(&database).copied();
             let k = k.min(lowest.chain(asked_for).min().unwrap_or(u8::MAX));
             // The answer may have been under way when a disk was lost.
             let losses = self.losses(&database, &dot);
-            self.writes.push(Write { database, dot, k, full, at: self.now, losses });
+            self.writes.push(Write {
+                database,
+                dot,
+                k,
+                full,
+                at: self.now,
+                losses,
+            });
         }
         self.replies.insert(token, (code, answer));
     }
@@ -700,13 +990,20 @@ impl World {
     // Checks.
 
     fn losses(&self, database: &DatabaseId, dot: &Dot) -> usize {
-        let lost = self.lost.iter().filter(|(of, had, has)| of == database && had.covers(dot) && !has.covers(dot));
+        let lost = self
+            .lost
+            .iter()
+            .filter(|(of, had, has)| of == database && had.covers(dot) && !has.covers(dot));
         lost.count()
     }
 
     fn copies(&self, write: &Write) -> usize {
-        let has =
-            |node: &&Node| node.disk.replicas.get(&write.database).is_some_and(|replica| replica.durable.covers(&write.dot));
+        let has = |node: &&Node| {
+            node.disk
+                .replicas
+                .get(&write.database)
+                .is_some_and(|replica| replica.durable.covers(&write.dot))
+        };
         self.nodes.iter().filter(has).count()
     }
 
@@ -716,7 +1013,11 @@ impl World {
 
     /// A confirmed write is on k disks, less those that faults have destroyed.
     pub(crate) fn check_copies(&self) {
-        for write in self.writes.iter().filter(|write| !self.dropped.contains(&write.database)) {
+        for write in self
+            .writes
+            .iter()
+            .filter(|write| !self.dropped.contains(&write.database))
+        {
             let (copies, needed) = (self.copies(write), Self::needed(write));
             assert!(
                 copies >= needed,
@@ -731,11 +1032,15 @@ impl World {
     /// Whoever becomes ready has all that was confirmed before it began to catch up.
     fn note_ready(&mut self, number: usize) {
         let node = &self.nodes[number];
-        let Some(controller) = &node.controller else { return };
+        let Some(controller) = &node.controller else {
+            return;
+        };
         let databases: Vec<DatabaseId> = node.disk.replicas.keys().copied().collect();
         let mut ready = BTreeSet::new();
         for database in databases {
-            let Some(since) = controller.caught_up(&database) else { continue };
+            let Some(since) = controller.caught_up(&database) else {
+                continue;
+            };
             ready.insert(database);
             if node.ready.contains(&database) {
                 continue;
@@ -743,7 +1048,11 @@ impl World {
             let since = node.born + u64::try_from(since.as_millis()).unwrap();
             self.trace(|| format!("node {number} is ready for {database:?}"));
             let replica = &node.disk.replicas[&database];
-            for write in self.writes.iter().filter(|write| write.database == database && write.at < since && write.full) {
+            for write in self
+                .writes
+                .iter()
+                .filter(|write| write.database == database && write.at < since && write.full)
+            {
                 let lost = write.losses >= usize::from(write.k);
                 assert!(
                     lost || replica.vv.covers(&write.dot) || self.dropped.contains(&database),
@@ -758,11 +1067,16 @@ impl World {
     }
 
     pub(crate) fn readiness(&self, number: usize, database: &DatabaseId) -> Readiness {
-        self.nodes[number].controller.as_ref().map_or(Readiness::None, |controller| controller.readiness(database))
+        self.nodes[number]
+            .controller
+            .as_ref()
+            .map_or(Readiness::None, |controller| controller.readiness(database))
     }
 
     pub(crate) fn ready(&self, database: &DatabaseId) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|node| self.readiness(*node, database) == Readiness::Ready).collect()
+        (0..self.nodes.len())
+            .filter(|node| self.readiness(*node, database) == Readiness::Ready)
+            .collect()
     }
 
     pub(crate) fn replica(&self, number: usize, database: &DatabaseId) -> Option<&Replica> {
@@ -770,12 +1084,19 @@ impl World {
     }
 
     pub(crate) fn registry_seen(&self, number: usize, database: &DatabaseId) -> bool {
-        self.nodes[number].controller.as_ref().is_some_and(|controller| controller.registry().live(database).is_some())
+        self.nodes[number]
+            .controller
+            .as_ref()
+            .is_some_and(|controller| controller.registry().live(database).is_some())
     }
 }
 
 pub(crate) fn empty_disk(random: &mut Random) -> Disk {
     let mut store = [0; 16];
     store[..8].copy_from_slice(&random.next().to_be_bytes());
-    Disk { store: StoreId(store), opening: 0, replicas: BTreeMap::new() }
+    Disk {
+        store: StoreId(store),
+        opening: 0,
+        replicas: BTreeMap::new(),
+    }
 }

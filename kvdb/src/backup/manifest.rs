@@ -77,17 +77,34 @@ impl Manifest {
 
     /// Every object that it needs, with its length.
     pub(super) fn objects(&self) -> impl Iterator<Item = (Hash, u64)> {
-        self.files().map(|file| (file.hash, file.len)).chain([self.identity])
+        self.files()
+            .map(|file| (file.hash, file.len))
+            .chain([self.identity])
     }
 
     pub(super) fn encode(&self) -> String {
         use std::fmt::Write as _;
         let (hash, len) = self.identity;
-        let mut text = format!("{HEAD}\ntaken {}\npeer {}\nidentity {hash} {len}\n", self.taken, self.peer);
+        let mut text = format!(
+            "{HEAD}\ntaken {}\npeer {}\nidentity {hash} {len}\n",
+            self.taken, self.peer
+        );
         for shard in &self.shards {
             // Writing to a string does not fail.
-            let _ = writeln!(text, "shard {} {} {}", shard.store, shard.format, escape(&shard.directory));
-            for StoredFile { hash, len, tail, name } in &shard.files {
+            let _ = writeln!(
+                text,
+                "shard {} {} {}",
+                shard.store,
+                shard.format,
+                escape(&shard.directory)
+            );
+            for StoredFile {
+                hash,
+                len,
+                tail,
+                name,
+            } in &shard.files
+            {
                 let _ = writeln!(text, "file {hash} {len} {tail} {name}");
             }
         }
@@ -98,7 +115,10 @@ impl Manifest {
     /// `None` when it is not whole, or not of this format.
     pub(super) fn decode(text: &str) -> Option<Self> {
         let body = text.get(..text.strip_suffix('\n')?.rfind('\n')? + 1)?;
-        let end = text.get(body.len()..)?.strip_prefix("end ")?.strip_suffix('\n')?;
+        let end = text
+            .get(body.len()..)?
+            .strip_prefix("end ")?
+            .strip_suffix('\n')?;
         if Hash::parse(end)? != Hash::of(body.as_bytes()) {
             return None;
         }
@@ -111,7 +131,12 @@ impl Manifest {
         let peer = lines.next()?.strip_prefix("peer ")?.to_owned();
         let (hash, len) = lines.next()?.strip_prefix("identity ")?.split_once(' ')?;
         let identity = (Hash::parse(hash)?, len.parse().ok()?);
-        let mut manifest = Self { taken, peer, identity, shards: Vec::new() };
+        let mut manifest = Self {
+            taken,
+            peer,
+            identity,
+            shards: Vec::new(),
+        };
         for line in lines {
             manifest.read(line)?;
         }
@@ -122,8 +147,17 @@ impl Manifest {
         if let Some(shard) = line.strip_prefix("shard ") {
             let (store, rest) = shard.split_once(' ')?;
             let (format, directory) = rest.split_once(' ')?;
-            let (store, format, directory) = (StoreId::parse(store)?, format.parse().ok()?, unescape(directory)?);
-            self.shards.push(StoredShard { store, format, directory, files: Vec::new() });
+            let (store, format, directory) = (
+                StoreId::parse(store)?,
+                format.parse().ok()?,
+                unescape(directory)?,
+            );
+            self.shards.push(StoredShard {
+                store,
+                format,
+                directory,
+                files: Vec::new(),
+            });
             return Some(());
         }
         let mut words = line.strip_prefix("file ")?.splitn(4, ' ');
@@ -131,7 +165,16 @@ impl Manifest {
         let (tail, name) = (Hash::parse(words.next()?)?, words.next()?.to_owned());
         // A name is never a way to another place.
         let plain = !name.is_empty() && !name.starts_with('.') && !name.contains(['/', '\\']);
-        self.shards.last_mut().filter(|_| plain)?.files.push(StoredFile { hash, len, tail, name });
+        self.shards
+            .last_mut()
+            .filter(|_| plain)?
+            .files
+            .push(StoredFile {
+                hash,
+                len,
+                tail,
+                name,
+            });
         Some(())
     }
 }
@@ -140,10 +183,15 @@ impl Manifest {
 #[cfg(any(test, fuzzing))]
 pub(super) fn read_any(text: &str) -> bool {
     let hashed = format!("{text}end {}\n", Hash::of(text.as_bytes()));
-    Manifest::decode(text).or_else(|| Manifest::decode(&hashed)).is_some_and(|manifest| {
-        assert_eq!(Manifest::decode(&manifest.encode()).as_ref(), Some(&manifest));
-        true
-    })
+    Manifest::decode(text)
+        .or_else(|| Manifest::decode(&hashed))
+        .is_some_and(|manifest| {
+            assert_eq!(
+                Manifest::decode(&manifest.encode()).as_ref(),
+                Some(&manifest)
+            );
+            true
+        })
 }
 
 #[cfg(test)]
@@ -157,9 +205,24 @@ mod tests {
 
     #[test]
     fn golden_bytes_and_every_change_is_noticed() {
-        let file = StoredFile { hash: Hash([1; 32]), len: 7, tail: Hash([2; 32]), name: "000012.sst".into() };
-        let shard = StoredShard { store: StoreId([3; 16]), format: 1, directory: "/data".into(), files: vec![file] };
-        let manifest = Manifest { taken: 9, peer: "12D3".into(), identity: (Hash([4; 32]), 68), shards: vec![shard] };
+        let file = StoredFile {
+            hash: Hash([1; 32]),
+            len: 7,
+            tail: Hash([2; 32]),
+            name: "000012.sst".into(),
+        };
+        let shard = StoredShard {
+            store: StoreId([3; 16]),
+            format: 1,
+            directory: "/data".into(),
+            files: vec![file],
+        };
+        let manifest = Manifest {
+            taken: 9,
+            peer: "12D3".into(),
+            identity: (Hash([4; 32]), 68),
+            shards: vec![shard],
+        };
         let text = manifest.encode();
         let lines: Vec<&str> = text.lines().collect();
         let (one, two, four) = ("01".repeat(32), "02".repeat(32), "04".repeat(32));
@@ -174,7 +237,10 @@ mod tests {
             let mut bytes = text.clone().into_bytes();
             bytes[at] ^= 1;
             let changed = String::from_utf8(bytes).unwrap();
-            assert!(Manifest::decode(&changed).is_none_or(|other| other == manifest), "changed at {at}");
+            assert!(
+                Manifest::decode(&changed).is_none_or(|other| other == manifest),
+                "changed at {at}"
+            );
         }
         let mut escaping = manifest;
         for name in ["../x", "a/b", "", ".hidden"] {

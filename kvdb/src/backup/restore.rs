@@ -62,13 +62,30 @@ pub fn restore(
     let target = Target::read(backup)?;
     let (number, manifest) = choose(&target, options.number)?;
     if manifest.shards.len() != directories.len() {
-        let stored = manifest.shards.iter().map(|shard| shard.directory.clone()).collect();
-        return Err(BackupError::Directories { stored, given: directories.len() });
+        let stored = manifest
+            .shards
+            .iter()
+            .map(|shard| shard.directory.clone())
+            .collect();
+        return Err(BackupError::Directories {
+            stored,
+            given: directories.len(),
+        });
     }
-    if let Some(newer) = manifest.shards.iter().map(|shard| shard.format).find(|format| *format > STORE_FORMAT) {
-        return Err(BackupError::OtherFormat { path: backup.to_owned(), found: format!("store {newer}") });
+    if let Some(newer) = manifest
+        .shards
+        .iter()
+        .map(|shard| shard.format)
+        .find(|format| *format > STORE_FORMAT)
+    {
+        return Err(BackupError::OtherFormat {
+            path: backup.to_owned(),
+            found: format!("store {newer}"),
+        });
     }
-    directories.iter().try_for_each(|directory| begin(directory))?;
+    directories
+        .iter()
+        .try_for_each(|directory| begin(directory))?;
     let of = manifest.files().map(|file| file.len).sum();
     let mut bytes = 0;
     for (shard, directory) in manifest.shards.iter().zip(directories) {
@@ -80,17 +97,31 @@ pub fn restore(
                 progress(BackupProgress { bytes, of });
                 Ok(())
             };
-            put_back(&target, (file.hash, file.len), &store.join(&file.name), &mut each)?;
+            put_back(
+                &target,
+                (file.hash, file.len),
+                &store.join(&file.name),
+                &mut each,
+            )?;
         }
         // Names and all, and then the word that makes a store of it.
-        RocksStore::mark_restored(&store, shard.format).map_err(|source| BackupError::Store { cause: source.to_string() })?;
+        RocksStore::mark_restored(&store, shard.format).map_err(|source| BackupError::Store {
+            cause: source.to_string(),
+        })?;
     }
     if let (true, Some(home)) = (options.keep_identity, directories.first()) {
-        put_back(&target, manifest.identity, &identity::path(home), &mut |_| Ok(()))?;
+        put_back(
+            &target,
+            manifest.identity,
+            &identity::path(home),
+            &mut |_| Ok(()),
+        )?;
     }
     if let Some(home) = directories.first() {
         let path = home.join(RESTORED);
-        fs::write(&path, format!("{}\n", manifest.peer)).and_then(|()| File::open(&path)?.sync_all()).map_err(failed(&path))?;
+        fs::write(&path, format!("{}\n", manifest.peer))
+            .and_then(|()| File::open(&path)?.sync_all())
+            .map_err(failed(&path))?;
     }
     end(directories)?;
     Ok(super::info(number, &manifest))
@@ -103,7 +134,11 @@ pub fn restore(
 /// When the record cannot be read or is corrupt.
 pub fn restored_from(home: &Path) -> Result<Option<PeerId>, BackupError> {
     let path = home.join(RESTORED);
-    let corrupt = |_| std::io::Error::other("the file holds no peer id; restore the backup again, or delete the file");
+    let corrupt = |_| {
+        std::io::Error::other(
+            "the file holds no peer id; restore the backup again, or delete the file",
+        )
+    };
     match fs::read_to_string(&path).and_then(|text| text.trim().parse().map_err(corrupt)) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         read => read.map(Some).map_err(failed(&path)),
@@ -118,7 +153,9 @@ pub fn clear_restored(home: &Path) -> Result<(), BackupError> {
     let path = home.join(RESTORED);
     match fs::remove_file(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| File::open(home)?.sync_all()).map_err(failed(&path)),
+        removed => removed
+            .and_then(|()| File::open(home)?.sync_all())
+            .map_err(failed(&path)),
     }
 }
 
@@ -126,13 +163,18 @@ pub fn clear_restored(home: &Path) -> Result<(), BackupError> {
 ///
 /// # Errors
 /// The directory is unreadable or has no backups. Corruption is reported in the result.
-pub fn verify(backup: &Path, progress: &mut dyn FnMut(BackupProgress)) -> Result<BackupVerified, BackupError> {
+pub fn verify(
+    backup: &Path,
+    progress: &mut dyn FnMut(BackupProgress),
+) -> Result<BackupVerified, BackupError> {
     let target = Target::read(backup)?;
     let mut verified = BackupVerified::default();
     let mut needed: BTreeMap<Hash, (u64, u64)> = BTreeMap::new();
     for (number, manifest) in target.manifests()? {
         let Some(manifest) = manifest else {
-            verified.damages.push(format!("what backup {number} says of itself is damaged"));
+            verified
+                .damages
+                .push(format!("what backup {number} says of itself is damaged"));
             continue;
         };
         needed.extend(manifest.objects().map(|(hash, len)| (hash, (len, number))));
@@ -148,7 +190,10 @@ pub fn verify(backup: &Path, progress: &mut dyn FnMut(BackupProgress)) -> Result
         verified.damages.extend(wrong.map(|wrong| format!("the file {hash} of backup {number} {wrong}; without it the next backup takes it in anew, if the node still has it")));
         verified.files += 1;
         verified.bytes += len;
-        progress(BackupProgress { bytes: verified.bytes, of });
+        progress(BackupProgress {
+            bytes: verified.bytes,
+            of,
+        });
     }
     Ok(verified)
 }
@@ -159,8 +204,12 @@ fn choose(target: &Target, number: Option<u64>) -> Result<(u64, Manifest), Backu
     let found = number.and_then(|number| Some((number, manifests.remove(&number)?)));
     match found {
         Some((number, Some(manifest))) => Ok((number, manifest)),
-        Some((number, None)) => Err(BackupError::Damaged { what: format!("invalid manifest for backup {number}") }),
-        None => Err(BackupError::NoSuchBackup { numbers: manifests.into_keys().collect() }),
+        Some((number, None)) => Err(BackupError::Damaged {
+            what: format!("invalid manifest for backup {number}"),
+        }),
+        None => Err(BackupError::NoSuchBackup {
+            numbers: manifests.into_keys().collect(),
+        }),
     }
 }
 
@@ -174,7 +223,11 @@ fn begin(directory: &Path) -> Result<(), BackupError> {
         }
         File::create(&marker)?.sync_all()?;
         for left in [store_path(directory), identity::path(directory)] {
-            match if left.is_dir() { fs::remove_dir_all(&left) } else { fs::remove_file(&left) } {
+            match if left.is_dir() {
+                fs::remove_dir_all(&left)
+            } else {
+                fs::remove_file(&left)
+            } {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
@@ -184,7 +237,9 @@ fn begin(directory: &Path) -> Result<(), BackupError> {
     };
     match begin() {
         Ok(true) => Ok(()),
-        Ok(false) => Err(BackupError::NotEmpty { path: directory.to_owned() }),
+        Ok(false) => Err(BackupError::NotEmpty {
+            path: directory.to_owned(),
+        }),
         Err(error) => Err(io(error)),
     }
 }
@@ -232,7 +287,9 @@ fn put_back(
     let object = target.object(hash);
     let mut from = File::open(&object).map_err(failed(&object))?;
     if copy(&mut from, to, each)? != (hash, len) {
-        return Err(BackupError::Damaged { what: format!("checksum or size mismatch in the file {hash}") });
+        return Err(BackupError::Damaged {
+            what: format!("checksum or size mismatch in the file {hash}"),
+        });
     }
     Ok(())
 }
@@ -263,6 +320,9 @@ mod tests {
         end(&both).unwrap();
         fs::write(both[1].join(RESTORING), WHOLE).unwrap();
         assert!(both.iter().all(|directory| finish_restore(directory)));
-        assert!(both.iter().all(|directory| matches!(begin(directory), Err(BackupError::NotEmpty { .. }))));
+        assert!(
+            both.iter()
+                .all(|directory| matches!(begin(directory), Err(BackupError::NotEmpty { .. })))
+        );
     }
 }

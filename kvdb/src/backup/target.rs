@@ -60,17 +60,33 @@ impl Target {
         if !format.exists() {
             // A draft of the format file is what a kill at the first moment leaves.
             if !is_empty(path, &["kvdb-backup.new"]).map_err(failed(path))? {
-                return Err(BackupError::NotABackup { path: path.to_owned() });
+                return Err(BackupError::NotABackup {
+                    path: path.to_owned(),
+                });
             }
             write_synced(path, &format, format!("{HEAD}\n").as_bytes()).map_err(failed(&format))?;
         }
         let mut target = Self::read(path)?;
         let lock_path = path.join(LOCK_FILE);
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&lock_path).map_err(failed(&lock_path))?;
+        let lock = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&lock_path)
+            .map_err(failed(&lock_path))?;
         match lock.try_lock() {
             Ok(()) => target.lock = Some(lock),
-            Err(TryLockError::WouldBlock) => return Err(BackupError::Busy { path: path.to_owned() }),
-            Err(TryLockError::Error(source)) => return Err(BackupError::Io { path: lock_path, source }),
+            Err(TryLockError::WouldBlock) => {
+                return Err(BackupError::Busy {
+                    path: path.to_owned(),
+                });
+            }
+            Err(TryLockError::Error(source)) => {
+                return Err(BackupError::Io {
+                    path: lock_path,
+                    source,
+                });
+            }
         }
         for part in [OBJECTS, BACKUPS] {
             let part = path.join(part);
@@ -83,12 +99,21 @@ impl Target {
     /// Opens a directory of backups to be read.
     pub(super) fn read(path: &Path) -> Result<Self, BackupError> {
         match fs::read_to_string(path.join(FORMAT_FILE)) {
-            Ok(text) if text.trim_end() == HEAD => Ok(Self { path: path.to_owned(), lock: None }),
-            Ok(text) => {
-                Err(BackupError::OtherFormat { path: path.to_owned(), found: text.trim_end().chars().take(64).collect() })
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(BackupError::NotABackup { path: path.to_owned() }),
-            Err(error) => Err(BackupError::Io { path: path.to_owned(), source: error }),
+            Ok(text) if text.trim_end() == HEAD => Ok(Self {
+                path: path.to_owned(),
+                lock: None,
+            }),
+            Ok(text) => Err(BackupError::OtherFormat {
+                path: path.to_owned(),
+                found: text.trim_end().chars().take(64).collect(),
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(BackupError::NotABackup {
+                path: path.to_owned(),
+            }),
+            Err(error) => Err(BackupError::Io {
+                path: path.to_owned(),
+                source: error,
+            }),
         }
     }
 
@@ -99,10 +124,21 @@ impl Target {
         for entry in fs::read_dir(&path).map_err(failed(&path))? {
             let entry = entry.map_err(failed(&path))?;
             // Not a draft.
-            let Some(number) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+            let Some(number) = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse().ok())
+            else {
+                continue;
+            };
             let text = match fs::read(entry.path()) {
                 Ok(bytes) => String::from_utf8(bytes).ok(),
-                Err(source) => return Err(BackupError::Io { path: entry.path(), source }),
+                Err(source) => {
+                    return Err(BackupError::Io {
+                        path: entry.path(),
+                        source,
+                    });
+                }
             };
             manifests.insert(number, text.as_deref().and_then(Manifest::decode));
         }
@@ -138,7 +174,10 @@ impl Target {
     pub(super) fn add(&self, manifest: &Manifest) -> Result<u64, BackupError> {
         let (objects, backups) = (self.path.join(OBJECTS), self.path.join(BACKUPS));
         sync_directory(&objects)?;
-        let number = self.manifests()?.last_key_value().map_or(1, |(last, _)| last + 1);
+        let number = self
+            .manifests()?
+            .last_key_value()
+            .map_or(1, |(last, _)| last + 1);
         let path = backups.join(format!("{number:08}"));
         write_synced(&backups, &path, manifest.encode().as_bytes()).map_err(failed(&path))?;
         Ok(number)
@@ -159,11 +198,19 @@ impl Target {
             // What a damaged one needs is not known.
             return Ok(());
         }
-        let needed: BTreeSet<String> = kept.iter().flat_map(|kept| kept.objects()).map(|(hash, _)| hash.to_string()).collect();
+        let needed: BTreeSet<String> = kept
+            .iter()
+            .flat_map(|kept| kept.objects())
+            .map(|(hash, _)| hash.to_string())
+            .collect();
         let objects = self.path.join(OBJECTS);
         for entry in fs::read_dir(&objects).map_err(failed(&objects))? {
             let entry = entry.map_err(failed(&objects))?;
-            if entry.file_name().to_str().is_none_or(|name| !needed.contains(name)) {
+            if entry
+                .file_name()
+                .to_str()
+                .is_none_or(|name| !needed.contains(name))
+            {
                 fs::remove_file(entry.path()).map_err(failed(&entry.path()))?;
             }
         }
@@ -229,7 +276,9 @@ pub(super) fn hash_of(path: &Path) -> io::Result<(Hash, u64)> {
 
 /// Has what was made, renamed or removed in a directory on disk.
 fn sync_directory(path: &Path) -> Result<(), BackupError> {
-    File::open(path).and_then(|directory| directory.sync_all()).map_err(failed(path))
+    File::open(path)
+        .and_then(|directory| directory.sync_all())
+        .map_err(failed(path))
 }
 
 fn make_private(path: &Path) -> io::Result<()> {

@@ -11,7 +11,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crdt::{
-    Block, BlockHash, DatabaseId, Durability, LocalOp, Quarantined, RequestId, Signer, SnapshotWrite, Source, Stamp, Store,
+    Block, BlockHash, DatabaseId, Durability, LocalOp, Quarantined, RequestId, Signer,
+    SnapshotWrite, Source, Stamp, Store,
 };
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -81,7 +82,10 @@ struct InFlight<'a> {
 
 impl<'a> InFlight<'a> {
     fn enter(count: &'a AtomicUsize) -> Self {
-        Self { count, others: count.fetch_add(1, Ordering::Relaxed) }
+        Self {
+            count,
+            others: count.fetch_add(1, Ordering::Relaxed),
+        }
     }
 }
 
@@ -158,9 +162,14 @@ where
         });
         let spawn = |name: &str, run: fn(&Inner<S>)| {
             let inner = Arc::clone(&inner);
-            std::thread::Builder::new().name(name.to_owned()).spawn(move || run(&inner))
+            std::thread::Builder::new()
+                .name(name.to_owned())
+                .spawn(move || run(&inner))
         };
-        let threads = vec![spawn("kvdb-engine", Inner::run)?, spawn("kvdb-sync", Inner::run_sync)?];
+        let threads = vec![
+            spawn("kvdb-engine", Inner::run)?,
+            spawn("kvdb-sync", Inner::run_sync)?,
+        ];
         *lock(&inner.threads) = threads;
         Ok(Self(inner))
     }
@@ -192,8 +201,21 @@ where
         self.0.admit(&database)?;
         let alone = InFlight::enter(&self.0.in_flight);
         // A group costs one signature and one batch for all: with others about, joining one is cheaper for everybody.
-        let inline = durability == Durability::Buffered && alone.others == 0 && !self.0.slow.load(Ordering::Relaxed);
-        match self.ask(Work::Write { database, ops, request, durability }, inline).await? {
+        let inline = durability == Durability::Buffered
+            && alone.others == 0
+            && !self.0.slow.load(Ordering::Relaxed);
+        match self
+            .ask(
+                Work::Write {
+                    database,
+                    ops,
+                    request,
+                    durability,
+                },
+                inline,
+            )
+            .await?
+        {
             Reply::Written(result) => result,
             _ => Err(WriteError::Closed),
         }
@@ -203,12 +225,29 @@ where
     ///
     /// # Cancel safety
     /// As [`Self::write`], for each.
-    pub(crate) async fn write_all(&self, database: DatabaseId, writes: Vec<Batch>) -> Vec<Result<Written, WriteError>> {
+    pub(crate) async fn write_all(
+        &self,
+        database: DatabaseId,
+        writes: Vec<Batch>,
+    ) -> Vec<Result<Written, WriteError>> {
         // Whoever comes meanwhile joins them.
         let _here = InFlight::enter(&self.0.in_flight);
-        let (mut answers, mut gathered) = (Vec::with_capacity(writes.len()), Vec::with_capacity(writes.len()));
-        for Batch { ops, request, durability } in writes {
-            let work = Work::Write { database, ops, request, durability: durability.unwrap_or(Durability::Sync) };
+        let (mut answers, mut gathered) = (
+            Vec::with_capacity(writes.len()),
+            Vec::with_capacity(writes.len()),
+        );
+        for Batch {
+            ops,
+            request,
+            durability,
+        } in writes
+        {
+            let work = Work::Write {
+                database,
+                ops,
+                request,
+                durability: durability.unwrap_or(Durability::Sync),
+            };
             let bytes = work_bytes(&work);
             let room = match self.0.admit(&database) {
                 Ok(()) => match self.0.inbox.room_now(bytes, false) {
@@ -246,8 +285,23 @@ where
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub async fn deliver(&self, database: DatabaseId, blocks: Vec<Block>, source: Source) -> Result<Delivery, WriteError> {
-        match self.ask(Work::Blocks { database, blocks, source }, false).await? {
+    pub async fn deliver(
+        &self,
+        database: DatabaseId,
+        blocks: Vec<Block>,
+        source: Source,
+    ) -> Result<Delivery, WriteError> {
+        match self
+            .ask(
+                Work::Blocks {
+                    database,
+                    blocks,
+                    source,
+                },
+                false,
+            )
+            .await?
+        {
             Reply::Delivered(result) => result,
             _ => Err(WriteError::Closed),
         }
@@ -258,8 +312,23 @@ where
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub async fn truncate(&self, database: DatabaseId, through: u64, limit: usize) -> Result<Truncated, WriteError> {
-        match self.ask(Work::Truncate { database, through, limit }, false).await? {
+    pub async fn truncate(
+        &self,
+        database: DatabaseId,
+        through: u64,
+        limit: usize,
+    ) -> Result<Truncated, WriteError> {
+        match self
+            .ask(
+                Work::Truncate {
+                    database,
+                    through,
+                    limit,
+                },
+                false,
+            )
+            .await?
+        {
             Reply::Truncated(result) => result,
             _ => Err(WriteError::Closed),
         }
@@ -269,7 +338,11 @@ where
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub async fn stage(&self, database: DatabaseId, write: SnapshotWrite) -> Result<(), WriteError> {
+    pub async fn stage(
+        &self,
+        database: DatabaseId,
+        write: SnapshotWrite,
+    ) -> Result<(), WriteError> {
         self.done(Work::Stage { database, write }).await
     }
 
@@ -277,7 +350,11 @@ where
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub(crate) async fn freeze(&self, database: DatabaseId, frozen: bool) -> Result<(), WriteError> {
+    pub(crate) async fn freeze(
+        &self,
+        database: DatabaseId,
+        frozen: bool,
+    ) -> Result<(), WriteError> {
         self.done(Work::Freeze { database, frozen }).await
     }
 
@@ -286,8 +363,25 @@ where
     ///
     /// # Errors
     /// See [`WriteError`].
-    pub async fn forget(&self, database: DatabaseId, before: Stamp, keep: u64, limit: usize) -> Result<usize, WriteError> {
-        match self.ask(Work::Forget { database, before, keep, limit }, false).await? {
+    pub async fn forget(
+        &self,
+        database: DatabaseId,
+        before: Stamp,
+        keep: u64,
+        limit: usize,
+    ) -> Result<usize, WriteError> {
+        match self
+            .ask(
+                Work::Forget {
+                    database,
+                    before,
+                    keep,
+                    limit,
+                },
+                false,
+            )
+            .await?
+        {
             Reply::Forgotten(result) => result,
             _ => Err(WriteError::Closed),
         }
@@ -322,11 +416,18 @@ where
     /// What is here and not merged of an open database; `None` if it is not open. Waits for a turn.
     pub(crate) fn quarantine(&self, database: &DatabaseId) -> Option<Vec<Quarantined>> {
         let engine = self.0.engine.lock().ok()?;
-        engine.as_ref()?.replica(database).map(|replica| replica.quarantine().collect())
+        engine
+            .as_ref()?
+            .replica(database)
+            .map(|replica| replica.quarantine().collect())
     }
 
     /// Forgets one block of that, or all. Tells how many.
-    pub(crate) fn forget_quarantined(&self, database: &DatabaseId, which: Option<BlockHash>) -> Option<usize> {
+    pub(crate) fn forget_quarantined(
+        &self,
+        database: &DatabaseId,
+        which: Option<BlockHash>,
+    ) -> Option<usize> {
         let mut engine = self.0.engine.lock().ok()?;
         let engine = engine.as_mut()?;
         let forgotten = engine.forget_quarantined(database, which)?;
@@ -343,7 +444,9 @@ where
         let feed = self.0.news.feed();
         if let Some(engine) = engine.as_ref() {
             for database in self.open_databases() {
-                self.0.news.put(|gathering| gathering.opened(engine, database));
+                self.0
+                    .news
+                    .put(|gathering| gathering.opened(engine, database));
             }
         }
         feed
@@ -366,7 +469,9 @@ where
 
     /// Why writes are refused, if they are. Never waits for a turn.
     pub fn poison(&self) -> Option<String> {
-        lock(&self.0.poison).clone().or_else(|| self.0.engine.is_poisoned().then(|| PANICKED.to_owned()))
+        lock(&self.0.poison)
+            .clone()
+            .or_else(|| self.0.engine.is_poisoned().then(|| PANICKED.to_owned()))
     }
 
     /// Goes on with another store in the place of one that refuses writes. `exchange` gives the new one, or `None` if that is not to
@@ -375,7 +480,10 @@ where
     ///
     /// # Errors
     /// When there is no other store: the engine has ended.
-    pub(crate) fn renew<E>(&self, exchange: impl FnOnce(&mut dyn FnMut()) -> Option<Result<S, E>>) -> Option<Result<(), E>> {
+    pub(crate) fn renew<E>(
+        &self,
+        exchange: impl FnOnce(&mut dyn FnMut()) -> Option<Result<S, E>>,
+    ) -> Option<Result<(), E>> {
         let mut engine = self.0.engine.lock().ok()?;
         let mut second = lock(&self.0.store);
         let (databases, frozen) = (self.open_databases(), engine.as_ref()?.frozen().clone());
@@ -399,7 +507,10 @@ where
         if renewed.joining()
             && let Some(room) = self.0.inbox.room_now(0, false)
         {
-            let nobody = Caller { reply: oneshot::channel().0, _room: room };
+            let nobody = Caller {
+                reply: oneshot::channel().0,
+                _room: room,
+            };
             drop(self.0.submit(Work::Sync, 0, nobody, false));
         }
         *engine = Some(renewed);
@@ -409,7 +520,9 @@ where
     /// Bytes that wait for the engine.
     pub fn waiting_bytes(&self) -> usize {
         let inbox = &self.0.inbox;
-        let used = |received: bool| inbox_room(received).saturating_sub(inbox.rooms(received).available_permits());
+        let used = |received: bool| {
+            inbox_room(received).saturating_sub(inbox.rooms(received).available_permits())
+        };
         used(false) + used(true)
     }
 
@@ -454,7 +567,8 @@ where
         let bytes = work_bytes(&work);
         let room = self.0.inbox.room(bytes, is_received(&work)).await?;
         let (reply, answer) = oneshot::channel();
-        self.0.submit(work, bytes, Caller { reply, _room: room }, inline)?;
+        self.0
+            .submit(work, bytes, Caller { reply, _room: room }, inline)?;
         // The engine answers everything it took, or it has panicked.
         answer.await.map_err(|_| no_answer())
     }
@@ -462,28 +576,48 @@ where
 
 impl Default for Inbox {
     fn default() -> Self {
-        let [room, received_room] = [false, true].map(|received| Arc::new(Semaphore::new(inbox_room(received))));
-        Self { queue: Mutex::default(), arrived: Condvar::new(), room, received_room }
+        let [room, received_room] =
+            [false, true].map(|received| Arc::new(Semaphore::new(inbox_room(received))));
+        Self {
+            queue: Mutex::default(),
+            arrived: Condvar::new(),
+            room,
+            received_room,
+        }
     }
 }
 
 impl Inbox {
     fn rooms(&self, received: bool) -> &Arc<Semaphore> {
-        if received { &self.received_room } else { &self.room }
+        if received {
+            &self.received_room
+        } else {
+            &self.room
+        }
     }
 
     fn room_now(&self, bytes: usize, received: bool) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(self.rooms(received)).try_acquire_many_owned(room_of(bytes)).ok()
+        Arc::clone(self.rooms(received))
+            .try_acquire_many_owned(room_of(bytes))
+            .ok()
     }
 
     async fn room(&self, bytes: usize, received: bool) -> Result<OwnedSemaphorePermit, WriteError> {
         if let Some(room) = self.room_now(bytes, received) {
             return Ok(room);
         }
-        match tokio::time::timeout(INBOX_WAIT, Arc::clone(self.rooms(received)).acquire_many_owned(room_of(bytes))).await {
+        match tokio::time::timeout(
+            INBOX_WAIT,
+            Arc::clone(self.rooms(received)).acquire_many_owned(room_of(bytes)),
+        )
+        .await
+        {
             Ok(Ok(room)) => Ok(room),
             Ok(Err(_)) => Err(WriteError::Closed),
-            Err(_) => Err(WriteError::QueueFull { limit: inbox_room(received), waited: INBOX_WAIT }),
+            Err(_) => Err(WriteError::QueueFull {
+                limit: inbox_room(received),
+                waited: INBOX_WAIT,
+            }),
         }
     }
 }
@@ -495,16 +629,29 @@ fn room_of(bytes: usize) -> u32 {
 impl<S: Store + Clone> Inner<S> {
     /// Whether a write may add to what is on too few other nodes.
     fn admit(&self, database: &DatabaseId) -> Result<(), WriteError> {
-        let Some(HistoryLimit { bytes: limit, full }) = self.history.get() else { return Ok(()) };
-        let bytes = read(&self.open).get(database).map_or(0, |shared| shared.unsafe_bytes());
+        let Some(HistoryLimit { bytes: limit, full }) = self.history.get() else {
+            return Ok(());
+        };
+        let bytes = read(&self.open)
+            .get(database)
+            .map_or(0, |shared| shared.unsafe_bytes());
         if bytes <= *limit {
             return Ok(());
         }
         full.notify_one();
-        Err(WriteError::HistoryFull { bytes, limit: *limit })
+        Err(WriteError::HistoryFull {
+            bytes,
+            limit: *limit,
+        })
     }
 
-    fn submit(&self, work: Work, bytes: usize, caller: Caller, inline: bool) -> Result<(), WriteError> {
+    fn submit(
+        &self,
+        work: Work,
+        bytes: usize,
+        caller: Caller,
+        inline: bool,
+    ) -> Result<(), WriteError> {
         let mut queue = lock(&self.inbox.queue);
         if queue.closed {
             return Err(self.ended());
@@ -553,15 +700,23 @@ impl<S: Store + Clone> Inner<S> {
         loop {
             let mut queue = lock(&self.inbox.queue);
             while queue.works.is_empty() && !queue.closed && !joining {
-                queue = self.inbox.arrived.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                queue = self
+                    .inbox
+                    .arrived
+                    .wait(queue)
+                    .unwrap_or_else(PoisonError::into_inner);
             }
             if queue.works.is_empty() && queue.closed {
                 return;
             }
             drop(queue);
             // Taken only once the engine is free: what arrives while a caller's turn runs joins the group.
-            let Ok(mut engine) = self.engine.lock() else { return };
-            let Some(engine) = engine.as_mut() else { return };
+            let Ok(mut engine) = self.engine.lock() else {
+                return;
+            };
+            let Some(engine) = engine.as_mut() else {
+                return;
+            };
             let (works, callers) = lock(&self.inbox.queue).works.take();
             if !works.is_empty() {
                 self.turn(engine, works, callers);
@@ -579,7 +734,11 @@ impl<S: Store + Clone> Inner<S> {
         loop {
             let mut state = lock(&self.sync.owed);
             while !state.owed && !state.closed {
-                state = self.sync.rung.wait(state).unwrap_or_else(PoisonError::into_inner);
+                state = self
+                    .sync
+                    .rung
+                    .wait(state)
+                    .unwrap_or_else(PoisonError::into_inner);
             }
             let (state, _) = self
                 .sync
@@ -640,17 +799,33 @@ impl<S: Store + Clone> Inner<S> {
 
     fn turn(&self, engine: &mut Engine<S>, works: Vec<Work>, callers: Vec<Caller>) {
         let mut random = rand::random::<u64>;
-        let mut env = TurnEnv { now: wall_time(), signer: self.signer.as_ref(), random: &mut random };
+        let mut env = TurnEnv {
+            now: wall_time(),
+            signer: self.signer.as_ref(),
+            random: &mut random,
+        };
         let poisoned = engine.poison().is_some();
         // A plain load in nearly every turn.
-        if self.watchers_changed.load(Ordering::Relaxed) && self.watchers_changed.swap(false, Ordering::AcqRel) {
-            engine.set_watched(read(&self.open).iter().filter(|(_, shared)| shared.is_watched()).map(|(id, _)| *id).collect());
+        if self.watchers_changed.load(Ordering::Relaxed)
+            && self.watchers_changed.swap(false, Ordering::AcqRel)
+        {
+            engine.set_watched(
+                read(&self.open)
+                    .iter()
+                    .filter(|(_, shared)| shared.is_watched())
+                    .map(|(id, _)| *id)
+                    .collect(),
+            );
         }
         let began = Instant::now();
         let outcome = engine.turn(works, &mut env);
-        self.slow.store(began.elapsed() >= SLOW_TURN, Ordering::Relaxed);
+        self.slow
+            .store(began.elapsed() >= SLOW_TURN, Ordering::Relaxed);
         if !poisoned && let Some(cause) = engine.poison() {
-            tracing::error!(cause, "a commit failed; the store refuses writes from now on");
+            tracing::error!(
+                cause,
+                "a commit failed; the store refuses writes from now on"
+            );
             // The first failure is the cause of all later ones.
             lock(&self.poison).get_or_insert(cause.to_owned());
         }
@@ -680,7 +855,14 @@ impl<S: Store + Clone> Inner<S> {
             let shared = Shared::new(whole_vv(engine, database), figures(engine, database));
             write(&self.open).insert(*database, Arc::new(shared));
         }
-        for Advance { database, vv, changes, switched, .. } in &outcome.advanced {
+        for Advance {
+            database,
+            vv,
+            changes,
+            switched,
+            ..
+        } in &outcome.advanced
+        {
             if let Some(shared) = self.shared(database).filter(|_| *switched) {
                 shared.reset(whole_vv(engine, database), figures(engine, database));
             } else if let Some(shared) = self.shared(database) {
@@ -719,7 +901,11 @@ impl<S: Store + Clone> Inner<S> {
 
     /// Why nothing is taken in any more.
     fn ended(&self) -> WriteError {
-        if self.engine.is_poisoned() { panicked() } else { WriteError::Closed }
+        if self.engine.is_poisoned() {
+            panicked()
+        } else {
+            WriteError::Closed
+        }
     }
 
     fn refuse_all(&self) {
@@ -745,19 +931,33 @@ impl<S: Store + Clone> Inner<S> {
 }
 
 fn figures<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Figures {
-    engine.replica(database).map_or_else(Figures::default, |replica| {
-        let ((pending_blocks, pending_bytes), conflicts) = (replica.pending(), replica.conflicts());
-        let (meta, heads, ahead) = (*replica.meta(), replica.heads().len(), replica.ahead());
-        Figures { meta, heads, pending_blocks, pending_bytes, conflicts, ahead }
-    })
+    engine
+        .replica(database)
+        .map_or_else(Figures::default, |replica| {
+            let ((pending_blocks, pending_bytes), conflicts) =
+                (replica.pending(), replica.conflicts());
+            let (meta, heads, ahead) = (*replica.meta(), replica.heads().len(), replica.ahead());
+            Figures {
+                meta,
+                heads,
+                pending_blocks,
+                pending_bytes,
+                conflicts,
+                ahead,
+            }
+        })
 }
 
 fn no_answer() -> WriteError {
-    WriteError::Unknown { cause: "the engine stopped without responding".to_owned() }
+    WriteError::Unknown {
+        cause: "the engine stopped without responding".to_owned(),
+    }
 }
 
 fn panicked() -> WriteError {
-    WriteError::Poisoned { cause: PANICKED.to_owned() }
+    WriteError::Poisoned {
+        cause: PANICKED.to_owned(),
+    }
 }
 
 /// A panic elsewhere leaves these small states whole: each is changed in one step.

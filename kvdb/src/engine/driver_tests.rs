@@ -2,7 +2,10 @@
 
 use crdt::snapshot::{read_piece, snapshot_head};
 use crdt::testing::MemoryStore;
-use crdt::{Change, Cursor, Ed25519Signer, Key, PendingLimits, Replica, SnapshotId, Step, View as _, WriteSet};
+use crdt::{
+    Change, Cursor, Ed25519Signer, Key, PendingLimits, Replica, SnapshotId, Step, View as _,
+    WriteSet,
+};
 
 use super::*;
 use crate::limits::{MAX_INBOX_BYTES, MAX_RECEIVED_INBOX_BYTES, WORK_OVERHEAD_BYTES};
@@ -15,7 +18,13 @@ const PATIENCE: Duration = Duration::from_secs(60);
 fn put_of(key: &str, room: usize) -> LocalOp {
     let key = Key::parse(key).unwrap();
     let value = vec![0; room - WORK_OVERHEAD_BYTES - 64 - key.as_bytes().len()];
-    LocalOp::new(key, Change::Put { value: value.into(), expiry: None })
+    LocalOp::new(
+        key,
+        Change::Put {
+            value: value.into(),
+            expiry: None,
+        },
+    )
 }
 
 #[tokio::test]
@@ -38,25 +47,46 @@ async fn a_full_queue_keeps_callers_waiting_and_then_refuses_with_the_number() {
     holds.recv().unwrap();
     let write = |op: LocalOp| {
         let handle = handle.clone();
-        async move { handle.write(database, vec![op], None, Durability::Sync).await }
+        async move {
+            handle
+                .write(database, vec![op], None, Durability::Sync)
+                .await
+        }
     };
     // Up to the last byte: pieces of 1 MiB of room, 64 of them.
     let piece = 1 << 20;
-    let waiting: Vec<_> = (0..MAX_INBOX_BYTES / piece).map(|n| tokio::spawn(write(put_of(&format!("/{n:02}"), piece)))).collect();
+    let waiting: Vec<_> = (0..MAX_INBOX_BYTES / piece)
+        .map(|n| tokio::spawn(write(put_of(&format!("/{n:02}"), piece))))
+        .collect();
     while handle.waiting_bytes() < MAX_INBOX_BYTES {
         tokio::task::yield_now().await;
     }
     // One more: after the wait it is refused, and with an error that says that nothing was written.
-    let refused = write(put_of("/more", WORK_OVERHEAD_BYTES + 64 + 5)).await.unwrap_err();
-    let WriteError::QueueFull { limit: MAX_INBOX_BYTES, waited: INBOX_WAIT } = refused else { panic!("{refused}") };
-    assert!(refused.to_string().contains("67108864") && refused.to_string().contains("nothing was written"), "{refused}");
+    let refused = write(put_of("/more", WORK_OVERHEAD_BYTES + 64 + 5))
+        .await
+        .unwrap_err();
+    let WriteError::QueueFull {
+        limit: MAX_INBOX_BYTES,
+        waited: INBOX_WAIT,
+    } = refused
+    else {
+        panic!("{refused}")
+    };
+    assert!(
+        refused.to_string().contains("67108864")
+            && refused.to_string().contains("nothing was written"),
+        "{refused}"
+    );
     // One that waits gets its turn as soon as there is room.
     let patient = tokio::spawn(write(put_of("/patient", piece)));
     tokio::task::yield_now().await;
     free.send(()).unwrap();
     holder.join().unwrap();
     for write in waiting {
-        assert!(write.await.unwrap().unwrap().dot.is_some(), "what was let in is written");
+        assert!(
+            write.await.unwrap().unwrap().dot.is_some(),
+            "what was let in is written"
+        );
     }
     assert!(patient.await.unwrap().is_ok());
     // Room is given back once the turn is over, a moment after the answers.
@@ -102,7 +132,15 @@ async fn a_disk_that_is_slow_holds_up_one_caller_and_then_the_engine_s_own_threa
     handle.0.slow.store(false, Ordering::Relaxed);
     lock(&waited_on).clear();
     for _ in 0..3 {
-        handle.write(database, vec![put_of("/k", 1_000)], None, Durability::Buffered).await.unwrap();
+        handle
+            .write(
+                database,
+                vec![put_of("/k", 1_000)],
+                None,
+                Durability::Buffered,
+            )
+            .await
+            .unwrap();
     }
     let here = std::thread::current().name().map(str::to_owned);
     let engine = Some("kvdb-engine".to_owned());
@@ -133,11 +171,22 @@ async fn once_the_engine_has_panicked_nobody_waits_for_it_and_the_reason_is_told
     store.0.create(database);
     let handle = EngineHandle::start(store, Arc::new(Ed25519Signer::from_seed([1; 32]))).unwrap();
     handle.open(database).await.unwrap();
-    let write = || tokio::time::timeout(PATIENCE, handle.write(database, vec![put_of("/k", 1_000)], None, Durability::Sync));
+    let write = || {
+        tokio::time::timeout(
+            PATIENCE,
+            handle.write(database, vec![put_of("/k", 1_000)], None, Durability::Sync),
+        )
+    };
     assert!(matches!(write().await, Ok(Err(WriteError::Unknown { .. }))));
     // This one may come before the thread has ended.
-    assert!(matches!(write().await, Ok(Err(WriteError::Unknown { .. } | WriteError::Poisoned { .. }))));
-    assert!(matches!(write().await, Ok(Err(WriteError::Poisoned { .. }))));
+    assert!(matches!(
+        write().await,
+        Ok(Err(WriteError::Unknown { .. } | WriteError::Poisoned { .. }))
+    ));
+    assert!(matches!(
+        write().await,
+        Ok(Err(WriteError::Poisoned { .. }))
+    ));
     assert_eq!(handle.poison().as_deref(), Some(PANICKED));
     handle.stop();
 }
@@ -147,14 +196,24 @@ async fn what_is_staged_in_a_store_that_was_opened_again_is_joined_though_nothin
     let database = DatabaseId::of(&"d".parse().unwrap(), 0);
     let mut store = MemoryStore::default();
     store.create(database);
-    let handle = EngineHandle::start(store.clone(), Arc::new(Ed25519Signer::from_seed([1; 32]))).unwrap();
+    let handle =
+        EngineHandle::start(store.clone(), Arc::new(Ed25519Signer::from_seed([1; 32]))).unwrap();
     let shared = handle.open(database).await.unwrap();
     // A snapshot of nothing.
     let state = store.view(&database).unwrap().state().unwrap();
-    let begin = SnapshotWrite::Begin { head: snapshot_head(SnapshotId { boot: 1, view: 1 }, &state).encode() };
-    let bytes = read_piece(&store.view(&database).unwrap(), &state, &Cursor::START, 1).unwrap().bytes;
-    let chunk = SnapshotWrite::Chunk { index: 0, next: Vec::new().into(), bytes };
-    let step = Replica::resume(database, state, PendingLimits::default()).stage(vec![begin, chunk], Vec::new());
+    let begin = SnapshotWrite::Begin {
+        head: snapshot_head(SnapshotId { boot: 1, view: 1 }, &state).encode(),
+    };
+    let bytes = read_piece(&store.view(&database).unwrap(), &state, &Cursor::START, 1)
+        .unwrap()
+        .bytes;
+    let chunk = SnapshotWrite::Chunk {
+        index: 0,
+        next: Vec::new().into(),
+        bytes,
+    };
+    let step = Replica::resume(database, state, PendingLimits::default())
+        .stage(vec![begin, chunk], Vec::new());
     Step::commit_all(vec![step], &mut store, Durability::Sync).unwrap();
     let renewed = handle.renew(|let_go| {
         let_go();
@@ -173,7 +232,10 @@ async fn what_is_staged_in_a_store_that_was_opened_again_is_joined_though_nothin
 #[tokio::test]
 async fn what_peers_sent_waits_beyond_its_limit_and_takes_no_room_from_local_writers() {
     let inbox = Inbox::default();
-    let most = inbox.room(MAX_RECEIVED_INBOX_BYTES - 2 * WORK_OVERHEAD_BYTES, true).await.unwrap();
+    let most = inbox
+        .room(MAX_RECEIVED_INBOX_BYTES - 2 * WORK_OVERHEAD_BYTES, true)
+        .await
+        .unwrap();
     let last = inbox.room(0, true).await.unwrap();
     tokio::select! {
         biased;
@@ -195,14 +257,26 @@ async fn whoever_writes_is_refused_while_too_much_history_is_on_no_other_node() 
     let shared = handle.open(database).await.unwrap();
     let full = Arc::new(Notify::new());
     handle.limit_history(1_000, Arc::clone(&full));
-    let put = |room: usize| handle.write(database, vec![put_of("/k", room)], None, Durability::Buffered);
+    let put = |room: usize| {
+        handle.write(
+            database,
+            vec![put_of("/k", room)],
+            None,
+            Durability::Buffered,
+        )
+    };
     assert!(put(WORK_OVERHEAD_BYTES + 64 + 900).await.is_ok() && shared.unsafe_bytes() > 1_000);
-    let WriteError::HistoryFull { limit: 1_000, bytes } = put(WORK_OVERHEAD_BYTES + 64 + 5).await.unwrap_err() else {
+    let WriteError::HistoryFull {
+        limit: 1_000,
+        bytes,
+    } = put(WORK_OVERHEAD_BYTES + 64 + 5).await.unwrap_err()
+    else {
         panic!("the limit is passed")
     };
     assert!((1_000..2_000).contains(&bytes));
     full.notified().await;
-    shared.history().unsafe_bytes = super::super::history::Unsafe::seen(0, shared.figures().meta.history_bytes);
+    shared.history().unsafe_bytes =
+        super::super::history::Unsafe::seen(0, shared.figures().meta.history_bytes);
     assert!(put(WORK_OVERHEAD_BYTES + 64 + 5).await.is_ok());
     handle.close().await.unwrap();
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use crdt::mutation::{Mutation, active};
 use crdt::{LogEntry, VersionVector};
 
-use crate::limits::{COMPACT_INTERVAL, HISTORY_HARD_BYTES, HISTORY_MIN_AGE, MAX_AGE_MARKS, SHRUNK_ROWS};
+use crate::limits::{
+    COMPACT_INTERVAL, HISTORY_HARD_BYTES, HISTORY_MIN_AGE, MAX_AGE_MARKS, SHRUNK_ROWS,
+};
 
 /// History retention for lagging peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,12 +76,19 @@ pub struct Plan {
 ///
 /// # Errors
 /// When the log cannot be read.
-pub fn plan<E>(log: impl Iterator<Item = Result<LogEntry, E>>, known: &Known<'_>) -> Result<Plan, E> {
+pub fn plan<E>(
+    log: impl Iterator<Item = Result<LogEntry, E>>,
+    known: &Known<'_>,
+) -> Result<Plan, E> {
     let mut plan = Plan::default();
     let (mut wanted, mut stopped) = (false, false);
     for entry in log {
         let entry = entry?;
-        let holders = known.peers.iter().filter(|durable| durable.covers(&entry.dot)).count();
+        let holders = known
+            .peers
+            .iter()
+            .filter(|durable| durable.covers(&entry.dot))
+            .count();
         if holders < known.holders && !active(Mutation::TruncatedUnheld) {
             break;
         }
@@ -104,11 +113,17 @@ impl Ages {
     /// Records the revision at a monotonic time. Samples within 1/64 of `age` are coalesced.
     pub fn note(&mut self, now: Duration, revision: u64, age: Duration) {
         let step = age / u32::try_from(MAX_AGE_MARKS).unwrap_or(u32::MAX);
-        if self.0.back().is_none_or(|(at, last)| *last < revision && *at + step <= now) {
+        if self
+            .0
+            .back()
+            .is_none_or(|(at, last)| *last < revision && *at + step <= now)
+        {
             self.0.push_back((now, revision));
         }
         // Of those that are old enough only the last one says anything.
-        while self.0.len() > 2 * MAX_AGE_MARKS || self.0.get(1).is_some_and(|(at, _)| *at + age <= now) {
+        while self.0.len() > 2 * MAX_AGE_MARKS
+            || self.0.get(1).is_some_and(|(at, _)| *at + age <= now)
+        {
             self.0.pop_front();
         }
     }
@@ -119,7 +134,11 @@ impl Ages {
         if age.is_zero() {
             return u64::MAX;
         }
-        self.0.iter().rev().find(|(at, _)| *at + age <= now).map_or(0, |(_, revision)| *revision)
+        self.0
+            .iter()
+            .rev()
+            .find(|(at, _)| *at + age <= now)
+            .map_or(0, |(_, revision)| *revision)
     }
 }
 
@@ -136,7 +155,11 @@ impl Looks {
     /// their history is discarded by twice its retention age.
     pub fn are_due(&mut self, now: Duration, revision: u64) -> bool {
         if self.revision != revision {
-            *self = Self { revision, changed: now, looked: now };
+            *self = Self {
+                revision,
+                changed: now,
+                looked: now,
+            };
             return true;
         }
         let due = now.saturating_sub(self.looked) >= self.looked.saturating_sub(self.changed);
@@ -200,51 +223,135 @@ mod tests {
     use super::*;
 
     fn log(len: u64) -> Vec<LogEntry> {
-        let dot =
-            |revision: u64| Dot { replica: ReplicaId([u8::from(revision.is_multiple_of(2)); 16]), seq: revision.div_ceil(2) };
-        (1..=len).map(|revision| LogEntry { revision, dot: dot(revision), bytes: 10 }).collect()
+        let dot = |revision: u64| Dot {
+            replica: ReplicaId([u8::from(revision.is_multiple_of(2)); 16]),
+            seq: revision.div_ceil(2),
+        };
+        (1..=len)
+            .map(|revision| LogEntry {
+                revision,
+                dot: dot(revision),
+                bytes: 10,
+            })
+            .collect()
     }
 
     /// What a peer has that has merged the log up to a revision.
     fn up_to(revision: u64) -> VersionVector {
-        log(revision).iter().map(|entry| (entry.dot.replica, entry.dot.seq)).collect()
+        log(revision)
+            .iter()
+            .map(|entry| (entry.dot.replica, entry.dot.seq))
+            .collect()
     }
 
     fn known(peers: &[VersionVector]) -> Known<'_> {
-        Known { peers, holders: 1, aged: 100, history_bytes: 1_000, max_bytes: 1_000, pinned: None }
+        Known {
+            peers,
+            holders: 1,
+            aged: 100,
+            history_bytes: 1_000,
+            max_bytes: 1_000,
+            pinned: None,
+        }
     }
 
     fn check(known: &Known<'_>, expected: u64) {
         let plan = plan(log(100).into_iter().map(Ok::<_, ()>), known).unwrap();
-        assert_eq!((plan.through, plan.blocks, plan.bytes), (expected, expected, expected * 10), "{known:?}");
+        assert_eq!(
+            (plan.through, plan.blocks, plan.bytes),
+            (expected, expected, expected * 10),
+            "{known:?}"
+        );
     }
 
     #[test]
     fn t06_nothing_goes_before_enough_nodes_have_it_and_nothing_early_that_a_known_one_lacks() {
         let (some, more, all) = (up_to(30), up_to(70), up_to(100));
         check(&known(&[]), 0);
-        check(&Known { holders: 0, ..known(&[]) }, 100);
+        check(
+            &Known {
+                holders: 0,
+                ..known(&[])
+            },
+            100,
+        );
         check(&known(std::slice::from_ref(&some)), 30);
         let two = [some.clone(), all.clone()];
         check(&known(&two), 30);
-        check(&Known { holders: 3, ..known(&two) }, 0);
+        check(
+            &Known {
+                holders: 3,
+                ..known(&two)
+            },
+            0,
+        );
         // Too young, but for what is too much.
-        check(&Known { aged: 20, ..known(std::slice::from_ref(&all)) }, 20);
-        check(&Known { aged: 20, max_bytes: 600, ..known(std::slice::from_ref(&all)) }, 40);
+        check(
+            &Known {
+                aged: 20,
+                ..known(std::slice::from_ref(&all))
+            },
+            20,
+        );
+        check(
+            &Known {
+                aged: 20,
+                max_bytes: 600,
+                ..known(std::slice::from_ref(&all))
+            },
+            40,
+        );
         // Lacking at one, but for what is too much; never what too few have.
         let peers = [some.clone(), more, all.clone()];
-        check(&Known { max_bytes: 495, ..known(&peers) }, 51);
-        check(&Known { max_bytes: 0, ..known(&peers) }, 100);
-        check(&Known { max_bytes: 0, holders: 2, ..known(&peers) }, 70);
-        check(&Known { max_bytes: 0, holders: 3, ..known(&peers) }, 30);
-        check(&Known { max_bytes: 0, pinned: Some(11), ..known(&peers) }, 10);
+        check(
+            &Known {
+                max_bytes: 495,
+                ..known(&peers)
+            },
+            51,
+        );
+        check(
+            &Known {
+                max_bytes: 0,
+                ..known(&peers)
+            },
+            100,
+        );
+        check(
+            &Known {
+                max_bytes: 0,
+                holders: 2,
+                ..known(&peers)
+            },
+            70,
+        );
+        check(
+            &Known {
+                max_bytes: 0,
+                holders: 3,
+                ..known(&peers)
+            },
+            30,
+        );
+        check(
+            &Known {
+                max_bytes: 0,
+                pinned: Some(11),
+                ..known(&peers)
+            },
+            10,
+        );
         let unread = vec![Err("unread"), Ok(log(1)[0])];
         assert_eq!(plan(unread.into_iter(), &known(&peers)), Err("unread"));
     }
 
     #[test]
     fn age_is_counted_from_when_a_revision_was_seen() {
-        let (mut ages, hour, minute) = (Ages::default(), Duration::from_secs(3_600), Duration::from_secs(60));
+        let (mut ages, hour, minute) = (
+            Ages::default(),
+            Duration::from_secs(3_600),
+            Duration::from_secs(60),
+        );
         for at in 0..1_000_u32 {
             ages.note(minute * at, u64::from(at) * 5, hour);
             assert!(ages.0.len() <= MAX_AGE_MARKS + 2, "{}", ages.0.len());
@@ -260,7 +367,9 @@ mod tests {
     #[test]
     fn what_nobody_writes_to_is_looked_at_less_and_less() {
         let (mut looks, minute) = (Looks::default(), Duration::from_secs(60));
-        let due: Vec<u32> = (1..=100).filter(|at| looks.are_due(minute * *at, 5)).collect();
+        let due: Vec<u32> = (1..=100)
+            .filter(|at| looks.are_due(minute * *at, 5))
+            .collect();
         assert_eq!(due, [1, 2, 3, 5, 9, 17, 33, 65]);
         assert!(looks.are_due(minute * 101, 6) && looks.are_due(minute * 102, 6));
     }
@@ -271,7 +380,10 @@ mod tests {
         assert!(!peak.shrunk(1_000_000) && !peak.shrunk(600_000));
         assert!(peak.shrunk(100_000));
         assert!(!peak.shrunk(100_000) && !peak.shrunk(50_000) && peak.shrunk(0));
-        assert!(!peak.shrunk(9_000) && !peak.shrunk(0), "few are not worth it");
+        assert!(
+            !peak.shrunk(9_000) && !peak.shrunk(0),
+            "few are not worth it"
+        );
     }
 
     #[test]

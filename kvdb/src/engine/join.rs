@@ -48,7 +48,9 @@ impl<S: Store> Engine<S> {
 
     /// One piece of one join, in a commit of its own.
     pub(super) fn join_piece(&mut self, env: &TurnEnv<'_>, outcome: &mut TurnOutcome) {
-        let Some((database, join)) = self.joins.pop_first() else { return };
+        let Some((database, join)) = self.joins.pop_first() else {
+            return;
+        };
         if self.poison().is_some() {
             outcome.snapshots.push((database, SnapshotOutcome::Failed));
             return;
@@ -61,12 +63,18 @@ impl<S: Store> Engine<S> {
             Err(JoinFailure::Invalid(cause)) => {
                 let discarded = self.discard(database);
                 let failed = SnapshotOutcome::Failed;
-                outcome.snapshots.push((database, discarded.map_or(failed, |()| SnapshotOutcome::Invalid { cause })));
+                outcome.snapshots.push((
+                    database,
+                    discarded.map_or(failed, |()| SnapshotOutcome::Invalid { cause }),
+                ));
             }
             Err(JoinFailure::Lacking(dot)) => {
                 let discarded = self.discard(database);
                 let failed = SnapshotOutcome::Failed;
-                outcome.snapshots.push((database, discarded.map_or(failed, |()| SnapshotOutcome::Lacking { dot })));
+                outcome.snapshots.push((
+                    database,
+                    discarded.map_or(failed, |()| SnapshotOutcome::Lacking { dot }),
+                ));
             }
             Err(JoinFailure::Store) => {
                 if self.replacing.contains(&database) {
@@ -99,28 +107,37 @@ impl<S: Store> Engine<S> {
             let mut join = match join {
                 Some(join) => join,
                 None => {
-                    let staged = view.staged().map_err(|_| JoinFailure::Store)?.ok_or(JoinFailure::Store)?;
+                    let staged = view
+                        .staged()
+                        .map_err(|_| JoinFailure::Store)?
+                        .ok_or(JoinFailure::Store)?;
                     let join = SnapshotJoin::new(database, staged.head, revision);
-                    join.map_err(|error| JoinFailure::Invalid(error.to_string()))?.in_pieces_of(rows)
+                    join.map_err(|error| JoinFailure::Invalid(error.to_string()))?
+                        .in_pieces_of(rows)
                 }
             };
-            let piece = join.piece(&view, &vv, revision).map_err(|error| match error {
-                JoinError::Invalid(error) => JoinFailure::Invalid(error.to_string()),
-                JoinError::Lacking(dot) => JoinFailure::Lacking(dot),
-                JoinError::Stale => JoinFailure::Stale,
-                JoinError::Store(_) => JoinFailure::Store,
-            })?;
+            let piece = join
+                .piece(&view, &vv, revision)
+                .map_err(|error| match error {
+                    JoinError::Invalid(error) => JoinFailure::Invalid(error.to_string()),
+                    JoinError::Lacking(dot) => JoinFailure::Lacking(dot),
+                    JoinError::Stale => JoinFailure::Stale,
+                    JoinError::Store(_) => JoinFailure::Store,
+                })?;
             (join, piece)
         };
         let Some(joined) = piece.joined else {
             let step = replica.stage(piece.writes, piece.requests);
-            self.commit(vec![step], Durability::Buffered).map_err(|_| JoinFailure::Store)?;
+            self.commit(vec![step], Durability::Buffered)
+                .map_err(|_| JoinFailure::Store)?;
             return Ok(Some(join));
         };
         let replaces = joined.replaces;
         let step = replica.switch(joined, piece.writes);
         // Synced, and with it all that was built and merged before.
-        let committed = self.commit(vec![step], Durability::Sync).map_err(|_| JoinFailure::Store)?;
+        let committed = self
+            .commit(vec![step], Durability::Sync)
+            .map_err(|_| JoinFailure::Store)?;
         if replaces {
             // Whatever was known of it is void, what waits included.
             let mut synced = self.all_synced();
@@ -138,32 +155,69 @@ impl<S: Store> Engine<S> {
     }
 
     fn switched(&mut self, committed: Vec<Committed>, outcome: &mut TurnOutcome) {
-        for Committed { database, meta, vv, floors, switched, .. } in committed {
+        for Committed {
+            database,
+            meta,
+            vv,
+            floors,
+            switched,
+            ..
+        } in committed
+        {
             self.note_unsynced(database, &vv);
-            outcome.advanced.push(Advance { database, vv, floors, meta, sealed: Vec::new(), changes: None, switched });
+            outcome.advanced.push(Advance {
+                database,
+                vv,
+                floors,
+                meta,
+                sealed: Vec::new(),
+                changes: None,
+                switched,
+            });
         }
     }
 
     /// What waited for blocks that the snapshot brought, in a commit of its own. If it fails, sync brings them again.
     fn released(&mut self, database: DatabaseId, env: &TurnEnv<'_>, outcome: &mut TurnOutcome) {
         let watched = self.watched.contains(&database);
-        let Some(replica) = self.open.get_mut(&database) else { return };
+        let Some(replica) = self.open.get_mut(&database) else {
+            return;
+        };
         let mut turn = replica.begin();
         if watched {
             turn = turn.watched(env.now);
         }
-        let released = self.store.view(&database).and_then(|view| replica.release(&view, &mut turn));
+        let released = self
+            .store
+            .view(&database)
+            .and_then(|view| replica.release(&view, &mut turn));
         if released.is_err() {
             return self.read_anew(database);
         }
         let step: Step = replica.finish(turn);
-        for Committed { database, meta, vv, floors, changes, .. } in
-            self.commit(vec![step], Durability::Buffered).unwrap_or_default()
+        for Committed {
+            database,
+            meta,
+            vv,
+            floors,
+            changes,
+            ..
+        } in self
+            .commit(vec![step], Durability::Buffered)
+            .unwrap_or_default()
         {
             if !vv.is_empty() {
                 self.note_unsynced(database, &vv);
                 self.owes_sync = true;
-                outcome.advanced.push(Advance { database, vv, floors, meta, sealed: Vec::new(), changes, switched: false });
+                outcome.advanced.push(Advance {
+                    database,
+                    vv,
+                    floors,
+                    meta,
+                    sealed: Vec::new(),
+                    changes,
+                    switched: false,
+                });
             }
         }
     }
@@ -171,14 +225,18 @@ impl<S: Store> Engine<S> {
     /// What was built for a join that has begun is of no use to the next one, and an empty build takes its place. What is staged
     /// stays.
     pub(super) fn forget_built(&mut self, database: DatabaseId) {
-        let Some(replica) = self.open.get_mut(&database) else { return };
+        let Some(replica) = self.open.get_mut(&database) else {
+            return;
+        };
         let step = replica.stage(vec![SnapshotWrite::Build, SnapshotWrite::Seal], Vec::new());
         // If this fails, the next join or the next start removes it.
         drop(self.commit(vec![step], Durability::Buffered));
     }
 
     fn discard(&mut self, database: DatabaseId) -> Result<(), WriteError> {
-        let Some(replica) = self.open.get_mut(&database) else { return Ok(()) };
+        let Some(replica) = self.open.get_mut(&database) else {
+            return Ok(());
+        };
         let step = replica.stage(vec![SnapshotWrite::Discard], Vec::new());
         self.commit(vec![step], Durability::Buffered).map(drop)
     }

@@ -8,9 +8,9 @@ use crdt::limits::MAX_JOIN_ROWS;
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Purpose, SnapshotJoin};
 use crdt::{
-    Author, Block, BlockHash, Changes, Committed, DatabaseId, Dot, Durability, Effect, Env, Input, LocalOp, LocalWrite, Meta,
-    PendingLimits, Replica, ReplicaId, RequestId, Signer, SnapshotWrite, Source, Stamp, Step, Store, Token, Turn, VersionVector,
-    View, WallTime,
+    Author, Block, BlockHash, Changes, Committed, DatabaseId, Dot, Durability, Effect, Env, Input,
+    LocalOp, LocalWrite, Meta, PendingLimits, Replica, ReplicaId, RequestId, Signer, SnapshotWrite,
+    Source, Stamp, Step, Store, Token, Turn, VersionVector, View, WallTime,
 };
 
 use super::join::Staging;
@@ -235,8 +235,14 @@ impl<S: Store> Engine<S> {
     }
 
     /// Forgets one block of an open database's quarantine, or all.
-    pub fn forget_quarantined(&mut self, database: &DatabaseId, which: Option<BlockHash>) -> Option<usize> {
-        self.open.get_mut(database).map(|replica| replica.forget_quarantined(which))
+    pub fn forget_quarantined(
+        &mut self,
+        database: &DatabaseId,
+        which: Option<BlockHash>,
+    ) -> Option<usize> {
+        self.open
+            .get_mut(database)
+            .map(|replica| replica.forget_quarantined(which))
     }
 
     /// Sets the databases for which later turns report changed winners.
@@ -287,7 +293,9 @@ impl<S: Store> Engine<S> {
         }
         let unsynced = self.unsynced.get(database);
         let vv = whole_vv(self, database);
-        vv.iter().filter(|(replica, _)| unsynced.is_none_or(|entries| !entries.contains_key(replica))).collect()
+        vv.iter()
+            .filter(|(replica, _)| unsynced.is_none_or(|entries| !entries.contains_key(replica)))
+            .collect()
     }
 
     /// Runs all work in one commit. With no work, applies part of any staged snapshot.
@@ -305,21 +313,63 @@ impl<S: Store> Engine<S> {
         let mut closing = Vec::new();
         for (index, work) in works.into_iter().enumerate() {
             match work {
-                Work::Write { database, ops, request, durability } => {
+                Work::Write {
+                    database,
+                    ops,
+                    request,
+                    durability,
+                } => {
                     let job = jobs.entry(database).or_default();
                     job.sync |= durability == Durability::Sync;
-                    job.writes.push(LocalWrite { token: Token(index as u64), request, ops });
+                    job.writes.push(LocalWrite {
+                        token: Token(index as u64),
+                        request,
+                        ops,
+                    });
                 }
-                Work::Blocks { database, blocks, source } => {
-                    jobs.entry(database).or_default().deliveries.push(Incoming { index, blocks, source });
+                Work::Blocks {
+                    database,
+                    blocks,
+                    source,
+                } => {
+                    jobs.entry(database).or_default().deliveries.push(Incoming {
+                        index,
+                        blocks,
+                        source,
+                    });
                 }
-                Work::Truncate { database, through, limit } => {
-                    jobs.entry(database).or_default().truncations.push((Token(index as u64), through, limit));
+                Work::Truncate {
+                    database,
+                    through,
+                    limit,
+                } => {
+                    jobs.entry(database).or_default().truncations.push((
+                        Token(index as u64),
+                        through,
+                        limit,
+                    ));
                 }
-                Work::Stage { database, write } => jobs.entry(database).or_default().stages.push((index, write)),
-                Work::Forget { database, before, keep, limit } => {
-                    let input = Input::Forget { token: Token(index as u64), before, keep, limit };
-                    jobs.entry(database).or_default().forgets.push((index, input));
+                Work::Stage { database, write } => jobs
+                    .entry(database)
+                    .or_default()
+                    .stages
+                    .push((index, write)),
+                Work::Forget {
+                    database,
+                    before,
+                    keep,
+                    limit,
+                } => {
+                    let input = Input::Forget {
+                        token: Token(index as u64),
+                        before,
+                        keep,
+                        limit,
+                    };
+                    jobs.entry(database)
+                        .or_default()
+                        .forgets
+                        .push((index, input));
                 }
                 Work::Freeze { database, frozen } => {
                     let known = self.open.contains_key(&database);
@@ -328,10 +378,22 @@ impl<S: Store> Engine<S> {
                     } else {
                         self.frozen.remove(&database)
                     };
-                    set(&mut replies, index, Reply::Done(if known { Ok(()) } else { Err(WriteError::Closed) }));
+                    set(
+                        &mut replies,
+                        index,
+                        Reply::Done(if known {
+                            Ok(())
+                        } else {
+                            Err(WriteError::Closed)
+                        }),
+                    );
                 }
                 Work::Sync => syncs.push(index),
-                Work::Open(database) => set(&mut replies, index, Reply::Done(self.open(database, &mut outcome))),
+                Work::Open(database) => set(
+                    &mut replies,
+                    index,
+                    Reply::Done(self.open(database, &mut outcome)),
+                ),
                 Work::Close(database) => closing.push((index, database)),
             }
         }
@@ -342,7 +404,11 @@ impl<S: Store> Engine<S> {
             wants_sync |= job.sync;
             self.step(database, job, env, &mut steps, &mut parts, &mut replies);
         }
-        let durability = if wants_sync { Durability::Sync } else { Durability::Buffered };
+        let durability = if wants_sync {
+            Durability::Sync
+        } else {
+            Durability::Buffered
+        };
         match self.commit(steps, durability) {
             Ok(committed) => {
                 for (part, step) in parts.into_iter().zip(committed) {
@@ -383,12 +449,19 @@ impl<S: Store> Engine<S> {
         outcome.owes_sync = self.owes_sync;
         // Every piece of work has had its answer; one without would be a fault of the code above.
         debug_assert!(replies.iter().all(Option::is_some));
-        outcome.replies = replies.into_iter().map(|reply| reply.unwrap_or(Reply::Done(Err(WriteError::Closed)))).collect();
+        outcome.replies = replies
+            .into_iter()
+            .map(|reply| reply.unwrap_or(Reply::Done(Err(WriteError::Closed))))
+            .collect();
         outcome
     }
 
     /// Opens what was open, and keeps what was frozen, on a store that was opened again; what cannot be read there is closed.
-    pub(crate) fn reopen(&mut self, databases: Vec<DatabaseId>, frozen: BTreeSet<DatabaseId>) -> TurnOutcome {
+    pub(crate) fn reopen(
+        &mut self,
+        databases: Vec<DatabaseId>,
+        frozen: BTreeSet<DatabaseId>,
+    ) -> TurnOutcome {
         let mut outcome = TurnOutcome::default();
         self.frozen = frozen;
         for database in databases {
@@ -408,7 +481,11 @@ impl<S: Store> Engine<S> {
         if let Some(writer) = self.writers.remove(&database) {
             replica.go_on(writer);
         }
-        let staged = self.store.view(&database).and_then(|view| view.staged()).map_err(|error| read_error(&error))?;
+        let staged = self
+            .store
+            .view(&database)
+            .and_then(|view| view.staged())
+            .map_err(|error| read_error(&error))?;
         if let Some(staged) = staged.filter(crdt::Staged::is_complete) {
             // The process ended before it was joined.
             self.joins.insert(database, None);
@@ -433,16 +510,30 @@ impl<S: Store> Engine<S> {
     fn leave_out_what_is_gone(&self, entries: &mut Entries) {
         for (database, entries) in entries {
             let replica = self.open.get(database);
-            entries.retain(|id, seq| replica.is_some_and(|replica| replica.covers(&Dot { replica: *id, seq: *seq })));
+            entries.retain(|id, seq| {
+                replica.is_some_and(|replica| {
+                    replica.covers(&Dot {
+                        replica: *id,
+                        seq: *seq,
+                    })
+                })
+            });
         }
     }
 
     pub(super) fn note_unsynced(&mut self, database: DatabaseId, vv: &[(ReplicaId, u64)]) {
-        self.unsynced.entry(database).or_default().extend(vv.iter().copied());
+        self.unsynced
+            .entry(database)
+            .or_default()
+            .extend(vv.iter().copied());
     }
 
     pub(super) fn resume(&self, database: DatabaseId) -> Result<Replica, WriteError> {
-        let state = self.store.view(&database).and_then(|view| view.state()).map_err(|error| read_error(&error))?;
+        let state = self
+            .store
+            .view(&database)
+            .and_then(|view| view.state())
+            .map_err(|error| read_error(&error))?;
         Ok(Replica::resume(database, state, PendingLimits::default()))
     }
 
@@ -458,12 +549,19 @@ impl<S: Store> Engine<S> {
     ) {
         let mut part = Part::of(&job);
         if let Some(cause) = &self.poison {
-            return part.fail(&WriteError::Poisoned { cause: cause.clone() }, replies);
+            return part.fail(
+                &WriteError::Poisoned {
+                    cause: cause.clone(),
+                },
+                replies,
+            );
         }
         if let Some(Some(join)) = self.joins.get(&database) {
             // It looks at the end at what came since it began, and would else begin again and again.
             let needed = join.needs_after();
-            job.truncations.iter_mut().for_each(|(_, through, _)| *through = needed.min(*through));
+            job.truncations
+                .iter_mut()
+                .for_each(|(_, through, _)| *through = needed.min(*through));
         }
         let Some(replica) = self.open.get_mut(&database) else {
             return part.fail(&WriteError::Closed, replies);
@@ -475,7 +573,10 @@ impl<S: Store> Engine<S> {
         if self.watched.contains(&database) {
             turn = turn.watched(env.now);
         }
-        let worked = self.store.view(&database).and_then(|view| part.run(job, replica, env, &view, &mut turn));
+        let worked = self
+            .store
+            .view(&database)
+            .and_then(|view| part.run(job, replica, env, &view, &mut turn));
         match worked {
             Ok(()) => {
                 steps.push(replica.finish(turn));
@@ -490,9 +591,15 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    pub(super) fn commit(&mut self, steps: Vec<Step>, durability: Durability) -> Result<Vec<Committed>, WriteError> {
+    pub(super) fn commit(
+        &mut self,
+        steps: Vec<Step>,
+        durability: Durability,
+    ) -> Result<Vec<Committed>, WriteError> {
         if let Some(cause) = &self.poison {
-            return Err(WriteError::Poisoned { cause: cause.clone() });
+            return Err(WriteError::Poisoned {
+                cause: cause.clone(),
+            });
         }
         let databases: Vec<DatabaseId> = steps.iter().map(Step::database).collect();
         self.commits += 1;
@@ -519,26 +626,72 @@ impl<S: Store> Engine<S> {
     }
 
     /// Lets the effects of one committed step out.
-    fn release(&mut self, part: Part, step: Committed, outcome: &mut TurnOutcome, replies: &mut [Option<Reply>]) {
-        let Committed { database, meta, vv, floors, effects, changes, switched } = step;
-        let mut deliveries: Vec<(usize, Range<usize>, Delivery)> =
-            part.deliveries.into_iter().map(|(index, effects)| (index, effects, Delivery::default())).collect();
+    fn release(
+        &mut self,
+        part: Part,
+        step: Committed,
+        outcome: &mut TurnOutcome,
+        replies: &mut [Option<Reply>],
+    ) {
+        let Committed {
+            database,
+            meta,
+            vv,
+            floors,
+            effects,
+            changes,
+            switched,
+        } = step;
+        let mut deliveries: Vec<(usize, Range<usize>, Delivery)> = part
+            .deliveries
+            .into_iter()
+            .map(|(index, effects)| (index, effects, Delivery::default()))
+            .collect();
         let mut current = deliveries.iter_mut().peekable();
         let mut sealed = Vec::new();
         for (at, effect) in effects.into_iter().enumerate() {
-            while current.next_if(|(_, effects, _)| effects.end <= at).is_some() {}
-            let delivery = current.peek_mut().filter(|(_, effects, _)| effects.contains(&at)).map(|(_, _, delivery)| delivery);
+            while current
+                .next_if(|(_, effects, _)| effects.end <= at)
+                .is_some()
+            {}
+            let delivery = current
+                .peek_mut()
+                .filter(|(_, effects, _)| effects.contains(&at))
+                .map(|(_, _, delivery)| delivery);
             match (effect, delivery) {
                 (Effect::Written { token, outcome }, _) => {
-                    let written = Written { dot: outcome.dot, ops: outcome.ops };
+                    let written = Written {
+                        dot: outcome.dot,
+                        ops: outcome.ops,
+                    };
                     set(replies, index_of(token), Reply::Written(Ok(written)));
                 }
-                (Effect::Refused { token, refusal }, _) => set(replies, index_of(token), Reply::Written(Err(refusal.into()))),
+                (Effect::Refused { token, refusal }, _) => set(
+                    replies,
+                    index_of(token),
+                    Reply::Written(Err(refusal.into())),
+                ),
                 (Effect::Forgotten { token, requests }, _) => {
                     set(replies, index_of(token), Reply::Forgotten(Ok(requests)));
                 }
-                (Effect::Truncated { token, blocks, bytes, log_floor }, _) => {
-                    set(replies, index_of(token), Reply::Truncated(Ok(Truncated { blocks, bytes, log_floor })));
+                (
+                    Effect::Truncated {
+                        token,
+                        blocks,
+                        bytes,
+                        log_floor,
+                    },
+                    _,
+                ) => {
+                    set(
+                        replies,
+                        index_of(token),
+                        Reply::Truncated(Ok(Truncated {
+                            blocks,
+                            bytes,
+                            log_floor,
+                        })),
+                    );
                 }
                 (Effect::Sealed { block, .. }, _) => sealed.push(block),
                 (Effect::Merged { .. }, Some(delivery)) => {
@@ -548,7 +701,9 @@ impl<S: Store> Engine<S> {
                 (Effect::Duplicate { .. }, Some(delivery)) => delivery.duplicates += 1,
                 (Effect::Held { .. }, Some(delivery)) => delivery.held += 1,
                 (Effect::Dropped { .. }, Some(delivery)) => delivery.dropped += 1,
-                (Effect::Disagreement { dot, .. }, Some(delivery)) => delivery.disagreements.push(dot),
+                (Effect::Disagreement { dot, .. }, Some(delivery)) => {
+                    delivery.disagreements.push(dot)
+                }
                 // A local write can set waiting blocks free: nobody waits for an answer about those.
                 (Effect::Merged { .. }, None) => self.owes_sync = true,
                 (_, None) => {}
@@ -565,7 +720,15 @@ impl<S: Store> Engine<S> {
             self.note_unsynced(database, &vv);
         }
         if !vv.is_empty() || !floors.is_empty() {
-            outcome.advanced.push(Advance { database, vv, floors, meta, sealed, changes, switched });
+            outcome.advanced.push(Advance {
+                database,
+                vv,
+                floors,
+                meta,
+                sealed,
+                changes,
+                switched,
+            });
         }
     }
 }
@@ -602,12 +765,34 @@ struct Part {
 
 impl Part {
     fn of(job: &Job) -> Self {
-        let writes = job.writes.iter().map(|write| index_of(write.token)).collect();
-        let truncations = job.truncations.iter().map(|(token, ..)| index_of(*token)).collect();
-        let stages = job.stages.iter().map(|(index, write)| (*index, Staging::of(write))).collect();
+        let writes = job
+            .writes
+            .iter()
+            .map(|write| index_of(write.token))
+            .collect();
+        let truncations = job
+            .truncations
+            .iter()
+            .map(|(token, ..)| index_of(*token))
+            .collect();
+        let stages = job
+            .stages
+            .iter()
+            .map(|(index, write)| (*index, Staging::of(write)))
+            .collect();
         let forgets = job.forgets.iter().map(|(index, _)| *index).collect();
-        let deliveries = job.deliveries.iter().map(|incoming| (incoming.index, 0..0)).collect();
-        Self { writes, truncations, stages, forgets, deliveries }
+        let deliveries = job
+            .deliveries
+            .iter()
+            .map(|incoming| (incoming.index, 0..0))
+            .collect();
+        Self {
+            writes,
+            truncations,
+            stages,
+            forgets,
+            deliveries,
+        }
     }
 
     fn run<V: View>(
@@ -618,7 +803,11 @@ impl Part {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        let mut env = Env { now: env.now, signer: env.signer, random: &mut *env.random };
+        let mut env = Env {
+            now: env.now,
+            signer: env.signer,
+            random: &mut *env.random,
+        };
         if !job.writes.is_empty() {
             replica.handle(Input::Write(job.writes), &mut env, view, turn)?;
         }
@@ -628,9 +817,20 @@ impl Part {
             replica.handle(Input::Blocks { blocks, source }, &mut env, view, turn)?;
             *effects = start..turn.effects();
         }
-        job.stages.into_iter().for_each(|(_, write)| turn.stage(write));
+        job.stages
+            .into_iter()
+            .for_each(|(_, write)| turn.stage(write));
         for (token, through, limit) in job.truncations {
-            replica.handle(Input::Truncate { token, through, limit }, &mut env, view, turn)?;
+            replica.handle(
+                Input::Truncate {
+                    token,
+                    through,
+                    limit,
+                },
+                &mut env,
+                view,
+                turn,
+            )?;
         }
         for (_, input) in job.forgets {
             replica.handle(input, &mut env, view, turn)?;
@@ -646,7 +846,10 @@ impl Part {
         }
         self.deliveries.clear();
         for Incoming { index, blocks, .. } in std::mem::take(&mut job.deliveries) {
-            let delivery = Delivery { dropped: blocks.len(), ..Delivery::default() };
+            let delivery = Delivery {
+                dropped: blocks.len(),
+                ..Delivery::default()
+            };
             set(replies, index, Reply::Delivered(Ok(delivery)));
         }
     }
@@ -672,7 +875,10 @@ impl Part {
 
 /// The whole version vector of an open database, for a consumer that starts now.
 pub fn whole_vv<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> VersionVector {
-    engine.replica(database).map(Replica::vv).unwrap_or_default()
+    engine
+        .replica(database)
+        .map(Replica::vv)
+        .unwrap_or_default()
 }
 
 fn set(replies: &mut [Option<Reply>], index: usize, reply: Reply) {
@@ -687,5 +893,7 @@ fn index_of(token: Token) -> usize {
 }
 
 fn read_error<E: std::error::Error>(error: &E) -> WriteError {
-    WriteError::Read { cause: error.to_string() }
+    WriteError::Read {
+        cause: error.to_string(),
+    }
 }

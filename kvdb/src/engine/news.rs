@@ -83,7 +83,10 @@ impl NewsDesk {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Waiting> {
-        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0
+            .waiting
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -96,7 +99,10 @@ impl Gathering {
             tracing::warn!(%database, %error, "cannot read the staged snapshot; restarting the transfer");
             None
         });
-        gathered.merge(Progress { staged, ..whole_progress(engine, &database) });
+        gathered.merge(Progress {
+            staged,
+            ..whole_progress(engine, &database)
+        });
         self.news.push(Item::Opened(database, gathered));
     }
 
@@ -105,7 +111,15 @@ impl Gathering {
         for database in &outcome.opened {
             self.opened(engine, *database);
         }
-        for Advance { database, vv, floors, meta, sealed, .. } in &outcome.advanced {
+        for Advance {
+            database,
+            vv,
+            floors,
+            meta,
+            sealed,
+            ..
+        } in &outcome.advanced
+        {
             let progress = Progress {
                 vv: vv.clone(),
                 floors: floors.clone(),
@@ -118,7 +132,12 @@ impl Gathering {
             self.advanced(*database, progress);
         }
         self.synced(&outcome.durable);
-        self.news.extend(outcome.snapshots.iter().map(|(database, outcome)| Item::Snapshot(*database, outcome.clone())));
+        self.news.extend(
+            outcome
+                .snapshots
+                .iter()
+                .map(|(database, outcome)| Item::Snapshot(*database, outcome.clone())),
+        );
         for database in outcome.replaced.iter().chain(&outcome.renewed) {
             // A session is one replica's: peers must not go on by what they knew of the other one.
             self.news.push(Item::Closed(*database));
@@ -133,8 +152,17 @@ impl Gathering {
     /// A sync has brought these entries to disk.
     pub fn synced(&mut self, covered: &Entries) {
         for (database, durable) in covered {
-            let durable = durable.iter().map(|(replica, seq)| (*replica, *seq)).collect();
-            self.advanced(*database, Progress { durable, ..Progress::default() });
+            let durable = durable
+                .iter()
+                .map(|(replica, seq)| (*replica, *seq))
+                .collect();
+            self.advanced(
+                *database,
+                Progress {
+                    durable,
+                    ..Progress::default()
+                },
+            );
         }
     }
 
@@ -146,13 +174,18 @@ impl Gathering {
     /// Drains the pending events.
     pub fn take(&mut self) -> Vec<News> {
         self.last.clear();
-        std::mem::take(&mut self.news).into_iter().map(Item::into_news).collect()
+        std::mem::take(&mut self.news)
+            .into_iter()
+            .map(Item::into_news)
+            .collect()
     }
 
     fn advanced(&mut self, database: DatabaseId, progress: Progress) {
         let at = self.last.get(&database).copied();
         match at.and_then(|at| self.news.get_mut(at)) {
-            Some(Item::Opened(_, gathered) | Item::Advanced(_, gathered)) => gathered.merge(progress),
+            Some(Item::Opened(_, gathered) | Item::Advanced(_, gathered)) => {
+                gathered.merge(progress)
+            }
             _ => {
                 self.last.insert(database, self.news.len());
                 let mut gathered = Gathered::default();
@@ -165,11 +198,16 @@ impl Gathering {
 
 /// All of a database, as for a consumer that knows nothing yet.
 fn whole_progress<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Progress {
-    let meta = engine.replica(database).map_or_else(Meta::default, |replica| *replica.meta());
+    let meta = engine
+        .replica(database)
+        .map_or_else(Meta::default, |replica| *replica.meta());
     Progress {
         vv: whole_vv(engine, database).iter().collect(),
         durable: engine.durable(database),
-        floors: engine.replica(database).map(|replica| replica.floors().iter().collect()).unwrap_or_default(),
+        floors: engine
+            .replica(database)
+            .map(|replica| replica.floors().iter().collect())
+            .unwrap_or_default(),
         revision: meta.revision,
         digest: meta.digest,
         heads_hash: heads_hash(engine, database),
@@ -178,7 +216,9 @@ fn whole_progress<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Progre
 }
 
 fn heads_hash<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> [u8; 32] {
-    engine.replica(database).map_or([0; 32], |replica| replica.heads().hash())
+    engine
+        .replica(database)
+        .map_or([0; 32], |replica| replica.heads().hash())
 }
 
 impl NewsFeed {
@@ -189,7 +229,11 @@ impl NewsFeed {
     pub async fn next(&mut self) -> Option<Vec<News>> {
         loop {
             {
-                let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut waiting = self
+                    .0
+                    .waiting
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner);
                 if !waiting.gathering.is_empty() {
                     return Some(waiting.gathering.take());
                 }
@@ -206,7 +250,9 @@ impl Item {
     fn into_news(self) -> News {
         match self {
             Self::Opened(database, gathered) => News::Opened(database, gathered.into_progress()),
-            Self::Advanced(database, gathered) => News::Advanced(database, gathered.into_progress()),
+            Self::Advanced(database, gathered) => {
+                News::Advanced(database, gathered.into_progress())
+            }
             Self::Snapshot(database, outcome) => News::Snapshot(database, outcome),
             Self::Closed(database) => News::Closed(database),
         }
@@ -260,11 +306,30 @@ mod tests {
 
     fn block(len: usize) -> Block {
         let signer = Ed25519Signer::from_seed([1; 32]);
-        let author = Author { public_key: signer.public_key(), nonce: 1 };
-        let change = Change::Put { value: vec![0; len].into(), expiry: None };
-        let op = Op { key: Key::parse("/k").unwrap(), change, superseded: Vec::new(), kept: Vec::new() };
+        let author = Author {
+            public_key: signer.public_key(),
+            nonce: 1,
+        };
+        let change = Change::Put {
+            value: vec![0; len].into(),
+            expiry: None,
+        };
+        let op = Op {
+            key: Key::parse("/k").unwrap(),
+            change,
+            superseded: Vec::new(),
+            kept: Vec::new(),
+        };
         let (database, stamp) = (DatabaseId([1; 32]), Stamp(1));
-        let draft = Draft { database, author, seq: 1, stamp, parents: Vec::new(), ops: vec![op], answers: Vec::new() };
+        let draft = Draft {
+            database,
+            author,
+            seq: 1,
+            stamp,
+            parents: Vec::new(),
+            ops: vec![op],
+            answers: Vec::new(),
+        };
         Block::seal(draft, &signer).unwrap()
     }
 
@@ -275,8 +340,17 @@ mod tests {
         let left = MAX_SEALED_NEWS_BYTES - first.bytes().len() - wrapping;
         for (len, kept, overflow) in [(left, 2, false), (left + 1, 1, true)] {
             let mut gathered = Gathered::default();
-            gathered.merge(Progress { sealed: vec![first.clone(), block(len)], ..Progress::default() });
-            assert_eq!((gathered.progress.sealed.len(), gathered.progress.sealed_overflow), (kept, overflow));
+            gathered.merge(Progress {
+                sealed: vec![first.clone(), block(len)],
+                ..Progress::default()
+            });
+            assert_eq!(
+                (
+                    gathered.progress.sealed.len(),
+                    gathered.progress.sealed_overflow
+                ),
+                (kept, overflow)
+            );
         }
     }
 }

@@ -25,7 +25,10 @@ impl SyncPace {
         if !beside {
             return;
         }
-        self.due = self.due.max(began.saturating_sub(SYNC_DELAY)).saturating_add(took.saturating_mul(SYNC_SHARE));
+        self.due = self
+            .due
+            .max(began.saturating_sub(SYNC_DELAY))
+            .saturating_add(took.saturating_mul(SYNC_SHARE));
     }
 }
 
@@ -45,21 +48,36 @@ mod tests {
 
     #[test]
     fn the_first_sync_comes_at_once_and_many_take_no_more_than_their_share() {
-        let (mut pace, hour, ms) = (SyncPace::default(), Duration::from_secs(3_600), Duration::from_millis(1));
+        let (mut pace, hour, ms) = (
+            SyncPace::default(),
+            Duration::from_secs(3_600),
+            Duration::from_millis(1),
+        );
         assert_eq!(pace.wait(hour), Duration::ZERO, "nothing came before");
         pace.synced(hour, ms, true);
-        assert_eq!(pace.wait(hour + ms), Duration::ZERO, "one does not make a load");
+        assert_eq!(
+            pace.wait(hour + ms),
+            Duration::ZERO,
+            "one does not make a load"
+        );
         // A thousand syncs of 1 ms take twice that, less what was not used in the quiet time before.
         let ended = busy(&mut pace, 2 * hour, ms, 1_000);
         let full = 2 * hour + 1_000 * ms * SYNC_SHARE;
-        assert!(ended <= full && ended + SYNC_DELAY + 2 * ms >= full, "{ended:?}");
+        assert!(
+            ended <= full && ended + SYNC_DELAY + 2 * ms >= full,
+            "{ended:?}"
+        );
         // And after a quiet time it is as at first, however much there was.
         assert_eq!(pace.wait(3 * hour), Duration::ZERO);
     }
 
     #[test]
     fn writes_one_after_the_other_never_wait_for_the_sync_before_theirs() {
-        let (mut pace, mut now, ms) = (SyncPace::default(), Duration::from_secs(1), Duration::from_millis(1));
+        let (mut pace, mut now, ms) = (
+            SyncPace::default(),
+            Duration::from_secs(1),
+            Duration::from_millis(1),
+        );
         for _ in 0..1_000 {
             assert_eq!(pace.wait(now), Duration::ZERO);
             pace.synced(now, ms, false);

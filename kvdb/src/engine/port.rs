@@ -23,7 +23,9 @@ pub enum WriteError {
     #[error(transparent)]
     Refused(#[from] WriteRefusal),
     /// Nothing was written: the queue stayed full for the time that a caller waits. Try again later.
-    #[error("the write queue stayed full ({limit} bytes) for {waited:?}; nothing was written, retry later")]
+    #[error(
+        "the write queue stayed full ({limit} bytes) for {waited:?}; nothing was written, retry later"
+    )]
     QueueFull {
         /// The queue's limit in bytes.
         limit: usize,

@@ -6,7 +6,8 @@ use crdt::{Change, LocalOp, SnapshotWrite};
 
 use super::machine::Work;
 use crate::limits::{
-    MAX_INBOX_BYTES, MAX_RECEIVED_INBOX_BYTES, MAX_TURN_BYTES, MAX_TURN_RECEIVED_BYTES, MAX_TURN_WORKS, WORK_OVERHEAD_BYTES,
+    MAX_INBOX_BYTES, MAX_RECEIVED_INBOX_BYTES, MAX_TURN_BYTES, MAX_TURN_RECEIVED_BYTES,
+    MAX_TURN_WORKS, WORK_OVERHEAD_BYTES,
 };
 
 /// Separate FIFO queues for local and received work, each item with its reply context. Local work has priority, but every
@@ -19,14 +20,21 @@ pub struct WorkQueue<T> {
 
 impl<T> Default for WorkQueue<T> {
     fn default() -> Self {
-        Self { own: VecDeque::new(), received: VecDeque::new() }
+        Self {
+            own: VecDeque::new(),
+            received: VecDeque::new(),
+        }
     }
 }
 
 impl<T> WorkQueue<T> {
     /// Enqueues work of the given size; see [`work_bytes`].
     pub fn push(&mut self, work: Work, bytes: usize, sender: T) {
-        let queue = if is_received(&work) { &mut self.received } else { &mut self.own };
+        let queue = if is_received(&work) {
+            &mut self.received
+        } else {
+            &mut self.own
+        };
         queue.push_back((work, bytes, sender));
     }
 
@@ -45,10 +53,15 @@ impl<T> WorkQueue<T> {
     pub fn take(&mut self) -> (Vec<Work>, Vec<T>) {
         let room = (self.own.len() + self.received.len()).min(MAX_TURN_WORKS);
         let (mut works, mut senders) = (Vec::with_capacity(room), Vec::with_capacity(room));
-        for (queue, limit) in [(&mut self.own, MAX_TURN_BYTES), (&mut self.received, MAX_TURN_RECEIVED_BYTES)] {
+        for (queue, limit) in [
+            (&mut self.own, MAX_TURN_BYTES),
+            (&mut self.received, MAX_TURN_RECEIVED_BYTES),
+        ] {
             let (mut bytes, mut count) = (0, 0);
             while count < MAX_TURN_WORKS / 2 && bytes < limit {
-                let Some((work, size, sender)) = queue.pop_front() else { break };
+                let Some((work, size, sender)) = queue.pop_front() else {
+                    break;
+                };
                 bytes += size;
                 count += 1;
                 // A turn opens first and closes last: what comes after a close belongs to the next.
@@ -71,7 +84,11 @@ pub fn is_received(work: &Work) -> bool {
 
 /// Queue capacity in bytes for local or received work.
 pub fn inbox_room(received: bool) -> usize {
-    if received { MAX_RECEIVED_INBOX_BYTES } else { MAX_INBOX_BYTES }
+    if received {
+        MAX_RECEIVED_INBOX_BYTES
+    } else {
+        MAX_INBOX_BYTES
+    }
 }
 
 /// The bytes of a piece of work.
@@ -79,7 +96,10 @@ pub fn work_bytes(work: &Work) -> usize {
     match work {
         Work::Write { ops, .. } => ops.iter().map(op_bytes).sum(),
         Work::Blocks { blocks, .. } => blocks.iter().map(|block| block.bytes().len()).sum(),
-        Work::Stage { write: SnapshotWrite::Chunk { bytes, .. }, .. } => bytes.len(),
+        Work::Stage {
+            write: SnapshotWrite::Chunk { bytes, .. },
+            ..
+        } => bytes.len(),
         Work::Stage { .. }
         | Work::Truncate { .. }
         | Work::Forget { .. }
@@ -101,7 +121,11 @@ fn op_bytes(op: &LocalOp) -> usize {
         Change::Put { value, .. } => value.len(),
         Change::Tombstone => 0,
     };
-    let seen = op.terms.as_ref().and_then(|terms| terms.seen.as_ref()).map_or(0, |dots| size_of_val(dots.as_slice()));
+    let seen = op
+        .terms
+        .as_ref()
+        .and_then(|terms| terms.seen.as_ref())
+        .map_or(0, |dots| size_of_val(dots.as_slice()));
     op.key.as_bytes().len() + value + seen + 64
 }
 
@@ -114,11 +138,20 @@ mod tests {
     const DATABASE: DatabaseId = DatabaseId([1; 32]);
 
     fn write() -> Work {
-        Work::Write { database: DATABASE, ops: Vec::new(), request: None, durability: Durability::Sync }
+        Work::Write {
+            database: DATABASE,
+            ops: Vec::new(),
+            request: None,
+            durability: Durability::Sync,
+        }
     }
 
     fn blocks() -> Work {
-        Work::Blocks { database: DATABASE, blocks: Vec::new(), source: Source(1) }
+        Work::Blocks {
+            database: DATABASE,
+            blocks: Vec::new(),
+            source: Source(1),
+        }
     }
 
     #[test]
@@ -142,7 +175,10 @@ mod tests {
     fn a_turn_takes_so_many_bytes_of_own_work_and_the_next_work_waits() {
         let mut queue = WorkQueue::default();
         // With a byte less than the limit there is room for one more, however large it is.
-        for (n, bytes) in [MAX_TURN_BYTES - 1, 1, MAX_TURN_BYTES - 1, MAX_TURN_BYTES, 1].into_iter().enumerate() {
+        for (n, bytes) in [MAX_TURN_BYTES - 1, 1, MAX_TURN_BYTES - 1, MAX_TURN_BYTES, 1]
+            .into_iter()
+            .enumerate()
+        {
             queue.push(write(), bytes, n);
         }
         assert_eq!(queue.take().1, [0, 1]);
@@ -153,7 +189,10 @@ mod tests {
     #[test]
     fn what_comes_after_a_close_belongs_to_the_next_turn() {
         let mut queue = WorkQueue::default();
-        for (n, work) in [write(), Work::Close(DATABASE), write(), blocks()].into_iter().enumerate() {
+        for (n, work) in [write(), Work::Close(DATABASE), write(), blocks()]
+            .into_iter()
+            .enumerate()
+        {
             queue.push(work, 1, n);
         }
         assert_eq!(queue.take().1, [0, 1]);

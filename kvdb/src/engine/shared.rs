@@ -83,7 +83,12 @@ impl Shared {
             synced: 0,
         };
         let sum = VvSum::of(&vv);
-        let state = RwLock::new(State { vv, sum, recent: Recent::new(figures.meta.revision, sum), figures });
+        let state = RwLock::new(State {
+            vv,
+            sum,
+            recent: Recent::new(figures.meta.revision, sum),
+            figures,
+        });
         Self {
             state,
             closed: AtomicBool::new(false),
@@ -96,7 +101,12 @@ impl Shared {
         }
     }
 
-    pub(crate) fn advance(&self, vv: &[(ReplicaId, u64)], figures: Figures, changes: Option<Changes>) {
+    pub(crate) fn advance(
+        &self,
+        vv: &[(ReplicaId, u64)],
+        figures: Figures,
+        changes: Option<Changes>,
+    ) {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         for (replica, seq) in vv {
             let before = state.vv.get(replica);
@@ -124,7 +134,9 @@ impl Shared {
 
     /// Bytes of blocks that too few other nodes are known to have.
     pub(crate) fn unsafe_bytes(&self) -> u64 {
-        self.history().unsafe_bytes.bytes(self.figures().meta.history_bytes)
+        self.history()
+            .unsafe_bytes
+            .bytes(self.figures().meta.history_bytes)
     }
 
     /// What is known of the history, for a short look.
@@ -140,7 +152,11 @@ impl Shared {
     /// One watcher less; with the last one the memory of changes goes.
     pub(crate) fn unwatch(&self) {
         if self.watchers.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.state.write().unwrap_or_else(PoisonError::into_inner).recent.clear();
+            self.state
+                .write()
+                .unwrap_or_else(PoisonError::into_inner)
+                .recent
+                .clear();
         }
     }
 
@@ -191,7 +207,9 @@ impl Shared {
         if self.is_dropped() {
             return Some(ReadError::Dropped);
         }
-        self.removed.load(Ordering::Acquire).then_some(ReadError::Closed)
+        self.removed
+            .load(Ordering::Acquire)
+            .then_some(ReadError::Closed)
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -222,7 +240,9 @@ impl Shared {
                 }
             }
         };
-        tokio::time::timeout(timeout, covered).await.unwrap_or(Err(WaitEnd::TimedOut))
+        tokio::time::timeout(timeout, covered)
+            .await
+            .unwrap_or(Err(WaitEnd::TimedOut))
     }
 
     fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {

@@ -17,11 +17,13 @@ pub(super) fn encode(holders: &Holders) -> (String, usize) {
     let (mut text, mut left_out) = (HEAD.to_owned(), 0);
     for (database, peers) in holders {
         for (peer, durable) in peers {
-            let dots: String = durable.iter().fold(String::new(), |mut dots, (replica, seq)| {
-                // Writing into a string cannot fail.
-                let _ = write!(dots, " {}", Dot { replica, seq });
-                dots
-            });
+            let dots: String = durable
+                .iter()
+                .fold(String::new(), |mut dots, (replica, seq)| {
+                    // Writing into a string cannot fail.
+                    let _ = write!(dots, " {}", Dot { replica, seq });
+                    dots
+                });
             let line = format!("{database} {peer}{dots}\n");
             if text.len() + line.len() <= MAX_KNOWN_BYTES {
                 text.push_str(&line);
@@ -45,7 +47,9 @@ pub(super) fn decode(text: &str) -> Option<Holders> {
     for line in body.strip_prefix(HEAD)?.lines() {
         let mut words = line.split(' ');
         let (database, peer) = (id(words.next()?)?, words.next()?.parse::<PeerId>().ok()?);
-        let dots: Option<VersionVector> = words.map(|dot| dot.parse::<Dot>().ok().map(|dot| (dot.replica, dot.seq))).collect();
+        let dots: Option<VersionVector> = words
+            .map(|dot| dot.parse::<Dot>().ok().map(|dot| (dot.replica, dot.seq)))
+            .collect();
         holders.entry(database).or_default().insert(peer, dots?);
     }
     Some(holders)
@@ -71,10 +75,12 @@ fn id(text: &str) -> Option<DatabaseId> {
 #[cfg(any(test, fuzzing))]
 pub(super) fn read_any(text: &str) -> bool {
     let hashed = format!("{text}sha256 {}\n", hex(&Sha256::digest(text)));
-    decode(text).or_else(|| decode(&hashed)).is_some_and(|holders| {
-        assert_eq!(decode(&encode(&holders).0).as_ref(), Some(&holders));
-        true
-    })
+    decode(text)
+        .or_else(|| decode(&hashed))
+        .is_some_and(|holders| {
+            assert_eq!(decode(&encode(&holders).0).as_ref(), Some(&holders));
+            true
+        })
 }
 
 #[cfg(test)]
@@ -86,15 +92,20 @@ mod tests {
     use super::*;
 
     fn vv(entries: &[(u8, u64)]) -> VersionVector {
-        entries.iter().map(|(replica, seq)| (ReplicaId([*replica; 16]), *seq)).collect()
+        entries
+            .iter()
+            .map(|(replica, seq)| (ReplicaId([*replica; 16]), *seq))
+            .collect()
     }
 
     #[test]
     fn what_is_written_is_read_and_nothing_that_is_damaged() {
         let (one, other) = (PeerId::random(), PeerId::random());
         let peers = BTreeMap::from([(one, vv(&[(1, 7), (2, u64::MAX >> 1)])), (other, vv(&[]))]);
-        let holders =
-            Holders::from([(DatabaseId([0xab; 32]), peers), (DatabaseId([1; 32]), BTreeMap::from([(one, vv(&[(3, 1)]))]))]);
+        let holders = Holders::from([
+            (DatabaseId([0xab; 32]), peers),
+            (DatabaseId([1; 32]), BTreeMap::from([(one, vv(&[(3, 1)]))])),
+        ]);
         let (text, left_out) = encode(&holders);
         assert_eq!((decode(&text), left_out), (Some(holders), 0));
         assert_eq!(decode(&encode(&Holders::new()).0), Some(Holders::new()));
@@ -102,7 +113,11 @@ mod tests {
             assert_eq!(decode(&text[..at]), None, "cut at {at}");
             let mut bytes = text.clone().into_bytes();
             bytes[at] ^= 1;
-            assert_eq!(decode(&String::from_utf8_lossy(&bytes)), None, "byte {at} changed");
+            assert_eq!(
+                decode(&String::from_utf8_lossy(&bytes)),
+                None,
+                "byte {at} changed"
+            );
         }
     }
 
@@ -113,11 +128,19 @@ mod tests {
 
     #[test]
     fn no_more_is_written_than_the_limit() {
-        let wide = vv(&(0..=255).map(|replica| (replica, u64::MAX >> 1)).collect::<Vec<_>>());
-        let peers: BTreeMap<PeerId, VersionVector> = (0..64).map(|_| (PeerId::random(), wide.clone())).collect();
-        let holders: Holders = (0..32).map(|n| (DatabaseId([n; 32]), peers.clone())).collect();
+        let wide = vv(&(0..=255)
+            .map(|replica| (replica, u64::MAX >> 1))
+            .collect::<Vec<_>>());
+        let peers: BTreeMap<PeerId, VersionVector> =
+            (0..64).map(|_| (PeerId::random(), wide.clone())).collect();
+        let holders: Holders = (0..32)
+            .map(|n| (DatabaseId([n; 32]), peers.clone()))
+            .collect();
         let (text, left_out) = encode(&holders);
         let kept: usize = decode(&text).unwrap().values().map(BTreeMap::len).sum();
-        assert!(text.len() <= MAX_KNOWN_BYTES + 128 && left_out > 0 && kept + left_out == 64 * 32, "{kept} {left_out}");
+        assert!(
+            text.len() <= MAX_KNOWN_BYTES + 128 && left_out > 0 && kept + left_out == 64 * 32,
+            "{kept} {left_out}"
+        );
     }
 }

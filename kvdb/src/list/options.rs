@@ -84,7 +84,11 @@ impl FromStr for After {
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let key = Key::parse(text)?;
-        if text.ends_with('/') { Prefix::parse(text).map(Self::Below) } else { Ok(Self::Key(key)) }
+        if text.ends_with('/') {
+            Prefix::parse(text).map(Self::Below)
+        } else {
+            Ok(Self::Key(key))
+        }
     }
 }
 

@@ -52,7 +52,12 @@ pub(super) struct Budget {
 
 impl Budget {
     pub(super) fn new(each: Rate, all: Rate) -> Self {
-        Self { each, all, spent: BTreeMap::new(), spent_by_all: Spent::default() }
+        Self {
+            each,
+            all,
+            spent: BTreeMap::new(),
+            spent_by_all: Spent::default(),
+        }
     }
 
     /// Spends so much of a peer's, and of what all have, if it is there.
@@ -92,7 +97,11 @@ impl Budget {
         if !self.spent.contains_key(&peer) && self.spent.len() >= MAX_REMEMBERED_PEERS {
             self.spent.retain(|_, spent| spent.0 > now);
             if self.spent.len() >= MAX_REMEMBERED_PEERS {
-                let least = self.spent.iter().min_by_key(|(_, spent)| spent.0).map(|(peer, _)| *peer);
+                let least = self
+                    .spent
+                    .iter()
+                    .min_by_key(|(_, spent)| spent.0)
+                    .map(|(peer, _)| *peer);
                 least.map(|peer| self.spent.remove(&peer));
             }
         }
@@ -104,8 +113,14 @@ impl Budget {
 mod tests {
     use super::*;
 
-    const EACH: Rate = Rate { burst: 10, per_second: 2 };
-    const ALL: Rate = Rate { burst: 30, per_second: 4 };
+    const EACH: Rate = Rate {
+        burst: 10,
+        per_second: 2,
+    };
+    const ALL: Rate = Rate {
+        burst: 30,
+        per_second: 4,
+    };
 
     fn seconds(n: u64) -> Moment {
         Moment::from_secs(n)
@@ -117,14 +132,29 @@ mod tests {
         let peer = PeerId::random();
         let now = seconds(100);
         assert_eq!((0..20).filter(|_| budget.allows(peer, 1, now)).count(), 10);
-        assert_eq!((0..20).filter(|_| budget.allows(peer, 1, now + seconds(3))).count(), 6);
-        assert_eq!((0..20).filter(|_| budget.allows(peer, 1, now + seconds(60))).count(), 10, "never more than the burst");
+        assert_eq!(
+            (0..20)
+                .filter(|_| budget.allows(peer, 1, now + seconds(3)))
+                .count(),
+            6
+        );
+        assert_eq!(
+            (0..20)
+                .filter(|_| budget.allows(peer, 1, now + seconds(60)))
+                .count(),
+            10,
+            "never more than the burst"
+        );
     }
 
     #[test]
     fn many_identities_share_what_all_have() {
         let mut budget = Budget::new(EACH, ALL);
-        let allowed = |budget: &mut Budget, now| (0..100).filter(|_| budget.allows(PeerId::random(), 1, now)).count();
+        let allowed = |budget: &mut Budget, now| {
+            (0..100)
+                .filter(|_| budget.allows(PeerId::random(), 1, now))
+                .count()
+        };
         assert_eq!(allowed(&mut budget, seconds(1)), 30);
         assert_eq!(allowed(&mut budget, seconds(2)), 4);
     }
@@ -137,20 +167,35 @@ mod tests {
         assert_eq!(budget.charge(peer, 6, seconds(1)), seconds(3));
         assert_eq!(budget.charge(peer, 0, seconds(3)), seconds(1));
         // Another one pays for itself only, as long as there is enough for all.
-        assert_eq!(budget.charge(PeerId::random(), 10, seconds(3)), Duration::ZERO);
-        assert_eq!(budget.charge(PeerId::random(), 10, seconds(3)), Duration::ZERO);
+        assert_eq!(
+            budget.charge(PeerId::random(), 10, seconds(3)),
+            Duration::ZERO
+        );
+        assert_eq!(
+            budget.charge(PeerId::random(), 10, seconds(3)),
+            Duration::ZERO
+        );
         assert!(budget.charge(PeerId::random(), 8, seconds(3)) > Duration::ZERO);
         // However much was overdrawn, by however many.
         for _ in 0..100 {
             budget.charge(PeerId::random(), 1_000, seconds(3));
         }
         assert_eq!(budget.charge(peer, 0, seconds(3)), MAX_CREDIT_DELAY);
-        assert_eq!(budget.charge(peer, 0, seconds(3) + MAX_CREDIT_DELAY), Duration::ZERO);
+        assert_eq!(
+            budget.charge(peer, 0, seconds(3) + MAX_CREDIT_DELAY),
+            Duration::ZERO
+        );
     }
 
     #[test]
     fn those_who_owe_most_are_remembered() {
-        let mut budget = Budget::new(EACH, Rate { burst: 1 << 30, per_second: 1 << 30 });
+        let mut budget = Budget::new(
+            EACH,
+            Rate {
+                burst: 1 << 30,
+                per_second: 1 << 30,
+            },
+        );
         let debtor = PeerId::random();
         budget.charge(debtor, 100, seconds(1));
         for _ in 0..3 * MAX_REMEMBERED_PEERS {

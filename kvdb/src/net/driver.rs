@@ -51,7 +51,12 @@ pub(super) enum Done<V> {
     Staged(DatabaseId, SnapshotId, Option<SnapshotWrite>),
     RangeRead(RangeReader, DatabaseId, Option<RangeRead>),
     Delivered(SessionId, u64, Option<Delivery>),
-    GossipDelivered { database: DatabaseId, from: PeerId, author: PeerId, delivery: Option<Delivery> },
+    GossipDelivered {
+        database: DatabaseId,
+        from: PeerId,
+        author: PeerId,
+        delivery: Option<Delivery>,
+    },
     Opened(PeerId, Result<Stream, String>),
     Incoming(PeerId, Stream),
 }
@@ -75,7 +80,10 @@ pub fn spawn<B: Backend, N: NewsSource>(
     let (commands, asked) = mpsc::channel(64);
     // Bootstrap peers are taken to have what is lacking here, until one of them says otherwise.
     let lacking_at = (!options.bootstrap.is_empty()).then(Instant::now);
-    let shared = Arc::new(Mutex::new(Shared { lacking_at, ..Shared::default() }));
+    let shared = Arc::new(Mutex::new(Shared {
+        lacking_at,
+        ..Shared::default()
+    }));
     let streams = Streams::new(network.control());
     let (durable, _) = broadcast::channel(MAX_DURABLE_CHANGES);
     let handle = NetHandle {
@@ -89,7 +97,10 @@ pub fn spawn<B: Backend, N: NewsSource>(
     let machine = NetMachine::new(NetMachineOptions {
         me,
         bootstrap: options.bootstrap.clone(),
-        gossip: GossipOptions { boot: rand::random::<u64>() >> 1, interval: options.rebroadcast_interval },
+        gossip: GossipOptions {
+            boot: rand::random::<u64>() >> 1,
+            interval: options.rebroadcast_interval,
+        },
         signer: Box::new(signer),
         verifier: Box::new(Zip215(rand::make_rng::<rand::rngs::StdRng>())),
         gossip_random: Box::new(rand::random),
@@ -123,9 +134,14 @@ pub fn spawn<B: Backend, N: NewsSource>(
     Ok(handle)
 }
 
-fn accept<V: Send + Sync + 'static>(network: &Network, done: mpsc::Sender<Done<V>>) -> Result<(), NetworkError> {
+fn accept<V: Send + Sync + 'static>(
+    network: &Network,
+    done: mpsc::Sender<Done<V>>,
+) -> Result<(), NetworkError> {
     let incoming = network.control().accept(SYNC);
-    let mut incoming = incoming.map_err(|error| NetworkError::Setup { cause: error.to_string() })?;
+    let mut incoming = incoming.map_err(|error| NetworkError::Setup {
+        cause: error.to_string(),
+    })?;
     tokio::spawn(async move {
         while let Some((peer, stream)) = incoming.next().await {
             if done.send(Done::Incoming(peer, stream)).await.is_err() {
@@ -175,7 +191,9 @@ impl<B: Backend> Driver<B> {
         let mut handles = true;
         let reply = loop {
             self.timers();
-            let wake = self.wake().map(|at| tokio::time::Instant::from_std(self.started + at));
+            let wake = self
+                .wake()
+                .map(|at| tokio::time::Instant::from_std(self.started + at));
             let sleep = async move {
                 match wake {
                     Some(at) => tokio::time::sleep_until(at).await,
@@ -229,7 +247,10 @@ impl<B: Backend> Driver<B> {
     }
 
     fn wake(&self) -> Option<Moment> {
-        [self.machine.wake(), self.status_due].into_iter().flatten().min()
+        [self.machine.wake(), self.status_due]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Does whatever is due.
@@ -279,15 +300,25 @@ impl<B: Backend> Driver<B> {
 
     /// The same for a gossip message, whose verdict the swarm waits for.
     fn gossip(&mut self, from: PeerId, id: &MessageId, topic: String, data: bytes::Bytes) {
-        let outputs = self.machine.handle(Input::Gossip(from, topic, data), self.started.elapsed());
+        let outputs = self
+            .machine
+            .handle(Input::Gossip(from, topic, data), self.started.elapsed());
         for output in outputs {
             self.output(output, Some((id, &from)));
         }
     }
 
-    fn output(&mut self, output: Output<OwnedSemaphorePermit>, message: Option<(&MessageId, &PeerId)>) {
+    fn output(
+        &mut self,
+        output: Output<OwnedSemaphorePermit>,
+        message: Option<(&MessageId, &PeerId)>,
+    ) {
         match output {
-            Output::Dial { target, peer, address } => {
+            Output::Dial {
+                target,
+                peer,
+                address,
+            } => {
                 let outcome = self.network.dial(peer, vec![address]);
                 self.input(Input::Dialled(target, outcome));
             }
@@ -298,7 +329,11 @@ impl<B: Backend> Driver<B> {
             }
             Output::DialDone(ticket, outcome) => {
                 // Whoever asked may have gone.
-                drop(self.dials.remove(&ticket).map(|caller| caller.send(outcome)));
+                drop(
+                    self.dials
+                        .remove(&ticket)
+                        .map(|caller| caller.send(outcome)),
+                );
             }
             Output::Disconnect(peer) => self.network.disconnect(peer),
             Output::CloseConnection(connection) => self.network.close_connection(connection),
@@ -310,15 +345,24 @@ impl<B: Backend> Driver<B> {
             }
             Output::Unlink(peer) => drop(self.links.remove(&peer)),
             Output::Send(peer, frame) => {
-                if let Some(error) = self.links.get(&peer).and_then(|link| link.send(frame).err()) {
+                if let Some(error) = self
+                    .links
+                    .get(&peer)
+                    .and_then(|link| link.send(frame).err())
+                {
                     tracing::warn!(%peer, %error, "disconnecting");
                     self.input(Input::QueueFull(peer));
-                } else if let Some((worst, queued)) = longest_queue(&self.links, self.queued.load(Ordering::Relaxed)) {
+                } else if let Some((worst, queued)) =
+                    longest_queue(&self.links, self.queued.load(Ordering::Relaxed))
+                {
                     tracing::warn!(peer = %worst, queued, "send queues are full; disconnecting the peer with the largest backlog");
                     self.input(Input::QueueFull(worst));
                 }
             }
-            Output::OpenView { .. } | Output::ReadView { .. } | Output::Stage { .. } | Output::ReadRange { .. } => {
+            Output::OpenView { .. }
+            | Output::ReadView { .. }
+            | Output::Stage { .. }
+            | Output::ReadRange { .. } => {
                 self.snapshot_work(output);
             }
             Output::CloseView(id) => {
@@ -327,12 +371,18 @@ impl<B: Backend> Driver<B> {
                     tokio::task::spawn_blocking(move || drop(view));
                 }
             }
-            Output::ReadLog { .. } | Output::Deliver(_) | Output::DeliverGossip { .. } => self.work(output),
+            Output::ReadLog { .. } | Output::Deliver(_) | Output::DeliverGossip { .. } => {
+                self.work(output)
+            }
             Output::PauseGossip(peer, pause) => self.network.pause_gossip(peer, pause),
             Output::Subscribe(topic) => {
                 if let Err(error) = self.network.subscribe(&topic) {
                     self.count("gossip_subscribe_failed");
-                    tracing::warn!(topic, error, "cannot subscribe to the database's gossip topic");
+                    tracing::warn!(
+                        topic,
+                        error,
+                        "cannot subscribe to the database's gossip topic"
+                    );
                 }
             }
             Output::Unsubscribe(topic) => self.network.unsubscribe(&topic),
@@ -348,7 +398,11 @@ impl<B: Backend> Driver<B> {
             Output::Count(what) => self.count(what),
             Output::Repaired(database, outcome) => {
                 // Whoever asked may have gone.
-                drop(self.repairs.remove(&database).map(|caller| caller.send(outcome)));
+                drop(
+                    self.repairs
+                        .remove(&database)
+                        .map(|caller| caller.send(outcome)),
+                );
             }
             // The machine has told the log, and the status shows it.
             Output::Disagreement(..) => self.touch_status(),
@@ -360,7 +414,13 @@ impl<B: Backend> Driver<B> {
         let (backend, done) = (self.backend.clone(), self.done.clone());
         // The driver being gone is the end of everything: nobody waits for what these tasks bring back.
         match output {
-            Output::ReadLog { session, database, from, max_bytes, skip } => {
+            Output::ReadLog {
+                session,
+                database,
+                from,
+                max_bytes,
+                skip,
+            } => {
                 tokio::task::spawn_blocking(move || {
                     let chunk = read(&backend, &database, &from, max_bytes, &skip);
                     if let Err(error) = &chunk {
@@ -369,7 +429,14 @@ impl<B: Backend> Driver<B> {
                     let _ = done.blocking_send(Done::LogRead(session, chunk.ok()));
                 });
             }
-            Output::Deliver(lanes::Load { session, database, source, blocks, bytes, room }) => {
+            Output::Deliver(lanes::Load {
+                session,
+                database,
+                source,
+                blocks,
+                bytes,
+                room,
+            }) => {
                 tokio::spawn(async move {
                     let count = blocks.len();
                     let answer = backend.deliver(database, blocks, source).await;
@@ -377,13 +444,32 @@ impl<B: Backend> Driver<B> {
                         tracing::warn!(%database, %error, "received blocks were not merged");
                     }
                     drop(room);
-                    let _ = done.send(Done::Delivered(session, bytes, lanes::outcome(answer, count))).await;
+                    let _ = done
+                        .send(Done::Delivered(
+                            session,
+                            bytes,
+                            lanes::outcome(answer, count),
+                        ))
+                        .await;
                 });
             }
-            Output::DeliverGossip { database, from, author, source, block } => {
+            Output::DeliverGossip {
+                database,
+                from,
+                author,
+                source,
+                block,
+            } => {
                 tokio::spawn(async move {
                     let delivery = backend.deliver(database, vec![block], source).await.ok();
-                    let _ = done.send(Done::GossipDelivered { database, from, author, delivery }).await;
+                    let _ = done
+                        .send(Done::GossipDelivered {
+                            database,
+                            from,
+                            author,
+                            delivery,
+                        })
+                        .await;
                 });
             }
             _ => {}
@@ -396,7 +482,9 @@ impl<B: Backend> Driver<B> {
         match output {
             Output::OpenView { id, database } => {
                 tokio::task::spawn_blocking(move || {
-                    let opened = backend.view(&database).and_then(|view| Ok((view.opened(id)?, Arc::new(view))));
+                    let opened = backend
+                        .view(&database)
+                        .and_then(|view| Ok((view.opened(id)?, Arc::new(view))));
                     if let Err(error) = &opened {
                         tracing::warn!(%database, %error, "cannot open a view for a snapshot");
                     }
@@ -404,7 +492,9 @@ impl<B: Backend> Driver<B> {
                 });
             }
             Output::ReadView { id, at } => {
-                let Some(view) = self.views.get(&id).cloned() else { return };
+                let Some(view) = self.views.get(&id).cloned() else {
+                    return;
+                };
                 tokio::task::spawn_blocking(move || {
                     let chunk = view.read(&at);
                     if let Err(error) = &chunk {
@@ -413,7 +503,11 @@ impl<B: Backend> Driver<B> {
                     let _ = done.blocking_send(Done::ViewRead(id, at, chunk.ok()));
                 });
             }
-            Output::ReadRange { reader, database, task } => {
+            Output::ReadRange {
+                reader,
+                database,
+                task,
+            } => {
                 tokio::task::spawn_blocking(move || {
                     let read = backend.read_range(&database, &task);
                     if let Err(error) = &read {
@@ -422,13 +516,19 @@ impl<B: Backend> Driver<B> {
                     let _ = done.blocking_send(Done::RangeRead(reader, database, read.ok()));
                 });
             }
-            Output::Stage { database, id, write } => {
+            Output::Stage {
+                database,
+                id,
+                write,
+            } => {
                 tokio::spawn(async move {
                     let answer = backend.stage(database, write.clone()).await;
                     if let Err(error) = &answer {
                         tracing::warn!(%database, %error, "failed to stage snapshot data");
                     }
-                    let _ = done.send(Done::Staged(database, id, answer.is_ok().then_some(write))).await;
+                    let _ = done
+                        .send(Done::Staged(database, id, answer.is_ok().then_some(write)))
+                        .await;
                 });
             }
             _ => {}
@@ -438,7 +538,10 @@ impl<B: Backend> Driver<B> {
     fn open_stream(&self, peer: PeerId) {
         let (mut control, done) = (self.network.control(), self.done.clone());
         tokio::spawn(async move {
-            let stream = control.open_stream(peer, SYNC).await.map_err(|error| error.to_string());
+            let stream = control
+                .open_stream(peer, SYNC)
+                .await
+                .map_err(|error| error.to_string());
             let _ = done.send(Done::Opened(peer, stream)).await;
         });
     }
@@ -460,17 +563,33 @@ impl<B: Backend> Driver<B> {
             }
             Done::ViewRead(id, at, chunk) => self.input(Input::ViewRead(id, at, chunk)),
             Done::Staged(database, id, written) => self.input(Input::Staged(database, id, written)),
-            Done::RangeRead(reader, database, read) => self.input(Input::RangeRead(reader, database, read)),
+            Done::RangeRead(reader, database, read) => {
+                self.input(Input::RangeRead(reader, database, read))
+            }
             Done::LogRead(session, chunk) => self.input(Input::LogRead(session, chunk)),
-            Done::Delivered(session, bytes, delivery) => self.input(Input::Delivered(session, bytes, delivery)),
-            Done::GossipDelivered { database, from, author, delivery } => {
-                self.input(Input::GossipDelivered { database, from, author, delivery });
+            Done::Delivered(session, bytes, delivery) => {
+                self.input(Input::Delivered(session, bytes, delivery))
+            }
+            Done::GossipDelivered {
+                database,
+                from,
+                author,
+                delivery,
+            } => {
+                self.input(Input::GossipDelivered {
+                    database,
+                    from,
+                    author,
+                    delivery,
+                });
             }
             Done::Opened(peer, outcome) => {
                 let outcome = outcome.map(|stream| self.arriving = Some(stream));
                 self.input(Input::StreamOpened(peer, outcome));
             }
-            Done::Incoming(peer, stream) if self.machine.is_connected(&peer) => self.accepted(peer, stream),
+            Done::Incoming(peer, stream) if self.machine.is_connected(&peer) => {
+                self.accepted(peer, stream)
+            }
             Done::Incoming(peer, stream) => {
                 if self.early.len() < EVENT_QUEUE {
                     self.early.insert(peer, stream);
@@ -490,8 +609,20 @@ impl<B: Backend> Driver<B> {
     fn network_event(&mut self, event: Event) {
         self.touch_status();
         match event {
-            Event::Connected { peer, connection, address, outgoing, count } => {
-                self.input(Input::Connected { peer, connection, address, outgoing, count });
+            Event::Connected {
+                peer,
+                connection,
+                address,
+                outgoing,
+                count,
+            } => {
+                self.input(Input::Connected {
+                    peer,
+                    connection,
+                    address,
+                    outgoing,
+                    count,
+                });
                 if self.machine.is_configured(&peer) {
                     // The address that was configured need not have said who it is.
                     self.network.exempt(&peer);
@@ -505,8 +636,16 @@ impl<B: Backend> Driver<B> {
                 self.early.remove(&peer);
                 self.input(Input::Disconnected { peer, left });
             }
-            Event::DialFailed { connection, ourself, cause } => {
-                self.input(Input::DialFailed { connection, ourself, cause });
+            Event::DialFailed {
+                connection,
+                ourself,
+                cause,
+            } => {
+                self.input(Input::DialFailed {
+                    connection,
+                    ourself,
+                    cause,
+                });
             }
             Event::IncomingFailed { address, cause } => {
                 self.count("incoming_failed");
@@ -518,13 +657,30 @@ impl<B: Backend> Driver<B> {
             }
             Event::ListenEnded(address, cause) => {
                 tracing::warn!(%address, cause, "no longer listening");
-                lock(&self.shared).listen.retain(|listening| *listening != address);
+                lock(&self.shared)
+                    .listen
+                    .retain(|listening| *listening != address);
             }
-            Event::Gossip { from, id, topic, data } => self.gossip(from, &id, topic, data),
+            Event::Gossip {
+                from,
+                id,
+                topic,
+                data,
+            } => self.gossip(from, &id, topic, data),
             Event::Subscribed(peer, topic) => self.input(Input::Subscribed(peer, topic)),
             Event::Unsubscribed(peer, topic) => self.input(Input::Unsubscribed(peer, topic)),
-            Event::Identified { peer, agent, protocol, addresses } => {
-                self.input(Input::Identified { peer, agent, protocol, addresses });
+            Event::Identified {
+                peer,
+                agent,
+                protocol,
+                addresses,
+            } => {
+                self.input(Input::Identified {
+                    peer,
+                    agent,
+                    protocol,
+                    addresses,
+                });
             }
             Event::Found(found) => self.input(Input::Found(found)),
             Event::Lost(lost) => self.input(Input::Lost(lost)),
@@ -537,7 +693,9 @@ impl<B: Backend> Driver<B> {
             Command::Dial(why, address, reply, taken) => {
                 self.next_dial += 1;
                 let ticket = Ticket(self.next_dial);
-                let (room, outputs) = self.machine.dial_as(why, address, ticket, self.started.elapsed());
+                let (room, outputs) =
+                    self.machine
+                        .dial_as(why, address, ticket, self.started.elapsed());
                 // Whoever asked may have gone.
                 let _ = taken.send(room);
                 if room {
@@ -565,7 +723,10 @@ impl<B: Backend> Driver<B> {
                 let _ = reply.send(self.machine.pinned(&database));
             }
             Command::Dropped(databases) => {
-                for output in self.machine.drop_databases(&databases, self.started.elapsed()) {
+                for output in self
+                    .machine
+                    .drop_databases(&databases, self.started.elapsed())
+                {
                     self.output(output, None);
                 }
             }
@@ -578,7 +739,13 @@ impl<B: Backend> Driver<B> {
                 }
             }
             Command::Comparisons(database, reply) => {
-                let _ = reply.send(self.machine.sync_machine().comparisons(&database).cloned().collect());
+                let _ = reply.send(
+                    self.machine
+                        .sync_machine()
+                        .comparisons(&database)
+                        .cloned()
+                        .collect(),
+                );
             }
             Command::Repair(database, peer, purpose, reply) => {
                 if self.repairs.contains_key(&database) {
@@ -586,7 +753,10 @@ impl<B: Backend> Driver<B> {
                     return;
                 }
                 self.repairs.insert(database, reply);
-                for output in self.machine.repair(database, peer, purpose, self.started.elapsed()) {
+                for output in self
+                    .machine
+                    .repair(database, peer, purpose, self.started.elapsed())
+                {
                     self.output(output, None);
                 }
             }
@@ -614,7 +784,10 @@ impl<B: Backend> Driver<B> {
             while self.machine.connected_peers().next().is_some() {
                 if let Event::Disconnected { peer, left, .. } = self.network.next().await {
                     // Whatever the machine would do about it is not done any more.
-                    drop(self.machine.handle(Input::Disconnected { peer, left }, self.started.elapsed()));
+                    drop(
+                        self.machine
+                            .handle(Input::Disconnected { peer, left }, self.started.elapsed()),
+                    );
                 }
             }
         };

@@ -43,7 +43,10 @@ pub struct PeerStatus {
 
 /// Replication status for one database and one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "facts that vary independently")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "facts that vary independently"
+)]
 pub struct DatabaseStatus {
     /// The database.
     pub database: DatabaseId,
@@ -109,12 +112,17 @@ impl Shared {
     }
 
     fn caught_up(&self, now: Instant) -> bool {
-        let mut sessions = self.peers.iter().flat_map(|peer| &peer.databases).peekable();
+        let mut sessions = self
+            .peers
+            .iter()
+            .flat_map(|peer| &peer.databases)
+            .peekable();
         if sessions.peek().is_some() {
             return sessions.all(|session| session.synced);
         }
         // Nobody to compare with: whoever had what is lacking may come back.
-        self.lacking_at.is_none_or(|at| now.saturating_duration_since(at) >= CAUGHT_UP_GRACE)
+        self.lacking_at
+            .is_none_or(|at| now.saturating_duration_since(at) >= CAUGHT_UP_GRACE)
     }
 }
 
@@ -173,7 +181,12 @@ impl DurableChanges {
 /// What a handle asks of the driver.
 #[derive(Debug)]
 pub(super) enum Command {
-    Dial(Why, Multiaddr, oneshot::Sender<Result<(), String>>, oneshot::Sender<bool>),
+    Dial(
+        Why,
+        Multiaddr,
+        oneshot::Sender<Result<(), String>>,
+        oneshot::Sender<bool>,
+    ),
     Durable(DatabaseId, oneshot::Sender<Vec<(PeerId, VersionVector)>>),
     Holders(DatabaseId, oneshot::Sender<BTreeMap<PeerId, VersionVector>>),
     AllHolders(oneshot::Sender<Holders>),
@@ -185,11 +198,21 @@ pub(super) enum Command {
     /// The peers that have the block on disk.
     HeldBy(DatabaseId, Dot, oneshot::Sender<Vec<PeerId>>),
     /// Whether the peer has all of these blocks on disk.
-    Covers(DatabaseId, PeerId, Arc<VersionVector>, oneshot::Sender<bool>),
+    Covers(
+        DatabaseId,
+        PeerId,
+        Arc<VersionVector>,
+        oneshot::Sender<bool>,
+    ),
     /// Whether a comparison with the peer was begun.
     Compare(DatabaseId, PeerId, oneshot::Sender<bool>),
     Comparisons(DatabaseId, oneshot::Sender<Vec<Comparison>>),
-    Repair(DatabaseId, PeerId, Purpose, oneshot::Sender<Result<(), RepairFailure>>),
+    Repair(
+        DatabaseId,
+        PeerId,
+        Purpose,
+        oneshot::Sender<Result<(), RepairFailure>>,
+    ),
     /// Whether the peer has the database open.
     HasOpen(DatabaseId, PeerId, oneshot::Sender<bool>),
     /// Lets a peer in from now on.
@@ -234,7 +257,10 @@ impl NetHandle {
             }
         };
         if tokio::time::timeout(LISTEN_WAIT, all).await.is_err() {
-            tracing::warn!(listeners, "not all listeners have an address after {LISTEN_WAIT:?}");
+            tracing::warn!(
+                listeners,
+                "not all listeners have an address after {LISTEN_WAIT:?}"
+            );
         }
     }
 
@@ -281,9 +307,14 @@ impl NetHandle {
     async fn dial_as(&self, why: Why, address: Multiaddr) -> Result<(), DialError> {
         let ((reply, outcome), (taken, room)) = (oneshot::channel(), oneshot::channel());
         let command = Command::Dial(why, address.clone(), reply, taken);
-        self.commands.send(command).await.map_err(|_| DialError::Closed)?;
+        self.commands
+            .send(command)
+            .await
+            .map_err(|_| DialError::Closed)?;
         if !room.await.map_err(|_| DialError::Closed)? {
-            return Err(DialError::TooMany { limit: super::limits::MAX_CONFIGURED_ADDRESSES });
+            return Err(DialError::TooMany {
+                limit: super::limits::MAX_CONFIGURED_ADDRESSES,
+            });
         }
         let outcome = outcome.await.map_err(|_| DialError::Closed)?;
         outcome.map_err(|cause| DialError::Failed { address, cause })
@@ -316,7 +347,12 @@ impl NetHandle {
     /// The durable version vector acknowledged by each peer, and this node's own if the database is open.
     pub async fn durable(&self, database: DatabaseId) -> Vec<(PeerId, VersionVector)> {
         let (reply, answer) = oneshot::channel();
-        if self.commands.send(Command::Durable(database, reply)).await.is_err() {
+        if self
+            .commands
+            .send(Command::Durable(database, reply))
+            .await
+            .is_err()
+        {
             return Vec::new();
         }
         answer.await.unwrap_or_default()
@@ -325,7 +361,12 @@ impl NetHandle {
     /// The last acknowledged durable version vector of each known peer of an open database, including offline peers.
     pub async fn holders(&self, database: DatabaseId) -> BTreeMap<PeerId, VersionVector> {
         let (reply, answer) = oneshot::channel();
-        if self.commands.send(Command::Holders(database, reply)).await.is_err() {
+        if self
+            .commands
+            .send(Command::Holders(database, reply))
+            .await
+            .is_err()
+        {
             return BTreeMap::new();
         }
         answer.await.unwrap_or_default()
@@ -352,40 +393,68 @@ impl NetHandle {
     /// Forgets what a known peer of a database has, or all of them, unless they are connected. Tells whether one was known.
     pub(crate) async fn forget_holder(&self, database: DatabaseId, peer: Option<PeerId>) -> bool {
         let (reply, answer) = oneshot::channel();
-        self.commands.send(Command::ForgetHolder(database, peer, reply)).await.is_ok() && answer.await.unwrap_or(false)
+        self.commands
+            .send(Command::ForgetHolder(database, peer, reply))
+            .await
+            .is_ok()
+            && answer.await.unwrap_or(false)
     }
 
     /// The first log revision pinned by an outgoing snapshot.
     pub async fn pinned(&self, database: DatabaseId) -> Option<u64> {
         let (reply, answer) = oneshot::channel();
-        self.commands.send(Command::Pinned(database, reply)).await.ok()?;
+        self.commands
+            .send(Command::Pinned(database, reply))
+            .await
+            .ok()?;
         answer.await.ok()?
     }
 
     /// Begins to compare a database with a peer's by ranges; `false` when the peer does not have it open.
     pub(crate) async fn compare(&self, database: DatabaseId, peer: PeerId) -> bool {
         let (reply, answer) = oneshot::channel();
-        self.commands.send(Command::Compare(database, peer, reply)).await.is_ok() && answer.await.unwrap_or(false)
+        self.commands
+            .send(Command::Compare(database, peer, reply))
+            .await
+            .is_ok()
+            && answer.await.unwrap_or(false)
     }
 
     /// Replaces this node's replica by a peer's; resolves when that is done, or has failed.
-    pub(crate) async fn repair(&self, database: DatabaseId, peer: PeerId, purpose: Purpose) -> Result<(), RepairFailure> {
+    pub(crate) async fn repair(
+        &self,
+        database: DatabaseId,
+        peer: PeerId,
+        purpose: Purpose,
+    ) -> Result<(), RepairFailure> {
         let (reply, answer) = oneshot::channel();
         let command = Command::Repair(database, peer, purpose, reply);
-        self.commands.send(command).await.map_err(|_| RepairFailure::NotConnected)?;
+        self.commands
+            .send(command)
+            .await
+            .map_err(|_| RepairFailure::NotConnected)?;
         answer.await.unwrap_or(Err(RepairFailure::NotConnected))
     }
 
     /// Whether a peer has the database open now: with this node, if it is open here too.
     pub(crate) async fn has_open(&self, database: DatabaseId, peer: PeerId) -> bool {
         let (reply, answer) = oneshot::channel();
-        self.commands.send(Command::HasOpen(database, peer, reply)).await.is_ok() && answer.await.unwrap_or(false)
+        self.commands
+            .send(Command::HasOpen(database, peer, reply))
+            .await
+            .is_ok()
+            && answer.await.unwrap_or(false)
     }
 
     /// Known differences from peer replicas that merged the same blocks.
     pub async fn comparisons(&self, database: DatabaseId) -> Vec<Comparison> {
         let (reply, answer) = oneshot::channel();
-        if self.commands.send(Command::Comparisons(database, reply)).await.is_err() {
+        if self
+            .commands
+            .send(Command::Comparisons(database, reply))
+            .await
+            .is_err()
+        {
             return Vec::new();
         }
         answer.await.unwrap_or_default()
@@ -405,14 +474,29 @@ impl NetHandle {
         dot: Dot,
         enough: &mut (dyn FnMut(Vec<PeerId>) -> bool + Send),
     ) -> bool {
-        self.until(&database, |reply| Command::HeldBy(database, dot, reply), enough).await
+        self.until(
+            &database,
+            |reply| Command::HeldBy(database, dot, reply),
+            enough,
+        )
+        .await
     }
 
     /// Asks whether the peer has all of these blocks on disk, and again after each acknowledgement, until it has. `false`
     /// when the network has ended.
-    pub(crate) async fn until_covered(&self, database: DatabaseId, peer: PeerId, vv: VersionVector) -> bool {
+    pub(crate) async fn until_covered(
+        &self,
+        database: DatabaseId,
+        peer: PeerId,
+        vv: VersionVector,
+    ) -> bool {
         let vv = Arc::new(vv);
-        self.until(&database, |reply| Command::Covers(database, peer, Arc::clone(&vv), reply), &mut |covers| covers).await
+        self.until(
+            &database,
+            |reply| Command::Covers(database, peer, Arc::clone(&vv), reply),
+            &mut |covers| covers,
+        )
+        .await
     }
 
     async fn until<A>(
@@ -428,7 +512,9 @@ impl NetHandle {
             if self.commands.send(ask(reply)).await.is_err() {
                 return false;
             }
-            let Ok(answer) = answer.await else { return false };
+            let Ok(answer) = answer.await else {
+                return false;
+            };
             if enough(answer) {
                 return true;
             }
@@ -489,11 +575,17 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         assert!(shared.caught_up(start), "nobody is expected");
         shared.lacking_at = Some(start);
-        assert!(!shared.caught_up(at(9)) && shared.caught_up(at(10)), "nobody came");
+        assert!(
+            !shared.caught_up(at(9)) && shared.caught_up(at(10)),
+            "nobody came"
+        );
         shared.set_peers(vec![peer(&[true]), peer(&[true, false])], at(20));
         assert!(!shared.caught_up(at(60)));
         shared.set_peers(vec![peer(&[])], at(60));
-        assert!(!shared.caught_up(at(29)) && shared.caught_up(at(30)), "since one was known to have more");
+        assert!(
+            !shared.caught_up(at(29)) && shared.caught_up(at(30)),
+            "since one was known to have more"
+        );
         shared.set_peers(vec![peer(&[true])], at(70));
         shared.set_peers(Vec::new(), at(71));
         assert!(shared.caught_up(at(71)), "the last one had nothing more");

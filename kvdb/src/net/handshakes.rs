@@ -24,7 +24,10 @@ pub(super) struct Handshakes<O> {
 
 impl<O> Handshakes<O> {
     pub(super) fn new(inner: Boxed<O>) -> Self {
-        Self { inner, waiting: Waiting::default() }
+        Self {
+            inner,
+            waiting: Waiting::default(),
+        }
     }
 }
 
@@ -41,8 +44,15 @@ impl Waiting {
             for (ip, _) in &self.0 {
                 *counts.entry(*ip).or_default() += 1;
             }
-            let most = counts.into_iter().max_by_key(|(_, count)| *count).map(|(ip, _)| ip);
-            let oldest = self.0.iter().position(|(ip, _)| Some(*ip) == most).unwrap_or(0);
+            let most = counts
+                .into_iter()
+                .max_by_key(|(_, count)| *count)
+                .map(|(ip, _)| ip);
+            let oldest = self
+                .0
+                .iter()
+                .position(|(ip, _)| Some(*ip) == most)
+                .unwrap_or(0);
             if let Some((_, end)) = self.0.remove(oldest) {
                 // One that has ended meanwhile does not hear of it.
                 let _ = end.send(());
@@ -68,7 +78,11 @@ impl<O: Send + 'static> Transport for Handshakes<O> {
     type ListenerUpgrade = BoxFuture<'static, io::Result<O>>;
     type Dial = <Boxed<O> as Transport>::Dial;
 
-    fn listen_on(&mut self, id: ListenerId, address: Multiaddr) -> Result<(), TransportError<io::Error>> {
+    fn listen_on(
+        &mut self,
+        id: ListenerId,
+        address: Multiaddr,
+    ) -> Result<(), TransportError<io::Error>> {
         self.inner.listen_on(id, address)
     }
 
@@ -76,16 +90,25 @@ impl<O: Send + 'static> Transport for Handshakes<O> {
         self.inner.remove_listener(id)
     }
 
-    fn dial(&mut self, address: Multiaddr, opts: DialOpts) -> Result<Self::Dial, TransportError<io::Error>> {
+    fn dial(
+        &mut self,
+        address: Multiaddr,
+        opts: DialOpts,
+    ) -> Result<Self::Dial, TransportError<io::Error>> {
         self.inner.dial(address, opts)
     }
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
+    fn poll(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
         let this = &mut *self;
         let waiting = &mut this.waiting;
         Pin::new(&mut this.inner).poll(cx).map(|event| {
             let ended = match &event {
-                TransportEvent::Incoming { send_back_addr, .. } => Some(waiting.add(send_back_addr)),
+                TransportEvent::Incoming { send_back_addr, .. } => {
+                    Some(waiting.add(send_back_addr))
+                }
                 _ => None,
             };
             event.map_upgrade(|upgrade| match ended {
@@ -129,12 +152,17 @@ mod tests {
     async fn the_oldest_of_the_busiest_address_makes_room() {
         let mut waiting = Waiting::default();
         let mut honest = waiting.add(&from(1));
-        let mut silent: VecDeque<_> = (1..MAX_PENDING_INCOMING).map(|_| waiting.add(&from(2))).collect();
+        let mut silent: VecDeque<_> = (1..MAX_PENDING_INCOMING)
+            .map(|_| waiting.add(&from(2)))
+            .collect();
         for _ in 0..1_000 {
             silent.push_back(waiting.add(&from(2)));
             let oldest = silent.pop_front().unwrap();
             assert_eq!(oldest.await, Ok(()));
-            assert!(honest.try_recv().is_err(), "it is not the honest one that goes");
+            assert!(
+                honest.try_recv().is_err(),
+                "it is not the honest one that goes"
+            );
         }
         assert_eq!(waiting.0.len(), MAX_PENDING_INCOMING);
         // Those that are done take no room.
@@ -147,10 +175,19 @@ mod tests {
     async fn a_handshake_that_makes_room_says_why_and_another_one_goes_on() {
         let (end, ended) = oneshot::channel();
         end.send(()).unwrap();
-        let error = bounded(futures::future::pending::<io::Result<()>>(), ended).await.unwrap_err();
-        assert!(error.to_string().contains("64 pending handshakes"), "{error}");
+        let error = bounded(futures::future::pending::<io::Result<()>>(), ended)
+            .await
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("64 pending handshakes"),
+            "{error}"
+        );
         let (end, ended) = oneshot::channel();
         drop(end);
-        assert!(bounded(futures::future::ready(Ok::<_, io::Error>(1)), ended).await.is_ok());
+        assert!(
+            bounded(futures::future::ready(Ok::<_, io::Error>(1)), ended)
+                .await
+                .is_ok()
+        );
     }
 }

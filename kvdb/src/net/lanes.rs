@@ -44,7 +44,10 @@ impl<R> Lanes<R> {
             self.0.insert(load.session, VecDeque::new());
             return Some(load);
         };
-        match lane.back_mut().filter(|waiting| waiting.bytes + load.bytes <= DELIVERY_BYTES) {
+        match lane
+            .back_mut()
+            .filter(|waiting| waiting.bytes + load.bytes <= DELIVERY_BYTES)
+        {
             Some(waiting) => {
                 waiting.blocks.extend(load.blocks);
                 waiting.bytes += load.bytes;
@@ -74,7 +77,10 @@ pub fn outcome(answer: Result<Delivery, WriteError>, blocks: usize) -> Option<De
         // Closed meanwhile, which ends the session by itself.
         Err(WriteError::Closed) => Some(Delivery::default()),
         // Too much at once: as if the pending pool were full, sync brings them again.
-        Err(WriteError::QueueFull { .. }) => Some(Delivery { dropped: blocks, ..Delivery::default() }),
+        Err(WriteError::QueueFull { .. }) => Some(Delivery {
+            dropped: blocks,
+            ..Delivery::default()
+        }),
         Err(_) => None,
     }
 }

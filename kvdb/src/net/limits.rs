@@ -147,7 +147,8 @@ pub const MAX_CONFIGURED_ADDRESSES: usize = 1_024;
 /// Maximum mDNS addresses to dial while they are advertised.
 pub const MAX_FOUND_ADDRESSES: usize = 64;
 /// Shortest and longest rebroadcast interval.
-pub const REBROADCAST_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3_600));
+pub const REBROADCAST_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_secs(3_600));
 /// Bytes of frames that wait for the writer of one peer; a peer that reads so little is disconnected.
 pub const WRITE_QUEUE_BYTES: usize = 32 << 20;
 /// Send queue limit for all peers combined. Beyond it, the peer with the largest backlog is disconnected.

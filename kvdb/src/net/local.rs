@@ -79,7 +79,12 @@ impl Local {
     /// A point-in-time summary of the replica.
     #[must_use]
     pub fn summary(&self) -> Summary {
-        Summary { vv_hash: self.vv.hash(), count: self.vv.len() as u64, heads_hash: self.heads_hash, digest: self.digest }
+        Summary {
+            vv_hash: self.vv.hash(),
+            count: self.vv.len() as u64,
+            heads_hash: self.heads_hash,
+            digest: self.digest,
+        }
     }
 }
 

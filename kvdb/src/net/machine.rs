@@ -8,7 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::snapshot::{Chunk, Purpose};
-use crdt::{Block, Cursor, DatabaseId, Dot, ReplicaId, Signer, SnapshotId, SnapshotWrite, Source, Verifier, VersionVector};
+use crdt::{
+    Block, Cursor, DatabaseId, Dot, ReplicaId, Signer, SnapshotId, SnapshotWrite, Source, Verifier,
+    VersionVector,
+};
 use libp2p::swarm::ConnectionId;
 use libp2p::{Multiaddr, PeerId};
 use sha2::{Digest as _, Sha256};
@@ -19,7 +22,9 @@ use super::handle::PeerStatus;
 use super::lanes::{Lanes, Load};
 use super::peers::{Book, Why, peer_in};
 use super::ranges::{RangeRead, RangeTask};
-use super::sync::{self, Holders, OpenedView, RangeReader, ReadChunk, ReadFrom, SessionId, SyncMachine};
+use super::sync::{
+    self, Holders, OpenedView, RangeReader, ReadChunk, ReadFrom, SessionId, SyncMachine,
+};
 use super::wire::{ChunkName, Frame};
 use crate::engine::port::{Delivery, LogChunk, News};
 
@@ -273,10 +278,16 @@ impl<R> Input<R> {
     pub fn tells_durable(&self) -> Option<DatabaseId> {
         match self {
             Self::News(News::Opened(database, _)) => Some(*database),
-            Self::News(News::Advanced(database, progress)) if !progress.durable.is_empty() => Some(*database),
-            Self::Stream(_, _, StreamEvent::Frame(Frame::Ack { database, durable, .. })) if !durable.is_empty() => {
+            Self::News(News::Advanced(database, progress)) if !progress.durable.is_empty() => {
                 Some(*database)
             }
+            Self::Stream(
+                _,
+                _,
+                StreamEvent::Frame(Frame::Ack {
+                    database, durable, ..
+                }),
+            ) if !durable.is_empty() => Some(*database),
             _ => None,
         }
     }
@@ -332,10 +343,21 @@ impl<R> NetMachine<R> {
     /// A machine without databases and connections.
     #[must_use]
     pub fn new(options: NetMachineOptions) -> Self {
-        let NetMachineOptions { me, bootstrap, gossip, signer, verifier, gossip_random, random } = options;
+        let NetMachineOptions {
+            me,
+            bootstrap,
+            gossip,
+            signer,
+            verifier,
+            gossip_random,
+            random,
+        } = options;
         let mut book = Book::default();
         let mut sync = SyncMachine::new(me, gossip.boot);
-        bootstrap.iter().filter_map(peer_in).for_each(|peer| sync.trust(peer));
+        bootstrap
+            .iter()
+            .filter_map(peer_in)
+            .for_each(|peer| sync.trust(peer));
         for address in bootstrap {
             if peer_in(&address) != Some(me) {
                 book.add(address, Why::Configured, Moment::ZERO, None);
@@ -366,7 +388,13 @@ impl<R> NetMachine<R> {
     pub fn handle(&mut self, input: Input<R>, now: Moment) -> Vec<Output<R>> {
         self.now = self.now.max(now);
         match input {
-            Input::Connected { peer, connection, address, outgoing, count } => {
+            Input::Connected {
+                peer,
+                connection,
+                address,
+                outgoing,
+                count,
+            } => {
                 self.connected(peer, connection, address, outgoing, count);
             }
             Input::Disconnected { peer, left } => self.disconnected(peer, left),
@@ -374,25 +402,46 @@ impl<R> NetMachine<R> {
                 let jitter = (self.random)();
                 self.book.dialled(target, outcome, self.now, jitter);
             }
-            Input::DialFailed { connection, ourself, cause } => {
+            Input::DialFailed {
+                connection,
+                ourself,
+                cause,
+            } => {
                 self.count("dials_failed");
                 let jitter = (self.random)();
-                self.book.dial_failed(connection, ourself, cause, self.now, jitter);
+                self.book
+                    .dial_failed(connection, ourself, cause, self.now, jitter);
             }
-            Input::Identified { peer, agent, protocol, addresses } => self.book.identified(&peer, agent, protocol, addresses),
+            Input::Identified {
+                peer,
+                agent,
+                protocol,
+                addresses,
+            } => self.book.identified(&peer, agent, protocol, addresses),
             Input::Found(found) => self.found(found),
             Input::Lost(lost) => self.book.lost(&lost),
             Input::Ping(peer, time) => self.book.ping(&peer, time),
             Input::Subscribed(peer, topic) => self.subscribed(peer, topic),
             Input::Unsubscribed(peer, topic) => self.unsubscribed(peer, &topic),
             Input::Gossip(from, topic, data) => match self.topics.get(&topic).copied() {
-                Some(database) => self.gossip(gossip::Input::Message { database, from, data }, Some(from)),
+                Some(database) => self.gossip(
+                    gossip::Input::Message {
+                        database,
+                        from,
+                        data,
+                    },
+                    Some(from),
+                ),
                 None => self.out.push(Output::Verdict(Verdict::Ignore)),
             },
             Input::StreamOpened(peer, outcome) => self.stream_opened(peer, outcome),
             Input::StreamAccepted(peer) => {
                 // Only the smaller id opens: two streams would be one too many.
-                if peer < self.me { self.start_link(peer) } else { self.count("sync_streams_refused") }
+                if peer < self.me {
+                    self.start_link(peer)
+                } else {
+                    self.count("sync_streams_refused")
+                }
             }
             Input::Stream(peer, epoch, event) => self.stream_event(peer, epoch, event),
             Input::QueueFull(peer) => {
@@ -406,34 +455,68 @@ impl<R> NetMachine<R> {
             Input::LogRead(session, chunk) => self.sync(sync::Input::LogRead(session, chunk)),
             Input::ViewOpened(id, opened) => self.sync(sync::Input::ViewOpened(id, opened)),
             Input::ViewRead(id, at, chunk) => self.sync(sync::Input::ViewRead(id, at, chunk)),
-            Input::Staged(database, id, written) => self.sync(sync::Input::Staged(database, id, written)),
-            Input::RangeRead(reader, database, read) => self.sync(sync::Input::RangeRead(reader, database, read)),
+            Input::Staged(database, id, written) => {
+                self.sync(sync::Input::Staged(database, id, written))
+            }
+            Input::RangeRead(reader, database, read) => {
+                self.sync(sync::Input::RangeRead(reader, database, read))
+            }
             Input::Delivered(session, bytes, delivery) => {
                 self.count_dropped(delivery.as_ref());
-                self.out.extend(self.lanes.done(session).map(Output::Deliver));
+                self.out
+                    .extend(self.lanes.done(session).map(Output::Deliver));
                 self.sync(sync::Input::Delivered(session, bytes, delivery));
             }
-            Input::GossipDelivered { database, from, author, delivery } => {
+            Input::GossipDelivered {
+                database,
+                from,
+                author,
+                delivery,
+            } => {
                 self.gossip_deliveries = self.gossip_deliveries.saturating_sub(1);
                 self.count_dropped(delivery.as_ref());
-                let merged = delivery.is_some_and(|delivery| delivery.held == 0 && delivery.dropped == 0);
-                self.gossip(gossip::Input::Delivered { database, from, author, merged }, None);
+                let merged =
+                    delivery.is_some_and(|delivery| delivery.held == 0 && delivery.dropped == 0);
+                self.gossip(
+                    gossip::Input::Delivered {
+                        database,
+                        from,
+                        author,
+                        merged,
+                    },
+                    None,
+                );
             }
             Input::Tick => self.tick(),
         }
         let answers = self.book.take_answers();
-        self.out.extend(answers.into_iter().map(|(ticket, outcome)| Output::DialDone(ticket, outcome)));
+        self.out.extend(
+            answers
+                .into_iter()
+                .map(|(ticket, outcome)| Output::DialDone(ticket, outcome)),
+        );
         std::mem::take(&mut self.out)
     }
 
     /// Dials an address, and again whenever that peer is lost once it has been reached. `false` when there are too many
     /// addresses already; else the outcome comes as [`Output::DialDone`].
-    pub fn dial(&mut self, address: Multiaddr, ticket: Ticket, now: Moment) -> (bool, Vec<Output<R>>) {
+    pub fn dial(
+        &mut self,
+        address: Multiaddr,
+        ticket: Ticket,
+        now: Moment,
+    ) -> (bool, Vec<Output<R>>) {
         self.dial_as(Why::Asked, address, ticket, now)
     }
 
     /// As [`Self::dial`]; the reason says for how long it is dialled again.
-    pub(super) fn dial_as(&mut self, why: Why, address: Multiaddr, ticket: Ticket, now: Moment) -> (bool, Vec<Output<R>>) {
+    pub(super) fn dial_as(
+        &mut self,
+        why: Why,
+        address: Multiaddr,
+        ticket: Ticket,
+        now: Moment,
+    ) -> (bool, Vec<Output<R>>) {
         let room = self.book.add(address, why, self.now.max(now), Some(ticket));
         (room, self.handle(Input::Tick, now))
     }
@@ -447,7 +530,12 @@ impl<R> NetMachine<R> {
     }
 
     /// See [`SyncMachine::compare`].
-    pub fn compare(&mut self, database: DatabaseId, peer: PeerId, now: Moment) -> (bool, Vec<Output<R>>) {
+    pub fn compare(
+        &mut self,
+        database: DatabaseId,
+        peer: PeerId,
+        now: Moment,
+    ) -> (bool, Vec<Output<R>>) {
         let (begun, outputs) = self.sync.compare(database, peer);
         for output in outputs {
             self.sync_output(output);
@@ -456,7 +544,13 @@ impl<R> NetMachine<R> {
     }
 
     /// See [`SyncMachine::repair`].
-    pub fn repair(&mut self, database: DatabaseId, peer: PeerId, purpose: Purpose, now: Moment) -> Vec<Output<R>> {
+    pub fn repair(
+        &mut self,
+        database: DatabaseId,
+        peer: PeerId,
+        purpose: Purpose,
+        now: Moment,
+    ) -> Vec<Output<R>> {
         for output in self.sync.repair(database, peer, purpose) {
             self.sync_output(output);
         }
@@ -467,7 +561,15 @@ impl<R> NetMachine<R> {
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
         let last_words = self.last_words.first().map(|(at, _)| *at);
-        [self.sync.wake(), self.gossip.wake(), self.book.wake(), last_words].into_iter().flatten().min()
+        [
+            self.sync.wake(),
+            self.gossip.wake(),
+            self.book.wake(),
+            last_words,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// The sync machine, to look at.
@@ -501,8 +603,15 @@ impl<R> NetMachine<R> {
     /// What each peer with this database has on disk, by its acks.
     #[must_use]
     pub fn durable(&self, database: &DatabaseId) -> Vec<(PeerId, VersionVector)> {
-        let peers = self.links.keys().filter_map(|peer| Some((*peer, self.sync.durable(peer, database)?.clone())));
-        let own = self.sync.locals().get(database).map(|local| (self.me, local.durable().clone()));
+        let peers = self
+            .links
+            .keys()
+            .filter_map(|peer| Some((*peer, self.sync.durable(peer, database)?.clone())));
+        let own = self
+            .sync
+            .locals()
+            .get(database)
+            .map(|local| (self.me, local.durable().clone()));
         peers.chain(own).collect()
     }
 
@@ -531,14 +640,20 @@ impl<R> NetMachine<R> {
     /// The peers that have a block on disk, by their acks.
     #[must_use]
     pub fn held_by(&self, database: &DatabaseId, dot: &Dot) -> Vec<PeerId> {
-        let holds = |peer: &&PeerId| self.sync.durable(peer, database).is_some_and(|vv| vv.covers(dot));
+        let holds = |peer: &&PeerId| {
+            self.sync
+                .durable(peer, database)
+                .is_some_and(|vv| vv.covers(dot))
+        };
         self.links.keys().filter(holds).copied().collect()
     }
 
     /// Whether a peer has all of these blocks on disk, by its acks.
     #[must_use]
     pub fn covers(&self, peer: &PeerId, database: &DatabaseId, vv: &VersionVector) -> bool {
-        self.sync.durable(peer, database).is_some_and(|durable| durable.dominates(vv))
+        self.sync
+            .durable(peer, database)
+            .is_some_and(|durable| durable.dominates(vv))
     }
 
     /// See [`SyncMachine::pinned`].
@@ -550,7 +665,9 @@ impl<R> NetMachine<R> {
     /// Entries of a peer's durable version vector, without a copy of it.
     #[must_use]
     pub fn durable_at(&self, peer: &PeerId, database: &DatabaseId, replica: &ReplicaId) -> u64 {
-        self.sync.durable(peer, database).map_or(0, |vv| vv.get(replica))
+        self.sync
+            .durable(peer, database)
+            .map_or(0, |vv| vv.get(replica))
     }
 
     fn count(&mut self, what: &'static str) {
@@ -577,7 +694,12 @@ impl<R> NetMachine<R> {
         for peer in self.book.due_streams(now) {
             self.out.push(Output::OpenStream(peer));
         }
-        while let Some((at, peer)) = self.last_words.first().copied().filter(|(at, _)| *at <= now) {
+        while let Some((at, peer)) = self
+            .last_words
+            .first()
+            .copied()
+            .filter(|(at, _)| *at <= now)
+        {
             self.last_words.remove(&(at, peer));
             self.out.push(Output::Disconnect(peer));
         }
@@ -588,5 +710,9 @@ impl<R> NetMachine<R> {
 #[must_use]
 pub fn source(peer: &PeerId) -> Source {
     let hash = Sha256::digest(peer.to_bytes());
-    Source(hash.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    Source(
+        hash.iter()
+            .take(8)
+            .fold(0, |number, byte| number << 8 | u64::from(*byte)),
+    )
 }

@@ -27,6 +27,9 @@ impl Streams {
     /// # Errors
     /// When the peer is not reached or does not speak the protocol.
     pub async fn open(&mut self, peer: PeerId, protocol: &'static str) -> Result<Stream, String> {
-        self.0.open_stream(peer, StreamProtocol::new(protocol)).await.map_err(|error| error.to_string())
+        self.0
+            .open_stream(peer, StreamProtocol::new(protocol))
+            .await
+            .map_err(|error| error.to_string())
     }
 }

@@ -28,8 +28,13 @@ impl NetworkKey {
     /// # Errors
     /// When the text is anything else.
     pub fn from_hex(text: &str) -> Result<Self, NetworkError> {
-        let digits: Option<Vec<u8>> = text.chars().map(|c| c.to_digit(16).and_then(|digit| u8::try_from(digit).ok())).collect();
-        let digits = digits.filter(|digits| digits.len() == 64).ok_or(NetworkError::NetworkKey)?;
+        let digits: Option<Vec<u8>> = text
+            .chars()
+            .map(|c| c.to_digit(16).and_then(|digit| u8::try_from(digit).ok()))
+            .collect();
+        let digits = digits
+            .filter(|digits| digits.len() == 64)
+            .ok_or(NetworkError::NetworkKey)?;
         let mut bytes = [0; 32];
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks(2)) {
             *byte = pair.iter().fold(0, |byte, digit| byte << 4 | digit);
@@ -73,7 +78,10 @@ impl Default for NetworkOptions {
     fn default() -> Self {
         let any = |address: &str| address.parse::<Multiaddr>();
         Self {
-            listen: [any("/ip4/0.0.0.0/tcp/0"), any("/ip4/0.0.0.0/udp/0/quic-v1")].into_iter().flatten().collect(),
+            listen: [any("/ip4/0.0.0.0/tcp/0"), any("/ip4/0.0.0.0/udp/0/quic-v1")]
+                .into_iter()
+                .flatten()
+                .collect(),
             bootstrap: Vec::new(),
             network_key: None,
             allow: None,
@@ -115,7 +123,9 @@ pub enum NetworkError {
         cause: String,
     },
     /// Another program listens on a TCP port.
-    #[error("cannot listen on {address}: the port is in use by another program; stop it or choose another port")]
+    #[error(
+        "cannot listen on {address}: the port is in use by another program; stop it or choose another port"
+    )]
     PortTaken {
         /// The address.
         address: Multiaddr,
@@ -133,7 +143,9 @@ pub enum NetworkError {
 impl NetworkOptions {
     /// The addresses that are listened on: a network key protects TCP only, so that with one QUIC is off.
     pub(crate) fn listeners(&self) -> impl Iterator<Item = &Multiaddr> {
-        self.listen.iter().filter(|address| self.network_key.is_none() || !is_quic(address))
+        self.listen
+            .iter()
+            .filter(|address| self.network_key.is_none() || !is_quic(address))
     }
 
     /// # Errors
@@ -144,7 +156,11 @@ impl NetworkOptions {
             return Err(NetworkError::RebroadcastInterval { given });
         }
         let allowed = self.allow.as_ref().map_or(0, BTreeSet::len);
-        for (what, len) in [("listen", self.listen.len()), ("bootstrap", self.bootstrap.len()), ("allow", allowed)] {
+        for (what, len) in [
+            ("listen", self.listen.len()),
+            ("bootstrap", self.bootstrap.len()),
+            ("allow", allowed),
+        ] {
             if len > MAX_CONFIGURED_ADDRESSES {
                 return Err(NetworkError::TooMany { what, len });
             }
@@ -154,7 +170,9 @@ impl NetworkOptions {
 }
 
 pub(super) fn is_quic(address: &Multiaddr) -> bool {
-    address.iter().any(|part| matches!(part, Protocol::Quic | Protocol::QuicV1))
+    address
+        .iter()
+        .any(|part| matches!(part, Protocol::Quic | Protocol::QuicV1))
 }
 
 /// libp2p listens with `SO_REUSEPORT`, so that two programs would share a TCP port without noticing, each getting some of
@@ -166,9 +184,13 @@ fn check_port(address: &Multiaddr) -> Result<(), NetworkError> {
         Some(Protocol::Ip6(ip)) => ip.into(),
         _ => return Ok(()),
     };
-    let Some(Protocol::Tcp(port)) = parts.next() else { return Ok(()) };
+    let Some(Protocol::Tcp(port)) = parts.next() else {
+        return Ok(());
+    };
     match TcpListener::bind((ip, port)) {
-        Err(error) if error.kind() == ErrorKind::AddrInUse => Err(NetworkError::PortTaken { address: address.clone() }),
+        Err(error) if error.kind() == ErrorKind::AddrInUse => Err(NetworkError::PortTaken {
+            address: address.clone(),
+        }),
         // Whatever else is wrong with the address, listening on it tells.
         _ => Ok(()),
     }
@@ -180,28 +202,65 @@ mod tests {
 
     #[test]
     fn r08_absurd_intervals_are_refused_with_the_limits() {
-        for (millis, good) in [(0, false), (99, false), (100, true), (3_600_000, true), (3_600_001, false)] {
-            let options = NetworkOptions { rebroadcast_interval: Duration::from_millis(millis), ..NetworkOptions::default() };
+        for (millis, good) in [
+            (0, false),
+            (99, false),
+            (100, true),
+            (3_600_000, true),
+            (3_600_001, false),
+        ] {
+            let options = NetworkOptions {
+                rebroadcast_interval: Duration::from_millis(millis),
+                ..NetworkOptions::default()
+            };
             assert_eq!(options.check().is_ok(), good, "{millis}");
         }
-        let options = NetworkOptions { rebroadcast_interval: Duration::ZERO, ..NetworkOptions::default() };
+        let options = NetworkOptions {
+            rebroadcast_interval: Duration::ZERO,
+            ..NetworkOptions::default()
+        };
         let message = options.check().unwrap_err().to_string();
-        assert!(message.contains("100ms") && message.contains("3600s"), "{message}");
+        assert!(
+            message.contains("100ms") && message.contains("3600s"),
+            "{message}"
+        );
     }
 
     #[test]
     fn lists_of_addresses_at_the_limit_and_above() {
-        let addresses = |len: usize| vec!["/ip4/127.0.0.1/tcp/0".parse::<Multiaddr>().unwrap(); len];
-        let peers = |len: usize| Some((0..len).map(|_| libp2p::PeerId::random()).collect::<BTreeSet<_>>());
+        let addresses =
+            |len: usize| vec!["/ip4/127.0.0.1/tcp/0".parse::<Multiaddr>().unwrap(); len];
+        let peers = |len: usize| {
+            Some(
+                (0..len)
+                    .map(|_| libp2p::PeerId::random())
+                    .collect::<BTreeSet<_>>(),
+            )
+        };
         let with = |what: &str, len: usize| match what {
-            "listen" => NetworkOptions { listen: addresses(len), ..NetworkOptions::default() },
-            "bootstrap" => NetworkOptions { bootstrap: addresses(len), ..NetworkOptions::default() },
-            _ => NetworkOptions { allow: peers(len), ..NetworkOptions::default() },
+            "listen" => NetworkOptions {
+                listen: addresses(len),
+                ..NetworkOptions::default()
+            },
+            "bootstrap" => NetworkOptions {
+                bootstrap: addresses(len),
+                ..NetworkOptions::default()
+            },
+            _ => NetworkOptions {
+                allow: peers(len),
+                ..NetworkOptions::default()
+            },
         };
         for what in ["listen", "bootstrap", "allow"] {
             with(what, MAX_CONFIGURED_ADDRESSES).check().unwrap();
-            let message = with(what, MAX_CONFIGURED_ADDRESSES + 1).check().unwrap_err().to_string();
-            assert_eq!(message, format!("{what} has 1025 entries, the limit is 1024"));
+            let message = with(what, MAX_CONFIGURED_ADDRESSES + 1)
+                .check()
+                .unwrap_err()
+                .to_string();
+            assert_eq!(
+                message,
+                format!("{what} has 1025 entries, the limit is 1024")
+            );
         }
     }
 

@@ -8,9 +8,12 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use libp2p::core::{Endpoint, transport::PortUse};
-use libp2p::swarm::handler::{ConnectionEvent, ConnectionHandler, ConnectionHandlerEvent, SubstreamProtocol};
+use libp2p::swarm::handler::{
+    ConnectionEvent, ConnectionHandler, ConnectionHandlerEvent, SubstreamProtocol,
+};
 use libp2p::swarm::{
-    ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, THandler, THandlerInEvent, THandlerOutEvent, ToSwarm,
+    ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, THandler, THandlerInEvent,
+    THandlerOutEvent, ToSwarm,
 };
 use libp2p::{Multiaddr, PeerId};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -30,7 +33,10 @@ impl Pauses {
 
     fn of(&self, peer: &PeerId) -> Option<Instant> {
         let pauses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        pauses.get(peer).copied().filter(|until| *until > Instant::now())
+        pauses
+            .get(peer)
+            .copied()
+            .filter(|until| *until > Instant::now())
     }
 }
 
@@ -43,7 +49,10 @@ pub(super) struct Paced<B> {
 
 impl<B> Paced<B> {
     pub(super) fn new(inner: B) -> Self {
-        Self { inner, pauses: Pauses::default() }
+        Self {
+            inner,
+            pauses: Pauses::default(),
+        }
     }
 
     /// Reads nothing more of a peer for so long, and writes nothing to it.
@@ -52,7 +61,12 @@ impl<B> Paced<B> {
     }
 
     fn paced<H>(&self, inner: H, peer: PeerId) -> PacedHandler<H> {
-        PacedHandler { inner, peer, pauses: self.pauses.clone(), pause: None }
+        PacedHandler {
+            inner,
+            peer,
+            pauses: self.pauses.clone(),
+            pause: None,
+        }
     }
 }
 
@@ -79,7 +93,8 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Paced<B> {
         local: &Multiaddr,
         remote: &Multiaddr,
     ) -> Result<(), ConnectionDenied> {
-        self.inner.handle_pending_inbound_connection(connection, local, remote)
+        self.inner
+            .handle_pending_inbound_connection(connection, local, remote)
     }
 
     fn handle_pending_outbound_connection(
@@ -89,7 +104,8 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Paced<B> {
         addresses: &[Multiaddr],
         role: Endpoint,
     ) -> Result<Vec<Multiaddr>, ConnectionDenied> {
-        self.inner.handle_pending_outbound_connection(connection, peer, addresses, role)
+        self.inner
+            .handle_pending_outbound_connection(connection, peer, addresses, role)
     }
 
     fn handle_established_inbound_connection(
@@ -99,7 +115,9 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Paced<B> {
         local: &Multiaddr,
         remote: &Multiaddr,
     ) -> Result<THandler<Self>, ConnectionDenied> {
-        let handler = self.inner.handle_established_inbound_connection(connection, peer, local, remote)?;
+        let handler = self
+            .inner
+            .handle_established_inbound_connection(connection, peer, local, remote)?;
         Ok(self.paced(handler, peer))
     }
 
@@ -111,7 +129,9 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Paced<B> {
         role: Endpoint,
         port: PortUse,
     ) -> Result<THandler<Self>, ConnectionDenied> {
-        let handler = self.inner.handle_established_outbound_connection(connection, peer, address, role, port)?;
+        let handler = self
+            .inner
+            .handle_established_outbound_connection(connection, peer, address, role, port)?;
         Ok(self.paced(handler, peer))
     }
 
@@ -119,11 +139,20 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Paced<B> {
         self.inner.on_swarm_event(event);
     }
 
-    fn on_connection_handler_event(&mut self, peer: PeerId, connection: ConnectionId, event: THandlerOutEvent<Self>) {
-        self.inner.on_connection_handler_event(peer, connection, event);
+    fn on_connection_handler_event(
+        &mut self,
+        peer: PeerId,
+        connection: ConnectionId,
+        event: THandlerOutEvent<Self>,
+    ) {
+        self.inner
+            .on_connection_handler_event(peer, connection, event);
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ToSwarm<Self::ToSwarm, THandlerInEvent<Self>>> {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<ToSwarm<Self::ToSwarm, THandlerInEvent<Self>>> {
         self.inner.poll(cx)
     }
 }
@@ -155,9 +184,13 @@ impl<H: ConnectionHandler> ConnectionHandler for PacedHandler<H> {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<ConnectionHandlerEvent<Self::OutboundProtocol, Self::OutboundOpenInfo, Self::ToBehaviour>> {
+    ) -> Poll<
+        ConnectionHandlerEvent<Self::OutboundProtocol, Self::OutboundOpenInfo, Self::ToBehaviour>,
+    > {
         while let Some(until) = self.pauses.of(&self.peer) {
-            let pause = self.pause.get_or_insert_with(|| Box::pin(sleep_until(until)));
+            let pause = self
+                .pause
+                .get_or_insert_with(|| Box::pin(sleep_until(until)));
             if pause.deadline() != until {
                 pause.as_mut().reset(until);
             }
@@ -177,7 +210,13 @@ impl<H: ConnectionHandler> ConnectionHandler for PacedHandler<H> {
 
     fn on_connection_event(
         &mut self,
-        event: ConnectionEvent<'_, Self::InboundProtocol, Self::OutboundProtocol, Self::InboundOpenInfo, Self::OutboundOpenInfo>,
+        event: ConnectionEvent<
+            '_,
+            Self::InboundProtocol,
+            Self::OutboundProtocol,
+            Self::InboundOpenInfo,
+            Self::OutboundOpenInfo,
+        >,
     ) {
         self.inner.on_connection_event(event);
     }

@@ -9,8 +9,8 @@ use libp2p::{Multiaddr, PeerId};
 
 use super::Moment;
 use super::limits::{
-    MAX_CONFIGURED_ADDRESSES, MAX_FOUND_ADDRESSES, MAX_PEER_ADDRESSES, MAX_PENALTY, MAX_REDIAL, MAX_REMEMBERED_PEERS,
-    MIN_PENALTY, MIN_REDIAL, STABLE_CONNECTION,
+    MAX_CONFIGURED_ADDRESSES, MAX_FOUND_ADDRESSES, MAX_PEER_ADDRESSES, MAX_PENALTY, MAX_REDIAL,
+    MAX_REMEMBERED_PEERS, MIN_PENALTY, MIN_REDIAL, STABLE_CONNECTION,
 };
 use super::machine::Ticket;
 
@@ -47,7 +47,8 @@ struct Target {
 
 impl Target {
     fn is_connected(&self, known: &BTreeMap<PeerId, Known>) -> bool {
-        self.peer.is_some_and(|peer| known.get(&peer).is_some_and(|peer| peer.connections > 0))
+        self.peer
+            .is_some_and(|peer| known.get(&peer).is_some_and(|peer| peer.connections > 0))
     }
 }
 
@@ -83,16 +84,32 @@ pub(super) struct Book {
 
 /// The peer id at the end of an address.
 pub(super) fn peer_in(address: &Multiaddr) -> Option<PeerId> {
-    address.iter().find_map(|part| if let Protocol::P2p(peer) = part { Some(peer) } else { None })
+    address.iter().find_map(|part| {
+        if let Protocol::P2p(peer) = part {
+            Some(peer)
+        } else {
+            None
+        }
+    })
 }
 
 impl Book {
     /// Adds an address to dial; `false` when there are too many.
-    pub(super) fn add(&mut self, address: Multiaddr, why: Why, now: Moment, waiting: Option<Ticket>) -> bool {
+    pub(super) fn add(
+        &mut self,
+        address: Multiaddr,
+        why: Why,
+        now: Moment,
+        waiting: Option<Ticket>,
+    ) -> bool {
         if self.targets.len() >= MAX_CONFIGURED_ADDRESSES {
             return false;
         }
-        if let Some(target) = self.targets.iter_mut().find(|target| target.address == address && target.waiting.is_none()) {
+        if let Some(target) = self
+            .targets
+            .iter_mut()
+            .find(|target| target.address == address && target.waiting.is_none())
+        {
             target.why = target.why.max(why);
             target.waiting = waiting;
             target.next = now;
@@ -117,21 +134,36 @@ impl Book {
 
     /// Adds an address that was found in the local network; `false` when there are too many.
     pub(super) fn found(&mut self, peer: PeerId, address: Multiaddr, now: Moment) -> bool {
-        let Ok(address) = address.with_p2p(peer) else { return false };
-        if let Some(target) = self.targets.iter_mut().find(|target| target.address == address) {
+        let Ok(address) = address.with_p2p(peer) else {
+            return false;
+        };
+        if let Some(target) = self
+            .targets
+            .iter_mut()
+            .find(|target| target.address == address)
+        {
             target.why = target.why.max(Why::Found);
             return true;
         }
-        let room = self.targets.iter().filter(|target| target.why == Why::Found).count() < MAX_FOUND_ADDRESSES;
+        let room = self
+            .targets
+            .iter()
+            .filter(|target| target.why == Why::Found)
+            .count()
+            < MAX_FOUND_ADDRESSES;
         room && self.add(address, Why::Found, now, None)
     }
 
     /// Forgets addresses that are not told of in the local network any more. A connection with the peer stays.
     pub(super) fn lost(&mut self, lost: &[(PeerId, Multiaddr)]) {
         for (peer, address) in lost {
-            let Ok(address) = address.clone().with_p2p(*peer) else { continue };
+            let Ok(address) = address.clone().with_p2p(*peer) else {
+                continue;
+            };
             // Whoever waits for the outcome of a dial still hears of it.
-            self.targets.retain(|target| target.why != Why::Found || target.waiting.is_some() || target.address != address);
+            self.targets.retain(|target| {
+                target.why != Why::Found || target.waiting.is_some() || target.address != address
+            });
         }
     }
 
@@ -139,13 +171,18 @@ impl Book {
     pub(super) fn due(&mut self, now: Moment) -> Vec<(usize, Option<PeerId>, Multiaddr)> {
         // Whoever remembers a peer has it dialled from time to time; here it would take the room of others.
         self.targets.retain(|target| {
-            let lost = target.why == Why::Remembered && target.wait >= MAX_REDIAL && target.next <= now;
-            !lost || target.waiting.is_some() || target.dialing.is_some() || target.is_connected(&self.known)
+            let lost =
+                target.why == Why::Remembered && target.wait >= MAX_REDIAL && target.next <= now;
+            !lost
+                || target.waiting.is_some()
+                || target.dialing.is_some()
+                || target.is_connected(&self.known)
         });
         let mut due = Vec::new();
         for (index, target) in self.targets.iter_mut().enumerate() {
             if target.is_connected(&self.known) {
-                self.answers.extend(target.waiting.take().map(|waiting| (waiting, Ok(()))));
+                self.answers
+                    .extend(target.waiting.take().map(|waiting| (waiting, Ok(()))));
             } else if target.dialing.is_none() && !target.ourself && target.next <= now {
                 due.push((index, peer_in(&target.address), target.address.clone()));
             }
@@ -154,8 +191,16 @@ impl Book {
     }
 
     /// The dial that `due` asked for has begun, or was refused at once.
-    pub(super) fn dialled(&mut self, index: usize, outcome: Result<ConnectionId, String>, now: Moment, jitter: u64) {
-        let Some(target) = self.targets.get_mut(index) else { return };
+    pub(super) fn dialled(
+        &mut self,
+        index: usize,
+        outcome: Result<ConnectionId, String>,
+        now: Moment,
+        jitter: u64,
+    ) {
+        let Some(target) = self.targets.get_mut(index) else {
+            return;
+        };
         match outcome {
             Ok(connection) => target.dialing = Some(connection),
             // Dialled already for another reason: look again soon.
@@ -164,8 +209,21 @@ impl Book {
         }
     }
 
-    pub(super) fn dial_failed(&mut self, connection: ConnectionId, ourself: bool, cause: String, now: Moment, jitter: u64) {
-        let Some(index) = self.targets.iter().position(|target| target.dialing == Some(connection)) else { return };
+    pub(super) fn dial_failed(
+        &mut self,
+        connection: ConnectionId,
+        ourself: bool,
+        cause: String,
+        now: Moment,
+        jitter: u64,
+    ) {
+        let Some(index) = self
+            .targets
+            .iter()
+            .position(|target| target.dialing == Some(connection))
+        else {
+            return;
+        };
         if let Some(target) = self.targets.get_mut(index) {
             target.dialing = None;
             target.ourself = ourself;
@@ -174,7 +232,9 @@ impl Book {
     }
 
     fn failed(&mut self, index: usize, cause: String, now: Moment, jitter: u64) {
-        let Some(target) = self.targets.get_mut(index) else { return };
+        let Some(target) = self.targets.get_mut(index) else {
+            return;
+        };
         if let Some(waiting) = target.waiting.take() {
             self.answers.push((waiting, Err(cause.clone())));
             // Never reached: what a caller tried once is not dialled for ever.
@@ -237,8 +297,14 @@ impl Book {
         if left > 0 {
             return;
         }
-        for target in self.targets.iter_mut().filter(|target| target.peer == Some(peer)) {
-            let stable = target.connected_at.is_some_and(|at| at + STABLE_CONNECTION <= now);
+        for target in self
+            .targets
+            .iter_mut()
+            .filter(|target| target.peer == Some(peer))
+        {
+            let stable = target
+                .connected_at
+                .is_some_and(|at| at + STABLE_CONNECTION <= now);
             if stable {
                 target.wait = MIN_REDIAL;
             }
@@ -250,17 +316,34 @@ impl Book {
 
     /// Only those who are connected or misbehaved are remembered, and not too many of the latter.
     fn forget(&mut self) {
-        self.known.retain(|_, known| known.connections > 0 || known.cut_off > 0);
-        while self.known.values().filter(|known| known.connections == 0).count() > MAX_REMEMBERED_PEERS {
-            let gone = self.known.iter().filter(|(_, known)| known.connections == 0);
-            let Some(first) = gone.min_by_key(|(_, known)| known.refused_until).map(|(peer, _)| *peer) else { return };
+        self.known
+            .retain(|_, known| known.connections > 0 || known.cut_off > 0);
+        while self
+            .known
+            .values()
+            .filter(|known| known.connections == 0)
+            .count()
+            > MAX_REMEMBERED_PEERS
+        {
+            let gone = self
+                .known
+                .iter()
+                .filter(|(_, known)| known.connections == 0);
+            let Some(first) = gone
+                .min_by_key(|(_, known)| known.refused_until)
+                .map(|(peer, _)| *peer)
+            else {
+                return;
+            };
             self.known.remove(&first);
         }
     }
 
     /// A peer was cut off: no stream with it for a while, longer each time.
     pub(super) fn punish(&mut self, peer: PeerId, misbehaved: bool, now: Moment) {
-        let Some(known) = self.known.get_mut(&peer) else { return };
+        let Some(known) = self.known.get_mut(&peer) else {
+            return;
+        };
         if known.refused_until + MAX_PENALTY <= now {
             // It has behaved for so long that an old episode does not count any more.
             known.cut_off = 0;
@@ -275,16 +358,26 @@ impl Book {
 
     /// Whether the peer broke the protocol and may not connect yet.
     pub(super) fn is_banned(&self, peer: &PeerId, now: Moment) -> bool {
-        self.known.get(peer).is_some_and(|known| known.banned_until > now)
+        self.known
+            .get(peer)
+            .is_some_and(|known| known.banned_until > now)
     }
 
     pub(super) fn is_refused(&self, peer: &PeerId, now: Moment) -> bool {
-        self.known.get(peer).is_some_and(|known| known.refused_until > now)
+        self.known
+            .get(peer)
+            .is_some_and(|known| known.refused_until > now)
     }
 
     /// A stream is to be opened to a connected peer: at once the first time, else after a wait that doubles.
     pub(super) fn open_stream(&mut self, peer: PeerId, lasted: Option<Duration>, now: Moment) {
-        let Some(known) = self.known.get_mut(&peer).filter(|known| known.connections > 0) else { return };
+        let Some(known) = self
+            .known
+            .get_mut(&peer)
+            .filter(|known| known.connections > 0)
+        else {
+            return;
+        };
         if known.opening {
             return;
         }
@@ -309,14 +402,20 @@ impl Book {
     }
 
     pub(super) fn wake(&self) -> Option<Moment> {
-        let idle = |target: &&Target| target.dialing.is_none() && !target.ourself && !target.is_connected(&self.known);
+        let idle = |target: &&Target| {
+            target.dialing.is_none() && !target.ourself && !target.is_connected(&self.known)
+        };
         let idle = self.targets.iter().filter(idle);
-        idle.map(|target| target.next).chain(self.known.values().filter_map(|known| known.open_at)).min()
+        idle.map(|target| target.next)
+            .chain(self.known.values().filter_map(|known| known.open_at))
+            .min()
     }
 
     /// Whether this node was configured to connect to the peer.
     pub(super) fn is_configured(&self, peer: &PeerId) -> bool {
-        self.targets.iter().any(|target| target.why == Why::Configured && target.peer == Some(*peer))
+        self.targets
+            .iter()
+            .any(|target| target.why == Why::Configured && target.peer == Some(*peer))
     }
 
     pub(super) fn get_mut(&mut self, peer: &PeerId) -> Option<&mut Known> {
@@ -324,11 +423,19 @@ impl Book {
     }
 
     pub(super) fn is_connected(&self, peer: &PeerId) -> bool {
-        self.known.get(peer).is_some_and(|known| known.connections > 0)
+        self.known
+            .get(peer)
+            .is_some_and(|known| known.connections > 0)
     }
 
     /// What a peer says of itself.
-    pub(super) fn identified(&mut self, peer: &PeerId, agent: String, protocol: String, addresses: Vec<Multiaddr>) {
+    pub(super) fn identified(
+        &mut self,
+        peer: &PeerId,
+        agent: String,
+        protocol: String,
+        addresses: Vec<Multiaddr>,
+    ) {
         if let Some(known) = self.known.get_mut(peer) {
             (known.agent, known.protocol) = (agent, protocol);
             for address in addresses {
@@ -383,7 +490,11 @@ mod tests {
         let mut known = Known::default();
         (0..u16::try_from(2 * MAX_PEER_ADDRESSES).unwrap()).for_each(|n| known.learn(address(n)));
         assert_eq!(known.addresses.len(), MAX_PEER_ADDRESSES);
-        assert_eq!(known.addresses.first(), Some(&address(0)), "what was there first stays");
+        assert_eq!(
+            known.addresses.first(),
+            Some(&address(0)),
+            "what was there first stays"
+        );
     }
 
     #[test]
@@ -432,21 +543,36 @@ mod tests {
         let mut book = Book::default();
         assert!(book.add(address(1), Why::Configured, Moment::ZERO, None));
         let peers: Vec<PeerId> = (0..MAX_FOUND_ADDRESSES).map(|_| PeerId::random()).collect();
-        assert!(peers.iter().all(|peer| book.found(*peer, address(2), Moment::ZERO)));
-        assert!(book.found(peers[0], address(2), Moment::ZERO), "known already");
+        assert!(
+            peers
+                .iter()
+                .all(|peer| book.found(*peer, address(2), Moment::ZERO))
+        );
+        assert!(
+            book.found(peers[0], address(2), Moment::ZERO),
+            "known already"
+        );
         assert!(!book.found(PeerId::random(), address(2), Moment::ZERO));
         assert_eq!(book.due(Moment::ZERO).len(), 1 + MAX_FOUND_ADDRESSES);
         let all: Vec<(PeerId, Multiaddr)> = peers.iter().map(|peer| (*peer, address(2))).collect();
         book.lost(&all);
         assert_eq!(book.due(Moment::ZERO).len(), 1, "the configured one stays");
-        assert!(book.found(PeerId::random(), address(2), Moment::ZERO), "there is room again");
+        assert!(
+            book.found(PeerId::random(), address(2), Moment::ZERO),
+            "there is room again"
+        );
     }
 
     #[test]
     fn a_peer_of_an_earlier_run_that_is_lost_is_dialled_for_a_while() {
         let (mut book, peer) = (Book::default(), PeerId::random());
         let address = address(1).with_p2p(peer).unwrap();
-        assert!(book.add(address.clone(), Why::Remembered, Moment::ZERO, Some(Ticket(1))));
+        assert!(book.add(
+            address.clone(),
+            Why::Remembered,
+            Moment::ZERO,
+            Some(Ticket(1))
+        ));
         assert_eq!(book.due(Moment::ZERO).len(), 1);
         book.dialled(0, Ok(id(0)), Moment::ZERO, 0);
         book.connected(peer, id(0), address, true, 1, Moment::ZERO);
@@ -474,8 +600,14 @@ mod tests {
         assert_eq!(book.due(Moment::ZERO).len(), 1);
         book.dialled(0, Ok(id(1)), Moment::ZERO, 0);
         book.dial_failed(id(1), false, "refused".into(), Moment::ZERO, 0);
-        assert_eq!(book.take_answers(), [(Ticket(1), Err("refused".to_owned()))]);
-        assert_eq!((book.wake(), book.due(MIN_REDIAL).len()), (Some(MIN_REDIAL), 1));
+        assert_eq!(
+            book.take_answers(),
+            [(Ticket(1), Err("refused".to_owned()))]
+        );
+        assert_eq!(
+            (book.wake(), book.due(MIN_REDIAL).len()),
+            (Some(MIN_REDIAL), 1)
+        );
     }
 
     #[test]
@@ -487,7 +619,10 @@ mod tests {
             book.punish(peer, false, now);
             now += MAX_PENALTY;
         }
-        assert!(book.is_refused(&peer, now.saturating_sub(Duration::from_secs(1))), "refused for as long as possible");
+        assert!(
+            book.is_refused(&peer, now.saturating_sub(Duration::from_secs(1))),
+            "refused for as long as possible"
+        );
         book.punish(peer, false, now + MAX_PENALTY);
         assert!(!book.is_refused(&peer, now + MAX_PENALTY + MIN_PENALTY));
     }
@@ -499,7 +634,8 @@ mod tests {
         book.connected(peer, id(1), address(1), false, 1, Moment::ZERO);
         book.punish(peer, true, Moment::ZERO);
         assert!(
-            book.is_refused(&peer, MIN_PENALTY.saturating_sub(Duration::from_millis(1))) && !book.is_refused(&peer, MIN_PENALTY)
+            book.is_refused(&peer, MIN_PENALTY.saturating_sub(Duration::from_millis(1)))
+                && !book.is_refused(&peer, MIN_PENALTY)
         );
         book.disconnected(peer, 0, Moment::ZERO, 0);
         book.connected(peer, id(2), address(1), false, 1, Moment::ZERO);
@@ -511,6 +647,12 @@ mod tests {
             book.punish(peer, true, Moment::ZERO);
             book.disconnected(peer, 0, Moment::ZERO, 0);
         }
-        assert_eq!(book.known.values().filter(|known| known.connections == 0).count(), MAX_REMEMBERED_PEERS);
+        assert_eq!(
+            book.known
+                .values()
+                .filter(|known| known.connections == 0)
+                .count(),
+            MAX_REMEMBERED_PEERS
+        );
     }
 }

@@ -5,7 +5,8 @@ use std::future::Future;
 use crdt::limits::CHUNK_BYTES;
 use crdt::snapshot::{Piece, chunk_hash, read_piece, snapshot_head};
 use crdt::{
-    Block, Cursor, DatabaseId, Dot, LogEntry, ReplicaState, SnapshotId, SnapshotWrite, Source, Store, VersionVector, View,
+    Block, Cursor, DatabaseId, Dot, LogEntry, ReplicaState, SnapshotId, SnapshotWrite, Source,
+    Store, VersionVector, View,
 };
 use thiserror::Error;
 
@@ -66,13 +67,21 @@ pub trait Backend: LogSource + Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Delivery, WriteError>> + Send;
 
     /// Hands a verified part of a snapshot to the engine; resolves after it is committed.
-    fn stage(&self, database: DatabaseId, write: SnapshotWrite) -> impl Future<Output = Result<(), WriteError>> + Send;
+    fn stage(
+        &self,
+        database: DatabaseId,
+        write: SnapshotWrite,
+    ) -> impl Future<Output = Result<(), WriteError>> + Send;
 
     /// Summarizes a key range; see [`super::ranges::read_range`]. Blocks the thread.
     ///
     /// # Errors
     /// The store cannot be read.
-    fn read_range(&self, database: &DatabaseId, task: &RangeTask) -> Result<RangeRead, BackendError>;
+    fn read_range(
+        &self,
+        database: &DatabaseId,
+        task: &RangeTask,
+    ) -> Result<RangeRead, BackendError>;
 
     /// What [`Backend::view`] opens.
     type View: StandingView;
@@ -105,13 +114,25 @@ impl<S: Store + Send + Sync + 'static> StandingView for PlainView<S> {
 /// A replica's state as the start of a snapshot.
 #[must_use]
 pub fn opened_view(id: SnapshotId, state: &ReplicaState) -> OpenedView {
-    let vv = state.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect();
-    OpenedView { head: snapshot_head(id, state), vv, revision: state.meta.revision }
+    let vv = state
+        .vv
+        .iter()
+        .map(|(replica, entry)| (*replica, entry.seq))
+        .collect();
+    OpenedView {
+        head: snapshot_head(id, state),
+        vv,
+        revision: state.meta.revision,
+    }
 }
 
 impl From<Piece> for ReadChunk {
     fn from(piece: Piece) -> Self {
-        Self { hash: chunk_hash(&piece.bytes), bytes: piece.bytes, next: piece.next }
+        Self {
+            hash: chunk_hash(&piece.bytes),
+            bytes: piece.bytes,
+            next: piece.next,
+        }
     }
 }
 
@@ -119,7 +140,12 @@ impl From<Piece> for ReadChunk {
 ///
 /// # Errors
 /// The store cannot be read.
-pub fn read_view<V: View>(view: &V, state: &ReplicaState, at: &Cursor, max_bytes: usize) -> Result<ReadChunk, BackendError> {
+pub fn read_view<V: View>(
+    view: &V,
+    state: &ReplicaState,
+    at: &Cursor,
+    max_bytes: usize,
+) -> Result<ReadChunk, BackendError> {
     let piece = read_piece(view, state, at, max_bytes).map_err(|error| cannot_read(&error))?;
     Ok(piece.into())
 }
@@ -137,13 +163,21 @@ impl<S: Store> LogSource for PlainLog<'_, S> {
         skip: &dyn Fn(&Dot) -> bool,
     ) -> Result<LogChunk, BackendError> {
         let view = self.0.view(database).map_err(|error| cannot_read(&error))?;
-        let mut chunk = LogChunk { next: from, end: true, blocks: Vec::new() };
+        let mut chunk = LogChunk {
+            next: from,
+            end: true,
+            blocks: Vec::new(),
+        };
         let mut bytes = 0;
         for entry in view.log(from) {
             let LogEntry { revision, dot, .. } = entry.map_err(|error| cannot_read(&error))?;
             if !skip(&dot) {
                 let missing = || BackendError("a block of the log is missing".to_owned());
-                let block = view.block(&dot).map_err(|error| cannot_read(&error))?.ok_or_else(missing)?.bytes;
+                let block = view
+                    .block(&dot)
+                    .map_err(|error| cannot_read(&error))?
+                    .ok_or_else(missing)?
+                    .bytes;
                 if !chunk.blocks.is_empty() && bytes + block.len() > max_bytes {
                     chunk.end = false;
                     break;

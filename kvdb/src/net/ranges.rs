@@ -59,15 +59,26 @@ pub struct Differing {
 /// # Errors
 /// The store cannot be read.
 pub fn read_range<V: View>(view: &V, task: &RangeTask) -> Result<RangeRead, V::Error> {
-    let vv: VersionVector = view.state()?.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect();
+    let vv: VersionVector = view
+        .state()?
+        .vv
+        .iter()
+        .map(|(replica, entry)| (*replica, entry.seq))
+        .collect();
     let found = match task {
         RangeTask::Divide(span) => divide(view, span)?,
         RangeTask::Check(span, parts) => check(view, span, parts)?,
     };
-    Ok(RangeRead { vv_hash: vv.hash(), found })
+    Ok(RangeRead {
+        vv_hash: vv.hash(),
+        found,
+    })
 }
 
-fn scan<'a, V: View>(view: &'a V, span: &Span) -> impl Iterator<Item = Result<(Key, Digest), V::Error>> + 'a {
+fn scan<'a, V: View>(
+    view: &'a V,
+    span: &Span,
+) -> impl Iterator<Item = Result<(Key, Digest), V::Error>> + 'a {
     let mut range = KeyRange::of(&Prefix::root());
     if let Some(after) = &span.after {
         range.start_from(Bound::Excluded(after.as_bytes()));
@@ -77,12 +88,15 @@ fn scan<'a, V: View>(view: &'a V, span: &Span) -> impl Iterator<Item = Result<(K
         end.push(0);
         range.end_before(&end);
     }
-    view.scan(range, Order::Ascending, Projection::Keys).map(|found| {
-        let (key, row) = found?;
-        let mut digest = Digest::default();
-        row.siblings().iter().for_each(|sibling| digest.add(sibling.check));
-        Ok((key, digest))
-    })
+    view.scan(range, Order::Ascending, Projection::Keys)
+        .map(|found| {
+            let (key, row) = found?;
+            let mut digest = Digest::default();
+            row.siblings()
+                .iter()
+                .for_each(|sibling| digest.add(sibling.check));
+            Ok((key, digest))
+        })
 }
 
 fn divide<V: View>(view: &V, span: &Span) -> Result<RangeFound, V::Error> {
@@ -103,7 +117,11 @@ fn divide<V: View>(view: &V, span: &Span) -> Result<RangeFound, V::Error> {
                     size *= 2;
                     parts = pairs(parts);
                 }
-                parts.push(Part { through: key, keys: 1, digest });
+                parts.push(Part {
+                    through: key,
+                    keys: 1,
+                    digest,
+                });
             }
         }
     }
@@ -132,12 +150,17 @@ fn check<V: View>(view: &V, span: &Span, parts: &[Part]) -> Result<RangeFound, V
     let mut rows = scan(view, span).peekable();
     let mut after = span.after.clone();
     // What follows the last part is empty at the peer.
-    let ends = parts.iter().map(|part| (Some(&part.through), part.keys, part.digest)).chain([(None, 0, Digest::default())]);
+    let ends = parts
+        .iter()
+        .map(|part| (Some(&part.through), part.keys, part.digest))
+        .chain([(None, 0, Digest::default())]);
     for (through, theirs, digest) in ends {
         let (mut mine, mut sum, mut keys, mut last) = (0, Digest::default(), Vec::new(), None);
-        while let Some(found) =
-            rows.next_if(|found| found.as_ref().map_or(true, |(key, _)| through.is_none_or(|through| key <= through)))
-        {
+        while let Some(found) = rows.next_if(|found| {
+            found.as_ref().map_or(true, |(key, _)| {
+                through.is_none_or(|through| key <= through)
+            })
+        }) {
             let (key, digest) = found?;
             mine += 1;
             last = (Some(&key) == through).then_some(digest);
@@ -148,8 +171,18 @@ fn check<V: View>(view: &V, span: &Span, parts: &[Part]) -> Result<RangeFound, V
         }
         let through = through.or(span.through.as_ref()).cloned();
         if (mine, sum) != (theirs, digest) {
-            let span = Span { after: after.clone(), through: through.clone() };
-            differing.push(Differing { span, theirs, mine, keys, last, digest });
+            let span = Span {
+                after: after.clone(),
+                through: through.clone(),
+            };
+            differing.push(Differing {
+                span,
+                theirs,
+                mine,
+                keys,
+                last,
+                digest,
+            });
         }
         after = through;
     }

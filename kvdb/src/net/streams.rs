@@ -16,8 +16,8 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use super::limits::{
-    ALL_WRITE_QUEUES_BYTES, BLOCKS_FRAME_BYTES, FAREWELL, FRAME_TIMEOUT, HELLO_TIMEOUT, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES,
-    WRITE_TIMEOUT,
+    ALL_WRITE_QUEUES_BYTES, BLOCKS_FRAME_BYTES, FAREWELL, FRAME_TIMEOUT, HELLO_TIMEOUT,
+    PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
 };
 use super::wire::{Frame, SnapshotFrame, WireError, frame_len, header};
 
@@ -73,7 +73,9 @@ pub(super) struct Link {
 
 /// The peer reads so little that its queue has grown to the limit.
 #[derive(Debug, Error)]
-#[error("{queued} bytes are queued for a peer that is not reading, the limit is {WRITE_QUEUE_BYTES}")]
+#[error(
+    "{queued} bytes are queued for a peer that is not reading, the limit is {WRITE_QUEUE_BYTES}"
+)]
 pub(super) struct QueueFull {
     queued: usize,
 }
@@ -110,11 +112,22 @@ impl Link {
     {
         let (reading, writing) = stream.split();
         let (frames, queue) = mpsc::unbounded_channel();
-        let writer = Writer { reports: reports.clone(), peer, epoch };
+        let writer = Writer {
+            reports: reports.clone(),
+            peer,
+            epoch,
+        };
         let (alive, gone) = oneshot::channel();
         tokio::spawn(writer.run(writing, queue, gone));
         let reader = tokio::spawn(async move {
-            let end = read(BufReader::with_capacity(64 << 10, reading), peer, epoch, &reports, &verifiers).await;
+            let end = read(
+                BufReader::with_capacity(64 << 10, reading),
+                peer,
+                epoch,
+                &reports,
+                &verifiers,
+            )
+            .await;
             if let Err(error) = end {
                 let event = match error {
                     ReadError::Wire(error) => StreamEvent::Garbage(error.to_string()),
@@ -124,7 +137,13 @@ impl Link {
                 let _ = reports.send((peer, epoch, event)).await;
             }
         });
-        Self { frames, queued: Arc::default(), all, reader: reader.abort_handle(), _alive: alive }
+        Self {
+            frames,
+            queued: Arc::default(),
+            all,
+            reader: reader.abort_handle(),
+            _alive: alive,
+        }
     }
 
     /// Bytes that wait for the peer.
@@ -140,7 +159,11 @@ impl Link {
         let bytes = frame.size_hint();
         let queued = self.queued.fetch_add(bytes, Ordering::Relaxed);
         self.all.fetch_add(bytes, Ordering::Relaxed);
-        let counted = Queued { bytes, in_link: Arc::clone(&self.queued), in_all: Arc::clone(&self.all) };
+        let counted = Queued {
+            bytes,
+            in_link: Arc::clone(&self.queued),
+            in_all: Arc::clone(&self.all),
+        };
         if queued > WRITE_QUEUE_BYTES {
             return Err(QueueFull { queued });
         }
@@ -162,10 +185,15 @@ impl Drop for Link {
 /// peer after the other its connection, so the links that stand have to be above the limit by themselves.
 pub(super) fn longest_queue(links: &BTreeMap<PeerId, Link>, all: usize) -> Option<(PeerId, usize)> {
     // The first look spares each frame the second one.
-    if all <= ALL_WRITE_QUEUES_BYTES || links.values().map(Link::queued).sum::<usize>() <= ALL_WRITE_QUEUES_BYTES {
+    if all <= ALL_WRITE_QUEUES_BYTES
+        || links.values().map(Link::queued).sum::<usize>() <= ALL_WRITE_QUEUES_BYTES
+    {
         return None;
     }
-    links.iter().map(|(peer, link)| (*peer, link.queued())).max_by_key(|(_, queued)| *queued)
+    links
+        .iter()
+        .map(|(peer, link)| (*peer, link.queued()))
+        .max_by_key(|(_, queued)| *queued)
 }
 
 struct Writer {
@@ -191,7 +219,10 @@ impl Writer {
             () = late => return,
         };
         if let Err(error) = end {
-            let _ = self.reports.send((self.peer, self.epoch, StreamEvent::Ended(error.to_string()))).await;
+            let _ = self
+                .reports
+                .send((self.peer, self.epoch, StreamEvent::Ended(error.to_string())))
+                .await;
         }
     }
 
@@ -205,8 +236,15 @@ impl Writer {
             let body = frame.encode();
             let header = header(&body).map_err(std::io::Error::other)?;
             // In one piece only if that costs next to nothing.
-            let small = [&header, body.get(..SMALL_FRAME.min(body.len())).unwrap_or_default()].concat();
-            for part in [small.as_slice(), body.get(SMALL_FRAME..).unwrap_or_default()] {
+            let small = [
+                &header,
+                body.get(..SMALL_FRAME.min(body.len())).unwrap_or_default(),
+            ]
+            .concat();
+            for part in [
+                small.as_slice(),
+                body.get(SMALL_FRAME..).unwrap_or_default(),
+            ] {
                 let mut left = part;
                 while !left.is_empty() {
                     let written = patiently(stream.write(left)).await?;
@@ -221,7 +259,10 @@ impl Writer {
                 patiently(stream.flush()).await?;
             }
             if matches!(frame, Frame::Blocks { .. }) {
-                let _ = self.reports.send((self.peer, self.epoch, StreamEvent::Written(size))).await;
+                let _ = self
+                    .reports
+                    .send((self.peer, self.epoch, StreamEvent::Written(size)))
+                    .await;
             }
         }
         patiently(stream.close()).await
@@ -229,9 +270,15 @@ impl Writer {
 }
 
 async fn patiently<T>(io: impl Future<Output = std::io::Result<T>>) -> std::io::Result<T> {
-    let late =
-        || std::io::Error::new(std::io::ErrorKind::TimedOut, format!("writing to the peer timed out after {WRITE_TIMEOUT:?}"));
-    timeout(WRITE_TIMEOUT, io).await.unwrap_or_else(|_| Err(late()))
+    let late = || {
+        std::io::Error::new(
+            std::io::ErrorKind::TimedOut,
+            format!("writing to the peer timed out after {WRITE_TIMEOUT:?}"),
+        )
+    };
+    timeout(WRITE_TIMEOUT, io)
+        .await
+        .unwrap_or_else(|_| Err(late()))
 }
 
 async fn read<R: AsyncRead + Unpin>(
@@ -248,8 +295,12 @@ async fn read<R: AsyncRead + Unpin>(
         let event = match Frame::decode(body)? {
             Frame::Snapshot(database, SnapshotFrame::Chunk { name, hash, bytes }) => {
                 let permits = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-                let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else { return Ok(()) };
-                let verdict = tokio::task::spawn_blocking(move || Chunk::verify(&database, hash, bytes)).await;
+                let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else {
+                    return Ok(());
+                };
+                let verdict =
+                    tokio::task::spawn_blocking(move || Chunk::verify(&database, hash, bytes))
+                        .await;
                 match verdict {
                     Ok(Ok(chunk)) => StreamEvent::Chunk(database, name, chunk, permit),
                     Ok(Err(error)) => StreamEvent::Garbage(format!("a bad snapshot: {error}")),
@@ -260,7 +311,9 @@ async fn read<R: AsyncRead + Unpin>(
                 let bytes: usize = blocks.iter().map(Bytes::len).sum();
                 let permits = u32::try_from(bytes.min(PEER_UNMERGED_BYTES)).unwrap_or(u32::MAX);
                 // While the engine is behind nothing more is read, and the peer's window closes.
-                let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else { return Ok(()) };
+                let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else {
+                    return Ok(());
+                };
                 match verify(blocks, verifiers).await {
                     Ok(blocks) => StreamEvent::Blocks(database, blocks, permit),
                     Err(error) => StreamEvent::Garbage(error),
@@ -275,29 +328,49 @@ async fn read<R: AsyncRead + Unpin>(
 }
 
 async fn verify(blocks: Vec<Bytes>, verifiers: &Arc<Semaphore>) -> Result<Vec<Block>, String> {
-    let small = blocks.len() <= VERIFY_INLINE && blocks.iter().map(Bytes::len).sum::<usize>() <= VERIFY_INLINE_BYTES;
-    let turn = Arc::clone(verifiers).acquire_owned().await.map_err(|error| error.to_string())?;
+    let small = blocks.len() <= VERIFY_INLINE
+        && blocks.iter().map(Bytes::len).sum::<usize>() <= VERIFY_INLINE_BYTES;
+    let turn = Arc::clone(verifiers)
+        .acquire_owned()
+        .await
+        .map_err(|error| error.to_string())?;
     let check = move || -> Result<Vec<Block>, String> {
         // Kept to the end, even when nobody waits any more.
         let _turn = turn;
         let verdicts = Block::verify_all(blocks, &mut Zip215(rand::rng()));
-        verdicts.into_iter().map(|verdict| verdict.map_err(|error| error.to_string())).collect()
+        verdicts
+            .into_iter()
+            .map(|verdict| verdict.map_err(|error| error.to_string()))
+            .collect()
     };
     if small {
         return check();
     }
-    tokio::task::spawn_blocking(check).await.unwrap_or_else(|error| Err(error.to_string()))
+    tokio::task::spawn_blocking(check)
+        .await
+        .unwrap_or_else(|error| Err(error.to_string()))
 }
 
-async fn read_exact<R: AsyncRead + Unpin>(stream: &mut R, bytes: &mut [u8]) -> Result<(), ReadError> {
-    stream.read_exact(bytes).await.map_err(|error| match error.kind() {
-        std::io::ErrorKind::UnexpectedEof => ReadError::Cut,
-        _ => ReadError::Io(error),
-    })
+async fn read_exact<R: AsyncRead + Unpin>(
+    stream: &mut R,
+    bytes: &mut [u8],
+) -> Result<(), ReadError> {
+    stream
+        .read_exact(bytes)
+        .await
+        .map_err(|error| match error.kind() {
+            std::io::ErrorKind::UnexpectedEof => ReadError::Cut,
+            _ => ReadError::Io(error),
+        })
 }
 
-async fn within<T>(limit: Duration, read: impl Future<Output = Result<T, ReadError>>) -> Result<T, ReadError> {
-    timeout(limit, read).await.unwrap_or(Err(ReadError::Slow(limit)))
+async fn within<T>(
+    limit: Duration,
+    read: impl Future<Output = Result<T, ReadError>>,
+) -> Result<T, ReadError> {
+    timeout(limit, read)
+        .await
+        .unwrap_or(Err(ReadError::Slow(limit)))
 }
 
 /// Room for a frame of which so much has come: as much again, so that a peer must send half of what it takes up here.
@@ -315,14 +388,19 @@ async fn read_body<R: AsyncRead + Unpin>(
     let (mut first, mut others) = ([0; 1], [0; 3]);
     let read = stream.read(&mut first);
     let read = match first_byte {
-        Some(limit) => timeout(limit, read).await.map_err(|_| ReadError::Slow(limit))?,
+        Some(limit) => timeout(limit, read)
+            .await
+            .map_err(|_| ReadError::Slow(limit))?,
         None => read.await,
     };
     if read.map_err(ReadError::Io)? == 0 {
         return Err(ReadError::Closed);
     }
     let beginning = async {
-        stream.read_exact(&mut others).await.map_err(|_| ReadError::Cut)?;
+        stream
+            .read_exact(&mut others)
+            .await
+            .map_err(|_| ReadError::Cut)?;
         let ([a], [b, c, d]) = (first, others);
         let len = frame_len([a, b, c, d])?;
         let mut body = vec![0; room_for(0, len)];
@@ -336,7 +414,11 @@ async fn read_body<R: AsyncRead + Unpin>(
         // `resize` alone might take twice as much.
         body.reserve_exact(room - come);
         body.resize(room, 0);
-        for piece in body.get_mut(come..).unwrap_or_default().chunks_mut(PIECE_BYTES) {
+        for piece in body
+            .get_mut(come..)
+            .unwrap_or_default()
+            .chunks_mut(PIECE_BYTES)
+        {
             within(patience, read_exact(stream, piece)).await?;
         }
     }
@@ -360,7 +442,12 @@ mod tests {
     }
 
     async fn from(bytes: &[u8]) -> Result<Bytes, ReadError> {
-        read_body(&mut futures::io::Cursor::new(bytes.to_vec()), Some(HELLO_TIMEOUT), FRAME_TIMEOUT).await
+        read_body(
+            &mut futures::io::Cursor::new(bytes.to_vec()),
+            Some(HELLO_TIMEOUT),
+            FRAME_TIMEOUT,
+        )
+        .await
     }
 
     /// A link that takes so long for each piece.
@@ -376,13 +463,21 @@ mod tests {
     struct Mute;
 
     impl AsyncRead for Mute {
-        fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut [u8]) -> Poll<std::io::Result<usize>> {
+        fn poll_read(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            _: &mut [u8],
+        ) -> Poll<std::io::Result<usize>> {
             Poll::Pending
         }
     }
 
     impl AsyncWrite for Mute {
-        fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, _: &[u8]) -> Poll<std::io::Result<usize>> {
+        fn poll_write(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            _: &[u8],
+        ) -> Poll<std::io::Result<usize>> {
             Poll::Pending
         }
 
@@ -397,20 +492,41 @@ mod tests {
 
     #[tokio::test]
     async fn r29_bad_lengths_and_cut_frames_end_the_stream() {
-        let frame = Frame::Hello(Hello { version: 1, features: 0, max_frame_bytes: 1, credit_bytes: 1 }).encode();
+        let frame = Frame::Hello(Hello {
+            version: 1,
+            features: 0,
+            max_frame_bytes: 1,
+            credit_bytes: 1,
+        })
+        .encode();
         let framed = framed(&frame);
         assert_eq!(from(&framed).await.unwrap(), frame);
         assert!(matches!(from(&[]).await, Err(ReadError::Closed)));
         assert!(matches!(from(&framed[..3]).await, Err(ReadError::Cut)));
-        assert!(matches!(from(&framed[..framed.len() - 1]).await, Err(ReadError::Cut)));
-        assert!(matches!(from(&(-1_i32).to_be_bytes()).await, Err(ReadError::Wire(_))));
+        assert!(matches!(
+            from(&framed[..framed.len() - 1]).await,
+            Err(ReadError::Cut)
+        ));
+        assert!(matches!(
+            from(&(-1_i32).to_be_bytes()).await,
+            Err(ReadError::Wire(_))
+        ));
         assert!(matches!(from(&[0, 0, 0, 0]).await, Err(ReadError::Wire(_))));
-        assert!(matches!(from(&[0x7f, 0, 0, 0]).await, Err(ReadError::Wire(_))));
+        assert!(matches!(
+            from(&[0x7f, 0, 0, 0]).await,
+            Err(ReadError::Wire(_))
+        ));
     }
 
     #[tokio::test]
     async fn frames_of_all_lengths_arrive_as_they_were() {
-        for len in [1, PROMISED_BYTES, PROMISED_BYTES + 1, 2 * PROMISED_BYTES + 1, MAX_FRAME_BYTES] {
+        for len in [
+            1,
+            PROMISED_BYTES,
+            PROMISED_BYTES + 1,
+            2 * PROMISED_BYTES + 1,
+            MAX_FRAME_BYTES,
+        ] {
             let body: Vec<u8> = (0..len).map(|n| n.to_le_bytes()[n % 3]).collect();
             assert!(from(&framed(&body)).await.unwrap() == body, "{len} bytes");
         }
@@ -432,8 +548,16 @@ mod tests {
         let framed = framed(&vec![7; 1 << 20]);
         for at in [1, 1 << 19] {
             let (fast, slow) = framed.split_at(at);
-            let pieces = std::iter::once(fast).chain(slow.chunks(1).take(100)).map(<[u8]>::to_vec).collect();
-            let read = read_body(&mut link(pieces, Duration::from_millis(10)), None, Duration::from_millis(200)).await;
+            let pieces = std::iter::once(fast)
+                .chain(slow.chunks(1).take(100))
+                .map(<[u8]>::to_vec)
+                .collect();
+            let read = read_body(
+                &mut link(pieces, Duration::from_millis(10)),
+                None,
+                Duration::from_millis(200),
+            )
+            .await;
             assert!(matches!(read, Err(ReadError::Slow(_))), "{read:?}");
         }
     }
@@ -450,15 +574,28 @@ mod tests {
     async fn so_much_waits_for_a_peer_that_takes_nothing_and_then_it_is_given_up() {
         let (reports, _events) = mpsc::channel(1);
         let all = Arc::new(AtomicUsize::new(0));
-        let link = Link::start(Mute, PeerId::random(), 1, reports, verifiers(), Arc::clone(&all));
-        let frame = Frame::Blocks { database: database("d"), blocks: vec![Bytes::from(vec![0_u8; 1 << 20])] };
+        let link = Link::start(
+            Mute,
+            PeerId::random(),
+            1,
+            reports,
+            verifiers(),
+            Arc::clone(&all),
+        );
+        let frame = Frame::Blocks {
+            database: database("d"),
+            blocks: vec![Bytes::from(vec![0_u8; 1 << 20])],
+        };
         for _ in 0..=WRITE_QUEUE_BYTES / frame.size_hint() {
             link.send(frame.clone()).unwrap();
             // What the writer has in its hands waits as well.
             tokio::task::yield_now().await;
         }
         let refused = link.send(frame).unwrap_err();
-        assert!(refused.to_string().contains(&WRITE_QUEUE_BYTES.to_string()), "{refused}");
+        assert!(
+            refused.to_string().contains(&WRITE_QUEUE_BYTES.to_string()),
+            "{refused}"
+        );
         let (mine, of_all) = (link.queued(), all.load(Ordering::Relaxed));
         assert!(mine > WRITE_QUEUE_BYTES && of_all == mine);
         drop(link);
@@ -468,27 +605,48 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn when_too_much_waits_for_all_the_peer_with_the_longest_queue_is_given_up_and_no_other() {
+    async fn when_too_much_waits_for_all_the_peer_with_the_longest_queue_is_given_up_and_no_other()
+    {
         let (reports, _events) = mpsc::channel(1);
         let all = Arc::new(AtomicUsize::new(0));
         let start = || {
             let peer = PeerId::random();
-            (peer, Link::start(Mute, peer, 1, reports.clone(), verifiers(), Arc::clone(&all)))
+            (
+                peer,
+                Link::start(
+                    Mute,
+                    peer,
+                    1,
+                    reports.clone(),
+                    verifiers(),
+                    Arc::clone(&all),
+                ),
+            )
         };
         let mut links: BTreeMap<PeerId, Link> = (0..16).map(|_| start()).collect();
         // All frames share these bytes.
         let bytes = Bytes::from(vec![0_u8; 1 << 20]);
-        let frame = |len| Frame::Blocks { database: database("d"), blocks: vec![bytes.slice(..len)] };
+        let frame = |len| Frame::Blocks {
+            database: database("d"),
+            blocks: vec![bytes.slice(..len)],
+        };
         let wrapping = frame(0).size_hint();
         for link in links.values() {
             (0..16).for_each(|_| link.send(frame((1 << 20) - wrapping)).unwrap());
         }
-        let given_up = |links: &BTreeMap<PeerId, Link>| longest_queue(links, all.load(Ordering::Relaxed));
-        assert_eq!((all.load(Ordering::Relaxed), given_up(&links)), (ALL_WRITE_QUEUES_BYTES, None));
+        let given_up =
+            |links: &BTreeMap<PeerId, Link>| longest_queue(links, all.load(Ordering::Relaxed));
+        assert_eq!(
+            (all.load(Ordering::Relaxed), given_up(&links)),
+            (ALL_WRITE_QUEUES_BYTES, None)
+        );
         let (longest, link) = links.iter().nth(5).unwrap();
         let longest = *longest;
         link.send(frame(0)).unwrap();
-        assert_eq!(given_up(&links), Some((longest, ALL_WRITE_QUEUES_BYTES / 16 + wrapping)));
+        assert_eq!(
+            given_up(&links),
+            Some((longest, ALL_WRITE_QUEUES_BYTES / 16 + wrapping))
+        );
         // Its writer has a little time for what is queued.
         drop(links.remove(&longest));
         tokio::task::yield_now().await;
@@ -503,11 +661,21 @@ mod tests {
         engine.open(db);
         let block = engine.put(db, "/k", &vec![7; 60_000]).0.bytes().clone();
         let room = PEER_UNMERGED_BYTES / block.len();
-        let frame = Frame::Blocks { database: db, blocks: vec![block] }.encode();
+        let frame = Frame::Blocks {
+            database: db,
+            blocks: vec![block],
+        }
+        .encode();
         let stream = futures::io::Cursor::new(framed(&frame).repeat(room + 10));
         let ((reports, mut events), verifiers) = (mpsc::channel(room + 10), verifiers());
         // Without tokio's budget it goes on until it has to wait.
-        let reader = tokio::task::coop::unconstrained(read(stream, PeerId::random(), 1, &reports, &verifiers));
+        let reader = tokio::task::coop::unconstrained(read(
+            stream,
+            PeerId::random(),
+            1,
+            &reports,
+            &verifiers,
+        ));
         let mut reader = pin!(reader);
         assert!(futures::poll!(reader.as_mut()).is_pending());
         let mut waiting: Vec<_> = std::iter::from_fn(|| events.try_recv().ok()).collect();
@@ -524,11 +692,17 @@ mod tests {
     #[tokio::test]
     async fn forged_blocks_are_garbage() {
         let verifiers = verifiers();
-        assert!(verify(vec![Bytes::from_static(b"no block")], &verifiers).await.is_err());
+        assert!(
+            verify(vec![Bytes::from_static(b"no block")], &verifiers)
+                .await
+                .is_err()
+        );
         let mut engine = ToyEngine::new(1);
         let db = database("d");
         engine.open(db);
-        let good: Vec<Bytes> = (0..10).map(|i| engine.put(db, &format!("/k{i}"), b"v").0.bytes().clone()).collect();
+        let good: Vec<Bytes> = (0..10)
+            .map(|i| engine.put(db, &format!("/k{i}"), b"v").0.bytes().clone())
+            .collect();
         assert_eq!(verify(good.clone(), &verifiers).await.unwrap().len(), 10);
         let mut bad = good;
         let mut last = bad[9].to_vec();

@@ -16,8 +16,11 @@ pub(super) struct Remembered(pub(super) Vec<(PeerId, Vec<Multiaddr>)>);
 impl Remembered {
     /// One address a line.
     pub(super) fn encode(&self) -> String {
-        let lines =
-            self.0.iter().flat_map(|(peer, addresses)| addresses.iter().map(move |address| format!("{address}/p2p/{peer}\n")));
+        let lines = self.0.iter().flat_map(|(peer, addresses)| {
+            addresses
+                .iter()
+                .map(move |address| format!("{address}/p2p/{peer}\n"))
+        });
         std::iter::once(format!("{HEAD}\n")).chain(lines).collect()
     }
 
@@ -30,7 +33,9 @@ impl Remembered {
         let mut order = Vec::new();
         let mut peers: BTreeMap<PeerId, Vec<Multiaddr>> = BTreeMap::new();
         for address in lines.filter_map(|line| line.parse::<Multiaddr>().ok()) {
-            let Some(Protocol::P2p(peer)) = address.iter().last() else { continue };
+            let Some(Protocol::P2p(peer)) = address.iter().last() else {
+                continue;
+            };
             if !peers.contains_key(&peer) && order.len() == MAX_REMEMBERED_DIALS {
                 continue;
             }
@@ -42,12 +47,20 @@ impl Remembered {
                 known.push(without_peer(&address));
             }
         }
-        Self(order.into_iter().filter_map(|peer| Some((peer, peers.remove(&peer)?))).collect())
+        Self(
+            order
+                .into_iter()
+                .filter_map(|peer| Some((peer, peers.remove(&peer)?)))
+                .collect(),
+        )
     }
 }
 
 pub(super) fn without_peer(address: &Multiaddr) -> Multiaddr {
-    address.iter().filter(|part| !matches!(part, Protocol::P2p(_))).collect()
+    address
+        .iter()
+        .filter(|part| !matches!(part, Protocol::P2p(_)))
+        .collect()
 }
 
 /// Any text is read as far as it makes sense, and says the same when it is written again; tells whether there is a peer in it.

@@ -88,10 +88,16 @@ pub fn move_database(
 ) -> Result<Moved, MoveError> {
     let stores = Stores::open(&options.data_dir, &options.directories, &options.store)?;
     if let Some(lost) = stores.lost.first() {
-        return Err(MoveError::Unavailable { directory: lost.directory.clone(), cause: lost.cause.clone() });
+        return Err(MoveError::Unavailable {
+            directory: lost.directory.clone(),
+            cause: lost.cause.clone(),
+        });
     }
     let real = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let target = stores.open.iter().find(|(directory, _)| real(directory) == real(to));
+    let target = stores
+        .open
+        .iter()
+        .find(|(directory, _)| real(directory) == real(to));
     let (_, target) = target.ok_or_else(|| MoveError::NotADirectory(to.to_owned()))?;
     let mut found = None;
     for (directory, store) in &stores.open {
@@ -101,7 +107,10 @@ pub fn move_database(
         }
     }
     let (from, source, record) = found.ok_or_else(|| MoveError::NotFound(name.clone()))?;
-    let mut moved = Moved { from: from.clone(), bytes: 0 };
+    let mut moved = Moved {
+        from: from.clone(),
+        bytes: 0,
+    };
     if source.id() == target.id() {
         return Ok(moved);
     }
@@ -109,13 +118,25 @@ pub fn move_database(
         moved.bytes = bytes;
         step(MoveStep::Copying(bytes))
     };
-    let copied = target.copy_from(source, &record, &mut copying)?.ok_or(MoveError::GivenUp)?;
-    let mut after = |at| if step(at).is_break() { Err(MoveError::GivenUp) } else { Ok(()) };
+    let copied = target
+        .copy_from(source, &record, &mut copying)?
+        .ok_or(MoveError::GivenUp)?;
+    let mut after = |at| {
+        if step(at).is_break() {
+            Err(MoveError::GivenUp)
+        } else {
+            Ok(())
+        }
+    };
     after(MoveStep::Compared)?;
     let arrived = target.arrive(&copied)?;
     after(MoveStep::Arrived)?;
     if let Some(mut notes) = known_places(&stores)? {
-        let place = Place { store: target.id(), generation: record.generation, live: true };
+        let place = Place {
+            store: target.id(),
+            generation: record.generation,
+            live: true,
+        };
         // Before it is gone from where it was: what the notes do not know could be made twice.
         notes.add(name, &place).map_err(MoveError::Notes)?;
     }
@@ -130,11 +151,18 @@ pub fn move_database(
 
 /// The notes, written anew as the catalogues are.
 fn known_places(stores: &Stores) -> Result<Option<Notes>, MoveError> {
-    let known = Noted::of_stores(stores.open.iter().map(|(directory, store)| (directory.as_path(), store)))?;
+    let known = Noted::of_stores(
+        stores
+            .open
+            .iter()
+            .map(|(directory, store)| (directory.as_path(), store)),
+    )?;
     if stores.open.len() == 1 {
         return Ok(None);
     }
-    Notes::write(&stores.home, &known).map(Some).map_err(MoveError::Notes)
+    Notes::write(&stores.home, &known)
+        .map(Some)
+        .map_err(MoveError::Notes)
 }
 
 /// Start-up: a move that ended after the arrival goes to its end.
@@ -143,8 +171,15 @@ pub(super) fn finish(open: &[(PathBuf, RocksStore)]) -> Result<(), (PathBuf, Sto
         let failed = |error| (directory.clone(), error);
         for arrived in store.arrived().map_err(failed)? {
             // A source that is not here may come back, with its copy.
-            let Some((at, source)) = open.iter().find(|(_, source)| source.id() == arrived.from()) else { continue };
-            source.give_up(&arrived).map_err(|error| (at.clone(), error))?;
+            let Some((at, source)) = open
+                .iter()
+                .find(|(_, source)| source.id() == arrived.from())
+            else {
+                continue;
+            };
+            source
+                .give_up(&arrived)
+                .map_err(|error| (at.clone(), error))?;
             store.end_arrival(&arrived).map_err(failed)?;
             tracing::info!(name = %arrived.name(), directory = %directory.display(), "completed an interrupted database move");
         }

@@ -38,25 +38,37 @@ pub(super) struct Noted {
 impl Noted {
     /// The names that were last in a store.
     pub(super) fn of(&self, store: StoreId) -> impl Iterator<Item = (&DatabaseName, &Place)> {
-        self.places.iter().filter(move |(_, place)| place.store == store)
+        self.places
+            .iter()
+            .filter(move |(_, place)| place.store == store)
     }
 
     fn encode(&self) -> String {
-        let stores = self.stores.iter().map(|(id, directory)| format!("store {} {}\n", id, escape(directory)));
+        let stores = self
+            .stores
+            .iter()
+            .map(|(id, directory)| format!("store {} {}\n", id, escape(directory)));
         let places = self.places.iter().map(|(name, place)| line(name, place));
-        std::iter::once(format!("{HEAD}\n")).chain(stores).chain(places).collect()
+        std::iter::once(format!("{HEAD}\n"))
+            .chain(stores)
+            .chain(places)
+            .collect()
     }
 
     /// A last line without its end was being added when the process ended; anything else that makes no sense is damage.
     fn decode(text: &str) -> Result<Self, String> {
-        let whole = text.rfind('\n').map_or("", |end| text.get(..end).unwrap_or_default());
+        let whole = text
+            .rfind('\n')
+            .map_or("", |end| text.get(..end).unwrap_or_default());
         let mut lines = whole.split('\n').enumerate();
         if lines.next().map(|(_, head)| head) != Some(HEAD) {
             return Err(format!("its first line is not {HEAD:?}"));
         }
         let mut known = Self::default();
         for (number, line) in lines {
-            known.read(line).ok_or_else(|| format!("line {} is invalid", number + 1))?;
+            known
+                .read(line)
+                .ok_or_else(|| format!("line {} is invalid", number + 1))?;
         }
         Ok(known)
     }
@@ -75,7 +87,11 @@ impl Noted {
             _ => return None,
         };
         let (generation, name) = rest.split_once(' ')?;
-        let place = Place { store, generation: generation.parse().ok()?, live: is_live };
+        let place = Place {
+            store,
+            generation: generation.parse().ok()?,
+            live: is_live,
+        };
         self.places.insert(DatabaseName::parse(name).ok()?, place);
         Some(())
     }
@@ -88,7 +104,9 @@ fn line(name: &DatabaseName, place: &Place) -> String {
 
 /// A path on one line. What is not UTF-8 in it is lost, and such a directory is then taken for a new one.
 pub(crate) fn escape(path: &Path) -> String {
-    path.to_string_lossy().replace('\\', "\\\\").replace('\n', "\\n")
+    path.to_string_lossy()
+        .replace('\\', "\\\\")
+        .replace('\n', "\\n")
 }
 
 /// Reads what [`escape`] wrote.
@@ -135,7 +153,10 @@ impl Notes {
         let path = path(home);
         write_synced(home, &path, known.encode().as_bytes())?;
         let file = OpenOptions::new().append(true).open(path)?;
-        Ok(Self { file, room: known.places.len().max(MAX_SHARD_NOTES) })
+        Ok(Self {
+            file,
+            room: known.places.len().max(MAX_SHARD_NOTES),
+        })
     }
 
     /// Adds a line and has it on disk.
@@ -169,11 +190,18 @@ mod tests {
 
     fn known() -> Noted {
         let (first, second) = (StoreId([1; 16]), StoreId([0xfe; 16]));
-        let place = |store, generation, live| Place { store, generation, live };
+        let place = |store, generation, live| Place {
+            store,
+            generation,
+            live,
+        };
         let name = |text: &str| DatabaseName::parse(text).unwrap();
         Noted {
             stores: vec![(first, "/a".into()), (second, "/odd \\ path\n".into())],
-            places: BTreeMap::from([(name("one"), place(first, 0, true)), (name("two"), place(second, 3, false))]),
+            places: BTreeMap::from([
+                (name("one"), place(first, 0, true)),
+                (name("two"), place(second, 3, false)),
+            ]),
         }
     }
 
@@ -206,9 +234,16 @@ mod tests {
         assert_eq!(read(dir.path()), Ok(None));
         let mut notes = Notes::write(dir.path(), &known()).unwrap();
         let one = DatabaseName::parse("one").unwrap();
-        let place = Place { store: StoreId([0xfe; 16]), generation: 1, live: true };
+        let place = Place {
+            store: StoreId([0xfe; 16]),
+            generation: 1,
+            live: true,
+        };
         notes.add(&one, &place).unwrap();
-        assert_eq!(read(dir.path()).unwrap().unwrap().places.get(&one), Some(&place));
+        assert_eq!(
+            read(dir.path()).unwrap().unwrap().places.get(&one),
+            Some(&place)
+        );
     }
 
     #[test]
@@ -216,7 +251,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut notes = Notes::write(dir.path(), &known()).unwrap();
         let one = DatabaseName::parse("one").unwrap();
-        let place = Place { store: StoreId([1; 16]), generation: 1, live: true };
+        let place = Place {
+            store: StoreId([1; 16]),
+            generation: 1,
+            live: true,
+        };
         // As if all but two had been added: each waits for the disk.
         notes.room -= MAX_SHARD_NOTES - 2;
         notes.add(&one, &place).unwrap();

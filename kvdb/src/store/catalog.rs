@@ -12,9 +12,10 @@ use super::error::StoreError;
 use super::layout::{Family, Malformed, Writer};
 use super::rocks::Inner;
 use entry::{
-    ARRIVAL, DATABASE, GENERATION, NEXT_NUMBER, REMAINDER, STORE, UNUSED_ROWS, arrival_key, database_key, generation_key,
-    read_arrival, read_database, read_generation, read_name, read_next_number, read_remainder, read_store, read_unused,
-    remainder_key, unused_key, write_arrival, write_database,
+    ARRIVAL, DATABASE, GENERATION, NEXT_NUMBER, REMAINDER, STORE, UNUSED_ROWS, arrival_key,
+    database_key, generation_key, read_arrival, read_database, read_generation, read_name,
+    read_next_number, read_remainder, read_store, read_unused, remainder_key, unused_key,
+    write_arrival, write_database,
 };
 
 const FIRST_NUMBER: u32 = 1;
@@ -25,7 +26,12 @@ fn entry(inner: &Inner, key: &[u8], bytes: &[u8]) -> Result<DatabaseRecord, Malf
     read_database(key, bytes).or_else(|damage| {
         let name = read_name(key)?;
         let generation = next_generation(inner, &name).map_err(|_| damage)?;
-        Ok(DatabaseRecord::new(&name, generation, 0, StoreId::default()))
+        Ok(DatabaseRecord::new(
+            &name,
+            generation,
+            0,
+            StoreId::default(),
+        ))
     })
 }
 
@@ -34,8 +40,16 @@ fn entry(inner: &Inner, key: &[u8], bytes: &[u8]) -> Result<DatabaseRecord, Malf
 pub(super) fn unlink(inner: &Inner, record: &DatabaseRecord) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
     leave(inner, &mut batch, record);
-    let next = Writer::default().version().u64(record.generation + 1).bytes().to_vec();
-    batch.put_cf(inner.family(Family::Catalog), generation_key(&record.name), next);
+    let next = Writer::default()
+        .version()
+        .u64(record.generation + 1)
+        .bytes()
+        .to_vec();
+    batch.put_cf(
+        inner.family(Family::Catalog),
+        generation_key(&record.name),
+        next,
+    );
     inner.write_synced(batch)
 }
 
@@ -49,45 +63,101 @@ pub(super) fn unlink_moved(inner: &Inner, record: &DatabaseRecord) -> Result<(),
 fn leave(inner: &Inner, batch: &mut WriteBatch, record: &DatabaseRecord) {
     let family = inner.family(Family::Catalog);
     batch.delete_cf(family, database_key(&record.name));
-    batch.put_cf(family, remainder_key(record.number), Writer::default().version().u32(record.row_number).bytes());
+    batch.put_cf(
+        family,
+        remainder_key(record.number),
+        Writer::default().version().u32(record.row_number).bytes(),
+    );
 }
 
 /// Begins a database anew, empty and in the same generation, in one synced write: what was here of it belongs to nobody.
-pub(super) fn begin_anew(inner: &Inner, record: &DatabaseRecord) -> Result<DatabaseRecord, StoreError> {
+pub(super) fn begin_anew(
+    inner: &Inner,
+    record: &DatabaseRecord,
+) -> Result<DatabaseRecord, StoreError> {
     let mut batch = WriteBatch::default();
     let number = take_number(inner, &mut batch, &record.name)?;
     leave(inner, &mut batch, record);
-    let record = DatabaseRecord::new(&record.name, record.generation, number, StoreId(rand::random()));
-    batch.put_cf(inner.family(Family::Catalog), database_key(&record.name), write_database(&record).bytes());
+    let record = DatabaseRecord::new(
+        &record.name,
+        record.generation,
+        number,
+        StoreId(rand::random()),
+    );
+    batch.put_cf(
+        inner.family(Family::Catalog),
+        database_key(&record.name),
+        write_database(&record).bytes(),
+    );
     inner.write_synced(batch)?;
     Ok(record)
 }
 
 /// Databases that come, or came, from other stores.
 pub(super) fn arrivals(inner: &Inner) -> Result<Vec<Arrival>, StoreError> {
-    inner.scan(Family::Catalog, vec![ARRIVAL]..vec![ARRIVAL + 1], read_arrival).collect()
+    inner
+        .scan(
+            Family::Catalog,
+            vec![ARRIVAL]..vec![ARRIVAL + 1],
+            read_arrival,
+        )
+        .collect()
 }
 
 /// Begins an arrival, under a number never used before.
-pub(super) fn begin_arrival(inner: &Inner, record: &DatabaseRecord, from: StoreId) -> Result<Arrival, StoreError> {
+pub(super) fn begin_arrival(
+    inner: &Inner,
+    record: &DatabaseRecord,
+    from: StoreId,
+) -> Result<Arrival, StoreError> {
     let mut batch = WriteBatch::default();
     let number = take_number(inner, &mut batch, &record.name)?;
-    let arrival = Arrival { name: record.name.clone(), from, generation: record.generation, number, whole: false };
-    batch.put_cf(inner.family(Family::Catalog), arrival_key(&arrival.name), write_arrival(&arrival).bytes());
+    let arrival = Arrival {
+        name: record.name.clone(),
+        from,
+        generation: record.generation,
+        number,
+        whole: false,
+    };
+    batch.put_cf(
+        inner.family(Family::Catalog),
+        arrival_key(&arrival.name),
+        write_arrival(&arrival).bytes(),
+    );
     inner.write_synced(batch)?;
     Ok(arrival)
 }
 
 /// All of it is here: the database is in this store's catalogue from now on.
-pub(super) fn arrive(inner: &Inner, arrival: &Arrival, store_id: StoreId) -> Result<DatabaseRecord, StoreError> {
+pub(super) fn arrive(
+    inner: &Inner,
+    arrival: &Arrival,
+    store_id: StoreId,
+) -> Result<DatabaseRecord, StoreError> {
     let record = DatabaseRecord::new(&arrival.name, arrival.generation, arrival.number, store_id);
     let family = inner.family(Family::Catalog);
     let mut batch = WriteBatch::default();
-    batch.put_cf(family, database_key(&record.name), write_database(&record).bytes());
-    batch.put_cf(family, arrival_key(&record.name), write_arrival(&Arrival { whole: true, ..arrival.clone() }).bytes());
+    batch.put_cf(
+        family,
+        database_key(&record.name),
+        write_database(&record).bytes(),
+    );
+    batch.put_cf(
+        family,
+        arrival_key(&record.name),
+        write_arrival(&Arrival {
+            whole: true,
+            ..arrival.clone()
+        })
+        .bytes(),
+    );
     let next = next_generation(inner, &record.name)?.max(record.generation);
     if next > 0 {
-        batch.put_cf(family, generation_key(&record.name), Writer::default().version().u64(next).bytes());
+        batch.put_cf(
+            family,
+            generation_key(&record.name),
+            Writer::default().version().u64(next).bytes(),
+        );
     }
     inner.write_synced(batch)?;
     Ok(record)
@@ -99,14 +169,24 @@ pub(super) fn end_arrival(inner: &Inner, arrival: &Arrival) -> Result<(), StoreE
     let mut batch = WriteBatch::default();
     batch.delete_cf(family, arrival_key(&arrival.name));
     if !arrival.whole {
-        batch.put_cf(family, remainder_key(arrival.number), Writer::default().version().u32(arrival.number).bytes());
+        batch.put_cf(
+            family,
+            remainder_key(arrival.number),
+            Writer::default().version().u32(arrival.number).bytes(),
+        );
     }
     inner.write_synced(batch)
 }
 
 /// What is left of dropped databases.
 pub(super) fn remainders(inner: &Inner) -> Result<Vec<Numbers>, StoreError> {
-    inner.scan(Family::Catalog, vec![REMAINDER]..vec![REMAINDER + 1], read_remainder).collect()
+    inner
+        .scan(
+            Family::Catalog,
+            vec![REMAINDER]..vec![REMAINDER + 1],
+            read_remainder,
+        )
+        .collect()
 }
 
 /// Nothing is left of it any more.
@@ -117,8 +197,14 @@ pub(super) fn forget_remainder(inner: &Inner, numbers: Numbers) -> Result<(), St
 }
 
 /// Names that were dropped, each with its next generation.
-pub(super) fn generations(inner: &Inner) -> impl Iterator<Item = Result<(DatabaseName, u64), StoreError>> {
-    inner.scan(Family::Catalog, vec![GENERATION]..vec![GENERATION + 1], read_generation)
+pub(super) fn generations(
+    inner: &Inner,
+) -> impl Iterator<Item = Result<(DatabaseName, u64), StoreError>> {
+    inner.scan(
+        Family::Catalog,
+        vec![GENERATION]..vec![GENERATION + 1],
+        read_generation,
+    )
 }
 
 /// Removes the generation counters of all dropped names.
@@ -127,7 +213,11 @@ pub(super) fn forget_generations(inner: &Inner) -> Result<(), StoreError> {
     for entry in generations(inner) {
         batch.delete_cf(inner.family(Family::Catalog), generation_key(&entry?.0));
     }
-    if batch.is_empty() { Ok(()) } else { inner.write_synced(batch) }
+    if batch.is_empty() {
+        Ok(())
+    } else {
+        inner.write_synced(batch)
+    }
 }
 
 /// The store's own record.
@@ -138,12 +228,19 @@ pub(super) fn store_id(inner: &Inner) -> Result<Option<StoreId>, StoreError> {
 /// Writes the store's own record.
 pub(super) fn write_store(inner: &Inner, id: StoreId) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
-    batch.put_cf(inner.family(Family::Catalog), [STORE], Writer::default().version().put(&id.0).bytes());
+    batch.put_cf(
+        inner.family(Family::Catalog),
+        [STORE],
+        Writer::default().version().put(&id.0).bytes(),
+    );
     inner.write_synced(batch)
 }
 
 /// The entry of a name.
-pub(super) fn find(inner: &Inner, name: &DatabaseName) -> Result<Option<DatabaseRecord>, StoreError> {
+pub(super) fn find(
+    inner: &Inner,
+    name: &DatabaseName,
+) -> Result<Option<DatabaseRecord>, StoreError> {
     let key = database_key(name);
     inner.get(Family::Catalog, &key, |bytes| entry(inner, &key, bytes))
 }
@@ -154,25 +251,44 @@ pub(super) fn all(inner: &Inner) -> impl Iterator<Item = Result<DatabaseRecord, 
 }
 
 /// The entries after a name, in order of name.
-pub(super) fn after(inner: &Inner, name: Option<&DatabaseName>) -> impl Iterator<Item = Result<DatabaseRecord, StoreError>> {
+pub(super) fn after(
+    inner: &Inner,
+    name: Option<&DatabaseName>,
+) -> impl Iterator<Item = Result<DatabaseRecord, StoreError>> {
     // The smallest key greater than the name's.
-    let start = name.map_or_else(|| vec![DATABASE], |name| [database_key(name).as_slice(), &[0]].concat());
-    inner.scan(Family::Catalog, start..vec![DATABASE + 1], |key, bytes| entry(inner, key, bytes))
+    let start = name.map_or_else(
+        || vec![DATABASE],
+        |name| [database_key(name).as_slice(), &[0]].concat(),
+    );
+    inner.scan(Family::Catalog, start..vec![DATABASE + 1], |key, bytes| {
+        entry(inner, key, bytes)
+    })
 }
 
 /// The generation that a name has next in this store; 0 if it was never dropped here.
 pub(super) fn next_generation(inner: &Inner, name: &DatabaseName) -> Result<u64, StoreError> {
     let key = generation_key(name);
-    Ok(inner.get(Family::Catalog, &key, |bytes| read_generation(&key, bytes))?.map_or(0, |(_, next)| next))
+    Ok(inner
+        .get(Family::Catalog, &key, |bytes| read_generation(&key, bytes))?
+        .map_or(0, |(_, next)| next))
 }
 
 /// Adds a database under a number never used before, in a generation not below `at_least`.
-pub(super) fn create(inner: &Inner, name: &DatabaseName, store_id: StoreId, at_least: u64) -> Result<DatabaseRecord, StoreError> {
+pub(super) fn create(
+    inner: &Inner,
+    name: &DatabaseName,
+    store_id: StoreId,
+    at_least: u64,
+) -> Result<DatabaseRecord, StoreError> {
     let mut batch = WriteBatch::default();
     let number = take_number(inner, &mut batch, name)?;
     let generation = next_generation(inner, name)?.max(at_least);
     let record = DatabaseRecord::new(name, generation, number, store_id);
-    batch.put_cf(inner.family(Family::Catalog), database_key(name), write_database(&record).bytes());
+    batch.put_cf(
+        inner.family(Family::Catalog),
+        database_key(name),
+        write_database(&record).bytes(),
+    );
     inner.write_synced(batch)?;
     Ok(record)
 }
@@ -182,24 +298,41 @@ fn next_number(inner: &Inner) -> Result<Option<u32>, StoreError> {
 }
 
 /// Gives a number that was never used before, once the batch is written.
-fn take_number(inner: &Inner, batch: &mut WriteBatch, name: &DatabaseName) -> Result<u32, StoreError> {
+fn take_number(
+    inner: &Inner,
+    batch: &mut WriteBatch,
+    name: &DatabaseName,
+) -> Result<u32, StoreError> {
     let number = match next_number(inner)? {
         Some(next) => next,
         None if all(inner).next().is_none() && generations(inner).next().is_none() => FIRST_NUMBER,
         None => return Err(Malformed("it is missing").at(Family::Catalog, &[NEXT_NUMBER])),
     };
     // The last number stays unused: its range would have no end.
-    let after = number.checked_add(1).ok_or_else(|| StoreError::NumbersExhausted(name.clone()))?;
-    batch.put_cf(inner.family(Family::Catalog), [NEXT_NUMBER], Writer::default().version().u32(after).bytes());
+    let after = number
+        .checked_add(1)
+        .ok_or_else(|| StoreError::NumbersExhausted(name.clone()))?;
+    batch.put_cf(
+        inner.family(Family::Catalog),
+        [NEXT_NUMBER],
+        Writer::default().version().u32(after).bytes(),
+    );
     Ok(number)
 }
 
 /// Gives a row number that was never used before. It is noted as not in use until [`switch_rows`].
 pub(super) fn take_row_number(inner: &Inner) -> Result<u32, StoreError> {
-    let number = next_number(inner)?.ok_or_else(|| Malformed("it is missing").at(Family::Catalog, &[NEXT_NUMBER]))?;
-    let after = number.checked_add(1).ok_or(StoreError::RowNumbersExhausted)?;
+    let number = next_number(inner)?
+        .ok_or_else(|| Malformed("it is missing").at(Family::Catalog, &[NEXT_NUMBER]))?;
+    let after = number
+        .checked_add(1)
+        .ok_or(StoreError::RowNumbersExhausted)?;
     let mut batch = WriteBatch::default();
-    batch.put_cf(inner.family(Family::Catalog), [NEXT_NUMBER], Writer::default().version().u32(after).bytes());
+    batch.put_cf(
+        inner.family(Family::Catalog),
+        [NEXT_NUMBER],
+        Writer::default().version().u32(after).bytes(),
+    );
     note_unused(inner, &mut batch, number);
     inner.write_synced(batch)?;
     Ok(number)
@@ -207,7 +340,11 @@ pub(super) fn take_row_number(inner: &Inner) -> Result<u32, StoreError> {
 
 /// Row numbers whose rows are to be removed.
 pub(super) fn unused_rows(inner: &Inner) -> impl Iterator<Item = Result<u32, StoreError>> {
-    inner.scan(Family::Catalog, vec![UNUSED_ROWS]..vec![UNUSED_ROWS + 1], |key, _| read_unused(key))
+    inner.scan(
+        Family::Catalog,
+        vec![UNUSED_ROWS]..vec![UNUSED_ROWS + 1],
+        |key, _| read_unused(key),
+    )
 }
 
 /// The rows of this number are gone.
@@ -228,8 +365,16 @@ pub(super) fn switch_rows(
         if record.number == number {
             note_unused(inner, batch, record.row_number);
             let store_id = store.unwrap_or(record.store_id);
-            let record = DatabaseRecord { row_number: rows, store_id, ..record };
-            batch.put_cf(inner.family(Family::Catalog), database_key(&record.name), write_database(&record).bytes());
+            let record = DatabaseRecord {
+                row_number: rows,
+                store_id,
+                ..record
+            };
+            batch.put_cf(
+                inner.family(Family::Catalog),
+                database_key(&record.name),
+                write_database(&record).bytes(),
+            );
             forget_row_number(inner, batch, rows);
             return Ok(());
         }
@@ -238,5 +383,9 @@ pub(super) fn switch_rows(
 }
 
 fn note_unused(inner: &Inner, batch: &mut WriteBatch, rows: u32) {
-    batch.put_cf(inner.family(Family::Catalog), unused_key(rows), Writer::default().version().bytes());
+    batch.put_cf(
+        inner.family(Family::Catalog),
+        unused_key(rows),
+        Writer::default().version().bytes(),
+    );
 }

@@ -17,8 +17,16 @@ pub(super) struct Assembly<'a> {
 
 impl<'a> Assembly<'a> {
     pub(super) fn new(inner: &'a Inner) -> Self {
-        let (key, record) = (Writer::with_capacity(1 << 7), Writer::with_capacity(1 << 10));
-        Self { inner, batch: WriteBatch::default(), key, record }
+        let (key, record) = (
+            Writer::with_capacity(1 << 7),
+            Writer::with_capacity(1 << 10),
+        );
+        Self {
+            inner,
+            batch: WriteBatch::default(),
+            key,
+            record,
+        }
     }
 
     /// Adds what a set writes under the numbers of its database, but for the steps of a snapshot.
@@ -33,7 +41,8 @@ impl<'a> Assembly<'a> {
 
 impl Assembly<'_> {
     pub(super) fn put(&mut self, family: &ColumnFamily) {
-        self.batch.put_cf(family, self.key.bytes(), self.record.bytes());
+        self.batch
+            .put_cf(family, self.key.bytes(), self.record.bytes());
     }
 
     fn delete(&mut self, family: &ColumnFamily) {
@@ -41,7 +50,10 @@ impl Assembly<'_> {
     }
 
     pub(super) fn rows(&mut self, writes: &[RowWrite], number: u32) {
-        let (rows, values) = (self.inner.family(Family::Rows), self.inner.family(Family::Values));
+        let (rows, values) = (
+            self.inner.family(Family::Rows),
+            self.inner.family(Family::Values),
+        );
         for write in writes {
             self.key.row_key(number, &write.key);
             if write.row.is_empty() {
@@ -50,12 +62,21 @@ impl Assembly<'_> {
                 self.record.row(&write.row);
                 self.put(rows);
             }
-            for dropped in write.dropped.iter().filter(|dropped| layout::is_apart(dropped.len)) {
+            for dropped in write
+                .dropped
+                .iter()
+                .filter(|dropped| layout::is_apart(dropped.len))
+            {
                 self.key.value_key(number, &write.key, &dropped.dot);
                 self.delete(values);
             }
             self.expiries(write, number);
-            for sibling in write.row.siblings().iter().filter(|sibling| layout::is_apart(sibling.len)) {
+            for sibling in write
+                .row
+                .siblings()
+                .iter()
+                .filter(|sibling| layout::is_apart(sibling.len))
+            {
                 // Without a value it stays where it is.
                 if let Some(value) = &sibling.value {
                     self.key.value_key(number, &write.key, &sibling.dot);
@@ -68,17 +89,37 @@ impl Assembly<'_> {
 
     /// Keeps the list of what expires in step with a row. Most rows have nothing in it.
     fn expiries(&mut self, write: &RowWrite, number: u32) {
-        let expires = write.row.siblings().iter().any(|sibling| sibling.expiry.is_some());
+        let expires = write
+            .row
+            .siblings()
+            .iter()
+            .any(|sibling| sibling.expiry.is_some());
         if !expires && write.dropped.iter().all(|dropped| dropped.expiry.is_none()) {
             return;
         }
         let list = self.inner.family(Family::Expiries);
-        let left = |expiry: Expiry| write.row.siblings().iter().any(|sibling| sibling.expiry == Some(expiry));
-        for expiry in write.dropped.iter().filter_map(|dropped| dropped.expiry).filter(|expiry| !left(*expiry)) {
+        let left = |expiry: Expiry| {
+            write
+                .row
+                .siblings()
+                .iter()
+                .any(|sibling| sibling.expiry == Some(expiry))
+        };
+        for expiry in write
+            .dropped
+            .iter()
+            .filter_map(|dropped| dropped.expiry)
+            .filter(|expiry| !left(*expiry))
+        {
             self.key.expiry_key(number, expiry, &write.key);
             self.delete(list);
         }
-        for expiry in write.row.siblings().iter().filter_map(|sibling| sibling.expiry) {
+        for expiry in write
+            .row
+            .siblings()
+            .iter()
+            .filter_map(|sibling| sibling.expiry)
+        {
             self.key.expiry_key(number, expiry, &write.key);
             self.record.version();
             self.put(list);
@@ -86,7 +127,10 @@ impl Assembly<'_> {
     }
 
     fn blocks(&mut self, set: &WriteSet, number: u32) {
-        let (blocks, log) = (self.inner.family(Family::Blocks), self.inner.family(Family::Log));
+        let (blocks, log) = (
+            self.inner.family(Family::Blocks),
+            self.inner.family(Family::Log),
+        );
         for (revision, block) in &set.blocks {
             let dot = block.dot();
             self.key.block_key(number, &dot);
@@ -116,7 +160,11 @@ impl Assembly<'_> {
                     self.delete(state);
                 }
             }
-            HeadsChange::Spilled { added, removed, unpack } => {
+            HeadsChange::Spilled {
+                added,
+                removed,
+                unpack,
+            } => {
                 if *unpack {
                     self.key.heads_key(number);
                     self.delete(state);
@@ -138,8 +186,11 @@ impl Assembly<'_> {
     }
 
     fn truncation(&mut self, set: &WriteSet, number: u32) {
-        let (blocks, log, state) =
-            (self.inner.family(Family::Blocks), self.inner.family(Family::Log), self.inner.family(Family::State));
+        let (blocks, log, state) = (
+            self.inner.family(Family::Blocks),
+            self.inner.family(Family::Log),
+            self.inner.family(Family::State),
+        );
         // One by one: pieces are small, and many small range tombstones cost every later read.
         for entry in &set.truncation.entries {
             self.key.block_key(number, &entry.dot);
@@ -158,7 +209,10 @@ impl Assembly<'_> {
         if set.requests.is_empty() && set.forgotten.is_empty() {
             return;
         }
-        let (requests, ages) = (self.inner.family(Family::Requests), self.inner.family(Family::Ages));
+        let (requests, ages) = (
+            self.inner.family(Family::Requests),
+            self.inner.family(Family::Ages),
+        );
         for (request, stamp) in &set.forgotten {
             self.key.request_key(number, request);
             self.delete(requests);

@@ -53,17 +53,32 @@ impl Drop for Directory {
 impl Directory {
     /// Locks the directory, creating it if need be, and tells how far its store has come, and its format.
     pub(super) fn lock(path: &Path) -> Result<(Self, Stage, u32), StoreOpenError> {
-        let unusable = |source| StoreOpenError::Directory { path: path.to_owned(), source };
+        let unusable = |source| StoreOpenError::Directory {
+            path: path.to_owned(),
+            source,
+        };
         fs::create_dir_all(path).map_err(unusable)?;
         // Before the lock file is made: a directory that is not ours must not be touched.
         check(path)?;
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(path.join(LOCK_FILE)).map_err(unusable)?;
+        let lock = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(path.join(LOCK_FILE))
+            .map_err(unusable)?;
         match lock.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(StoreOpenError::Locked { path: path.to_owned() }),
+            Err(TryLockError::WouldBlock) => {
+                return Err(StoreOpenError::Locked {
+                    path: path.to_owned(),
+                });
+            }
             Err(TryLockError::Error(source)) => return Err(unusable(source)),
         }
-        let directory = Self { path: path.to_owned(), lock };
+        let directory = Self {
+            path: path.to_owned(),
+            lock,
+        };
         let (format, stage) = match check(path)? {
             Some(found) => found,
             None => {
@@ -99,12 +114,21 @@ pub(super) fn write_format(path: &Path, format: u32, stage: Stage) -> Result<(),
         fs::rename(&draft, path.join(FORMAT_FILE))?;
         File::open(path)?.sync_all()
     };
-    write().map_err(|source| StoreOpenError::Directory { path: path.to_owned(), source })
+    write().map_err(|source| StoreOpenError::Directory {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// Whether a directory has a store that was finished; nothing is made or changed.
 pub(super) fn holds_store(path: &Path) -> Result<bool, StoreOpenError> {
-    if path.try_exists().map_err(|source| StoreOpenError::Directory { path: path.to_owned(), source })? {
+    if path
+        .try_exists()
+        .map_err(|source| StoreOpenError::Directory {
+            path: path.to_owned(),
+            source,
+        })?
+    {
         return Ok(check(path)?.is_some_and(|(_, stage)| stage != Stage::Creating));
     }
     Ok(false)
@@ -112,8 +136,13 @@ pub(super) fn holds_store(path: &Path) -> Result<bool, StoreOpenError> {
 
 /// Reads the format file; `None` in a directory in which a store can be created.
 fn check(path: &Path) -> Result<Option<(u32, Stage)>, StoreOpenError> {
-    let unusable = |source| StoreOpenError::Directory { path: path.to_owned(), source };
-    let foreign = || StoreOpenError::NotAStore { path: path.to_owned() };
+    let unusable = |source| StoreOpenError::Directory {
+        path: path.to_owned(),
+        source,
+    };
+    let foreign = || StoreOpenError::NotAStore {
+        path: path.to_owned(),
+    };
     // The entries first: another process that creates a store writes the format file before all others.
     let mut empty = true;
     for entry in fs::read_dir(path).map_err(unusable)? {
@@ -122,19 +151,31 @@ fn check(path: &Path) -> Result<Option<(u32, Stage)>, StoreOpenError> {
     }
     let text = match fs::read(path.join(FORMAT_FILE)) {
         Ok(bytes) => String::from_utf8(bytes).map_err(|_| foreign())?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return if empty { Ok(None) } else { Err(foreign()) },
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return if empty { Ok(None) } else { Err(foreign()) };
+        }
         Err(error) => return Err(unusable(error)),
     };
     let mut words = text.split_ascii_whitespace();
     if words.next() != Some(MAGIC) {
         return Err(foreign());
     }
-    let found: u32 = words.next().and_then(|word| word.parse().ok()).ok_or_else(foreign)?;
+    let found: u32 = words
+        .next()
+        .and_then(|word| word.parse().ok())
+        .ok_or_else(foreign)?;
     if found > STORE_FORMAT {
-        return Err(StoreOpenError::NewerFormat { path: path.to_owned(), found, known: STORE_FORMAT });
+        return Err(StoreOpenError::NewerFormat {
+            path: path.to_owned(),
+            found,
+            known: STORE_FORMAT,
+        });
     }
     let stage = words.next().ok_or_else(foreign)?;
     let stages = [Stage::Creating, Stage::Ready, Stage::Restored];
-    let stage = stages.into_iter().find(|known| known.name() == stage).ok_or_else(foreign)?;
+    let stage = stages
+        .into_iter()
+        .find(|known| known.name() == stage)
+        .ok_or_else(foreign)?;
     Ok(Some((found, stage)))
 }

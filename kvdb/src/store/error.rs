@@ -20,7 +20,9 @@ pub enum StoreOpenError {
         path: PathBuf,
     },
     /// The store was written by a newer version of this program.
-    #[error("the store at {path:?} has format {found}, but this version supports formats up to {known}; use a newer kvdb")]
+    #[error(
+        "the store at {path:?} has format {found}, but this version supports formats up to {known}; use a newer kvdb"
+    )]
     NewerFormat {
         /// The store's directory.
         path: PathBuf,
@@ -30,7 +32,9 @@ pub enum StoreOpenError {
         known: u32,
     },
     /// The store has an older format with no migration path.
-    #[error("the store at {path:?} has format {found}, which this version cannot migrate to format {known}; use an older kvdb")]
+    #[error(
+        "the store at {path:?} has format {found}, which this version cannot migrate to format {known}; use an older kvdb"
+    )]
     OlderFormat {
         /// The store's directory.
         path: PathBuf,
@@ -169,7 +173,10 @@ impl Failure {
     pub(super) fn of(error: rocksdb::Error) -> Self {
         let refused = error.kind() == rocksdb::ErrorKind::IOError;
         let cause = error.into_string();
-        Self { kind: FailureKind::in_words(refused, &cause), cause }
+        Self {
+            kind: FailureKind::in_words(refused, &cause),
+            cause,
+        }
     }
 }
 
@@ -215,11 +222,31 @@ mod tests {
     #[test]
     fn a_failed_sync_is_told_from_a_full_disk_and_from_damage() {
         for (refused, cause, kind) in [
-            (true, "IO error: No space left on device: While appending to file: /d/000012.log", FailureKind::NoSpace),
-            (true, "IO error: No space left on device: While fdatasync: /d/000012.log", FailureKind::Sync),
-            (true, "IO error: While pread offset 0 len 10: /d/000012.sst: Input/output error", FailureKind::Io),
-            (true, "IO error: While fdatasync: /d/000012.log: Input/output error", FailureKind::Sync),
-            (false, "Corruption: block checksum mismatch", FailureKind::Other),
+            (
+                true,
+                "IO error: No space left on device: While appending to file: /d/000012.log",
+                FailureKind::NoSpace,
+            ),
+            (
+                true,
+                "IO error: No space left on device: While fdatasync: /d/000012.log",
+                FailureKind::Sync,
+            ),
+            (
+                true,
+                "IO error: While pread offset 0 len 10: /d/000012.sst: Input/output error",
+                FailureKind::Io,
+            ),
+            (
+                true,
+                "IO error: While fdatasync: /d/000012.log: Input/output error",
+                FailureKind::Sync,
+            ),
+            (
+                false,
+                "Corruption: block checksum mismatch",
+                FailureKind::Other,
+            ),
         ] {
             assert_eq!(FailureKind::in_words(refused, cause), kind, "{cause}");
         }

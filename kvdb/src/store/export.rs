@@ -68,7 +68,10 @@ impl StandingRocks {
             })
             .map_err(|error| StandingError::Thread(error.to_string()))?;
         opened.recv().map_err(|_| StandingError::Ended)??;
-        Ok(Self { asks: Some(asks), thread: Mutex::new(Some(thread)) })
+        Ok(Self {
+            asks: Some(asks),
+            thread: Mutex::new(Some(thread)),
+        })
     }
 
     /// The replica's state in the view.
@@ -110,7 +113,8 @@ fn serve(
         match asked.recv_timeout(RECALL_LOOK) {
             Ok(Ask::State(reply)) => _ = reply.send(state.clone()),
             Ok(Ask::Read(at, reply)) => {
-                _ = reply.send(read_piece(&view, &state, &at, CHUNK_BYTES).map_err(StandingError::from));
+                _ = reply
+                    .send(read_piece(&view, &state, &at, CHUNK_BYTES).map_err(StandingError::from));
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
@@ -122,7 +126,12 @@ fn serve(
 impl Drop for StandingRocks {
     fn drop(&mut self) {
         drop(self.asks.take());
-        if let Some(thread) = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(thread) = self
+            .thread
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+        {
             // It ends with its last answer; the store is let go of when this returns.
             drop(thread.join());
         }

@@ -8,8 +8,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use crdt::{
-    Author, Block, BlockHash, Check, Digest, Dot, Expiry, Head, Key, LogEntry, Meta, Projection, ReplicaId, RequestId,
-    RequestRecord, Row, Sibling, Stamp, StoredBlock, VvEntry,
+    Author, Block, BlockHash, Check, Digest, Dot, Expiry, Head, Key, LogEntry, Meta, Projection,
+    ReplicaId, RequestId, RequestRecord, Row, Sibling, Stamp, StoredBlock, VvEntry,
 };
 
 use super::error::{RecordKey, StoreError};
@@ -96,7 +96,11 @@ impl Malformed {
     /// The error that names the record.
     #[must_use]
     pub(super) fn at(self, family: Family, key: &[u8]) -> StoreError {
-        StoreError::Corrupt { family, key: RecordKey(key.to_vec()), what: self.0 }
+        StoreError::Corrupt {
+            family,
+            key: RecordKey(key.to_vec()),
+            what: self.0,
+        }
     }
 }
 
@@ -148,11 +152,17 @@ impl<'a> Reader<'a> {
     }
 
     fn dot(&mut self) -> Result<Dot, Malformed> {
-        Ok(Dot { replica: ReplicaId(self.array()?), seq: self.u64()? })
+        Ok(Dot {
+            replica: ReplicaId(self.array()?),
+            seq: self.u64()?,
+        })
     }
 
     fn head(&mut self) -> Result<Head, Malformed> {
-        Ok(Head { hash: BlockHash(self.array()?), stamp: Stamp(self.u64()?) })
+        Ok(Head {
+            hash: BlockHash(self.array()?),
+            stamp: Stamp(self.u64()?),
+        })
     }
 
     pub(super) fn rest(self) -> &'a [u8] {
@@ -164,7 +174,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn end(self) -> Result<(), Malformed> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed("it is too long")) }
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            Err(Malformed("it is too long"))
+        }
     }
 }
 
@@ -240,7 +254,10 @@ impl Writer {
         for sibling in row.siblings() {
             let value = sibling.value.as_ref().filter(|_| !is_apart(sibling.len));
             // A short value that is not at hand cannot be written: the row was read without values.
-            assert!(value.is_some() || is_apart(sibling.len), "a row without its values was written");
+            assert!(
+                value.is_some() || is_apart(sibling.len),
+                "a row without its values was written"
+            );
             self.put(&[if value.is_some() { INLINE } else { APART }])
                 .dot(&sibling.dot)
                 .u64(sibling.stamp.0)
@@ -255,7 +272,10 @@ impl Writer {
     pub(super) fn value_key(&mut self, rows: u32, key: &Key, dot: &Dot) -> &mut Self {
         // A key has at most 1,024 bytes.
         let len = u16::try_from(key.as_bytes().len()).unwrap_or(u16::MAX);
-        self.start(rows).put(&len.to_be_bytes()).put(key.as_bytes()).dot(dot)
+        self.start(rows)
+            .put(&len.to_be_bytes())
+            .put(key.as_bytes())
+            .dot(dot)
     }
 
     pub(super) fn value(&mut self, value: &[u8]) -> &mut Self {
@@ -275,7 +295,11 @@ pub(super) fn read_row(bytes: &[u8], projection: Projection) -> Result<Row, Malf
     while !reader.is_empty() {
         siblings.push(read_sibling(&mut reader, projection)?);
     }
-    if siblings.is_empty() { Err(Malformed("the row is empty")) } else { Ok(Row::new(siblings)) }
+    if siblings.is_empty() {
+        Err(Malformed("the row is empty"))
+    } else {
+        Ok(Row::new(siblings))
+    }
 }
 
 fn read_sibling(reader: &mut Reader<'_>, projection: Projection) -> Result<Sibling, Malformed> {
@@ -294,10 +318,19 @@ fn read_sibling(reader: &mut Reader<'_>, projection: Projection) -> Result<Sibli
             (projection == Projection::Rows).then(|| Bytes::copy_from_slice(bytes))
         }
         (APART, true) => None,
-        (INLINE | APART, _) => return Err(Malformed("a value's place does not follow from its length")),
+        (INLINE | APART, _) => {
+            return Err(Malformed("a value's place does not follow from its length"));
+        }
         _ => return Err(Malformed("a value's place is not known")),
     };
-    Ok(Sibling { dot, stamp, expiry, len, check, value })
+    Ok(Sibling {
+        dot,
+        stamp,
+        expiry,
+        len,
+        check,
+        value,
+    })
 }
 
 pub(super) fn read_value(bytes: &[u8]) -> Result<Bytes, Malformed> {
@@ -325,7 +358,9 @@ impl Writer {
 
     pub(super) fn log(&mut self, dot: &Dot, bytes: usize) -> &mut Self {
         // A block has at most 4 MiB.
-        self.version().dot(dot).u32(u32::try_from(bytes).unwrap_or(u32::MAX))
+        self.version()
+            .dot(dot)
+            .u32(u32::try_from(bytes).unwrap_or(u32::MAX))
     }
 }
 
@@ -338,13 +373,21 @@ pub(super) struct BlockHeader<'a> {
 
 impl BlockHeader<'_> {
     pub(super) fn to_stored(&self) -> StoredBlock {
-        StoredBlock { revision: self.revision, hash: self.hash, bytes: Bytes::copy_from_slice(self.bytes) }
+        StoredBlock {
+            revision: self.revision,
+            hash: self.hash,
+            bytes: Bytes::copy_from_slice(self.bytes),
+        }
     }
 }
 
 pub(super) fn read_block(bytes: &[u8]) -> Result<BlockHeader<'_>, Malformed> {
     let mut reader = Reader::record(bytes)?;
-    Ok(BlockHeader { revision: reader.u64()?, hash: BlockHash(reader.array()?), bytes: reader.rest() })
+    Ok(BlockHeader {
+        revision: reader.u64()?,
+        hash: BlockHash(reader.array()?),
+        bytes: reader.rest(),
+    })
 }
 
 pub(super) fn read_log(key: &[u8], record: &[u8]) -> Result<LogEntry, Malformed> {
@@ -355,7 +398,11 @@ pub(super) fn read_log(key: &[u8], record: &[u8]) -> Result<LogEntry, Malformed>
     let mut reader = Reader::record(record)?;
     let (dot, bytes) = (reader.dot()?, reader.u32()?);
     reader.end()?;
-    Ok(LogEntry { revision, dot, bytes })
+    Ok(LogEntry {
+        revision,
+        dot,
+        bytes,
+    })
 }
 
 // State.
@@ -382,8 +429,14 @@ impl Writer {
     }
 
     pub(super) fn meta(&mut self, meta: &Meta) -> &mut Self {
-        self.version().u64(meta.clock.0).put(&meta.digest.0.to_be_bytes());
-        self.u64(meta.revision).u64(meta.keys).u64(meta.log_floor).u64(meta.history_bytes).u64(meta.requests)
+        self.version()
+            .u64(meta.clock.0)
+            .put(&meta.digest.0.to_be_bytes());
+        self.u64(meta.revision)
+            .u64(meta.keys)
+            .u64(meta.log_floor)
+            .u64(meta.history_bytes)
+            .u64(meta.requests)
     }
 
     pub(super) fn heads_key(&mut self, number: u32) -> &mut Self {
@@ -411,7 +464,10 @@ impl Writer {
     }
 
     pub(super) fn vv(&mut self, entry: &VvEntry) -> &mut Self {
-        self.version().u64(entry.seq).put(&entry.author.public_key).u64(entry.author.nonce)
+        self.version()
+            .u64(entry.seq)
+            .put(&entry.author.public_key)
+            .u64(entry.author.nonce)
     }
 
     pub(super) fn floor_key(&mut self, number: u32, replica: &ReplicaId) -> &mut Self {
@@ -449,7 +505,10 @@ pub(super) fn read_state(key: &[u8], record: &[u8]) -> Result<StateRecord, Malfo
         VV => {
             let replica = ReplicaId(key.array()?);
             let seq = reader.u64()?;
-            let author = Author { public_key: reader.array()?, nonce: reader.u64()? };
+            let author = Author {
+                public_key: reader.array()?,
+                nonce: reader.u64()?,
+            };
             StateRecord::Vv(replica, VvEntry { seq, author })
         }
         FLOOR => StateRecord::Floor(ReplicaId(key.array()?), reader.u64()?),
@@ -571,17 +630,23 @@ pub(super) fn read_expiry(key: &[u8], record: &[u8]) -> Result<(Expiry, Key), Ma
     let mut key = Reader::key(key);
     key.u32()?;
     let expiry = Expiry::at_unix_ms(key.u64()?).ok_or(Malformed("an expiry is out of range"))?;
-    let key = Key::from_normal(key.rest()).map_err(|_| Malformed("its key is not in normal form"))?;
+    let key =
+        Key::from_normal(key.rest()).map_err(|_| Malformed("its key is not in normal form"))?;
     Ok((expiry, key))
 }
 
 /// Whatever the disk gives is refused, or written with the same bytes again; tells as how many kinds of record it is read.
 #[cfg(any(test, fuzzing))]
 pub(super) fn read_any(key: &[u8], record: &[u8]) -> usize {
-    let number = key.first_chunk().map_or(0, |number| u32::from_be_bytes(*number));
+    let number = key
+        .first_chunk()
+        .map_or(0, |number| u32::from_be_bytes(*number));
     let (mut writer, mut kinds) = (Writer::default(), 0);
     let mut read = |is_same: bool| {
-        assert!(is_same, "another record is written than was read: {key:?}, {record:?}");
+        assert!(
+            is_same,
+            "another record is written than was read: {key:?}, {record:?}"
+        );
         kinds += 1;
     };
     if let Ok(path) = read_row_key(key) {
@@ -596,9 +661,19 @@ pub(super) fn read_any(key: &[u8], record: &[u8]) -> usize {
         read(writer.value(&value).bytes() == record);
     }
     if let Ok(block) = read_block(record) {
-        read(writer.block_record(block.revision, &block.hash, block.bytes).bytes() == record);
+        read(
+            writer
+                .block_record(block.revision, &block.hash, block.bytes)
+                .bytes()
+                == record,
+        );
     }
-    if let Ok(LogEntry { revision, dot, bytes }) = read_log(key, record) {
+    if let Ok(LogEntry {
+        revision,
+        dot,
+        bytes,
+    }) = read_log(key, record)
+    {
         read(writer.log_key(number, revision).bytes() == key);
         read(writer.version().dot(&dot).u32(bytes).bytes() == record);
     }

@@ -23,21 +23,45 @@ pub(super) const MIGRATIONS: &[Migration] = &[];
 ///
 /// # Errors
 /// When there is no way from there.
-pub(super) fn steps(path: &Path, found: u32, known: &'static [Migration]) -> Result<Vec<&'static Migration>, StoreOpenError> {
+pub(super) fn steps(
+    path: &Path,
+    found: u32,
+    known: &'static [Migration],
+) -> Result<Vec<&'static Migration>, StoreOpenError> {
     let step = |from| known.iter().find(|step| step.from == from);
     let way: Option<Vec<_>> = (found..STORE_FORMAT).map(step).collect();
-    way.ok_or_else(|| StoreOpenError::OlderFormat { path: path.to_owned(), found, known: STORE_FORMAT })
+    way.ok_or_else(|| StoreOpenError::OlderFormat {
+        path: path.to_owned(),
+        found,
+        known: STORE_FORMAT,
+    })
 }
 
 /// Does the steps, each on disk before the directory says so.
 ///
 /// # Errors
 /// When one fails: the store keeps the format that it has come to, and the next opening goes on from there.
-pub(super) fn migrate(inner: &Inner, directory: &Directory, steps: &[&Migration], stage: Stage) -> Result<(), StoreOpenError> {
+pub(super) fn migrate(
+    inner: &Inner,
+    directory: &Directory,
+    steps: &[&Migration],
+    stage: Stage,
+) -> Result<(), StoreOpenError> {
     for step in steps {
-        let failed = |source| StoreOpenError::Migration { path: directory.path().to_owned(), from: step.from, source };
-        tracing::info!(from = step.from, to = step.from + 1, what = step.what, "migrating the store to a newer format");
-        (step.run)(inner).and_then(|()| inner.sync()).map_err(failed)?;
+        let failed = |source| StoreOpenError::Migration {
+            path: directory.path().to_owned(),
+            from: step.from,
+            source,
+        };
+        tracing::info!(
+            from = step.from,
+            to = step.from + 1,
+            what = step.what,
+            "migrating the store to a newer format"
+        );
+        (step.run)(inner)
+            .and_then(|()| inner.sync())
+            .map_err(failed)?;
         directory.set_format(step.from + 1, stage)?;
     }
     Ok(())

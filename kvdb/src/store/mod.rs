@@ -104,7 +104,11 @@ impl RocksStore {
         Self::open_with(path, options, MIGRATIONS)
     }
 
-    fn open_with(path: &Path, options: &StoreOptions, migrations: &'static [Migration]) -> Result<Self, StoreOpenError> {
+    fn open_with(
+        path: &Path,
+        options: &StoreOptions,
+        migrations: &'static [Migration],
+    ) -> Result<Self, StoreOpenError> {
         let (directory, stage, format) = Directory::lock(path)?;
         let steps = migrate::steps(path, format, migrations)?;
         // Before RocksDB writes anything: they may be what has filled the disk.
@@ -112,12 +116,17 @@ impl RocksStore {
         let (rocks, lost) = open_rocks(path, options, stage)?;
         let inner = Inner::new(rocks);
         migrate::migrate(&inner, &directory, &steps, stage)?;
-        let damaged = |source| StoreOpenError::Damaged { path: directory.path().to_owned(), source };
+        let damaged = |source| StoreOpenError::Damaged {
+            path: directory.path().to_owned(),
+            source,
+        };
         let known = catalog::store_id(&inner).map_err(damaged)?;
         let id = match known {
             Some(id) if lost.is_none() && stage != Stage::Restored => id,
             None if lost.is_none() && stage != Stage::Creating => {
-                return Err(damaged(layout::Malformed("the store's own record is missing").at(Family::Catalog, &[])));
+                return Err(damaged(
+                    layout::Malformed("the store's own record is missing").at(Family::Catalog, &[]),
+                ));
             }
             // A store that lost writes, or comes from a backup, is another one from now on: nobody may rely on what it once confirmed.
             _ => {
@@ -205,7 +214,10 @@ impl RocksStore {
     /// As if a commit had failed.
     #[cfg(test)]
     pub(crate) fn fail_writes(&self, kind: FailureKind, cause: &str) {
-        self.0.inner.poison_with(Failure { kind, cause: cause.to_owned() });
+        self.0.inner.poison_with(Failure {
+            kind,
+            cause: cause.to_owned(),
+        });
     }
 
     /// The database of this name, created if it is not there: in generation 0, or in the one after the last dropped one.
@@ -220,19 +232,35 @@ impl RocksStore {
     }
 
     /// As [`RocksStore::open_database`]; one that is made has at least this generation.
-    pub(crate) fn open_generation(&self, name: &DatabaseName, at_least: u64) -> Result<DatabaseRecord, StoreError> {
-        let _creating = self.0.creating.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn open_generation(
+        &self,
+        name: &DatabaseName,
+        at_least: u64,
+    ) -> Result<DatabaseRecord, StoreError> {
+        let _creating = self
+            .0
+            .creating
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if let Some(record) = catalog::find(&self.0.inner, name)? {
             return Ok(record);
         }
         let record = catalog::create(&self.0.inner, name, self.0.id, at_least)?;
-        self.0.numbers.write().unwrap_or_else(PoisonError::into_inner).insert(record.id, Arc::new(record.numbers()));
+        self.0
+            .numbers
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(record.id, Arc::new(record.numbers()));
         Ok(record)
     }
 
     /// The number of databases.
     pub(crate) fn count(&self) -> usize {
-        self.0.numbers.read().unwrap_or_else(PoisonError::into_inner).len()
+        self.0
+            .numbers
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .len()
     }
 
     /// All databases in order of name.
@@ -247,7 +275,11 @@ impl RocksStore {
     ///
     /// # Errors
     /// The store cannot be read.
-    pub fn databases_after(&self, after: Option<&DatabaseName>, limit: usize) -> Result<Vec<DatabaseRecord>, StoreError> {
+    pub fn databases_after(
+        &self,
+        after: Option<&DatabaseName>,
+        limit: usize,
+    ) -> Result<Vec<DatabaseRecord>, StoreError> {
         catalog::after(&self.0.inner, after).take(limit).collect()
     }
 
@@ -273,8 +305,15 @@ impl RocksStore {
     /// When the database is not in this store.
     pub fn snapshot(&self, database: &DatabaseId) -> Result<RocksView<'_>, StoreError> {
         // Under the lock, so that no switch of rows comes between numbers and snapshot.
-        let all = self.0.numbers.read().unwrap_or_else(PoisonError::into_inner);
-        Ok(RocksView::pinned(&self.0.inner, numbers_of(&all, database)?))
+        let all = self
+            .0
+            .numbers
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        Ok(RocksView::pinned(
+            &self.0.inner,
+            numbers_of(&all, database)?,
+        ))
     }
 
     /// Blocks in the order of their merging from a revision on, without those that `skip` names: up to `max_bytes`, but
@@ -304,7 +343,11 @@ impl RocksStore {
     ///
     /// # Errors
     /// When the database is not in this store, or the store cannot read.
-    pub fn author(&self, database: &DatabaseId, replica: &ReplicaId) -> Result<Option<Author>, StoreError> {
+    pub fn author(
+        &self,
+        database: &DatabaseId,
+        replica: &ReplicaId,
+    ) -> Result<Option<Author>, StoreError> {
         self.view(database)?.author(replica)
     }
 
@@ -315,22 +358,54 @@ impl RocksStore {
     pub fn stats(&self, database: &DatabaseId) -> Result<StoreStats, StoreError> {
         let numbers = self.numbers(database)?;
         let size = |family: Family| {
-            let number = if family.is_of_rows() { numbers.rows } else { numbers.number };
+            let number = if family.is_of_rows() {
+                numbers.rows
+            } else {
+                numbers.number
+            };
             let range = layout::number_range(number);
             let handle = self.0.inner.family(family);
-            self.0.inner.rocks().get_approximate_sizes_cf(handle, &[Range::new(&range.start, &range.end)]).iter().sum::<u64>()
+            self.0
+                .inner
+                .rocks()
+                .get_approximate_sizes_cf(handle, &[Range::new(&range.start, &range.end)])
+                .iter()
+                .sum::<u64>()
         };
-        let other =
-            [Family::Values, Family::State, Family::Log, Family::Requests, Family::Ages, Family::Expiries].map(size).iter().sum();
-        Ok(StoreStats { rows: size(Family::Rows), blocks: size(Family::Blocks), other })
+        let other = [
+            Family::Values,
+            Family::State,
+            Family::Log,
+            Family::Requests,
+            Family::Ages,
+            Family::Expiries,
+        ]
+        .map(size)
+        .iter()
+        .sum();
+        Ok(StoreStats {
+            rows: size(Family::Rows),
+            blocks: size(Family::Blocks),
+            other,
+        })
     }
 
     fn numbers(&self, database: &DatabaseId) -> Result<Arc<Numbers>, StoreError> {
-        numbers_of(&self.0.numbers.read().unwrap_or_else(PoisonError::into_inner), database)
+        numbers_of(
+            &self
+                .0
+                .numbers
+                .read()
+                .unwrap_or_else(PoisonError::into_inner),
+            database,
+        )
     }
 }
 
-fn numbers_of(all: &BTreeMap<DatabaseId, Arc<Numbers>>, database: &DatabaseId) -> Result<Arc<Numbers>, StoreError> {
+fn numbers_of(
+    all: &BTreeMap<DatabaseId, Arc<Numbers>>,
+    database: &DatabaseId,
+) -> Result<Arc<Numbers>, StoreError> {
     match all.get(database) {
         Some(numbers) if numbers.number == 0 => Err(StoreError::DamagedEntry(*database)),
         Some(numbers) => Ok(Arc::clone(numbers)),
@@ -356,14 +431,27 @@ impl Store for RocksStore {
         }
         // No number is given twice.
         let building = writes.iter().any(|set| !set.snapshot.is_empty());
-        let _creating = building.then(|| self.0.creating.lock().unwrap_or_else(PoisonError::into_inner));
-        let numbers = writes.iter().map(|set| self.numbers(&set.database)).collect::<Result<Vec<_>, _>>()?;
+        let _creating = building.then(|| {
+            self.0
+                .creating
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        });
+        let numbers = writes
+            .iter()
+            .map(|set| self.numbers(&set.database))
+            .collect::<Result<Vec<_>, _>>()?;
         let inner = &self.0.inner;
         let mut assembly = Assembly::new(inner);
         let mut switches = Switches::default();
         for (set, numbers) in writes.iter().zip(&numbers) {
             if !set.snapshot.is_empty() {
-                let done = inner.workshop().run((**numbers, self.path()), &set.snapshot, &mut assembly, &mut switches);
+                let done = inner.workshop().run(
+                    (**numbers, self.path()),
+                    &set.snapshot,
+                    &mut assembly,
+                    &mut switches,
+                );
                 // No join goes on with what was built, and that may be what has filled the disk.
                 done.inspect_err(|_| inner.workshop().forget(numbers.number, self.path()))?;
             }
@@ -375,7 +463,11 @@ impl Store for RocksStore {
             inner.write(assembly.batch, &options)?;
         } else {
             // Whoever begins to read sees all of the old state or all of the new one.
-            let mut current = self.0.numbers.write().unwrap_or_else(PoisonError::into_inner);
+            let mut current = self
+                .0
+                .numbers
+                .write()
+                .unwrap_or_else(PoisonError::into_inner);
             inner.write(assembly.batch, &options)?;
             for (set, old) in writes.iter().zip(numbers) {
                 if let Some(new) = switches.of(old.number) {
@@ -397,7 +489,11 @@ impl Store for RocksStore {
 }
 
 /// Opens RocksDB, and says what was lost if that was accepted.
-fn open_rocks(path: &Path, options: &StoreOptions, stage: Stage) -> Result<(Rocks, Option<String>), StoreOpenError> {
+fn open_rocks(
+    path: &Path,
+    options: &StoreOptions,
+    stage: Stage,
+) -> Result<(Rocks, Option<String>), StoreOpenError> {
     let files = match stage {
         Stage::Creating => Files::Create,
         Stage::Ready | Stage::Restored => Files::Expect,
@@ -407,24 +503,41 @@ fn open_rocks(path: &Path, options: &StoreOptions, stage: Stage) -> Result<(Rock
         database.set_wal_recovery_mode(mode);
         Rocks::open_cf_descriptors(&database, path, options.families())
     };
-    let condition = wal::condition(path).map_err(|source| StoreOpenError::Directory { path: path.to_owned(), source })?;
-    let failed = |error: rocksdb::Error| StoreOpenError::RocksDb { path: path.to_owned(), cause: error.into_string() };
+    let condition = wal::condition(path).map_err(|source| StoreOpenError::Directory {
+        path: path.to_owned(),
+        source,
+    })?;
+    let failed = |error: rocksdb::Error| StoreOpenError::RocksDb {
+        path: path.to_owned(),
+        cause: error.into_string(),
+    };
     let opened = match condition {
-        LogCondition::Whole => Ok(open(DBRecoveryMode::TolerateCorruptedTailRecords, Logs::Tracked)),
+        LogCondition::Whole => Ok(open(
+            DBRecoveryMode::TolerateCorruptedTailRecords,
+            Logs::Tracked,
+        )),
         LogCondition::Torn => Ok(open(DBRecoveryMode::PointInTime, Logs::Tracked)),
         LogCondition::Damaged(cause) => Err(cause),
     };
     let cause = match opened {
         Ok(Ok(rocks)) => return Ok((rocks, None)),
         // A log is missing, or shorter than it was when it was synced.
-        Ok(Err(error)) if error.kind() == ErrorKind::Corruption && error.as_ref().contains("WAL") => error.into_string(),
+        Ok(Err(error))
+            if error.kind() == ErrorKind::Corruption && error.as_ref().contains("WAL") =>
+        {
+            error.into_string()
+        }
         Ok(Err(error)) => return Err(failed(error)),
         Err(cause) => cause,
     };
     // Logs have numbers that are never used again, so that a later damage has another cause, and another number.
     let number = crc32c::crc32c(cause.as_bytes());
     if options.accept_loss != Some(number) {
-        return Err(StoreOpenError::DamagedLog { path: path.to_owned(), cause, number });
+        return Err(StoreOpenError::DamagedLog {
+            path: path.to_owned(),
+            cause,
+            number,
+        });
     }
     // Up to the damage and no further: that is a state which once was. Reading on behind it would leave version vectors
     // that claim lost blocks, which no peer would ever send again.

@@ -51,7 +51,11 @@ impl RocksStore {
         record: &DatabaseRecord,
         on_bytes: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<Option<Copied>, StoreError> {
-        let _creating = self.0.creating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _creating = self
+            .0
+            .creating
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let (here, there) = (&self.0.inner, &from.0.inner);
         // Of one with a damaged entry nothing would be found, and an empty one would arrive.
         from.numbers(&record.id)?;
@@ -82,7 +86,8 @@ impl RocksStore {
             let mut here_too = pairs(here, family, new);
             for pair in pairs(there, family, old) {
                 if here_too.next().transpose()? != Some(pair?) {
-                    return Err(layout::Malformed("the copy differs from the original").at(family, &new.number.to_be_bytes()));
+                    return Err(layout::Malformed("the copy differs from the original")
+                        .at(family, &new.number.to_be_bytes()));
                 }
             }
         }
@@ -92,14 +97,25 @@ impl RocksStore {
     /// Takes a copy into the catalogue, in one synced write.
     pub(crate) fn arrive(&self, copied: &Copied) -> Result<Arrived, StoreError> {
         let record = catalog::arrive(&self.0.inner, &copied.0, self.0.id)?;
-        let mut all = self.0.numbers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self
+            .0
+            .numbers
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         all.insert(record.id, Arc::new(record.numbers()));
-        Ok(Arrived { arrival: Arrival { whole: true, ..copied.0.clone() } })
+        Ok(Arrived {
+            arrival: Arrival {
+                whole: true,
+                ..copied.0.clone()
+            },
+        })
     }
 
     /// Databases that came from other stores, which may have them still.
     pub(crate) fn arrived(&self) -> Result<Vec<Arrived>, StoreError> {
-        let whole = catalog::arrivals(&self.0.inner)?.into_iter().filter(|arrival| arrival.whole);
+        let whole = catalog::arrivals(&self.0.inner)?
+            .into_iter()
+            .filter(|arrival| arrival.whole);
         Ok(whole.map(|arrival| Arrived { arrival }).collect())
     }
 
@@ -107,9 +123,15 @@ impl RocksStore {
     /// later. Nothing happens if it was given up before.
     pub(crate) fn give_up(&self, arrived: &Arrived) -> Result<(), StoreError> {
         let found = catalog::find(&self.0.inner, arrived.name())?;
-        let Some(record) = found.filter(|record| arrived.is(record)) else { return Ok(()) };
+        let Some(record) = found.filter(|record| arrived.is(record)) else {
+            return Ok(());
+        };
         catalog::unlink_moved(&self.0.inner, &record)?;
-        self.0.numbers.write().unwrap_or_else(PoisonError::into_inner).remove(&record.id);
+        self.0
+            .numbers
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&record.id);
         Ok(())
     }
 
@@ -122,16 +144,27 @@ impl RocksStore {
 /// Start-up: what did not become whole is left to be removed.
 pub(super) fn clean(inner: &Inner) -> Result<(), StoreError> {
     let arrivals = catalog::arrivals(inner)?.into_iter();
-    arrivals.filter(|arrival| !arrival.whole).try_for_each(|arrival| catalog::end_arrival(inner, &arrival))
+    arrivals
+        .filter(|arrival| !arrival.whole)
+        .try_for_each(|arrival| catalog::end_arrival(inner, &arrival))
 }
 
 fn numbers(arrival: &Arrival) -> Numbers {
-    Numbers { number: arrival.number, rows: arrival.number }
+    Numbers {
+        number: arrival.number,
+        rows: arrival.number,
+    }
 }
 
 /// All records of a database in one family, without the number.
-fn pairs(inner: &Inner, family: Family, numbers: Numbers) -> impl Iterator<Item = Result<Pair, StoreError>> {
-    inner.scan(family, layout::number_range(number_of(family, numbers)), |key, value| {
-        Ok((key.get(4..).unwrap_or_default().to_vec(), value.to_vec()))
-    })
+fn pairs(
+    inner: &Inner,
+    family: Family,
+    numbers: Numbers,
+) -> impl Iterator<Item = Result<Pair, StoreError>> {
+    inner.scan(
+        family,
+        layout::number_range(number_of(family, numbers)),
+        |key, value| Ok((key.get(4..).unwrap_or_default().to_vec(), value.to_vec())),
+    )
 }

@@ -6,7 +6,9 @@ use std::thread;
 use rocksdb::{BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, Options};
 
 use super::layout::Family;
-use crate::limits::{MAX_INLINE_VALUE_BYTES, MAX_STORE_OPEN_FILES, MIN_STORE_OPEN_FILES, ROW_MEMTABLES};
+use crate::limits::{
+    MAX_INLINE_VALUE_BYTES, MAX_STORE_OPEN_FILES, MIN_STORE_OPEN_FILES, ROW_MEMTABLES,
+};
 
 const MIB: usize = 1 << 20;
 
@@ -29,14 +31,22 @@ pub struct StoreOptions {
 
 /// Half of the files that the process may have open: the other half is for connections.
 fn open_files(allowed: Option<u64>) -> i32 {
-    let half = allowed.map_or(i32::MAX, |allowed| i32::try_from(allowed / 2).unwrap_or(i32::MAX));
+    let half = allowed.map_or(i32::MAX, |allowed| {
+        i32::try_from(allowed / 2).unwrap_or(i32::MAX)
+    });
     half.clamp(MIN_STORE_OPEN_FILES, MAX_STORE_OPEN_FILES)
 }
 
 /// How many files the system lets this process have open, where it says so.
 pub(crate) fn allowed_files() -> Option<u64> {
     let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
-    limits.lines().find_map(|line| line.strip_prefix("Max open files"))?.split_whitespace().next()?.parse().ok()
+    limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max open files"))?
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()
 }
 
 impl StoreOptions {
@@ -117,8 +127,13 @@ impl StoreOptions {
         // The LRU cache is cut into shards of half a mebibyte, into which the filter of a large file does not fit: it would
         // be read again for every get (measured: 30 times slower).
         let cache = Cache::new_hyper_clock_cache(self.block_cache_bytes, 0);
-        let default = ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, self.family(None, &cache));
-        let families = Family::ALL.map(|family| ColumnFamilyDescriptor::new(family.name(), self.family(Some(family), &cache)));
+        let default = ColumnFamilyDescriptor::new(
+            rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
+            self.family(None, &cache),
+        );
+        let families = Family::ALL.map(|family| {
+            ColumnFamilyDescriptor::new(family.name(), self.family(Some(family), &cache))
+        });
         std::iter::once(default).chain(families).collect()
     }
 
@@ -128,7 +143,10 @@ impl StoreOptions {
         // Memory stays within the cache's bound, whatever the number of files.
         table.set_cache_index_and_filter_blocks(true);
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        if matches!(family, Some(Family::Rows | Family::Values | Family::Blocks | Family::Requests)) {
+        if matches!(
+            family,
+            Some(Family::Rows | Family::Values | Family::Blocks | Family::Requests)
+        ) {
             table.set_bloom_filter(10.0, false);
         }
         let mut options = Options::default();
@@ -167,12 +185,27 @@ mod tests {
 
     #[test]
     fn s08_a_store_leaves_half_of_the_files_to_connections() {
-        let cases = [(None, 512), (Some(1 << 20), 512), (Some(1_024), 512), (Some(256), 128), (Some(40), MIN_STORE_OPEN_FILES)];
+        let cases = [
+            (None, 512),
+            (Some(1 << 20), 512),
+            (Some(1_024), 512),
+            (Some(256), 128),
+            (Some(40), MIN_STORE_OPEN_FILES),
+        ];
         for (allowed, files) in cases {
             assert_eq!(open_files(allowed), files, "{allowed:?}");
         }
-        let options = StoreOptions { max_open_files: 128, ..StoreOptions::default() };
-        assert_eq!((options.share(1).max_open_files, options.share(2).max_open_files), (128, 64));
+        let options = StoreOptions {
+            max_open_files: 128,
+            ..StoreOptions::default()
+        };
+        assert_eq!(
+            (
+                options.share(1).max_open_files,
+                options.share(2).max_open_files
+            ),
+            (128, 64)
+        );
         assert_eq!(options.share(16).max_open_files, MIN_STORE_OPEN_FILES);
     }
 }

@@ -43,7 +43,11 @@ impl RocksStore {
     pub fn reclaim(&self, database: &DatabaseId, what: Reclaim) -> Result<(), StoreError> {
         let numbers = self.numbers(database)?;
         // One at a time: they share the disk, and an option.
-        let _one = self.0.reclaiming.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = self
+            .0
+            .reclaiming
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         for family in [Family::Blocks, Family::Log] {
             self.rewrite(family, *numbers);
         }
@@ -57,7 +61,9 @@ impl RocksStore {
             // something is written first.
             catalog::write_store(&self.0.inner, self.0.id)?;
             let families = Family::ALL.map(|family| self.0.inner.family(family));
-            rocks.flush_cfs_opt(&families, &FlushOptions::default()).map_err(|error| self.0.inner.fail(error))?;
+            rocks
+                .flush_cfs_opt(&families, &FlushOptions::default())
+                .map_err(|error| self.0.inner.fail(error))?;
         }
         Ok(())
     }
@@ -73,14 +79,23 @@ impl RocksStore {
         if self.0.stopping.load(Ordering::Acquire) {
             return;
         }
-        let number = if family.is_of_rows() { numbers.rows } else { numbers.number };
+        let number = if family.is_of_rows() {
+            numbers.rows
+        } else {
+            numbers.number
+        };
         let range = layout::number_range(number);
         let mut options = CompactOptions::default();
         // Automatic compactions go on beside it, so that writers are not held up.
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let handle = self.0.inner.family(family);
-        self.0.inner.rocks().compact_range_cf_opt(handle, Some(range.start), Some(range.end), &options);
+        self.0.inner.rocks().compact_range_cf_opt(
+            handle,
+            Some(range.start),
+            Some(range.end),
+            &options,
+        );
     }
 
     /// Disk usage by category.
@@ -94,9 +109,16 @@ impl RocksStore {
         let failed = |error: std::io::Error| StoreError::Directory(error.to_string());
         for file in std::fs::read_dir(self.path()).map_err(failed)? {
             // A file that goes meanwhile uses nothing.
-            total += file.map_err(failed)?.metadata().map_or(0, |data| if data.is_file() { data.len() } else { 0 });
+            total += file
+                .map_err(failed)?
+                .metadata()
+                .map_or(0, |data| if data.is_file() { data.len() } else { 0 });
         }
-        Ok(DiskUse { live, history, engine: total.saturating_sub(live + history) })
+        Ok(DiskUse {
+            live,
+            history,
+            engine: total.saturating_sub(live + history),
+        })
     }
 
     /// Number of write slowdowns and stops caused by slow file writes since the store was opened.
@@ -107,10 +129,19 @@ impl RocksStore {
         let mut stalls = 0;
         for family in Family::ALL {
             let handle = self.0.inner.family(family);
-            let said = self.0.inner.rocks().property_value_cf(handle, "rocksdb.cf-write-stall-stats")?.unwrap_or_default();
+            let said = self
+                .0
+                .inner
+                .rocks()
+                .property_value_cf(handle, "rocksdb.cf-write-stall-stats")?
+                .unwrap_or_default();
             // `…, total-delays: 3, total-stops: 0`
-            let counts = said.split([',', '\n']).filter_map(|part| part.trim().strip_prefix("total-")?.split_once(": "));
-            stalls += counts.filter_map(|(_, count)| count.parse::<u64>().ok()).sum::<u64>();
+            let counts = said
+                .split([',', '\n'])
+                .filter_map(|part| part.trim().strip_prefix("total-")?.split_once(": "));
+            stalls += counts
+                .filter_map(|(_, count)| count.parse::<u64>().ok())
+                .sum::<u64>();
         }
         Ok(stalls)
     }
@@ -120,7 +151,12 @@ impl RocksStore {
         for family in families {
             let property = |name: &str| -> Result<u64, StoreError> {
                 let handle = self.0.inner.family(*family);
-                Ok(self.0.inner.rocks().property_int_value_cf(handle, name)?.unwrap_or(0))
+                Ok(self
+                    .0
+                    .inner
+                    .rocks()
+                    .property_int_value_cf(handle, name)?
+                    .unwrap_or(0))
             };
             bytes += property("rocksdb.estimate-live-data-size")?;
             let blobs = property("rocksdb.live-blob-file-size")?;

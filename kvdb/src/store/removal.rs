@@ -48,7 +48,10 @@ impl RocksStore {
     }
 
     /// As [`RocksStore::drop_database`], but no generation ends by it: the same database may be taken in again.
-    pub(crate) fn remove_database(&self, name: &DatabaseName) -> Result<Option<DatabaseRecord>, StoreError> {
+    pub(crate) fn remove_database(
+        &self,
+        name: &DatabaseName,
+    ) -> Result<Option<DatabaseRecord>, StoreError> {
         self.unlink(name, catalog::unlink_moved)
     }
 
@@ -57,11 +60,21 @@ impl RocksStore {
         name: &DatabaseName,
         unlink: impl FnOnce(&Inner, &DatabaseRecord) -> Result<(), StoreError>,
     ) -> Result<Option<DatabaseRecord>, StoreError> {
-        let _creating = self.0.creating.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(record) = catalog::find(&self.0.inner, name)? else { return Ok(None) };
+        let _creating = self
+            .0
+            .creating
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let Some(record) = catalog::find(&self.0.inner, name)? else {
+            return Ok(None);
+        };
         unlink(&self.0.inner, &record)?;
         self.0.inner.workshop().forget(record.number, self.path());
-        self.0.numbers.write().unwrap_or_else(PoisonError::into_inner).remove(&record.id);
+        self.0
+            .numbers
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&record.id);
         Ok(Some(record))
     }
 
@@ -74,10 +87,18 @@ impl RocksStore {
     /// # Durability
     /// On disk when this returns. A crash leaves what was there or the empty one.
     pub(crate) fn begin_anew(&self, record: &DatabaseRecord) -> Result<(), StoreError> {
-        let _creating = self.0.creating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _creating = self
+            .0
+            .creating
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         self.0.inner.workshop().forget(record.number, self.path());
         let record = catalog::begin_anew(&self.0.inner, record)?;
-        let mut all = self.0.numbers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self
+            .0
+            .numbers
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         all.insert(record.id, Arc::new(record.numbers()));
         Ok(())
     }
@@ -88,7 +109,11 @@ impl RocksStore {
     /// When the store cannot read or write; what is left is removed another time.
     pub fn remove_dropped(&self) -> Result<(), StoreError> {
         // One at a time, so that nothing is removed twice.
-        let _one = self.0.reclaiming.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = self
+            .0
+            .reclaiming
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         self.0.inner.workshop().collect(&self.0.inner)?;
         for numbers in catalog::remainders(&self.0.inner)? {
             let mut large = Vec::new();
@@ -108,7 +133,12 @@ impl RocksStore {
                 let mut options = CompactOptions::default();
                 options.set_exclusive_manual_compaction(false);
                 let handle = self.0.inner.family(family);
-                self.0.inner.rocks().compact_range_cf_opt(handle, Some(range.start), Some(range.end), &options);
+                self.0.inner.rocks().compact_range_cf_opt(
+                    handle,
+                    Some(range.start),
+                    Some(range.end),
+                    &options,
+                );
             }
             catalog::forget_remainder(&self.0.inner, numbers)?;
         }
@@ -118,9 +148,14 @@ impl RocksStore {
     /// Removes the records of a family: few small ones one by one, others by their range, whose files go first, and so those that
     /// cannot be read. Tells whether they took so much that the files that held them are to be rewritten.
     fn remove(&self, family: Family, numbers: Numbers) -> Result<bool, StoreError> {
-        let (handle, range) = (self.0.inner.family(family), layout::number_range(number_of(family, numbers)));
+        let (handle, range) = (
+            self.0.inner.family(family),
+            layout::number_range(number_of(family, numbers)),
+        );
         let (mut few, mut much, mut records, mut bytes) = (WriteBatch::default(), false, 0, 0);
-        let mut found = self.0.inner.scan(family, range.clone(), |key, value| Ok((key.to_vec(), value.len())));
+        let mut found = self.0.inner.scan(family, range.clone(), |key, value| {
+            Ok((key.to_vec(), value.len()))
+        });
         let read = found.try_for_each(|record| {
             let (key, value) = record.map_err(|_| ())?;
             few.delete_cf(handle, &key);
@@ -132,7 +167,10 @@ impl RocksStore {
         if read.is_err() {
             batch = WriteBatch::default();
             // Nothing below these numbers is ever read again, so it does not matter what older files still hold.
-            self.0.inner.rocks().delete_file_in_range_cf(handle, &range.start, &range.end)?;
+            self.0
+                .inner
+                .rocks()
+                .delete_file_in_range_cf(handle, &range.start, &range.end)?;
             batch.delete_range_cf(handle, &range.start, &range.end);
         }
         self.0.inner.write_synced(batch)?;
@@ -157,7 +195,11 @@ impl RocksStore {
 
     /// Forgets which names were dropped, so that any generation of them can be created again.
     pub(crate) fn forget_drops(&self) -> Result<(), StoreError> {
-        let _creating = self.0.creating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _creating = self
+            .0
+            .creating
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         catalog::forget_generations(&self.0.inner)
     }
 
@@ -169,12 +211,19 @@ impl RocksStore {
         let mut ids = Vec::new();
         for entry in catalog::generations(&self.0.inner) {
             let (name, next) = entry?;
-            ids.extend((next.saturating_sub(MAX_DROPPED_GENERATIONS)..next).map(|generation| DatabaseId::of(&name, generation)));
+            ids.extend(
+                (next.saturating_sub(MAX_DROPPED_GENERATIONS)..next)
+                    .map(|generation| DatabaseId::of(&name, generation)),
+            );
         }
         Ok(ids)
     }
 }
 
 pub(super) fn number_of(family: Family, numbers: Numbers) -> u32 {
-    if family.is_of_rows() { numbers.rows } else { numbers.number }
+    if family.is_of_rows() {
+        numbers.rows
+    } else {
+        numbers.number
+    }
 }

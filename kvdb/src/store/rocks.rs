@@ -5,7 +5,8 @@ use std::sync::OnceLock;
 
 use crdt::Order;
 use rocksdb::{
-    ColumnFamily, DBRawIteratorWithThreadMode, DBWithThreadMode, ReadOptions, SingleThreaded, WriteBatch, WriteOptions,
+    ColumnFamily, DBRawIteratorWithThreadMode, DBWithThreadMode, ReadOptions, SingleThreaded,
+    WriteBatch, WriteOptions,
 };
 
 use super::error::{Failure, FailureKind, StoreError};
@@ -27,7 +28,12 @@ pub(super) struct Inner {
 
 impl Inner {
     pub(super) fn new(rocks: Rocks) -> Self {
-        Self { rocks, read: ReadOptions::default(), poison: OnceLock::new(), workshop: Workshop::default() }
+        Self {
+            rocks,
+            read: ReadOptions::default(),
+            poison: OnceLock::new(),
+            workshop: Workshop::default(),
+        }
     }
 
     /// Rows that are being built.
@@ -39,9 +45,14 @@ impl Inner {
         &self.rocks
     }
 
-    #[expect(clippy::expect_used, reason = "RocksDB opens either all families asked for or none")]
+    #[expect(
+        clippy::expect_used,
+        reason = "RocksDB opens either all families asked for or none"
+    )]
     pub(super) fn family(&self, family: Family) -> &ColumnFamily {
-        self.rocks.cf_handle(family.name()).expect("opened at the start")
+        self.rocks
+            .cf_handle(family.name())
+            .expect("opened at the start")
     }
 
     /// Reads one record without copying it.
@@ -66,7 +77,9 @@ impl Inner {
             None => self.rocks.get_pinned_cf_opt(handle, key, &self.read)?,
             Some(snapshot) => snapshot.get_pinned_cf_opt(handle, key, ReadOptions::default())?,
         };
-        found.map(|bytes| decode(&bytes).map_err(|error| error.at(family, key))).transpose()
+        found
+            .map(|bytes| decode(&bytes).map_err(|error| error.at(family, key)))
+            .transpose()
     }
 
     /// All records of a range, ascending.
@@ -96,15 +109,34 @@ impl Inner {
                 Order::Descending => cursor.seek_to_last(),
             }
         }
-        Scan { cursor, family, order, decode, done: empty }
+        Scan {
+            cursor,
+            family,
+            order,
+            decode,
+            done: empty,
+        }
     }
 
     /// Point reads that mostly follow each other in a range.
-    pub(super) fn seeker<'a>(&'a self, snapshot: Option<&'a Snapshot<'a>>, family: Family, range: Range<Vec<u8>>) -> Seeker<'a> {
-        Seeker { cursor: self.cursor(snapshot, family, range), family }
+    pub(super) fn seeker<'a>(
+        &'a self,
+        snapshot: Option<&'a Snapshot<'a>>,
+        family: Family,
+        range: Range<Vec<u8>>,
+    ) -> Seeker<'a> {
+        Seeker {
+            cursor: self.cursor(snapshot, family, range),
+            family,
+        }
     }
 
-    fn cursor<'a>(&'a self, snapshot: Option<&'a Snapshot<'a>>, family: Family, range: Range<Vec<u8>>) -> Cursor<'a> {
+    fn cursor<'a>(
+        &'a self,
+        snapshot: Option<&'a Snapshot<'a>>,
+        family: Family,
+        range: Range<Vec<u8>>,
+    ) -> Cursor<'a> {
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(range.start);
         options.set_iterate_upper_bound(range.end);
@@ -116,9 +148,15 @@ impl Inner {
     }
 
     /// Writes a batch; a failure poisons the store, because what is on disk is then not known.
-    pub(super) fn write(&self, batch: WriteBatch, options: &WriteOptions) -> Result<(), StoreError> {
+    pub(super) fn write(
+        &self,
+        batch: WriteBatch,
+        options: &WriteOptions,
+    ) -> Result<(), StoreError> {
         self.check_poison()?;
-        self.rocks.write_opt(batch, options).map_err(|error| self.fail(error))
+        self.rocks
+            .write_opt(batch, options)
+            .map_err(|error| self.fail(error))
     }
 
     pub(super) fn write_synced(&self, batch: WriteBatch) -> Result<(), StoreError> {
@@ -130,7 +168,12 @@ impl Inner {
     /// Brings all earlier writes to the disk.
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         self.check_poison()?;
-        let failed = |error| self.poisoned(Failure { kind: FailureKind::Sync, ..Failure::of(error) });
+        let failed = |error| {
+            self.poisoned(Failure {
+                kind: FailureKind::Sync,
+                ..Failure::of(error)
+            })
+        };
         self.rocks.flush_wal(true).map_err(failed)
     }
 
@@ -156,7 +199,9 @@ impl Inner {
 
     fn check_poison(&self) -> Result<(), StoreError> {
         match self.poison.get() {
-            Some(failure) => Err(StoreError::Poisoned { cause: failure.cause.clone() }),
+            Some(failure) => Err(StoreError::Poisoned {
+                cause: failure.cause.clone(),
+            }),
             None => Ok(()),
         }
     }
@@ -164,7 +209,10 @@ impl Inner {
 
 impl std::fmt::Debug for Inner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Inner").field("rocks", &self.rocks).field("poison", &self.poison).finish_non_exhaustive()
+        f.debug_struct("Inner")
+            .field("rocks", &self.rocks)
+            .field("poison", &self.poison)
+            .finish_non_exhaustive()
     }
 }
 
@@ -227,7 +275,9 @@ impl Seeker<'_> {
             self.cursor.seek(key);
         }
         match self.cursor.item() {
-            Some((at, record)) if at == key => decode(record).map(Some).map_err(|error| error.at(self.family, key)),
+            Some((at, record)) if at == key => decode(record)
+                .map(Some)
+                .map_err(|error| error.at(self.family, key)),
             Some(_) => Ok(None),
             None => Ok(self.cursor.status().map(|()| None)?),
         }

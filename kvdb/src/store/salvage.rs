@@ -51,16 +51,30 @@ impl RocksStore {
     ) -> Result<(u64, Unreadable), SalvageError> {
         let view = match self.snapshot(database) {
             Err(error @ StoreError::DamagedEntry(_)) => {
-                return Ok((0, Unreadable { ended: Some(error.to_string()), ..Unreadable::default() }));
+                return Ok((
+                    0,
+                    Unreadable {
+                        ended: Some(error.to_string()),
+                        ..Unreadable::default()
+                    },
+                ));
             }
             view => view?,
         };
         let (mut saved, mut unreadable) = (0, Unreadable::default());
         let mut take = |key: &Key, row: &Row, unreadable: &mut Unreadable| {
             let siblings = row.siblings().iter().map(|sibling| {
-                let value = sibling.value.clone().or_else(|| view.value(key, &sibling.dot).ok().flatten());
+                let value = sibling
+                    .value
+                    .clone()
+                    .or_else(|| view.value(key, &sibling.dot).ok().flatten());
                 unreadable.values += u64::from(value.is_none());
-                SavedSibling { dot: sibling.dot, stamp: sibling.stamp, expiry: sibling.expiry, value }
+                SavedSibling {
+                    dot: sibling.dot,
+                    stamp: sibling.stamp,
+                    expiry: sibling.expiry,
+                    value,
+                }
             });
             let siblings: Vec<SavedSibling> = siblings.collect();
             if !siblings.is_empty() {
@@ -78,9 +92,16 @@ impl RocksStore {
             }
         } else {
             let range = layout::number_range(self.numbers(database)?.rows);
-            let rows = self.0.inner.scan_at(None, Family::Rows, range, Order::Ascending, |key, record| {
-                Ok(layout::read_row_key(key).and_then(|key| Ok((key, layout::read_row(record, Projection::Rows)?))))
-            });
+            let rows = self.0.inner.scan_at(
+                None,
+                Family::Rows,
+                range,
+                Order::Ascending,
+                |key, record| {
+                    Ok(layout::read_row_key(key)
+                        .and_then(|key| Ok((key, layout::read_row(record, Projection::Rows)?))))
+                },
+            );
             for found in rows {
                 match found {
                     Ok(Ok((key, row))) => take(&key, &row, &mut unreadable)?,
@@ -98,8 +119,14 @@ impl RocksStore {
     /// The store cannot be read.
     #[doc(hidden)]
     pub fn raw_records(&self, family: Family) -> Result<Vec<RawRecord>, StoreError> {
-        let records = self.0.inner.rocks().iterator_cf(self.0.inner.family(family), IteratorMode::Start);
-        records.map(|record| Ok(record.map(|(key, value)| (key.into_vec(), value.into_vec()))?)).collect()
+        let records = self
+            .0
+            .inner
+            .rocks()
+            .iterator_cf(self.0.inner.family(family), IteratorMode::Start);
+        records
+            .map(|record| Ok(record.map(|(key, value)| (key.into_vec(), value.into_vec()))?))
+            .collect()
     }
 
     /// Overwrites or deletes a raw record, to simulate corruption in tests.
@@ -107,7 +134,12 @@ impl RocksStore {
     /// # Errors
     /// When the store cannot write.
     #[doc(hidden)]
-    pub fn put_raw(&self, family: Family, key: &[u8], record: Option<&[u8]>) -> Result<(), StoreError> {
+    pub fn put_raw(
+        &self,
+        family: Family,
+        key: &[u8],
+        record: Option<&[u8]>,
+    ) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         match record {
             Some(record) => batch.put_cf(self.0.inner.family(family), key, record),

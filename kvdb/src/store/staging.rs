@@ -62,24 +62,42 @@ impl Files {
         let (records, received) = sync_channel(RECORDS_WAITING);
         let directory = directory.to_owned();
         let writer = std::thread::Builder::new().name("kvdb-build".to_owned());
-        let writer = writer.spawn(move || write_files(&directory, rows, &received)).map_err(|_| StoreError::NothingBuilt)?;
-        Ok(Self { records: Some(records), writer: Some(writer) })
+        let writer = writer
+            .spawn(move || write_files(&directory, rows, &received))
+            .map_err(|_| StoreError::NothingBuilt)?;
+        Ok(Self {
+            records: Some(records),
+            writer: Some(writer),
+        })
     }
 
     fn append(&mut self, records: Records) -> Result<(), StoreError> {
-        let sent = self.records.as_ref().is_some_and(|sender| sender.send(records).is_ok());
+        let sent = self
+            .records
+            .as_ref()
+            .is_some_and(|sender| sender.send(records).is_ok());
         // The writer ends early only with an error.
-        if sent { Ok(()) } else { self.end().and(Err(NOTHING_BUILT)) }
+        if sent {
+            Ok(())
+        } else {
+            self.end().and(Err(NOTHING_BUILT))
+        }
     }
 
     /// Waits for the files, which are whole then.
     fn end(&mut self) -> Result<Vec<PathBuf>, StoreError> {
         drop(self.records.take());
-        self.writer.take().map_or(Ok(Vec::new()), |writer| writer.join().unwrap_or(Err(NOTHING_BUILT)))
+        self.writer.take().map_or(Ok(Vec::new()), |writer| {
+            writer.join().unwrap_or(Err(NOTHING_BUILT))
+        })
     }
 }
 
-fn write_files(directory: &Path, rows: u32, received: &Receiver<Records>) -> Result<Vec<PathBuf>, StoreError> {
+fn write_files(
+    directory: &Path,
+    rows: u32,
+    received: &Receiver<Records>,
+) -> Result<Vec<PathBuf>, StoreError> {
     let mut paths = Vec::new();
     let mut file: Option<SstFileWriter<'_>> = None;
     for (key, record) in received.iter().flatten() {
@@ -115,7 +133,10 @@ impl Switches {
 
     /// The numbers from now on of the database with this number.
     pub(super) fn of(&self, number: u32) -> Option<Numbers> {
-        self.0.iter().find(|numbers| numbers.number == number).copied()
+        self.0
+            .iter()
+            .find(|numbers| numbers.number == number)
+            .copied()
     }
 }
 
@@ -130,7 +151,10 @@ impl Workshop {
     ) -> Result<(), StoreError> {
         let inner = assembly.inner;
         let number = numbers.number;
-        let mut apart = Apart { inner, batch: WriteBatch::default() };
+        let mut apart = Apart {
+            inner,
+            batch: WriteBatch::default(),
+        };
         for write in writes {
             match write {
                 SnapshotWrite::Discard => {
@@ -142,15 +166,25 @@ impl Workshop {
                     assembly.staging_head(number, head);
                     self.forget(number, directory);
                 }
-                SnapshotWrite::Chunk { index, next, bytes } => assembly.staging_chunk(number, *index, next, bytes),
+                SnapshotWrite::Chunk { index, next, bytes } => {
+                    assembly.staging_chunk(number, *index, next, bytes)
+                }
                 SnapshotWrite::Build => {
                     self.forget(number, directory);
                     let rows = catalog::take_row_number(inner)?;
-                    let built = Built { rows, files: Files::begin(directory, rows)?, sealed: false };
+                    let built = Built {
+                        rows,
+                        files: Files::begin(directory, rows)?,
+                        sealed: false,
+                    };
                     lock(&self.built).insert(number, built);
                 }
-                SnapshotWrite::Value { key, dot, value } => apart.put(self.rows(number)?, key, dot, value)?,
-                SnapshotWrite::Copy { key, dot } => apart.copy(numbers.rows, self.rows(number)?, key, dot)?,
+                SnapshotWrite::Value { key, dot, value } => {
+                    apart.put(self.rows(number)?, key, dot, value)?
+                }
+                SnapshotWrite::Copy { key, dot } => {
+                    apart.copy(numbers.rows, self.rows(number)?, key, dot)?
+                }
                 SnapshotWrite::Append(rows) => self.append(number, rows, &mut apart)?,
                 SnapshotWrite::Seal => {
                     let mut built = lock(&self.built);
@@ -159,7 +193,11 @@ impl Workshop {
                     if !files.is_empty() {
                         let mut options = IngestExternalFileOptions::default();
                         options.set_move_files(true);
-                        inner.rocks().ingest_external_file_cf_opts(inner.family(Family::Rows), &options, files)?;
+                        inner.rocks().ingest_external_file_cf_opts(
+                            inner.family(Family::Rows),
+                            &options,
+                            files,
+                        )?;
                     }
                     built.sealed = true;
                 }
@@ -181,24 +219,42 @@ impl Workshop {
 
     /// The number under which a database's rows are being built.
     fn rows(&self, number: u32) -> Result<u32, StoreError> {
-        lock(&self.built).get(&number).map(|built| built.rows).ok_or(NOTHING_BUILT)
+        lock(&self.built)
+            .get(&number)
+            .map(|built| built.rows)
+            .ok_or(NOTHING_BUILT)
     }
 
     /// The number of rows that can be read.
     pub(super) fn sealed(&self, number: u32) -> Option<u32> {
-        lock(&self.built).get(&number).filter(|built| built.sealed).map(|built| built.rows)
+        lock(&self.built)
+            .get(&number)
+            .filter(|built| built.sealed)
+            .map(|built| built.rows)
     }
 
-    fn append(&self, number: u32, rows: &[(Key, Row)], apart: &mut Apart<'_>) -> Result<(), StoreError> {
+    fn append(
+        &self,
+        number: u32,
+        rows: &[(Key, Row)],
+        apart: &mut Apart<'_>,
+    ) -> Result<(), StoreError> {
         let mut all = lock(&self.built);
         let built = all.get_mut(&number).ok_or(NOTHING_BUILT)?;
-        let (mut key, mut record) = (Writer::with_capacity(1 << 7), Writer::with_capacity(1 << 10));
+        let (mut key, mut record) = (
+            Writer::with_capacity(1 << 7),
+            Writer::with_capacity(1 << 10),
+        );
         let mut records = Records::with_capacity(rows.len());
         for (at, row) in rows {
             for expiry in row.siblings().iter().filter_map(|sibling| sibling.expiry) {
                 apart.expires(built.rows, expiry, at)?;
             }
-            for sibling in row.siblings().iter().filter(|sibling| layout::is_apart(sibling.len)) {
+            for sibling in row
+                .siblings()
+                .iter()
+                .filter(|sibling| layout::is_apart(sibling.len))
+            {
                 if let Some(value) = &sibling.value {
                     apart.put(built.rows, at, &sibling.dot, value)?;
                 }
@@ -217,7 +273,10 @@ impl Workshop {
             // Some files are there even if they could not be written.
             drop(built.files.end());
             remove_files(directory, &format!("{}-", built.rows));
-            self.discard(Arc::new(Numbers { number, rows: built.rows }));
+            self.discard(Arc::new(Numbers {
+                number,
+                rows: built.rows,
+            }));
         }
     }
 
@@ -245,9 +304,13 @@ impl Workshop {
         if garbage.is_empty() {
             return Ok(());
         }
-        let unread: Vec<Arc<Numbers>> = garbage.extract_if(.., |numbers| Arc::strong_count(numbers) == 1).collect();
+        let unread: Vec<Arc<Numbers>> = garbage
+            .extract_if(.., |numbers| Arc::strong_count(numbers) == 1)
+            .collect();
         drop(garbage);
-        unread.into_iter().try_for_each(|numbers| empty(inner, numbers.rows))
+        unread
+            .into_iter()
+            .try_for_each(|numbers| empty(inner, numbers.rows))
     }
 }
 
@@ -257,7 +320,9 @@ const NOTHING_BUILT: StoreError = StoreError::NothingBuilt;
 pub(super) fn remove_files(directory: &Path, start: &str) {
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
-        let leftover = path.extension().is_some_and(|extension| extension == BUILDING);
+        let leftover = path
+            .extension()
+            .is_some_and(|extension| extension == BUILDING);
         if leftover && entry.file_name().to_string_lossy().starts_with(start) {
             // Without it only space is lost, and the next start tries again.
             let _ = std::fs::remove_file(path);
@@ -278,7 +343,9 @@ fn empty(inner: &Inner, rows: u32) -> Result<(), StoreError> {
     for family in [Family::Rows, Family::Values, Family::Expiries] {
         let family = inner.family(family);
         // Whole files go at once; nobody reads these rows, by a snapshot neither.
-        inner.rocks().delete_file_in_range_cf(family, &range.start, &range.end)?;
+        inner
+            .rocks()
+            .delete_file_in_range_cf(family, &range.start, &range.end)?;
         batch.delete_range_cf(family, &range.start, &range.end);
     }
     catalog::forget_row_number(inner, &mut batch, rows);
@@ -293,40 +360,68 @@ struct Apart<'a> {
 
 impl Apart<'_> {
     fn put(&mut self, rows: u32, key: &Key, dot: &Dot, value: &[u8]) -> Result<(), StoreError> {
-        let (mut at, mut record) = (Writer::with_capacity(1 << 7), Writer::with_capacity(value.len() + 1));
+        let (mut at, mut record) = (
+            Writer::with_capacity(1 << 7),
+            Writer::with_capacity(value.len() + 1),
+        );
         at.value_key(rows, key, dot);
         record.value(value);
-        self.batch.put_cf(self.inner.family(Family::Values), at.bytes(), record.bytes());
-        if self.batch.size_in_bytes() > BUILD_BATCH_BYTES { self.flush() } else { Ok(()) }
+        self.batch.put_cf(
+            self.inner.family(Family::Values),
+            at.bytes(),
+            record.bytes(),
+        );
+        if self.batch.size_in_bytes() > BUILD_BATCH_BYTES {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
     /// Notes where a built row expires.
     fn expires(&mut self, rows: u32, expiry: Expiry, key: &Key) -> Result<(), StoreError> {
         let (mut at, mut record) = (Writer::with_capacity(1 << 7), Writer::with_capacity(1));
         at.expiry_key(rows, expiry, key);
-        self.batch.put_cf(self.inner.family(Family::Expiries), at.bytes(), record.version().bytes());
-        if self.batch.size_in_bytes() > BUILD_BATCH_BYTES { self.flush() } else { Ok(()) }
+        self.batch.put_cf(
+            self.inner.family(Family::Expiries),
+            at.bytes(),
+            record.version().bytes(),
+        );
+        if self.batch.size_in_bytes() > BUILD_BATCH_BYTES {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
     fn copy(&mut self, from: u32, to: u32, key: &Key, dot: &Dot) -> Result<(), StoreError> {
         let mut at = Writer::with_capacity(1 << 7);
         at.value_key(from, key, dot);
-        let value = self.inner.get(Family::Values, at.bytes(), layout::read_value)?;
-        let value = value.ok_or_else(|| Malformed("the value of a row is missing").at(Family::Values, at.bytes()))?;
+        let value = self
+            .inner
+            .get(Family::Values, at.bytes(), layout::read_value)?;
+        let value = value.ok_or_else(|| {
+            Malformed("the value of a row is missing").at(Family::Values, at.bytes())
+        })?;
         self.put(to, key, dot, &value)
     }
 
     fn flush(&mut self) -> Result<(), StoreError> {
         let batch = std::mem::take(&mut self.batch);
         // The switch is synced, and everything before it with it.
-        if batch.is_empty() { Ok(()) } else { self.inner.write(batch, &WriteOptions::default()) }
+        if batch.is_empty() {
+            Ok(())
+        } else {
+            self.inner.write(batch, &WriteOptions::default())
+        }
     }
 }
 
 impl Assembly<'_> {
     fn staging_clear(&mut self, number: u32) {
         let range = layout::number_range(number);
-        self.batch.delete_range_cf(self.inner.family(Family::Staging), &range.start, &range.end);
+        self.batch
+            .delete_range_cf(self.inner.family(Family::Staging), &range.start, &range.end);
     }
 
     fn staging_head(&mut self, number: u32, head: &[u8]) {
@@ -345,11 +440,18 @@ impl Assembly<'_> {
     fn clear_replica(&mut self, number: u32) {
         let range = layout::number_range(number);
         for family in [Family::Blocks, Family::Log, Family::State] {
-            self.batch.delete_range_cf(self.inner.family(family), &range.start, &range.end);
+            self.batch
+                .delete_range_cf(self.inner.family(family), &range.start, &range.end);
         }
     }
 
-    fn switch(&mut self, number: u32, rows: u32, entry: LogEntry, store: Option<StoreId>) -> Result<(), StoreError> {
+    fn switch(
+        &mut self,
+        number: u32,
+        rows: u32,
+        entry: LogEntry,
+        store: Option<StoreId>,
+    ) -> Result<(), StoreError> {
         self.staging_clear(number);
         self.key.log_key(number, entry.revision);
         self.record.log(&entry.dot, 0);

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use crdt::{
-    Author, BlockHash, Dot, Expiry, Heads, Key, KeyRange, LogEntry, Meta, Order, Projection, ReplicaId, ReplicaState, RequestId,
-    RequestRecord, Row, Staged, Stamp, StoredBlock, View, WallTime,
+    Author, BlockHash, Dot, Expiry, Heads, Key, KeyRange, LogEntry, Meta, Order, Projection,
+    ReplicaId, ReplicaState, RequestId, RequestRecord, Row, Staged, Stamp, StoredBlock, View,
+    WallTime,
 };
 
 use super::catalog::Numbers;
@@ -26,11 +27,19 @@ pub struct RocksView<'a> {
 
 impl<'a> RocksView<'a> {
     pub(super) fn live(inner: &'a Inner, numbers: Arc<Numbers>) -> Self {
-        Self { inner, numbers, snapshot: None }
+        Self {
+            inner,
+            numbers,
+            snapshot: None,
+        }
     }
 
     pub(super) fn pinned(inner: &'a Inner, numbers: Arc<Numbers>) -> Self {
-        Self { inner, numbers, snapshot: Some(inner.rocks().snapshot()) }
+        Self {
+            inner,
+            numbers,
+            snapshot: Some(inner.rocks().snapshot()),
+        }
     }
 
     fn get<T>(
@@ -41,16 +50,22 @@ impl<'a> RocksView<'a> {
     ) -> Result<Option<T>, StoreError> {
         let mut buffer = Writer::with_capacity(KEY_CAPACITY);
         key(&mut buffer);
-        self.inner.get_at(self.snapshot.as_ref(), family, buffer.bytes(), decode)
+        self.inner
+            .get_at(self.snapshot.as_ref(), family, buffer.bytes(), decode)
     }
 
     /// The log revision at which a block that is still kept was merged. `None` when it is not merged, or at or below the
     /// floor; a merged block that is missing above it is damage.
     pub(super) fn revision_of(&self, dot: &Dot) -> Result<Option<u64>, StoreError> {
         let key = |key: &mut Writer| _ = key.block_key(self.numbers.number, dot);
-        let found = self.get(Family::Blocks, key, |bytes| layout::read_block(bytes).map(|block| block.revision))?;
+        let found = self.get(Family::Blocks, key, |bytes| {
+            layout::read_block(bytes).map(|block| block.revision)
+        })?;
         // In this order: whoever drops a block raises the floor in the same batch.
-        if found.is_none() && self.merged(&dot.replica)? >= dot.seq && self.floor(&dot.replica)? < dot.seq {
+        if found.is_none()
+            && self.merged(&dot.replica)? >= dot.seq
+            && self.floor(&dot.replica)? < dot.seq
+        {
             return Err(self.missing(dot));
         }
         Ok(found)
@@ -58,32 +73,57 @@ impl<'a> RocksView<'a> {
 
     fn missing(&self, dot: &Dot) -> StoreError {
         let mut key = Writer::with_capacity(KEY_CAPACITY);
-        Malformed("a merged block is missing").at(Family::Blocks, key.block_key(self.numbers.number, dot).bytes())
+        Malformed("a merged block is missing").at(
+            Family::Blocks,
+            key.block_key(self.numbers.number, dot).bytes(),
+        )
     }
 
     /// The highest merged seq of a replica.
     fn merged(&self, replica: &ReplicaId) -> Result<u64, StoreError> {
         let record = self.state_record(|key| _ = key.vv_key(self.numbers.number, replica))?;
-        Ok(record.map_or(0, |record| if let StateRecord::Vv(_, entry) = record { entry.seq } else { 0 }))
+        Ok(record.map_or(0, |record| {
+            if let StateRecord::Vv(_, entry) = record {
+                entry.seq
+            } else {
+                0
+            }
+        }))
     }
 
     /// The seq of a replica up to which no blocks are kept.
     fn floor(&self, replica: &ReplicaId) -> Result<u64, StoreError> {
         let record = self.state_record(|key| _ = key.floor_key(self.numbers.number, replica))?;
-        Ok(record.map_or(0, |record| if let StateRecord::Floor(_, seq) = record { seq } else { 0 }))
+        Ok(record.map_or(0, |record| {
+            if let StateRecord::Floor(_, seq) = record {
+                seq
+            } else {
+                0
+            }
+        }))
     }
 
     /// The small figures as of the last commit.
     pub(super) fn meta(&self) -> Result<Meta, StoreError> {
         let record = self.state_record(|key| _ = key.meta_key(self.numbers.number))?;
-        Ok(record.map_or_else(Meta::default, |record| if let StateRecord::Meta(meta) = record { meta } else { Meta::default() }))
+        Ok(record.map_or_else(Meta::default, |record| {
+            if let StateRecord::Meta(meta) = record {
+                meta
+            } else {
+                Meta::default()
+            }
+        }))
     }
 
-    fn state_record(&self, write_key: impl FnOnce(&mut Writer)) -> Result<Option<StateRecord>, StoreError> {
+    fn state_record(
+        &self,
+        write_key: impl FnOnce(&mut Writer),
+    ) -> Result<Option<StateRecord>, StoreError> {
         let mut key = Writer::with_capacity(KEY_CAPACITY);
         write_key(&mut key);
         let decode = |record: &[u8]| layout::read_state(key.bytes(), record);
-        self.inner.get_at(self.snapshot.as_ref(), Family::State, key.bytes(), decode)
+        self.inner
+            .get_at(self.snapshot.as_ref(), Family::State, key.bytes(), decode)
     }
 
     /// The number of requests whose outcomes are kept.
@@ -94,17 +134,36 @@ impl<'a> RocksView<'a> {
     /// Who writes under a replica id of the version vector.
     pub(super) fn author(&self, replica: &ReplicaId) -> Result<Option<Author>, StoreError> {
         let record = self.state_record(|key| _ = key.vv_key(self.numbers.number, replica))?;
-        Ok(record.and_then(|record| if let StateRecord::Vv(_, entry) = record { Some(entry.author) } else { None }))
+        Ok(record.and_then(|record| {
+            if let StateRecord::Vv(_, entry) = record {
+                Some(entry.author)
+            } else {
+                None
+            }
+        }))
     }
 
     /// Blocks in log order from a revision on, without those that `skip` names, until `max_bytes` are reached.
-    pub(super) fn read_log(&self, from: u64, max_bytes: usize, skip: &dyn Fn(&Dot) -> bool) -> Result<LogChunk, StoreError> {
-        let mut chunk = LogChunk { blocks: Vec::new(), next: from, end: false };
+    pub(super) fn read_log(
+        &self,
+        from: u64,
+        max_bytes: usize,
+        skip: &dyn Fn(&Dot) -> bool,
+    ) -> Result<LogChunk, StoreError> {
+        let mut chunk = LogChunk {
+            blocks: Vec::new(),
+            next: from,
+            end: false,
+        };
         let mut bytes = 0;
         let last = self.meta()?.revision;
         let log = self.log(from);
         // Begun after the log, so that in a live view every block of the log is there.
-        let mut blocks = self.inner.seeker(self.snapshot.as_ref(), Family::Blocks, layout::number_range(self.numbers.number));
+        let mut blocks = self.inner.seeker(
+            self.snapshot.as_ref(),
+            Family::Blocks,
+            layout::number_range(self.numbers.number),
+        );
         let mut key = Writer::with_capacity(KEY_CAPACITY);
         for entry in log {
             let LogEntry { revision, dot, .. } = entry?;
@@ -140,9 +199,8 @@ impl<'a> RocksView<'a> {
     fn check_gap(&self, from: u64, to: u64) -> Result<(), StoreError> {
         if from.max(1) < to && self.meta()?.log_floor + 1 < to {
             let mut key = Writer::with_capacity(KEY_CAPACITY);
-            return Err(
-                Malformed("an entry of the log is missing").at(Family::Log, key.log_key(self.numbers.number, from).bytes())
-            );
+            return Err(Malformed("an entry of the log is missing")
+                .at(Family::Log, key.log_key(self.numbers.number, from).bytes()));
         }
         Ok(())
     }
@@ -153,7 +211,9 @@ impl View for RocksView<'_> {
 
     fn row(&self, key: &Key) -> Result<Row, StoreError> {
         let write_key = |buffer: &mut Writer| _ = buffer.row_key(self.numbers.rows, key);
-        let row = self.get(Family::Rows, write_key, |bytes| layout::read_row(bytes, Projection::Rows))?;
+        let row = self.get(Family::Rows, write_key, |bytes| {
+            layout::read_row(bytes, Projection::Rows)
+        })?;
         Ok(row.unwrap_or_default())
     }
 
@@ -170,26 +230,49 @@ impl View for RocksView<'_> {
     ) -> impl Iterator<Item = Result<(Key, Row), StoreError>> {
         let bound = |bytes: &[u8]| [&self.numbers.rows.to_be_bytes(), bytes].concat();
         let range = bound(&range.start)..bound(&range.end);
-        self.inner.scan_at(self.snapshot.as_ref(), Family::Rows, range, order, move |key, record| {
-            Ok((layout::read_row_key(key)?, layout::read_row(record, projection)?))
-        })
+        self.inner.scan_at(
+            self.snapshot.as_ref(),
+            Family::Rows,
+            range,
+            order,
+            move |key, record| {
+                Ok((
+                    layout::read_row_key(key)?,
+                    layout::read_row(record, projection)?,
+                ))
+            },
+        )
     }
 
     fn expired(&self, until: WallTime) -> impl Iterator<Item = Result<(Expiry, Key), StoreError>> {
         let mut range = layout::number_range(self.numbers.rows);
         // The first key that is later; no expiry reaches the greatest int.
-        range.end = [self.numbers.rows.to_be_bytes().as_slice(), &until.0.saturating_add(1).to_be_bytes()].concat();
-        self.inner.scan_at(self.snapshot.as_ref(), Family::Expiries, range, Order::Ascending, layout::read_expiry)
+        range.end = [
+            self.numbers.rows.to_be_bytes().as_slice(),
+            &until.0.saturating_add(1).to_be_bytes(),
+        ]
+        .concat();
+        self.inner.scan_at(
+            self.snapshot.as_ref(),
+            Family::Expiries,
+            range,
+            Order::Ascending,
+            layout::read_expiry,
+        )
     }
 
     fn block_hash(&self, dot: &Dot) -> Result<Option<BlockHash>, StoreError> {
         let key = |key: &mut Writer| _ = key.block_key(self.numbers.number, dot);
-        self.get(Family::Blocks, key, |bytes| layout::read_block(bytes).map(|block| block.hash))
+        self.get(Family::Blocks, key, |bytes| {
+            layout::read_block(bytes).map(|block| block.hash)
+        })
     }
 
     fn block(&self, dot: &Dot) -> Result<Option<StoredBlock>, StoreError> {
         let key = |key: &mut Writer| _ = key.block_key(self.numbers.number, dot);
-        self.get(Family::Blocks, key, |bytes| layout::read_block(bytes).map(|block| block.to_stored()))
+        self.get(Family::Blocks, key, |bytes| {
+            layout::read_block(bytes).map(|block| block.to_stored())
+        })
     }
 
     fn log(&self, from: u64) -> impl Iterator<Item = Result<LogEntry, StoreError>> {
@@ -200,7 +283,13 @@ impl View for RocksView<'_> {
         };
         let mut range = layout::number_range(self.numbers.number);
         range.start.extend_from_slice(&from.to_be_bytes());
-        let entries = self.inner.scan_at(self.snapshot.as_ref(), Family::Log, range, Order::Ascending, layout::read_log);
+        let entries = self.inner.scan_at(
+            self.snapshot.as_ref(),
+            Family::Log,
+            range,
+            Order::Ascending,
+            layout::read_log,
+        );
         failed.into_iter().chain(entries)
     }
 
@@ -209,7 +298,13 @@ impl View for RocksView<'_> {
         let mut state = ReplicaState::default();
         let mut heads = Vec::new();
         // One iterator sees one state, even in a live view.
-        for record in self.inner.scan_at(self.snapshot.as_ref(), Family::State, range, Order::Ascending, layout::read_state) {
+        for record in self.inner.scan_at(
+            self.snapshot.as_ref(),
+            Family::State,
+            range,
+            Order::Ascending,
+            layout::read_state,
+        ) {
             match record? {
                 StateRecord::Meta(meta) => state.meta = meta,
                 StateRecord::Heads(packed) => heads.extend(packed),
@@ -226,7 +321,13 @@ impl View for RocksView<'_> {
 
     fn oldest_requests(&self) -> impl Iterator<Item = Result<(Stamp, RequestId), StoreError>> {
         let range = layout::number_range(self.numbers.number);
-        self.inner.scan_at(self.snapshot.as_ref(), Family::Ages, range, Order::Ascending, layout::read_age)
+        self.inner.scan_at(
+            self.snapshot.as_ref(),
+            Family::Ages,
+            range,
+            Order::Ascending,
+            layout::read_age,
+        )
     }
 
     fn request(&self, request: &RequestId) -> Result<Option<RequestRecord>, StoreError> {
@@ -234,31 +335,62 @@ impl View for RocksView<'_> {
         self.get(Family::Requests, key, layout::read_request)
     }
 
-    fn requests(&self, after: Option<RequestId>) -> impl Iterator<Item = Result<(RequestId, RequestRecord), StoreError>> {
+    fn requests(
+        &self,
+        after: Option<RequestId>,
+    ) -> impl Iterator<Item = Result<(RequestId, RequestRecord), StoreError>> {
         let mut range = layout::number_range(self.numbers.number);
         if let Some(after) = after {
             range.start.extend_from_slice(&after.0);
             range.start.push(0);
         }
-        self.inner.scan_at(self.snapshot.as_ref(), Family::Requests, range, Order::Ascending, |key, record| {
-            Ok((layout::read_request_key(key)?, layout::read_request(record)?))
-        })
+        self.inner.scan_at(
+            self.snapshot.as_ref(),
+            Family::Requests,
+            range,
+            Order::Ascending,
+            |key, record| {
+                Ok((
+                    layout::read_request_key(key)?,
+                    layout::read_request(record)?,
+                ))
+            },
+        )
     }
 
     fn staged(&self) -> Result<Option<Staged>, StoreError> {
         let number = self.numbers.number;
-        let head = self.get(Family::Staging, |key| _ = key.staging_head_key(number), layout::read_staging_head)?;
+        let head = self.get(
+            Family::Staging,
+            |key| _ = key.staging_head_key(number),
+            layout::read_staging_head,
+        )?;
         let Some(head) = head else { return Ok(None) };
         let mut first = Writer::default();
-        let range = first.staging_chunk_key(number, 0).bytes().to_vec()..layout::number_range(number).end;
+        let range =
+            first.staging_chunk_key(number, 0).bytes().to_vec()..layout::number_range(number).end;
         let decode = |key: &[u8], record: &[u8]| {
             let next = Bytes::copy_from_slice(layout::read_staging_chunk(record)?.0);
             Ok((layout::read_staging_chunk_key(key)?, next))
         };
-        let mut last = self.inner.scan_at(self.snapshot.as_ref(), Family::Staging, range, Order::Descending, decode);
+        let mut last = self.inner.scan_at(
+            self.snapshot.as_ref(),
+            Family::Staging,
+            range,
+            Order::Descending,
+            decode,
+        );
         Ok(Some(match last.next().transpose()? {
-            Some((index, next)) => Staged { head, chunks: index + 1, next: Some(next) },
-            None => Staged { head, chunks: 0, next: None },
+            Some((index, next)) => Staged {
+                head,
+                chunks: index + 1,
+                next: Some(next),
+            },
+            None => Staged {
+                head,
+                chunks: 0,
+                next: None,
+            },
         }))
     }
 
@@ -271,9 +403,16 @@ impl View for RocksView<'_> {
     }
 
     fn built(&self, key: &Key) -> Result<Row, StoreError> {
-        let rows = self.inner.workshop().sealed(self.numbers.number).ok_or(StoreError::NothingBuilt)?;
-        let row =
-            self.get(Family::Rows, |buffer| _ = buffer.row_key(rows, key), |bytes| layout::read_row(bytes, Projection::Rows))?;
+        let rows = self
+            .inner
+            .workshop()
+            .sealed(self.numbers.number)
+            .ok_or(StoreError::NothingBuilt)?;
+        let row = self.get(
+            Family::Rows,
+            |buffer| _ = buffer.row_key(rows, key),
+            |bytes| layout::read_row(bytes, Projection::Rows),
+        )?;
         Ok(row.unwrap_or_default())
     }
 }

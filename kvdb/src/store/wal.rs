@@ -42,7 +42,11 @@ pub(super) fn condition(directory: &Path) -> io::Result<LogCondition> {
             return Ok(LogCondition::Damaged(damage));
         }
     }
-    Ok(if check.damage.is_some() { LogCondition::Torn } else { LogCondition::Whole })
+    Ok(if check.damage.is_some() {
+        LogCondition::Torn
+    } else {
+        LogCondition::Whole
+    })
 }
 
 /// The logs, oldest first.
@@ -50,8 +54,13 @@ fn logs(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut logs = Vec::new();
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
-        let number = path.file_stem().and_then(|stem| stem.to_str()).and_then(|stem| stem.parse::<u64>().ok());
-        if let (Some(number), Some("log")) = (number, path.extension().and_then(|ending| ending.to_str())) {
+        let number = path
+            .file_stem()
+            .and_then(|stem| stem.to_str())
+            .and_then(|stem| stem.parse::<u64>().ok());
+        if let (Some(number), Some("log")) =
+            (number, path.extension().and_then(|ending| ending.to_str()))
+        {
             logs.push((number, path));
         }
     }
@@ -74,7 +83,9 @@ impl Check {
         let mut open = false;
         loop {
             block.clear();
-            log.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+            log.by_ref()
+                .take(BLOCK_BYTES as u64)
+                .read_to_end(&mut block)?;
             let mut rest = block.as_slice();
             while rest.len() >= HEADER_BYTES {
                 let at = read + block.len() - rest.len();
@@ -109,7 +120,10 @@ impl Check {
     fn found(&mut self, path: &Path, at: usize) {
         self.damage.get_or_insert_with(|| {
             let name = path.file_name().unwrap_or_default();
-            format!("in {} at byte {at} a damaged record stands before whole ones", name.display())
+            format!(
+                "in {} at byte {at} a damaged record stands before whole ones",
+                name.display()
+            )
         });
     }
 }
@@ -117,7 +131,9 @@ impl Check {
 /// The kind and length of the whole record at the front of the bytes.
 fn record(bytes: &[u8]) -> Option<(u8, usize)> {
     let (crc, rest) = bytes.split_first_chunk::<4>()?;
-    let (&[low, high], [kind, ..]) = rest.split_first_chunk::<2>()? else { return None };
+    let (&[low, high], [kind, ..]) = rest.split_first_chunk::<2>()? else {
+        return None;
+    };
     let len = usize::from(u16::from_le_bytes([low, high]));
     if !(FULL..=LAST).contains(kind) && !META_KINDS.contains(kind) {
         return None;
@@ -138,16 +154,25 @@ fn unmask(masked: u32) -> u32 {
 pub(crate) fn judge_any(data: &[u8]) {
     let judge = |log: &[u8]| {
         let mut check = Check::default();
-        let damaged = check.log(Path::new("8.log"), log).is_ok_and(|damage| damage.is_some());
+        let damaged = check
+            .log(Path::new("8.log"), log)
+            .is_ok_and(|damage| damage.is_some());
         (damaged, check.damage.is_some())
     };
     judge(data);
     // Longer data are something else, and this takes a while.
-    let Some((&[at, high, low, xor], lens)) = data.split_first_chunk().filter(|(_, lens)| lens.len() <= 8) else { return };
+    let Some((&[at, high, low, xor], lens)) =
+        data.split_first_chunk().filter(|(_, lens)| lens.len() <= 8)
+    else {
+        return;
+    };
     let (mut log, mut starts) = (Vec::new(), Vec::new());
     for len in lens.chunks_exact(2) {
         // A write of one op has so many bytes at least.
-        let mut left = 25 + len.iter().fold(0, |len, byte| (len << 8) + usize::from(*byte));
+        let mut left = 25
+            + len
+                .iter()
+                .fold(0, |len, byte| (len << 8) + usize::from(*byte));
         // Of a part that ends the write, and of one that does not.
         let mut kinds = [FULL, FIRST];
         while left > 0 {
@@ -182,7 +207,12 @@ fn written(kind: u8, data: &[u8]) -> Vec<u8> {
     let summed = [&[kind], data].concat();
     let mask = |crc: u32| crc.rotate_right(15).wrapping_add(0xa282_ead8);
     let len = u16::try_from(data.len()).unwrap().to_le_bytes();
-    [&mask(crc32c::crc32c(&summed)).to_le_bytes()[..], &len, &summed].concat()
+    [
+        &mask(crc32c::crc32c(&summed)).to_le_bytes()[..],
+        &len,
+        &summed,
+    ]
+    .concat()
 }
 
 #[cfg(test)]
@@ -214,9 +244,18 @@ mod tests {
     fn whole_logs_are_whole() {
         let full = written(FULL, &[1; 100]);
         assert_eq!(judge(&[]), LogCondition::Whole);
-        assert_eq!(judge(&[vec![], full.repeat(3), written(9, &[0; 4])]), LogCondition::Whole);
+        assert_eq!(
+            judge(&[vec![], full.repeat(3), written(9, &[0; 4])]),
+            LogCondition::Whole
+        );
         let rest = BLOCK_BYTES - HEADER_BYTES - 3;
-        let long = [written(FIRST, &vec![2; rest]), vec![0; 3], written(LAST, &[2; 50]), full].concat();
+        let long = [
+            written(FIRST, &vec![2; rest]),
+            vec![0; 3],
+            written(LAST, &[2; 50]),
+            full,
+        ]
+        .concat();
         assert_eq!(judge(&[long]), LogCondition::Whole);
     }
 
@@ -232,11 +271,20 @@ mod tests {
             wrong[at] ^= 0x11;
             assert_eq!(judge(&[wrong]), LogCondition::Torn, "{at}");
         }
-        assert_eq!(judge(&[[full.clone(), vec![0; 70_000]].concat()]), LogCondition::Torn);
-        assert_eq!(judge(&[[full.clone(), written(FIRST, &[1; 100])].concat()]), LogCondition::Torn);
+        assert_eq!(
+            judge(&[[full.clone(), vec![0; 70_000]].concat()]),
+            LogCondition::Torn
+        );
+        assert_eq!(
+            judge(&[[full.clone(), written(FIRST, &[1; 100])].concat()]),
+            LogCondition::Torn
+        );
         // What RocksDB writes into a new log before anybody else does.
         let fresh = written(FULL, &[0; EMPTY_BATCH_BYTES]);
-        assert_eq!(judge(&[two[..two.len() - 1].to_vec(), fresh]), LogCondition::Torn);
+        assert_eq!(
+            judge(&[two[..two.len() - 1].to_vec(), fresh]),
+            LogCondition::Torn
+        );
     }
 
     #[test]
@@ -253,11 +301,22 @@ mod tests {
         }
         assert!(damaged(&judge(&[full[..50].to_vec(), full.clone()])));
         assert!(damaged(&judge(&[written(FIRST, &[1; 100]), full.clone()])));
-        assert!(damaged(&judge(&[[written(FIRST, &[1; 100]), full.clone()].concat()])));
-        let far = [full.clone(), vec![0xff; 2 * BLOCK_BYTES - full.len()], full.clone()].concat();
+        assert!(damaged(&judge(&[[
+            written(FIRST, &[1; 100]),
+            full.clone()
+        ]
+        .concat()])));
+        let far = [
+            full.clone(),
+            vec![0xff; 2 * BLOCK_BYTES - full.len()],
+            full.clone(),
+        ]
+        .concat();
         assert_eq!(
             judge(&[far]),
-            LogCondition::Damaged("in 8.log at byte 107 a damaged record stands before whole ones".to_owned())
+            LogCondition::Damaged(
+                "in 8.log at byte 107 a damaged record stands before whole ones".to_owned()
+            )
         );
     }
 }

@@ -29,7 +29,11 @@ pub struct WatchCursor {
 /// A bare token is usually portable only to a replica that merged concurrent writes in a similar order.
 impl From<WatchToken> for WatchCursor {
     fn from(token: WatchToken) -> Self {
-        Self { token, at: Vec::new(), seen: Vec::new() }
+        Self {
+            token,
+            at: Vec::new(),
+            seen: Vec::new(),
+        }
     }
 }
 
@@ -42,11 +46,19 @@ impl WatchCursor {
 
     /// Blocks that a replica needs before it can resume from here.
     pub(super) fn dots(&self) -> impl Iterator<Item = Dot> {
-        self.at.iter().chain(&self.seen).copied().chain(self.token.dot())
+        self.at
+            .iter()
+            .chain(&self.seen)
+            .copied()
+            .chain(self.token.dot())
     }
 
     /// A token of the viewed replica that skips no change after this cursor. `latest` must be no newer than the view.
-    pub(super) fn translate<V: View>(&self, latest: Position, view: &V) -> Result<Option<WatchToken>, ReadError> {
+    pub(super) fn translate<V: View>(
+        &self,
+        latest: Position,
+        view: &V,
+    ) -> Result<Option<WatchToken>, ReadError> {
         // A value from a block that this replica lacks would never be corrected.
         if let Some((_, sum)) = self.token.seen
             && locate(view, latest, sum, &self.seen)?.is_none()
@@ -55,34 +67,58 @@ impl WatchCursor {
         }
         let writers: Vec<Dot> = self.at.iter().copied().chain(self.token.dot()).collect();
         let at = locate(view, latest, self.token.at.sum, &writers)?;
-        Ok(at.map(|at| WatchToken { at, seen: (latest.revision > at.revision).then_some((latest.revision, latest.sum)) }))
+        Ok(at.map(|at| WatchToken {
+            at,
+            seen: (latest.revision > at.revision).then_some((latest.revision, latest.sum)),
+        }))
     }
 }
 
 /// The last log position that lies within the version vector with this checksum and these entries. `None` unless the replica
 /// covers that vector at `latest` and has kept its log since the position.
-fn locate<V: View>(view: &V, latest: Position, wanted: VvSum, entries: &[Dot]) -> Result<Option<Position>, ReadError> {
+fn locate<V: View>(
+    view: &V,
+    latest: Position,
+    wanted: VvSum,
+    entries: &[Dot],
+) -> Result<Option<Position>, ReadError> {
     let named: VersionVector = entries.iter().map(|dot| (dot.replica, dot.seq)).collect();
     let state = view.state().map_err(|error| read_error(&error))?;
-    let merged: VersionVector = state.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect();
+    let merged: VersionVector = state
+        .vv
+        .iter()
+        .map(|(replica, entry)| (*replica, entry.seq))
+        .collect();
     if !merged.dominates(&named) {
         return Ok(None);
     }
     let (mut revision, mut sum) = (state.meta.revision, VvSum::of(&merged));
     // The checksum at `revision` with the named entries in place of the local ones. It stays once it matches.
-    let mut candidate = named.iter().fold(sum, |sum, (replica, seq)| sum.raised(&replica, merged.get(&replica), seq));
+    let mut candidate = named.iter().fold(sum, |sum, (replica, seq)| {
+        sum.raised(&replica, merged.get(&replica), seq)
+    });
     // Blocks of the named writers, up to `revision`, that are outside the vector.
-    let mut excess = named.iter().map(|(replica, seq)| merged.get(&replica) - seq).fold(0, u64::saturating_add);
+    let mut excess = named
+        .iter()
+        .map(|(replica, seq)| merged.get(&replica) - seq)
+        .fold(0, u64::saturating_add);
     let mut window = Vec::new();
     while revision > 0 {
         if window.is_empty() {
             window = log_window(view, 0, revision)?;
         }
-        let Some(LogEntry { dot, .. }) = window.pop().filter(|entry| entry.revision == revision && entry.names_block()) else {
+        let Some(LogEntry { dot, .. }) = window
+            .pop()
+            .filter(|entry| entry.revision == revision && entry.names_block())
+        else {
             return Ok(None);
         };
         if candidate == wanted && excess == 0 {
-            return Ok((revision <= latest.revision).then_some(Position { revision, dot: Some(dot), sum }));
+            return Ok((revision <= latest.revision).then_some(Position {
+                revision,
+                dot: Some(dot),
+                sum,
+            }));
         }
         match named.get(&dot.replica) {
             0 if candidate != wanted => candidate = candidate.without(&dot),
@@ -99,7 +135,9 @@ fn locate<V: View>(view: &V, latest: Position, wanted: VvSum, entries: &[Dot]) -
 fn log_window<V: View>(view: &V, after: u64, end: u64) -> Result<Vec<LogEntry>, ReadError> {
     let log = view.log(after.max(end.saturating_sub(WATCH_CURSOR_WINDOW)) + 1);
     let entries = log.take_while(|entry| !entry.as_ref().is_ok_and(|entry| entry.revision > end));
-    entries.map(|entry| entry.map_err(|error| read_error(&error))).collect()
+    entries
+        .map(|entry| entry.map_err(|error| read_error(&error)))
+        .collect()
 }
 
 /// The writers of the log entries shortly before a revision.
@@ -112,11 +150,22 @@ pub(super) struct RecentWriters {
 
 impl RecentWriters {
     /// The cursor for a token of the viewed replica. Reads only the log entries since the previous call.
-    pub(super) fn cursor<V: View>(&mut self, token: WatchToken, view: &V) -> Result<WatchCursor, ReadError> {
+    pub(super) fn cursor<V: View>(
+        &mut self,
+        token: WatchToken,
+        view: &V,
+    ) -> Result<WatchCursor, ReadError> {
         let mut at = self.advance(token.revision(), view)?;
         at.retain(|dot| Some(*dot) != token.dot());
-        let seen = token.seen.map(|(revision, _)| self.clone().advance(revision, view)).transpose()?;
-        Ok(WatchCursor { token, at, seen: seen.unwrap_or_default() })
+        let seen = token
+            .seen
+            .map(|(revision, _)| self.clone().advance(revision, view))
+            .transpose()?;
+        Ok(WatchCursor {
+            token,
+            at,
+            seen: seen.unwrap_or_default(),
+        })
     }
 
     fn advance<V: View>(&mut self, revision: u64, view: &V) -> Result<Vec<Dot>, ReadError> {
@@ -125,7 +174,8 @@ impl RecentWriters {
         }
         for entry in log_window(view, self.revision, revision)? {
             if entry.names_block() {
-                self.entries.retain(|known| known.dot.replica != entry.dot.replica);
+                self.entries
+                    .retain(|known| known.dot.replica != entry.dot.replica);
                 self.entries.insert(0, entry);
                 self.entries.truncate(MAX_CURSOR_WRITERS);
             } else {
@@ -134,7 +184,8 @@ impl RecentWriters {
             }
         }
         self.revision = revision;
-        self.entries.retain(|entry| revision - entry.revision < WATCH_CURSOR_WINDOW);
+        self.entries
+            .retain(|entry| revision - entry.revision < WATCH_CURSOR_WINDOW);
         Ok(self.entries.iter().map(|entry| entry.dot).collect())
     }
 }
@@ -144,7 +195,12 @@ impl fmt::Display for WatchCursor {
         if self.at.is_empty() && self.seen.is_empty() {
             return self.token.fmt(f);
         }
-        let join = |dots: &[Dot]| dots.iter().map(Dot::to_string).collect::<Vec<_>>().join(".");
+        let join = |dots: &[Dot]| {
+            dots.iter()
+                .map(Dot::to_string)
+                .collect::<Vec<_>>()
+                .join(".")
+        };
         write!(f, "{}@{}_{}", self.token, join(&self.at), join(&self.seen))
     }
 }
@@ -158,8 +214,15 @@ impl FromStr for WatchCursor {
         // Excess dots stay in the last part, which then fails to parse.
         let dots = |text: &str| match text {
             "" => Ok(Vec::new()),
-            _ => text.splitn(MAX_CURSOR_WRITERS, '.').map(|dot| dot.parse().map_err(|_| WatchTokenError)).collect(),
+            _ => text
+                .splitn(MAX_CURSOR_WRITERS, '.')
+                .map(|dot| dot.parse().map_err(|_| WatchTokenError))
+                .collect(),
         };
-        Ok(Self { token: token.parse()?, at: dots(at)?, seen: dots(seen)? })
+        Ok(Self {
+            token: token.parse()?,
+            at: dots(at)?,
+            seen: dots(seen)?,
+        })
     }
 }

@@ -33,7 +33,11 @@ pub struct WatchOptions {
 impl WatchOptions {
     /// Everything below the prefix from now on, with values.
     pub fn new(prefix: Prefix) -> Self {
-        Self { prefix, from: WatchFrom::Now, keys_only: false }
+        Self {
+            prefix,
+            from: WatchFrom::Now,
+            keys_only: false,
+        }
     }
 
     /// Sets the start position.
@@ -94,6 +98,10 @@ pub struct WatchPut {
 impl fmt::Debug for WatchPut {
     // Values never appear in logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "WatchPut({}, {} bytes, {})", self.key, self.len, self.dot)
+        write!(
+            f,
+            "WatchPut({}, {} bytes, {})",
+            self.key, self.len, self.dot
+        )
     }
 }

@@ -25,8 +25,15 @@ impl Database {
     /// As [`Database::watch`].
     pub fn follow(&self, prefix: Prefix) -> Result<Follower, WatchError> {
         let (watching, place) = self.begin_watching()?;
-        let watcher = self.shared().recent(|recent| Watcher::new(prefix, false, recent.latest(), recent));
-        Ok(Follower { database: self.clone(), watcher, _watching: watching, _place: place })
+        let watcher = self
+            .shared()
+            .recent(|recent| Watcher::new(prefix, false, recent.latest(), recent));
+        Ok(Follower {
+            database: self.clone(),
+            watcher,
+            _watching: watching,
+            _place: place,
+        })
     }
 }
 
@@ -46,7 +53,9 @@ impl Follower {
         let mut changes = Vec::new();
         while self.has_changes() {
             let watcher = &mut self.watcher;
-            let events = self.database.with_view(|view| watcher.read(view, wall_time()))?;
+            let events = self
+                .database
+                .with_view(|view| watcher.read(view, wall_time()))?;
             changes.extend(events.into_iter().map(|event| event.change));
         }
         Ok(changes)

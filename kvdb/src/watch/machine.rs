@@ -8,7 +8,10 @@ use crdt::{Block, Key, LogEntry, Prefix, View, WallTime};
 use super::token::Seen;
 use super::{Position, Recent, VvSum, WatchChange, WatchEvent, WatchPut, WatchToken};
 use crate::error::{ReadError, read_error};
-use crate::limits::{MAX_WATCH_BATCH_BYTES, MAX_WATCH_BATCH_EVENTS, MAX_WATCH_KEYS, MAX_WATCH_LOG_BYTES, MAX_WATCH_VALUE_BYTES};
+use crate::limits::{
+    MAX_WATCH_BATCH_BYTES, MAX_WATCH_BATCH_EVENTS, MAX_WATCH_KEYS, MAX_WATCH_LOG_BYTES,
+    MAX_WATCH_VALUE_BYTES,
+};
 use crate::list;
 
 /// A watcher's position and pending changes.
@@ -42,7 +45,18 @@ impl Watcher {
     pub fn new(prefix: Prefix, keys_only: bool, at: Position, recent: &Recent) -> Self {
         let resets = recent.resets();
         let latest = recent.latest();
-        Self { prefix, keys_only, at, keys: BTreeSet::new(), to: at, behind: None, latest, seen: None, resets, reset: false }
+        Self {
+            prefix,
+            keys_only,
+            at,
+            keys: BTreeSet::new(),
+            to: at,
+            behind: None,
+            latest,
+            seen: None,
+            resets,
+            reset: false,
+        }
     }
 
     /// Whether the token is valid: the log has its block at the same revision with the same predecessors, and all delivered
@@ -50,11 +64,19 @@ impl Watcher {
     ///
     /// # Errors
     /// When the view cannot read.
-    pub fn can_resume<V: View>(token: &WatchToken, latest: Position, view: &V) -> Result<bool, ReadError> {
+    pub fn can_resume<V: View>(
+        token: &WatchToken,
+        latest: Position,
+        view: &V,
+    ) -> Result<bool, ReadError> {
         let WatchToken { at, seen } = *token;
         let mut log = view.log(at.revision);
         if let Some(dot) = at.dot
-            && log.next().transpose().map_err(|error| read_error(&error))?.map(|entry| (entry.revision, entry.dot))
+            && log
+                .next()
+                .transpose()
+                .map_err(|error| read_error(&error))?
+                .map(|entry| (entry.revision, entry.dot))
                 != Some((at.revision, dot))
         {
             return Ok(false);
@@ -63,7 +85,9 @@ impl Watcher {
             let told = seen.is_none_or(|(told, then)| told != revision || then == sum);
             told && (revision != latest.revision || sum == latest.sum)
         };
-        if latest.revision < seen.map_or(at.revision, |(revision, _)| revision) || !agrees(at.revision, at.sum) {
+        if latest.revision < seen.map_or(at.revision, |(revision, _)| revision)
+            || !agrees(at.revision, at.sum)
+        {
             return Ok(false);
         }
         let (mut reached, mut sum) = (at.revision, at.sum);
@@ -104,7 +128,9 @@ impl Watcher {
     /// The token to resume from here, if there can be one.
     #[must_use]
     pub fn token(&self) -> Option<WatchToken> {
-        let seen = self.seen.filter(|(revision, _)| *revision > self.at.revision);
+        let seen = self
+            .seen
+            .filter(|(revision, _)| *revision > self.at.revision);
         self.at.token().map(|token| WatchToken { seen, ..token })
     }
 
@@ -136,7 +162,8 @@ impl Watcher {
         }
         match recent.since(self.at.revision) {
             Some(keys) => {
-                self.keys.extend(keys.filter(|key| self.prefix.covers(key)).cloned());
+                self.keys
+                    .extend(keys.filter(|key| self.prefix.covers(key)).cloned());
                 self.to = latest;
                 if self.keys.is_empty() {
                     self.at = latest;
@@ -159,7 +186,10 @@ impl Watcher {
             self.start_over(latest);
         }
         if std::mem::take(&mut self.reset) {
-            return Ok(vec![WatchEvent { change: WatchChange::Reset, token: self.at.token() }]);
+            return Ok(vec![WatchEvent {
+                change: WatchChange::Reset,
+                token: self.at.token(),
+            }]);
         }
         if !self.keys.is_empty() {
             self.seen = Some(end_of(view, self.latest)?);
@@ -167,12 +197,20 @@ impl Watcher {
         let mut events = Vec::new();
         let mut bytes = 0;
         while events.len() < MAX_WATCH_BATCH_EVENTS && bytes < MAX_WATCH_BATCH_BYTES {
-            let Some(key) = self.keys.pop_first() else { break };
+            let Some(key) = self.keys.pop_first() else {
+                break;
+            };
             let change = self.tell(view, key, now)?;
-            if let WatchChange::Put(WatchPut { value: Some(value), .. }) = &change {
+            if let WatchChange::Put(WatchPut {
+                value: Some(value), ..
+            }) = &change
+            {
                 bytes += value.len();
             }
-            events.push(WatchEvent { change, token: self.token() });
+            events.push(WatchEvent {
+                change,
+                token: self.token(),
+            });
         }
         if self.keys.is_empty() {
             self.at = self.to;
@@ -199,7 +237,11 @@ impl Watcher {
                 return Ok(false);
             }
             if dot.seq == 0 && active(Mutation::TokenAcrossReset) {
-                self.to = Position { revision, dot: None, sum: self.to.sum };
+                self.to = Position {
+                    revision,
+                    dot: None,
+                    sum: self.to.sum,
+                };
                 continue;
             }
             if dot.seq == 0 {
@@ -208,12 +250,22 @@ impl Watcher {
             }
             let stored = view.block(&dot).map_err(|error| read_error(&error))?;
             // Dropped history goes from log and blocks in one batch: this is damage.
-            let stored = stored.ok_or_else(|| ReadError::Store { cause: format!("the block {dot} of the log is missing") })?;
+            let stored = stored.ok_or_else(|| ReadError::Store {
+                cause: format!("the block {dot} of the log is missing"),
+            })?;
             bytes += stored.bytes.len();
             let block = Block::from_store(stored.bytes).map_err(|error| read_error(&error))?;
-            let keys = block.ops().iter().map(|op| &op.key).filter(|key| self.prefix.covers(key));
+            let keys = block
+                .ops()
+                .iter()
+                .map(|op| &op.key)
+                .filter(|key| self.prefix.covers(key));
             self.keys.extend(keys.cloned());
-            self.to = Position { revision, dot: Some(dot), sum: self.to.sum.with(&dot) };
+            self.to = Position {
+                revision,
+                dot: Some(dot),
+                sum: self.to.sum.with(&dot),
+            };
             if revision >= latest.revision {
                 break;
             }
@@ -227,11 +279,24 @@ impl Watcher {
 
     fn tell<V: View>(&self, view: &V, key: Key, now: WallTime) -> Result<WatchChange, ReadError> {
         let row = view.row(&key).map_err(|error| read_error(&error))?;
-        let Some(winner) = row.winner(now) else { return Ok(WatchChange::Deleted(key)) };
+        let Some(winner) = row.winner(now) else {
+            return Ok(WatchChange::Deleted(key));
+        };
         let short = usize::try_from(winner.len).is_ok_and(|len| len <= MAX_WATCH_VALUE_BYTES);
-        let value = if self.keys_only || !short { None } else { Some(list::value(view, &key, winner)?) };
+        let value = if self.keys_only || !short {
+            None
+        } else {
+            Some(list::value(view, &key, winner)?)
+        };
         let siblings = row.visible(now).count();
-        Ok(WatchChange::Put(WatchPut { dot: winner.dot, stamp: winner.stamp, siblings, len: winner.len, value, key }))
+        Ok(WatchChange::Put(WatchPut {
+            dot: winner.dot,
+            stamp: winner.stamp,
+            siblings,
+            len: winner.len,
+            value,
+            key,
+        }))
     }
 }
 

@@ -56,22 +56,48 @@ impl WatchCursors {
             return last.clone();
         }
         let (database, mut writers) = (self.database.clone(), std::mem::take(&mut self.writers));
-        let read = tokio::task::spawn_blocking(move || (database.with_view(|view| writers.cursor(token, view)), writers));
-        let Ok((Ok(cursor), writers)) = read.await else { return token.into() };
+        let read = tokio::task::spawn_blocking(move || {
+            (
+                database.with_view(|view| writers.cursor(token, view)),
+                writers,
+            )
+        });
+        let Ok((Ok(cursor), writers)) = read.await else {
+            return token.into();
+        };
         self.writers = writers;
-        let same_position = self.last.as_ref().is_some_and(|last| last.token().revision() == token.revision());
-        self.issued = if same_position { self.issued.saturating_add(1) } else { 1 };
-        let far_behind = token.seen.is_some_and(|(seen, _)| seen.saturating_sub(token.revision()) > WATCH_CURSOR_WINDOW);
-        if !self.replication_timeout.is_zero() && !far_behind && self.issued <= MAX_WAITS_PER_POSITION {
+        let same_position = self
+            .last
+            .as_ref()
+            .is_some_and(|last| last.token().revision() == token.revision());
+        self.issued = if same_position {
+            self.issued.saturating_add(1)
+        } else {
+            1
+        };
+        let far_behind = token
+            .seen
+            .is_some_and(|(seen, _)| seen.saturating_sub(token.revision()) > WATCH_CURSOR_WINDOW);
+        if !self.replication_timeout.is_zero()
+            && !far_behind
+            && self.issued <= MAX_WAITS_PER_POSITION
+        {
             self.replication = self.replicate(&cursor).await;
         }
         self.last.insert(cursor).clone()
     }
 
     async fn replicate(&self, cursor: &WatchCursor) -> Replication {
-        let (Some(net), id) = (self.database.node().net(), self.database.id()) else { return Replication::Unknown };
+        let (Some(net), id) = (self.database.node().net(), self.database.id()) else {
+            return Replication::Unknown;
+        };
         match self.replication {
-            Replication::Unknown => return cursor.dots().next().map_or(Replication::Unknown, Replication::Awaiting),
+            Replication::Unknown => {
+                return cursor
+                    .dots()
+                    .next()
+                    .map_or(Replication::Unknown, Replication::Awaiting);
+            }
             Replication::Awaiting(dot) => {
                 let mut held = false;
                 let mut look_once = |peers: Vec<_>| {
@@ -85,10 +111,20 @@ impl WatchCursors {
             }
             Replication::Working => {}
         }
-        let is_new = |dot: &Dot| self.last.as_ref().is_none_or(|last| last.dots().all(|known| known != *dot));
+        let is_new = |dot: &Dot| {
+            self.last
+                .as_ref()
+                .is_none_or(|last| last.dots().all(|known| known != *dot))
+        };
         let deadline = tokio::time::sleep(self.replication_timeout).deadline();
         for dot in cursor.dots().filter(is_new).collect::<Vec<_>>() {
-            if tokio::time::timeout_at(deadline, net.until_held(id, dot, &mut |peers| !peers.is_empty())).await.is_err() {
+            if tokio::time::timeout_at(
+                deadline,
+                net.until_held(id, dot, &mut |peers| !peers.is_empty()),
+            )
+            .await
+            .is_err()
+            {
                 return Replication::Awaiting(dot);
             }
         }
@@ -102,16 +138,29 @@ impl Database {
     ///
     /// # Errors
     /// [`WatchError::TooOld`] if this replica still lacks such blocks, or its log does not reach back to the cursor.
-    pub async fn translate(&self, cursor: &WatchCursor, timeout: Duration) -> Result<WatchToken, WatchError> {
+    pub async fn translate(
+        &self,
+        cursor: &WatchCursor,
+        timeout: Duration,
+    ) -> Result<WatchToken, WatchError> {
         // The translation below reports a block that did not arrive.
         futures::future::join_all(cursor.dots().map(|dot| self.wait_for(dot, timeout))).await;
         let (database, cursor, token) = (self.clone(), cursor.clone(), cursor.token());
         let translated = tokio::task::spawn_blocking(move || {
             let latest = database.shared().recent(Recent::latest);
             database.with_view(|view| {
-                if Watcher::can_resume(&token, latest, view)? { Ok(Some(token)) } else { cursor.translate(latest, view) }
+                if Watcher::can_resume(&token, latest, view)? {
+                    Ok(Some(token))
+                } else {
+                    cursor.translate(latest, view)
+                }
             })
         });
-        translated.await.map_err(|error| ReadError::Store { cause: error.to_string() })??.ok_or(WatchError::TooOld { token })
+        translated
+            .await
+            .map_err(|error| ReadError::Store {
+                cause: error.to_string(),
+            })??
+            .ok_or(WatchError::TooOld { token })
     }
 }

@@ -27,7 +27,17 @@ impl Recent {
     /// Creates an empty buffer at this revision and version vector checksum.
     #[must_use]
     pub fn new(revision: u64, sum: VvSum) -> Self {
-        Self { latest: revision, sum, base: revision, end: Position { revision, dot: None, sum }, ..Self::default() }
+        Self {
+            latest: revision,
+            sum,
+            base: revision,
+            end: Position {
+                revision,
+                dot: None,
+                sum,
+            },
+            ..Self::default()
+        }
     }
 
     /// Records a completed turn. `changes` is absent if the database was not watched.
@@ -38,11 +48,17 @@ impl Recent {
             // Turns between were not watched.
             self.forget(changes.from);
         }
-        self.end = Position { revision: changes.to, dot: Some(changes.dot), sum };
+        self.end = Position {
+            revision: changes.to,
+            dot: Some(changes.dot),
+            sum,
+        };
         self.bytes += cost(&changes);
         self.turns.push_back(changes);
         while self.bytes > MAX_RECENT_BYTES {
-            let Some(oldest) = self.turns.pop_front() else { break };
+            let Some(oldest) = self.turns.pop_front() else {
+                break;
+            };
             self.bytes -= cost(&oldest);
             self.base = oldest.to;
         }
@@ -66,14 +82,26 @@ impl Recent {
         self.turns.clear();
         self.bytes = 0;
         self.base = revision;
-        self.end = Position { revision, dot: None, sum: self.sum };
+        self.end = Position {
+            revision,
+            dot: None,
+            sum: self.sum,
+        };
     }
 
     /// The latest log position, with its dot if buffered.
     #[must_use]
     pub fn latest(&self) -> Position {
-        let unnamed = Position { revision: self.latest, dot: None, sum: self.sum };
-        if self.end.revision == self.latest { self.end } else { unnamed }
+        let unnamed = Position {
+            revision: self.latest,
+            dot: None,
+            sum: self.sum,
+        };
+        if self.end.revision == self.latest {
+            self.end
+        } else {
+            unnamed
+        }
     }
 
     /// How often the log was reset.
@@ -85,10 +113,21 @@ impl Recent {
     /// The keys changed after a revision; `None` when the memory does not reach so far, and in the middle of a turn: a key that was
     /// put and deleted in one turn is not among its keys, and whoever stands between the two has it.
     pub(super) fn since(&self, revision: u64) -> Option<impl Iterator<Item = &Key>> {
-        let first = self.turns.iter().rev().take_while(|turn| turn.to > revision).last();
+        let first = self
+            .turns
+            .iter()
+            .rev()
+            .take_while(|turn| turn.to > revision)
+            .last();
         let between = first.is_none_or(|turn| turn.from == revision);
         let whole = revision >= self.base && self.end.revision == self.latest && between;
-        whole.then(|| self.turns.iter().rev().take_while(move |turn| turn.to > revision).flat_map(|turn| &turn.keys))
+        whole.then(|| {
+            self.turns
+                .iter()
+                .rev()
+                .take_while(move |turn| turn.to > revision)
+                .flat_map(|turn| &turn.keys)
+        })
     }
 
     /// Approximate size in bytes.
@@ -99,6 +138,10 @@ impl Recent {
 }
 
 fn cost(turn: &Changes) -> usize {
-    let keys: usize = turn.keys.iter().map(|key| key.as_bytes().len() + size_of::<Key>()).sum();
+    let keys: usize = turn
+        .keys
+        .iter()
+        .map(|key| key.as_bytes().len() + size_of::<Key>())
+        .sum();
     RECENT_TURN_BYTES + keys
 }

@@ -11,7 +11,10 @@ use futures::Stream;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::{Position, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken, Watcher};
+use super::{
+    Position, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken,
+    Watcher,
+};
 use crate::clock::wall_time;
 use crate::database::Database;
 use crate::engine::EngineHandle;
@@ -55,7 +58,10 @@ enum Phase {
 
 impl std::fmt::Debug for WatchStream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WatchStream").field("watcher", &self.watcher).field("token", &self.token).finish_non_exhaustive()
+        f.debug_struct("WatchStream")
+            .field("watcher", &self.watcher)
+            .field("token", &self.token)
+            .finish_non_exhaustive()
     }
 }
 
@@ -89,10 +95,17 @@ impl Database {
     /// [`MAX_WATCHERS`], and when the database is closed or cannot be read.
     pub fn watch(&self, options: WatchOptions) -> Result<WatchStream, WatchError> {
         let (watching, place) = self.begin_watching()?;
-        let WatchOptions { prefix, from, keys_only } = options;
+        let WatchOptions {
+            prefix,
+            from,
+            keys_only,
+        } = options;
         // Asked first, so that the view is at least as new.
         let latest = self.shared().recent(super::Recent::latest);
-        let new = |at| self.shared().recent(|recent| Watcher::new(prefix.clone(), keys_only, at, recent));
+        let new = |at| {
+            self.shared()
+                .recent(|recent| Watcher::new(prefix.clone(), keys_only, at, recent))
+        };
         let (watcher, phase) = match from {
             WatchFrom::Now => (new(self.named(latest)?), Phase::Look),
             WatchFrom::Token(token) => {
@@ -107,12 +120,27 @@ impl Database {
                 let mut list = ListOptions::new(prefix.clone());
                 list.keys_only = keys_only;
                 let (opened, at) = oneshot::channel();
-                (new(latest), Phase::Opening(at, self.list_from(list, Some(opened))?))
+                (
+                    new(latest),
+                    Phase::Opening(at, self.list_from(list, Some(opened))?),
+                )
             }
         };
-        let token = if matches!(from, WatchFrom::List) { None } else { watcher.token() };
+        let token = if matches!(from, WatchFrom::List) {
+            None
+        } else {
+            watcher.token()
+        };
         let (watcher, ready) = (Some(watcher), VecDeque::new());
-        Ok(WatchStream { database: self.clone(), watcher, ready, phase, token, _watching: watching, _place: place })
+        Ok(WatchStream {
+            database: self.clone(),
+            watcher,
+            ready,
+            phase,
+            token,
+            _watching: watching,
+            _place: place,
+        })
     }
 
     /// From now on the engine remembers what changes.
@@ -121,8 +149,13 @@ impl Database {
             return Err(self.gone().into());
         }
         let place = Arc::clone(&self.node().watchers).try_acquire_owned();
-        let place = place.map_err(|_| WatchError::TooManyWatchers { limit: MAX_WATCHERS })?;
-        Ok((Watching::start(Arc::clone(self.shared()), self.shard().engine.clone()), place))
+        let place = place.map_err(|_| WatchError::TooManyWatchers {
+            limit: MAX_WATCHERS,
+        })?;
+        Ok((
+            Watching::start(Arc::clone(self.shared()), self.shard().engine.clone()),
+            place,
+        ))
     }
 
     /// The position with the block that the log has there, so that it can be resumed from.
@@ -130,8 +163,18 @@ impl Database {
         if at.revision == 0 || at.dot.is_some() {
             return Ok(at);
         }
-        let entry = self.with_view(|view| view.log(at.revision).next().transpose().map_err(|error| read_error(&error)))?;
-        Ok(Position { dot: entry.filter(|entry| entry.revision == at.revision).map(|entry| entry.dot), ..at })
+        let entry = self.with_view(|view| {
+            view.log(at.revision)
+                .next()
+                .transpose()
+                .map_err(|error| read_error(&error))
+        })?;
+        Ok(Position {
+            dot: entry
+                .filter(|entry| entry.revision == at.revision)
+                .map(|entry| entry.dot),
+            ..at
+        })
     }
 }
 
@@ -139,26 +182,56 @@ impl WatchStream {
     /// The current resume token. It also advances on changes outside the prefix.
     pub fn token(&self) -> Option<WatchToken> {
         let told = self.ready.is_empty() && matches!(self.phase, Phase::Look | Phase::Waiting(_));
-        let here = self.watcher.as_ref().filter(|_| told).and_then(Watcher::token);
+        let here = self
+            .watcher
+            .as_ref()
+            .filter(|_| told)
+            .and_then(Watcher::token);
         here.or(self.token)
     }
 
-    fn fail(&mut self, error: impl Into<WatchError>) -> Poll<Option<Result<WatchEvent, WatchError>>> {
+    fn fail(
+        &mut self,
+        error: impl Into<WatchError>,
+    ) -> Poll<Option<Result<WatchEvent, WatchError>>> {
         self.phase = Phase::Ended;
         Poll::Ready(Some(Err(error.into())))
     }
 
     fn listed(&mut self, entry: Entry) {
-        let Entry { key, value, dot, stamp, siblings, len, .. } = entry;
+        let Entry {
+            key,
+            value,
+            dot,
+            stamp,
+            siblings,
+            len,
+            ..
+        } = entry;
         let short = usize::try_from(len).is_ok_and(|len| len <= MAX_WATCH_VALUE_BYTES);
-        let wanted = self.watcher.as_ref().is_some_and(|watcher| !watcher.keys_only());
+        let wanted = self
+            .watcher
+            .as_ref()
+            .is_some_and(|watcher| !watcher.keys_only());
         let value = (short && wanted).then_some(value);
-        let change = WatchChange::Put(WatchPut { key, dot, stamp, siblings, len, value });
-        self.ready.push_back(WatchEvent { change, token: None });
+        let change = WatchChange::Put(WatchPut {
+            key,
+            dot,
+            stamp,
+            siblings,
+            len,
+            value,
+        });
+        self.ready.push_back(WatchEvent {
+            change,
+            token: None,
+        });
     }
 
     fn look(&mut self) {
-        let Some(mut watcher) = self.watcher.take() else { return self.phase = Phase::Ended };
+        let Some(mut watcher) = self.watcher.take() else {
+            return self.phase = Phase::Ended;
+        };
         let mut changed: watch::Receiver<u64> = self.database.shared().changes();
         if !self.database.shared().recent(|recent| watcher.look(recent)) {
             self.watcher = Some(watcher);
@@ -197,35 +270,46 @@ impl Stream for WatchStream {
                     std::task::ready!(changed.as_mut().poll(context));
                     this.phase = Phase::Look;
                 }
-                Phase::Reading(reading) => match std::task::ready!(Pin::new(reading).poll(context)) {
+                Phase::Reading(reading) => match std::task::ready!(Pin::new(reading).poll(context))
+                {
                     Ok((watcher, Ok(events))) => {
                         this.watcher = Some(watcher);
                         this.ready = events.into();
                         this.phase = Phase::Look;
                     }
                     Ok((_, Err(error))) => return this.fail(error),
-                    Err(error) => return this.fail(ReadError::Store { cause: error.to_string() }),
+                    Err(error) => {
+                        return this.fail(ReadError::Store {
+                            cause: error.to_string(),
+                        });
+                    }
                 },
                 Phase::Opening(opened, _) => {
                     // Without a position the listing has failed, and its first item says why.
                     let at = std::task::ready!(Pin::new(opened).poll(context)).unwrap_or_default();
-                    if let Phase::Opening(_, list) = std::mem::replace(&mut this.phase, Phase::Look) {
+                    if let Phase::Opening(_, list) = std::mem::replace(&mut this.phase, Phase::Look)
+                    {
                         this.phase = Phase::Listing(at, list);
                     }
                 }
-                Phase::Listing(at, list) => match std::task::ready!(Pin::new(list).poll_next(context)) {
-                    Some(Ok(ListItem::Entry(entry))) => this.listed(entry),
-                    Some(Ok(ListItem::CommonPrefix(_))) => {}
-                    Some(Err(error)) => return this.fail(error),
-                    None => {
-                        let at = *at;
-                        if let Some(watcher) = &mut this.watcher {
-                            watcher.restart(at);
+                Phase::Listing(at, list) => {
+                    match std::task::ready!(Pin::new(list).poll_next(context)) {
+                        Some(Ok(ListItem::Entry(entry))) => this.listed(entry),
+                        Some(Ok(ListItem::CommonPrefix(_))) => {}
+                        Some(Err(error)) => return this.fail(error),
+                        None => {
+                            let at = *at;
+                            if let Some(watcher) = &mut this.watcher {
+                                watcher.restart(at);
+                            }
+                            this.ready.push_back(WatchEvent {
+                                change: WatchChange::Listed,
+                                token: at.token(),
+                            });
+                            this.phase = Phase::Look;
                         }
-                        this.ready.push_back(WatchEvent { change: WatchChange::Listed, token: at.token() });
-                        this.phase = Phase::Look;
                     }
-                },
+                }
             }
         }
     }

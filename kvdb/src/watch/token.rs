@@ -26,13 +26,19 @@ impl VvSum {
     /// Computes the checksum of a version vector.
     #[must_use]
     pub fn of(vv: &VersionVector) -> Self {
-        vv.iter().fold(Self::default(), |sum, (replica, seq)| sum.raised(&replica, 0, seq))
+        vv.iter().fold(Self::default(), |sum, (replica, seq)| {
+            sum.raised(&replica, 0, seq)
+        })
     }
 
     /// The checksum after raising one entry.
     #[must_use]
     pub fn raised(self, replica: &ReplicaId, from: u64, to: u64) -> Self {
-        Self(self.0.wrapping_sub(mark(replica, from)).wrapping_add(mark(replica, to)))
+        Self(
+            self.0
+                .wrapping_sub(mark(replica, from))
+                .wrapping_add(mark(replica, to)),
+        )
     }
 
     /// The checksum after merging one more block.
@@ -49,7 +55,9 @@ impl VvSum {
 
 /// Replica ids are hashes already; this mixes the seq in, as splitmix64 does. An entry of 0 is none.
 fn mark(replica: &ReplicaId, seq: u64) -> u64 {
-    let id = replica.0.iter().fold(0_u64, |id, byte| id.rotate_left(8).wrapping_mul(0x0100_0000_01b3) ^ u64::from(*byte));
+    let id = replica.0.iter().fold(0_u64, |id, byte| {
+        id.rotate_left(8).wrapping_mul(0x0100_0000_01b3) ^ u64::from(*byte)
+    });
     let mut mixed = id.wrapping_add(seq.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -62,7 +70,10 @@ impl Position {
     pub fn token(&self) -> Option<WatchToken> {
         // An entry without a block says that rows were replaced as a whole: nothing goes on from there.
         let dot = self.dot.filter(|dot| dot.seq > 0);
-        (self.revision == 0 || dot.is_some()).then_some(WatchToken { at: Self { dot, ..*self }, seen: None })
+        (self.revision == 0 || dot.is_some()).then_some(WatchToken {
+            at: Self { dot, ..*self },
+            seen: None,
+        })
     }
 }
 
@@ -107,7 +118,9 @@ impl fmt::Display for WatchToken {
             Some(dot) => write!(f, "{}-{dot}-{:016x}", self.at.revision, self.at.sum.0)?,
             None => f.write_str("0")?,
         }
-        self.seen.map_or(Ok(()), |(revision, sum)| write!(f, "-{revision}-{:016x}", sum.0))
+        self.seen.map_or(Ok(()), |(revision, sum)| {
+            write!(f, "-{revision}-{:016x}", sum.0)
+        })
     }
 }
 
@@ -119,10 +132,14 @@ impl FromStr for WatchToken {
             ["0"] => (Position::default(), None),
             ["0", seen, told] => (Position::default(), Some((seen, told))),
             [revision, replica, seq, sum] => (place(revision, replica, seq, sum)?, None),
-            [revision, replica, seq, sum, seen, told] => (place(revision, replica, seq, sum)?, Some((seen, told))),
+            [revision, replica, seq, sum, seen, told] => {
+                (place(revision, replica, seq, sum)?, Some((seen, told)))
+            }
             _ => return Err(WatchTokenError),
         };
-        let seen = seen.map(|(revision, sum)| Ok((number(revision)?, hex(sum)?))).transpose()?;
+        let seen = seen
+            .map(|(revision, sum)| Ok((number(revision)?, hex(sum)?)))
+            .transpose()?;
         if seen.is_some_and(|(revision, _)| revision <= at.revision) {
             return Err(WatchTokenError);
         }
@@ -131,8 +148,14 @@ impl FromStr for WatchToken {
 }
 
 fn place(revision: &str, replica: &str, seq: &str, sum: &str) -> Result<Position, WatchTokenError> {
-    let dot = format!("{replica}-{seq}").parse().map_err(|_| WatchTokenError)?;
-    Ok(Position { revision: number(revision)?, dot: Some(dot), sum: hex(sum)? })
+    let dot = format!("{replica}-{seq}")
+        .parse()
+        .map_err(|_| WatchTokenError)?;
+    Ok(Position {
+        revision: number(revision)?,
+        dot: Some(dot),
+        sum: hex(sum)?,
+    })
 }
 
 /// Only the one form that Display writes: no sign, no leading zero.
@@ -144,16 +167,25 @@ fn number(text: &str) -> Result<u64, WatchTokenError> {
 }
 
 fn hex(text: &str) -> Result<VvSum, WatchTokenError> {
-    if text.len() != 16 || !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+    if text.len() != 16
+        || !text
+            .bytes()
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    {
         return Err(WatchTokenError);
     }
-    u64::from_str_radix(text, 16).map(VvSum).map_err(|_| WatchTokenError)
+    u64::from_str_radix(text, 16)
+        .map(VvSum)
+        .map_err(|_| WatchTokenError)
 }
 
 /// Any text is refused, or the one form of its token; tells which.
 #[cfg(any(test, fuzzing))]
 pub(super) fn read_any(text: &str) -> bool {
     let token = text.parse::<WatchToken>();
-    assert!(token.is_err() || token.is_ok_and(|token| token.to_string() == text), "two forms of {text:?}");
+    assert!(
+        token.is_err() || token.is_ok_and(|token| token.to_string() == text),
+        "two forms of {text:?}"
+    );
     token.is_ok()
 }

@@ -27,16 +27,45 @@ impl Check for Acks {
     fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
         if let Observation::Fleet(FleetSeen::Released { node, database }) = seen {
             let copy = truth.copy(*node, *database);
-            self.deleted.insert((*node, *database), (truth.now, copy.order.iter().take(copy.said_synced).copied().collect()));
+            self.deleted.insert(
+                (*node, *database),
+                (
+                    truth.now,
+                    copy.order.iter().take(copy.said_synced).copied().collect(),
+                ),
+            );
         }
-        let Observation::Acked { node, database, durable, .. } = seen else { return Ok(()) };
+        let Observation::Acked {
+            node,
+            database,
+            durable,
+            ..
+        } = seen
+        else {
+            return Ok(());
+        };
         let copy = truth.copy(*node, *database);
-        let deleted = self.deleted.get(&(*node, *database)).filter(|(at, _)| truth.now <= *at + QUEUED);
+        let deleted = self
+            .deleted
+            .get(&(*node, *database))
+            .filter(|(at, _)| truth.now <= *at + QUEUED);
         for (replica, seq) in *durable {
-            let dot = Dot { replica: *replica, seq: *seq };
+            let dot = Dot {
+                replica: *replica,
+                seq: *seq,
+            };
             let queued = deleted.is_some_and(|(_, synced)| synced.contains(&dot));
-            if !queued && !copy.order.iter().take(copy.said_synced).rev().any(|known| *known == dot) {
-                return Err(format!("n{node} acknowledges {dot} as durable before the fsync completed"));
+            if !queued
+                && !copy
+                    .order
+                    .iter()
+                    .take(copy.said_synced)
+                    .rev()
+                    .any(|known| *known == dot)
+            {
+                return Err(format!(
+                    "n{node} acknowledges {dot} as durable before the fsync completed"
+                ));
             }
         }
         Ok(())

@@ -20,11 +20,18 @@ impl Check for Agreement {
     }
 
     fn finish(&mut self, world: &WorldView<'_>, _: &Truth) -> Verdict {
-        let nodes: Vec<NodeId> = (0..world.nodes()).filter(|node| world.is_up(*node)).collect();
+        let nodes: Vec<NodeId> = (0..world.nodes())
+            .filter(|node| world.is_up(*node))
+            .collect();
         for one in &nodes {
             for other in nodes.iter().filter(|other| *other > one) {
                 for database in world.databases() {
-                    let (Some(a), Some(b)) = (world.replica(*one, database), world.replica(*other, database)) else { continue };
+                    let (Some(a), Some(b)) = (
+                        world.replica(*one, database),
+                        world.replica(*other, database),
+                    ) else {
+                        continue;
+                    };
                     if a.vv() == b.vv() && a.meta().digest != b.meta().digest && self.reports == 0 {
                         return Err(format!(
                             "n{one} and n{other} have equal version vectors but different digests, and neither reports it"

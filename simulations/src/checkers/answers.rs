@@ -15,17 +15,40 @@ impl Check for Answers {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
-        let Merging { node, block, before, local, .. } = *merging;
-        let sure = block.answers().iter().filter(|answer| local && !before.unsure.contains(&answer.request));
-        let again = sure.into_iter().find_map(|answer| before.answers.get(&answer.request));
+        let Merging {
+            node,
+            block,
+            before,
+            local,
+            ..
+        } = *merging;
+        let sure = block
+            .answers()
+            .iter()
+            .filter(|answer| local && !before.unsure.contains(&answer.request));
+        let again = sure
+            .into_iter()
+            .find_map(|answer| before.answers.get(&answer.request));
         match again {
-            Some(first) => Err(format!("n{node} applies a request in {} that it already applied in {first}", block.dot())),
+            Some(first) => Err(format!(
+                "n{node} applies a request in {} that it already applied in {first}",
+                block.dot()
+            )),
             None => Ok(()),
         }
     }
 
     fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
-        let Observation::Answered { node, database, request, answer: Ok(written), .. } = seen else { return Ok(()) };
+        let Observation::Answered {
+            node,
+            database,
+            request,
+            answer: Ok(written),
+            ..
+        } = seen
+        else {
+            return Ok(());
+        };
         let copy = truth.copy(*node, *database);
         if copy.unsure.contains(request) {
             return Ok(());
@@ -34,8 +57,19 @@ impl Check for Answers {
     }
 
     /// What is kept of requests is what their blocks say.
-    fn glance(&mut self, node: NodeId, database: DatabaseId, world: &WorldView<'_>, truth: &Truth) -> Verdict {
-        let Some(view) = world.store(node).and_then(|store| store.view(&database).ok()) else { return Ok(()) };
+    fn glance(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        world: &WorldView<'_>,
+        truth: &Truth,
+    ) -> Verdict {
+        let Some(view) = world
+            .store(node)
+            .and_then(|store| store.view(&database).ok())
+        else {
+            return Ok(());
+        };
         let copy = truth.copy(node, database);
         let mut known = 0;
         for found in view.requests(None) {
@@ -47,28 +81,46 @@ impl Check for Answers {
             let (first, unsure) = (copy.answers.get(&request), copy.unsure.contains(&request));
             known += usize::from(first.is_some() && !unsure);
             let says = truth.blocks.get(&(database, record.dot)).and_then(|block| {
-                let answer = block.answers().iter().find(|answer| answer.request == request)?;
+                let answer = block
+                    .answers()
+                    .iter()
+                    .find(|answer| answer.request == request)?;
                 Some(answer.ops == record.ops && block.stamp() == record.stamp)
             });
             // What was forgotten here a snapshot may bring again.
             if first.is_none() && !truth.is_forgotten(&request) {
-                return Err(format!("n{node} keeps the outcome of {request:?}, which it has not merged"));
+                return Err(format!(
+                    "n{node} keeps the outcome of {request:?}, which it has not merged"
+                ));
             }
             let first = unsure || first.is_none_or(|first| *first == record.dot);
             if says != Some(true) || !first {
-                return Err(format!("n{node} stores {record:?} for {request:?}, expected {:?}", copy.answers.get(&request)));
+                return Err(format!(
+                    "n{node} stores {record:?} for {request:?}, expected {:?}",
+                    copy.answers.get(&request)
+                ));
             }
         }
-        let must = copy.answers.keys().filter(|request| !copy.unsure.contains(*request)).count();
-        if known == must { Ok(()) } else { Err(format!("n{node} stores {known} request outcomes, expected {must}")) }
+        let must = copy
+            .answers
+            .keys()
+            .filter(|request| !copy.unsure.contains(*request))
+            .count();
+        if known == must {
+            Ok(())
+        } else {
+            Err(format!(
+                "n{node} stores {known} request outcomes, expected {must}"
+            ))
+        }
     }
 }
 
 fn first_outcome(node: NodeId, said: Option<Dot>, first: Option<&Dot>) -> Verdict {
     match (said, first) {
-        (Some(said), Some(first)) if said != *first => {
-            Err(format!("n{node} returns {said} for a request whose first outcome was {first}"))
-        }
+        (Some(said), Some(first)) if said != *first => Err(format!(
+            "n{node} returns {said} for a request whose first outcome was {first}"
+        )),
         _ => Ok(()),
     }
 }

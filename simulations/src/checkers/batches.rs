@@ -25,23 +25,48 @@ impl Check for Batches {
             Observation::Asked { ops, .. } => {
                 for op in *ops {
                     if let Change::Put { value, .. } = &op.change {
-                        self.values.entry(op.key.clone()).or_default().insert(value.clone());
+                        self.values
+                            .entry(op.key.clone())
+                            .or_default()
+                            .insert(value.clone());
                     }
                 }
             }
-            Observation::Answered { database, ops, answer: Ok(written), .. } => {
-                let Some(dot) = written.dot else { return Ok(()) };
-                let Some(block) = truth.blocks.get(&(*database, dot)) else { return Ok(()) };
+            Observation::Answered {
+                database,
+                ops,
+                answer: Ok(written),
+                ..
+            } => {
+                let Some(dot) = written.dot else {
+                    return Ok(());
+                };
+                let Some(block) = truth.blocks.get(&(*database, dot)) else {
+                    return Ok(());
+                };
                 for (asked, outcome) in ops.iter().zip(&written.ops) {
-                    if matches!(outcome, OpOutcome::Put | OpOutcome::Deleted) && !block.ops().iter().any(|op| op.key == asked.key)
+                    if matches!(outcome, OpOutcome::Put | OpOutcome::Deleted)
+                        && !block.ops().iter().any(|op| op.key == asked.key)
                     {
-                        return Err(format!("a batch was committed as {dot}, which has no op for {}", asked.key));
+                        return Err(format!(
+                            "a batch was committed as {dot}, which has no op for {}",
+                            asked.key
+                        ));
                     }
                 }
                 for op in block.ops() {
-                    let Change::Put { value, .. } = &op.change else { continue };
-                    if !self.values.get(&op.key).is_some_and(|values| values.contains(value)) {
-                        return Err(format!("{dot} puts a value at {} that no client wrote", op.key));
+                    let Change::Put { value, .. } = &op.change else {
+                        continue;
+                    };
+                    if !self
+                        .values
+                        .get(&op.key)
+                        .is_some_and(|values| values.contains(value))
+                    {
+                        return Err(format!(
+                            "{dot} puts a value at {} that no client wrote",
+                            op.key
+                        ));
                     }
                 }
             }

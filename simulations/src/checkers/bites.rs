@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use crdt::testing::{FakeSigner, Reference};
 use crdt::{
-    Answer, Author, Block, Change, DatabaseId, Dot, Draft, Durability, Heads, Key, LocalOp, Meta, Op, OpOutcome, ReplicaId,
-    RequestId, RequestRecord, Row, RowWrite, Stamp, Truncation, WallTime, WriteSet,
+    Answer, Author, Block, Change, DatabaseId, Dot, Draft, Durability, Heads, Key, LocalOp, Meta,
+    Op, OpOutcome, ReplicaId, RequestId, RequestRecord, Row, RowWrite, Stamp, Truncation, WallTime,
+    WriteSet,
 };
 use kvdb::engine::port::Written;
 
@@ -21,7 +22,10 @@ fn key(text: &str) -> Key {
 }
 
 fn put(value: &'static str) -> Change {
-    Change::Put { value: value.into(), expiry: None }
+    Change::Put {
+        value: value.into(),
+        expiry: None,
+    }
 }
 
 /// A block of one op, on top of `parents`, which it supersedes.
@@ -29,16 +33,39 @@ fn block(writer: u8, seq: u64, stamp: u64, change: Change, superseded: &[&Block]
     answering(writer, seq, stamp, change, superseded, Vec::new())
 }
 
-fn answering(writer: u8, seq: u64, stamp: u64, change: Change, superseded: &[&Block], answers: Vec<Answer>) -> Block {
+fn answering(
+    writer: u8,
+    seq: u64,
+    stamp: u64,
+    change: Change,
+    superseded: &[&Block],
+    answers: Vec<Answer>,
+) -> Block {
     let signer = FakeSigner([writer; 32]);
-    let op = Op { key: key("/k"), change, superseded: superseded.iter().map(|block| block.dot()).collect(), kept: Vec::new() };
+    let op = Op {
+        key: key("/k"),
+        change,
+        superseded: superseded.iter().map(|block| block.dot()).collect(),
+        kept: Vec::new(),
+    };
     let mut heads = Heads::default();
     for block in superseded {
         heads.merge(block);
     }
-    let author = Author { public_key: [writer; 32], nonce: 1 };
+    let author = Author {
+        public_key: [writer; 32],
+        nonce: 1,
+    };
     let parents = heads.parents(Some(author.replica(&DATABASE)));
-    let draft = Draft { database: DATABASE, author, seq, stamp: Stamp(stamp), parents, ops: vec![op], answers };
+    let draft = Draft {
+        database: DATABASE,
+        author,
+        seq,
+        stamp: Stamp(stamp),
+        parents,
+        ops: vec![op],
+        answers,
+    };
     Block::seal(draft, &signer).unwrap()
 }
 
@@ -50,9 +77,20 @@ fn truth_of(blocks: &[&Block]) -> Truth {
     truth
 }
 
-fn answered<'a>(answer: &'a Result<Written, kvdb::WriteError>, ops: &'a [LocalOp]) -> Observation<'a> {
+fn answered<'a>(
+    answer: &'a Result<Written, kvdb::WriteError>,
+    ops: &'a [LocalOp],
+) -> Observation<'a> {
     let (request, durability) = (RequestId([1; 16]), Durability::Buffered);
-    Observation::Answered { client: 3, node: 0, database: DATABASE, request, ops, durability, answer }
+    Observation::Answered {
+        client: 3,
+        node: 0,
+        database: DATABASE,
+        request,
+        ops,
+        durability,
+        answer,
+    }
 }
 
 #[test]
@@ -60,7 +98,10 @@ fn order_of_one_caller_notices_an_earlier_dot_after_a_later_one() {
     let mut check = order::Callers::default();
     let replica = ReplicaId([9; 16]);
     let mut say = |seq| {
-        let answer = Ok(Written { dot: Some(Dot { replica, seq }), ops: vec![OpOutcome::Put] });
+        let answer = Ok(Written {
+            dot: Some(Dot { replica, seq }),
+            ops: vec![OpOutcome::Put],
+        });
         check.seen(&answered(&answer, &[]), &Truth::default())
     };
     assert!(say(4).is_ok() && say(5).is_ok());
@@ -75,8 +116,17 @@ fn a_deleted_value_that_is_written_again_is_noticed() {
     let sibling = Reference::fold([&first]).rows[&key("/k")][0].clone();
     let mut set = empty_set();
     assert!(deleted::Deleted.committed(0, &set, &truth).is_ok());
-    set.rows.push(RowWrite { key: key("/k"), row: Row::new(vec![sibling]), dropped: Vec::new() });
-    assert!(deleted::Deleted.committed(0, &set, &truth).unwrap_err().contains("back"));
+    set.rows.push(RowWrite {
+        key: key("/k"),
+        row: Row::new(vec![sibling]),
+        dropped: Vec::new(),
+    });
+    assert!(
+        deleted::Deleted
+            .committed(0, &set, &truth)
+            .unwrap_err()
+            .contains("back")
+    );
     assert!(rows::Rows.committed(0, &set, &truth).is_err());
 }
 
@@ -104,23 +154,57 @@ fn housekeeping_that_writes_a_row_is_noticed() {
     set.snapshot.push(crdt::SnapshotWrite::Seal);
     let mut check = unchanged::Unchanged::default();
     assert!(check.committed(0, &set, &truth).is_ok());
-    set.rows.push(RowWrite { key: key("/k"), row: Row::new(vec![sibling]), dropped: Vec::new() });
+    set.rows.push(RowWrite {
+        key: key("/k"),
+        row: Row::new(vec![sibling]),
+        dropped: Vec::new(),
+    });
     assert!(check.committed(0, &set, &truth).unwrap_err().contains("/k"));
-    set.snapshot.push(crdt::SnapshotWrite::Switch { revision: 3 });
-    assert!(check.committed(0, &set, &truth).is_ok(), "a switch is meant to be seen");
+    set.snapshot
+        .push(crdt::SnapshotWrite::Switch { revision: 3 });
+    assert!(
+        check.committed(0, &set, &truth).is_ok(),
+        "a switch is meant to be seen"
+    );
 }
 
 #[test]
-fn an_outcome_that_is_forgotten_before_an_older_one_is_noticed_and_one_that_is_only_replaced_is_not() {
+fn an_outcome_that_is_forgotten_before_an_older_one_is_noticed_and_one_that_is_only_replaced_is_not()
+ {
     let (old, other) = (RequestId([1; 16]), RequestId([2; 16]));
-    let truth = truth_of(&[&answering(1, 1, 10, put("a"), &[], vec![Answer { request: old, ops: vec![0] }])]);
+    let truth = truth_of(&[&answering(
+        1,
+        1,
+        10,
+        put("a"),
+        &[],
+        vec![Answer {
+            request: old,
+            ops: vec![0],
+        }],
+    )]);
     let mut check = tidy::Tidy::new(0);
     let mut set = empty_set();
     set.forgotten.push((other, Stamp(20)));
-    assert!(check.trimming(0, &set, &truth).unwrap_err().contains("which is older"));
+    assert!(
+        check
+            .trimming(0, &set, &truth)
+            .unwrap_err()
+            .contains("which is older")
+    );
     // The record that a snapshot had left, which was given up.
-    let dot = Dot { replica: ReplicaId([9; 16]), seq: 1 };
-    set.requests.push((other, RequestRecord { dot, ops: vec![0], stamp: Stamp(30) }));
+    let dot = Dot {
+        replica: ReplicaId([9; 16]),
+        seq: 1,
+    };
+    set.requests.push((
+        other,
+        RequestRecord {
+            dot,
+            ops: vec![0],
+            stamp: Stamp(30),
+        },
+    ));
     assert!(check.trimming(0, &set, &truth).is_ok());
 }
 
@@ -130,10 +214,25 @@ fn a_node_that_dials_in_vain_without_a_pause_is_noticed() {
     let (mut truth, mut check) = (Truth::default(), dials::Dials::default());
     let mut dial = |at, stray| {
         truth.now = Time::ms(at);
-        check.seen(&Observation::StrayDial { node: 0, address: &address, stray }, &truth)
+        check.seen(
+            &Observation::StrayDial {
+                node: 0,
+                address: &address,
+                stray,
+            },
+            &truth,
+        )
     };
-    assert!(dial(0, Stray::Nobody).is_ok() && dial(1_000, Stray::Nobody).is_ok() && dial(3_000, Stray::Nobody).is_ok());
-    assert!(dial(4_000, Stray::Nobody).unwrap_err().contains("expected a backoff"));
+    assert!(
+        dial(0, Stray::Nobody).is_ok()
+            && dial(1_000, Stray::Nobody).is_ok()
+            && dial(3_000, Stray::Nobody).is_ok()
+    );
+    assert!(
+        dial(4_000, Stray::Nobody)
+            .unwrap_err()
+            .contains("expected a backoff")
+    );
     assert!(dial(90_000, Stray::Itself).unwrap_err().contains("itself"));
 }
 
@@ -149,8 +248,14 @@ impl Checker for Early {
     }
 
     fn observe(&mut self, _: Time, seen: &Observation<'_>, world: &WorldView<'_>) -> Verdict {
-        if matches!(seen, Observation::Committed { .. }) && world.nodes() == 2 && world.is_up(0) && world.is_up(1) {
-            self.found.borrow_mut().extend(equality::Equality.finish(world, &Truth::default()).err());
+        if matches!(seen, Observation::Committed { .. })
+            && world.nodes() == 2
+            && world.is_up(0)
+            && world.is_up(1)
+        {
+            self.found
+                .borrow_mut()
+                .extend(equality::Equality.finish(world, &Truth::default()).err());
         }
         Ok(())
     }
@@ -160,41 +265,115 @@ impl Checker for Early {
 fn replicas_that_differ_are_noticed_and_those_that_do_not_are_not() {
     let scenario = Scenario {
         nodes: 2,
-        workload: crate::scenario::Workload { clients: 1, operations: 5, ..Default::default() },
-        faults: crate::scenario::Faults { seconds: 5, gap_ms: 0, ..Default::default() },
+        workload: crate::scenario::Workload {
+            clients: 1,
+            operations: 5,
+            ..Default::default()
+        },
+        faults: crate::scenario::Faults {
+            seconds: 5,
+            gap_ms: 0,
+            ..Default::default()
+        },
         ..Scenario::default()
     };
     let early = Early::default();
     let found = std::rc::Rc::clone(&early.found);
-    let outcome = run(&scenario, 1, Extras { checkers: vec![Box::new(early)], ..Extras::default() });
+    let outcome = run(
+        &scenario,
+        1,
+        Extras {
+            checkers: vec![Box::new(early)],
+            ..Extras::default()
+        },
+    );
     // In the end they are equal, and just after a write they are not.
     assert_eq!(outcome.violation, None);
-    assert!(found.borrow().iter().any(|what| what.contains("version vectors")), "{:?}", found.borrow());
+    assert!(
+        found
+            .borrow()
+            .iter()
+            .any(|what| what.contains("version vectors")),
+        "{:?}",
+        found.borrow()
+    );
 }
 
 #[test]
 fn watchers_that_are_told_less_or_go_on_from_nowhere_are_noticed() {
-    let (one, two) = (block(1, 1, 10, put("a"), &[]), block(2, 1, 20, put("b"), &[]));
+    let (one, two) = (
+        block(1, 1, 10, put("a"), &[]),
+        block(2, 1, 20, put("b"), &[]),
+    );
     let mut truth = truth_of(&[&one, &two]);
     let prefix = Prefix::root();
     let says = |truth: &Truth, what: Watched<'_>, check: &mut watch::Watching| {
-        check.seen(&Observation::Watch { watcher: 0, node: 0, database: DATABASE, prefix: &prefix, what }, truth)
+        check.seen(
+            &Observation::Watch {
+                watcher: 0,
+                node: 0,
+                database: DATABASE,
+                prefix: &prefix,
+                what,
+            },
+            truth,
+        )
     };
     let mut check = watch::Watching::default();
-    let (right, wrong) = (BTreeMap::from([(key("/k"), two.dot())]), BTreeMap::from([(key("/k"), one.dot())]));
-    assert!(says(&truth, Watched::Listed { map: &right, at: 2, wall: WallTime(0) }, &mut check).is_ok());
-    assert!(says(&truth, Watched::Listed { map: &wrong, at: 2, wall: WallTime(0) }, &mut check).is_err());
+    let (right, wrong) = (
+        BTreeMap::from([(key("/k"), two.dot())]),
+        BTreeMap::from([(key("/k"), one.dot())]),
+    );
+    assert!(
+        says(
+            &truth,
+            Watched::Listed {
+                map: &right,
+                at: 2,
+                wall: WallTime(0)
+            },
+            &mut check
+        )
+        .is_ok()
+    );
+    assert!(
+        says(
+            &truth,
+            Watched::Listed {
+                map: &wrong,
+                at: 2,
+                wall: WallTime(0)
+            },
+            &mut check
+        )
+        .is_err()
+    );
     assert!(says(&truth, Watched::CaughtUp { map: &right }, &mut check).is_ok());
     let token = |text: String| text.parse::<kvdb::WatchToken>().unwrap();
     let good = token(format!("1-{}-0000000000000000", one.dot()));
     assert!(says(&truth, Watched::Resumed(good), &mut check).is_ok());
     assert!(says(&truth, Watched::CaughtUp { map: &wrong }, &mut check).is_err());
     assert!(says(&truth, Watched::TooOld(good), &mut check).is_err());
-    assert!(says(&truth, Watched::Resumed(token(format!("1-{}-0000000000000000", two.dot()))), &mut check).is_err());
+    assert!(
+        says(
+            &truth,
+            Watched::Resumed(token(format!("1-{}-0000000000000000", two.dot()))),
+            &mut check
+        )
+        .is_err()
+    );
     let mut set = empty_set();
-    set.snapshot.push(crdt::SnapshotWrite::Switch { revision: 3 });
+    set.snapshot
+        .push(crdt::SnapshotWrite::Switch { revision: 3 });
     truth.switch(0, &set).unwrap();
     assert!(says(&truth, Watched::TooOld(good), &mut check).is_ok());
-    assert!(says(&truth, Watched::Resumed(good), &mut check).is_ok(), "the log has it; what came after it ends in a reset");
-    assert!(says(&truth, Watched::CaughtUp { map: &right }, &mut check).unwrap_err().contains("snapshot"));
+    assert!(
+        says(&truth, Watched::Resumed(good), &mut check).is_ok(),
+        "the log has it; what came after it ends in a reset"
+    );
+    assert!(
+        says(&truth, Watched::CaughtUp { map: &right }, &mut check)
+            .unwrap_err()
+            .contains("snapshot")
+    );
 }

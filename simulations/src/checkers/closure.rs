@@ -15,9 +15,17 @@ impl Check for Closure {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
-        let Merging { node, block, before, .. } = *merging;
+        let Merging {
+            node,
+            block,
+            before,
+            ..
+        } = *merging;
         if block.database() != merging.database {
-            return Err(format!("n{node} merges {} into the wrong database", block.dot()));
+            return Err(format!(
+                "n{node} merges {} into the wrong database",
+                block.dot()
+            ));
         }
         if before.covers(&block.dot()) {
             return Err(format!("n{node} merges {} a second time", block.dot()));
@@ -28,7 +36,17 @@ impl Check for Closure {
         }
     }
 
-    fn started(&mut self, node: NodeId, database: DatabaseId, _: &Copy, _: bool, truth: &Truth) -> Verdict {
-        truth.fold(node, database).map(drop).map_err(|what| format!("n{node} after starting: {what}"))
+    fn started(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        _: &Copy,
+        _: bool,
+        truth: &Truth,
+    ) -> Verdict {
+        truth
+            .fold(node, database)
+            .map(drop)
+            .map_err(|what| format!("n{node} after starting: {what}"))
     }
 }

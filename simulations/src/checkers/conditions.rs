@@ -34,15 +34,34 @@ impl Check for Conditions {
         if !self.any {
             return Ok(());
         }
-        let Merging { node, block, before, local, wall, .. } = *merging;
+        let Merging {
+            node,
+            block,
+            before,
+            local,
+            wall,
+            ..
+        } = *merging;
         for op in block.ops() {
             *self.touched.entry((node, op.key.clone())).or_default() += 1;
         }
         if local {
-            let found = block.ops().iter().map(|op| (op.key.clone(), before.winner(&op.key, wall))).collect();
+            let found = block
+                .ops()
+                .iter()
+                .map(|op| (op.key.clone(), before.winner(&op.key, wall)))
+                .collect();
             self.found.insert((merging.database, block.dot()), found);
-            if let Some(answer) = block.answers().iter().find(|answer| self.refused.contains(&(node, answer.request))) {
-                return Err(format!("{} of n{node} contains the refused write {:?}", block.dot(), answer.request));
+            if let Some(answer) = block
+                .answers()
+                .iter()
+                .find(|answer| self.refused.contains(&(node, answer.request)))
+            {
+                return Err(format!(
+                    "{} of n{node} contains the refused write {:?}",
+                    block.dot(),
+                    answer.request
+                ));
             }
         }
         Ok(())
@@ -50,31 +69,65 @@ impl Check for Conditions {
 
     fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
         match seen {
-            Observation::Asked { client, node, database, request, ops, .. } => {
+            Observation::Asked {
+                client,
+                node,
+                database,
+                request,
+                ops,
+                ..
+            } => {
                 self.refused.remove(&(*node, *request));
-                let Some(op) = ops.iter().find(|op| op.terms.as_ref().is_some_and(|terms| terms.condition.is_some())) else {
+                let Some(op) = ops.iter().find(|op| {
+                    op.terms
+                        .as_ref()
+                        .is_some_and(|terms| terms.condition.is_some())
+                }) else {
                     return Ok(());
                 };
                 self.any = true;
-                let touched = self.touched.get(&(*node, op.key.clone())).copied().unwrap_or(0);
+                let touched = self
+                    .touched
+                    .get(&(*node, op.key.clone()))
+                    .copied()
+                    .unwrap_or(0);
                 // Expired or not is the clock's to say, which goes on.
                 let copy = truth.copy(*node, *database);
-                let plain = copy.alive.get(&op.key).is_none_or(|puts| puts.values().all(|put| put.expiry.is_none()));
+                let plain = copy
+                    .alive
+                    .get(&op.key)
+                    .is_none_or(|puts| puts.values().all(|put| put.expiry.is_none()));
                 if plain {
-                    self.asked.insert((*client, *request), (op.key.clone(), touched, copy.winner(&op.key, WallTime(0))));
+                    self.asked.insert(
+                        (*client, *request),
+                        (op.key.clone(), touched, copy.winner(&op.key, WallTime(0))),
+                    );
                 }
                 Ok(())
             }
-            Observation::Answered { client, node, database, request, ops, answer, .. } => {
+            Observation::Answered {
+                client,
+                node,
+                database,
+                request,
+                ops,
+                answer,
+                ..
+            } => {
                 let asked = self.asked.remove(&(*client, *request));
                 for (at, op) in ops.iter().enumerate() {
-                    let Some(condition) = op.terms.as_ref().and_then(|terms| terms.condition) else { continue };
+                    let Some(condition) = op.terms.as_ref().and_then(|terms| terms.condition)
+                    else {
+                        continue;
+                    };
                     match answer {
                         Ok(written) if written.ops.get(at) != Some(&OpOutcome::Repeated) => {
                             self.done += 1;
                             self.held(*node, *database, &op.key, condition, written.dot)?;
                         }
-                        Err(WriteError::Refused(WriteRefusal::Condition { key, current })) if *key == op.key => {
+                        Err(WriteError::Refused(WriteRefusal::Condition { key, current }))
+                            if *key == op.key =>
+                        {
                             self.done += 1;
                             self.refused.insert((*node, *request));
                             self.failed(*node, condition, *current, asked.as_ref())?;
@@ -94,8 +147,17 @@ impl Check for Conditions {
 }
 
 impl Conditions {
-    fn held(&self, node: NodeId, database: DatabaseId, key: &Key, condition: Condition, dot: Option<Dot>) -> Verdict {
-        let Some(found) = dot.and_then(|dot| self.found.get(&(database, dot))?.get(key)) else { return Ok(()) };
+    fn held(
+        &self,
+        node: NodeId,
+        database: DatabaseId,
+        key: &Key,
+        condition: Condition,
+        dot: Option<Dot>,
+    ) -> Verdict {
+        let Some(found) = dot.and_then(|dot| self.found.get(&(database, dot))?.get(key)) else {
+            return Ok(());
+        };
         let holds = match condition {
             Condition::IfAbsent => found.is_none(),
             Condition::IfMatch(must) => *found == Some(must),
@@ -103,7 +165,9 @@ impl Conditions {
         if holds {
             Ok(())
         } else {
-            Err(format!("n{node} applied a write at {key} under {condition:?}, but the winner was {found:?}"))
+            Err(format!(
+                "n{node} applied a write at {key} under {condition:?}, but the winner was {found:?}"
+            ))
         }
     }
 
@@ -119,15 +183,17 @@ impl Conditions {
             Condition::IfMatch(must) => winner == Some(must),
         };
         if holds(current) {
-            return Err(format!("n{node} refuses a write under {condition:?}, but reports the winner {current:?}"));
+            return Err(format!(
+                "n{node} refuses a write under {condition:?}, but reports the winner {current:?}"
+            ));
         }
         let untouched = |(key, touched, _): &&(Key, u64, Option<Dot>)| {
             self.touched.get(&(node, key.clone())).copied().unwrap_or(0) == *touched
         };
         match asked.filter(untouched) {
-            Some((key, _, winner)) if *winner != current => {
-                Err(format!("n{node} refuses a write at {key} because of {current:?}, but the winner was {winner:?} throughout"))
-            }
+            Some((key, _, winner)) if *winner != current => Err(format!(
+                "n{node} refuses a write at {key} because of {current:?}, but the winner was {winner:?} throughout"
+            )),
             _ => Ok(()),
         }
     }

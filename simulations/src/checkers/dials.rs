@@ -26,14 +26,26 @@ impl Check for Dials {
     fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
         match seen {
             // Whoever loses a peer dials all its addresses at once again.
-            Observation::Booted { node } => self.last.retain(|(of, _), (stray, _, _)| of != node && *stray == Stray::Itself),
-            Observation::StrayDial { node, address, stray } => {
+            Observation::Booted { node } => self
+                .last
+                .retain(|(of, _), (stray, _, _)| of != node && *stray == Stray::Itself),
+            Observation::StrayDial {
+                node,
+                address,
+                stray,
+            } => {
                 let now = truth.now;
                 let first = Time::secs(kvdb::net::limits::MIN_REDIAL.as_secs());
                 let place = (*node, address.to_string());
-                let Some((_, before, wait)) = self.last.insert(place.clone(), (*stray, now, first)) else { return Ok(()) };
+                let Some((_, before, wait)) = self.last.insert(place.clone(), (*stray, now, first))
+                else {
+                    return Ok(());
+                };
                 if *stray == Stray::Itself {
-                    return Err(format!("n{node} dials itself again after {} s", now.since(before)));
+                    return Err(format!(
+                        "n{node} dials itself again after {} s",
+                        now.since(before)
+                    ));
                 }
                 if now.since(before) < wait {
                     return Err(format!(
@@ -41,7 +53,8 @@ impl Check for Dials {
                         now.since(before)
                     ));
                 }
-                self.last.insert(place, (*stray, now, Time((wait.0 * 2).min(MOST.0))));
+                self.last
+                    .insert(place, (*stray, now, Time((wait.0 * 2).min(MOST.0))));
             }
             _ => {}
         }

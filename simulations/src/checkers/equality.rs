@@ -19,7 +19,11 @@ impl Check for Equality {
     fn finish(&mut self, world: &WorldView<'_>, _: &Truth) -> Verdict {
         let mut first: BTreeMap<DatabaseId, NodeId> = BTreeMap::new();
         for node in (0..world.nodes()).filter(|node| world.is_up(*node)) {
-            for database in world.databases().iter().filter(|database| world.keeps(node, database)) {
+            for database in world
+                .databases()
+                .iter()
+                .filter(|database| world.keeps(node, database))
+            {
                 let other = *first.entry(*database).or_insert(node);
                 if other != node {
                     equal(other, node, database, world)?;
@@ -31,9 +35,15 @@ impl Check for Equality {
 }
 
 fn equal(one: NodeId, other: NodeId, database: &DatabaseId, world: &WorldView<'_>) -> Verdict {
-    let (Some(a), Some(b)) = (world.replica(one, database), world.replica(other, database)) else { return Ok(()) };
+    let (Some(a), Some(b)) = (world.replica(one, database), world.replica(other, database)) else {
+        return Ok(());
+    };
     let what = if a.vv() != b.vv() {
-        format!("version vectors ({} and {} blocks)", a.meta().revision, b.meta().revision)
+        format!(
+            "version vectors ({} and {} blocks)",
+            a.meta().revision,
+            b.meta().revision
+        )
     } else if a.heads() != b.heads() {
         "heads".to_owned()
     } else if a.meta().digest != b.meta().digest {

@@ -29,23 +29,50 @@ impl Check for Figures {
             }
         }
         for (replica, entry) in &set.vv {
-            let dot = crdt::Dot { replica: *replica, seq: entry.seq };
-            let next = crdt::Dot { replica: *replica, seq: entry.seq + 1 };
+            let dot = crdt::Dot {
+                replica: *replica,
+                seq: entry.seq,
+            };
+            let next = crdt::Dot {
+                replica: *replica,
+                seq: entry.seq + 1,
+            };
             if !copy.covers(&dot) || copy.covers(&next) {
-                return Err(format!("n{node} wrongly reports having {replica} up to seq {}", entry.seq));
+                return Err(format!(
+                    "n{node} wrongly reports having {replica} up to seq {}",
+                    entry.seq
+                ));
             }
         }
         Ok(())
     }
 
-    fn glance(&mut self, node: NodeId, database: DatabaseId, world: &WorldView<'_>, truth: &Truth) -> Verdict {
-        let Some(state) = stored_state(node, &database, world) else { return Ok(()) };
+    fn glance(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        world: &WorldView<'_>,
+        truth: &Truth,
+    ) -> Verdict {
+        let Some(state) = stored_state(node, &database, world) else {
+            return Ok(());
+        };
         let mut must: BTreeMap<ReplicaId, u64> = BTreeMap::new();
         for dot in &truth.copy(node, database).merged {
             let entry = must.entry(dot.replica).or_default();
             *entry = (*entry).max(dot.seq);
         }
-        let says: BTreeMap<ReplicaId, u64> = state.vv.iter().map(|(replica, entry)| (*replica, entry.seq)).collect();
-        if says == must { Ok(()) } else { Err(format!("n{node} reports version vector {says:?}, expected {must:?}")) }
+        let says: BTreeMap<ReplicaId, u64> = state
+            .vv
+            .iter()
+            .map(|(replica, entry)| (*replica, entry.seq))
+            .collect();
+        if says == must {
+            Ok(())
+        } else {
+            Err(format!(
+                "n{node} reports version vector {says:?}, expected {must:?}"
+            ))
+        }
     }
 }

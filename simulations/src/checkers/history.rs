@@ -23,7 +23,13 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(nodes: usize, holders: usize) -> Self {
-        Self { nodes, holders, unsure: BTreeSet::new(), let_go: BTreeMap::new(), dropped: 0 }
+        Self {
+            nodes,
+            holders,
+            unsure: BTreeSet::new(),
+            let_go: BTreeMap::new(),
+            dropped: 0,
+        }
     }
 }
 
@@ -37,9 +43,19 @@ impl Check for History {
             Observation::Fleet(FleetSeen::Released { node, database }) => {
                 let copy = truth.copy(*node, *database);
                 let had = copy.order.iter().filter(|dot| on_disk(copy, dot));
-                self.let_go.entry((*node, *database)).or_default().extend(had);
+                self.let_go
+                    .entry((*node, *database))
+                    .or_default()
+                    .extend(had);
             }
-            Observation::Ended { node, how: End::Disk | End::Restored, .. } | Observation::Synced { node, lied: true, .. } => {
+            Observation::Ended {
+                node,
+                how: End::Disk | End::Restored,
+                ..
+            }
+            | Observation::Synced {
+                node, lied: true, ..
+            } => {
                 self.unsure.insert(*node);
             }
             _ => {}
@@ -49,13 +65,27 @@ impl Check for History {
 
     fn trimming(&mut self, node: NodeId, set: &WriteSet, truth: &Truth) -> Verdict {
         let others = || (0..self.nodes).filter(|other| *other != node);
-        for entry in set.truncation.entries.iter().filter(|entry| entry.names_block()) {
-            let let_go = |other| self.let_go.get(&(other, set.database)).is_some_and(|dots| dots.contains(&entry.dot));
+        for entry in set
+            .truncation
+            .entries
+            .iter()
+            .filter(|entry| entry.names_block())
+        {
+            let let_go = |other| {
+                self.let_go
+                    .get(&(other, set.database))
+                    .is_some_and(|dots| dots.contains(&entry.dot))
+            };
             let holds = |other: &NodeId| {
-                self.unsure.contains(other) || on_disk(truth.copy(*other, set.database), &entry.dot) || let_go(*other)
+                self.unsure.contains(other)
+                    || on_disk(truth.copy(*other, set.database), &entry.dot)
+                    || let_go(*other)
             };
             if others().filter(holds).count() < self.holders {
-                return Err(format!("n{node} compacts {}, which too few other nodes have on disk", entry.dot));
+                return Err(format!(
+                    "n{node} compacts {}, which too few other nodes have on disk",
+                    entry.dot
+                ));
             }
         }
         self.dropped += set.truncation.entries.len() as u64;
@@ -69,5 +99,10 @@ impl Check for History {
 
 fn on_disk(copy: &Copy, dot: &Dot) -> bool {
     // What is not on disk is the short end of it.
-    copy.covers(dot) && !copy.order.iter().skip(copy.said_synced).any(|late| late == dot)
+    copy.covers(dot)
+        && !copy
+            .order
+            .iter()
+            .skip(copy.said_synced)
+            .any(|late| late == dot)
 }

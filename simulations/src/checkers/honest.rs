@@ -23,7 +23,9 @@ impl Check for Honest {
                 self.liars |= liars.iter().any(|name| number_of(name) == Some(*number));
                 Ok(())
             }
-            Observation::CutOff { node, what } if !self.liars => Err(format!("n{node} disconnects an honest peer: {what}")),
+            Observation::CutOff { node, what } if !self.liars => {
+                Err(format!("n{node} disconnects an honest peer: {what}"))
+            }
             _ => Ok(()),
         }
     }

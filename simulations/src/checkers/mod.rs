@@ -38,7 +38,8 @@ mod ways;
 use std::collections::BTreeSet;
 
 use crdt::{
-    Block, DatabaseId, Key, KeyRange, Order, Prefix, Projection, ReplicaState, Row, Store as _, View as _, WallTime, WriteSet,
+    Block, DatabaseId, Key, KeyRange, Order, Prefix, Projection, ReplicaState, Row, Store as _,
+    View as _, WallTime, WriteSet,
 };
 
 use crate::fleet::FleetSeen;
@@ -112,7 +113,14 @@ pub trait Check {
     ///
     /// # Errors
     /// What is wrong.
-    fn started(&mut self, _: NodeId, _: DatabaseId, _before: &Copy, _image: bool, _: &Truth) -> Verdict {
+    fn started(
+        &mut self,
+        _: NodeId,
+        _: DatabaseId,
+        _before: &Copy,
+        _image: bool,
+        _: &Truth,
+    ) -> Verdict {
         Ok(())
     }
 
@@ -149,7 +157,9 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     if scenario.fleet.members > 0 {
         all.checks.extend(fleet::all(scenario));
     }
-    let all = all.with(Box::new(expected::Expected(script.end))).with(Box::new(visible));
+    let all = all
+        .with(Box::new(expected::Expected(script.end)))
+        .with(Box::new(visible));
     vec![Box::new(all.with(Box::new(history)).with(Box::new(tidy)))]
 }
 
@@ -172,7 +182,9 @@ pub struct Checkers {
 
 impl std::fmt::Debug for Checkers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.checks.iter().map(|check| check.name())).finish()
+        f.debug_list()
+            .entries(self.checks.iter().map(|check| check.name()))
+            .finish()
     }
 }
 
@@ -211,7 +223,15 @@ impl Checkers {
             Box::new(dials::Dials::default()),
             Box::new(ways::Ways::default()),
         ];
-        Self { truth: Truth::default(), checks, replaced: BTreeSet::new(), commits: 0, glanced: 0, switches: 0, broken: None }
+        Self {
+            truth: Truth::default(),
+            checks,
+            replaced: BTreeSet::new(),
+            commits: 0,
+            glanced: 0,
+            switches: 0,
+            broken: None,
+        }
     }
 
     /// One more rule, of an application for instance.
@@ -243,7 +263,13 @@ impl Checkers {
         Ok(())
     }
 
-    fn committed(&mut self, at: Time, node: NodeId, sets: &[WriteSet], world: &WorldView<'_>) -> Verdict {
+    fn committed(
+        &mut self,
+        at: Time,
+        node: NodeId,
+        sets: &[WriteSet],
+        world: &WorldView<'_>,
+    ) -> Verdict {
         let wall = world.wall(node, at);
         for set in sets {
             if switches(set) {
@@ -258,7 +284,18 @@ impl Checkers {
                 let local = new && block.author().public_key == world.public_key(node);
                 self.each(|check, truth| {
                     let before = truth.copy(node, set.database);
-                    check.merging(&Merging { node, database: set.database, block, before, at, wall, local }, truth)
+                    check.merging(
+                        &Merging {
+                            node,
+                            database: set.database,
+                            block,
+                            before,
+                            at,
+                            wall,
+                            local,
+                        },
+                        truth,
+                    )
                 })?;
                 self.truth.take(node, block);
             }
@@ -268,7 +305,11 @@ impl Checkers {
         }
         self.truth.batch(node);
         self.commits += 1;
-        if self.commits.is_multiple_of(COMMITS_PER_GLANCE) { self.glance_at_next(world) } else { Ok(()) }
+        if self.commits.is_multiple_of(COMMITS_PER_GLANCE) {
+            self.glance_at_next(world)
+        } else {
+            Ok(())
+        }
     }
 
     /// Reads a started node's disk, which is the truth about it from now on.
@@ -294,8 +335,13 @@ impl Checkers {
         let databases = world.databases();
         for _ in 0..world.nodes() * databases.len() {
             self.glanced = (self.glanced + 1) % (world.nodes() * databases.len());
-            let (node, database) = (self.glanced % world.nodes(), databases.get(self.glanced / world.nodes()));
-            if let Some(database) = database.filter(|database| world.is_up(node) && world.keeps(node, database)) {
+            let (node, database) = (
+                self.glanced % world.nodes(),
+                databases.get(self.glanced / world.nodes()),
+            );
+            if let Some(database) =
+                database.filter(|database| world.is_up(node) && world.keeps(node, database))
+            {
                 return self.each(|check, truth| check.glance(node, *database, world, truth));
             }
         }
@@ -304,7 +350,11 @@ impl Checkers {
 
     fn glance(&mut self, world: &WorldView<'_>) -> Verdict {
         for node in (0..world.nodes()).filter(|node| world.is_up(*node)) {
-            for database in world.databases().iter().filter(|database| world.keeps(node, database)) {
+            for database in world
+                .databases()
+                .iter()
+                .filter(|database| world.keeps(node, database))
+            {
                 self.each(|check, truth| check.glance(node, *database, world, truth))?;
             }
         }
@@ -320,9 +370,17 @@ impl Checker for Checkers {
     fn observe(&mut self, at: Time, seen: &Observation<'_>, world: &WorldView<'_>) -> Verdict {
         self.truth.now = at;
         match seen {
-            Observation::Committed { node, writes, .. } => self.committed(at, *node, writes, world)?,
-            Observation::Synced { node, batches, .. } => self.truth.synced(*node, *batches, world.history(*node).1),
-            Observation::Ended { node, how: End::Disk | End::Restored, .. } => {
+            Observation::Committed { node, writes, .. } => {
+                self.committed(at, *node, writes, world)?
+            }
+            Observation::Synced { node, batches, .. } => {
+                self.truth.synced(*node, *batches, world.history(*node).1)
+            }
+            Observation::Ended {
+                node,
+                how: End::Disk | End::Restored,
+                ..
+            } => {
                 self.replaced.insert(*node);
             }
             Observation::Booted { node } => self.booted(*node, world)?,
@@ -354,34 +412,74 @@ impl Checker for Checkers {
 }
 
 /// What a node's log still keeps must be the last part of what it took, without a gap and with every block.
-fn stored_log(node: NodeId, database: &DatabaseId, truth: &Truth, world: &WorldView<'_>) -> Verdict {
+fn stored_log(
+    node: NodeId,
+    database: &DatabaseId,
+    truth: &Truth,
+    world: &WorldView<'_>,
+) -> Verdict {
     let copy = truth.copy(node, *database);
-    let Some(view) = world.store(node).and_then(|store| store.view(database).ok()) else { return Ok(()) };
+    let Some(view) = world
+        .store(node)
+        .and_then(|store| store.view(database).ok())
+    else {
+        return Ok(());
+    };
     let mut next = copy.floor + 1;
     for entry in view.log(0) {
         let crdt::LogEntry { revision, dot, .. } = entry.map_err(|error| error.to_string())?;
-        let taken = usize::try_from(revision - 1).ok().and_then(|at| copy.log.get(at)).copied();
-        let Some(taken) = taken.filter(|taken| revision == next && taken.is_none_or(|taken| taken == dot)) else {
-            return Err(format!("n{node} logs {dot} at revision {revision}, expected revision {next} with {taken:?}"));
+        let taken = usize::try_from(revision - 1)
+            .ok()
+            .and_then(|at| copy.log.get(at))
+            .copied();
+        let Some(taken) =
+            taken.filter(|taken| revision == next && taken.is_none_or(|taken| taken == dot))
+        else {
+            return Err(format!(
+                "n{node} logs {dot} at revision {revision}, expected revision {next} with {taken:?}"
+            ));
         };
-        let stored = if taken.is_some() { view.block(&dot).map_err(|error| error.to_string())? } else { None };
+        let stored = if taken.is_some() {
+            view.block(&dot).map_err(|error| error.to_string())?
+        } else {
+            None
+        };
         let must = truth.blocks.get(&(*database, dot)).map(Block::hash);
         if taken.is_some() && stored.map(|stored| stored.hash) != must {
-            return Err(format!("n{node} has {dot} in its log, but not the matching block"));
+            return Err(format!(
+                "n{node} has {dot} in its log, but not the matching block"
+            ));
         }
         next += 1;
     }
-    if next == copy.revision() + 1 { Ok(()) } else { Err(format!("the log of n{node} ends before revision {next}")) }
+    if next == copy.revision() + 1 {
+        Ok(())
+    } else {
+        Err(format!("the log of n{node} ends before revision {next}"))
+    }
 }
 
 /// The state record that a start would find. What is in the engine's memory may be ahead of it after a failed commit.
-fn stored_state(node: NodeId, database: &DatabaseId, world: &WorldView<'_>) -> Option<ReplicaState> {
+fn stored_state(
+    node: NodeId,
+    database: &DatabaseId,
+    world: &WorldView<'_>,
+) -> Option<ReplicaState> {
     world.store(node)?.view(database).ok()?.state().ok()
 }
 
 /// Every row that a reader of this node finds.
-fn stored_rows(node: NodeId, database: &DatabaseId, world: &WorldView<'_>) -> Result<Vec<(Key, Row)>, String> {
-    let Some(view) = world.store(node).and_then(|store| store.view(database).ok()) else { return Ok(Vec::new()) };
+fn stored_rows(
+    node: NodeId,
+    database: &DatabaseId,
+    world: &WorldView<'_>,
+) -> Result<Vec<(Key, Row)>, String> {
+    let Some(view) = world
+        .store(node)
+        .and_then(|store| store.view(database).ok())
+    else {
+        return Ok(Vec::new());
+    };
     let whole = |(key, row): (Key, Row)| {
         // One that came with a snapshot may stand apart where the same one, merged from its block, stands in its row.
         let siblings = row.into_siblings().into_iter().map(|mut sibling| {
@@ -393,6 +491,12 @@ fn stored_rows(node: NodeId, database: &DatabaseId, world: &WorldView<'_>) -> Re
         let row = Row::new(siblings.collect::<Result<_, _>>()?);
         Ok((key, row))
     };
-    let rows = view.scan(KeyRange::of(&Prefix::root()), Order::Ascending, Projection::Rows);
-    rows.map(|row| row.and_then(whole)).collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())
+    let rows = view.scan(
+        KeyRange::of(&Prefix::root()),
+        Order::Ascending,
+        Projection::Rows,
+    );
+    rows.map(|row| row.and_then(whole))
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| error.to_string())
 }

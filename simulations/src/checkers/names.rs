@@ -19,7 +19,17 @@ impl Check for Names {
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
         let (dot, hash) = (merging.block.dot(), merging.block.hash());
-        let known = *self.made.entry((merging.block.database(), dot)).or_insert(hash);
-        if known == hash { Ok(()) } else { Err(format!("n{} merges a second, different block with dot {dot}", merging.node)) }
+        let known = *self
+            .made
+            .entry((merging.block.database(), dot))
+            .or_insert(hash);
+        if known == hash {
+            Ok(())
+        } else {
+            Err(format!(
+                "n{} merges a second, different block with dot {dot}",
+                merging.node
+            ))
+        }
     }
 }

@@ -21,11 +21,26 @@ impl Check for Callers {
     fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
         match seen {
             Observation::Booted { node } => self.last.retain(|(at, _, _), _| at != node),
-            Observation::Answered { client, node, database, answer: Ok(written), .. } => {
-                let Some(dot) = written.dot.filter(|_| !written.ops.contains(&OpOutcome::Repeated)) else { return Ok(()) };
+            Observation::Answered {
+                client,
+                node,
+                database,
+                answer: Ok(written),
+                ..
+            } => {
+                let Some(dot) = written
+                    .dot
+                    .filter(|_| !written.ops.contains(&OpOutcome::Repeated))
+                else {
+                    return Ok(());
+                };
                 let before = self.last.insert((*node, *client, *database), dot);
-                if let Some(before) = before.filter(|before| before.replica == dot.replica && before.seq > dot.seq) {
-                    return Err(format!("n{node} responds to client {client} out of order: {dot} after {before}"));
+                if let Some(before) =
+                    before.filter(|before| before.replica == dot.replica && before.seq > dot.seq)
+                {
+                    return Err(format!(
+                        "n{node} responds to client {client} out of order: {dot} after {before}"
+                    ));
                 }
             }
             _ => {}

@@ -22,18 +22,43 @@ impl Check for Outcome {
 
     fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
         match seen {
-            Observation::Asked { client, request, .. } => *self.open.entry((*client, *request)).or_default() += 1,
-            Observation::Answered { client, request, node, database, answer, .. } => {
-                let Some(left) = self.open.get_mut(&(*client, *request)).filter(|left| **left > 0) else {
-                    return Err(format!("n{node} sends client {client} a duplicate or unsolicited response"));
+            Observation::Asked {
+                client, request, ..
+            } => *self.open.entry((*client, *request)).or_default() += 1,
+            Observation::Answered {
+                client,
+                request,
+                node,
+                database,
+                answer,
+                ..
+            } => {
+                let Some(left) = self
+                    .open
+                    .get_mut(&(*client, *request))
+                    .filter(|left| **left > 0)
+                else {
+                    return Err(format!(
+                        "n{node} sends client {client} a duplicate or unsolicited response"
+                    ));
                 };
                 *left -= 1;
                 let Ok(written) = answer else { return Ok(()) };
-                if let Some(dot) = written.dot.filter(|dot| !truth.copy(*node, *database).covers(dot)) {
-                    return Err(format!("n{node} returns {dot} to client {client} before committing it"));
+                if let Some(dot) = written
+                    .dot
+                    .filter(|dot| !truth.copy(*node, *database).covers(dot))
+                {
+                    return Err(format!(
+                        "n{node} returns {dot} to client {client} before committing it"
+                    ));
                 }
             }
-            Observation::Sent { node, database, blocks, .. } => {
+            Observation::Sent {
+                node,
+                database,
+                blocks,
+                ..
+            } => {
                 for bytes in *blocks {
                     let name = truth.name(bytes);
                     if !name.is_some_and(|dot| truth.copy(*node, *database).covers(&dot)) {

@@ -20,21 +20,37 @@ impl Check for Rows {
             let row: Vec<Dot> = write.row.dots().collect();
             let must = copy.row(&write.key);
             if row != must {
-                return Err(format!("n{node} has {row:?} at {}, expected {must:?}", write.key));
+                return Err(format!(
+                    "n{node} has {row:?} at {}, expected {must:?}",
+                    write.key
+                ));
             }
         }
         Ok(())
     }
 
-    fn glance(&mut self, node: NodeId, database: DatabaseId, world: &WorldView<'_>, truth: &Truth) -> Verdict {
-        let fold = truth.fold(node, database).map_err(|what| format!("n{node}: {what}"))?;
+    fn glance(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        world: &WorldView<'_>,
+        truth: &Truth,
+    ) -> Verdict {
+        let fold = truth
+            .fold(node, database)
+            .map_err(|what| format!("n{node}: {what}"))?;
         let rows = stored_rows(node, &database, world)?;
         if rows.len() != fold.rows.len() {
-            return Err(format!("n{node} has {} keys, but replaying its blocks gives {}", rows.len(), fold.rows.len()));
+            return Err(format!(
+                "n{node} has {} keys, but replaying its blocks gives {}",
+                rows.len(),
+                fold.rows.len()
+            ));
         }
         for ((key, row), (must_key, must)) in rows.iter().zip(&fold.rows) {
             let same = row.siblings().iter().zip(must).all(|(one, must)| {
-                (one.dot, one.stamp, one.expiry, one.check) == (must.dot, must.stamp, must.expiry, must.check)
+                (one.dot, one.stamp, one.expiry, one.check)
+                    == (must.dot, must.stamp, must.expiry, must.check)
                     && (one.value.is_none() || one.value == must.value)
             });
             if key != must_key || row.siblings().len() != must.len() || !same {
@@ -47,7 +63,10 @@ impl Check for Rows {
         if let Some(state) = stored_state(node, &database, world)
             && state.meta.digest != fold.digest
         {
-            return Err(format!("n{node} reports digest {}, but replaying its blocks gives {}", state.meta.digest, fold.digest));
+            return Err(format!(
+                "n{node} reports digest {}, but replaying its blocks gives {}",
+                state.meta.digest, fold.digest
+            ));
         }
         Ok(())
     }

@@ -20,13 +20,21 @@ pub(super) struct Tidy {
 
 impl Tidy {
     pub(super) fn new(grace_ms: u64) -> Self {
-        Self { grace_ms, keep: BTreeMap::new(), forgotten: 0 }
+        Self {
+            grace_ms,
+            keep: BTreeMap::new(),
+            forgotten: 0,
+        }
     }
 
     fn expired(&self, copy: &Copy, now: WallTime, patience: u64) -> BTreeSet<(Key, Dot)> {
         let until = now.0.saturating_sub(self.grace_ms * patience);
-        let puts = copy.alive.iter().flat_map(|(key, puts)| puts.iter().map(move |(dot, put)| (key, *dot, put)));
-        let gone = puts.filter(|(.., put)| put.expiry.is_some_and(|expiry| expiry.unix_ms() <= until));
+        let puts = copy
+            .alive
+            .iter()
+            .flat_map(|(key, puts)| puts.iter().map(move |(dot, put)| (key, *dot, put)));
+        let gone =
+            puts.filter(|(.., put)| put.expiry.is_some_and(|expiry| expiry.unix_ms() <= until));
         gone.map(|(key, dot, _)| (key.clone(), dot)).collect()
     }
 }
@@ -37,21 +45,50 @@ impl Check for Tidy {
     }
 
     fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
-        let Observation::Tidies { node, database, ops, now, mine, keep } = seen else { return Ok(()) };
-        let (stamp, most) = self.keep.get(&(*node, *database)).copied().unwrap_or((keep.0, keep.1));
-        self.keep.insert((*node, *database), (stamp.max(keep.0), most.min(keep.1)));
+        let Observation::Tidies {
+            node,
+            database,
+            ops,
+            now,
+            mine,
+            keep,
+        } = seen
+        else {
+            return Ok(());
+        };
+        let (stamp, most) = self
+            .keep
+            .get(&(*node, *database))
+            .copied()
+            .unwrap_or((keep.0, keep.1));
+        self.keep
+            .insert((*node, *database), (stamp.max(keep.0), most.min(keep.1)));
         let copy = truth.copy(*node, *database);
-        let due = self.expired(copy, *now, if *mine { 1 } else { u64::from(EXPIRY_PATIENCE) });
-        let seen = |op: &crdt::LocalOp| op.terms.as_ref().and_then(|terms| terms.seen.clone()).unwrap_or_default();
-        let named: BTreeSet<(Key, Dot)> =
-            ops.iter().flat_map(|op| seen(op).into_iter().map(|dot| (op.key.clone(), dot))).collect();
+        let due = self.expired(
+            copy,
+            *now,
+            if *mine { 1 } else { u64::from(EXPIRY_PATIENCE) },
+        );
+        let seen = |op: &crdt::LocalOp| {
+            op.terms
+                .as_ref()
+                .and_then(|terms| terms.seen.clone())
+                .unwrap_or_default()
+        };
+        let named: BTreeSet<(Key, Dot)> = ops
+            .iter()
+            .flat_map(|op| seen(op).into_iter().map(|dot| (op.key.clone(), dot)))
+            .collect();
         if let Some((key, dot)) = named.difference(&due).next() {
-            return Err(format!("n{node} is about to expire {dot} at {key}, which it may not do at {} ms", now.0));
+            return Err(format!(
+                "n{node} is about to expire {dot} at {key}, which it may not do at {} ms",
+                now.0
+            ));
         }
         match due.difference(&named).next() {
-            Some((key, dot)) if ops.len() < UPKEEP_KEYS => {
-                Err(format!("n{node} does not delete the expired sibling {dot} at {key}"))
-            }
+            Some((key, dot)) if ops.len() < UPKEEP_KEYS => Err(format!(
+                "n{node} does not delete the expired sibling {dot} at {key}"
+            )),
             _ => Ok(()),
         }
     }
@@ -59,24 +96,47 @@ impl Check for Tidy {
     fn trimming(&mut self, node: NodeId, set: &WriteSet, truth: &Truth) -> Verdict {
         // What a snapshot that was given up has left of a request goes when a block answers it: a record in the place of another.
         let anew = |request: &RequestId| set.requests.iter().any(|(written, _)| written == request);
-        let forgotten: BTreeMap<RequestId, Stamp> = set.forgotten.iter().copied().filter(|(request, _)| !anew(request)).collect();
-        let Some(last) = forgotten.values().max().copied() else { return Ok(()) };
+        let forgotten: BTreeMap<RequestId, Stamp> = set
+            .forgotten
+            .iter()
+            .copied()
+            .filter(|(request, _)| !anew(request))
+            .collect();
+        let Some(last) = forgotten.values().max().copied() else {
+            return Ok(());
+        };
         let copy = truth.copy(node, set.database);
-        let (before, keep) = self.keep.get(&(node, set.database)).copied().unwrap_or((Stamp(0), u64::MAX));
+        let (before, keep) = self
+            .keep
+            .get(&(node, set.database))
+            .copied()
+            .unwrap_or((Stamp(0), u64::MAX));
         self.forgotten += forgotten.len() as u64;
-        let stamp = |dot: &Dot| truth.blocks.get(&(set.database, *dot)).map_or(Stamp(0), crdt::Block::stamp);
+        let stamp = |dot: &Dot| {
+            truth
+                .blocks
+                .get(&(set.database, *dot))
+                .map_or(Stamp(0), crdt::Block::stamp)
+        };
         // What came in the same turn was not there yet when it was looked for.
         let new: BTreeSet<Dot> = set.blocks.iter().map(|(_, block)| block.dot()).collect();
         let sure = |request: &RequestId, dot: &Dot| {
             !forgotten.contains_key(request) && !copy.unsure.contains(request) && !new.contains(dot)
         };
-        let mut kept = copy.answers.iter().filter(|(request, dot)| sure(request, dot));
+        let mut kept = copy
+            .answers
+            .iter()
+            .filter(|(request, dot)| sure(request, dot));
         if let Some((request, dot)) = kept.find(|(_, dot)| stamp(dot) < last) {
-            return Err(format!("n{node} discards a request stamped {last:?} before {request:?} of {dot}, which is older"));
+            return Err(format!(
+                "n{node} discards a request stamped {last:?} before {request:?} of {dot}, which is older"
+            ));
         }
         let left = set.meta.requests;
         if last >= before && left < keep {
-            return Err(format!("n{node} discards a request stamped {last:?} too early, with {left} left"));
+            return Err(format!(
+                "n{node} discards a request stamped {last:?} too early, with {left} left"
+            ));
         }
         Ok(())
     }

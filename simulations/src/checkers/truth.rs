@@ -6,7 +6,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use crdt::testing::Reference;
-use crdt::{Block, Change, DatabaseId, Dot, Expiry, Key, ReplicaId, RequestId, SnapshotWrite, Stamp, WallTime, WriteSet};
+use crdt::{
+    Block, Change, DatabaseId, Dot, Expiry, Key, ReplicaId, RequestId, SnapshotWrite, Stamp,
+    WallTime, WriteSet,
+};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::disk::Batch;
@@ -69,7 +72,8 @@ impl Copy {
         self.switched_at = self.revision();
         let mut new: BTreeSet<RequestId> = BTreeSet::new();
         for answer in brought.iter().flat_map(|block| block.answers()) {
-            if !self.answers.contains_key(&answer.request) && (!new.insert(answer.request) || forgotten.contains(&answer.request))
+            if !self.answers.contains_key(&answer.request)
+                && (!new.insert(answer.request) || forgotten.contains(&answer.request))
             {
                 self.unsure.insert(answer.request);
             }
@@ -81,7 +85,11 @@ impl Copy {
 
     /// Drops history and outcomes of requests, as a write set says.
     pub fn trim(&mut self, set: &WriteSet) {
-        self.floor = set.truncation.entries.last().map_or(self.floor, |entry| entry.revision);
+        self.floor = set
+            .truncation
+            .entries
+            .last()
+            .map_or(self.floor, |entry| entry.revision);
         for (request, _) in &set.forgotten {
             self.answers.remove(request);
         }
@@ -99,14 +107,23 @@ impl Copy {
             self.heads.remove(&parent.dot);
         }
         if dot.seq > 1 {
-            self.heads.remove(&Dot { replica: dot.replica, seq: dot.seq - 1 });
+            self.heads.remove(&Dot {
+                replica: dot.replica,
+                seq: dot.seq - 1,
+            });
         }
         if !self.named.contains(&dot) && *entry == dot.seq {
             self.heads.insert(dot);
         }
         for op in block.ops() {
-            let puts = self.alive.get(&op.key).filter(|_| op.change != Change::Tombstone);
-            let own = puts.into_iter().flat_map(|puts| puts.range(Dot { seq: 0, ..dot }..dot)).map(|(own, _)| *own);
+            let puts = self
+                .alive
+                .get(&op.key)
+                .filter(|_| op.change != Change::Tombstone);
+            let own = puts
+                .into_iter()
+                .flat_map(|puts| puts.range(Dot { seq: 0, ..dot }..dot))
+                .map(|(own, _)| *own);
             let outlived: Vec<Dot> = own.filter(|own| !op.kept.contains(&own.seq)).collect();
             for gone in op.superseded.iter().chain(&outlived) {
                 self.dead.insert((op.key.clone(), *gone));
@@ -117,8 +134,14 @@ impl Copy {
             if let Change::Put { expiry, .. } = &op.change
                 && !self.dead.contains(&(op.key.clone(), dot))
             {
-                let put = Put { stamp: block.stamp(), expiry: *expiry };
-                self.alive.entry(op.key.clone()).or_default().insert(dot, put);
+                let put = Put {
+                    stamp: block.stamp(),
+                    expiry: *expiry,
+                };
+                self.alive
+                    .entry(op.key.clone())
+                    .or_default()
+                    .insert(dot, put);
             }
             if self.alive.get(&op.key).is_some_and(BTreeMap::is_empty) {
                 self.alive.remove(&op.key);
@@ -132,7 +155,13 @@ impl Copy {
     /// The dots alive at a key, the winner first.
     #[must_use]
     pub fn row(&self, key: &Key) -> Vec<Dot> {
-        let mut row: Vec<(Stamp, Dot)> = self.alive.get(key).into_iter().flatten().map(|(dot, put)| (put.stamp, *dot)).collect();
+        let mut row: Vec<(Stamp, Dot)> = self
+            .alive
+            .get(key)
+            .into_iter()
+            .flatten()
+            .map(|(dot, put)| (put.stamp, *dot))
+            .collect();
         row.sort_unstable();
         row.into_iter().rev().map(|(_, dot)| dot).collect()
     }
@@ -141,8 +170,12 @@ impl Copy {
     #[must_use]
     pub fn winner(&self, key: &Key, now: WallTime) -> Option<Dot> {
         let puts = self.alive.get(key)?;
-        let seen = puts.iter().filter(|(_, put)| put.expiry.is_none_or(|expiry| expiry.unix_ms() > now.0));
-        seen.map(|(dot, put)| (put.stamp, *dot)).max().map(|(_, dot)| dot)
+        let seen = puts
+            .iter()
+            .filter(|(_, put)| put.expiry.is_none_or(|expiry| expiry.unix_ms() > now.0));
+        seen.map(|(dot, put)| (put.stamp, *dot))
+            .max()
+            .map(|(_, dot)| dot)
     }
 
     /// The last revision.
@@ -196,7 +229,9 @@ impl Truth {
 
     /// The databases that a node has something of.
     pub fn databases(&self, node: NodeId) -> impl Iterator<Item = (DatabaseId, &Copy)> {
-        self.copies.range((node, DatabaseId([0; 32]))..=(node, DatabaseId([255; 32]))).map(|((_, id), copy)| (*id, copy))
+        self.copies
+            .range((node, DatabaseId([0; 32]))..=(node, DatabaseId([255; 32])))
+            .map(|((_, id), copy)| (*id, copy))
     }
 
     /// A node's disk took a block.
@@ -216,7 +251,10 @@ impl Truth {
     /// When it claims what no disk ever had.
     pub fn switch(&mut self, node: NodeId, set: &WriteSet) -> Result<(), String> {
         let batch = self.batches.get(&node).copied().unwrap_or(0);
-        let mut copy = self.copies.remove(&(node, set.database)).unwrap_or_default();
+        let mut copy = self
+            .copies
+            .remove(&(node, set.database))
+            .unwrap_or_default();
         let switched = self.switch_copy(&mut copy, set);
         copy.batches.resize(copy.order.len(), batch);
         self.copies.insert((node, set.database), copy);
@@ -228,9 +266,14 @@ impl Truth {
         let mut brought = Vec::new();
         for (replica, entry) in &set.vv {
             for seq in copy.vv.get(replica).copied().unwrap_or(0) + 1..=entry.seq {
-                let dot = Dot { replica: *replica, seq };
+                let dot = Dot {
+                    replica: *replica,
+                    seq,
+                };
                 let known = self.blocks.get(&(set.database, dot));
-                brought.push(known.ok_or_else(|| format!("takes {dot} from a snapshot, but no disk ever had that block"))?);
+                brought.push(known.ok_or_else(|| {
+                    format!("takes {dot} from a snapshot, but no disk ever had that block")
+                })?);
             }
         }
         copy.switch(&brought, &self.forgotten);
@@ -239,7 +282,8 @@ impl Truth {
 
     /// Drops history and outcomes of requests from a node's copy.
     pub fn trim(&mut self, node: NodeId, set: &WriteSet) {
-        self.forgotten.extend(set.forgotten.iter().map(|(request, _)| *request));
+        self.forgotten
+            .extend(set.forgotten.iter().map(|(request, _)| *request));
         if let Some(copy) = self.copies.get_mut(&(node, set.database)) {
             copy.trim(set);
         }
@@ -253,15 +297,21 @@ impl Truth {
 
     fn know(&mut self, block: &Block) {
         self.names.insert(block.bytes().clone(), block.dot());
-        self.blocks.entry((block.database(), block.dot())).or_insert_with(|| block.clone());
+        self.blocks
+            .entry((block.database(), block.dot()))
+            .or_insert_with(|| block.clone());
     }
 
     /// A node's disk says that it has synced so many of its batches, and really has synced so many.
     pub fn synced(&mut self, node: NodeId, said: usize, really: usize) {
         let copies = &mut self.copies;
-        let Some(late) = self.late.get_mut(&node) else { return };
+        let Some(late) = self.late.get_mut(&node) else {
+            return;
+        };
         late.retain(|database| {
-            let Some(copy) = copies.get_mut(&(node, *database)) else { return false };
+            let Some(copy) = copies.get_mut(&(node, *database)) else {
+                return false;
+            };
             copy.said_synced = copy.batches.partition_point(|batch| *batch < said);
             copy.synced = copy.batches.partition_point(|batch| *batch < really);
             copy.synced.min(copy.said_synced) < copy.order.len()
@@ -282,7 +332,12 @@ impl Truth {
     ///
     /// # Errors
     /// When it claims what no disk ever had.
-    pub fn replace(&mut self, node: NodeId, database: DatabaseId, batches: &[Batch]) -> Result<Copy, String> {
+    pub fn replace(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        batches: &[Batch],
+    ) -> Result<Copy, String> {
         let mut copy = Copy::default();
         for (at, batch) in batches.iter().enumerate() {
             for set in batch.iter().filter(|set| set.database == database) {
@@ -298,7 +353,10 @@ impl Truth {
             copy.batches.resize(copy.order.len(), at);
         }
         self.late.entry(node).or_default().insert(database);
-        Ok(self.copies.insert((node, database), copy).unwrap_or_default())
+        Ok(self
+            .copies
+            .insert((node, database), copy)
+            .unwrap_or_default())
     }
 
     /// A node's disk has deleted a database.
@@ -323,7 +381,11 @@ impl Truth {
         {
             return Ok(Rc::clone(fold));
         }
-        let blocks: Vec<&Block> = copy.order.iter().filter_map(|dot| self.blocks.get(&(database, *dot))).collect();
+        let blocks: Vec<&Block> = copy
+            .order
+            .iter()
+            .filter_map(|dot| self.blocks.get(&(database, *dot)))
+            .collect();
         // The reference panics on a set that is not closed: look first.
         for block in &blocks {
             if let Some(missing) = needs(block).find(|dot| !copy.covers(dot)) {
@@ -331,7 +393,9 @@ impl Truth {
             }
         }
         let fold = Rc::new(Reference::fold(blocks));
-        self.folded.borrow_mut().insert(database, (copy.merged.clone(), Rc::clone(&fold)));
+        self.folded
+            .borrow_mut()
+            .insert(database, (copy.merged.clone(), Rc::clone(&fold)));
         Ok(fold)
     }
 }
@@ -339,14 +403,22 @@ impl Truth {
 /// Whether a write set puts a snapshot's rows in the place of others.
 #[must_use]
 pub fn switches(set: &WriteSet) -> bool {
-    set.snapshot.iter().any(|write| matches!(write, SnapshotWrite::Switch { .. }))
+    set.snapshot
+        .iter()
+        .any(|write| matches!(write, SnapshotWrite::Switch { .. }))
 }
 
 /// Everything that must be merged before a block.
 pub fn needs(block: &Block) -> impl Iterator<Item = Dot> + '_ {
     let dot = block.dot();
-    let before = (dot.seq > 1).then(|| Dot { replica: dot.replica, seq: dot.seq - 1 });
+    let before = (dot.seq > 1).then(|| Dot {
+        replica: dot.replica,
+        seq: dot.seq - 1,
+    });
     let parents = block.parents().iter().map(|parent| parent.dot);
-    let superseded = block.ops().iter().flat_map(|op| op.superseded.iter().copied());
+    let superseded = block
+        .ops()
+        .iter()
+        .flat_map(|op| op.superseded.iter().copied());
     before.into_iter().chain(parents).chain(superseded)
 }

@@ -18,15 +18,25 @@ impl Check for Unchanged {
     }
 
     fn committed(&mut self, node: NodeId, set: &WriteSet, _: &Truth) -> Verdict {
-        let visible = |write: &SnapshotWrite| matches!(write, SnapshotWrite::Switch { .. } | SnapshotWrite::Replace { .. });
+        let visible = |write: &SnapshotWrite| {
+            matches!(
+                write,
+                SnapshotWrite::Switch { .. } | SnapshotWrite::Replace { .. }
+            )
+        };
         let works = !set.truncation.entries.is_empty() || !set.snapshot.is_empty();
         if !works || !set.blocks.is_empty() || set.snapshot.iter().any(visible) {
             return Ok(());
         }
         self.quiet += 1;
         match set.rows.first() {
-            Some(write) => Err(format!("n{node} changes {} while it drops history or stages a snapshot", write.key)),
-            None if !set.vv.is_empty() => Err(format!("n{node} changes its version vector without merging a block")),
+            Some(write) => Err(format!(
+                "n{node} changes {} while it drops history or stages a snapshot",
+                write.key
+            )),
+            None if !set.vv.is_empty() => Err(format!(
+                "n{node} changes its version vector without merging a block"
+            )),
             None => Ok(()),
         }
     }

@@ -21,7 +21,10 @@ pub(super) struct Visible {
 impl Visible {
     /// With a limit in milliseconds; none for 0.
     pub(super) fn within(ms: u64) -> Self {
-        Self { limit: (ms > 0).then_some(Time::ms(ms)), made: BTreeMap::new() }
+        Self {
+            limit: (ms > 0).then_some(Time::ms(ms)),
+            made: BTreeMap::new(),
+        }
     }
 }
 
@@ -31,7 +34,9 @@ impl Check for Visible {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
-        let Some(limit) = self.limit else { return Ok(()) };
+        let Some(limit) = self.limit else {
+            return Ok(());
+        };
         let (dot, at) = (merging.block.dot(), merging.at);
         let made = *self.made.entry((merging.database, dot)).or_insert(at);
         if made >= BEGINNING && at.since(made) > limit {

@@ -36,13 +36,30 @@ impl Check for Watching {
     }
 
     fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
-        if let Observation::Ended { node, lost: 1.., .. } = seen {
+        if let Observation::Ended {
+            node, lost: 1.., ..
+        } = seen
+        {
             *self.losses.entry(*node).or_default() += 1;
         }
-        let Observation::Watch { watcher, node, database, prefix, what } = seen else { return Ok(()) };
+        let Observation::Watch {
+            watcher,
+            node,
+            database,
+            prefix,
+            what,
+        } = seen
+        else {
+            return Ok(());
+        };
         let copy = truth.copy(*node, *database);
         let losses = self.losses.get(node).copied().unwrap_or(0);
-        let Known { told, compared, heard, losses: before } = self.watchers.entry(*watcher).or_default();
+        let Known {
+            told,
+            compared,
+            heard,
+            losses: before,
+        } = self.watchers.entry(*watcher).or_default();
         // Whether a token is good then depends on what was lost; that nothing is missed holds all the same.
         let lost = *before != losses;
         let said = |what: String| Err(format!("watcher {watcher} of n{node} {what}"));
@@ -50,26 +67,44 @@ impl Check for Watching {
             Watched::Listed { map, at, wall } => {
                 (*told, *compared, *before) = (*at, None, losses);
                 let must = copy.alive.keys().filter(|key| prefix.covers(key));
-                let must: BTreeMap<Key, Dot> = must.filter_map(|key| Some((key.clone(), copy.winner(key, *wall)?))).collect();
+                let must: BTreeMap<Key, Dot> = must
+                    .filter_map(|key| Some((key.clone(), copy.winner(key, *wall)?)))
+                    .collect();
                 if **map == must {
                     Ok(())
                 } else {
-                    said(format!("receives a listing of {} keys, expected {}", map.len(), must.len()))
+                    said(format!(
+                        "receives a listing of {} keys, expected {}",
+                        map.len(),
+                        must.len()
+                    ))
                 }
             }
             Watched::Resumed(token) => {
                 let (revision, dot) = (token.revision(), token.dot());
                 (*told, *compared) = (revision, None);
-                if has(copy, revision, dot) { Ok(()) } else { said(format!("resumes from {token}, which is not in the log")) }
+                if has(copy, revision, dot) {
+                    Ok(())
+                } else {
+                    said(format!("resumes from {token}, which is not in the log"))
+                }
             }
             Watched::TooOld(token) => {
                 let (revision, dot) = (token.revision(), token.dot());
                 let good = !lost && has(copy, revision, dot) && copy.switched_at() <= revision;
-                if good { said(format!("cannot resume from {token}, although all later history is retained")) } else { Ok(()) }
+                if good {
+                    said(format!(
+                        "cannot resume from {token}, although all later history is retained"
+                    ))
+                } else {
+                    Ok(())
+                }
             }
             Watched::Ready(event, wall) => ready(*told, event, copy, *wall).or_else(said),
             Watched::Event(event) => {
-                *told = event.token.map_or(*told, |token| token.revision().max(*told));
+                *told = event
+                    .token
+                    .map_or(*told, |token| token.revision().max(*told));
                 match &event.change {
                     WatchChange::Put(put) => drop(heard.insert(put.key.clone())),
                     WatchChange::Deleted(key) => drop(heard.insert(key.clone())),
@@ -81,11 +116,23 @@ impl Check for Watching {
             Watched::CaughtUp { map } => {
                 let heard = std::mem::take(heard);
                 // What was the same at the last comparison is so still, but for what was merged or told since.
-                let keys: BTreeSet<Key> = match compared.replace(copy.revision()).filter(|since| copy.switched_at() <= *since) {
+                let keys: BTreeSet<Key> = match compared
+                    .replace(copy.revision())
+                    .filter(|since| copy.switched_at() <= *since)
+                {
                     None => map.keys().chain(copy.alive.keys()).cloned().collect(),
-                    Some(since) => heard.into_iter().chain(written(truth, *database, copy, since)).collect(),
+                    Some(since) => heard
+                        .into_iter()
+                        .chain(written(truth, *database, copy, since))
+                        .collect(),
                 };
-                caught_up(*told, map, keys.iter().filter(|key| prefix.covers(key)), copy).or_else(said)
+                caught_up(
+                    *told,
+                    map,
+                    keys.iter().filter(|key| prefix.covers(key)),
+                    copy,
+                )
+                .or_else(said)
             }
         }
     }
@@ -95,19 +142,37 @@ impl Check for Watching {
 fn ready(told: u64, event: &WatchEvent, copy: &Copy, wall: WallTime) -> Verdict {
     let (key, says) = match &event.change {
         WatchChange::Reset if copy.switched_at() > told || copy.floor > told => return Ok(()),
-        WatchChange::Reset => return Err(format!("is reset at {told}, although all later history is retained")),
+        WatchChange::Reset => {
+            return Err(format!(
+                "is reset at {told}, although all later history is retained"
+            ));
+        }
         WatchChange::Listed => return Ok(()),
         WatchChange::Put(put) => (&put.key, Some(put.dot)),
         WatchChange::Deleted(key) => (key, None),
     };
     let must = copy.winner(key, wall);
-    if says == must { Ok(()) } else { Err(format!("receives {says:?} at {key}, but a read returns {must:?}")) }
+    if says == must {
+        Ok(())
+    } else {
+        Err(format!(
+            "receives {says:?} at {key}, but a read returns {must:?}"
+        ))
+    }
 }
 
 /// Nothing is left to tell: what was told is what is there. What has expired is told only with its tombstone.
-fn caught_up<'a>(told: u64, map: &BTreeMap<Key, Dot>, keys: impl Iterator<Item = &'a Key>, copy: &Copy) -> Verdict {
+fn caught_up<'a>(
+    told: u64,
+    map: &BTreeMap<Key, Dot>,
+    keys: impl Iterator<Item = &'a Key>,
+    copy: &Copy,
+) -> Verdict {
     if copy.switched_at() > told {
-        return Err(format!("misses the snapshot switch at revision {}; its position is {told}", copy.switched_at()));
+        return Err(format!(
+            "misses the snapshot switch at revision {}; its position is {told}",
+            copy.switched_at()
+        ));
     }
     for key in keys {
         let puts = copy.alive.get(key);
@@ -116,15 +181,26 @@ fn caught_up<'a>(told: u64, map: &BTreeMap<Key, Dot>, keys: impl Iterator<Item =
         }
         let (has, must) = (map.get(key).copied(), copy.winner(key, WallTime(0)));
         if has != must {
-            return Err(format!("has {has:?} at {key} with no events pending, expected {must:?}"));
+            return Err(format!(
+                "has {has:?} at {key} with no events pending, expected {must:?}"
+            ));
         }
     }
     Ok(())
 }
 
 /// The keys that a copy's blocks name that were merged after this revision.
-fn written(truth: &Truth, database: DatabaseId, copy: &Copy, since: u64) -> impl Iterator<Item = Key> {
-    let dots = copy.log.iter().skip(usize::try_from(since).unwrap_or(usize::MAX)).flatten();
+fn written(
+    truth: &Truth,
+    database: DatabaseId,
+    copy: &Copy,
+    since: u64,
+) -> impl Iterator<Item = Key> {
+    let dots = copy
+        .log
+        .iter()
+        .skip(usize::try_from(since).unwrap_or(usize::MAX))
+        .flatten();
     let blocks = dots.filter_map(move |dot| truth.blocks.get(&(database, *dot)));
     blocks.flat_map(|block| block.ops().iter().map(|op| op.key.clone()))
 }

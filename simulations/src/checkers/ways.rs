@@ -28,15 +28,28 @@ impl Check for Ways {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
-        let deletes = merging.block.ops().iter().filter(|op| op.change == Change::Tombstone && !op.superseded.is_empty());
+        let deletes = merging
+            .block
+            .ops()
+            .iter()
+            .filter(|op| op.change == Change::Tombstone && !op.superseded.is_empty());
         self.count("deletes_merged", deletes.count() as u64);
         self.count("blocks_from_others", u64::from(!merging.local));
-        self.count("merges_of_branches", u64::from(merging.block.parents().len() > 1));
+        self.count(
+            "merges_of_branches",
+            u64::from(merging.block.parents().len() > 1),
+        );
         Ok(())
     }
 
     fn committed(&mut self, _: NodeId, set: &WriteSet, _: &Truth) -> Verdict {
-        self.count("siblings", set.rows.iter().filter(|write| write.row.siblings().len() > 1).count() as u64);
+        self.count(
+            "siblings",
+            set.rows
+                .iter()
+                .filter(|write| write.row.siblings().len() > 1)
+                .count() as u64,
+        );
         Ok(())
     }
 
@@ -56,6 +69,9 @@ impl Check for Ways {
     }
 
     fn marks(&self) -> Vec<(&'static str, u64)> {
-        self.counts.iter().map(|(name, times)| (*name, *times)).collect()
+        self.counts
+            .iter()
+            .map(|(name, times)| (*name, *times))
+            .collect()
     }
 }

@@ -172,12 +172,17 @@ pub struct MutationArgs {
 
 /// `10..20`, or `7` for that one alone.
 fn seeds(text: &str) -> Result<Range<u64>, String> {
-    let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number"));
+    let number = |text: &str| {
+        text.parse::<u64>()
+            .map_err(|_| format!("{text:?} is not a number"))
+    };
     match text.split_once("..") {
         Some((first, last)) => {
             let seeds = number(first)?..number(last)?;
             if seeds.is_empty() {
-                Err(format!("there is no seed in {text}; use START..END, where END is exclusive"))
+                Err(format!(
+                    "there is no seed in {text}; use START..END, where END is exclusive"
+                ))
             } else {
                 Ok(seeds)
             }

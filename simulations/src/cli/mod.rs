@@ -51,7 +51,11 @@ pub fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             eprintln!("{failure}");
-            ExitCode::from(if matches!(failure, Failure::Found(_)) { 1 } else { 2 })
+            ExitCode::from(if matches!(failure, Failure::Found(_)) {
+                1
+            } else {
+                2
+            })
         }
     }
 }
@@ -75,6 +79,8 @@ fn scenario(which: &args::Which) -> Result<Scenario, Failure> {
 
 /// The command that shows a seed again, by the program as it was called.
 fn replay_command(scenario: &str, seed: u64) -> String {
-    let program = std::env::args().next().unwrap_or_else(|| "simulations".to_owned());
+    let program = std::env::args()
+        .next()
+        .unwrap_or_else(|| "simulations".to_owned());
     format!("{program} replay {seed} --scenario {scenario}")
 }

@@ -8,12 +8,25 @@ use super::args::MutationArgs;
 pub(super) fn mutations(_: &MutationArgs) -> Result<(), Failure> {
     use std::process::Command;
 
-    let program = std::env::current_exe().map_err(|error| Failure::Input(format!("cannot locate this executable: {error}")))?;
+    let program = std::env::current_exe()
+        .map_err(|error| Failure::Input(format!("cannot locate this executable: {error}")))?;
     // By the environment that everything here is built with: in another one RocksDB and libp2p are built anew.
     let workspace = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     // The whole workspace, as everywhere, so that nothing but its own crates is built a second time.
-    let build = ["build", "--release", "--workspace", "--features", "simulations/mutations", "--bin", "simulations"];
-    let failed = |what: &str| Failure::Input(format!("{what}; build manually with `--features simulations/mutations`"));
+    let build = [
+        "build",
+        "--release",
+        "--workspace",
+        "--features",
+        "simulations/mutations",
+        "--bin",
+        "simulations",
+    ];
+    let failed = |what: &str| {
+        Failure::Input(format!(
+            "{what}; build manually with `--features simulations/mutations`"
+        ))
+    };
     let ended = Command::new(format!("{workspace}/scripts/cargo"))
         .args(build)
         .current_dir(workspace)
@@ -22,10 +35,15 @@ pub(super) fn mutations(_: &MutationArgs) -> Result<(), Failure> {
     if !ended.success() {
         return Err(failed("the build failed"));
     }
-    let ran = Command::new(program).args(std::env::args_os().skip(1)).env("SIMULATIONS_REBUILT", "1").status();
+    let ran = Command::new(program)
+        .args(std::env::args_os().skip(1))
+        .env("SIMULATIONS_REBUILT", "1")
+        .status();
     match ran {
         Ok(status) if status.success() => Ok(()),
-        Ok(_) if std::env::var_os("SIMULATIONS_REBUILT").is_some() => Err(failed("cannot find the built executable")),
+        Ok(_) if std::env::var_os("SIMULATIONS_REBUILT").is_some() => {
+            Err(failed("cannot find the built executable"))
+        }
         Ok(_) => Err(Failure::Found("see above".to_owned())),
         Err(error) => Err(failed(&format!("cannot run the built executable: {error}"))),
     }
@@ -64,8 +82,15 @@ mod switched {
     ];
 
     /// Where faults of fleets are looked for.
-    const FLEETS: &[&str] =
-        &["chaos-fleet", "situation_14", "situation_05", "situation_07", "situation_09", "situation_01", "situation_04"];
+    const FLEETS: &[&str] = &[
+        "chaos-fleet",
+        "situation_14",
+        "situation_05",
+        "situation_07",
+        "situation_09",
+        "situation_01",
+        "situation_04",
+    ];
 
     /// Where some are found soonest.
     const FIRST: &[(&str, &str)] = &[
@@ -122,7 +147,11 @@ mod switched {
 
     impl Bug {
         fn all() -> impl Iterator<Item = Self> {
-            Mutation::ALL.iter().copied().map(Self::Mutation).chain(Defect::ALL.iter().copied().map(Self::Defect))
+            Mutation::ALL
+                .iter()
+                .copied()
+                .map(Self::Mutation)
+                .chain(Defect::ALL.iter().copied().map(Self::Defect))
         }
 
         fn name(self) -> &'static str {
@@ -156,22 +185,44 @@ mod switched {
     /// Prints the table; an error when one was missed, or something is found without any.
     pub(in crate::cli) fn mutations(args: &MutationArgs) -> Result<(), Failure> {
         let names: Vec<&str> = Bug::all().map(Bug::name).collect();
-        if let Some(name) = args.only.iter().find(|name| !names.contains(&name.as_str())) {
-            return Err(Failure::Input(format!("unknown mutation {name}; choose from {}", names.join(", "))));
+        if let Some(name) = args
+            .only
+            .iter()
+            .find(|name| !names.contains(&name.as_str()))
+        {
+            return Err(Failure::Input(format!(
+                "unknown mutation {name}; choose from {}",
+                names.join(", ")
+            )));
         }
-        let chosen = |one: &Bug| args.only.is_empty() || args.only.iter().any(|name| name == one.name());
+        let chosen =
+            |one: &Bug| args.only.is_empty() || args.only.iter().any(|name| name == one.name());
         // A panic of mutated code is expected here, and reported in the table.
         std::panic::set_hook(Box::new(|_| {}));
-        println!("| mutation | what it breaks | found by | scenario | seeds |\n| --- | --- | --- | --- | ---: |");
+        println!(
+            "| mutation | what it breaks | found by | scenario | seeds |\n| --- | --- | --- | --- | ---: |"
+        );
         let mut missed = Vec::new();
         let mut spoilt = Vec::new();
         for mutation in Bug::all().filter(chosen) {
             match hunt(mutation, args, &mut spoilt)? {
-                Some(Found { scenario, seeds, checker }) => {
-                    println!("| {} | {} | {checker} | {scenario} | {seeds} |", mutation.name(), mutation.about());
+                Some(Found {
+                    scenario,
+                    seeds,
+                    checker,
+                }) => {
+                    println!(
+                        "| {} | {} | {checker} | {scenario} | {seeds} |",
+                        mutation.name(),
+                        mutation.about()
+                    );
                 }
                 None => {
-                    println!("| {} | {} | **missed** | | |", mutation.name(), mutation.about());
+                    println!(
+                        "| {} | {} | **missed** | | |",
+                        mutation.name(),
+                        mutation.about()
+                    );
                     missed.push(mutation.name());
                 }
             }
@@ -181,13 +232,20 @@ mod switched {
         match (missed.is_empty(), spoilt.is_empty()) {
             (true, true) => Ok(()),
             (false, _) => Err(Failure::Found(format!("missed: {}", missed.join(", ")))),
-            _ => Err(Failure::Found(format!("violations also occur without a mutation: {}", spoilt.join("; ")))),
+            _ => Err(Failure::Found(format!(
+                "violations also occur without a mutation: {}",
+                spoilt.join("; ")
+            ))),
         }
     }
 
     /// Tries one fault under each scenario until a checker finds it. What is found must be found because of the fault: a seed
     /// that has something without it too is passed by, and told.
-    fn hunt(mutation: Bug, args: &MutationArgs, spoilt: &mut Vec<String>) -> Result<Option<Found>, Failure> {
+    fn hunt(
+        mutation: Bug,
+        args: &MutationArgs,
+        spoilt: &mut Vec<String>,
+    ) -> Result<Option<Found>, Failure> {
         for name in tried(mutation, args) {
             let scenario = scenarios::load(name).map_err(Failure::Input)?;
             let mut next = 0;
@@ -195,11 +253,21 @@ mod switched {
                 mutation.switch(true);
                 let report = many(&scenario, next..args.seeds, args.jobs, false);
                 mutation.switch(false);
-                let Some((seed, checker, _)) = report.violations.into_iter().next() else { break };
+                let Some((seed, checker, _)) = report.violations.into_iter().next() else {
+                    break;
+                };
                 let without = many(&scenario, seed..seed + 1, args.jobs, false);
                 match without.violations.first() {
-                    Some((_, checker, what)) => spoilt.push(format!("{name}, seed {seed}: {checker}: {what}")),
-                    None => return Ok(Some(Found { scenario: scenario.name, seeds: seed + 1, checker })),
+                    Some((_, checker, what)) => {
+                        spoilt.push(format!("{name}, seed {seed}: {checker}: {what}"))
+                    }
+                    None => {
+                        return Ok(Some(Found {
+                            scenario: scenario.name,
+                            seeds: seed + 1,
+                            checker,
+                        }));
+                    }
                 }
                 next = seed + 1;
             }
@@ -212,9 +280,16 @@ mod switched {
         if !args.scenario.is_empty() {
             return args.scenario.iter().map(String::as_str).collect();
         }
-        let first = FIRST.iter().filter(|(name, _)| *name == mutation.name()).map(|(_, scenario)| *scenario);
+        let first = FIRST
+            .iter()
+            .filter(|(name, _)| *name == mutation.name())
+            .map(|(_, scenario)| *scenario);
         let mut names: Vec<&str> = first.collect();
-        let others = if mutation.name().starts_with("fleet-") { FLEETS } else { SCENARIOS };
+        let others = if mutation.name().starts_with("fleet-") {
+            FLEETS
+        } else {
+            SCENARIOS
+        };
         for name in others {
             if !names.contains(name) {
                 names.push(name);

@@ -24,7 +24,16 @@ impl Progress {
     #[must_use]
     pub(super) fn new(what: &str, all: usize) -> Self {
         let shown = std::io::stderr().is_terminal();
-        Self { what: what.to_owned(), all, done: 0, bad: 0, events: 0, began: Instant::now(), drawn: None, shown }
+        Self {
+            what: what.to_owned(),
+            all,
+            done: 0,
+            bad: 0,
+            events: 0,
+            began: Instant::now(),
+            drawn: None,
+            shown,
+        }
     }
 
     /// One run has ended.
@@ -55,11 +64,16 @@ impl Progress {
 
     fn line(&self) -> String {
         let full = (WIDTH * self.done).checked_div(self.all).unwrap_or(WIDTH);
-        let bar: String = (0..WIDTH).map(|at| if at < full { '#' } else { '.' }).collect();
+        let bar: String = (0..WIDTH)
+            .map(|at| if at < full { '#' } else { '.' })
+            .collect();
         let left = match self.done {
             0 => String::new(),
             #[expect(clippy::cast_precision_loss, reason = "an estimate")]
-            done => format!(", {:.0} s left", self.seconds() / done as f64 * self.all.saturating_sub(done) as f64),
+            done => format!(
+                ", {:.0} s left",
+                self.seconds() / done as f64 * self.all.saturating_sub(done) as f64
+            ),
         };
         format!(
             "{} [{bar}] {}/{}, {} failed, {} M events{left} ",

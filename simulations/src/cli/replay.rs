@@ -15,10 +15,20 @@ pub(super) fn replay(args: &ReplayArgs) -> Result<(), Failure> {
     // Of a swarm the seed's own profile has the number of nodes.
     let nodes = scenarios::drawn(&scenario, args.seed).nodes;
     if let Some(node) = args.node.iter().find(|node| **node >= nodes) {
-        return Err(Failure::Input(format!("unknown node {node}; choose from 0 to {}", nodes - 1)));
+        return Err(Failure::Input(format!(
+            "unknown node {node}; choose from 0 to {}",
+            nodes - 1
+        )));
     }
-    if let Some(kind) = args.kind.iter().find(|kind| !KINDS.contains(&kind.as_str())) {
-        return Err(Failure::Input(format!("unknown event kind {kind}; choose from {}", KINDS.join(", "))));
+    if let Some(kind) = args
+        .kind
+        .iter()
+        .find(|kind| !KINDS.contains(&kind.as_str()))
+    {
+        return Err(Failure::Input(format!(
+            "unknown event kind {kind}; choose from {}",
+            KINDS.join(", ")
+        )));
     }
     let filter = Filter {
         nodes: args.node.clone(),
@@ -29,13 +39,21 @@ pub(super) fn replay(args: &ReplayArgs) -> Result<(), Failure> {
     };
     let recorder = Recorder::new(filter);
     let plan = args.only.as_ref().map(|path| plan(path)).transpose()?;
-    let (plan, skip) = plan.map_or((None, std::collections::BTreeSet::new()), |small| (Some(small.plan), small.skip));
-    let extras = Extras { checkers: vec![Box::new(recorder.clone())], plan, skip, ..Extras::default() };
+    let (plan, skip) = plan.map_or((None, std::collections::BTreeSet::new()), |small| {
+        (Some(small.plan), small.skip)
+    });
+    let extras = Extras {
+        checkers: vec![Box::new(recorder.clone())],
+        plan,
+        skip,
+        ..Extras::default()
+    };
     let ended = pool::guarded(|| run(&scenario, args.seed, extras));
     let records = recorder.take();
     if let Some(path) = &args.svg {
         let svg = diagram::svg(nodes, &entries(&records));
-        std::fs::write(path, svg).map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?;
+        std::fs::write(path, svg)
+            .map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?;
         println!("written: {} ({} lines)", path.display(), records.len());
     } else if args.diagram {
         print!("{}", diagram::text(nodes, &entries(&records)));
@@ -45,11 +63,21 @@ pub(super) fn replay(args: &ReplayArgs) -> Result<(), Failure> {
         }
     }
     let outcome = ended.map_err(|what| Failure::Found(format!("panic: {what}")))?;
-    let equal = outcome.equal_after.map_or("never".to_owned(), |time| format!("{time} s after the last fault"));
-    println!("{} events, {} s of virtual time, equal {equal}, trace {}", outcome.events, outcome.ended, outcome.trace.hex());
+    let equal = outcome.equal_after.map_or("never".to_owned(), |time| {
+        format!("{time} s after the last fault")
+    });
+    println!(
+        "{} events, {} s of virtual time, equal {equal}, trace {}",
+        outcome.events,
+        outcome.ended,
+        outcome.trace.hex()
+    );
     match outcome.violation {
         None => Ok(()),
-        Some(it) => Err(Failure::Found(format!("{} at {} s: {}", it.checker, it.at, it.what))),
+        Some(it) => Err(Failure::Found(format!(
+            "{} at {} s: {}",
+            it.checker, it.at, it.what
+        ))),
     }
 }
 
@@ -63,11 +91,17 @@ pub(super) struct Small {
 }
 
 fn plan(path: &std::path::Path) -> Result<Small, Failure> {
-    let text = std::fs::read_to_string(path).map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?;
-    serde_json::from_str(&text).map_err(|error| Failure::Input(format!("{}: {error}", path.display())))
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?;
+    serde_json::from_str(&text)
+        .map_err(|error| Failure::Input(format!("{}: {error}", path.display())))
 }
 
 fn seconds(seconds: f64) -> Time {
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a time on the command line; saturates")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "a time on the command line; saturates"
+    )]
     Time((seconds * 1e6) as u64)
 }

@@ -27,31 +27,50 @@ pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
 /// As `run`, to the end, with the figures in files.
 pub(super) fn report(args: &ReportArgs) -> Result<(), Failure> {
     let scenario = scenario(&args.which)?;
-    let input = |what: String| move |error: std::io::Error| Failure::Input(format!("{what}: {error}"));
+    let input =
+        |what: String| move |error: std::io::Error| Failure::Input(format!("{what}: {error}"));
     let baseline: Option<Report> = match &args.baseline {
         None => None,
         Some(path) => {
             let text = std::fs::read_to_string(path).map_err(input(path.display().to_string()))?;
-            Some(serde_json::from_str(&text).map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?)
+            Some(
+                serde_json::from_str(&text)
+                    .map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?,
+            )
         }
     };
     let report = many(&scenario, args.seeds.clone(), args.jobs, true);
     print!("{}", report.text());
     std::fs::create_dir_all(&args.out).map_err(input(args.out.display().to_string()))?;
-    let json = serde_json::to_string_pretty(&report).map_err(|error| Failure::Input(error.to_string()))?;
-    for (name, text) in [("report.json", json), ("report.html", report.html(baseline.as_ref()))] {
+    let json =
+        serde_json::to_string_pretty(&report).map_err(|error| Failure::Input(error.to_string()))?;
+    for (name, text) in [
+        ("report.json", json),
+        ("report.html", report.html(baseline.as_ref())),
+    ] {
         let path = args.out.join(name);
         std::fs::write(&path, text).map_err(input(path.display().to_string()))?;
         println!("written: {}", path.display());
     }
     verdict(&scenario, &args.which.scenario, &report)?;
-    let worse = baseline.map(|baseline| report.worse_than(&baseline)).unwrap_or_default();
-    if worse.is_empty() { Ok(()) } else { Err(Failure::Found(format!("worse than the baseline: {}", worse.join("; ")))) }
+    let worse = baseline
+        .map(|baseline| report.worse_than(&baseline))
+        .unwrap_or_default();
+    if worse.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Found(format!(
+            "worse than the baseline: {}",
+            worse.join("; ")
+        )))
+    }
 }
 
 /// Seeds by the time of day: other ones at each run.
 fn fresh(count: u64) -> Range<u64> {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let since = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default();
     let first = since.as_secs() * 1_000;
     first..first + count
 }
@@ -59,10 +78,17 @@ fn fresh(count: u64) -> Range<u64> {
 /// `name` is what the scenario was asked for by: perhaps a file.
 fn verdict(scenario: &Scenario, name: &str, report: &Report) -> Result<(), Failure> {
     for (seed, checker, what) in &report.violations {
-        eprintln!("seed {seed}: {checker}: {what}\n  {}", replay_command(name, *seed));
+        eprintln!(
+            "seed {seed}: {checker}: {what}\n  {}",
+            replay_command(name, *seed)
+        );
     }
     if !report.violations.is_empty() {
-        return Err(Failure::Found(format!("{} of {} seeds have a violation", report.violations.len(), report.runs)));
+        return Err(Failure::Found(format!(
+            "{} of {} seeds have a violation",
+            report.violations.len(),
+            report.runs
+        )));
     }
     match scenario.missed(&report.marks).as_slice() {
         [] => Ok(()),
@@ -87,28 +113,53 @@ pub(super) fn one_with(
 ) -> (Result<Outcome, Violation>, Figures) {
     let measure = Measure::default();
     checkers.push(Box::new(measure.clone()));
-    let ended = pool::guarded(|| run_seed(scenario, seed, Extras { checkers, ..Extras::default() }));
+    let ended = pool::guarded(|| {
+        run_seed(
+            scenario,
+            seed,
+            Extras {
+                checkers,
+                ..Extras::default()
+            },
+        )
+    });
     match ended {
         Ok(outcome) => {
             let figures = measure.figures(outcome.equal_after);
             (Ok(outcome), figures)
         }
-        Err(what) => (Err(Violation { checker: "panic", at: crate::time::Time::ZERO, what }), Figures::new()),
+        Err(what) => (
+            Err(Violation {
+                checker: "panic",
+                at: crate::time::Time::ZERO,
+                what,
+            }),
+            Figures::new(),
+        ),
     }
 }
 
 /// Runs many seeds side by side.
-pub(super) fn many(scenario: &Scenario, seeds: Range<u64>, jobs: Option<usize>, keep_going: bool) -> Report {
+pub(super) fn many(
+    scenario: &Scenario,
+    seeds: Range<u64>,
+    jobs: Option<usize>,
+    keep_going: bool,
+) -> Report {
     let seeds: Vec<u64> = seeds.collect();
     let mut progress = Progress::new(&scenario.name, seeds.len());
-    let mut report = Report { scenario: scenario.name.clone(), ..Report::default() };
+    let mut report = Report {
+        scenario: scenario.name.clone(),
+        ..Report::default()
+    };
     let mut gathering = Gathering::default();
     pool::run(
         &seeds,
         jobs.unwrap_or_else(pool::cores),
         |seed| one(scenario, seed),
         |seed, ended| {
-            let (outcome, figures) = ended.unwrap_or_else(|what| (Err(panicked(what)), Figures::new()));
+            let (outcome, figures) =
+                ended.unwrap_or_else(|what| (Err(panicked(what)), Figures::new()));
             report.runs += 1;
             gathering.add(figures);
             let (events, violation) = match outcome {
@@ -123,7 +174,13 @@ pub(super) fn many(scenario: &Scenario, seeds: Range<u64>, jobs: Option<usize>, 
             report.events += events;
             progress.step(events, violation.is_some());
             let found = violation.is_some();
-            report.violations.extend(violation.map(|it| (seed, it.checker.to_owned(), format!("{} (at {} s)", it.what, it.at))));
+            report.violations.extend(violation.map(|it| {
+                (
+                    seed,
+                    it.checker.to_owned(),
+                    format!("{} (at {} s)", it.what, it.at),
+                )
+            }));
             keep_going || !found
         },
     );
@@ -135,5 +192,9 @@ pub(super) fn many(scenario: &Scenario, seeds: Range<u64>, jobs: Option<usize>, 
 }
 
 fn panicked(what: String) -> Violation {
-    Violation { checker: "panic", at: crate::time::Time::ZERO, what }
+    Violation {
+        checker: "panic",
+        at: crate::time::Time::ZERO,
+        what,
+    }
 }

@@ -59,18 +59,40 @@ struct Balance {
 
 /// Runs a light workload at each size, without faults.
 pub(super) fn scale(args: &ScaleArgs) -> Result<(), Failure> {
-    let base = scenario(&super::args::Which { scenario: "scale".to_owned() })?;
-    let mut sizes: Vec<(usize, usize, usize)> = args.nodes.iter().map(|nodes| (*nodes, 0, 1)).collect();
+    let base = scenario(&super::args::Which {
+        scenario: "scale".to_owned(),
+    })?;
+    let mut sizes: Vec<(usize, usize, usize)> =
+        args.nodes.iter().map(|nodes| (*nodes, 0, 1)).collect();
     sizes.extend(args.databases.iter().map(|databases| (3, 0, *databases)));
-    sizes.extend(args.members.iter().map(|members| (*members, *members, members * DATABASES_PER_MEMBER)));
+    sizes.extend(
+        args.members
+            .iter()
+            .map(|members| (*members, *members, members * DATABASES_PER_MEMBER)),
+    );
     if sizes.is_empty() {
-        sizes = vec![(3, 0, 1), (10, 0, 1), (30, 0, 1), (100, 0, 1), (3, 0, 100), (3, 0, 1_000), (5, 5, 10), (20, 20, 40)];
+        sizes = vec![
+            (3, 0, 1),
+            (10, 0, 1),
+            (30, 0, 1),
+            (100, 0, 1),
+            (3, 0, 100),
+            (3, 0, 1_000),
+            (5, 5, 10),
+            (20, 20, 40),
+        ];
     }
     if let Some((nodes, members, databases)) = sizes.iter().find(|(nodes, members, databases)| {
-        !(1..=MAX_NODES).contains(nodes) || !(1..=MAX_DATABASES).contains(databases) || *members > MAX_MEMBERS
+        !(1..=MAX_NODES).contains(nodes)
+            || !(1..=MAX_DATABASES).contains(databases)
+            || *members > MAX_MEMBERS
     }) {
-        let limits = format!("1 to {MAX_NODES} nodes, 1 to {MAX_DATABASES} databases and 1 to {MAX_MEMBERS} members");
-        return Err(Failure::Input(format!("{limits} can be simulated, not {nodes}, {databases} and {members}")));
+        let limits = format!(
+            "1 to {MAX_NODES} nodes, 1 to {MAX_DATABASES} databases and 1 to {MAX_MEMBERS} members"
+        );
+        return Err(Failure::Input(format!(
+            "{limits} can be simulated, not {nodes}, {databases} and {members}"
+        )));
     }
     println!(
         "| nodes | members | databases | events | equal after | bytes per write | bytes per node | holders per node | moved at a death | memory | real time |"
@@ -78,21 +100,35 @@ pub(super) fn scale(args: &ScaleArgs) -> Result<(), Failure> {
     println!("| ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
     let mut table = Vec::new();
     for (nodes, members, databases) in sizes {
-        let size = if members > 0 { fleet(&base, members, args.seed)? } else { run(&base, nodes, databases, args.seed)? };
+        let size = if members > 0 {
+            fleet(&base, members, args.seed)?
+        } else {
+            run(&base, nodes, databases, args.seed)?
+        };
         println!("{}", size.row());
         table.push(size);
     }
     if let Some(path) = &args.out {
-        let text = serde_json::to_string_pretty(&table).map_err(|error| Failure::Input(error.to_string()))?;
-        std::fs::write(path, text).map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?;
+        let text = serde_json::to_string_pretty(&table)
+            .map_err(|error| Failure::Input(error.to_string()))?;
+        std::fs::write(path, text)
+            .map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?;
     }
     Ok(())
 }
 
 impl Size {
     fn row(&self) -> String {
-        let equal = self.equal_after_s.map_or("never".to_owned(), |time| format!("{time:.2} s"));
-        let Balance { least, mean, most, moved_percent, .. } = self.placement;
+        let equal = self
+            .equal_after_s
+            .map_or("never".to_owned(), |time| format!("{time:.2} s"));
+        let Balance {
+            least,
+            mean,
+            most,
+            moved_percent,
+            ..
+        } = self.placement;
         format!(
             "| {} | {} | {} | {} | {equal} | {} | {} | {least} / {mean:.1} / {most} | {moved_percent:.1} % | {} MiB | {:.1} s |",
             self.nodes,
@@ -109,7 +145,11 @@ impl Size {
 
 /// Every node keeps every database; where they would be in a fleet is computed besides.
 fn run(base: &Scenario, nodes: usize, databases: usize, seed: u64) -> Result<Size, Failure> {
-    let mut light = Scenario { nodes, databases, ..base.clone() };
+    let mut light = Scenario {
+        nodes,
+        databases,
+        ..base.clone()
+    };
     // Every database has something to do, within the time that there is.
     light.workload.clients = nodes.max(databases / 100).clamp(4, 64);
     light.workload.operations = light.workload.operations.max(databases as u64);
@@ -118,7 +158,11 @@ fn run(base: &Scenario, nodes: usize, databases: usize, seed: u64) -> Result<Siz
 
 /// A fleet that places its databases by itself, and clients that ask any member.
 fn fleet(base: &Scenario, members: usize, seed: u64) -> Result<Size, Failure> {
-    let mut light = Scenario { nodes: members, topology: crate::scenario::Topology::Mesh, ..base.clone() };
+    let mut light = Scenario {
+        nodes: members,
+        topology: crate::scenario::Topology::Mesh,
+        ..base.clone()
+    };
     light.fleet.members = members;
     light.fleet.databases = members * DATABASES_PER_MEMBER;
     light.fleet.clients = members;
@@ -131,8 +175,13 @@ fn fleet(base: &Scenario, members: usize, seed: u64) -> Result<Size, Failure> {
 fn measured(light: &Scenario, seed: u64) -> Result<Size, Failure> {
     let began = std::time::Instant::now();
     let (nodes, members) = (light.nodes, light.fleet.members);
-    let databases = if members > 0 { light.fleet.databases } else { light.databases };
-    let failed = |what: String| Failure::Found(format!("{nodes} nodes, {databases} databases: {what}"));
+    let databases = if members > 0 {
+        light.fleet.databases
+    } else {
+        light.databases
+    };
+    let failed =
+        |what: String| Failure::Found(format!("{nodes} nodes, {databases} databases: {what}"));
     let placed = Placed::default();
     let (outcome, figures) = one_with(light, seed, vec![Box::new(placed.clone())]);
     let outcome = outcome.map_err(|it| failed(it.what))?;
@@ -149,9 +198,18 @@ fn measured(light: &Scenario, seed: u64) -> Result<Size, Failure> {
         databases,
         events: outcome.events,
         equal_after_s,
-        bytes_per_write: figures.get("bytes_per_write").map_or(0.0, |samples| quantile(samples, 0.5)),
+        bytes_per_write: figures
+            .get("bytes_per_write")
+            .map_or(0.0, |samples| quantile(samples, 0.5)),
         bytes_per_node: (bytes("stream_bytes") + bytes("gossip_bytes")) / nodes as u64,
-        placement: balance(nodes, databases, members > 0, light.fleet.holders, seed, &held),
+        placement: balance(
+            nodes,
+            databases,
+            members > 0,
+            light.fleet.holders,
+            seed,
+            &held,
+        ),
         memory_mib: memory_mib(),
         seconds: began.elapsed().as_secs_f64(),
     })
@@ -173,7 +231,10 @@ impl Checker for Placed {
     fn finish(&mut self, world: &WorldView<'_>) -> Result<(), String> {
         let registry = registry_id();
         let of_node = |node| {
-            let kept = world.databases().iter().filter(|database| **database != registry && world.keeps(node, database));
+            let kept = world
+                .databases()
+                .iter()
+                .filter(|database| **database != registry && world.keeps(node, database));
             kept.count() as u64
         };
         *self.0.borrow_mut() = (0..world.nodes()).map(of_node).collect();
@@ -182,11 +243,24 @@ impl Checker for Placed {
 }
 
 /// How evenly databases are spread by rendezvous hashing: as the fleet has done it, or as one of these nodes would.
-fn balance(nodes: usize, databases: usize, fleet: bool, holders: u8, seed: u64, held: &[u64]) -> Balance {
+fn balance(
+    nodes: usize,
+    databases: usize,
+    fleet: bool,
+    holders: u8,
+    seed: u64,
+    held: &[u64],
+) -> Balance {
     let mut random = Random::new(seed);
-    let peers: Vec<_> = (0..nodes).map(|id| crate::node::Node::new(id, random.next()).peer).collect();
+    let peers: Vec<_> = (0..nodes)
+        .map(|id| crate::node::Node::new(id, random.next()).peer)
+        .collect();
     let candidates: BTreeMap<_, u64> = peers.iter().map(|peer| (*peer, 1)).collect();
-    let count = if fleet { databases } else { databases.max(nodes * PLACED_PER_NODE) };
+    let count = if fleet {
+        databases
+    } else {
+        databases.max(nodes * PLACED_PER_NODE)
+    };
     let ids: Vec<DatabaseId> = (0..count)
         .filter_map(|n| DatabaseName::parse(&format!("placed-{n}")).ok())
         .map(|name| DatabaseId::of(&name, 0))
@@ -202,19 +276,42 @@ fn balance(nodes: usize, databases: usize, fleet: bool, holders: u8, seed: u64, 
         }
         moved += u64::from(now != desired(id, &without, holders));
     }
-    let per_node: Vec<u64> = if fleet { held.to_vec() } else { thought.into_values().collect() };
+    let per_node: Vec<u64> = if fleet {
+        held.to_vec()
+    } else {
+        thought.into_values().collect()
+    };
     let all: u64 = per_node.iter().sum();
     #[expect(clippy::cast_precision_loss, reason = "figures for the eye")]
-    let (mean, moved_percent) = (all as f64 / nodes.max(1) as f64, moved as f64 * 100.0 / ids.len().max(1) as f64);
-    let (least, most) = (per_node.iter().min().copied().unwrap_or(0), per_node.iter().max().copied().unwrap_or(0));
-    Balance { databases: count, least, mean, most, moved_percent }
+    let (mean, moved_percent) = (
+        all as f64 / nodes.max(1) as f64,
+        moved as f64 * 100.0 / ids.len().max(1) as f64,
+    );
+    let (least, most) = (
+        per_node.iter().min().copied().unwrap_or(0),
+        per_node.iter().max().copied().unwrap_or(0),
+    );
+    Balance {
+        databases: count,
+        least,
+        mean,
+        most,
+        moved_percent,
+    }
 }
 
 /// The most memory that this program has had; 0 where the system does not say.
 fn memory_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default();
-    line.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) / 1_024
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmHWM:"))
+        .unwrap_or_default();
+    line.split_whitespace()
+        .next()
+        .and_then(|kib| kib.parse::<u64>().ok())
+        .unwrap_or(0)
+        / 1_024
 }
 
 #[cfg(test)]
@@ -225,9 +322,15 @@ mod tests {
     fn databases_are_spread_evenly_and_few_move_at_a_death() {
         let spread = balance(20, 2_000, false, 2, 1, &[]);
         assert_eq!(spread.databases, 2_000);
-        assert!((spread.mean - 200.0).abs() < 1e-9 && spread.least > 140 && spread.most < 260, "{spread:?}");
+        assert!(
+            (spread.mean - 200.0).abs() < 1e-9 && spread.least > 140 && spread.most < 260,
+            "{spread:?}"
+        );
         // Two in twenty of the holders were its own.
-        assert!(spread.moved_percent > 5.0 && spread.moved_percent < 15.0, "{spread:?}");
+        assert!(
+            spread.moved_percent > 5.0 && spread.moved_percent < 15.0,
+            "{spread:?}"
+        );
     }
 
     #[test]

@@ -77,8 +77,17 @@ enum Role {
 const ROLES: [Role; 3] = [Role::Reader, Role::Writer, Role::ConditionalWriter];
 
 pub(super) fn put_if(key: Key, value: Bytes, condition: Condition) -> LocalOp {
-    let mut op = LocalOp::new(key, Change::Put { value, expiry: None });
-    op.terms = Some(Box::new(Terms { condition: Some(condition), seen: None }));
+    let mut op = LocalOp::new(
+        key,
+        Change::Put {
+            value,
+            expiry: None,
+        },
+    );
+    op.terms = Some(Box::new(Terms {
+        condition: Some(condition),
+        seen: None,
+    }));
     op
 }
 
@@ -94,7 +103,13 @@ struct Attempt {
 
 impl World {
     pub(crate) fn add_fleet_clients(&mut self, random: &mut Random) {
-        let FleetSpec { clients, operations, think_ms, start_ms, .. } = self.scenario.fleet;
+        let FleetSpec {
+            clients,
+            operations,
+            think_ms,
+            start_ms,
+            ..
+        } = self.scenario.fleet;
         if !self.fleet.is_there() {
             return;
         }
@@ -102,22 +117,42 @@ impl World {
         let pin = self.fleet.directives.expect.limits_latency();
         let clients = if pin { members * ROLES.len() } else { clients };
         for id in 0..clients {
-            let share = operations / clients as u64 + u64::from((id as u64) < operations % clients as u64);
-            let (left, pinned) = if pin { (u64::MAX, ROLES.get(id / members).copied()) } else { (share, None) };
+            let share =
+                operations / clients as u64 + u64::from((id as u64) < operations % clients as u64);
+            let (left, pinned) = if pin {
+                (u64::MAX, ROLES.get(id / members).copied())
+            } else {
+                (share, None)
+            };
             let node = id % members;
-            let client =
-                FleetClient { node, left, random: random.split(), attempt: None, attempts: 0, made: 0, pinned, last_read: None };
+            let client = FleetClient {
+                node,
+                left,
+                random: random.split(),
+                attempt: None,
+                attempts: 0,
+                made: 0,
+                pinned,
+                last_read: None,
+            };
             self.fleet.clients.push(client);
             let at = Time::ms(start_ms + random.below(think_ms.max(1) * 2));
             self.at(at, Event::Fleet(FleetEvent::Client(id)));
         }
-        self.at(Time::ms(start_ms / 2), Event::Fleet(FleetEvent::Client(OPERATOR)));
+        self.at(
+            Time::ms(start_ms / 2),
+            Event::Fleet(FleetEvent::Client(OPERATOR)),
+        );
     }
 
     /// Whether some client still has something to ask.
     pub(crate) fn fleet_busy(&self) -> bool {
-        let stranded = |client: &FleetClient| client.pinned.is_some() && self.member(client.node).is_none();
-        self.fleet.clients.iter().any(|client| !stranded(client) && (client.left > 0 || client.attempt.is_some()))
+        let stranded =
+            |client: &FleetClient| client.pinned.is_some() && self.member(client.node).is_none();
+        self.fleet
+            .clients
+            .iter()
+            .any(|client| !stranded(client) && (client.left > 0 || client.attempt.is_some()))
     }
 
     pub(crate) fn stop_fleet_clients(&mut self) {
@@ -134,7 +169,9 @@ impl World {
         let spec = self.scenario.fleet.clone();
         let now = self.now;
         let fresh = self.fleet.number();
-        let Some(client) = self.fleet.clients.get_mut(id) else { return };
+        let Some(client) = self.fleet.clients.get_mut(id) else {
+            return;
+        };
         if client.attempt.is_none() {
             if client.pinned.is_some() && now >= Time::secs(self.scenario.faults.seconds) {
                 client.left = 0;
@@ -150,7 +187,13 @@ impl World {
                 let wait = Time(client.random.exponential(spec.think_ms * 1_000));
                 return self.at(now + wait, Event::Fleet(FleetEvent::Client(id)));
             }
-            client.attempt = Some(Attempt { asked: fresh, number: 0, since: now, tries: 0, again: false });
+            client.attempt = Some(Attempt {
+                asked: fresh,
+                number: 0,
+                since: now,
+                tries: 0,
+                again: false,
+            });
             self.fleet.asked.insert(fresh, asked);
         }
         self.ask_fleet(id);
@@ -160,10 +203,14 @@ impl World {
         let now = self.now;
         let timeout = Time::ms(self.scenario.fleet.timeout_ms);
         let token = self.fleet.number();
-        let Some(client) = self.fleet.clients.get_mut(id) else { return };
+        let Some(client) = self.fleet.clients.get_mut(id) else {
+            return;
+        };
         client.attempts += 1;
         let (number, node) = (client.attempts, client.node);
-        let Some(attempt) = client.attempt.as_mut() else { return };
+        let Some(attempt) = client.attempt.as_mut() else {
+            return;
+        };
         (attempt.number, attempt.since) = (number, now);
         attempt.tries += 1;
         let asked = attempt.asked;
@@ -175,11 +222,23 @@ impl World {
 
     /// Hands a call to a member, if its process hears it.
     pub(crate) fn call_fleet(&mut self, node: NodeId, token: u64, asked: u64) -> bool {
-        let Some(asked) = self.fleet.asked.get(&asked).cloned() else { return false };
-        let Some(name) = self.fleet.names.get(asked.name) else { return false };
-        let Some(controller) = self.controller(node) else { return false };
-        let Some((database, _)) = controller.registry().current(name) else { return false };
-        self.observe_fleet(&FleetSeen::Asked { node, database, asked: &asked });
+        let Some(asked) = self.fleet.asked.get(&asked).cloned() else {
+            return false;
+        };
+        let Some(name) = self.fleet.names.get(asked.name) else {
+            return false;
+        };
+        let Some(controller) = self.controller(node) else {
+            return false;
+        };
+        let Some((database, _)) = controller.registry().current(name) else {
+            return false;
+        };
+        self.observe_fleet(&FleetSeen::Asked {
+            node,
+            database,
+            asked: &asked,
+        });
         let operation = match &asked.read {
             Some(key) => {
                 let payload = Bytes::copy_from_slice(key.as_str().as_bytes());
@@ -198,7 +257,13 @@ impl World {
             },
         };
         let patience = PATIENCE.duration();
-        let input = Input::Call { token, request: asked.request, database, operation, patience };
+        let input = Input::Call {
+            token,
+            request: asked.request,
+            database,
+            operation,
+            patience,
+        };
         self.tell(node, input);
         true
     }
@@ -206,8 +271,16 @@ impl World {
     /// No answer: another member is asked, with the same request id.
     pub(crate) fn fleet_timeout(&mut self, id: usize, number: u64) {
         let members = self.fleet.members.len();
-        let Some(client) = self.fleet.clients.get_mut(id) else { return };
-        let Some(attempt) = client.attempt.as_ref().filter(|attempt| attempt.number == number) else { return };
+        let Some(client) = self.fleet.clients.get_mut(id) else {
+            return;
+        };
+        let Some(attempt) = client
+            .attempt
+            .as_ref()
+            .filter(|attempt| attempt.number == number)
+        else {
+            return;
+        };
         if attempt.tries >= TRIES {
             client.attempt = None;
             self.count("fleet_gave_up");
@@ -220,7 +293,9 @@ impl World {
 
     /// A member has answered.
     pub(crate) fn fleet_answer(&mut self, node: NodeId, token: u64, code: Code, answer: &Answer) {
-        let Some((id, number)) = self.fleet.tokens.remove(&token) else { return };
+        let Some((id, number)) = self.fleet.tokens.remove(&token) else {
+            return;
+        };
         if id == OPERATOR {
             return self.probed(number, code);
         }
@@ -232,36 +307,79 @@ impl World {
                 _ => "script_refused",
             });
             if let Some(asked) = self.fleet.asked.get(&number).cloned() {
-                self.observe_fleet(&FleetSeen::Answered { node, asked: &asked, since: self.now, code, answer });
+                self.observe_fleet(&FleetSeen::Answered {
+                    node,
+                    asked: &asked,
+                    since: self.now,
+                    code,
+                    answer,
+                });
             }
             return;
         }
-        let FleetSpec { lost_percent, repeat_percent, think_ms, .. } = self.scenario.fleet;
+        let FleetSpec {
+            lost_percent,
+            repeat_percent,
+            think_ms,
+            ..
+        } = self.scenario.fleet;
         let members = self.fleet.members.len();
-        let Some(client) = self.fleet.clients.get_mut(id) else { return };
+        let Some(client) = self.fleet.clients.get_mut(id) else {
+            return;
+        };
         if client.pinned.is_none() && client.random.below(100) < u64::from(lost_percent) {
             return self.count("fleet_answers_lost");
         }
-        let Some(attempt) = client.attempt.take_if(|attempt| attempt.number == number) else { return };
-        let Some(asked) = self.fleet.asked.get(&attempt.asked).cloned() else { return };
-        self.observe_fleet(&FleetSeen::Answered { node, asked: &asked, since: attempt.since, code, answer });
+        let Some(attempt) = client.attempt.take_if(|attempt| attempt.number == number) else {
+            return;
+        };
+        let Some(asked) = self.fleet.asked.get(&attempt.asked).cloned() else {
+            return;
+        };
+        self.observe_fleet(&FleetSeen::Answered {
+            node,
+            asked: &asked,
+            since: attempt.since,
+            code,
+            answer,
+        });
         self.mark(number);
-        let Some(client) = self.fleet.clients.get_mut(id) else { return };
+        let Some(client) = self.fleet.clients.get_mut(id) else {
+            return;
+        };
         if asked.read.is_some() && code == Code::Done {
-            client.last_read = listing::decode(&answer.payload).into_iter().flatten().next().map(|winner| (asked.name, winner));
+            client.last_read = listing::decode(&answer.payload)
+                .into_iter()
+                .flatten()
+                .next()
+                .map(|winner| (asked.name, winner));
         }
         let mut wait = Time(client.random.exponential(think_ms * 1_000));
-        let repeat = client.pinned.is_none() && client.random.below(100) < u64::from(repeat_percent);
+        let repeat =
+            client.pinned.is_none() && client.random.below(100) < u64::from(repeat_percent);
         if (code.is_retried() || code == Code::Unconfirmed) && attempt.tries < TRIES {
             if client.random.below(3) == 0 {
                 client.move_on(members);
             }
-            client.attempt = Some(Attempt { number: 0, ..attempt });
-            wait = RETRY_PAUSE + Time::ms(if client.pinned.is_some() { 0 } else { client.random.below(200) });
+            client.attempt = Some(Attempt {
+                number: 0,
+                ..attempt
+            });
+            wait = RETRY_PAUSE
+                + Time::ms(if client.pinned.is_some() {
+                    0
+                } else {
+                    client.random.below(200)
+                });
         } else if code == Code::Done && asked.read.is_none() && !attempt.again && repeat {
             // A second client with the same request id, elsewhere.
             client.move_on(members);
-            client.attempt = Some(Attempt { number: 0, again: true, tries: 0, ..attempt });
+            client.attempt = Some(Attempt {
+                number: 0,
+                again: true,
+                tries: 0,
+                ..attempt
+            });
             self.count("fleet_repeats");
         }
         self.at(self.now + wait, Event::Fleet(FleetEvent::Client(id)));
@@ -270,30 +388,51 @@ impl World {
     /// The operator makes what is not there yet, and looks again later.
     fn make_databases(&mut self) {
         let holders = self.scenario.fleet.holders;
-        let missing: Vec<usize> = (0..self.fleet.names.len()).filter(|name| !self.fleet.made.contains(name)).collect();
+        let missing: Vec<usize> = (0..self.fleet.names.len())
+            .filter(|name| !self.fleet.made.contains(name))
+            .collect();
         if missing.is_empty() || self.healed {
             return;
         }
         let members: Vec<NodeId> = self.fleet.members.iter().copied().collect();
         for name in missing {
-            let Some(node) = self.random.pick(&members).copied() else { return };
+            let Some(node) = self.random.pick(&members).copied() else {
+                return;
+            };
             self.create_fleet(node, name, holders);
         }
         self.after(Time::secs(2), Event::Fleet(FleetEvent::Client(OPERATOR)));
     }
 
     pub(crate) fn create_fleet(&mut self, node: NodeId, name: usize, holders: u8) {
-        let Some(text) = self.fleet.names.get(name).cloned() else { return };
+        let Some(text) = self.fleet.names.get(name).cloned() else {
+            return;
+        };
         let token = self.fleet.number();
         self.fleet.creating.insert(token, name);
         let quorum = self.fleet.directives.quorum.unwrap_or(holders);
         let (durability, patience) = (Durability::Require(quorum), PATIENCE.duration());
-        self.tell(node, Input::Create { token, name: text, holders, durability, patience });
+        self.tell(
+            node,
+            Input::Create {
+                token,
+                name: text,
+                holders,
+                durability,
+                patience,
+            },
+        );
     }
 
     pub(crate) fn fleet_record(&mut self, token: u64, outcome: Result<RecordDone, RegistryError>) {
-        self.count(if outcome.is_ok() { "records_done" } else { "records_refused" });
-        let Some(name) = self.fleet.creating.remove(&token) else { return };
+        self.count(if outcome.is_ok() {
+            "records_done"
+        } else {
+            "records_refused"
+        });
+        let Some(name) = self.fleet.creating.remove(&token) else {
+            return;
+        };
         if matches!(outcome, Ok(_) | Err(RegistryError::Exists)) {
             self.fleet.made.insert(name);
         }
@@ -308,13 +447,29 @@ impl World {
         let members: Vec<NodeId> = self.fleet.members.iter().copied().collect();
         let there = |world: &Self, name: usize| {
             let name = world.fleet.names.get(name)?;
-            members.first().and_then(|id| world.controller(*id)?.registry().current(name)).map(drop)
+            members
+                .first()
+                .and_then(|id| world.controller(*id)?.registry().current(name))
+                .map(drop)
         };
-        let names: Vec<usize> = (0..self.fleet.names.len()).filter(|name| there(self, *name).is_some()).collect();
-        for (name, node) in names.into_iter().flat_map(|name| members.iter().map(move |node| (name, *node))) {
+        let names: Vec<usize> = (0..self.fleet.names.len())
+            .filter(|name| there(self, *name).is_some())
+            .collect();
+        for (name, node) in names
+            .into_iter()
+            .flat_map(|name| members.iter().map(move |node| (name, *node)))
+        {
             let number = self.fleet.number();
-            let Ok(key) = Key::parse(&format!("/probe/{node}")) else { continue };
-            let ops = vec![LocalOp::new(key, Change::Put { value: Bytes::from(number.to_string()), expiry: None })];
+            let Ok(key) = Key::parse(&format!("/probe/{node}")) else {
+                continue;
+            };
+            let ops = vec![LocalOp::new(
+                key,
+                Change::Put {
+                    value: Bytes::from(number.to_string()),
+                    expiry: None,
+                },
+            )];
             let asked = Asked {
                 number,
                 client: OPERATOR,
@@ -335,9 +490,13 @@ impl World {
 
     /// Asks for the write of a probe, unless it was confirmed: as any client would, until it is.
     pub(crate) fn ask_probe(&mut self, name: usize, node: NodeId) {
-        let Some(number) = self.fleet.probes.get(&(name, node)).copied() else { return };
+        let Some(number) = self.fleet.probes.get(&(name, node)).copied() else {
+            return;
+        };
         let token = self.fleet.number();
-        self.fleet.tokens.insert(token, (OPERATOR, (name as u64) << 32 | node as u64));
+        self.fleet
+            .tokens
+            .insert(token, (OPERATOR, (name as u64) << 32 | node as u64));
         self.call_fleet(node, token, number);
         // Whatever comes: the process that was asked may end before it answers, and connections that were cut in the last fault
         // may take a while to be found out.
@@ -364,11 +523,14 @@ impl FleetClient {
         let mut percent = |of: u32| self.random.below(100) < u64::from(of);
         let (reads, conditional) = match self.pinned {
             Some(role) => (role == Role::Reader, role == Role::ConditionalWriter),
-            None => (percent(spec.read_percent), percent(spec.conditional_percent)),
+            None => (
+                percent(spec.read_percent),
+                percent(spec.conditional_percent),
+            ),
         };
         let (batch, list) = (percent(spec.batch_percent), percent(20));
-        let [stale, local, prefer, weak] =
-            [10, spec.local_percent, spec.prefer_percent, 10].map(|of| self.pinned.is_none() && percent(of));
+        let [stale, local, prefer, weak] = [10, spec.local_percent, spec.prefer_percent, 10]
+            .map(|of| self.pinned.is_none() && percent(of));
         let name = self.random.index(spec.databases);
         let mut asked = Asked {
             number,
@@ -383,7 +545,9 @@ impl FleetClient {
         };
         if reads {
             asked.read = if list {
-                self.random.pick(&["/keys", "/kept", "/once"]).and_then(|path| Key::parse(path).ok())
+                self.random
+                    .pick(&["/keys", "/kept", "/once"])
+                    .and_then(|path| Key::parse(path).ok())
             } else {
                 self.key(spec, true)
             };
@@ -396,32 +560,58 @@ impl FleetClient {
             _ => None,
         };
         // Keys below `/once` are never overwritten.
-        self.last_read.take_if(|(of, winner)| *of != name || winner.key.as_str().starts_with("/once/"));
-        let count = if batch && !conditional { self.random.between(2, 5) } else { 1 };
-        asked.ops = (0..count).filter_map(|at| self.op(id, at, asked.conditional, spec)).collect();
+        self.last_read
+            .take_if(|(of, winner)| *of != name || winner.key.as_str().starts_with("/once/"));
+        let count = if batch && !conditional {
+            self.random.between(2, 5)
+        } else {
+            1
+        };
+        asked.ops = (0..count)
+            .filter_map(|at| self.op(id, at, asked.conditional, spec))
+            .collect();
         asked
     }
 
     fn key(&mut self, spec: &FleetSpec, kept: bool) -> Option<Key> {
-        let below = if kept && self.random.below(2) == 0 { "kept" } else { "keys" };
+        let below = if kept && self.random.below(2) == 0 {
+            "kept"
+        } else {
+            "keys"
+        };
         Key::parse(&format!("/{below}/{}", self.random.below(spec.keys.max(1)))).ok()
     }
 
     fn op(&mut self, id: usize, at: u64, conditional: bool, spec: &FleetSpec) -> Option<LocalOp> {
         let value = Bytes::from(format!("{id}/{}/{at}", self.made));
         if conditional {
-            if let Some(Version { key, dot, .. }) = self.last_read.take().map(|(_, winner)| winner) {
+            if let Some(Version { key, dot, .. }) = self.last_read.take().map(|(_, winner)| winner)
+            {
                 return Some(put_if(key, value, Condition::IfMatch(dot)));
             }
             let key = match self.random.below(4) {
                 0 => self.key(spec, false)?,
-                _ => Key::parse(&format!("/once/{}", self.random.below(spec.keys.max(1) * 4))).ok()?,
+                _ => Key::parse(&format!(
+                    "/once/{}",
+                    self.random.below(spec.keys.max(1) * 4)
+                ))
+                .ok()?,
             };
             return Some(put_if(key, value, Condition::IfAbsent));
         }
         let deletes = self.random.below(100) < u64::from(spec.delete_percent);
         let key = self.key(spec, !deletes)?;
-        Some(LocalOp::new(key, if deletes { Change::Tombstone } else { Change::Put { value, expiry: None } }))
+        Some(LocalOp::new(
+            key,
+            if deletes {
+                Change::Tombstone
+            } else {
+                Change::Put {
+                    value,
+                    expiry: None,
+                }
+            },
+        ))
     }
 }
 
@@ -437,7 +627,11 @@ impl Asked {
                 self.number,
                 keys.join(" "),
                 self.durability,
-                if self.conditional { ", conditional" } else { "" }
+                if self.conditional {
+                    ", conditional"
+                } else {
+                    ""
+                }
             ),
         }
     }

@@ -77,7 +77,9 @@ impl Directives {
             ["expect", "no-copy"] => self.expect.no_copy = true,
             ["expect", "one-winner"] => self.expect.one_winner = true,
             ["expect", "stable"] => self.expect.stable = true,
-            [at, "require", node, quorum] => self.steps.push((time(at)?, Step::Require(who(node)?, quorum.parse().ok()?))),
+            [at, "require", node, quorum] => self
+                .steps
+                .push((time(at)?, Step::Require(who(node)?, quorum.parse().ok()?))),
             [at, "if-absent", node] => self.steps.push((time(at)?, Step::IfAbsent(who(node)?))),
             [at, "remove", node] => self.steps.push((time(at)?, Step::Remove(who(node)?))),
             _ => return None,

@@ -37,9 +37,19 @@ impl Drill {
         let members = holders.max(if random.below(2) == 0 { 3 } else { 5 });
         (scenario.nodes, scenario.fleet.members) = (members, members);
         // The first holder receives forwarded calls and decides conditions, so it is the most frequent victim.
-        let victim = if random.below(3) == 0 { 0 } else { random.index(members) };
+        let victim = if random.below(3) == 0 {
+            0
+        } else {
+            random.index(members)
+        };
         let peer = (victim + 1 + random.index(members - 1)) % members;
-        let [victim, peer] = [victim, peer].map(|at| if at < holders { format!("h{at}") } else { format!("o{}", at - holders) });
+        let [victim, peer] = [victim, peer].map(|at| {
+            if at < holders {
+                format!("h{at}")
+            } else {
+                format!("o{}", at - holders)
+            }
+        });
         let start = earliest + Time::ms(random.below(1_000));
         let seconds = random.between(1, MAX_FAULT_SECONDS);
         let end = start + Time::ms(seconds * 1_000 - random.below(950));

@@ -11,7 +11,12 @@ use crate::world::{Event, World};
 impl World {
     /// Strikes; `false` when there is nothing to strike.
     pub(crate) fn strike_fleet(&mut self, kind: Kind, strike: &Strike) -> bool {
-        let Strike { node, size, lasts_us, .. } = *strike;
+        let Strike {
+            node,
+            size,
+            lasts_us,
+            ..
+        } = *strike;
         let name = usize::try_from(size >> 40).unwrap_or(0) % self.fleet.names.len().max(1);
         if !self.fleet.members.contains(&node) {
             return false;
@@ -19,7 +24,10 @@ impl World {
         match kind {
             Kind::MembershipFlaps => {
                 for times in 0..2 + size % 4 {
-                    self.after(Time::ms(times * (500 + size % 3_000)), Event::Fleet(FleetEvent::Flap(node)));
+                    self.after(
+                        Time::ms(times * (500 + size % 3_000)),
+                        Event::Fleet(FleetEvent::Flap(node)),
+                    );
                 }
                 true
             }
@@ -28,7 +36,11 @@ impl World {
                 // Not while a disk has just been lost: the others may not know yet. And no more than there are members.
                 let most = self.fleet.members.len().clamp(1, 4) as u64;
                 let count = u8::try_from(1 + size % most).unwrap_or(1);
-                let change = if size >> 20 & 1 == 0 { Self::set_holders } else { Self::set_quorum };
+                let change = if size >> 20 & 1 == 0 {
+                    Self::set_holders
+                } else {
+                    Self::set_quorum
+                };
                 self.may_lose(usize::MAX) && change(self, node, name, count)
             }
             Kind::Farewell => self.farewell(node, Time(lasts_us)),
@@ -39,7 +51,10 @@ impl World {
                 let dropped = self.drop_fleet(node, name);
                 if dropped {
                     self.fleet.made.remove(&name);
-                    self.after(Time::secs(4), Event::Fleet(FleetEvent::Client(super::clients::OPERATOR)));
+                    self.after(
+                        Time::secs(4),
+                        Event::Fleet(FleetEvent::Client(super::clients::OPERATOR)),
+                    );
                 }
                 dropped
             }
@@ -62,22 +77,41 @@ impl World {
     /// A stranger becomes a member: said to one that is up, and again until everybody has heard of it.
     pub(crate) fn add_member(&mut self, id: NodeId) {
         let Some(peer) = self.peer_of(id) else { return };
-        let has_heard = |other: &NodeId| self.controller(*other).is_some_and(|it| it.registry().added().contains_key(&peer));
+        let has_heard = |other: &NodeId| {
+            self.controller(*other)
+                .is_some_and(|it| it.registry().added().contains_key(&peer))
+        };
         if self.fleet.added.contains(&id) && self.fleet.members.iter().all(has_heard) {
             return self.count("members_added");
         }
-        let up = self.fleet.members.iter().copied().find(|id| self.member(*id).is_some());
+        let up = self
+            .fleet
+            .members
+            .iter()
+            .copied()
+            .find(|id| self.member(*id).is_some());
         if let Some(up) = up {
             self.fleet.members.insert(id);
             self.fleet.added.insert(id);
             let token = self.fleet.number();
-            self.tell(up, Input::AddMember { token, peer, patience: Time::secs(10).duration() });
+            self.tell(
+                up,
+                Input::AddMember {
+                    token,
+                    peer,
+                    patience: Time::secs(10).duration(),
+                },
+            );
         }
         self.after(Time::secs(5), Event::Fleet(FleetEvent::Add(id)));
     }
 
     pub(crate) fn drain(&mut self, id: NodeId, draining: bool) -> bool {
-        let changes = if draining { self.fleet.draining.insert(id) } else { self.fleet.draining.remove(&id) };
+        let changes = if draining {
+            self.fleet.draining.insert(id)
+        } else {
+            self.fleet.draining.remove(&id)
+        };
         if changes {
             self.tell(id, Input::Drain(draining));
         }
@@ -91,51 +125,94 @@ impl World {
         }
         self.tell(id, Input::Leave);
         let incarnation = self.incarnation(id);
-        self.after(Time::ms(100), Event::Fleet(FleetEvent::End(id, incarnation, back_after)));
+        self.after(
+            Time::ms(100),
+            Event::Fleet(FleetEvent::End(id, incarnation, back_after)),
+        );
         true
     }
 
     /// Another number of holders for a database, asked for at a node.
     pub(crate) fn set_holders(&mut self, id: NodeId, name: usize, holders: u8) -> bool {
-        let Some(name) = self.fleet.names.get(name).cloned() else { return false };
-        let Some((database, _)) = self.controller(id).and_then(|controller| controller.registry().current(&name)) else {
+        let Some(name) = self.fleet.names.get(name).cloned() else {
+            return false;
+        };
+        let Some((database, _)) = self
+            .controller(id)
+            .and_then(|controller| controller.registry().current(&name))
+        else {
             return false;
         };
         let token = self.fleet.number();
         self.observe_fleet(&FleetSeen::Holders { database, holders });
-        self.tell(id, Input::SetHolders { token, name, holders, patience: Time::secs(10).duration() });
+        self.tell(
+            id,
+            Input::SetHolders {
+                token,
+                name,
+                holders,
+                patience: Time::secs(10).duration(),
+            },
+        );
         true
     }
 
     /// Requests another write quorum for a database, capped at its number of holders.
     pub(crate) fn set_quorum(&mut self, id: NodeId, name: usize, quorum: u8) -> bool {
-        let Some(name) = self.fleet.names.get(name).cloned() else { return false };
-        let Some((database, live)) = self.controller(id).and_then(|controller| controller.registry().current(&name)) else {
+        let Some(name) = self.fleet.names.get(name).cloned() else {
+            return false;
+        };
+        let Some((database, live)) = self
+            .controller(id)
+            .and_then(|controller| controller.registry().current(&name))
+        else {
             return false;
         };
         let quorum = quorum.min(live.settings.holders);
         let (token, durability) = (self.fleet.number(), Durability::Require(quorum));
         self.count("quorum_changes");
         self.observe_fleet(&FleetSeen::Quorum { database, quorum });
-        self.tell(id, Input::SetDurability { token, name, durability, patience: Time::secs(10).duration() });
+        self.tell(
+            id,
+            Input::SetDurability {
+                token,
+                name,
+                durability,
+                patience: Time::secs(10).duration(),
+            },
+        );
         true
     }
 
     /// Drops a database by its name, and lets it be made anew.
     pub(crate) fn drop_fleet(&mut self, id: NodeId, name: usize) -> bool {
-        let Some(text) = self.fleet.names.get(name).cloned() else { return false };
-        let Some((database, _)) = self.controller(id).and_then(|controller| controller.registry().current(&text)) else {
+        let Some(text) = self.fleet.names.get(name).cloned() else {
+            return false;
+        };
+        let Some((database, _)) = self
+            .controller(id)
+            .and_then(|controller| controller.registry().current(&text))
+        else {
             return false;
         };
         let token = self.fleet.number();
         self.observe_fleet(&FleetSeen::Drops { database });
-        self.tell(id, Input::Drop { token, name: text, patience: Time::secs(10).duration() });
+        self.tell(
+            id,
+            Input::Drop {
+                token,
+                name: text,
+                patience: Time::secs(10).duration(),
+            },
+        );
         true
     }
 
     /// Beats that a node did not make: unsigned ones that say it leaves, and signed ones of another start.
     pub(crate) fn forge_beats(&mut self, of: NodeId, boot: u64) -> bool {
-        let Some(key) = self.nodes.get(of).map(|node| node.signer.0) else { return false };
+        let Some(key) = self.nodes.get(of).map(|node| node.signer.0) else {
+            return false;
+        };
         let members: Vec<NodeId> = self.fleet.members.iter().copied().collect();
         for to in members {
             let incarnation = self.incarnation(to);
@@ -147,7 +224,10 @@ impl World {
                 let beat = super::driver::forged(key, boot >> 1, counter, signed);
                 let delay = Time(self.random.below(500_000));
                 let input = Box::new(Input::Beat(beat));
-                self.after(delay, Event::Fleet(FleetEvent::Input(to, incarnation, input)));
+                self.after(
+                    delay,
+                    Event::Fleet(FleetEvent::Input(to, incarnation, input)),
+                );
             }
         }
         true
@@ -155,7 +235,9 @@ impl World {
 
     /// A second process under the identity of a node is about for a while: it beats, and answers half of the probes.
     pub(crate) fn twin(&mut self, of: NodeId, boot: u64, lasts: Time) -> bool {
-        let Some(key) = self.nodes.get(of).map(|node| node.signer.0) else { return false };
+        let Some(key) = self.nodes.get(of).map(|node| node.signer.0) else {
+            return false;
+        };
         let until = self.now + lasts;
         self.fleet.twins.insert(of, (boot >> 1, until));
         let members: Vec<NodeId> = self.fleet.members.iter().copied().collect();
@@ -164,7 +246,10 @@ impl World {
                 let incarnation = self.incarnation(*to);
                 let bytes = super::driver::forged(key, boot >> 1, beat + 1, true);
                 let input = Box::new(Input::Beat(bytes));
-                self.after(Time::secs(beat), Event::Fleet(FleetEvent::Input(*to, incarnation, input)));
+                self.after(
+                    Time::secs(beat),
+                    Event::Fleet(FleetEvent::Input(*to, incarnation, input)),
+                );
             }
         }
         true
@@ -175,39 +260,66 @@ impl World {
         let all_up = self.fleet.members.iter().all(|id| {
             self.member(*id).is_some()
                 && self.since_start(*id) > Time::secs(20)
-                && self.nodes.get(*id).is_some_and(|node| node.frozen.is_none())
+                && self
+                    .nodes
+                    .get(*id)
+                    .is_some_and(|node| node.frozen.is_none())
         });
-        let cut = self
-            .fleet
-            .members
-            .iter()
-            .any(|one| self.fleet.members.iter().any(|other| one != other && self.net.is_cut(*one, *other)));
-        all_up && !cut && self.fleet.members.iter().all(|id| self.may_spare(*id, victim))
+        let cut = self.fleet.members.iter().any(|one| {
+            self.fleet
+                .members
+                .iter()
+                .any(|other| one != other && self.net.is_cut(*one, *other))
+        });
+        all_up
+            && !cut
+            && self
+                .fleet
+                .members
+                .iter()
+                .all(|id| self.may_spare(*id, victim))
     }
 
     fn may_spare(&self, by: NodeId, victim: NodeId) -> bool {
-        let Some(controller) = self.controller(by) else { return false };
+        let Some(controller) = self.controller(by) else {
+            return false;
+        };
         controller.registry().all().all(|(database, live)| {
             let claims = controller.registry().claims(&database);
             let ever = claims.values().filter(|claim| claim.ever_ready).count();
             let sources = claims.iter().filter(|(peer, claim)| {
-                let Some(node) = self.node_of(peer) else { return false };
-                let same =
-                    self.nodes.get(node).and_then(|node| node.disk().state()).is_some_and(|(store, _)| store == claim.store);
-                node != victim && claim.was_ready && same && claim.state != hoarder::registry::ClaimState::Leaving
+                let Some(node) = self.node_of(peer) else {
+                    return false;
+                };
+                let same = self
+                    .nodes
+                    .get(node)
+                    .and_then(|node| node.disk().state())
+                    .is_some_and(|(store, _)| store == claim.store);
+                node != victim
+                    && claim.was_ready
+                    && same
+                    && claim.state != hoarder::registry::ClaimState::Leaving
             });
             let sources = sources.count();
             let ready = self.fleet.members.iter().filter(|id| {
-                self.controller(**id).is_some_and(|it| it.readiness(&database) == hoarder::claims::Readiness::Ready)
+                self.controller(**id)
+                    .is_some_and(|it| it.readiness(&database) == hoarder::claims::Readiness::Ready)
             });
-            sources > 0 && sources + usize::from(live.least) > ever && ready.count() >= usize::from(live.settings.holders)
+            sources > 0
+                && sources + usize::from(live.least) > ever
+                && ready.count() >= usize::from(live.settings.holders)
         })
     }
 
     /// The power of all machines fails at once; they come back one by one.
     pub(crate) fn all_power(&mut self) -> bool {
         for id in 0..self.nodes.len() {
-            if self.nodes.get(id).is_some_and(|node| node.process().is_some()) {
+            if self
+                .nodes
+                .get(id)
+                .is_some_and(|node| node.process().is_some())
+            {
                 self.crash(id, End::Power);
             }
         }

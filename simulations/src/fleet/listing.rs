@@ -14,15 +14,28 @@ pub(crate) struct Version {
 
 /// Whether a read of `path` returns `key`.
 pub(crate) fn covers(path: &Key, key: &Key) -> bool {
-    key.as_str().strip_prefix(path.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    key.as_str()
+        .strip_prefix(path.as_str())
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// One line per version. Simulated clients write text without whitespace.
 pub(crate) fn encode(versions: &[Version]) -> Bytes {
     let line = |Version { key, dot, value }: &Version| {
-        format!("{} {:x} {} {}", key.as_str(), u128::from_be_bytes(dot.replica.0), dot.seq, String::from_utf8_lossy(value))
+        format!(
+            "{} {:x} {} {}",
+            key.as_str(),
+            u128::from_be_bytes(dot.replica.0),
+            dot.seq,
+            String::from_utf8_lossy(value)
+        )
     };
-    versions.iter().map(line).collect::<Vec<_>>().join("\n").into()
+    versions
+        .iter()
+        .map(line)
+        .collect::<Vec<_>>()
+        .join("\n")
+        .into()
 }
 
 pub(crate) fn decode(payload: &[u8]) -> Option<Vec<Version>> {
@@ -30,8 +43,19 @@ pub(crate) fn decode(payload: &[u8]) -> Option<Vec<Version>> {
         let mut fields = line.split(' ');
         let key = Key::parse(fields.next()?).ok()?;
         let replica = ReplicaId(u128::from_str_radix(fields.next()?, 16).ok()?.to_be_bytes());
-        let dot = Dot { replica, seq: fields.next()?.parse().ok()? };
-        Some(Version { key, dot, value: fields.next()?.to_owned().into() })
+        let dot = Dot {
+            replica,
+            seq: fields.next()?.parse().ok()?,
+        };
+        Some(Version {
+            key,
+            dot,
+            value: fields.next()?.to_owned().into(),
+        })
     };
-    std::str::from_utf8(payload).ok()?.lines().map(version).collect()
+    std::str::from_utf8(payload)
+        .ok()?
+        .lines()
+        .map(version)
+        .collect()
 }

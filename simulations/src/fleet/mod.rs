@@ -78,7 +78,12 @@ impl FleetEvent {
             | Self::End(node, ..)
             | Self::Pump(node, ..) => Some(*node),
             Self::Arrive { to, .. } => Some(*to),
-            Self::Client(_) | Self::Timeout(..) | Self::Probe(..) | Self::Flap(_) | Self::Write(..) | Self::Add(_) => None,
+            Self::Client(_)
+            | Self::Timeout(..)
+            | Self::Probe(..)
+            | Self::Flap(_)
+            | Self::Write(..)
+            | Self::Add(_) => None,
         }
     }
 }
@@ -171,7 +176,9 @@ pub(crate) struct Fleet {
 impl Fleet {
     pub(crate) fn of(scenario: &Scenario) -> Self {
         let spec = &scenario.fleet;
-        let names = (0..spec.databases).filter_map(|n| DatabaseName::parse(&format!("fleet-{n}")).ok()).collect();
+        let names = (0..spec.databases)
+            .filter_map(|n| DatabaseName::parse(&format!("fleet-{n}")).ok())
+            .collect();
         Self {
             members: (0..spec.members.min(scenario.nodes)).collect(),
             directives: Directives::of(&scenario.script),
@@ -193,7 +200,10 @@ impl Fleet {
 
 /// The databases of a world with a fleet: the registry first, then those that clients use, in their first generations.
 pub(crate) fn databases(fleet: &Fleet) -> Vec<DatabaseId> {
-    let made = fleet.names.iter().flat_map(|name| (0..GENERATIONS).map(|generation| DatabaseId::of(name, generation)));
+    let made = fleet
+        .names
+        .iter()
+        .flat_map(|name| (0..GENERATIONS).map(|generation| DatabaseId::of(name, generation)));
     std::iter::once(registry_id()).chain(made).collect()
 }
 

@@ -134,23 +134,49 @@ impl World {
             let found = self.fleet.members.iter().find_map(|id| {
                 let controller = self.controller(*id)?;
                 let (database, _) = controller.registry().current(text.as_ref()?)?;
-                (controller.serving(&database).len() >= usize::from(controller.holders_of(&database))).then_some(database)
+                (controller.serving(&database).len()
+                    >= usize::from(controller.holders_of(&database)))
+                .then_some(database)
             });
             let order = |id: &NodeId| {
                 let database = found?;
                 let controller = self.controller(*id)?;
                 let peer = self.peer_of(*id)?;
                 let ready = controller.readiness(&database) == Readiness::Ready;
-                ready.then(|| controller.serving(&database).iter().position(|other| *other == peer))?
+                ready.then(|| {
+                    controller
+                        .serving(&database)
+                        .iter()
+                        .position(|other| *other == peer)
+                })?
             };
-            let mut holders: Vec<(usize, NodeId)> = self.fleet.members.iter().filter_map(|id| Some((order(id)?, *id))).collect();
+            let mut holders: Vec<(usize, NodeId)> = self
+                .fleet
+                .members
+                .iter()
+                .filter_map(|id| Some((order(id)?, *id)))
+                .collect();
             holders.sort_unstable();
             let holders: Vec<NodeId> = holders.into_iter().map(|(_, id)| id).collect();
-            let others = self.fleet.members.iter().copied().filter(|id| !holders.contains(id)).collect::<Vec<_>>();
-            let meant = holders.iter().enumerate().map(|(at, id)| (HOLDERS + at, *id));
+            let others = self
+                .fleet
+                .members
+                .iter()
+                .copied()
+                .filter(|id| !holders.contains(id))
+                .collect::<Vec<_>>();
+            let meant = holders
+                .iter()
+                .enumerate()
+                .map(|(at, id)| (HOLDERS + at, *id));
             let meant = meant.chain(others.iter().enumerate().map(|(at, id)| (OTHERS + at, *id)));
-            let unused = others.iter().filter(|id| self.member(**id).is_some()).enumerate();
-            let meant: Vec<_> = meant.chain(unused.map(|(at, id)| (UNUSED + at, *id))).collect();
+            let unused = others
+                .iter()
+                .filter(|id| self.member(**id).is_some())
+                .enumerate();
+            let meant: Vec<_> = meant
+                .chain(unused.map(|(at, id)| (UNUSED + at, *id)))
+                .collect();
             self.fleet.meant.extend(meant);
         }
         // Nobody: an act at a node that there is not does nothing.
@@ -163,7 +189,10 @@ impl World {
             FleetAct::Write(node, k, count) => {
                 let node = self.meant(node);
                 for number in 0..count {
-                    self.at(now + Time::ms(number * 100), Event::Fleet(FleetEvent::Write(node, k)));
+                    self.at(
+                        now + Time::ms(number * 100),
+                        Event::Fleet(FleetEvent::Write(node, k)),
+                    );
                 }
             }
             FleetAct::Read(node) => {
@@ -181,8 +210,15 @@ impl World {
             }
             FleetAct::Bare(node) => {
                 let node = self.meant(node);
-                let left = self.nodes.get(node).into_iter().flat_map(|node| &node.databases).find(|id| **id != registry_id());
-                let found = left.map_or(Ok(()), |database| Err(format!("n{node} still holds {database}")));
+                let left = self
+                    .nodes
+                    .get(node)
+                    .into_iter()
+                    .flat_map(|node| &node.databases)
+                    .find(|id| **id != registry_id());
+                let found = left.map_or(Ok(()), |database| {
+                    Err(format!("n{node} still holds {database}"))
+                });
                 self.note_violation("expected by the script", found);
             }
             FleetAct::Farewell(node, seconds) => {
@@ -220,18 +256,28 @@ impl World {
     }
 
     pub(crate) fn fleet_step(&mut self, index: usize) {
-        let Some(&(_, step)) = self.fleet.directives.steps.get(index) else { return };
+        let Some(&(_, step)) = self.fleet.directives.steps.get(index) else {
+            return;
+        };
         match step {
             Step::Require(node, quorum) => {
                 let node = self.meant(node);
                 self.set_quorum(node, 0, quorum);
             }
             Step::IfAbsent(node) => {
-                let Ok(key) = Key::parse("/once/script") else { return };
-                self.scripted_op(node, u64::MAX - node as u64, put_if(key, format!("once/{node}").into(), Condition::IfAbsent));
+                let Ok(key) = Key::parse("/once/script") else {
+                    return;
+                };
+                self.scripted_op(
+                    node,
+                    u64::MAX - node as u64,
+                    put_if(key, format!("once/{node}").into(), Condition::IfAbsent),
+                );
             }
             Step::Remove(node) => {
-                let Ok(key) = Key::parse("/kept/script") else { return };
+                let Ok(key) = Key::parse("/kept/script") else {
+                    return;
+                };
                 let id = self.fleet.number();
                 self.scripted_op(node, id, LocalOp::new(key, Change::Tombstone));
             }
@@ -240,17 +286,40 @@ impl World {
 
     fn scripted_op(&mut self, node: NodeId, id: u64, op: LocalOp) {
         let (node, number, token) = (self.meant(node), self.fleet.number(), self.fleet.number());
-        let (client, request, conditional, ops) = (SCRIPTED, request(id), op.terms.is_some(), vec![op]);
-        let asked = Asked { number, client, request, name: 0, ops, durability: None, conditional, read: None, stale: false };
+        let (client, request, conditional, ops) =
+            (SCRIPTED, request(id), op.terms.is_some(), vec![op]);
+        let asked = Asked {
+            number,
+            client,
+            request,
+            name: 0,
+            ops,
+            durability: None,
+            conditional,
+            read: None,
+            stale: false,
+        };
         self.scripted_call(node, token, asked);
     }
 
     /// One call of the script, asked once.
     pub(crate) fn scripted(&mut self, node: NodeId, k: Option<u8>, read: bool) {
         let (number, token) = (self.fleet.number(), self.fleet.number());
-        let Ok(key) = Key::parse("/kept/script") else { return };
+        let Ok(key) = Key::parse("/kept/script") else {
+            return;
+        };
         let value = Bytes::from(format!("script/{number}"));
-        let ops = if read { Vec::new() } else { vec![LocalOp::new(key.clone(), Change::Put { value, expiry: None })] };
+        let ops = if read {
+            Vec::new()
+        } else {
+            vec![LocalOp::new(
+                key.clone(),
+                Change::Put {
+                    value,
+                    expiry: None,
+                },
+            )]
+        };
         let asked = Asked {
             number,
             client: SCRIPTED,
@@ -277,13 +346,31 @@ impl World {
     /// One request that prefers so many holders, and again while the first attempt is under way, with as many required.
     fn asked_twice(&mut self, node: NodeId, k: u8) {
         let first = self.fleet.number();
-        let Ok(key) = Key::parse("/kept/twice") else { return };
+        let Ok(key) = Key::parse("/kept/twice") else {
+            return;
+        };
         for durability in [Durability::Prefer(k), Durability::Require(k)] {
             let (number, token) = (self.fleet.number(), self.fleet.number());
             let value = Bytes::from(format!("twice/{first}"));
-            let ops = vec![LocalOp::new(key.clone(), Change::Put { value, expiry: None })];
+            let ops = vec![LocalOp::new(
+                key.clone(),
+                Change::Put {
+                    value,
+                    expiry: None,
+                },
+            )];
             let (client, request, durability) = (SCRIPTED, request(first), Some(durability));
-            let asked = Asked { number, client, request, name: 0, ops, durability, conditional: false, read: None, stale: false };
+            let asked = Asked {
+                number,
+                client,
+                request,
+                name: 0,
+                ops,
+                durability,
+                conditional: false,
+                read: None,
+                stale: false,
+            };
             self.scripted_call(node, token, asked);
         }
     }

@@ -148,28 +148,99 @@ impl FleetSeen<'_> {
     #[must_use]
     pub fn described(&self) -> (Option<NodeId>, String) {
         match self {
-            Self::Asked { node, asked, .. } => (Some(*node), format!("request from client {}: {}", asked.client, asked.text())),
-            Self::Answered { node, asked, code, answer, .. } => {
-                (Some(*node), format!("responds to client {}: {code:?} {:?}, for {}", asked.client, answer.dot, asked.text()))
-            }
-            Self::Served { node, dot, done, named, durability, .. } => {
-                let what = if *done { "confirms" } else { "does not confirm" };
-                (Some(*node), format!("{what} {dot}, {durability:?}, with {named:?}"))
-            }
-            Self::Read { node, key, value, since, .. } => (
+            Self::Asked { node, asked, .. } => (
                 Some(*node),
-                format!("reads {key}: {:?}, ready {}", value.map(|it| String::from_utf8_lossy(it)), since.is_some()),
+                format!("request from client {}: {}", asked.client, asked.text()),
             ),
-            Self::Ready { node, database, since } => (Some(*node), format!("is ready for {database}, caught up from {since}")),
-            Self::Claims { node, database, joins, wanted, .. } => (
+            Self::Answered {
+                node,
+                asked,
+                code,
+                answer,
+                ..
+            } => (
                 Some(*node),
-                format!("{} {database}, wanted {wanted:?}", if *joins { "claims" } else { "withdraws its claim to" }),
+                format!(
+                    "responds to client {}: {code:?} {:?}, for {}",
+                    asked.client,
+                    answer.dot,
+                    asked.text()
+                ),
             ),
-            Self::Releases { node, database, dropped, .. } => (Some(*node), format!("deletes {database}, dropped {dropped}")),
+            Self::Served {
+                node,
+                dot,
+                done,
+                named,
+                durability,
+                ..
+            } => {
+                let what = if *done {
+                    "confirms"
+                } else {
+                    "does not confirm"
+                };
+                (
+                    Some(*node),
+                    format!("{what} {dot}, {durability:?}, with {named:?}"),
+                )
+            }
+            Self::Read {
+                node,
+                key,
+                value,
+                since,
+                ..
+            } => (
+                Some(*node),
+                format!(
+                    "reads {key}: {:?}, ready {}",
+                    value.map(|it| String::from_utf8_lossy(it)),
+                    since.is_some()
+                ),
+            ),
+            Self::Ready {
+                node,
+                database,
+                since,
+            } => (
+                Some(*node),
+                format!("is ready for {database}, caught up from {since}"),
+            ),
+            Self::Claims {
+                node,
+                database,
+                joins,
+                wanted,
+                ..
+            } => (
+                Some(*node),
+                format!(
+                    "{} {database}, wanted {wanted:?}",
+                    if *joins {
+                        "claims"
+                    } else {
+                        "withdraws its claim to"
+                    }
+                ),
+            ),
+            Self::Releases {
+                node,
+                database,
+                dropped,
+                ..
+            } => (
+                Some(*node),
+                format!("deletes {database}, dropped {dropped}"),
+            ),
             Self::Released { node, database } => (Some(*node), format!("has deleted {database}")),
-            Self::Holders { database, holders } => (None, format!("{database} is set to {holders} holders")),
+            Self::Holders { database, holders } => {
+                (None, format!("{database} is set to {holders} holders"))
+            }
             Self::ViewChanged { node, live } => (Some(*node), format!("considers {live:?} live")),
-            Self::Quorum { database, quorum } => (None, format!("{database} is set to require({quorum})")),
+            Self::Quorum { database, quorum } => {
+                (None, format!("{database} is set to require({quorum})"))
+            }
             Self::Drops { database } => (None, format!("drop of {database} requested")),
         }
     }

@@ -48,7 +48,13 @@ pub fn text(nodes: usize, entries: &[Entry]) -> String {
             _ => put(&mut line, centre(entry.node), '*'),
         }
         let line: String = line.into_iter().collect();
-        let _ = writeln!(out, "{:>8}.{:03} {line} {}", entry.at / 1_000, entry.at % 1_000, entry.text);
+        let _ = writeln!(
+            out,
+            "{:>8}.{:03} {line} {}",
+            entry.at / 1_000,
+            entry.at % 1_000,
+            entry.text
+        );
     }
     out
 }
@@ -83,7 +89,12 @@ pub fn svg(nodes: usize, entries: &[Entry]) -> String {
     for (row, entry) in entries.iter().enumerate() {
         let y = 36 + row * STEP;
         let x = centre(entry.node);
-        let _ = write!(out, "<text x=\"4\" y=\"{y}\" fill=\"#777\">{}.{:03}</text>", entry.at / 1_000, entry.at % 1_000);
+        let _ = write!(
+            out,
+            "<text x=\"4\" y=\"{y}\" fill=\"#777\">{}.{:03}</text>",
+            entry.at / 1_000,
+            entry.at % 1_000
+        );
         match entry.from {
             Some(from) if from != entry.node => {
                 let start = centre(from);
@@ -94,10 +105,19 @@ pub fn svg(nodes: usize, entries: &[Entry]) -> String {
                 );
             }
             _ => {
-                let _ = write!(out, "<circle cx=\"{x}\" cy=\"{}\" r=\"4\" fill=\"#a30\"/>", y - 4);
+                let _ = write!(
+                    out,
+                    "<circle cx=\"{x}\" cy=\"{}\" r=\"4\" fill=\"#a30\"/>",
+                    y - 4
+                );
             }
         }
-        let _ = write!(out, "<text x=\"{}\" y=\"{y}\">{}</text>", 100 + nodes * SPAN, escape(&entry.text));
+        let _ = write!(
+            out,
+            "<text x=\"{}\" y=\"{y}\">{}</text>",
+            100 + nodes * SPAN,
+            escape(&entry.text)
+        );
     }
     out.push_str("</svg>\n");
     out
@@ -109,9 +129,24 @@ mod tests {
 
     fn entries() -> Vec<Entry> {
         vec![
-            Entry { at: 1_500, node: 0, from: None, text: "put /a".to_owned() },
-            Entry { at: 2_000, node: 2, from: Some(0), text: "blocks <1>".to_owned() },
-            Entry { at: 2_100, node: 0, from: Some(2), text: "ack".to_owned() },
+            Entry {
+                at: 1_500,
+                node: 0,
+                from: None,
+                text: "put /a".to_owned(),
+            },
+            Entry {
+                at: 2_000,
+                node: 2,
+                from: Some(0),
+                text: "blocks <1>".to_owned(),
+            },
+            Entry {
+                at: 2_100,
+                node: 0,
+                from: Some(2),
+                text: "ack".to_owned(),
+            },
         ]
     }
 
@@ -121,7 +156,10 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 4);
         assert!(lines[1].contains("1.500") && lines[1].contains('*'));
-        assert!(lines[2].contains("->|") && lines[3].contains("|<-"), "{text}");
+        assert!(
+            lines[2].contains("->|") && lines[3].contains("|<-"),
+            "{text}"
+        );
     }
 
     #[test]

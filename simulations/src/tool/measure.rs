@@ -28,13 +28,25 @@ impl Checker for Measure {
         "figures"
     }
 
-    fn observe(&mut self, at: Time, seen: &Observation<'_>, world: &WorldView<'_>) -> Result<(), String> {
+    fn observe(
+        &mut self,
+        at: Time,
+        seen: &Observation<'_>,
+        world: &WorldView<'_>,
+    ) -> Result<(), String> {
         let mut gathered = self.0.borrow_mut();
         match seen {
-            Observation::Asked { client, request, .. } => {
+            Observation::Asked {
+                client, request, ..
+            } => {
                 gathered.asked.entry((*client, *request)).or_insert(at);
             }
-            Observation::Answered { client, request, answer: Ok(_), .. } => {
+            Observation::Answered {
+                client,
+                request,
+                answer: Ok(_),
+                ..
+            } => {
                 if let Some(asked) = gathered.asked.remove(&(*client, *request)) {
                     gathered.latencies.push(milliseconds(at.since(asked)));
                 }
@@ -44,12 +56,15 @@ impl Checker for Measure {
             }
             // Published once, carried to everybody.
             Observation::Published { message, .. } => {
-                gathered.sent_bytes += message.len() as u64 * (world.nodes() as u64).saturating_sub(1);
+                gathered.sent_bytes +=
+                    message.len() as u64 * (world.nodes() as u64).saturating_sub(1);
             }
             Observation::Committed { node, writes, .. } => {
                 for set in *writes {
                     gathered.blocks += set.blocks.len() as u64;
-                    let waiting = world.replica(*node, &set.database).map_or(0, |replica| replica.pending().1);
+                    let waiting = world
+                        .replica(*node, &set.database)
+                        .map_or(0, |replica| replica.pending().1);
                     gathered.most_waiting = gathered.most_waiting.max(waiting as u64);
                 }
             }
@@ -68,7 +83,10 @@ impl Measure {
         // Each node that merges a block has had it replicated to it, but for its maker.
         let per_block = gathered.sent_bytes as f64 / gathered.blocks.max(1) as f64;
         Figures::from([
-            ("time_to_equality", equal_after.map(milliseconds).into_iter().collect()),
+            (
+                "time_to_equality",
+                equal_after.map(milliseconds).into_iter().collect(),
+            ),
             ("bytes_per_write", vec![per_block]),
             ("ack_latency", std::mem::take(&mut gathered.latencies)),
             ("memory", vec![gathered.most_waiting as f64]),

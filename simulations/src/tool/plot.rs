@@ -21,22 +21,37 @@ pub struct Line<'a> {
 /// The share of the samples at or below each value: one curve shows median, tail and outliers at once.
 #[must_use]
 pub fn distribution(samples: &[f64]) -> Vec<(f64, f64)> {
-    let mut sorted: Vec<f64> = samples.iter().copied().filter(|sample| sample.is_finite()).collect();
+    let mut sorted: Vec<f64> = samples
+        .iter()
+        .copied()
+        .filter(|sample| sample.is_finite())
+        .collect();
     sorted.sort_by(f64::total_cmp);
     let count = sorted.len();
     // At most 200 points: more than the picture has room for only makes the page large.
     let step = count.div_ceil(200).max(1);
     let chosen = (0..count).step_by(step).chain(count.checked_sub(1));
-    chosen.filter_map(|at| Some((*sorted.get(at)?, share(at + 1, count)))).collect()
+    chosen
+        .filter_map(|at| Some((*sorted.get(at)?, share(at + 1, count))))
+        .collect()
 }
 
 /// The value below which this share of the samples lies; 0 without samples.
 #[must_use]
 pub fn quantile(samples: &[f64], share: f64) -> f64 {
-    let mut sorted: Vec<f64> = samples.iter().copied().filter(|sample| sample.is_finite()).collect();
+    let mut sorted: Vec<f64> = samples
+        .iter()
+        .copied()
+        .filter(|sample| sample.is_finite())
+        .collect();
     sorted.sort_by(f64::total_cmp);
     let last = sorted.len().saturating_sub(1);
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss, reason = "a place in a list")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        clippy::cast_precision_loss,
+        reason = "a place in a list"
+    )]
     let at = (last as f64 * share).round() as usize;
     sorted.get(at).copied().unwrap_or(0.0)
 }
@@ -62,7 +77,10 @@ pub fn svg(title: &str, unit: &str, lines: &[Line<'_>]) -> String {
     for part in 0..=4_u32 {
         let (x, y) = (max_x * f64::from(part) / 4.0, max_y * f64::from(part) / 4.0);
         let (at_x, at_y) = (place(&(x, 0.0)), place(&(0.0, y)));
-        let (down, across) = (at_y.split(',').next_back().unwrap_or("0"), at_x.split(',').next().unwrap_or("0"));
+        let (down, across) = (
+            at_y.split(',').next_back().unwrap_or("0"),
+            at_x.split(',').next().unwrap_or("0"),
+        );
         let right = WIDTH - 10.0;
         let _ = write!(
             out,
@@ -86,7 +104,12 @@ pub fn svg(title: &str, unit: &str, lines: &[Line<'_>]) -> String {
             line.name
         );
     }
-    let _ = write!(out, "<text x=\"{}\" y=\"{}\" text-anchor=\"end\">{unit}</text></svg>", WIDTH - 10.0, HEIGHT - BOTTOM - 4.0);
+    let _ = write!(
+        out,
+        "<text x=\"{}\" y=\"{}\" text-anchor=\"end\">{unit}</text></svg>",
+        WIDTH - 10.0,
+        HEIGHT - BOTTOM - 4.0
+    );
     out
 }
 
@@ -104,7 +127,10 @@ pub fn short(number: f64) -> String {
 /// Text inside of HTML or SVG.
 #[must_use]
 pub fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
 }
 
 /// A count as a number with a fraction.
@@ -126,13 +152,20 @@ mod tests {
     #[test]
     fn quantiles_are_samples() {
         let samples = [5.0, 1.0, 4.0, 2.0, 3.0, f64::NAN];
-        assert_eq!([0.0, 0.5, 1.0].map(|share| short(quantile(&samples, share))), ["1.00", "3.00", "5.00"]);
+        assert_eq!(
+            [0.0, 0.5, 1.0].map(|share| short(quantile(&samples, share))),
+            ["1.00", "3.00", "5.00"]
+        );
         assert_eq!(short(quantile(&[], 0.5)), "0");
     }
 
     #[test]
     fn a_plot_has_every_line_and_no_tag_from_outside() {
-        let line = |name| Line { name, colour: "#036", points: distribution(&[1.0, 2.0, 2.0]) };
+        let line = |name| Line {
+            name,
+            colour: "#036",
+            points: distribution(&[1.0, 2.0, 2.0]),
+        };
         let plot = svg("title", "ms", &[line("now"), line("before")]);
         assert_eq!(plot.matches("<polyline").count(), 2);
         assert!(!plot.contains("NaN"));

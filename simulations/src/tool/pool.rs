@@ -20,9 +20,13 @@ pub fn run<T: Copy + Send + Sync, R: Send>(
     let each = Mutex::new(each);
     let work = || {
         while !stop.load(Ordering::Relaxed) {
-            let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)).copied() else { return };
+            let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)).copied() else {
+                return;
+            };
             let ended = guarded(|| job(item));
-            let mut each = each.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut each = each
+                .lock()
+                .unwrap_or_else(std::sync::PoisonError::into_inner);
             if !each(item, ended) {
                 stop.store(true, Ordering::Relaxed);
             }
@@ -42,7 +46,8 @@ pub fn run<T: Copy + Send + Sync, R: Send>(
 pub fn guarded<R>(job: impl FnOnce() -> R) -> Ended<R> {
     catch_unwind(AssertUnwindSafe(job)).map_err(|payload| {
         let text = payload.downcast_ref::<&str>().map(ToString::to_string);
-        text.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_else(|| "a panic without a message".to_owned())
+        text.or_else(|| payload.downcast_ref::<String>().cloned())
+            .unwrap_or_else(|| "a panic without a message".to_owned())
     })
 }
 
@@ -65,7 +70,14 @@ mod tests {
             3,
             |item| if item == 7 { panic!("seven") } else { item * 2 },
             |item, ended| {
-                assert_eq!(ended, if item == 7 { Err("seven".to_owned()) } else { Ok(item * 2) });
+                assert_eq!(
+                    ended,
+                    if item == 7 {
+                        Err("seven".to_owned())
+                    } else {
+                        Ok(item * 2)
+                    }
+                );
                 seen.push(item);
                 true
             },

@@ -16,8 +16,8 @@ use crate::time::Time;
 
 /// The kinds of records.
 pub const KINDS: &[&str] = &[
-    "ask", "answer", "commit", "sync", "send", "ack", "publish", "take", "watch", "dial", "fleet", "boot", "end", "fault",
-    "alarm", "world",
+    "ask", "answer", "commit", "sync", "send", "ack", "publish", "take", "watch", "dial", "fleet",
+    "boot", "end", "fault", "alarm", "world",
 ];
 
 /// One thing that happened.
@@ -77,7 +77,10 @@ impl Recorder {
     /// One that remembers what the filter shows.
     #[must_use]
     pub fn new(filter: Filter) -> Self {
-        Self { filter, records: Rc::default() }
+        Self {
+            filter,
+            records: Rc::default(),
+        }
     }
 
     /// What happened.
@@ -92,9 +95,20 @@ impl Checker for Recorder {
         "recorder"
     }
 
-    fn observe(&mut self, at: Time, seen: &Observation<'_>, _: &WorldView<'_>) -> Result<(), String> {
+    fn observe(
+        &mut self,
+        at: Time,
+        seen: &Observation<'_>,
+        _: &WorldView<'_>,
+    ) -> Result<(), String> {
         let (node, from, kind, text) = describe(seen);
-        let record = Record { at, node, from, kind, text };
+        let record = Record {
+            at,
+            node,
+            from,
+            kind,
+            text,
+        };
         if self.filter.shows(&record) {
             self.records.borrow_mut().push(record);
         }
@@ -107,9 +121,23 @@ type Described = (Option<NodeId>, Option<NodeId>, &'static str, String);
 fn describe(seen: &Observation<'_>) -> Described {
     match seen {
         Observation::Booted { node } => (Some(*node), None, "boot", "starts".to_owned()),
-        Observation::Ended { node, how, lost } => (Some(*node), None, "end", format!("stops: {how:?}, {lost} batches lost")),
-        Observation::Committed { node, writes, durability } => {
-            let mut text = if *durability == Durability::Sync { "commits and syncs" } else { "commits" }.to_owned();
+        Observation::Ended { node, how, lost } => (
+            Some(*node),
+            None,
+            "end",
+            format!("stops: {how:?}, {lost} batches lost"),
+        ),
+        Observation::Committed {
+            node,
+            writes,
+            durability,
+        } => {
+            let mut text = if *durability == Durability::Sync {
+                "commits and syncs"
+            } else {
+                "commits"
+            }
+            .to_owned();
             for (_, block) in writes.iter().flat_map(|set| &set.blocks) {
                 let _ = write!(text, " {}", block_text(block));
             }
@@ -124,36 +152,120 @@ fn describe(seen: &Observation<'_>) -> Described {
             }
             (Some(*node), None, "commit", text)
         }
-        Observation::Switched { node, .. } => (Some(*node), None, "commit", "switches to a snapshot's rows".to_owned()),
-        Observation::Tidies { node, ops, .. } => (Some(*node), None, "ask", format!("cleans up: {}", ops_text(ops))),
-        Observation::Watch { watcher, node, what, .. } => {
-            (Some(*node), None, "watch", format!("watcher {watcher}: {}", watched_text(what)))
-        }
-        Observation::Synced { node, lied, .. } => {
-            (Some(*node), None, "sync", if *lied { "syncs, but the disk does not persist" } else { "syncs" }.to_owned())
-        }
-        Observation::Asked { client, node, ops, durability, .. } => {
-            (Some(*node), None, "ask", format!("{} requests, {durability:?}: {}", who(*client), ops_text(ops)))
-        }
-        Observation::Answered { client, node, ops, answer, .. } => {
+        Observation::Switched { node, .. } => (
+            Some(*node),
+            None,
+            "commit",
+            "switches to a snapshot's rows".to_owned(),
+        ),
+        Observation::Tidies { node, ops, .. } => (
+            Some(*node),
+            None,
+            "ask",
+            format!("cleans up: {}", ops_text(ops)),
+        ),
+        Observation::Watch {
+            watcher,
+            node,
+            what,
+            ..
+        } => (
+            Some(*node),
+            None,
+            "watch",
+            format!("watcher {watcher}: {}", watched_text(what)),
+        ),
+        Observation::Synced { node, lied, .. } => (
+            Some(*node),
+            None,
+            "sync",
+            if *lied {
+                "syncs, but the disk does not persist"
+            } else {
+                "syncs"
+            }
+            .to_owned(),
+        ),
+        Observation::Asked {
+            client,
+            node,
+            ops,
+            durability,
+            ..
+        } => (
+            Some(*node),
+            None,
+            "ask",
+            format!(
+                "{} requests, {durability:?}: {}",
+                who(*client),
+                ops_text(ops)
+            ),
+        ),
+        Observation::Answered {
+            client,
+            node,
+            ops,
+            answer,
+            ..
+        } => {
             let what = match answer {
-                Ok(written) => format!("{} {:?}", written.dot.map_or("nothing".to_owned(), short_dot), written.ops),
+                Ok(written) => format!(
+                    "{} {:?}",
+                    written.dot.map_or("nothing".to_owned(), short_dot),
+                    written.ops
+                ),
                 Err(error) => error.to_string(),
             };
-            (Some(*node), None, "answer", format!("responds to {}: {what}, for {}", who(*client), ops_text(ops)))
+            (
+                Some(*node),
+                None,
+                "answer",
+                format!(
+                    "responds to {}: {what}, for {}",
+                    who(*client),
+                    ops_text(ops)
+                ),
+            )
         }
-        Observation::Published { node, message, .. } => {
-            (Some(*node), None, "publish", format!("publishes {} bytes", message.len()))
-        }
-        Observation::Sent { node, to, blocks, .. } => {
-            let blocks = blocks.iter().filter_map(|bytes| Block::from_store(bytes.clone()).ok());
+        Observation::Published { node, message, .. } => (
+            Some(*node),
+            None,
+            "publish",
+            format!("publishes {} bytes", message.len()),
+        ),
+        Observation::Sent {
+            node, to, blocks, ..
+        } => {
+            let blocks = blocks
+                .iter()
+                .filter_map(|bytes| Block::from_store(bytes.clone()).ok());
             let text: Vec<String> = blocks.map(|block| block_text(&block)).collect();
-            (Some(*to), Some(*node), "send", format!("blocks {}", text.join(" ")))
+            (
+                Some(*to),
+                Some(*node),
+                "send",
+                format!("blocks {}", text.join(" ")),
+            )
         }
-        Observation::Acked { node, to, durable, .. } => {
-            let entries: Vec<String> =
-                durable.iter().map(|(replica, seq)| short_dot(crdt::Dot { replica: *replica, seq: *seq })).collect();
-            (Some(*to), Some(*node), "ack", format!("durable {}", entries.join(" ")))
+        Observation::Acked {
+            node, to, durable, ..
+        } => {
+            let entries: Vec<String> = durable
+                .iter()
+                .map(|(replica, seq)| {
+                    short_dot(crdt::Dot {
+                        replica: *replica,
+                        seq: *seq,
+                    })
+                })
+                .collect();
+            (
+                Some(*to),
+                Some(*node),
+                "ack",
+                format!("durable {}", entries.join(" ")),
+            )
         }
         Observation::Delivered { node, delivery, .. } => (
             Some(*node),
@@ -164,22 +276,50 @@ fn describe(seen: &Observation<'_>) -> Described {
                 delivery.merged, delivery.duplicates, delivery.held, delivery.dropped
             ),
         ),
-        Observation::Disagreement { node, with, dots, .. } => {
-            (Some(*node), None, "alarm", format!("disagrees with n{with} about {dots:?}"))
-        }
-        Observation::CutOff { node, what } => (Some(*node), None, "alarm", format!("disconnects a peer: {what}")),
-        Observation::StrayDial { node, address, stray } => {
-            (Some(*node), None, "dial", format!("fails to dial {address}: {stray:?}"))
-        }
-        Observation::Fault { number, node } => {
-            (*node, None, "fault", FAULTS.get(*number).map_or("?", |fault| fault.name).to_owned())
-        }
+        Observation::Disagreement {
+            node, with, dots, ..
+        } => (
+            Some(*node),
+            None,
+            "alarm",
+            format!("disagrees with n{with} about {dots:?}"),
+        ),
+        Observation::CutOff { node, what } => (
+            Some(*node),
+            None,
+            "alarm",
+            format!("disconnects a peer: {what}"),
+        ),
+        Observation::StrayDial {
+            node,
+            address,
+            stray,
+        } => (
+            Some(*node),
+            None,
+            "dial",
+            format!("fails to dial {address}: {stray:?}"),
+        ),
+        Observation::Fault { number, node } => (
+            *node,
+            None,
+            "fault",
+            FAULTS
+                .get(*number)
+                .map_or("?", |fault| fault.name)
+                .to_owned(),
+        ),
         Observation::Fleet(seen) => {
             let (node, text) = seen.described();
             (node, None, "fleet", text)
         }
         Observation::Healed => (None, None, "world", "fault injection has ended".to_owned()),
-        Observation::Equal => (None, None, "world", "all replicas have converged".to_owned()),
+        Observation::Equal => (
+            None,
+            None,
+            "world",
+            "all replicas have converged".to_owned(),
+        ),
     }
 }
 
@@ -214,7 +354,11 @@ fn watched_text(what: &Watched<'_>) -> String {
 }
 
 fn who(client: crate::observe::ClientId) -> String {
-    if client == SCRIPT_CLIENT { "the script".to_owned() } else { format!("client {client}") }
+    if client == SCRIPT_CLIENT {
+        "the script".to_owned()
+    } else {
+        format!("client {client}")
+    }
 }
 
 fn short_dot(dot: crdt::Dot) -> String {
@@ -245,7 +389,8 @@ fn ops_text(ops: &[LocalOp]) -> String {
 
 /// Values here are made up, so that they may be shown; the first bytes are enough.
 fn value_text(value: &[u8]) -> String {
-    let text = String::from_utf8_lossy(value.get(..value.len().min(16)).unwrap_or_default()).into_owned();
+    let text =
+        String::from_utf8_lossy(value.get(..value.len().min(16)).unwrap_or_default()).into_owned();
     text.trim_end_matches('.').to_owned()
 }
 
@@ -264,7 +409,15 @@ pub fn entries(records: &[Record]) -> Vec<Entry> {
 /// A record as a line of text.
 #[must_use]
 pub fn line(record: &Record) -> String {
-    let node = record.node.map_or("     ".to_owned(), |node| format!("n{node:<4}"));
-    let from = record.from.map(|from| format!("from n{from} ")).unwrap_or_default();
-    format!("{} {node} {:<8} {from}{}", record.at, record.kind, record.text)
+    let node = record
+        .node
+        .map_or("     ".to_owned(), |node| format!("n{node:<4}"));
+    let from = record
+        .from
+        .map(|from| format!("from n{from} "))
+        .unwrap_or_default();
+    format!(
+        "{} {node} {:<8} {from}{}",
+        record.at, record.kind, record.text
+    )
 }

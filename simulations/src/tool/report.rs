@@ -15,8 +15,16 @@ pub type Figures = BTreeMap<&'static str, Vec<f64>>;
 
 /// What is measured: name, unit, heading. Of all of them less is better.
 pub const METRICS: &[(&str, &str, &str)] = &[
-    ("time_to_equality", "ms", "Time from the last fault to convergence"),
-    ("bytes_per_write", "bytes", "Bytes on the network per replicated write"),
+    (
+        "time_to_equality",
+        "ms",
+        "Time from the last fault to convergence",
+    ),
+    (
+        "bytes_per_write",
+        "bytes",
+        "Bytes on the network per replicated write",
+    ),
     ("ack_latency", "ms", "Write latency"),
     ("memory", "bytes", "Peak bytes queued on one node"),
 ];
@@ -83,9 +91,18 @@ impl Gathering {
     pub fn metrics(&self) -> BTreeMap<String, Metric> {
         let metric = |samples: &Vec<f64>| {
             let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0].map(|share| quantile(samples, share));
-            Metric { p50, p90, p99, max, curve: distribution(samples) }
+            Metric {
+                p50,
+                p90,
+                p99,
+                max,
+                curve: distribution(samples),
+            }
         };
-        self.0.iter().map(|(name, samples)| ((*name).to_owned(), metric(samples))).collect()
+        self.0
+            .iter()
+            .map(|(name, samples)| ((*name).to_owned(), metric(samples)))
+            .collect()
     }
 }
 
@@ -103,10 +120,19 @@ impl Report {
     pub fn worse_than(&self, baseline: &Self) -> Vec<String> {
         let mut worse = Vec::new();
         for (name, metric) in &self.metrics {
-            let Some(before) = baseline.metrics.get(name) else { continue };
-            for (what, now, then) in [("p50", metric.p50, before.p50), ("p99", metric.p99, before.p99)] {
+            let Some(before) = baseline.metrics.get(name) else {
+                continue;
+            };
+            for (what, now, then) in [
+                ("p50", metric.p50, before.p50),
+                ("p99", metric.p99, before.p99),
+            ] {
                 if now > then * TOLERANCE && now > 1.0 {
-                    worse.push(format!("{name} {what}: {} instead of {}", short(now), short(then)));
+                    worse.push(format!(
+                        "{name} {what}: {} instead of {}",
+                        short(now),
+                        short(then)
+                    ));
                 }
             }
         }
@@ -127,8 +153,12 @@ impl Report {
         );
         for (name, unit, _) in METRICS {
             if let Some(metric) = self.metrics.get(*name) {
-                let [p50, p90, p99, max] = [metric.p50, metric.p90, metric.p99, metric.max].map(short);
-                let _ = writeln!(out, "  {name:<18} p50 {p50:>7}  p90 {p90:>7}  p99 {p99:>7}  max {max:>7}  {unit}");
+                let [p50, p90, p99, max] =
+                    [metric.p50, metric.p90, metric.p99, metric.max].map(short);
+                let _ = writeln!(
+                    out,
+                    "  {name:<18} p50 {p50:>7}  p90 {p90:>7}  p99 {p99:>7}  max {max:>7}  {unit}"
+                );
             }
         }
         out
@@ -153,11 +183,19 @@ impl Report {
         self.html_violations(&mut out);
         out.push_str("<table><tr><th>figure<th>unit<th>p50<th>p90<th>p99<th>max</tr>");
         for (name, unit, heading) in METRICS {
-            let Some(metric) = self.metrics.get(*name) else { continue };
+            let Some(metric) = self.metrics.get(*name) else {
+                continue;
+            };
             let before = baseline.and_then(|baseline| baseline.metrics.get(*name));
             let cell = |now: f64, then: Option<f64>| {
-                let bad = if then.is_some_and(|then| now > then * TOLERANCE && now > 1.0) { " class=\"bad\"" } else { "" };
-                let then = then.map(|then| format!(" ({})", short(then))).unwrap_or_default();
+                let bad = if then.is_some_and(|then| now > then * TOLERANCE && now > 1.0) {
+                    " class=\"bad\""
+                } else {
+                    ""
+                };
+                let then = then
+                    .map(|then| format!(" ({})", short(then)))
+                    .unwrap_or_default();
                 format!("<td{bad}>{}{then}", short(now))
             };
             let _ = write!(
@@ -174,10 +212,20 @@ impl Report {
             out.push_str("<p>The baseline is shown in brackets, and in grey in the plots.</p>");
         }
         for (name, unit, heading) in METRICS {
-            let Some(metric) = self.metrics.get(*name) else { continue };
-            let mut lines = vec![Line { name: "this run", colour: "#036", points: metric.curve.clone() }];
+            let Some(metric) = self.metrics.get(*name) else {
+                continue;
+            };
+            let mut lines = vec![Line {
+                name: "this run",
+                colour: "#036",
+                points: metric.curve.clone(),
+            }];
             if let Some(before) = baseline.and_then(|baseline| baseline.metrics.get(*name)) {
-                lines.push(Line { name: "baseline", colour: "#999", points: before.curve.clone() });
+                lines.push(Line {
+                    name: "baseline",
+                    colour: "#999",
+                    points: before.curve.clone(),
+                });
             }
             out.push_str(&svg(heading, unit, &lines));
         }
@@ -195,7 +243,12 @@ impl Report {
         }
         out.push_str("<table><tr><th>seed<th>checker<th>what</tr>");
         for (seed, checker, what) in &self.violations {
-            let _ = write!(out, "<tr class=\"bad\"><td>{seed}<td>{}<td>{}</tr>", escape(checker), escape(what));
+            let _ = write!(
+                out,
+                "<tr class=\"bad\"><td>{seed}<td>{}<td>{}</tr>",
+                escape(checker),
+                escape(what)
+            );
         }
         out.push_str("</table>");
     }
@@ -213,25 +266,40 @@ mod tests {
     fn report(samples: Vec<f64>) -> Report {
         let mut gathering = Gathering::default();
         gathering.add(BTreeMap::from([("ack_latency", samples)]));
-        Report { scenario: "a<b".to_owned(), runs: 1, metrics: gathering.metrics(), ..Report::default() }
+        Report {
+            scenario: "a<b".to_owned(),
+            runs: 1,
+            metrics: gathering.metrics(),
+            ..Report::default()
+        }
     }
 
     #[test]
     fn a_figure_that_got_worse_is_pointed_out() {
-        let (now, before) = (report(vec![30.0, 31.0, 40.0]), report(vec![10.0, 11.0, 39.0]));
+        let (now, before) = (
+            report(vec![30.0, 31.0, 40.0]),
+            report(vec![10.0, 11.0, 39.0]),
+        );
         let worse = now.worse_than(&before);
-        assert!(worse.len() == 1 && worse.concat().contains("p50"), "{worse:?}");
+        assert!(
+            worse.len() == 1 && worse.concat().contains("p50"),
+            "{worse:?}"
+        );
         assert!(before.worse_than(&before).is_empty());
     }
 
     #[test]
     fn a_report_survives_json_and_its_page_needs_nothing_else() {
         let mut report = report(vec![1.0, 2.0]);
-        report.violations.push((7, "equality".to_owned(), "n0 < n1".to_owned()));
+        report
+            .violations
+            .push((7, "equality".to_owned(), "n0 < n1".to_owned()));
         let json = serde_json::to_string(&report).unwrap();
         assert_eq!(serde_json::from_str::<Report>(&json).unwrap(), report);
         let page = report.html(Some(&report));
-        assert!(page.contains("a&lt;b") && page.contains("n0 &lt; n1") && page.contains("baseline"));
+        assert!(
+            page.contains("a&lt;b") && page.contains("n0 &lt; n1") && page.contains("baseline")
+        );
         assert!(!page.contains("http") && !page.contains("src="));
     }
 }

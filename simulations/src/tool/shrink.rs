@@ -2,7 +2,11 @@
 
 /// The smallest list that could be found: halves are left out first, then smaller parts, down to single items, until no
 /// single item can go or `tries` runs were made. `fails` is never asked about the list as it is.
-pub fn shrink<T: Clone>(mut items: Vec<T>, tries: &mut usize, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
+pub fn shrink<T: Clone>(
+    mut items: Vec<T>,
+    tries: &mut usize,
+    mut fails: impl FnMut(&[T]) -> bool,
+) -> Vec<T> {
     let mut part = items.len().div_ceil(2);
     while part > 0 {
         let mut start = 0;
@@ -39,7 +43,9 @@ mod tests {
     fn only_what_is_needed_is_left() {
         let mut tries = 10_000;
         let needed = [3, 500, 501];
-        let left = shrink((0..1000).collect(), &mut tries, |items: &[i32]| needed.iter().all(|item| items.contains(item)));
+        let left = shrink((0..1000).collect(), &mut tries, |items: &[i32]| {
+            needed.iter().all(|item| items.contains(item))
+        });
         assert_eq!(left, needed);
         assert!(tries > 9_000, "{tries} tries are left");
     }
@@ -47,7 +53,9 @@ mod tests {
     #[test]
     fn a_spent_budget_ends_the_search() {
         let mut tries = 3;
-        let left = shrink((0..1000).collect(), &mut tries, |items: &[i32]| items.contains(&0));
+        let left = shrink((0..1000).collect(), &mut tries, |items: &[i32]| {
+            items.contains(&0)
+        });
         assert!(left.contains(&0));
         assert_eq!(tries, 0);
     }

@@ -13,13 +13,19 @@ use crate::cluster::{Node, PATIENCE, wait_equal};
 /// A problem's status, code and outcome.
 fn problem(answer: Option<(u16, String)>) -> (u16, String, String) {
     let (status, body) = answer.expect("an answer");
-    let body: Value = serde_json::from_str(&body).unwrap_or_else(|error| panic!("{status} {body}: {error}"));
+    let body: Value =
+        serde_json::from_str(&body).unwrap_or_else(|error| panic!("{status} {body}: {error}"));
     let text = |field: &str| body[field].as_str().unwrap_or_default().to_owned();
     (status, text("code"), text("outcome"))
 }
 
 fn put(node: &Node, key: &str, value: &[u8]) -> Option<(u16, String)> {
-    ask(node.http, "PUT", &format!("{}?durability=sync", at(key)), value)
+    ask(
+        node.http,
+        "PUT",
+        &format!("{}?durability=sync", at(key)),
+        value,
+    )
 }
 
 fn get(node: &Node, key: &str) -> (u16, String) {
@@ -33,15 +39,26 @@ fn expect(status: u16, code: &str, outcome: &str) -> (u16, String, String) {
 #[test]
 fn a_failed_sync_poisons_and_a_restart_heals() {
     let mut node = Node::new();
-    let Some(disk) = Disk::under(&mut node) else { return };
+    let Some(disk) = Disk::under(&mut node) else {
+        return;
+    };
     node.start(&[]);
     assert_eq!(put(&node, "/before", b"1").unwrap().0, 200);
     disk.set(Field::FailSync, 1);
-    assert_eq!(problem(put(&node, "/during", b"2")), expect(503, "commit_failed", "maybe_written"));
+    assert_eq!(
+        problem(put(&node, "/during", b"2")),
+        expect(503, "commit_failed", "maybe_written")
+    );
     assert_eq!(disk.get(Field::Failed), 1);
     // The next sync would succeed, but what became of the lost one nobody knows.
-    assert_eq!(problem(put(&node, "/after", b"3")), expect(503, "poisoned", "not_written"));
-    assert_eq!(problem(ask(node.http, "PUT", &at("/after"), b"3")).1, "poisoned");
+    assert_eq!(
+        problem(put(&node, "/after", b"3")),
+        expect(503, "poisoned", "not_written")
+    );
+    assert_eq!(
+        problem(ask(node.http, "PUT", &at("/after"), b"3")).1,
+        "poisoned"
+    );
     assert_eq!(problem(node.get("/readyz")).1, "poisoned");
     assert_eq!(get(&node, "/before"), (200, "1".to_owned()));
     assert_eq!(get(&node, "/after").0, 404);
@@ -59,7 +76,9 @@ fn a_failed_sync_poisons_and_a_restart_heals() {
 #[test]
 fn a_failed_sync_of_a_table_or_of_the_list_of_tables_costs_nothing_that_was_confirmed() {
     let mut node = Node::new();
-    let Some(disk) = Disk::under(&mut node) else { return };
+    let Some(disk) = Disk::under(&mut node) else {
+        return;
+    };
     // The first that fails is of a table, or of what is written right after one.
     for (round, spared) in [(0, 0), (1, 1), (2, 2)] {
         node.start(&[]);
@@ -69,10 +88,20 @@ fn a_failed_sync_of_a_table_or_of_the_list_of_tables_costs_nothing_that_was_conf
         let failed = disk.get(Field::Failed);
         std::thread::scope(|scope| {
             // Brings what is in memory into tables.
-            let compacted = scope.spawn(|| ask(node.http, "POST", "/v1/databases/demo/compact?alone=true", b""));
+            let compacted = scope.spawn(|| {
+                ask(
+                    node.http,
+                    "POST",
+                    "/v1/databases/demo/compact?alone=true",
+                    b"",
+                )
+            });
             if spared > 0 {
                 let end = Instant::now() + PATIENCE;
-                while disk.get(Field::Syncs) < syncs + spared && !compacted.is_finished() && Instant::now() < end {
+                while disk.get(Field::Syncs) < syncs + spared
+                    && !compacted.is_finished()
+                    && Instant::now() < end
+                {
                     std::thread::yield_now();
                 }
             }
@@ -83,13 +112,25 @@ fn a_failed_sync_of_a_table_or_of_the_list_of_tables_costs_nothing_that_was_conf
         let key = format!("/after/{round}");
         let confirmed = put(&node, &key, b"1").unwrap().0 == 200;
         assert_eq!(get(&node, "/k/000001").0, 200);
-        eprintln!("round {round}: {} syncs failed, a write was then confirmed: {confirmed}", disk.get(Field::Failed) - failed);
+        eprintln!(
+            "round {round}: {} syncs failed, a write was then confirmed: {confirmed}",
+            disk.get(Field::Failed) - failed
+        );
         node.kill();
         disk.heal();
         node.start(&[]);
-        assert!(!confirmed || get(&node, &key).0 == 200, "{key} was confirmed and is lost\n{}", node.log());
+        assert!(
+            !confirmed || get(&node, &key).0 == 200,
+            "{key} was confirmed and is lost\n{}",
+            node.log()
+        );
         for n in 0..first + 500 {
-            assert_eq!(get(&node, &format!("/k/{n:06}")), (200, format!("value {n}")), "{}", node.log());
+            assert_eq!(
+                get(&node, &format!("/k/{n:06}")),
+                (200, format!("value {n}")),
+                "{}",
+                node.log()
+            );
         }
         assert_eq!(put(&node, "/again", b"1").unwrap().0, 200);
         assert_eq!(node.stop(), Some(0), "{}", node.log());
@@ -100,7 +141,9 @@ fn a_failed_sync_of_a_table_or_of_the_list_of_tables_costs_nothing_that_was_conf
 #[test]
 fn a_failed_sync_of_what_a_peer_sent_is_never_acknowledged() {
     let (mut node, mut peer) = (Node::new(), Node::new());
-    let Some(disk) = Disk::under(&mut node) else { return };
+    let Some(disk) = Disk::under(&mut node) else {
+        return;
+    };
     peer.start(&[]);
     node.start(&[peer.peer]);
     assert_eq!(put(&peer, "/met", b"1").unwrap().0, 200);
@@ -109,7 +152,11 @@ fn a_failed_sync_of_what_a_peer_sent_is_never_acknowledged() {
     assert_eq!(put(&peer, "/unsynced", b"2").unwrap().0, 200);
     let end = Instant::now() + PATIENCE;
     while node.get("/readyz").is_none_or(|(status, _)| status == 200) {
-        assert!(Instant::now() < end, "the sync did not fail, or nobody said so\n{}", node.log());
+        assert!(
+            Instant::now() < end,
+            "the sync did not fail, or nobody said so\n{}",
+            node.log()
+        );
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
     // It is visible here, as merged but not durable; what comes now is refused.
@@ -125,7 +172,9 @@ fn a_failed_sync_of_what_a_peer_sent_is_never_acknowledged() {
 #[test]
 fn a_read_that_fails_is_an_error_and_never_an_absence_or_an_end() {
     let (mut node, mut late) = (Node::new(), Node::new());
-    let Some(disk) = Disk::under(&mut node) else { return };
+    let Some(disk) = Disk::under(&mut node) else {
+        return;
+    };
     node.start(&[]);
     assert!(node.import("/k", 0, 2_000));
     node.kill();
@@ -137,11 +186,19 @@ fn a_read_that_fails_is_an_error_and_never_an_absence_or_an_end() {
         assert_eq!((status, code.as_str()), (500, "read_failed"), "{outcome}");
     };
     failed(ask(node.http, "GET", &at("/k/000777"), b""));
-    failed(ask(node.http, "GET", "/v1/databases/demo/siblings?key=/k/000777", b""));
+    failed(ask(
+        node.http,
+        "GET",
+        "/v1/databases/demo/siblings?key=/k/000777",
+        b"",
+    ));
     assert!(disk.get(Field::Failed) > 0);
     // A write that has to read what it supersedes is refused as a whole.
     let (status, code, outcome) = problem(put(&node, "/k/000778", b"other"));
-    assert_eq!((status, code.as_str(), outcome.as_str()), (500, "read_failed", "not_written"));
+    assert_eq!(
+        (status, code.as_str(), outcome.as_str()),
+        (500, "read_failed", "not_written")
+    );
     // A listing has begun when the read fails.
     let mut cut = false;
     if let Some((_, text)) = node.get("/v1/databases/demo/list") {
@@ -154,7 +211,11 @@ fn a_read_that_fails_is_an_error_and_never_an_absence_or_an_end() {
     late.spawn(&[node.peer]);
     std::thread::sleep(std::time::Duration::from_secs(2));
     assert_ne!(late.state().map(|(keys, _)| keys), Some(2_000));
-    assert!(late.get("/readyz").is_none_or(|(status, _)| status != 200), "ready without anything:\n{}", late.log());
+    assert!(
+        late.get("/readyz").is_none_or(|(status, _)| status != 200),
+        "ready without anything:\n{}",
+        late.log()
+    );
     disk.heal();
     assert_eq!(get(&node, "/k/000778"), (200, "value 778".to_owned()));
     // A compaction that could not read stops all writing until the next start; else it goes on as if nothing had been.
@@ -184,14 +245,19 @@ fn fill(node: &Node, most: usize, len: usize) -> (usize, (u16, String, String)) 
 fn all_there(node: &Node, count: usize, len: usize) {
     for n in 0..count {
         let (status, value) = get(node, &format!("/fill/{n:06}"));
-        assert!(status == 200 && value.len() == len, "{n} of {count}: {status}");
+        assert!(
+            status == 200 && value.len() == len,
+            "{n} of {count}: {status}"
+        );
     }
 }
 
 #[test]
 fn s06_a_full_disk_heals_by_itself_once_there_is_room() {
     let (mut node, mut peer) = (Node::new(), Node::new());
-    let Some(disk) = Disk::under(&mut node) else { return };
+    let Some(disk) = Disk::under(&mut node) else {
+        return;
+    };
     peer.start(&[]);
     node.start(&[peer.peer]);
     let mut confirmed = 0;
@@ -206,7 +272,8 @@ fn s06_a_full_disk_heals_by_itself_once_there_is_room() {
         assert_eq!(put(&peer, &format!("/peer/{round}"), b"x").unwrap().0, 200);
         disk.heal();
         let end = Instant::now() + PATIENCE;
-        while put(&node, &format!("/healed/{round}"), b"x").is_none_or(|(status, _)| status != 200) {
+        while put(&node, &format!("/healed/{round}"), b"x").is_none_or(|(status, _)| status != 200)
+        {
             assert!(Instant::now() < end, "it does not heal:\n{}", node.log());
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
@@ -214,7 +281,10 @@ fn s06_a_full_disk_heals_by_itself_once_there_is_room() {
         wait_equal(&[&node, &peer], |keys| keys > confirmed as u64);
         assert_eq!(get(&node, &format!("/peer/{round}")).0, 200);
     }
-    assert!(node.child.as_mut().unwrap().try_wait().unwrap().is_none(), "it was the same process all the time");
+    assert!(
+        node.child.as_mut().unwrap().try_wait().unwrap().is_none(),
+        "it was the same process all the time"
+    );
     node.kill();
     node.start(&[peer.peer]);
     all_there(&node, confirmed, 20_000);
@@ -224,7 +294,9 @@ fn s06_a_full_disk_heals_by_itself_once_there_is_room() {
 #[test]
 fn s06_a_full_disk_is_told_reads_go_on_and_room_heals() {
     let mut node = Node::new();
-    let Some(disk) = Disk::under(&mut node) else { return };
+    let Some(disk) = Disk::under(&mut node) else {
+        return;
+    };
     node.start(&[]);
     let mut confirmed = 0;
     for _ in 0..3 {
@@ -242,7 +314,11 @@ fn s06_a_full_disk_is_told_reads_go_on_and_room_heals() {
         let end = Instant::now() + PATIENCE;
         loop {
             if node.child.as_mut().unwrap().try_wait().unwrap().is_some() {
-                assert!(node.log().to_lowercase().contains("no space"), "{}", node.log());
+                assert!(
+                    node.log().to_lowercase().contains("no space"),
+                    "{}",
+                    node.log()
+                );
                 node.child = None;
                 break;
             }
@@ -267,11 +343,27 @@ struct Small(std::path::PathBuf);
 impl Small {
     fn mount(file: &Path, at: &Path) -> Option<Self> {
         let run = |program: &str, args: &[&std::ffi::OsStr]| {
-            Command::new(program).args(args).output().is_ok_and(|output| output.status.success())
+            Command::new(program)
+                .args(args)
+                .output()
+                .is_ok_and(|output| output.status.success())
         };
-        std::fs::File::create(file).unwrap().set_len(160 << 20).unwrap();
-        let made = run("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), file.as_os_str()])
-            && run("mount", &["-o".as_ref(), "loop".as_ref(), file.as_os_str(), at.as_os_str()]);
+        std::fs::File::create(file)
+            .unwrap()
+            .set_len(160 << 20)
+            .unwrap();
+        let made = run(
+            "mkfs.ext4",
+            &["-q".as_ref(), "-F".as_ref(), file.as_os_str()],
+        ) && run(
+            "mount",
+            &[
+                "-o".as_ref(),
+                "loop".as_ref(),
+                file.as_os_str(),
+                at.as_os_str(),
+            ],
+        );
         made.then(|| Self(at.to_owned()))
     }
 }

@@ -14,7 +14,10 @@ fn ask_often(http: u16, path: &str, stop: &AtomicBool) -> Vec<Duration> {
     let mut times = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let start = Instant::now();
-        assert!(ask(http, "GET", path, b"").is_some(), "{path} was not answered");
+        assert!(
+            ask(http, "GET", path, b"").is_some(),
+            "{path} was not answered"
+        );
         times.push(start.elapsed());
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -69,8 +72,15 @@ pub(crate) fn busy(keys: usize) -> Option<Busy> {
     other.heal();
     wait_equal(&[&node, &late], |all| all > keys as u64);
     let [[_, _, read, _], [written, synced, ..]] = [disk.calls(), other.calls()];
-    assert!(read > 0 && written > 0 && synced > 0, "the slow disks were not in use");
-    assert_eq!((disconnections(&node), disconnections(&late)), (0, 0), "a peer was dropped");
+    assert!(
+        read > 0 && written > 0 && synced > 0,
+        "the slow disks were not in use"
+    );
+    assert_eq!(
+        (disconnections(&node), disconnections(&late)),
+        (0, 0),
+        "a peer was dropped"
+    );
     Some(busy)
 }
 
@@ -79,21 +89,46 @@ fn meanwhile(node: &Node, late: &Node, keys: usize) -> Busy {
     let stop = &stop;
     std::thread::scope(|scope| {
         let paths = ["/healthz", "/readyz", "/v1/status"];
-        let all = [node.http, late.http].into_iter().flat_map(|http| paths.map(|path| (http, path)));
-        let askers: Vec<_> = all.map(|(http, path)| (path, scope.spawn(move || ask_often(http, path, stop)))).collect();
+        let all = [node.http, late.http]
+            .into_iter()
+            .flat_map(|http| paths.map(|path| (http, path)));
+        let askers: Vec<_> = all
+            .map(|(http, path)| (path, scope.spawn(move || ask_often(http, path, stop))))
+            .collect();
         let pings = [node.http, late.http].map(|http| scope.spawn(move || round_trips(http, stop)));
-        let listing = scope.spawn(move || ask(node.http, "GET", &format!("/v1/databases/demo/list?limit={keys}"), b""));
-        let writers: Vec<_> = (0..4).map(|writer| scope.spawn(move || write(node.http, writer, stop))).collect();
+        let listing = scope.spawn(move || {
+            ask(
+                node.http,
+                "GET",
+                &format!("/v1/databases/demo/list?limit={keys}"),
+                b"",
+            )
+        });
+        let writers: Vec<_> = (0..4)
+            .map(|writer| scope.spawn(move || write(node.http, writer, stop)))
+            .collect();
         let listed = listing.join().unwrap();
         wait_equal_for(node, late, keys as u64);
         stop.store(true, Ordering::Relaxed);
-        let written: u32 = writers.into_iter().map(|writer| writer.join().unwrap()).sum();
+        let written: u32 = writers
+            .into_iter()
+            .map(|writer| writer.join().unwrap())
+            .sum();
         println!("{written} puts meanwhile");
         assert!(written > 0);
-        assert!(listed.is_some_and(|(status, body)| status == 200 && body.contains("\"end\"")), "the listing is not whole");
+        assert!(
+            listed.is_some_and(|(status, body)| status == 200 && body.contains("\"end\"")),
+            "the listing is not whole"
+        );
         Busy {
-            times: askers.into_iter().map(|(path, asker)| (path, asker.join().unwrap())).collect(),
-            round_trips: pings.into_iter().flat_map(|ping| ping.join().unwrap()).collect(),
+            times: askers
+                .into_iter()
+                .map(|(path, asker)| (path, asker.join().unwrap()))
+                .collect(),
+            round_trips: pings
+                .into_iter()
+                .flat_map(|ping| ping.join().unwrap())
+                .collect(),
         }
     })
 }
@@ -103,8 +138,15 @@ fn write(http: u16, writer: u32, stop: &AtomicBool) -> u32 {
         if stop.load(Ordering::Relaxed) {
             return n;
         }
-        let kind = if writer.is_multiple_of(2) { "sync" } else { "buffered" };
-        let path = format!("{}?durability={kind}", super::at(&format!("/w/{writer}/{n}")));
+        let kind = if writer.is_multiple_of(2) {
+            "sync"
+        } else {
+            "buffered"
+        };
+        let path = format!(
+            "{}?durability={kind}",
+            super::at(&format!("/w/{writer}/{n}"))
+        );
         assert_eq!(ask(http, "PUT", &path, &[b'v'; 4_000]).unwrap().0, 200);
     }
     0
@@ -113,10 +155,18 @@ fn write(http: u16, writer: u32, stop: &AtomicBool) -> u32 {
 /// How long the answers take is measured by the row `health-busy` of the benchmark; here each must come, and nobody be dropped.
 #[test]
 fn s12_health_answers_and_no_peer_is_dropped_while_a_slow_disk_is_busy() {
-    let Some(Busy { times, round_trips }) = busy(60_000) else { return };
+    let Some(Busy { times, round_trips }) = busy(60_000) else {
+        return;
+    };
     for (path, times) in times {
         let at = |percent: usize| times[(times.len() * percent / 100).min(times.len() - 1)];
-        println!("{path}: {} answers, median {:?}, p99 {:?}, worst {:?}", times.len(), at(50), at(99), at(100));
+        println!(
+            "{path}: {} answers, median {:?}, p99 {:?}, worst {:?}",
+            times.len(),
+            at(50),
+            at(99),
+            at(100)
+        );
     }
     println!("from peer to peer and back, in ms: {round_trips:?}");
 }
@@ -126,7 +176,13 @@ fn wait_equal_for(node: &Node, late: &Node, least: u64) {
     // At 5 MB a second.
     let end = Instant::now() + crate::cluster::PATIENCE.max(Duration::from_millis(least));
     while late.state().is_none_or(|(keys, _)| keys < least) {
-        assert!(Instant::now() < end, "{:?} of {:?}\n{}", late.state(), node.state(), late.log());
+        assert!(
+            Instant::now() < end,
+            "{:?} of {:?}\n{}",
+            late.state(),
+            node.state(),
+            late.log()
+        );
         std::thread::sleep(Duration::from_millis(50));
     }
 }

@@ -64,22 +64,43 @@ pub(crate) struct Disk(File);
 impl Disk {
     /// A sick disk for all files below a directory, and the environment of the program that is to have it; `None`, with a
     /// message, where it cannot be built.
-    pub(crate) fn below(dir: PathBuf, control: PathBuf) -> Option<(Self, [(&'static str, PathBuf); 3])> {
+    pub(crate) fn below(
+        dir: PathBuf,
+        control: PathBuf,
+    ) -> Option<(Self, [(&'static str, PathBuf); 3])> {
         let library = library()?;
         std::fs::write(&control, vec![0; 4_096]).unwrap();
-        let disk = Self(File::options().read(true).write(true).open(&control).unwrap());
-        Some((disk, [("LD_PRELOAD", library), ("SICK_DISK_CONTROL", control), ("SICK_DISK_DIR", dir)]))
+        let disk = Self(
+            File::options()
+                .read(true)
+                .write(true)
+                .open(&control)
+                .unwrap(),
+        );
+        Some((
+            disk,
+            [
+                ("LD_PRELOAD", library),
+                ("SICK_DISK_CONTROL", control),
+                ("SICK_DISK_DIR", dir),
+            ],
+        ))
     }
 
     /// Puts the sick disk under a node's store from its next start on.
     pub(crate) fn under(node: &mut Node) -> Option<Self> {
-        let (disk, env) = Self::below(node.dir.path().join("data/store"), node.dir.path().join("disk"))?;
+        let (disk, env) = Self::below(
+            node.dir.path().join("data/store"),
+            node.dir.path().join("disk"),
+        )?;
         node.env.extend(env);
         Some(disk)
     }
 
     pub(crate) fn set(&self, field: Field, value: u64) {
-        self.0.write_all_at(&value.to_ne_bytes(), field as u64 * 8).unwrap();
+        self.0
+            .write_all_at(&value.to_ne_bytes(), field as u64 * 8)
+            .unwrap();
     }
 
     pub(crate) fn get(&self, field: Field) -> u64 {
@@ -103,9 +124,15 @@ impl Disk {
     }
 
     pub(crate) fn heal(&self) {
-        for field in
-            [Field::FailSync, Field::FailOtherSync, Field::FailRead, Field::Full, Field::Rate, Field::SyncNs, Field::KillAt]
-        {
+        for field in [
+            Field::FailSync,
+            Field::FailOtherSync,
+            Field::FailRead,
+            Field::Full,
+            Field::Rate,
+            Field::SyncNs,
+            Field::KillAt,
+        ] {
             self.set(field, 0);
         }
     }
@@ -118,7 +145,12 @@ fn library() -> Option<PathBuf> {
 /// Builds a C source of `tests/c`, once; `None`, with a message, where there is no compiler.
 pub(crate) fn c_program(source: &'static str, flags: &[&str]) -> Option<PathBuf> {
     static BUILT: Mutex<BTreeMap<&str, Option<PathBuf>>> = Mutex::new(BTreeMap::new());
-    BUILT.lock().unwrap().entry(source).or_insert_with(|| build(source, flags)).clone()
+    BUILT
+        .lock()
+        .unwrap()
+        .entry(source)
+        .or_insert_with(|| build(source, flags))
+        .clone()
 }
 
 fn build(source: &str, flags: &[&str]) -> Option<PathBuf> {
@@ -126,18 +158,30 @@ fn build(source: &str, flags: &[&str]) -> Option<PathBuf> {
         eprintln!("skipped: {source} is for Linux");
         return None;
     }
-    let package = std::env::var("CARGO_MANIFEST_DIR").unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
+    let package = std::env::var("CARGO_MANIFEST_DIR")
+        .unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
     // Beside this test's program; renamed when it is whole, since several runs may build it at once.
     let beside = std::env::current_exe().unwrap();
     let place = |ending: &str| beside.with_file_name(format!("sick-{source}-{ending}"));
     let built = place(&std::process::id().to_string());
     let source = Path::new(&package).join("c").join(source);
-    match Command::new("cc").arg("-O1").arg("-o").arg(&built).arg(&source).args(flags).output() {
+    match Command::new("cc")
+        .arg("-O1")
+        .arg("-o")
+        .arg(&built)
+        .arg(&source)
+        .args(flags)
+        .output()
+    {
         Ok(output) if output.status.success() => {
             std::fs::rename(&built, place("built")).unwrap();
             Some(place("built"))
         }
-        Ok(output) => panic!("{}: {}", source.display(), String::from_utf8_lossy(&output.stderr)),
+        Ok(output) => panic!(
+            "{}: {}",
+            source.display(),
+            String::from_utf8_lossy(&output.stderr)
+        ),
         Err(error) => {
             eprintln!("skipped: no C compiler: {error}");
             None

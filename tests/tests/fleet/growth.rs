@@ -6,7 +6,11 @@ use super::{Fleet, Times, Writers, assert_kept, drain, request, wait_for};
 
 /// Told to a member until it is done: those that are asked may not know enough of each other yet.
 fn until_done(fleet: &Fleet, at: usize, method: &str, path: &str) {
-    wait_for(path, || fleet.ask(at, method, path, &[]).filter(|answer| answer.status == 200 || answer.code() == "no_member"));
+    wait_for(path, || {
+        fleet
+            .ask(at, method, path, &[])
+            .filter(|answer| answer.status == 200 || answer.code() == "no_member")
+    });
 }
 
 fn wait_live(fleet: &Fleet, live: usize, known: usize) {
@@ -21,11 +25,23 @@ fn wait_live(fleet: &Fleet, live: usize, known: usize) {
 
 #[test]
 fn situation_06_three_join_a_fleet_of_three_and_replace_it_under_writes() {
-    let mut fleet = Fleet::new(6, Times { dead: 5_000, quiet: 500 });
+    let mut fleet = Fleet::new(
+        6,
+        Times {
+            dead: 5_000,
+            quiet: 500,
+        },
+    );
     for at in 0..6 {
         // Who comes later is told of those who are there, and of itself.
-        let members: Vec<_> = fleet.ids[..3].iter().chain(fleet.ids.get(at).filter(|_| at >= 3)).cloned().collect();
-        fleet.nodes[at].env.push(("KVDB_FLEET_MEMBERS", PathBuf::from(members.join(","))));
+        let members: Vec<_> = fleet.ids[..3]
+            .iter()
+            .chain(fleet.ids.get(at).filter(|_| at >= 3))
+            .cloned()
+            .collect();
+        fleet.nodes[at]
+            .env
+            .push(("KVDB_FLEET_MEMBERS", PathBuf::from(members.join(","))));
     }
     let ports: Vec<u16> = fleet.nodes.iter().map(|node| node.peer).collect();
     for node in &mut fleet.nodes[..3] {
@@ -55,18 +71,41 @@ fn situation_06_three_join_a_fleet_of_three_and_replace_it_under_writes() {
         fleet.wait_ready(|ready| ready.len() == 3 && !ready.contains(&at));
         wait_for("its claim is gone", || {
             let claims = fleet.ask(5, "GET", "/v1/fleet/claims", &[])?.json();
-            claims["claims"].as_array()?.iter().all(|claim| claim["peer_id"] != fleet.ids[at].as_str()).then_some(())
+            claims["claims"]
+                .as_array()?
+                .iter()
+                .all(|claim| claim["peer_id"] != fleet.ids[at].as_str())
+                .then_some(())
         });
         assert_eq!(fleet.nodes[at].stop(), Some(0), "{}", fleet.nodes[at].log());
-        until_done(&fleet, 4, "POST", &format!("/v1/fleet/members/{}/forget", fleet.ids[at]));
+        until_done(
+            &fleet,
+            4,
+            "POST",
+            &format!("/v1/fleet/members/{}/forget", fleet.ids[at]),
+        );
     }
     wait_live(&fleet, 3, 3);
     writers.wait_more(20);
     let kept = writers.stop();
     assert_kept(&fleet, &kept);
     // There is no way back under the same identity.
-    for (peer, code) in [(fleet.ids[0].as_str(), "bad_request"), ("nobody", "bad_request")] {
-        let answer = request(fleet.nodes[3].http, "PUT", &format!("/v1/fleet/members/{peer}"), "", &[]).unwrap();
-        assert_eq!((answer.status, answer.code().as_str()), (400, code), "{answer:?}");
+    for (peer, code) in [
+        (fleet.ids[0].as_str(), "bad_request"),
+        ("nobody", "bad_request"),
+    ] {
+        let answer = request(
+            fleet.nodes[3].http,
+            "PUT",
+            &format!("/v1/fleet/members/{peer}"),
+            "",
+            &[],
+        )
+        .unwrap();
+        assert_eq!(
+            (answer.status, answer.code().as_str()),
+            (400, code),
+            "{answer:?}"
+        );
     }
 }

@@ -30,7 +30,10 @@ use crate::cluster::{Node, PATIENCE};
 
 /// Rounds of a test: `CYCLES` makes it go on for longer.
 fn cycles(usual: u64) -> u64 {
-    std::env::var("CYCLES").ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
+    std::env::var("CYCLES")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(usual)
 }
 
 /// Times of the fleet's members, in milliseconds.
@@ -41,7 +44,10 @@ struct Times {
 }
 
 /// Quick enough for a test; a machine that is busy makes them no wrong ones, only a slower test.
-const QUICK: Times = Times { dead: 2_000, quiet: 3_600_000 };
+const QUICK: Times = Times {
+    dead: 2_000,
+    quiet: 3_600_000,
+};
 
 /// Several members. Each one's identity is made before any of them starts, since all must know all.
 struct Fleet {
@@ -68,7 +74,10 @@ impl Answer {
 
     fn header(&self, name: &str) -> Option<&str> {
         let lines = self.head.lines().filter_map(|line| line.split_once(':'));
-        lines.filter(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim()).next()
+        lines
+            .filter(|(found, _)| found.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value.trim())
+            .next()
     }
 
     fn holders(&self) -> Vec<String> {
@@ -77,7 +86,12 @@ impl Answer {
 }
 
 fn strings(list: &Value) -> Vec<String> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect()
 }
 
 /// One request; `None` if there is no answer.
@@ -85,14 +99,20 @@ fn request(port: u16, method: &str, path: &str, headers: &str, body: &[u8]) -> O
     let mut socket = TcpStream::connect(("127.0.0.1", port)).ok()?;
     socket.set_read_timeout(Some(PATIENCE)).ok()?;
     let length = body.len();
-    let head = format!("{method} {path} HTTP/1.0\r\nHost: 127.0.0.1:{port}\r\nContent-Length: {length}\r\n{headers}\r\n");
+    let head = format!(
+        "{method} {path} HTTP/1.0\r\nHost: 127.0.0.1:{port}\r\nContent-Length: {length}\r\n{headers}\r\n"
+    );
     socket.write_all(head.as_bytes()).ok()?;
     socket.write_all(body).ok()?;
     let mut answer = Vec::new();
     socket.read_to_end(&mut answer).ok()?;
     let text = String::from_utf8_lossy(&answer);
     let (head, body) = text.split_once("\r\n\r\n")?;
-    Some(Answer { status: head.split(' ').nth(1)?.parse().ok()?, head: head.to_owned(), body: body.to_owned() })
+    Some(Answer {
+        status: head.split(' ').nth(1)?.parse().ok()?,
+        head: head.to_owned(),
+        body: body.to_owned(),
+    })
 }
 
 /// Waits until the condition gives something.
@@ -114,12 +134,22 @@ impl Fleet {
         let ids: Vec<String> = nodes.iter().map(Node::init).collect();
         let members = ids.join(",");
         for node in &mut nodes {
-            let mut set = |name: &'static str, value: String| node.env.push((name, PathBuf::from(value)));
+            let mut set =
+                |name: &'static str, value: String| node.env.push((name, PathBuf::from(value)));
             set("KVDB_FLEET_MEMBERS", members.clone());
-            set("KVDB_FLEET_BEAT_MS", (times.dead / 10).clamp(50, 200).to_string());
-            set("KVDB_FLEET_SUSPECT_MS", (times.dead / 2).min(1_000).to_string());
+            set(
+                "KVDB_FLEET_BEAT_MS",
+                (times.dead / 10).clamp(50, 200).to_string(),
+            );
+            set(
+                "KVDB_FLEET_SUSPECT_MS",
+                (times.dead / 2).min(1_000).to_string(),
+            );
             set("KVDB_FLEET_DEAD_MS", times.dead.to_string());
-            set("KVDB_FLEET_SETTLE_MS", (times.dead / 2).min(1_000).to_string());
+            set(
+                "KVDB_FLEET_SETTLE_MS",
+                (times.dead / 2).min(1_000).to_string(),
+            );
             set("KVDB_FLEET_QUIET_MS", times.quiet.to_string());
         }
         Self { nodes, ids }
@@ -128,7 +158,8 @@ impl Fleet {
     /// Sets `fleet.holders`, so that every holder must acknowledge a write.
     fn with_holders(mut self, holders: usize) -> Self {
         for node in &mut self.nodes {
-            node.env.push(("KVDB_FLEET_HOLDERS", holders.to_string().into()));
+            node.env
+                .push(("KVDB_FLEET_HOLDERS", holders.to_string().into()));
         }
         self
     }
@@ -168,9 +199,17 @@ impl Fleet {
     /// Puts keys of `demo` that are not there yet, all at once. However slow the answer is, there is one value of each: what has
     /// a condition one holder only may put, and it knows the request again.
     fn fill(&self, at: usize, entries: impl Iterator<Item = (String, String)>) {
-        let ops: Vec<Value> = entries.map(|(key, value)| json!({ "put": key, "value": value, "if_absent": true })).collect();
-        let (path, body) = (format!("/v1/databases/demo/batch?request={}", "f".repeat(32)), json!({ "ops": ops }).to_string());
-        wait_for("it is filled", || self.ask(at, "POST", &path, body.as_bytes()).filter(|answer| answer.status == 200));
+        let ops: Vec<Value> = entries
+            .map(|(key, value)| json!({ "put": key, "value": value, "if_absent": true }))
+            .collect();
+        let (path, body) = (
+            format!("/v1/databases/demo/batch?request={}", "f".repeat(32)),
+            json!({ "ops": ops }).to_string(),
+        );
+        wait_for("it is filled", || {
+            self.ask(at, "POST", &path, body.as_bytes())
+                .filter(|answer| answer.status == 200)
+        });
     }
 
     fn get(&self, at: usize, key: &str) -> Option<Answer> {
@@ -181,7 +220,12 @@ impl Fleet {
     fn value(&self, at: usize, key: &str) -> String {
         wait_for(&format!("{key} at node {at}"), || {
             let answer = self.get(at, key)?;
-            assert_ne!(answer.status, 404, "{key} is lost: {answer:?}\n{}", self.logs());
+            assert_ne!(
+                answer.status,
+                404,
+                "{key} is lost: {answer:?}\n{}",
+                self.logs()
+            );
             (answer.status == 200).then_some(answer.body)
         })
     }
@@ -202,13 +246,23 @@ impl Fleet {
         let end = Instant::now() + PATIENCE;
         loop {
             let views: Vec<Option<Value>> = self.running().map(|at| self.placement(at)).collect();
-            let ready: Vec<Vec<String>> =
-                views.iter().map(|view| view.as_ref().map(|view| strings(&view["ready"])).unwrap_or_default()).collect();
+            let ready: Vec<Vec<String>> = views
+                .iter()
+                .map(|view| {
+                    view.as_ref()
+                        .map(|view| strings(&view["ready"]))
+                        .unwrap_or_default()
+                })
+                .collect();
             let first: Vec<usize> = ready[0].iter().map(|id| self.at(id)).collect();
             if ready.iter().all(|other| *other == ready[0]) && right(&first) {
                 return first;
             }
-            assert!(Instant::now() < end, "these are never the ready holders: {views:?}\n{}", self.logs());
+            assert!(
+                Instant::now() < end,
+                "these are never the ready holders: {views:?}\n{}",
+                self.logs()
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -216,7 +270,11 @@ impl Fleet {
     /// The holders of `demo` once nothing moves any more: all see all, and those hold it that should, and nobody else.
     fn wait_settled(&self, count: usize) -> Vec<usize> {
         let live = self.running().count();
-        wait_for("the fleet settles", || self.running().all(|at| self.is_settled(at, count, live) == Some(true)).then_some(()));
+        wait_for("the fleet settles", || {
+            self.running()
+                .all(|at| self.is_settled(at, count, live) == Some(true))
+                .then_some(())
+        });
         self.wait_holders(count)
     }
 
@@ -227,29 +285,60 @@ impl Fleet {
         desired.sort();
         ready.sort();
         let claims = view["claims"].as_array()?.len();
-        Some(members.json()["fleet"]["live"] == live && desired == ready && ready.len() == count && claims == count)
+        Some(
+            members.json()["fleet"]["live"] == live
+                && desired == ready
+                && ready.len() == count
+                && claims == count,
+        )
     }
 
     fn logs(&self) -> String {
-        let log = |node: &Node| node.log().lines().rev().take(20).collect::<Vec<_>>().join("\n");
-        self.nodes.iter().map(log).collect::<Vec<_>>().join("\n---\n")
+        let log = |node: &Node| {
+            node.log()
+                .lines()
+                .rev()
+                .take(20)
+                .collect::<Vec<_>>()
+                .join("\n")
+        };
+        self.nodes
+            .iter()
+            .map(log)
+            .collect::<Vec<_>>()
+            .join("\n---\n")
     }
 
     /// All keys of `demo` with their values, by a listing at a node.
     fn all(&self, at: usize) -> std::collections::BTreeMap<String, String> {
         wait_for("a whole listing", || {
             let answer = self.ask(at, "GET", "/v1/databases/demo/list", &[])?;
-            let records: Vec<Value> = answer.body.lines().map(|line| serde_json::from_str(line).ok()).collect::<Option<_>>()?;
+            let records: Vec<Value> = answer
+                .body
+                .lines()
+                .map(|line| serde_json::from_str(line).ok())
+                .collect::<Option<_>>()?;
             records.last()?.get("end")?;
-            let text = |record: &Value, field: &str| record[field].as_str().unwrap_or_default().to_owned();
+            let text =
+                |record: &Value, field: &str| record[field].as_str().unwrap_or_default().to_owned();
             let entries = records.iter().filter(|record| record.get("key").is_some());
-            Some(entries.map(|record| (text(record, "key"), text(record, "value"))).collect())
+            Some(
+                entries
+                    .map(|record| (text(record, "key"), text(record, "value")))
+                    .collect(),
+            )
         })
     }
 }
 
 fn put(port: u16, key: &str, value: &str, query: &str) -> Option<Answer> {
-    request(port, "PUT", &format!("/v1/databases/demo/keys{key}{query}"), "", value.as_bytes())
+    request(
+        port,
+        "PUT",
+        &format!("/v1/databases/demo/keys{key}{query}"),
+        "",
+        value.as_bytes(),
+    )
 }
 
 /// Writers at all nodes until told to stop. What was confirmed to them is remembered.
@@ -261,7 +350,10 @@ struct Writers {
 
 impl Writers {
     fn start(fleet: &Fleet) -> Self {
-        let (stop, confirmed) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
+        let (stop, confirmed) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(Mutex::new(Vec::new())),
+        );
         let writer = |(number, node): (usize, &Node)| {
             let (stop, confirmed, port) = (Arc::clone(&stop), Arc::clone(&confirmed), node.http);
             std::thread::spawn(move || {
@@ -279,7 +371,11 @@ impl Writers {
             })
         };
         let threads = fleet.nodes.iter().enumerate().map(writer).collect();
-        Self { stop, confirmed, threads }
+        Self {
+            stop,
+            confirmed,
+            threads,
+        }
     }
 
     /// The keys that were confirmed so far.
@@ -290,12 +386,16 @@ impl Writers {
     /// Waits until so many more writes are confirmed.
     fn wait_more(&self, count: usize) {
         let enough = self.confirmed().len() + count;
-        wait_for("writes go on", || (self.confirmed().len() >= enough).then_some(()));
+        wait_for("writes go on", || {
+            (self.confirmed().len() >= enough).then_some(())
+        });
     }
 
     fn stop(mut self) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
-        self.threads.drain(..).for_each(|thread| thread.join().unwrap());
+        self.threads
+            .drain(..)
+            .for_each(|thread| thread.join().unwrap());
         self.confirmed()
     }
 }
@@ -307,8 +407,15 @@ fn assert_kept(fleet: &Fleet, keys: &[String]) {
     for at in fleet.running() {
         loop {
             let all = fleet.all(at);
-            let Some(key) = keys.iter().find(|key| all.get(*key) != Some(*key)) else { break };
-            assert!(Instant::now() < end, "{key} is {:?} at node {at}\n{}", all.get(key), fleet.logs());
+            let Some(key) = keys.iter().find(|key| all.get(*key) != Some(*key)) else {
+                break;
+            };
+            assert!(
+                Instant::now() < end,
+                "{key} is {:?} at node {at}\n{}",
+                all.get(key),
+                fleet.logs()
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -317,7 +424,9 @@ fn assert_kept(fleet: &Fleet, keys: &[String]) {
 /// Asks until the member that is to do it was reached.
 fn drain(fleet: &Fleet, at: usize, body: &Value) -> Answer {
     let asked = || fleet.ask(at, "POST", "/v1/fleet/drain", body.to_string().as_bytes());
-    wait_for("the drain is answered", || asked().filter(|answer| answer.status != 503))
+    wait_for("the drain is answered", || {
+        asked().filter(|answer| answer.status != 503)
+    })
 }
 
 #[test]
@@ -327,35 +436,79 @@ fn a_fleet_of_one_confirms_by_itself_if_it_is_told_to_and_only_then() {
     node.env.push(("KVDB_FLEET_SETTLE_MS", "0".into()));
     node.start(&[]);
     let port = node.http;
-    let answer = wait_for("a write", || put(port, "/a", "1", "").filter(|answer| answer.status == 200));
+    let answer = wait_for("a write", || {
+        put(port, "/a", "1", "").filter(|answer| answer.status == 200)
+    });
     assert_eq!(answer.holders().len(), 1);
     let answer = put(port, "/a", "1", "?durability=require(2)").unwrap();
-    assert_eq!((answer.status, answer.code().as_str()), (400, "bad_request"), "{answer:?}");
+    assert_eq!(
+        (answer.status, answer.code().as_str()),
+        (400, "bad_request"),
+        "{answer:?}"
+    );
     // What the store refuses has the name that it has without a fleet.
     let beside = |n: usize| put(port, "/many", &n.to_string(), "?seen=").unwrap();
     assert!((0..64).map(beside).all(|answer| answer.status == 200));
     let answer = beside(64);
-    assert_eq!((answer.status, answer.code().as_str()), (409, "too_many_siblings"), "{answer:?}");
+    assert_eq!(
+        (answer.status, answer.code().as_str()),
+        (409, "too_many_siblings"),
+        "{answer:?}"
+    );
     let dots: Vec<String> = (1..=4_097).map(|seq| format!("{:032x}-{seq}", 1)).collect();
-    let put = |n: usize, bytes: usize| json!({ "put": format!("/{n}"), "value": "x".repeat(bytes) });
-    let four = |last: usize| json!([put(1, 1 << 20), put(2, 1 << 20), put(3, 1 << 20), put(4, last)]);
+    let put =
+        |n: usize, bytes: usize| json!({ "put": format!("/{n}"), "value": "x".repeat(bytes) });
+    let four = |last: usize| {
+        json!([
+            put(1, 1 << 20),
+            put(2, 1 << 20),
+            put(3, 1 << 20),
+            put(4, last)
+        ])
+    };
     for (ops, code) in [
-        (json!([{ "put": "/a", "value": "2", "seen": dots }]), "too_many_seen"),
+        (
+            json!([{ "put": "/a", "value": "2", "seen": dots }]),
+            "too_many_seen",
+        ),
         (json!([put(1, 1), put(2, (1 << 20) + 1)]), "value_too_long"),
-        (vec![json!({ "delete": "/a" }); 16_385].into(), "batch_too_large"),
+        (
+            vec![json!({ "delete": "/a" }); 16_385].into(),
+            "batch_too_large",
+        ),
         // Too much to be sent to a holder, and too much for the holder to write as one block.
         (four(1 << 20), "batch_too_large"),
         (four((1 << 20) - 256), "batch_too_large"),
     ] {
         let body = json!({ "ops": ops }).to_string();
-        let answer = request(port, "POST", "/v1/databases/demo/batch", "", body.as_bytes()).unwrap();
-        assert_eq!((answer.status, answer.code().as_str()), (413, code), "{answer:?}");
+        let answer = request(
+            port,
+            "POST",
+            "/v1/databases/demo/batch",
+            "",
+            body.as_bytes(),
+        )
+        .unwrap();
+        assert_eq!(
+            (answer.status, answer.code().as_str()),
+            (413, code),
+            "{answer:?}"
+        );
     }
     // It survives a restart.
     assert_eq!(node.stop(), Some(0), "{}", node.log());
     node.start(&[]);
-    let read = wait_for("a read", || request(port, "GET", "/v1/databases/demo/keys/a", "", &[]).filter(|a| a.status == 200));
+    let read = wait_for("a read", || {
+        request(port, "GET", "/v1/databases/demo/keys/a", "", &[]).filter(|a| a.status == 200)
+    });
     assert_eq!(read.body, "1");
-    let made = request(port, "PUT", "/v1/databases/two", "", json!({ "holders": 2 }).to_string().as_bytes()).unwrap();
+    let made = request(
+        port,
+        "PUT",
+        "/v1/databases/two",
+        "",
+        json!({ "holders": 2 }).to_string().as_bytes(),
+    )
+    .unwrap();
     assert_eq!(made.status, 400, "{made:?}");
 }

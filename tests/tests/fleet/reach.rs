@@ -17,7 +17,12 @@ fn wait_remembered(fleet: &Fleet, at: usize) {
 /// A write that two have on disk.
 fn confirm(fleet: &Fleet, at: usize, key: &str) -> Vec<String> {
     let query = "?durability=require(2)";
-    wait_for(key, || fleet.put(at, key, key, query).filter(|answer| answer.status == 200)).holders()
+    wait_for(key, || {
+        fleet
+            .put(at, key, key, query)
+            .filter(|answer| answer.status == 200)
+    })
+    .holders()
 }
 
 #[test]
@@ -45,19 +50,33 @@ fn c08_a_database_that_is_written_to_while_it_is_made_loses_nothing() {
             for port in &ports {
                 let key = format!("{path}/keys/by/{port}?durability=require(2)&deadline_ms=20000");
                 scope.spawn(move || {
-                    wait_for("a confirmed write", || request(*port, "PUT", &key, "", b"v").filter(|a| a.status == 200))
+                    wait_for("a confirmed write", || {
+                        request(*port, "PUT", &key, "", b"v").filter(|a| a.status == 200)
+                    })
                 });
             }
             // Two make it at once.
             for port in &ports[..2] {
-                let made = || request(*port, "PUT", &path, "", b"").filter(|answer| [200, 201].contains(&answer.status));
+                let made = || {
+                    request(*port, "PUT", &path, "", b"")
+                        .filter(|answer| [200, 201].contains(&answer.status))
+                };
                 scope.spawn(move || wait_for("it is made", made));
             }
         });
-        for (asked, written) in ports.iter().flat_map(|asked| ports.iter().map(move |written| (*asked, written))) {
+        for (asked, written) in ports
+            .iter()
+            .flat_map(|asked| ports.iter().map(move |written| (*asked, written)))
+        {
             let key = format!("{path}/keys/by/{written}?confirmed=true");
-            let read = wait_for("an answer", || request(asked, "GET", &key, "", &[]).filter(|answer| answer.status != 503));
-            assert_eq!((read.status, read.body.as_str()), (200, "v"), "{key} at {asked}");
+            let read = wait_for("an answer", || {
+                request(asked, "GET", &key, "", &[]).filter(|answer| answer.status != 503)
+            });
+            assert_eq!(
+                (read.status, read.body.as_str()),
+                (200, "v"),
+                "{key} at {asked}"
+            );
         }
     }
 }
@@ -65,7 +84,14 @@ fn c08_a_database_that_is_written_to_while_it_is_made_loses_nothing() {
 #[test]
 fn g09_c09_a_member_that_is_not_reached_and_addresses_that_lead_nowhere_hold_up_nobody() {
     // Two of them hear of each other only by asking the third, and that not before half of this time is over.
-    let mut fleet = Fleet::start(3, 3, Times { dead: 5_000, ..QUICK });
+    let mut fleet = Fleet::start(
+        3,
+        3,
+        Times {
+            dead: 5_000,
+            ..QUICK
+        },
+    );
     let (far, middle, near) = (0, 1, 2);
     for at in [far, near] {
         assert_eq!(fleet.nodes[at].stop(), Some(0), "{}", fleet.nodes[at].log());
@@ -87,25 +113,44 @@ fn g09_c09_a_member_that_is_not_reached_and_addresses_that_lead_nowhere_hold_up_
         port(own),
         port(crate::cluster::free_port()),
     ];
-    fleet.nodes[near].env.push(("KVDB_P2P_BOOTSTRAP", addresses.join(",").into()));
+    fleet.nodes[near]
+        .env
+        .push(("KVDB_P2P_BOOTSTRAP", addresses.join(",").into()));
     fleet.nodes[near].spawn(&[]);
     fleet.nodes[far].spawn(&[known]);
     fleet.wait_holders(3);
     let peers = wait_for("its peers", || fleet.ask(near, "GET", "/v1/peers", &[])).json();
-    let connected: Vec<&str> = peers["peers"].as_array().unwrap().iter().filter_map(|peer| peer["peer_id"].as_str()).collect();
-    assert_eq!(connected, [fleet.ids[middle].as_str()], "they reach each other: {peers}");
+    let connected: Vec<&str> = peers["peers"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|peer| peer["peer_id"].as_str())
+        .collect();
+    assert_eq!(
+        connected,
+        [fleet.ids[middle].as_str()],
+        "they reach each other: {peers}"
+    );
     for round in 0..10 {
         for (writer, reader) in [(near, far), (far, near), (middle, near)] {
             let key = format!("/{round}/{writer}");
             let holders = confirm(&fleet, writer, &key);
             assert!(holders.contains(&fleet.ids[middle]), "{holders:?}");
             // By way of the one in the middle.
-            wait_for("it arrives", || fleet.get(reader, &key).filter(|answer| answer.status == 200));
+            wait_for("it arrives", || {
+                fleet
+                    .get(reader, &key)
+                    .filter(|answer| answer.status == 200)
+            });
         }
     }
-    wait_for("the far one is heard of through the one in the middle", || {
-        (fleet.ask(near, "GET", "/v1/fleet/members", &[])?.json()["fleet"]["live"] == 3).then_some(())
-    });
+    wait_for(
+        "the far one is heard of through the one in the middle",
+        || {
+            (fleet.ask(near, "GET", "/v1/fleet/members", &[])?.json()["fleet"]["live"] == 3)
+                .then_some(())
+        },
+    );
     let lines = fleet.nodes[near].log().lines().count();
     assert!(lines < 200, "{lines} lines of log");
 }

@@ -9,14 +9,26 @@ use super::{Fleet, Times, Writers, wait_for};
 use crate::cluster::PATIENCE;
 
 /// No member is declared dead, so only the failover under test can restore service.
-const STILL: Times = Times { dead: 300_000, quiet: 500 };
+const STILL: Times = Times {
+    dead: 300_000,
+    quiet: 500,
+};
 
 /// A fleet whose database has three holders and `require(2)`, and those holders.
 fn start(members: usize, times: Times) -> (Fleet, Vec<usize>) {
     let fleet = Fleet::start(members, 3, times);
     fleet.wait_settled(3);
-    let change = || fleet.ask(0, "PATCH", "/v1/databases/demo", br#"{"durability":"require(2)"}"#);
-    wait_for("a write quorum of two", || change().filter(|answer| answer.status == 200));
+    let change = || {
+        fleet.ask(
+            0,
+            "PATCH",
+            "/v1/databases/demo",
+            br#"{"durability":"require(2)"}"#,
+        )
+    };
+    wait_for("a write quorum of two", || {
+        change().filter(|answer| answer.status == 200)
+    });
     for at in 0..members {
         put(&fleet, at, &format!("/before/{at}"));
     }
@@ -25,12 +37,20 @@ fn start(members: usize, times: Times) -> (Fleet, Vec<usize>) {
 }
 
 fn put(fleet: &Fleet, at: usize, key: &str) {
-    wait_for("a confirmed put", || fleet.put(at, key, "v", "").filter(|answer| answer.status == 200));
+    wait_for("a confirmed put", || {
+        fleet
+            .put(at, key, "v", "")
+            .filter(|answer| answer.status == 200)
+    });
 }
 
 fn database(fleet: &Fleet, servers: &[usize]) -> Database {
-    let servers = servers.iter().map(|at| format!("http://127.0.0.1:{}", fleet.nodes[*at].http));
-    Client::new(servers).unwrap().database(&"demo".parse().unwrap())
+    let servers = servers
+        .iter()
+        .map(|at| format!("http://127.0.0.1:{}", fleet.nodes[*at].http));
+    Client::new(servers)
+        .unwrap()
+        .database(&"demo".parse().unwrap())
 }
 
 /// A watch of the client library that must never relist.
@@ -43,9 +63,19 @@ struct Mirror {
 
 impl Mirror {
     fn start(database: &Database, options: &ReadOptions) -> Self {
-        let (mut watch, (sender, told)) = (database.watch_with("", "list", true, options), mpsc::channel());
-        std::thread::spawn(move || while watch.next().is_ok_and(|told| sender.send(told).is_ok()) {});
-        let mut mirror = Self { told, keys: BTreeSet::new(), holder: String::new(), reconnects: Vec::new() };
+        let (mut watch, (sender, told)) = (
+            database.watch_with("", "list", true, options),
+            mpsc::channel(),
+        );
+        std::thread::spawn(
+            move || while watch.next().is_ok_and(|told| sender.send(told).is_ok()) {},
+        );
+        let mut mirror = Self {
+            told,
+            keys: BTreeSet::new(),
+            holder: String::new(),
+            reconnects: Vec::new(),
+        };
         mirror.until(|mirror| !mirror.holder.is_empty());
         mirror
     }
@@ -53,10 +83,18 @@ impl Mirror {
     fn until(&mut self, done: impl Fn(&Self) -> bool) {
         let end = std::time::Instant::now() + PATIENCE;
         while !done(self) {
-            match self.told.recv_timeout(end.saturating_duration_since(std::time::Instant::now())).expect("the watch is silent") {
+            match self
+                .told
+                .recv_timeout(end.saturating_duration_since(std::time::Instant::now()))
+                .expect("the watch is silent")
+            {
                 Told::Event { token, data, .. } => {
                     self.keys.extend(data["key"].as_str().map(str::to_owned));
-                    token.rsplit('@').next().unwrap().clone_into(&mut self.holder);
+                    token
+                        .rsplit('@')
+                        .next()
+                        .unwrap()
+                        .clone_into(&mut self.holder);
                 }
                 Told::BrokeOff { cause, .. } => self.reconnects.push(cause),
                 Told::Reset { cause } => panic!("the watch relists: {cause}"),
@@ -73,7 +111,8 @@ fn watches_resume_without_relisting_when_their_holder_fails() {
         let mut forwarded = Mirror::start(&database(&fleet, &[outsider]), &ReadOptions::default());
         let failed = fleet.at(&forwarded.holder);
         let other = *holders.iter().find(|at| **at != failed).unwrap();
-        let mut direct = Mirror::start(&database(&fleet, &[failed, other]), &ReadOptions::default());
+        let mut direct =
+            Mirror::start(&database(&fleet, &[failed, other]), &ReadOptions::default());
         // Concurrent writers make the holders merge in different orders.
         let writers = Writers::start(&fleet);
         writers.wait_more(60);
@@ -86,7 +125,10 @@ fn watches_resume_without_relisting_when_their_holder_fails() {
         for mirror in [&mut forwarded, &mut direct] {
             mirror.until(|mirror| keys.iter().all(|key| mirror.keys.contains(key)));
         }
-        assert_eq!(forwarded.reconnects, [""; 0], "{signal}: the event stream of a non-holder stays open");
+        assert_eq!(
+            forwarded.reconnects, [""; 0],
+            "{signal}: the event stream of a non-holder stays open"
+        );
     }
 }
 
@@ -94,7 +136,10 @@ fn watches_resume_without_relisting_when_their_holder_fails() {
 fn cut_off_holder_serves_only_stale_reads_and_watches() {
     let (fleet, _) = start(3, STILL);
     let mut watch = Mirror::start(&database(&fleet, &[0]), &ReadOptions::default());
-    let stale = ReadOptions { stale: true, ..ReadOptions::default() };
+    let stale = ReadOptions {
+        stale: true,
+        ..ReadOptions::default()
+    };
     let mut stale_watch = Mirror::start(&database(&fleet, &[0]), &stale);
     let commands: [&[&str]; 6] = [
         &["get", "/before/0"],
@@ -107,15 +152,31 @@ fn cut_off_holder_serves_only_stale_reads_and_watches() {
     let run_all = |flag: &str, code: i32| {
         for command in commands {
             let output = fleet.nodes[0].client(&[command, &[flag]].concat(), "");
-            assert_eq!(output.status.code(), Some(code), "{command:?} {flag}: {output:?}");
+            assert_eq!(
+                output.status.code(),
+                Some(code),
+                "{command:?} {flag}: {output:?}"
+            );
         }
     };
     run_all("--confirmed", 0);
     fleet.nodes[1..].iter().for_each(|node| node.signal("STOP"));
     run_all("--deadline=200ms", 3);
     run_all("--stale", 0);
-    assert_eq!(database(&fleet, &[0]).list_with("", &stale).unwrap().map(Result::unwrap).count(), 3);
-    watch.until(|watch| watch.reconnects.iter().any(|cause| cause.contains("no longer receives")));
+    assert_eq!(
+        database(&fleet, &[0])
+            .list_with("", &stale)
+            .unwrap()
+            .map(Result::unwrap)
+            .count(),
+        3
+    );
+    watch.until(|watch| {
+        watch
+            .reconnects
+            .iter()
+            .any(|cause| cause.contains("no longer receives"))
+    });
     fleet.nodes[1..].iter().for_each(|node| node.signal("CONT"));
     put(&fleet, 1, "/after");
     watch.until(|watch| watch.keys.contains("/after"));
@@ -126,12 +187,26 @@ fn cut_off_holder_serves_only_stale_reads_and_watches() {
 #[test]
 fn watch_leaves_a_cut_off_holder_without_reporting_its_unreplicated_write() {
     // Restarted members serve only once the absent one counts as dead.
-    let (mut fleet, _) = start(3, Times { dead: 6_000, ..STILL });
+    let (mut fleet, _) = start(
+        3,
+        Times {
+            dead: 6_000,
+            ..STILL
+        },
+    );
     let mut watch = Mirror::start(&database(&fleet, &[0, 1]), &ReadOptions::default());
     put(&fleet, 0, "/replicated");
     watch.until(|watch| watch.keys.contains("/replicated"));
-    fleet.nodes[1..].iter_mut().for_each(crate::cluster::Node::kill);
-    assert_eq!(fleet.put(0, "/unreplicated", "v", "?durability=local").unwrap().status, 200);
+    fleet.nodes[1..]
+        .iter_mut()
+        .for_each(crate::cluster::Node::kill);
+    assert_eq!(
+        fleet
+            .put(0, "/unreplicated", "v", "?durability=local")
+            .unwrap()
+            .status,
+        200
+    );
     watch.until(|watch| !watch.reconnects.is_empty());
     fleet.nodes[0].kill();
     (1..3).for_each(|at| fleet.spawn(at));
@@ -145,11 +220,34 @@ fn client_leaves_a_frozen_server_which_lists_the_writes_once_it_resumes() {
     let (fleet, _) = start(3, STILL);
     fleet.nodes[0].signal("STOP");
     // As base64, more than the socket buffers take.
-    let ops: Vec<Op> = (0..4).map(|n| Op::Put(Key::parse(&format!("/large/{n}")).unwrap(), vec![0xff; 1_000_000])).collect();
-    let options = WriteOptions { deadline: Some(PATIENCE / 2), ..WriteOptions::default() };
-    assert_eq!(database(&fleet, &[0, 1]).batch(&ops, &options).unwrap().confirmed, Some(true));
+    let ops: Vec<Op> = (0..4)
+        .map(|n| {
+            Op::Put(
+                Key::parse(&format!("/large/{n}")).unwrap(),
+                vec![0xff; 1_000_000],
+            )
+        })
+        .collect();
+    let options = WriteOptions {
+        deadline: Some(PATIENCE / 2),
+        ..WriteOptions::default()
+    };
+    assert_eq!(
+        database(&fleet, &[0, 1])
+            .batch(&ops, &options)
+            .unwrap()
+            .confirmed,
+        Some(true)
+    );
     fleet.nodes[0].signal("CONT");
-    let list = || fleet.ask(0, "GET", "/v1/databases/demo/list?prefix=/large&keys_only=true", &[]);
+    let list = || {
+        fleet.ask(
+            0,
+            "GET",
+            "/v1/databases/demo/list?prefix=/large&keys_only=true",
+            &[],
+        )
+    };
     let listed = wait_for("a listing", || list().filter(|answer| answer.status == 200));
     assert_eq!(listed.body.lines().count(), ops.len() + 1, "{listed:?}");
 }
@@ -162,16 +260,24 @@ fn forwarded_listing_survives_a_pause_of_the_only_holder_and_fails_after_a_freez
     // More than all buffers on the way take.
     let (count, value) = (24, "v".repeat(1 << 20));
     for n in 0..count {
-        wait_for("a put", || fleet.put(at, &format!("/{n}"), &value, "").filter(|answer| answer.status == 200));
+        wait_for("a put", || {
+            fleet
+                .put(at, &format!("/{n}"), &value, "")
+                .filter(|answer| answer.status == 200)
+        });
     }
     let in_progress = reader.list("").unwrap();
     holder.signal("STOP");
     std::thread::scope(|scope| {
         let begun_before = scope.spawn(|| in_progress.map(Result::unwrap).count());
-        let begun_during = scope.spawn(|| reader.list("/none").unwrap().map(Result::unwrap).count());
+        let begun_during =
+            scope.spawn(|| reader.list("/none").unwrap().map(Result::unwrap).count());
         std::thread::sleep(std::time::Duration::from_secs(3));
         holder.signal("CONT");
-        assert_eq!((begun_before.join().unwrap(), begun_during.join().unwrap()), (count, 0));
+        assert_eq!(
+            (begun_before.join().unwrap(), begun_during.join().unwrap()),
+            (count, 0)
+        );
     });
     let mut listing = reader.list("").unwrap();
     holder.signal("STOP");

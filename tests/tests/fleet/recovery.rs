@@ -8,9 +8,15 @@ use crate::cluster::{Node, program};
 
 /// Runs the command line against a node. Returns its exit code and all of its output.
 fn run(node: &Node, args: &[&str]) -> (i32, String) {
-    let output =
-        Command::new(program()).args(args).env("KVDB_SERVER", format!("http://127.0.0.1:{}", node.http)).output().unwrap();
-    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    let output = Command::new(program())
+        .args(args)
+        .env("KVDB_SERVER", format!("http://127.0.0.1:{}", node.http))
+        .output()
+        .unwrap();
+    (
+        output.status.code().unwrap(),
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+    )
 }
 
 fn succeed(node: &Node, args: &[&str]) -> String {
@@ -21,7 +27,9 @@ fn succeed(node: &Node, args: &[&str]) -> String {
 
 /// Writes a key of `demo` with the key as its value.
 fn write(node: &Node, key: &str) {
-    wait_for("a confirmed write", || put(node.http, key, key, "").filter(|answer| answer.status == 200));
+    wait_for("a confirmed write", || {
+        put(node.http, key, key, "").filter(|answer| answer.status == 200)
+    });
 }
 
 fn back_up(node: &Node) -> PathBuf {
@@ -33,7 +41,14 @@ fn back_up(node: &Node) -> PathBuf {
 fn restore(node: &Node, backup: &Path, flags: &[&str]) {
     let data = node.dir.path().join("data");
     std::fs::remove_dir_all(&data).unwrap();
-    succeed(node, &[&["restore", backup.to_str().unwrap(), data.to_str().unwrap()], flags].concat());
+    succeed(
+        node,
+        &[
+            &["restore", backup.to_str().unwrap(), data.to_str().unwrap()],
+            flags,
+        ]
+        .concat(),
+    );
 }
 
 /// Runs a future member standalone: drops `demo` so many times, then writes a key.
@@ -46,7 +61,19 @@ fn fill_standalone(node: &mut Node, drops: usize, key: &str) {
     write(node, key);
     write(node, "/shared");
     // Without their history, the copies can be merged by snapshots only.
-    let compacted = succeed(node, &["compact", "--db", "demo", "--alone", "--min-age-seconds", "0", "--max-bytes", "0"]);
+    let compacted = succeed(
+        node,
+        &[
+            "compact",
+            "--db",
+            "demo",
+            "--alone",
+            "--min-age-seconds",
+            "0",
+            "--max-bytes",
+            "0",
+        ],
+    );
     assert!(!compacted.contains("log_floor=0"), "{compacted}");
     assert_eq!(node.stop(), Some(0));
     node.env = env;
@@ -60,9 +87,20 @@ fn recreate(node: &Node) {
 /// Configures the first `count` nodes as a fleet; one node runs `--single`.
 fn configure(fleet: &mut Fleet, count: usize) {
     for node in &mut fleet.nodes[..count] {
-        node.env.retain(|(name, _)| !["KVDB_FLEET_MEMBERS", "KVDB_FLEET_HOLDERS", "KVDB_FLEET_SINGLE"].contains(name));
+        node.env.retain(|(name, _)| {
+            ![
+                "KVDB_FLEET_MEMBERS",
+                "KVDB_FLEET_HOLDERS",
+                "KVDB_FLEET_SINGLE",
+            ]
+            .contains(name)
+        });
         let members = ("KVDB_FLEET_MEMBERS", fleet.ids[..count].join(",").into());
-        node.env.push(if count == 1 { ("KVDB_FLEET_SINGLE", "true".into()) } else { members });
+        node.env.push(if count == 1 {
+            ("KVDB_FLEET_SINGLE", "true".into())
+        } else {
+            members
+        });
     }
 }
 
@@ -121,7 +159,11 @@ fn restored_member_of_a_healthy_fleet_catches_up_before_it_serves() {
     fleet.spawn(0);
     assert_serves(&fleet, &["/newer", "/old"]);
     fleet.wait_settled(3);
-    assert!(!fleet.nodes[0].log().contains("trusting"), "{}", fleet.logs());
+    assert!(
+        !fleet.nodes[0].log().contains("trusting"),
+        "{}",
+        fleet.logs()
+    );
     assert!(succeed(&fleet.nodes[0], &["fleet", "recover", "--yes"]).contains("nothing to change"));
 }
 
@@ -139,7 +181,14 @@ fn recover_shows_its_plan_and_revives_the_last_member_only_with_yes() {
         assert!(plan.contains(line), "{line}: {plan}");
     }
     for body in ["", r#"{"forget": ["x"]}"#, r#"{"forget": []}"#] {
-        assert_eq!(fleet.ask(0, "POST", "/v1/fleet/recovery", body.as_bytes()).unwrap().status, 400, "{body}");
+        assert_eq!(
+            fleet
+                .ask(0, "POST", "/v1/fleet/recovery", body.as_bytes())
+                .unwrap()
+                .status,
+            400,
+            "{body}"
+        );
     }
     assert_eq!(fleet.get(0, "/old?deadline_ms=200").unwrap().status, 503);
     assert!(succeed(&fleet.nodes[0], &["fleet", "recover", "--yes"]).contains("recovery applied"));
@@ -160,7 +209,10 @@ fn one_backup_of_a_larger_fleet_serves_single_after_recover() {
     assert_eq!(fleet.get(0, "/old?deadline_ms=2000").unwrap().status, 503);
     let plan = succeed(&fleet.nodes[0], &["fleet", "recover", "--yes", "--json"]);
     let plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
-    assert_eq!([&plan["state"], &plan["databases"][0]["trusted"][0]["kind"]], ["applied", "restored"]);
+    assert_eq!(
+        [&plan["state"], &plan["databases"][0]["trusted"][0]["kind"]],
+        ["applied", "restored"]
+    );
     assert_serves(&fleet, &["/old"]);
 }
 
@@ -173,7 +225,10 @@ fn standalone_nodes_bring_their_keys_into_a_new_fleet_whatever_their_generations
     start(&mut fleet, 4);
     assert_serves(&fleet, &["/one", "/two", "/three", "/shared"]);
     let placement = fleet.placement(0).unwrap();
-    assert_eq!((&placement["holders"], &placement["durability"]), (&3.into(), &"require(2)".into()));
+    assert_eq!(
+        (&placement["holders"], &placement["durability"]),
+        (&3.into(), &"require(2)".into())
+    );
 }
 
 #[test]

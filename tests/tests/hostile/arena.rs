@@ -20,7 +20,11 @@ pub(crate) struct Arena {
 
 /// So much of something as a quick test needs, or with `KVDB_TEST_FULL=1` as much as the case asks for.
 pub(super) fn full(usual: u32, full: u32) -> u32 {
-    if std::env::var_os("KVDB_TEST_FULL").is_some() { full } else { usual }
+    if std::env::var_os("KVDB_TEST_FULL").is_some() {
+        full
+    } else {
+        usual
+    }
 }
 
 /// Whom an adversary attacks.
@@ -45,16 +49,37 @@ impl Arena {
         honest.start(&[]);
         victim.start(&[honest.peer]);
         for node in [&victim, &honest] {
-            assert_eq!(ask(node.http, "PUT", &at(&format!("/of/{}", node.http)), b"1").unwrap().0, 200);
+            assert_eq!(
+                ask(node.http, "PUT", &at(&format!("/of/{}", node.http)), b"1")
+                    .unwrap()
+                    .0,
+                200
+            );
         }
         wait_equal(&[&victim, &honest], |keys| keys == 2);
-        let address = format!("/ip4/127.0.0.1/tcp/{}", victim.peer).parse().unwrap();
-        let peer = status(&victim)["peer_id"].as_str().unwrap().parse().unwrap();
-        Self { victim, honest, address, peer, database: DatabaseId::of(&"demo".parse().unwrap(), 0) }
+        let address = format!("/ip4/127.0.0.1/tcp/{}", victim.peer)
+            .parse()
+            .unwrap();
+        let peer = status(&victim)["peer_id"]
+            .as_str()
+            .unwrap()
+            .parse()
+            .unwrap();
+        Self {
+            victim,
+            honest,
+            address,
+            peer,
+            database: DatabaseId::of(&"demo".parse().unwrap(), 0),
+        }
     }
 
     pub(crate) fn target(&self) -> Target {
-        Target { address: self.address.clone(), peer: self.peer, database: self.database }
+        Target {
+            address: self.address.clone(),
+            peer: self.peer,
+            database: self.database,
+        }
     }
 
     /// How often something happened at the victim since its start.
@@ -69,25 +94,54 @@ impl Arena {
 
     /// How many blocks wait at the victim that can never be merged.
     pub(crate) fn orphans(&self) -> usize {
-        let (status, body) = ask(self.victim.http, "GET", "/v1/databases/demo/quarantine", b"").unwrap();
+        let (status, body) = ask(
+            self.victim.http,
+            "GET",
+            "/v1/databases/demo/quarantine",
+            b"",
+        )
+        .unwrap();
         assert_eq!(status, 200, "{body}");
         let listed: Value = serde_json::from_str(&body).unwrap();
-        let seq = |block: &Value| block["dot"].as_str().unwrap().rsplit('-').next().unwrap().parse::<u64>().unwrap();
-        listed["blocks"].as_array().unwrap().iter().filter(|block| seq(block) > ORPHANS).count()
+        let seq = |block: &Value| {
+            block["dot"]
+                .as_str()
+                .unwrap()
+                .rsplit('-')
+                .next()
+                .unwrap()
+                .parse::<u64>()
+                .unwrap()
+        };
+        listed["blocks"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|block| seq(block) > ORPHANS)
+            .count()
     }
 
     /// Waits until so many of them do: an attack with blocks that the victim puts off before its pool costs it nothing.
     pub(super) async fn has_orphans(&self, least: usize) {
         let late = Instant::now() + PATIENCE;
         while self.orphans() < least {
-            assert!(Instant::now() < late, "only {} orphans got into the pool", self.orphans());
+            assert!(
+                Instant::now() < late,
+                "only {} orphans got into the pool",
+                self.orphans()
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
     /// Attacks while honest clients write to both nodes: every put must succeed, the victim's memory may grow by so many
     /// MiB only, and in the end both are equal.
-    pub(crate) fn endures(&self, name: &str, most_mib: u64, attack: impl Future<Output = ()>) -> Report {
+    pub(crate) fn endures(
+        &self,
+        name: &str,
+        most_mib: u64,
+        attack: impl Future<Output = ()>,
+    ) -> Report {
         let before = self.resident();
         let stop = AtomicBool::new(false);
         let (victim, honest) = (self.victim.http, self.honest.http);
@@ -109,10 +163,18 @@ impl Arena {
             drop(stop_at_end);
             let [times, _] = writers.map(|writer| writer.join().unwrap());
             let peak = memory.join().unwrap();
-            Report { puts: times.len(), p99: times[times.len() * 99 / 100], grown: peak.saturating_sub(before) >> 20 }
+            Report {
+                puts: times.len(),
+                p99: times[times.len() * 99 / 100],
+                grown: peak.saturating_sub(before) >> 20,
+            }
         });
         println!("{name}: {report:?}");
-        assert!(report.grown <= most_mib, "{name}: memory grew by {} MiB, {most_mib} are allowed", report.grown);
+        assert!(
+            report.grown <= most_mib,
+            "{name}: memory grew by {} MiB, {most_mib} are allowed",
+            report.grown
+        );
         wait_equal(&[&self.victim, &self.honest], |_| true);
         report
     }
@@ -125,8 +187,15 @@ impl Arena {
     fn resident(&self) -> u64 {
         let id = self.process();
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or("0");
-        line.split_whitespace().next().and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) << 10
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))
+            .unwrap_or("0");
+        line.split_whitespace()
+            .next()
+            .and_then(|number| number.parse::<u64>().ok())
+            .unwrap_or(0)
+            << 10
     }
 }
 
@@ -135,7 +204,10 @@ impl Drop for Arena {
         if std::thread::panicking() {
             let log = self.victim.log();
             let last = log.lines().rev().take(15).collect::<Vec<_>>();
-            eprintln!("the victim's last words:\n{}", last.into_iter().rev().collect::<Vec<_>>().join("\n"));
+            eprintln!(
+                "the victim's last words:\n{}",
+                last.into_iter().rev().collect::<Vec<_>>().join("\n")
+            );
         }
     }
 }

@@ -12,7 +12,9 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::arena::{Arena, full};
-use super::peer::{Adversary, GOSSIP, PATIENCE, PUSH, Pen, SYNC, SyncPeer, hello, keypair, smaller_than};
+use super::peer::{
+    Adversary, GOSSIP, PATIENCE, PUSH, Pen, SYNC, SyncPeer, hello, keypair, smaller_than,
+};
 
 /// Bytes after a correct hello.
 fn garbage() -> Vec<(&'static str, Vec<u8>)> {
@@ -26,8 +28,16 @@ fn garbage() -> Vec<(&'static str, Vec<u8>)> {
         ("4259841 bytes", 4_259_841_u32.to_be_bytes().to_vec()),
         ("malformed", framed(b"\xff\xff\xff garbage")),
         ("malformed", framed(&[0x9a, 0xff, 0xff, 0xff, 0xff])),
-        ("malformed", framed(&[0x9b, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff])),
-        ("malformed", framed(&[0x82, 0x01, 0x5b, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff])),
+        (
+            "malformed",
+            framed(&[0x9b, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]),
+        ),
+        (
+            "malformed",
+            framed(&[
+                0x82, 0x01, 0x5b, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
+            ]),
+        ),
         ("malformed", framed(&nested)),
         ("malformed", framed(&empty)),
         ("unknown kind 9", framed(&[0x81, 0x09])),
@@ -62,26 +72,92 @@ async fn r29_x07_garbage_and_lengths_that_lie_are_told_and_cost_the_connection()
 
 /// Frames that no correct peer sends, with what the victim answers.
 fn lies(database: DatabaseId) -> Vec<(&'static str, Vec<Frame>)> {
-    let summary = Summary { vv_hash: [1; 32], count: 1, heads_hash: [2; 32], digest: Digest(3) };
-    let have = |kind, summary| Frame::Have { database, kind, summary };
-    let ack = |consumed, seq| Frame::Ack { database, consumed, durable: vec![(ReplicaId([1; 16]), seq)] };
+    let summary = Summary {
+        vv_hash: [1; 32],
+        count: 1,
+        heads_hash: [2; 32],
+        digest: Digest(3),
+    };
+    let have = |kind, summary| Frame::Have {
+        database,
+        kind,
+        summary,
+    };
+    let ack = |consumed, seq| Frame::Ack {
+        database,
+        consumed,
+        durable: vec![(ReplicaId([1; 16]), seq)],
+    };
     let other = DatabaseId([7; 32]);
     let open = Frame::Open(database);
-    let list = |entries| Frame::HaveList { database, entries, last: false };
-    let entry = |n: u32| HaveEntry { replica: ReplicaId(u128::from(n).to_be_bytes()), seq: 1, floor: 0 };
+    let list = |entries| Frame::HaveList {
+        database,
+        entries,
+        last: false,
+    };
+    let entry = |n: u32| HaveEntry {
+        replica: ReplicaId(u128::from(n).to_be_bytes()),
+        seq: 1,
+        floor: 0,
+    };
     let part = |n: u32| (n * 2_048 + 1..=(n + 1) * 2_048).map(entry).collect();
     let many = || std::iter::once(hello()).chain([open.clone()]);
     vec![
         ("a frame before Hello", vec![open.clone()]),
         ("a second Hello", vec![hello(), hello()]),
-        ("version 7", vec![Frame::Hello(Hello { version: 7, features: 0, max_frame_bytes: 1, credit_bytes: 1 })]),
-        ("the credit", vec![Frame::Hello(Hello { version: 1, features: 0, max_frame_bytes: 4_259_840, credit_bytes: 1 << 40 })]),
-        ("not open here", vec![hello(), Frame::HaveList { database: other, entries: vec![], last: true }]),
-        ("an unsolicited response", many().chain((0..4).map(|_| have(HaveKind::Answer, summary))).collect()),
-        ("requests per second", many().chain((0..40).map(|_| have(HaveKind::Question, summary))).collect()),
-        ("out of order", many().chain([list(part(1)), list(part(0))]).collect()),
-        ("an acknowledgement", many().chain([ack(0, 5), ack(0, 4)]).collect()),
-        ("an acknowledgement", many().chain([ack(1 << 40, 5)]).collect()),
+        (
+            "version 7",
+            vec![Frame::Hello(Hello {
+                version: 7,
+                features: 0,
+                max_frame_bytes: 1,
+                credit_bytes: 1,
+            })],
+        ),
+        (
+            "the credit",
+            vec![Frame::Hello(Hello {
+                version: 1,
+                features: 0,
+                max_frame_bytes: 4_259_840,
+                credit_bytes: 1 << 40,
+            })],
+        ),
+        (
+            "not open here",
+            vec![
+                hello(),
+                Frame::HaveList {
+                    database: other,
+                    entries: vec![],
+                    last: true,
+                },
+            ],
+        ),
+        (
+            "an unsolicited response",
+            many()
+                .chain((0..4).map(|_| have(HaveKind::Answer, summary)))
+                .collect(),
+        ),
+        (
+            "requests per second",
+            many()
+                .chain((0..40).map(|_| have(HaveKind::Question, summary)))
+                .collect(),
+        ),
+        (
+            "out of order",
+            many().chain([list(part(1)), list(part(0))]).collect(),
+        ),
+        (
+            "an acknowledgement",
+            many().chain([ack(0, 5), ack(0, 4)]).collect(),
+        ),
+        (
+            "an acknowledgement",
+            many().chain([ack(1 << 40, 5)]).collect(),
+        ),
     ]
 }
 
@@ -113,16 +189,42 @@ async fn a_have_with_a_million_entries_is_read_and_not_kept() {
     let report = arena.endures("a million entries", 64, async {
         let peers = (0..3).map(|_| async {
             let mut peer = SyncPeer::polite(&arena.address, arena.peer, database).await;
-            let summary = Summary { vv_hash: [1; 32], count: 1_000_000, heads_hash: [2; 32], digest: Digest(3) };
-            assert!(peer.say(&Frame::Have { database, kind: HaveKind::Question, summary }).await);
+            let summary = Summary {
+                vv_hash: [1; 32],
+                count: 1_000_000,
+                heads_hash: [2; 32],
+                digest: Digest(3),
+            };
+            assert!(
+                peer.say(&Frame::Have {
+                    database,
+                    kind: HaveKind::Question,
+                    summary
+                })
+                .await
+            );
             for part in 0..500_u32 {
-                let entry = |n: u32| HaveEntry { replica: ReplicaId(u128::from(n).to_be_bytes()), seq: 1, floor: 0 };
+                let entry = |n: u32| HaveEntry {
+                    replica: ReplicaId(u128::from(n).to_be_bytes()),
+                    seq: 1,
+                    floor: 0,
+                };
                 let entries = (part * 2_048 + 1..=(part + 1) * 2_048).map(entry).collect();
-                assert!(peer.say(&Frame::HaveList { database, entries, last: part == 499 }).await);
+                assert!(
+                    peer.say(&Frame::HaveList {
+                        database,
+                        entries,
+                        last: part == 499
+                    })
+                    .await
+                );
             }
             // It is still listened to.
             let mut pen = Pen::new(peer.adversary.seed, database);
-            assert!(peer.blocks(database, &[pen.next("/after/a/million", b"1")]).await);
+            assert!(
+                peer.blocks(database, &[pen.next("/after/a/million", b"1")])
+                    .await
+            );
             assert!(peer.heard(|heard| heard.error.is_none()));
         });
         futures::future::join_all(peers).await;
@@ -146,7 +248,10 @@ async fn x03_silence_and_drops_on_every_stream_hold_up_nobody() {
         let dripping = SyncPeer::silent(&arena.address, arena.peer).await;
         let gossip = Adversary::new(&arena.address, arena.peer).await;
         let mut gossip_stream = gossip.open(GOSSIP).await.unwrap();
-        gossip_stream.write_all(&[0xff, 0xff, 0x3f, 0x0a]).await.unwrap();
+        gossip_stream
+            .write_all(&[0xff, 0xff, 0x3f, 0x0a])
+            .await
+            .unwrap();
         gossip_stream.flush().await.unwrap();
         // Nor do those help that libp2p answers by itself.
         let mut begun = Vec::new();
@@ -207,14 +312,25 @@ async fn x03_connections_that_say_nothing_keep_nobody_out() {
         for _ in 0..full(5, 50) {
             // Three times as many as may be waited for.
             for _ in 0..200 {
-                silent.push(tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap());
+                silent.push(
+                    tokio::net::TcpStream::connect(("127.0.0.1", port))
+                        .await
+                        .unwrap(),
+                );
             }
             let honest = Adversary::connect(&arena.address, arena.peer, rand::random()).await;
-            assert!(honest.is_some(), "somebody who speaks was kept out by {} who do not", silent.len());
+            assert!(
+                honest.is_some(),
+                "somebody who speaks was kept out by {} who do not",
+                silent.len()
+            );
         }
     });
     let words = "handshake evicted";
-    assert!(arena.victim.log().contains(words), "whoever had to make room is told of");
+    assert!(
+        arena.victim.log().contains(words),
+        "whoever had to make room is told of"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -229,13 +345,18 @@ async fn x03_six_hundred_streams_on_one_connection() {
             // replaces the one before.
             let open = tokio::time::timeout(Duration::from_secs(2), adversary.open(protocol)).await;
             if let Ok(Some(mut stream)) = open {
-                let write = async { stream.write_all(&[0]).await.is_ok() && stream.flush().await.is_ok() };
+                let write =
+                    async { stream.write_all(&[0]).await.is_ok() && stream.flush().await.is_ok() };
                 let _ = tokio::time::timeout(Duration::from_millis(200), write).await;
                 streams.push(stream);
             }
         }
         // At least 300 of sync are tried, and all of them taken up to that limit; a slow machine may be late with some.
-        assert!(streams.len() > 250, "only {} streams were opened", streams.len());
+        assert!(
+            streams.len() > 250,
+            "only {} streams were opened",
+            streams.len()
+        );
         let mut last = [0; 1];
         if let Some(stream) = streams.last_mut() {
             drop(tokio::time::timeout(Duration::from_secs(1), stream.read(&mut last)).await);
@@ -248,10 +369,23 @@ async fn x03_six_hundred_streams_on_one_connection() {
 
 /// A message of identify: a public key, if there is one, and 300 addresses.
 fn introduction(key: Option<&[u8]>, first: u32) -> Vec<u8> {
-    let key = key.map(|key| [&[0x0a, u8::try_from(key.len()).unwrap()][..], key].concat()).unwrap_or_default();
-    let address = |n: u32| [&[0x12, 8, 0x04, 10][..], &n.to_be_bytes()[1..], &[0x06, 0x1f, 0x90]].concat();
-    let body: Vec<u8> = key.into_iter().chain((first..first + 300).flat_map(address)).collect();
-    let [low, high] = [body.len() & 0x7f | 0x80, body.len() >> 7].map(|part| u8::try_from(part).unwrap());
+    let key = key
+        .map(|key| [&[0x0a, u8::try_from(key.len()).unwrap()][..], key].concat())
+        .unwrap_or_default();
+    let address = |n: u32| {
+        [
+            &[0x12, 8, 0x04, 10][..],
+            &n.to_be_bytes()[1..],
+            &[0x06, 0x1f, 0x90],
+        ]
+        .concat()
+    };
+    let body: Vec<u8> = key
+        .into_iter()
+        .chain((first..first + 300).flat_map(address))
+        .collect();
+    let [low, high] =
+        [body.len() & 0x7f | 0x80, body.len() >> 7].map(|part| u8::try_from(part).unwrap());
     [&[low, high][..], &body].concat()
 }
 
@@ -261,15 +395,28 @@ async fn x03_addresses_without_end_are_not_kept() {
     let kept = || {
         let peers: Value = serde_json::from_str(&arena.victim.get("/v1/peers").unwrap().1).unwrap();
         let ours = |peer: &Value| {
-            peer["addresses"].as_array().unwrap().iter().filter(|one| one.to_string().contains("/tcp/8080")).count()
+            peer["addresses"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter(|one| one.to_string().contains("/tcp/8080"))
+                .count()
         };
-        peers["peers"].as_array().unwrap().iter().map(ours).max().unwrap_or(0)
+        peers["peers"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(ours)
+            .max()
+            .unwrap_or(0)
     };
     arena.endures("addresses", 64, async {
         let seed = smaller_than(&arena.peer);
         let key = keypair(seed).public().encode_protobuf();
         let words = introduction(Some(&key), 0);
-        let adversary = Adversary::introduced(&arena.address, arena.peer, seed, Some(words)).await.expect("is let in");
+        let adversary = Adversary::introduced(&arena.address, arena.peer, seed, Some(words))
+            .await
+            .expect("is let in");
         let end = tokio::time::Instant::now() + PATIENCE;
         // All three hundred have come by the time that one is seen.
         let mut first = 0;
@@ -282,9 +429,16 @@ async fn x03_addresses_without_end_are_not_kept() {
         // In full: a hundred thousand more.
         for part in 1..=full(20, 340) {
             let mut stream = adversary.open(PUSH).await.expect("a push is taken");
-            stream.write_all(&introduction(None, part * 300)).await.unwrap();
+            stream
+                .write_all(&introduction(None, part * 300))
+                .await
+                .unwrap();
             stream.close().await.unwrap();
         }
-        assert!(kept() <= MAX_PEER_ADDRESSES, "{} addresses are kept", kept());
+        assert!(
+            kept() <= MAX_PEER_ADDRESSES,
+            "{} addresses are kept",
+            kept()
+        );
     });
 }

@@ -51,7 +51,11 @@ impl GossipPeer {
     pub(super) async fn new(address: &Multiaddr, victim: PeerId, database: DatabaseId) -> Self {
         let adversary = Adversary::new(address, victim).await;
         let stream = adversary.open(GOSSIP).await.expect("a gossip stream");
-        let mut this = Self { adversary, stream, topic: topic(&database) };
+        let mut this = Self {
+            adversary,
+            stream,
+            topic: topic(&database),
+        };
         let name = this.topic.clone();
         this.rpc(&subscription(&name)).await;
         this
@@ -60,8 +64,12 @@ impl GossipPeer {
     /// Sends one RPC; whether the stream took it.
     pub(super) async fn rpc(&mut self, rpc: &[u8]) -> bool {
         let bytes = [&varint(rpc.len() as u64)[..], rpc].concat();
-        let write = async { self.stream.write_all(&bytes).await.is_ok() && self.stream.flush().await.is_ok() };
-        tokio::time::timeout(Duration::from_secs(5), write).await.unwrap_or(false)
+        let write = async {
+            self.stream.write_all(&bytes).await.is_ok() && self.stream.flush().await.is_ok()
+        };
+        tokio::time::timeout(Duration::from_secs(5), write)
+            .await
+            .unwrap_or(false)
     }
 
     pub(super) async fn publish(&mut self, data: &[u8]) -> bool {
@@ -69,7 +77,10 @@ impl GossipPeer {
     }
 
     fn published(&self, data: &[u8]) -> Vec<u8> {
-        field(2, &[field(2, data), field(4, self.topic.as_bytes())].concat())
+        field(
+            2,
+            &[field(2, data), field(4, self.topic.as_bytes())].concat(),
+        )
     }
 
     async fn control(&mut self, control: &[u8]) -> bool {
@@ -95,16 +106,28 @@ async fn x01_prunes_of_any_back_off_and_control_messages_of_any_kind_stop_nobody
             }
             let strangers = (0..100).flat_map(|_| field(2, &field(1, &rand::random::<[u8; 32]>())));
             let strangers: Vec<u8> = strangers.collect();
-            peer.control(&field(4, &[field(1, &name), strangers, number(3, backoff)].concat())).await;
+            peer.control(&field(
+                4,
+                &[field(1, &name), strangers, number(3, backoff)].concat(),
+            ))
+            .await;
         }
-        let ids: Vec<u8> = (0..5_000).flat_map(|_| field(2, &rand::random::<[u8; 32]>())).collect();
+        let ids: Vec<u8> = (0..5_000)
+            .flat_map(|_| field(2, &rand::random::<[u8; 32]>()))
+            .collect();
         for _ in 0..50 {
-            peer.control(&field(1, &[field(1, &name), ids.clone()].concat())).await;
+            peer.control(&field(1, &[field(1, &name), ids.clone()].concat()))
+                .await;
             peer.control(&field(2, &ids)).await;
             peer.control(&field(5, &ids)).await;
         }
         // Not protobuf; a length that lies; one above the limit.
-        for bytes in [vec![0xff; 1_000], varint(u64::MAX), varint(2 << 20), vec![0x80; 11]] {
+        for bytes in [
+            vec![0xff; 1_000],
+            varint(u64::MAX),
+            varint(2 << 20),
+            vec![0x80; 11],
+        ] {
             let adversary = Adversary::new(&arena.address, arena.peer).await;
             let mut stream = adversary.open(GOSSIP).await.unwrap();
             drop(stream.write_all(&bytes).await);
@@ -163,7 +186,10 @@ async fn x09_announcements_again_and_again_are_ignored_and_the_honest_are_not_ba
         // Each is new by its counter, and each claims another state.
         let mut peer = GossipPeer::new(&arena.address, arena.peer, arena.database).await;
         for counter in 1..3_000 {
-            assert!(peer.publish(&announce(counter)).await, "an announcement is no crime");
+            assert!(
+                peer.publish(&announce(counter)).await,
+                "an announcement is no crime"
+            );
         }
         // Old ones under fresh wrappings: a longer encoding is refused, the same bytes are known.
         for counter in 1..500 {
@@ -178,8 +204,20 @@ async fn x09_announcements_again_and_again_are_ignored_and_the_honest_are_not_ba
         forger.adversary.is_cut_off().await;
     });
     assert!(arena.count("gossip_rejected") >= 1);
-    assert_eq!(arena.count("sync_misbehaviour"), 0, "the honest node did nothing wrong");
-    assert!(arena.victim.get("/v1/peers").unwrap().1.contains("\"syncing\":true"), "the honest node is still there");
+    assert_eq!(
+        arena.count("sync_misbehaviour"),
+        0,
+        "the honest node did nothing wrong"
+    );
+    assert!(
+        arena
+            .victim
+            .get("/v1/peers")
+            .unwrap()
+            .1
+            .contains("\"syncing\":true"),
+        "the honest node is still there"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -194,8 +232,13 @@ async fn a_gossip_storm_of_blocks_and_rubbish() {
                 let mut pen = Pen::new(peer.adversary.seed, arena.database);
                 if kind == 1 {
                     // By sync, since by gossip it may get lost in the storm, and then nothing that follows is looked at.
-                    let mut first = SyncPeer::polite(&arena.address, arena.peer, arena.database).await;
-                    assert!(first.blocks(arena.database, &[pen.next("/storm", b"the first")]).await);
+                    let mut first =
+                        SyncPeer::polite(&arena.address, arena.peer, arena.database).await;
+                    assert!(
+                        first
+                            .blocks(arena.database, &[pen.next("/storm", b"the first")])
+                            .await
+                    );
                 }
                 for n in 0..full(1_000, 3_000) {
                     let data = match kind {
@@ -216,7 +259,10 @@ async fn a_gossip_storm_of_blocks_and_rubbish() {
         futures::future::join_all((0..3).map(storm)).await;
         arena.has_orphans(100).await;
     });
-    assert!(arena.count("gossip_rejected") > rejected, "rubbish was not rejected");
+    assert!(
+        arena.count("gossip_rejected") > rejected,
+        "rubbish was not rejected"
+    );
     let polite = SyncPeer::polite(&arena.address, arena.peer, arena.database).await;
     assert!(polite.heard(|heard| heard.error.is_none()));
 }
@@ -229,13 +275,21 @@ async fn a_flood_of_gossip_waits_where_it_comes_from() {
         let mut pen = Pen::new(peer.adversary.seed, arena.database);
         let (began, mut taken) = (Instant::now(), 0);
         while began.elapsed() < Duration::from_secs(3) {
-            taken += usize::from(peer.publish(&message(pen.next("/flood", &[b'f'; 1_000]).bytes())).await);
+            taken += usize::from(
+                peer.publish(&message(pen.next("/flood", &[b'f'; 1_000]).bytes()))
+                    .await,
+            );
         }
         // 100 at once, 200 a second, and a window full of them on the way.
-        assert!(taken < 2_000, "{taken} blocks were read within {:?}", began.elapsed());
+        assert!(
+            taken < 2_000,
+            "{taken} blocks were read within {:?}",
+            began.elapsed()
+        );
         // Nothing else on the connection waits.
         let mut stream = peer.adversary.open(SYNC).await.expect("a sync stream");
-        let hello = tokio::time::timeout(Duration::from_secs(2), stream.read_exact(&mut [0; 4])).await;
+        let hello =
+            tokio::time::timeout(Duration::from_secs(2), stream.read_exact(&mut [0; 4])).await;
         assert!(matches!(hello, Ok(Ok(()))), "{hello:?}");
     });
     assert!(arena.count("gossip_paused") > 0);
@@ -247,18 +301,29 @@ async fn a_frame_of_gossip_has_so_many_messages_and_not_one_more() {
     let mut peer = GossipPeer::new(&arena.address, arena.peer, arena.database).await;
     let mut pen = Pen::new(peer.adversary.seed, arena.database);
     let mut frame = |messages| -> Vec<u8> {
-        (0..messages).flat_map(|_| peer.published(&message(pen.next("/frame", b"1").bytes()))).collect()
+        (0..messages)
+            .flat_map(|_| peer.published(&message(pen.next("/frame", b"1").bytes())))
+            .collect()
     };
-    let (largest, too_large) = (frame(MAX_GOSSIP_FRAME_MESSAGES), frame(MAX_GOSSIP_FRAME_MESSAGES + 1));
+    let (largest, too_large) = (
+        frame(MAX_GOSSIP_FRAME_MESSAGES),
+        frame(MAX_GOSSIP_FRAME_MESSAGES + 1),
+    );
     let (before, late) = (arena.count("gossip_accepted"), Instant::now() + PATIENCE);
     assert!(peer.rpc(&largest).await);
     while arena.count("gossip_accepted") < before + MAX_GOSSIP_FRAME_MESSAGES as u64 {
-        assert!(Instant::now() < late, "the messages of the largest frame were not all taken");
+        assert!(
+            Instant::now() < late,
+            "the messages of the largest frame were not all taken"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     peer.rpc(&too_large).await;
     let ended = tokio::time::timeout(PATIENCE, peer.stream.read_to_end(&mut Vec::new())).await;
     assert!(ended.is_ok(), "the stream goes on");
     let taken = arena.count("gossip_accepted") - before;
-    assert!(taken <= 2 * MAX_GOSSIP_FRAME_MESSAGES as u64, "{taken} messages were taken, those of the larger frame too");
+    assert!(
+        taken <= 2 * MAX_GOSSIP_FRAME_MESSAGES as u64,
+        "{taken} messages were taken, those of the larger frame too"
+    );
 }

@@ -56,30 +56,52 @@ pub(super) fn smaller_than(victim: &PeerId) -> [u8; 32] {
 
 impl Adversary {
     /// Connects with an identity; `None` when the victim wants no connection with it.
-    pub(super) async fn connect(address: &Multiaddr, victim: PeerId, seed: [u8; 32]) -> Option<Self> {
+    pub(super) async fn connect(
+        address: &Multiaddr,
+        victim: PeerId,
+        seed: [u8; 32],
+    ) -> Option<Self> {
         Self::introduced(address, victim, seed, None).await
     }
 
     /// As `connect`, and with these bytes for who asks who it is.
-    pub(super) async fn introduced(address: &Multiaddr, victim: PeerId, seed: [u8; 32], words: Option<Vec<u8>>) -> Option<Self> {
+    pub(super) async fn introduced(
+        address: &Multiaddr,
+        victim: PeerId,
+        seed: [u8; 32],
+        words: Option<Vec<u8>>,
+    ) -> Option<Self> {
         let mut swarm = SwarmBuilder::with_existing_identity(keypair(seed))
             .with_tokio()
-            .with_tcp(tcp::Config::default().nodelay(true), noise::Config::new, yamux::Config::default)
+            .with_tcp(
+                tcp::Config::default().nodelay(true),
+                noise::Config::new,
+                yamux::Config::default,
+            )
             .unwrap()
-            .with_behaviour(|_| Behaviour { ping: ping::Behaviour::default(), stream: libp2p_stream::Behaviour::new() })
+            .with_behaviour(|_| Behaviour {
+                ping: ping::Behaviour::default(),
+                stream: libp2p_stream::Behaviour::new(),
+            })
             .unwrap()
-            .with_swarm_config(|config| config.with_idle_connection_timeout(Duration::from_secs(3_600)))
+            .with_swarm_config(|config| {
+                config.with_idle_connection_timeout(Duration::from_secs(3_600))
+            })
             .build();
         let mut control = swarm.behaviour().stream.new_control();
         // Who speaks no gossip at all is not listened to either.
         let mut gossip = control.accept(GOSSIP).unwrap();
         tokio::spawn(async move {
             while let Some((_, mut stream)) = gossip.next().await {
-                tokio::spawn(async move { futures::io::copy(&mut stream, &mut futures::io::sink()).await });
+                tokio::spawn(async move {
+                    futures::io::copy(&mut stream, &mut futures::io::sink()).await
+                });
             }
         });
         if let Some(words) = words {
-            let mut asked = control.accept(StreamProtocol::new("/ipfs/id/1.0.0")).unwrap();
+            let mut asked = control
+                .accept(StreamProtocol::new("/ipfs/id/1.0.0"))
+                .unwrap();
             tokio::spawn(async move {
                 while let Some((_, mut stream)) = asked.next().await {
                     drop(stream.write_all(&words).await);
@@ -95,7 +117,8 @@ impl Adversary {
             loop {
                 let up = match swarm.select_next_some().await {
                     SwarmEvent::ConnectionEstablished { .. } => true,
-                    SwarmEvent::ConnectionClosed { .. } | SwarmEvent::OutgoingConnectionError { .. } => false,
+                    SwarmEvent::ConnectionClosed { .. }
+                    | SwarmEvent::OutgoingConnectionError { .. } => false,
                     _ => continue,
                 };
                 say.send_replace(up);
@@ -104,25 +127,39 @@ impl Adversary {
                 }
             }
         });
-        let this = Self { seed, victim, control, connected, task };
+        let this = Self {
+            seed,
+            victim,
+            control,
+            connected,
+            task,
+        };
         let up = tokio::time::timeout(PATIENCE, begun).await.ok()?.ok()?;
         up.then_some(this)
     }
 
     /// Connects under a new identity.
     pub(super) async fn new(address: &Multiaddr, victim: PeerId) -> Self {
-        Self::connect(address, victim, smaller_than(&victim)).await.expect("a new identity is let in")
+        Self::connect(address, victim, smaller_than(&victim))
+            .await
+            .expect("a new identity is let in")
     }
 
     pub(super) async fn open(&self, protocol: StreamProtocol) -> Option<Stream> {
         let mut control = self.control.clone();
-        tokio::time::timeout(PATIENCE, control.open_stream(self.victim, protocol)).await.ok()?.ok()
+        tokio::time::timeout(PATIENCE, control.open_stream(self.victim, protocol))
+            .await
+            .ok()?
+            .ok()
     }
 
     /// Waits until the victim has closed the connection.
     pub(super) async fn is_cut_off(&self) {
         let mut connected = self.connected.clone();
-        tokio::time::timeout(PATIENCE, connected.wait_for(|up| !up)).await.expect("the victim keeps the connection").unwrap();
+        tokio::time::timeout(PATIENCE, connected.wait_for(|up| !up))
+            .await
+            .expect("the victim keeps the connection")
+            .unwrap();
     }
 }
 
@@ -147,7 +184,12 @@ pub(super) struct SyncPeer {
 }
 
 pub(super) fn hello() -> Frame {
-    Frame::Hello(Hello { version: 1, features: 0, max_frame_bytes: 4_259_840, credit_bytes: 262_144 })
+    Frame::Hello(Hello {
+        version: 1,
+        features: 0,
+        max_frame_bytes: 4_259_840,
+        credit_bytes: 262_144,
+    })
 }
 
 impl SyncPeer {
@@ -170,9 +212,17 @@ impl SyncPeer {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             if state().0 {
-                return Self { adversary, writing, heard, sent: 0 };
+                return Self {
+                    adversary,
+                    writing,
+                    heard,
+                    sent: 0,
+                };
             }
-            assert!(tokio::time::Instant::now() < end, "every stream ends without a hello");
+            assert!(
+                tokio::time::Instant::now() < end,
+                "every stream ends without a hello"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -188,9 +238,13 @@ impl SyncPeer {
 
     /// Writes bytes as they are; whether the stream took them.
     pub(super) async fn raw(&mut self, bytes: &[u8]) -> bool {
-        let write = async { self.writing.write_all(bytes).await.is_ok() && self.writing.flush().await.is_ok() };
+        let write = async {
+            self.writing.write_all(bytes).await.is_ok() && self.writing.flush().await.is_ok()
+        };
         // Whoever was cut off may find that nobody reads any more.
-        tokio::time::timeout(Duration::from_secs(10), write).await.unwrap_or(false)
+        tokio::time::timeout(Duration::from_secs(10), write)
+            .await
+            .unwrap_or(false)
     }
 
     pub(super) async fn say(&mut self, frame: &Frame) -> bool {
@@ -203,7 +257,11 @@ impl SyncPeer {
     pub(super) async fn hears(&self, what: impl Fn(&Heard) -> bool) {
         let end = tokio::time::Instant::now() + PATIENCE;
         while !what(&self.heard.lock().unwrap()) {
-            assert!(tokio::time::Instant::now() < end, "{:?}", self.heard.lock().unwrap());
+            assert!(
+                tokio::time::Instant::now() < end,
+                "{:?}",
+                self.heard.lock().unwrap()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -226,8 +284,11 @@ impl SyncPeer {
             left = rest;
             let bytes: u64 = part.iter().map(|block| block.bytes().len() as u64).sum();
             let end = tokio::time::Instant::now() + PATIENCE;
-            while self.sent > 0 && self.sent + bytes > self.heard(|heard| heard.consumed) + 262_144 {
-                if self.heard(|heard| heard.ended || heard.error.is_some()) || tokio::time::Instant::now() > end {
+            while self.sent > 0 && self.sent + bytes > self.heard(|heard| heard.consumed) + 262_144
+            {
+                if self.heard(|heard| heard.ended || heard.error.is_some())
+                    || tokio::time::Instant::now() > end
+                {
                     return false;
                 }
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -240,7 +301,9 @@ impl SyncPeer {
         }
         // Whoever goes at once takes along what was not read yet.
         let end = tokio::time::Instant::now() + PATIENCE;
-        while self.heard(|heard| heard.consumed < self.sent && !heard.ended) && tokio::time::Instant::now() < end {
+        while self.heard(|heard| heard.consumed < self.sent && !heard.ended)
+            && tokio::time::Instant::now() < end
+        {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         self.heard(|heard| heard.consumed >= self.sent)
@@ -248,7 +311,11 @@ impl SyncPeer {
 
     /// Sends what is claimed to be blocks.
     pub(super) async fn claimed(&mut self, database: DatabaseId, blocks: Vec<Vec<u8>>) -> bool {
-        self.say(&Frame::Blocks { database, blocks: blocks.into_iter().map(Into::into).collect() }).await
+        self.say(&Frame::Blocks {
+            database,
+            blocks: blocks.into_iter().map(Into::into).collect(),
+        })
+        .await
     }
 
     /// Waits until the victim has said why and cut the connection.
@@ -261,11 +328,15 @@ impl SyncPeer {
     pub(super) async fn is_told(&self, words: &str) {
         let end = tokio::time::Instant::now() + PATIENCE;
         while self.heard(|heard| heard.error.is_none() && !heard.ended) {
-            assert!(tokio::time::Instant::now() < end, "neither told nor ended, {words:?} was expected");
+            assert!(
+                tokio::time::Instant::now() < end,
+                "neither told nor ended, {words:?} was expected"
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let error = self.heard(|heard| heard.error.clone());
-        let (_, text) = error.unwrap_or_else(|| panic!("ended without a word, {words:?} was expected"));
+        let (_, text) =
+            error.unwrap_or_else(|| panic!("ended without a word, {words:?} was expected"));
         assert!(text.contains(words), "{text:?} does not say {words:?}");
     }
 }
@@ -309,15 +380,34 @@ pub(super) struct Pen {
 impl Pen {
     pub(super) fn new(seed: [u8; 32], database: DatabaseId) -> Self {
         let signer = Ed25519Signer::from_seed(seed);
-        let author = Author { public_key: signer.public_key(), nonce: rand::random::<u64>() >> 1 };
-        Self { signer, author, database, seq: 0, last: None }
+        let author = Author {
+            public_key: signer.public_key(),
+            nonce: rand::random::<u64>() >> 1,
+        };
+        Self {
+            signer,
+            author,
+            database,
+            seq: 0,
+            last: None,
+        }
     }
 
     /// The next block of a chain, with a stamp of now.
     pub(super) fn next(&mut self, key: &str, value: &[u8]) -> Block {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis();
+        let now = std::time::SystemTime::now()
+            .duration_since(std::time::UNIX_EPOCH)
+            .unwrap()
+            .as_millis();
         let (seq, parents) = (self.seq + 1, self.last.into_iter().collect());
-        self.make(seq, u64::try_from(now).unwrap() << 16, parents, key, value, Vec::new())
+        self.make(
+            seq,
+            u64::try_from(now).unwrap() << 16,
+            parents,
+            key,
+            value,
+            Vec::new(),
+        )
     }
 
     /// A block that can never be merged, since the one before it never comes. It gets into the pool of those that wait only when the
@@ -336,13 +426,32 @@ impl Pen {
         value: &[u8],
         superseded: Vec<Dot>,
     ) -> Block {
-        let change = Change::Put { value: value.to_vec().into(), expiry: None };
-        let op = Op { key: Key::parse(key).unwrap(), change, superseded, kept: Vec::new() };
+        let change = Change::Put {
+            value: value.to_vec().into(),
+            expiry: None,
+        };
+        let op = Op {
+            key: Key::parse(key).unwrap(),
+            change,
+            superseded,
+            kept: Vec::new(),
+        };
         let (database, author) = (self.database, self.author);
-        let draft = Draft { database, author, seq, stamp: Stamp(stamp), parents, ops: vec![op], answers: Vec::new() };
+        let draft = Draft {
+            database,
+            author,
+            seq,
+            stamp: Stamp(stamp),
+            parents,
+            ops: vec![op],
+            answers: Vec::new(),
+        };
         let block = Block::seal(draft, &self.signer).unwrap();
         self.seq = seq;
-        self.last = Some(Parent { dot: block.dot(), hash: block.hash() });
+        self.last = Some(Parent {
+            dot: block.dot(),
+            hash: block.hash(),
+        });
         block
     }
 }

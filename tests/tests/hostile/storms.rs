@@ -26,26 +26,43 @@ async fn c04_five_hundred_identities_are_capped_and_a_configured_peer_gets_in() 
     // Only the victim knows: whom it refuses may think for a moment that it is connected.
     let connected = || {
         let metrics = arena.victim.get("/metrics").unwrap().1;
-        metrics.lines().find_map(|line| line.strip_prefix("kvdb_peers ")).unwrap().parse::<u32>().unwrap()
+        metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("kvdb_peers "))
+            .unwrap()
+            .parse::<u32>()
+            .unwrap()
     };
     let refuses = || arena.victim.log().contains("connection limit reached");
     let mut others = Vec::new();
     let late = Instant::now() + 2 * PATIENCE;
     while connected() != MAX_CONNECTIONS || !refuses() {
         let count = connected();
-        assert!(count <= MAX_CONNECTIONS && Instant::now() < late, "{count} are connected");
+        assert!(
+            count <= MAX_CONNECTIONS && Instant::now() < late,
+            "{count} are connected"
+        );
         let batch = (0..60).map(|_| Adversary::connect(&arena.address, arena.peer, rand::random()));
         others.extend(futures::future::join_all(batch).await.into_iter().flatten());
         // It counts them a little later.
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     // The configured one comes back, though there is no place left.
-    assert_eq!(ask(arena.victim.http, "PUT", &at("/while/away"), b"1").unwrap().0, 200);
+    assert_eq!(
+        ask(arena.victim.http, "PUT", &at("/while/away"), b"1")
+            .unwrap()
+            .0,
+        200
+    );
     arena.honest.spawn(&[arena.victim.peer]);
     wait_equal(&[&arena.victim, &arena.honest], |keys| keys == 3);
     let late = Instant::now() + PATIENCE;
     while connected() <= MAX_CONNECTIONS {
-        assert!(Instant::now() < late, "it took a place that was free: {} are connected", connected());
+        assert!(
+            Instant::now() < late,
+            "it took a place that was free: {} are connected",
+            connected()
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     drop(others);
@@ -57,7 +74,9 @@ async fn one_connection_too_many_of_an_identity_is_refused_and_the_others_live_o
     let seed = smaller_than(&arena.peer);
     let mut kept = Vec::new();
     for _ in 0..MAX_CONNECTIONS_PER_PEER {
-        let connection = Adversary::connect(&arena.address, arena.peer, seed).await.expect("there is room for it");
+        let connection = Adversary::connect(&arena.address, arena.peer, seed)
+            .await
+            .expect("there is room for it");
         // The victim has it too, and not only this side.
         assert!(connection.open(GOSSIP).await.is_some());
         kept.push(connection);
@@ -73,7 +92,10 @@ async fn one_connection_too_many_of_an_identity_is_refused_and_the_others_live_o
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     for connection in &kept {
-        assert!(connection.open(GOSSIP).await.is_some(), "a connection within the limit is gone");
+        assert!(
+            connection.open(GOSSIP).await.is_some(),
+            "a connection within the limit is gone"
+        );
     }
 }
 
@@ -91,7 +113,13 @@ async fn g06_a_peer_that_does_not_read_costs_no_more_than_its_queue() {
             if stopped.elapsed() > Duration::from_secs(30) {
                 arena.honest.signal("CONT");
             }
-            greedy.say(&Frame::HaveList { database: arena.database, entries: Vec::new(), last: true }).await;
+            greedy
+                .say(&Frame::HaveList {
+                    database: arena.database,
+                    entries: Vec::new(),
+                    last: true,
+                })
+                .await;
             let path = format!("{}?durability=buffered", at(&format!("/big/{n}")));
             for _ in 0..10 {
                 assert_eq!(ask(arena.victim.http, "PUT", &path, &value).unwrap().0, 200);
@@ -138,23 +166,38 @@ impl<C: Send + 'static> InboundConnectionUpgrade<C> for RawYamux {
 impl<C> StreamMuxer for Raw<C> {
     type Substream = futures::io::Cursor<Vec<u8>>;
     type Error = std::io::Error;
-    fn poll_inbound(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<Self::Substream, Self::Error>> {
+    fn poll_inbound(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Result<Self::Substream, Self::Error>> {
         Poll::Pending
     }
-    fn poll_outbound(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<Self::Substream, Self::Error>> {
+    fn poll_outbound(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Result<Self::Substream, Self::Error>> {
         Poll::Pending
     }
     fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         Poll::Ready(Ok(()))
     }
-    fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<StreamMuxerEvent, Self::Error>> {
+    fn poll(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Result<StreamMuxerEvent, Self::Error>> {
         Poll::Pending
     }
 }
 
 /// A yamux header: version, kind, flags, stream, length.
 fn yamux(version: u8, kind: u8, flags: u16, stream: u32, length: u32) -> Vec<u8> {
-    [&[version, kind], &flags.to_be_bytes()[..], &stream.to_be_bytes(), &length.to_be_bytes()].concat()
+    [
+        &[version, kind],
+        &flags.to_be_bytes()[..],
+        &stream.to_be_bytes(),
+        &length.to_be_bytes(),
+    ]
+    .concat()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,11 +211,26 @@ async fn x01_malformed_multiplexing_ends_its_connection_only() {
         yamux(0, 0, syn, 1, u32::MAX),
         yamux(0, 1, syn, 1, u32::MAX),
         yamux(0, 1, 0, 1, u32::MAX),
-        [open(), b"abcd".to_vec(), yamux(0, 1, 0, 1, u32::MAX), yamux(0, 1, 0, 1, u32::MAX)].concat(),
+        [
+            open(),
+            b"abcd".to_vec(),
+            yamux(0, 1, 0, 1, u32::MAX),
+            yamux(0, 1, 0, 1, u32::MAX),
+        ]
+        .concat(),
         [open(), b"abcd".to_vec(), open(), b"abcd".to_vec()].concat(),
-        [yamux(0, 0, syn | fin | rst | ack, 1, 0), yamux(0, 0, fin, 1, 0), yamux(0, 0, rst, 1, 0)].concat(),
-        (0..2_000_u32).flat_map(|n| yamux(0, 1, syn, 2 * n + 1, 0)).collect(),
-        (0..20_000_u32).flat_map(|n| yamux(0, 2, syn, 0, n)).collect(),
+        [
+            yamux(0, 0, syn | fin | rst | ack, 1, 0),
+            yamux(0, 0, fin, 1, 0),
+            yamux(0, 0, rst, 1, 0),
+        ]
+        .concat(),
+        (0..2_000_u32)
+            .flat_map(|n| yamux(0, 1, syn, 2 * n + 1, 0))
+            .collect(),
+        (0..20_000_u32)
+            .flat_map(|n| yamux(0, 2, syn, 0, n))
+            .collect(),
         yamux(0, 3, 0, 0, 0),
         yamux(0, 0, syn, 0, 0),
         yamux(0, 0, syn, 2, 0),
@@ -185,9 +243,15 @@ async fn x01_malformed_multiplexing_ends_its_connection_only() {
                 .upgrade(upgrade::Version::V1)
                 .authenticate(noise::Config::new(&key).unwrap())
                 .multiplex(RawYamux);
-            let opts = DialOpts { role: Endpoint::Dialer, port_use: PortUse::New };
+            let opts = DialOpts {
+                role: Endpoint::Dialer,
+                port_use: PortUse::New,
+            };
             let dial = transport.dial(arena.address.clone(), opts).unwrap();
-            let (_, Raw(mut socket)) = tokio::time::timeout(Duration::from_secs(20), dial).await.unwrap().unwrap();
+            let (_, Raw(mut socket)) = tokio::time::timeout(Duration::from_secs(20), dial)
+                .await
+                .unwrap()
+                .unwrap();
             drop(socket.write_all(&bytes).await);
             drop(socket.flush().await);
             // Nobody need answer; nothing may fall.
@@ -203,12 +267,16 @@ async fn orphans(target: &Target) {
     loop {
         let mut peer = SyncPeer::polite(&target.address, target.peer, target.database).await;
         let mut pen = Pen::new(peer.adversary.seed, target.database);
-        let mut taken = peer.blocks(target.database, &[pen.next("/o", b"the first")]).await;
+        let mut taken = peer
+            .blocks(target.database, &[pen.next("/o", b"the first")])
+            .await;
         while taken {
             let blocks: Vec<_> = (0..200).map(|_| pen.orphan("/o", &[b'o'; 500])).collect();
             // Credit for so much that cannot be merged comes back late; a new identity has some at once.
             let sending = peer.blocks(target.database, &blocks);
-            taken = tokio::time::timeout(Duration::from_secs(1), sending).await.unwrap_or(false);
+            taken = tokio::time::timeout(Duration::from_secs(1), sending)
+                .await
+                .unwrap_or(false);
         }
     }
 }
@@ -229,7 +297,13 @@ async fn storm(target: &Target) {
         let mut peer = GossipPeer::new(&target.address, target.peer, target.database).await;
         let mut pen = Pen::new(peer.adversary.seed, target.database);
         for n in 0..500 {
-            if !peer.publish(&message(pen.next(&format!("/storm/{}", n % 50), &[b's'; 500]).bytes())).await {
+            if !peer
+                .publish(&message(
+                    pen.next(&format!("/storm/{}", n % 50), &[b's'; 500])
+                        .bytes(),
+                ))
+                .await
+            {
                 break;
             }
         }

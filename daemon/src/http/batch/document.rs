@@ -28,10 +28,18 @@ impl BatchDocument {
 
     /// From a line for each op.
     pub(super) fn read_lines(json: &[u8]) -> Result<Self, Problem> {
-        let lines = json.split(|byte| *byte == b'\n').zip(1..).filter(|(line, _)| !line.trim_ascii().is_empty());
+        let lines = json
+            .split(|byte| *byte == b'\n')
+            .zip(1..)
+            .filter(|(line, _)| !line.trim_ascii().is_empty());
         let lines = lines.take(MAX_BLOCK_OPS + 1);
-        let ops = lines.map(|(line, number)| parse(line, &format!("line {number}: "))).collect::<Result<_, _>>()?;
-        Ok(Self { ops, durability: None })
+        let ops = lines
+            .map(|(line, number)| parse(line, &format!("line {number}: ")))
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            ops,
+            durability: None,
+        })
     }
 
     /// The batch that it describes, if it is one.
@@ -40,13 +48,16 @@ impl BatchDocument {
             let detail = format!("the batch exceeds the limit of {MAX_BLOCK_OPS} ops; split it");
             return Err(Problem::new(Code::BatchTooLarge, detail).with_limit(MAX_BLOCK_OPS));
         }
-        self.ops.into_iter().zip(1..).try_fold(Batch::new(), |batch, (document, number)| {
-            let op = op(document).map_err(|mut problem: Problem| {
-                problem.detail = format!("op {number}: {}", problem.detail);
-                problem
-            });
-            Ok(batch.op(op?))
-        })
+        self.ops
+            .into_iter()
+            .zip(1..)
+            .try_fold(Batch::new(), |batch, (document, number)| {
+                let op = op(document).map_err(|mut problem: Problem| {
+                    problem.detail = format!("op {number}: {}", problem.detail);
+                    problem
+                });
+                Ok(batch.op(op?))
+            })
     }
 }
 
@@ -107,19 +118,43 @@ fn parse<T: for<'de> Deserialize<'de>>(json: &[u8], place: &str) -> Result<T, Pr
 
 fn op(document: OpDocument) -> Result<Op, Problem> {
     let bad = |detail: &str| Problem::new(Code::BadRequest, detail);
-    let OpDocument { put, delete, encoding, value, ttl_ms, if_absent, if_match, seen } = document;
+    let OpDocument {
+        put,
+        delete,
+        encoding,
+        value,
+        ttl_ms,
+        if_absent,
+        if_match,
+        seen,
+    } = document;
     let mut op = match (put, delete, value) {
         (Some(key), None, Some(value)) => {
-            let value = encoding.unwrap_or(Encoding::Utf8).decode(value).map_err(|error| bad(&error.to_string()))?;
+            let value = encoding
+                .unwrap_or(Encoding::Utf8)
+                .decode(value)
+                .map_err(|error| bad(&error.to_string()))?;
             let key = Key::parse(&key)?;
             match ttl_ms {
                 None => Op::put(key, value),
-                Some(ms) if (1..=MAX_TTL_MS).contains(&ms) => Op::put_for(key, value, Duration::from_millis(ms)),
-                Some(ms) => return Err(bad(&format!("ttl_ms {ms}: expected a whole number from 1 to {MAX_TTL_MS}"))),
+                Some(ms) if (1..=MAX_TTL_MS).contains(&ms) => {
+                    Op::put_for(key, value, Duration::from_millis(ms))
+                }
+                Some(ms) => {
+                    return Err(bad(&format!(
+                        "ttl_ms {ms}: expected a whole number from 1 to {MAX_TTL_MS}"
+                    )));
+                }
             }
         }
-        (None, Some(key), None) if encoding.is_none() && ttl_ms.is_none() => Op::delete(Key::parse(&key)?),
-        _ => return Err(bad("an op must be a put with a value, or a delete without one")),
+        (None, Some(key), None) if encoding.is_none() && ttl_ms.is_none() => {
+            Op::delete(Key::parse(&key)?)
+        }
+        _ => {
+            return Err(bad(
+                "an op must be a put with a value, or a delete without one",
+            ));
+        }
     };
     op = match (if_absent, if_match) {
         (true, Some(_)) => return Err(bad("if_absent and if_match are mutually exclusive")),
@@ -129,18 +164,34 @@ fn op(document: OpDocument) -> Result<Op, Problem> {
     };
     match seen {
         None => Ok(op),
-        Some(dots) => Ok(op.seen(dots.iter().map(|text| dot(text)).collect::<Result<Vec<_>, _>>()?)),
+        Some(dots) => Ok(op.seen(
+            dots.iter()
+                .map(|text| dot(text))
+                .collect::<Result<Vec<_>, _>>()?,
+        )),
     }
 }
 
 /// Any body is a batch or a problem; tells which. Its ops are the same line by line.
 #[cfg(any(test, fuzzing))]
 pub(super) fn read_any(body: &[u8]) -> bool {
-    let ops = |document: Result<BatchDocument, Problem>| document.and_then(BatchDocument::batch).map(|batch| batch.len());
+    let ops = |document: Result<BatchDocument, Problem>| {
+        document
+            .and_then(BatchDocument::batch)
+            .map(|batch| batch.len())
+    };
     let lines = ops(BatchDocument::read_lines(body));
     if let Ok(count) = lines {
-        let lines: Vec<&[u8]> = body.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty()).collect();
-        assert_eq!(ops(BatchDocument::read(&[b"{\"ops\":[", &lines.join(&b',')[..], b"]}"].concat())), Ok(count));
+        let lines: Vec<&[u8]> = body
+            .split(|byte| *byte == b'\n')
+            .filter(|line| !line.trim_ascii().is_empty())
+            .collect();
+        assert_eq!(
+            ops(BatchDocument::read(
+                &[b"{\"ops\":[", &lines.join(&b',')[..], b"]}"].concat()
+            )),
+            Ok(count)
+        );
     }
     lines.is_ok() || ops(BatchDocument::read(body)).is_ok()
 }
@@ -152,19 +203,34 @@ mod tests {
     #[test]
     fn of_a_batch_no_more_ops_are_kept_than_one_too_many() {
         let most = MAX_BLOCK_OPS + 1;
-        for (ops, kept) in [(0, 0), (most - 1, most - 1), (most, most), (10 * most, most)] {
-            let text = format!("{{\"ops\":[{}],\"durability\":\"sync\"}}", vec!["{}"; ops].join(","));
+        for (ops, kept) in [
+            (0, 0),
+            (most - 1, most - 1),
+            (most, most),
+            (10 * most, most),
+        ] {
+            let text = format!(
+                "{{\"ops\":[{}],\"durability\":\"sync\"}}",
+                vec!["{}"; ops].join(",")
+            );
             let document = BatchDocument::read(text.as_bytes()).unwrap();
-            assert_eq!((document.ops.len(), document.durability.as_deref()), (kept, Some("sync")));
+            assert_eq!(
+                (document.ops.len(), document.durability.as_deref()),
+                (kept, Some("sync"))
+            );
         }
     }
 
     #[test]
     fn bodies_from_fuzzing_are_batches_or_problems() {
         let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
-        let files = std::fs::read_dir(std::path::Path::new(&package).join("../fuzz/corpus/body")).unwrap();
+        let files =
+            std::fs::read_dir(std::path::Path::new(&package).join("../fuzz/corpus/body")).unwrap();
         assert!(
-            files.filter(|file| read_any(&std::fs::read(file.as_ref().unwrap().path()).unwrap())).count() > 3,
+            files
+                .filter(|file| read_any(&std::fs::read(file.as_ref().unwrap().path()).unwrap()))
+                .count()
+                > 3,
             "not a few batches"
         );
     }

@@ -26,13 +26,27 @@ use crate::problem::{Code, Problem};
 /// `GET /v1/fleet/members`
 pub(super) async fn members(member: &Member, call: Call) -> Result<Response, Problem> {
     call.query.finish()?;
-    let (members, figures) = member.fleet().look(|fleet, now| (fleet.members_view(now), fleet.figures(now))).await?;
-    let members: Vec<Value> = members.iter().map(|view| describe_member(view, member.0.me)).collect();
-    json(StatusCode::OK, &json!({ "members": members, "fleet": super::describe(&figures) }))
+    let (members, figures) = member
+        .fleet()
+        .look(|fleet, now| (fleet.members_view(now), fleet.figures(now)))
+        .await?;
+    let members: Vec<Value> = members
+        .iter()
+        .map(|view| describe_member(view, member.0.me))
+        .collect();
+    json(
+        StatusCode::OK,
+        &json!({ "members": members, "fleet": super::describe(&figures) }),
+    )
 }
 
 fn describe_member(view: &MemberView, me: PeerId) -> Value {
-    let MemberView { peer, standing, draining, capacity } = view;
+    let MemberView {
+        peer,
+        standing,
+        draining,
+        capacity,
+    } = view;
     let standing = match standing {
         Standing::Live => "live",
         Standing::Suspect => "suspect",
@@ -45,25 +59,43 @@ fn describe_member(view: &MemberView, me: PeerId) -> Value {
 }
 
 /// `PUT /v1/fleet/members/{peer}`
-pub(super) async fn add_member(member: &Member, peer: PeerId, call: Call) -> Result<Response, Problem> {
+pub(super) async fn add_member(
+    member: &Member,
+    peer: PeerId,
+    call: Call,
+) -> Result<Response, Problem> {
     call.query.finish()?;
     member.fleet().add_member(peer).await?;
-    json(StatusCode::OK, &json!({ "peer_id": peer.to_string(), "added": true }))
+    json(
+        StatusCode::OK,
+        &json!({ "peer_id": peer.to_string(), "added": true }),
+    )
 }
 
 /// `POST /v1/fleet/members/{peer}/forget`
 pub(super) async fn forget(member: &Member, peer: PeerId, call: Call) -> Result<Response, Problem> {
     call.query.finish()?;
     if peer == member.0.me {
-        return Err(Problem::new(Code::BadRequest, "a node cannot forget itself; send the request to another member"));
+        return Err(Problem::new(
+            Code::BadRequest,
+            "a node cannot forget itself; send the request to another member",
+        ));
     }
-    member.fleet().forget(peer).await.map_err(|error| match error {
-        FleetError::Registry(hoarder::controller::RegistryError::NotThere) => {
-            Problem::new(Code::NoMember, format!("{peer} is not a fleet member; see `kvdb members`"))
-        }
-        error => error.into(),
-    })?;
-    json(StatusCode::OK, &json!({ "peer_id": peer.to_string(), "forgotten": true }))
+    member
+        .fleet()
+        .forget(peer)
+        .await
+        .map_err(|error| match error {
+            FleetError::Registry(hoarder::controller::RegistryError::NotThere) => Problem::new(
+                Code::NoMember,
+                format!("{peer} is not a fleet member; see `kvdb members`"),
+            ),
+            error => error.into(),
+        })?;
+    json(
+        StatusCode::OK,
+        &json!({ "peer_id": peer.to_string(), "forgotten": true }),
+    )
 }
 
 /// `GET /v1/fleet/placement`
@@ -71,13 +103,23 @@ pub(super) async fn placements(member: &Member, mut call: Call) -> Result<Respon
     let (views, next) = page(member, &mut call).await?;
     call.query.finish()?;
     let databases: Vec<Value> = views.iter().map(describe_database).collect();
-    json(StatusCode::OK, &json!({ "databases": databases, "next": next }))
+    json(
+        StatusCode::OK,
+        &json!({ "databases": databases, "next": next }),
+    )
 }
 
 /// `GET /v1/fleet/placement/{db}`
-pub(super) async fn placement(member: &Member, name: DatabaseName, call: Call) -> Result<Response, Problem> {
+pub(super) async fn placement(
+    member: &Member,
+    name: DatabaseName,
+    call: Call,
+) -> Result<Response, Problem> {
     call.query.finish()?;
-    json(StatusCode::OK, &describe_database(&member.view(name).await?))
+    json(
+        StatusCode::OK,
+        &describe_database(&member.view(name).await?),
+    )
 }
 
 /// `GET /v1/fleet/claims`: by database, paged as these are.
@@ -89,15 +131,31 @@ pub(super) async fn claims(member: &Member, mut call: Call) -> Result<Response, 
 }
 
 /// One page of the fleet's databases, and the name after which the next one begins.
-async fn page(member: &Member, call: &mut Call) -> Result<(Vec<DatabaseView>, Option<String>), Problem> {
-    let after = call.query.take("after").map(|name| DatabaseName::parse(&name)).transpose()?;
-    let limit = call.query.take_number("limit", 1..=MAX_DATABASES_PAGE)?.unwrap_or(MAX_DATABASES_PAGE);
+async fn page(
+    member: &Member,
+    call: &mut Call,
+) -> Result<(Vec<DatabaseView>, Option<String>), Problem> {
+    let after = call
+        .query
+        .take("after")
+        .map(|name| DatabaseName::parse(&name))
+        .transpose()?;
+    let limit = call
+        .query
+        .take_number("limit", 1..=MAX_DATABASES_PAGE)?
+        .unwrap_or(MAX_DATABASES_PAGE);
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     // One more than asked tells whether there is more.
-    let mut views = member.fleet().look(move |fleet, _| fleet.databases_view(after.as_ref(), limit + 1)).await?;
+    let mut views = member
+        .fleet()
+        .look(move |fleet, _| fleet.databases_view(after.as_ref(), limit + 1))
+        .await?;
     let more = views.len() > limit;
     views.truncate(limit);
-    let next = views.last().filter(|_| more).map(|view| view.name.to_string());
+    let next = views
+        .last()
+        .filter(|_| more)
+        .map(|view| view.name.to_string());
     Ok((views, next))
 }
 
@@ -121,12 +179,17 @@ fn describe_claims(view: &DatabaseView) -> Vec<Value> {
 }
 
 /// `GET /v1/databases` of a fleet: all of its databases, with what is known here of those that are here.
-pub(super) async fn databases(app: &App, member: &Member, mut call: Call) -> Result<Response, Problem> {
+pub(super) async fn databases(
+    app: &App,
+    member: &Member,
+    mut call: Call,
+) -> Result<Response, Problem> {
     let (views, next) = page(member, &mut call).await?;
     call.query.finish()?;
     let node = app.node().clone();
     let here = blocking(move || Ok(node.databases()?)).await?;
-    let here: BTreeMap<DatabaseId, DatabaseInfo> = here.into_iter().map(|info| (info.id, info)).collect();
+    let here: BTreeMap<DatabaseId, DatabaseInfo> =
+        here.into_iter().map(|info| (info.id, info)).collect();
     let databases: Vec<Value> = views
         .iter()
         .map(|view| {
@@ -138,7 +201,10 @@ pub(super) async fn databases(app: &App, member: &Member, mut call: Call) -> Res
             })
         })
         .collect();
-    json(StatusCode::OK, &json!({ "databases": databases, "next": next }))
+    json(
+        StatusCode::OK,
+        &json!({ "databases": databases, "next": next }),
+    )
 }
 
 /// What a database may ask for.
@@ -151,20 +217,34 @@ struct SettingsDocument {
 
 async fn settings(call: Call) -> Result<SettingsDocument, Problem> {
     call.query.finish()?;
-    let body = body::read(call.body, &call.headers, MAX_JSON_BODY_BYTES, Code::BodyTooLong).await?;
+    let body = body::read(
+        call.body,
+        &call.headers,
+        MAX_JSON_BODY_BYTES,
+        Code::BodyTooLong,
+    )
+    .await?;
     if body.is_empty() {
         return Ok(SettingsDocument::default());
     }
     serde_json::from_slice(&body).map_err(|_| {
         let most = hoarder::limits::MAX_HOLDERS;
-        let wanted = format!("{{\"holders\": n, \"durability\": word}}, with n from 1 to {most}, or empty");
+        let wanted =
+            format!("{{\"holders\": n, \"durability\": word}}, with n from 1 to {most}, or empty");
         Problem::new(Code::BadRequest, format!("the body must be {wanted}"))
     })
 }
 
 /// `PUT /v1/databases/{db}`: 201 when it is new, 200 when it was there as it is asked for.
-pub(super) async fn create(member: &Member, name: &DatabaseName, call: Call) -> Result<Response, Problem> {
-    let SettingsDocument { holders: asked, durability: word } = settings(call).await?;
+pub(super) async fn create(
+    member: &Member,
+    name: &DatabaseName,
+    call: Call,
+) -> Result<Response, Problem> {
+    let SettingsDocument {
+        holders: asked,
+        durability: word,
+    } = settings(call).await?;
     let durability = word.as_deref().map(usual_durability).transpose()?;
     let wanted = member.settings_for(asked, durability).await?;
     enough_members(member, wanted.holders).await?;
@@ -175,32 +255,59 @@ pub(super) async fn create(member: &Member, name: &DatabaseName, call: Call) -> 
     };
     let view = member.view(name.clone()).await?;
     if let Some(asked) = asked.filter(|asked| *asked != view.holders) {
-        let detail = format!("{name} already exists with {} holders, not {asked}; use `kvdb db holders` or PATCH", view.holders);
+        let detail = format!(
+            "{name} already exists with {} holders, not {asked}; use `kvdb db holders` or PATCH",
+            view.holders
+        );
         return Err(Problem::new(Code::DatabaseExists, detail));
     }
     if let Some(asked) = durability.filter(|asked| *asked != view.durability) {
         let (found, asked) = (durability_word(view.durability), durability_word(asked));
-        let detail = format!("{name} already exists with durability {found}, not {asked}; use `kvdb db durability` or PATCH");
+        let detail = format!(
+            "{name} already exists with durability {found}, not {asked}; use `kvdb db durability` or PATCH"
+        );
         return Err(Problem::new(Code::DatabaseExists, detail));
     }
-    json(status, &json!({ "name": name.as_str(), "id": view.database.to_string(), "holders": view.holders }))
+    json(
+        status,
+        &json!({ "name": name.as_str(), "id": view.database.to_string(), "holders": view.holders }),
+    )
 }
 
 /// `PATCH /v1/databases/{db}`
-pub(super) async fn change(member: &Member, name: &DatabaseName, call: Call) -> Result<Response, Problem> {
+pub(super) async fn change(
+    member: &Member,
+    name: &DatabaseName,
+    call: Call,
+) -> Result<Response, Problem> {
     match settings(call).await? {
-        SettingsDocument { holders: Some(wanted), durability } => {
+        SettingsDocument {
+            holders: Some(wanted),
+            durability,
+        } => {
             let durability = durability.as_deref().map(usual_durability).transpose()?;
             enough_members(member, wanted).await?;
             member.fleet().reconfigure(name, wanted, durability).await?;
-            json(StatusCode::OK, &json!({ "name": name.as_str(), "holders": wanted }))
+            json(
+                StatusCode::OK,
+                &json!({ "name": name.as_str(), "holders": wanted }),
+            )
         }
-        SettingsDocument { holders: None, durability: Some(word) } => {
+        SettingsDocument {
+            holders: None,
+            durability: Some(word),
+        } => {
             let durability = usual_durability(&word)?;
             member.fleet().set_durability(name, durability).await?;
-            json(StatusCode::OK, &json!({ "name": name.as_str(), "durability": durability_word(durability) }))
+            json(
+                StatusCode::OK,
+                &json!({ "name": name.as_str(), "durability": durability_word(durability) }),
+            )
         }
-        _ => Err(Problem::new(Code::BadRequest, "the body must be {\"holders\": n}, {\"durability\": word} or both")),
+        _ => Err(Problem::new(
+            Code::BadRequest,
+            "the body must be {\"holders\": n}, {\"durability\": word} or both",
+        )),
     }
 }
 
@@ -208,26 +315,39 @@ pub(super) async fn change(member: &Member, name: &DatabaseName, call: Call) -> 
 fn usual_durability(word: &str) -> Result<hoarder::Durability, Problem> {
     match durability(word)? {
         Asked::Fleet(durability) => Ok(durability),
-        Asked::Store(_) => {
-            Err(Problem::new(Code::BadRequest, "a fleet database's durability must be require(k), prefer(k) or local"))
-        }
+        Asked::Store(_) => Err(Problem::new(
+            Code::BadRequest,
+            "a fleet database's durability must be require(k), prefer(k) or local",
+        )),
     }
 }
 
 async fn enough_members(member: &Member, holders: u8) -> Result<(), Problem> {
-    let members = member.fleet().look(|fleet, _| fleet.membership().known()).await?;
+    let members = member
+        .fleet()
+        .look(|fleet, _| fleet.membership().known())
+        .await?;
     if usize::from(holders) <= members {
         return Ok(());
     }
-    let detail = format!("cannot place {holders} holders in a fleet of {members}; add members or use fewer holders");
+    let detail = format!(
+        "cannot place {holders} holders in a fleet of {members}; add members or use fewer holders"
+    );
     Err(Problem::new(Code::BadRequest, detail).with_limit(members))
 }
 
 /// `DELETE /v1/databases/{db}`: dropped in the whole fleet.
-pub(super) async fn drop(member: &Member, name: &DatabaseName, call: Call) -> Result<Response, Problem> {
+pub(super) async fn drop(
+    member: &Member,
+    name: &DatabaseName,
+    call: Call,
+) -> Result<Response, Problem> {
     call.query.finish()?;
     member.fleet().drop_database(name).await?;
-    json(StatusCode::OK, &json!({ "name": name.as_str(), "dropped": true }))
+    json(
+        StatusCode::OK,
+        &json!({ "name": name.as_str(), "dropped": true }),
+    )
 }
 
 /// Which member is to hold nothing, or may hold again.
@@ -241,29 +361,66 @@ struct DrainDocument {
 /// `POST /v1/fleet/drain`: this node, or the one that is named.
 pub(super) async fn drain(member: &Member, call: Call, asker: Asker) -> Result<Response, Problem> {
     let bad = |what: String| {
-        Problem::new(Code::BadRequest, format!("the body must be {{\"peer_id\": …, \"draining\": …}}, or empty: {what}"))
+        Problem::new(
+            Code::BadRequest,
+            format!("the body must be {{\"peer_id\": …, \"draining\": …}}, or empty: {what}"),
+        )
     };
-    let body = body::read(call.body.clone(), &call.headers, MAX_JSON_BODY_BYTES, Code::BodyTooLong).await?;
+    let body = body::read(
+        call.body.clone(),
+        &call.headers,
+        MAX_JSON_BODY_BYTES,
+        Code::BodyTooLong,
+    )
+    .await?;
     let document = if body.is_empty() {
-        DrainDocument { peer_id: None, draining: None }
+        DrainDocument {
+            peer_id: None,
+            draining: None,
+        }
     } else {
         serde_json::from_slice(&body).map_err(|error| bad(error.to_string()))?
     };
-    let parse = |text: String| text.parse::<PeerId>().map_err(|error| bad(format!("{text:?}: {error}")));
-    let peer = document.peer_id.map(parse).transpose()?.unwrap_or(member.0.me);
+    let parse = |text: String| {
+        text.parse::<PeerId>()
+            .map_err(|error| bad(format!("{text:?}: {error}")))
+    };
+    let peer = document
+        .peer_id
+        .map(parse)
+        .transpose()?
+        .unwrap_or(member.0.me);
     let draining = document.draining.unwrap_or(true);
     if peer == member.0.me {
         call.query.finish()?;
         member.fleet().drain(draining).await?;
-        return json(StatusCode::OK, &json!({ "peer_id": peer.to_string(), "draining": draining }));
+        return json(
+            StatusCode::OK,
+            &json!({ "peer_id": peer.to_string(), "draining": draining }),
+        );
     }
     if asker == Asker::Member {
-        return Err(Problem::new(Code::BadRequest, "a drain request cannot be forwarded twice"));
+        return Err(Problem::new(
+            Code::BadRequest,
+            "a drain request cannot be forwarded twice",
+        ));
     }
-    if !member.fleet().look(move |fleet, _| fleet.membership().is_member(&peer)).await? {
-        return Err(Problem::new(Code::NoMember, format!("{peer} is not a fleet member; see `kvdb members`")));
+    if !member
+        .fleet()
+        .look(move |fleet, _| fleet.membership().is_member(&peer))
+        .await?
+    {
+        return Err(Problem::new(
+            Code::NoMember,
+            format!("{peer} is not a fleet member; see `kvdb members`"),
+        ));
     }
-    match member.0.forwarder.send(peer, &call, Body::from(body), member.counters()).await {
+    match member
+        .0
+        .forwarder
+        .send(peer, &call, Body::from(body), member.counters())
+        .await
+    {
         Passed::Answer(response) => Ok(response),
         _ => Err(Problem::new(
             Code::NotReady,
@@ -286,11 +443,18 @@ pub(in super::super) async fn create_configured(member: Member, databases: Vec<D
             match looked.await {
                 Ok((true, _)) => break,
                 Ok((false, true)) => {
-                    let create = async { member.fleet().create(&name, member.settings_for(None, None).await?).await };
+                    let create = async {
+                        member
+                            .fleet()
+                            .create(&name, member.settings_for(None, None).await?)
+                            .await
+                    };
                     match create.await {
                         Ok(_) => break,
                         Err(FleetError::Closed) => return,
-                        Err(error) => tracing::debug!(%name, %error, "cannot create configured database yet; retrying"),
+                        Err(error) => {
+                            tracing::debug!(%name, %error, "cannot create configured database yet; retrying")
+                        }
                     }
                 }
                 Ok((false, false)) => {}
@@ -310,7 +474,10 @@ impl Member {
     ) -> Result<DatabaseSettings, FleetError> {
         match (holders, durability, self.0.defaults) {
             (None, None, DatabaseDefaults::Automatic) => self.fleet().default_settings().await,
-            _ => Ok(DatabaseSettings { holders: holders.unwrap_or(self.0.holders), durability }),
+            _ => Ok(DatabaseSettings {
+                holders: holders.unwrap_or(self.0.holders),
+                durability,
+            }),
         }
     }
 
@@ -324,7 +491,10 @@ impl Member {
             Err(FleetError::NoDatabase) => return Err(no_database(&shown)),
             placement => placement?,
         };
-        let view = self.fleet().look(move |fleet, _| fleet.database_view(&name)).await?;
+        let view = self
+            .fleet()
+            .look(move |fleet, _| fleet.database_view(&name))
+            .await?;
         view.ok_or_else(|| no_database(&shown))
     }
 }

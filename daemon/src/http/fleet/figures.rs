@@ -89,30 +89,59 @@ impl Counters {
                 bucket.fetch_add(1, Ordering::Relaxed);
             }
         }
-        self.sum_us.fetch_add(u64::try_from(time.as_micros()).unwrap_or(0), Ordering::Relaxed);
+        self.sum_us.fetch_add(
+            u64::try_from(time.as_micros()).unwrap_or(0),
+            Ordering::Relaxed,
+        );
         self.writes.fetch_add(1, Ordering::Relaxed);
     }
 
     fn render(&self, text: &mut Text) {
         for (metric, help) in [
             (WRITES, "Fleet writes, by outcome."),
-            (FORWARDED, "Requests forwarded to other members, by outcome."),
-            (TAKEN, "Requests received from other nodes, by kind of sender."),
+            (
+                FORWARDED,
+                "Requests forwarded to other members, by outcome.",
+            ),
+            (
+                TAKEN,
+                "Requests received from other nodes, by kind of sender.",
+            ),
         ] {
             text.metric(metric, "counter", help);
-            for ((_, _, label), counter) in COUNTED.iter().zip(&self.counts).filter(|((_, of, _), _)| *of == metric) {
-                text.sample(metric, &format!("outcome=\"{label}\""), counter.load(Ordering::Relaxed));
+            for ((_, _, label), counter) in COUNTED
+                .iter()
+                .zip(&self.counts)
+                .filter(|((_, of, _), _)| *of == metric)
+            {
+                text.sample(
+                    metric,
+                    &format!("outcome=\"{label}\""),
+                    counter.load(Ordering::Relaxed),
+                );
             }
         }
         let name = "kvdb_fleet_write_seconds";
-        text.metric(name, "histogram", "Write latency in seconds, from request to response.");
+        text.metric(
+            name,
+            "histogram",
+            "Write latency in seconds, from request to response.",
+        );
         for (bound, bucket) in BUCKETS_MS.iter().zip(&self.buckets) {
             let bound = Duration::from_millis(*bound).as_secs_f64();
-            text.sample(&format!("{name}_bucket"), &format!("le=\"{bound}\""), bucket.load(Ordering::Relaxed));
+            text.sample(
+                &format!("{name}_bucket"),
+                &format!("le=\"{bound}\""),
+                bucket.load(Ordering::Relaxed),
+            );
         }
         let writes = self.writes.load(Ordering::Relaxed);
         text.sample(&format!("{name}_bucket"), "le=\"+Inf\"", writes);
-        text.sample(&format!("{name}_sum"), "", Duration::from_micros(self.sum_us.load(Ordering::Relaxed)).as_secs_f64());
+        text.sample(
+            &format!("{name}_sum"),
+            "",
+            Duration::from_micros(self.sum_us.load(Ordering::Relaxed)).as_secs_f64(),
+        );
         text.sample(&format!("{name}_count"), "", writes);
     }
 }
@@ -127,7 +156,10 @@ impl Member {
     /// # Errors
     /// With the cause, when it cannot.
     pub(in super::super) async fn check_ready(&self) -> Result<(), Problem> {
-        let cause = self.fleet().look(hoarder::Controller::unready_cause).await?;
+        let cause = self
+            .fleet()
+            .look(hoarder::Controller::unready_cause)
+            .await?;
         cause.map_or(Ok(()), |cause| Err(Problem::new(Code::NotCaughtUp, cause)))
     }
 
@@ -135,42 +167,109 @@ impl Member {
     pub(in super::super) async fn render(&self, text: &mut Text) -> Result<(), Problem> {
         let figures = self.figures().await?;
         for (name, help, value) in [
-            ("kvdb_fleet_members", "Members of the fleet, dead ones included.", figures.known),
-            ("kvdb_fleet_members_live", "Live members, this one included.", figures.live),
+            (
+                "kvdb_fleet_members",
+                "Members of the fleet, dead ones included.",
+                figures.known,
+            ),
+            (
+                "kvdb_fleet_members_live",
+                "Live members, this one included.",
+                figures.live,
+            ),
             (
                 "kvdb_fleet_frozen",
                 "1 while fewer than half of the members are live: no database moves.",
                 usize::from(figures.frozen),
             ),
-            ("kvdb_fleet_draining", "1 while this member is draining.", usize::from(figures.draining)),
-            ("kvdb_fleet_databases", "Databases of the fleet.", figures.databases),
-            ("kvdb_fleet_serving", "Databases of which this node is a ready holder.", figures.serving),
-            ("kvdb_fleet_waiting_writes", "Writes awaiting confirmation on this member.", figures.waiting),
-            ("kvdb_fleet_calls", "Fleet calls in progress.", figures.calls),
+            (
+                "kvdb_fleet_draining",
+                "1 while this member is draining.",
+                usize::from(figures.draining),
+            ),
+            (
+                "kvdb_fleet_databases",
+                "Databases of the fleet.",
+                figures.databases,
+            ),
+            (
+                "kvdb_fleet_serving",
+                "Databases of which this node is a ready holder.",
+                figures.serving,
+            ),
+            (
+                "kvdb_fleet_waiting_writes",
+                "Writes awaiting confirmation on this member.",
+                figures.waiting,
+            ),
+            (
+                "kvdb_fleet_calls",
+                "Fleet calls in progress.",
+                figures.calls,
+            ),
         ] {
             text.metric(name, "gauge", help);
             text.sample(name, "", value);
         }
-        text.metric("kvdb_fleet_claims", "gauge", "Claims of this member, by state.");
+        text.metric(
+            "kvdb_fleet_claims",
+            "gauge",
+            "Claims of this member, by state.",
+        );
         for state in [ClaimState::Joining, ClaimState::Ready, ClaimState::Leaving] {
             let count = figures.claims.get(&state).copied().unwrap_or(0);
-            text.sample("kvdb_fleet_claims", &format!("state=\"{}\"", claim_state(state)), count);
+            text.sample(
+                "kvdb_fleet_claims",
+                &format!("state=\"{}\"", claim_state(state)),
+                count,
+            );
         }
-        text.metric("kvdb_fleet_heartbeats_total", "counter", "Heartbeats received, by validity.");
-        for heard in [Heard::Counted, Heard::Unconfirmed, Heard::Old, Heard::Stranger, Heard::Forged, Heard::Malformed] {
+        text.metric(
+            "kvdb_fleet_heartbeats_total",
+            "counter",
+            "Heartbeats received, by validity.",
+        );
+        for heard in [
+            Heard::Counted,
+            Heard::Unconfirmed,
+            Heard::Old,
+            Heard::Stranger,
+            Heard::Forged,
+            Heard::Malformed,
+        ] {
             let count = figures.heard.get(&heard).copied().unwrap_or(0);
-            text.sample("kvdb_fleet_heartbeats_total", &format!("worth=\"{}\"", worth(heard)), count);
+            text.sample(
+                "kvdb_fleet_heartbeats_total",
+                &format!("worth=\"{}\"", worth(heard)),
+                count,
+            );
         }
-        text.metric("kvdb_fleet_refused_records_total", "counter", "Invalid registry entries rejected.");
+        text.metric(
+            "kvdb_fleet_refused_records_total",
+            "counter",
+            "Invalid registry entries rejected.",
+        );
         text.sample("kvdb_fleet_refused_records_total", "", figures.refused);
         let (open, closed) = self.fleet().open_databases();
-        text.metric("kvdb_fleet_open_databases", "gauge", "Fleet databases open on this member.");
+        text.metric(
+            "kvdb_fleet_open_databases",
+            "gauge",
+            "Fleet databases open on this member.",
+        );
         text.sample("kvdb_fleet_open_databases", "", open);
         let name = "kvdb_fleet_closed_databases_total";
-        text.metric(name, "counter", "Idle databases closed to stay within the open database limit.");
+        text.metric(
+            name,
+            "counter",
+            "Idle databases closed to stay within the open database limit.",
+        );
         text.sample(name, "", closed);
         let name = "kvdb_fleet_lost_frames_total";
-        text.metric(name, "counter", "Outgoing frames dropped because the queue was full or the member was unreachable.");
+        text.metric(
+            name,
+            "counter",
+            "Outgoing frames dropped because the queue was full or the member was unreachable.",
+        );
         let (full, unreached) = self.fleet().lost_frames();
         text.sample(name, "why=\"full\"", full);
         text.sample(name, "why=\"unreached\"", unreached);
@@ -186,7 +285,12 @@ pub(in super::super) async fn status(member: &Member) -> Result<Value, Problem> 
         FleetStatus {
             stats: describe(&fleet.figures(now)),
             not_ready: fleet.unready_cause(now),
-            waiting: waiting.map(|waiting| WaitingDatabase { name: waiting.name.to_string(), cause: waiting.cause }).collect(),
+            waiting: waiting
+                .map(|waiting| WaitingDatabase {
+                    name: waiting.name.to_string(),
+                    cause: waiting.cause,
+                })
+                .collect(),
         }
     });
     Ok(json!(status.await?))
@@ -212,9 +316,23 @@ struct WaitingDatabase {
 
 /// Figures as JSON.
 pub(super) fn describe(figures: &Figures) -> Value {
-    let Figures { known, live, epoch, settled, frozen, cut_off, twice, checked, draining, .. } = figures;
-    let claims: serde_json::Map<String, Value> =
-        figures.claims.iter().map(|(state, count)| (claim_state(*state).to_owned(), json!(count))).collect();
+    let Figures {
+        known,
+        live,
+        epoch,
+        settled,
+        frozen,
+        cut_off,
+        twice,
+        checked,
+        draining,
+        ..
+    } = figures;
+    let claims: serde_json::Map<String, Value> = figures
+        .claims
+        .iter()
+        .map(|(state, count)| (claim_state(*state).to_owned(), json!(count)))
+        .collect();
     json!({
         "members": known, "live": live, "epoch": format!("{epoch:?}"), "settled": settled, "frozen": frozen, "cut_off": cut_off,
         "twice": twice, "checked": checked, "draining": draining, "databases": figures.databases, "serving": figures.serving,
@@ -257,11 +375,23 @@ mod tests {
         let mut text = Text::default();
         counters.render(&mut text);
         let text = text.into_string();
-        assert_eq!(text.lines().filter(|line| line.contains("outcome=\"") && line.ends_with(" 1")).count(), COUNTED.len());
-        for line in
-            ["_bucket{le=\"0.001\"} 1", "_bucket{le=\"0.01\"} 2", "_bucket{le=\"1\"} 3", "_bucket{le=\"10\"} 3", "_count 4"]
-        {
-            assert!(text.contains(&format!("kvdb_fleet_write_seconds{line}")), "{line}\n{text}");
+        assert_eq!(
+            text.lines()
+                .filter(|line| line.contains("outcome=\"") && line.ends_with(" 1"))
+                .count(),
+            COUNTED.len()
+        );
+        for line in [
+            "_bucket{le=\"0.001\"} 1",
+            "_bucket{le=\"0.01\"} 2",
+            "_bucket{le=\"1\"} 3",
+            "_bucket{le=\"10\"} 3",
+            "_count 4",
+        ] {
+            assert!(
+                text.contains(&format!("kvdb_fleet_write_seconds{line}")),
+                "{line}\n{text}"
+            );
         }
     }
 }

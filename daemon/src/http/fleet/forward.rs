@@ -26,7 +26,10 @@ use super::super::stall::{Impatient, patience};
 use super::super::watch::LAST_EVENT_ID;
 use super::Member;
 use super::figures::{Counted, Counters};
-use crate::limits::{FORWARD_HEAD_TIMEOUT, FORWARD_SILENCE, MAX_FORWARDED, MAX_HEAD_BYTES, MAX_MEMBER_REQUESTS, MAX_WAIT_MS};
+use crate::limits::{
+    FORWARD_HEAD_TIMEOUT, FORWARD_SILENCE, MAX_FORWARDED, MAX_HEAD_BYTES, MAX_MEMBER_REQUESTS,
+    MAX_WAIT_MS,
+};
 use crate::problem::{Code, Problem};
 
 /// The protocol between members.
@@ -36,7 +39,8 @@ pub(super) const HOLDERS: &str = "kvdb-holders";
 /// Headers of a client's request that mean something to a read.
 const REQUEST_HEADERS: [HeaderName; 2] = [header::IF_NONE_MATCH, LAST_EVENT_ID];
 /// Headers of an answer that concern one connection only.
-const CONNECTION_HEADERS: [HeaderName; 3] = [header::CONNECTION, header::TRANSFER_ENCODING, header::DATE];
+const CONNECTION_HEADERS: [HeaderName; 3] =
+    [header::CONNECTION, header::TRANSFER_ENCODING, header::DATE];
 /// Immediate resends of a read whose stream was reset. libp2p-stream queues one inbound stream and drops the next, so even a
 /// healthy member loses some of a burst.
 const MAX_RESENDS: usize = 2;
@@ -61,7 +65,11 @@ pub(super) enum Passed {
 
 impl Forwarder {
     pub(super) fn new(fleet: Fleet, streams: Streams) -> Self {
-        Self { fleet, streams, places: Arc::new(Semaphore::new(MAX_FORWARDED)) }
+        Self {
+            fleet,
+            streams,
+            places: Arc::new(Semaphore::new(MAX_FORWARDED)),
+        }
     }
 
     /// Serves what other members pass on, until the node closes.
@@ -76,7 +84,13 @@ impl Forwarder {
             while let Some((peer, stream)) = incoming.next().await {
                 // Nothing is awaited here: libp2p-stream drops inbound streams while one waits to be accepted.
                 match Arc::clone(&places).try_acquire_owned() {
-                    Ok(place) => drop(tokio::spawn(admit(peer, stream, app.clone(), member.clone(), place))),
+                    Ok(place) => drop(tokio::spawn(admit(
+                        peer,
+                        stream,
+                        app.clone(),
+                        member.clone(),
+                        place,
+                    ))),
                     // The sender tries another holder.
                     Err(_) => member.counters().count(Counted::Overload),
                 }
@@ -90,12 +104,21 @@ impl Forwarder {
     }
 
     /// As [`Forwarder::pass_on`], with a body.
-    pub(super) async fn send(&self, peer: PeerId, call: &Call, body: Body, counters: &Counters) -> Passed {
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else { return Passed::Full(MAX_FORWARDED) };
+    pub(super) async fn send(
+        &self,
+        peer: PeerId,
+        call: &Call,
+        body: Body,
+        counters: &Counters,
+    ) -> Passed {
+        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
+            return Passed::Full(MAX_FORWARDED);
+        };
         let began = Instant::now();
         let mut answered = self.exchange(peer, call, body).await;
         for _ in 0..MAX_RESENDS {
-            if answered.is_ok() || !call.method.is_safe() || began.elapsed() >= FORWARD_HEAD_TIMEOUT {
+            if answered.is_ok() || !call.method.is_safe() || began.elapsed() >= FORWARD_HEAD_TIMEOUT
+            {
                 break;
             }
             answered = self.exchange(peer, call, Body::empty()).await;
@@ -111,7 +134,11 @@ impl Forwarder {
         if let Some(holders) = answered.headers().get(HOLDERS) {
             counters.count(Counted::StaleView);
             let text = holders.to_str().unwrap_or_default();
-            return Passed::StaleView(text.split(',').filter_map(|peer| peer.parse().ok()).collect());
+            return Passed::StaleView(
+                text.split(',')
+                    .filter_map(|peer| peer.parse().ok())
+                    .collect(),
+            );
         }
         counters.count(Counted::PassedOn);
         let (mut head, body) = answered.into_parts();
@@ -119,18 +146,32 @@ impl Forwarder {
             head.headers.remove(name);
         }
         let kind = Kind::of(&head.headers);
-        Passed::Answer(Response::from_parts(head, relay(body, kind, self.fleet.clone(), peer, place)))
+        Passed::Answer(Response::from_parts(
+            head,
+            relay(body, kind, self.fleet.clone(), peer, place),
+        ))
     }
 
-    async fn exchange(&self, peer: PeerId, call: &Call, body: Body) -> Result<Response<hyper::body::Incoming>, String> {
-        let opened = timeout(FORWARD_HEAD_TIMEOUT, self.streams.clone().open(peer, PROTOCOL)).await;
+    async fn exchange(
+        &self,
+        peer: PeerId,
+        call: &Call,
+        body: Body,
+    ) -> Result<Response<hyper::body::Incoming>, String> {
+        let opened = timeout(
+            FORWARD_HEAD_TIMEOUT,
+            self.streams.clone().open(peer, PROTOCOL),
+        )
+        .await;
         let stream = opened.map_err(|_| "timed out opening a stream".to_owned())??;
         let io = TokioIo::new(stream.compat());
         let shaken = hyper::client::conn::http1::handshake(io).await;
         let (mut sender, connection) = shaken.map_err(|error| error.to_string())?;
         // Ends with the answer's body, or when that is dropped.
         tokio::spawn(async move { drop(connection.await) });
-        let mut request = Request::builder().method(call.method.clone()).uri(call.target.clone());
+        let mut request = Request::builder()
+            .method(call.method.clone())
+            .uri(call.target.clone());
         request = request.header(header::HOST, "member");
         for name in &REQUEST_HEADERS {
             for value in call.headers.get_all(name) {
@@ -140,15 +181,23 @@ impl Forwarder {
         let request = request.body(body).map_err(|error| error.to_string())?;
         let patience = FORWARD_HEAD_TIMEOUT + waits(call);
         let answered = timeout(patience, sender.send_request(request)).await;
-        answered.map_err(|_| "timed out waiting for a response".to_owned())?.map_err(|error| error.to_string())
+        answered
+            .map_err(|_| "timed out waiting for a response".to_owned())?
+            .map_err(|error| error.to_string())
     }
 }
 
 /// How long the request itself asks the other one to wait before it answers.
 pub(super) fn waits(call: &Call) -> Duration {
-    let asked = ["wait", "timeout_ms"].iter().filter_map(|name| call.query.peek(name)?.parse::<u64>().ok()).max();
-    let usual =
-        if call.query.peek("at").is_some() || call.query.peek("dot").is_some() { crate::limits::DEFAULT_WAIT_MS } else { 0 };
+    let asked = ["wait", "timeout_ms"]
+        .iter()
+        .filter_map(|name| call.query.peek(name)?.parse::<u64>().ok())
+        .max();
+    let usual = if call.query.peek("at").is_some() || call.query.peek("dot").is_some() {
+        crate::limits::DEFAULT_WAIT_MS
+    } else {
+        0
+    };
     Duration::from_millis(asked.unwrap_or(usual).min(MAX_WAIT_MS))
 }
 
@@ -182,27 +231,47 @@ impl Kind {
 }
 
 /// The body of an answer, at the pace of the client.
-fn relay(body: hyper::body::Incoming, kind: Kind, fleet: Fleet, peer: PeerId, place: OwnedSemaphorePermit) -> Body {
+fn relay(
+    body: hyper::body::Incoming,
+    kind: Kind,
+    fleet: Fleet,
+    peer: PeerId,
+    place: OwnedSemaphorePermit,
+) -> Body {
     let data = Body::new(body).into_data_stream();
-    Body::from_stream(futures::stream::unfold(Some((data, fleet, place)), move |state| async move {
-        let (mut data, fleet, place) = state?;
-        let next = tokio::select! {
-            biased;
-            next = timeout(FORWARD_SILENCE, data.next()) => next,
-            () = fleet.unresponsive_for(peer, LISTING_GRACE) => return Some((kind.last_words("it stopped responding"), None)),
-        };
-        match next {
-            Ok(None) => None,
-            Ok(Some(Ok(chunk))) => Some((Ok(chunk), Some((data, fleet, place)))),
-            Ok(Some(Err(error))) => Some((kind.last_words(&error.to_string()), None)),
-            Err(_) => Some((kind.last_words("idle timeout"), None)),
-        }
-    }))
+    Body::from_stream(futures::stream::unfold(
+        Some((data, fleet, place)),
+        move |state| async move {
+            let (mut data, fleet, place) = state?;
+            let next = tokio::select! {
+                biased;
+                next = timeout(FORWARD_SILENCE, data.next()) => next,
+                () = fleet.unresponsive_for(peer, LISTING_GRACE) => return Some((kind.last_words("it stopped responding"), None)),
+            };
+            match next {
+                Ok(None) => None,
+                Ok(Some(Ok(chunk))) => Some((Ok(chunk), Some((data, fleet, place)))),
+                Ok(Some(Err(error))) => Some((kind.last_words(&error.to_string()), None)),
+                Err(_) => Some((kind.last_words("idle timeout"), None)),
+            }
+        },
+    ))
 }
 
 /// Serves a stream if it comes from a member.
-async fn admit(peer: PeerId, stream: Stream, app: App, member: Member, place: OwnedSemaphorePermit) {
-    if member.fleet().look(move |fleet, _| fleet.membership().is_member(&peer)).await == Ok(true) {
+async fn admit(
+    peer: PeerId,
+    stream: Stream,
+    app: App,
+    member: Member,
+    place: OwnedSemaphorePermit,
+) {
+    if member
+        .fleet()
+        .look(move |fleet, _| fleet.membership().is_member(&peer))
+        .await
+        == Ok(true)
+    {
         member.counters().count(Counted::Taken);
         serve(stream, app, place).await;
     } else {
@@ -251,27 +320,61 @@ mod tests {
         let text = std::str::from_utf8(&lines).unwrap();
         let record: serde_json::Value = serde_json::from_str(text.trim()).unwrap();
         assert_eq!(record["error"]["code"], "not_ready");
-        assert!(text.starts_with('\n'), "half a line before it stays half a line");
+        assert!(
+            text.starts_with('\n'),
+            "half a line before it stays half a line"
+        );
         assert!(Kind::Other.last_words("gone").is_err());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn so_many_requests_are_passed_on_at_once_and_the_next_is_told_the_number() {
         let dir = tempfile::tempdir().unwrap();
-        let network = Some(NetworkOptions { listen: Vec::new(), ..NetworkOptions::default() });
-        let node = Node::open(NodeOptions { network, ..NodeOptions::new(dir.path()) }).await.unwrap();
-        let options = hoarder::controller::Options { members: [node.peer_id()].into(), ..Default::default() };
-        let fleet = Fleet::start(node.clone(), dir.path().to_owned(), options).await.unwrap();
+        let network = Some(NetworkOptions {
+            listen: Vec::new(),
+            ..NetworkOptions::default()
+        });
+        let node = Node::open(NodeOptions {
+            network,
+            ..NodeOptions::new(dir.path())
+        })
+        .await
+        .unwrap();
+        let options = hoarder::controller::Options {
+            members: [node.peer_id()].into(),
+            ..Default::default()
+        };
+        let fleet = Fleet::start(node.clone(), dir.path().to_owned(), options)
+            .await
+            .unwrap();
         let forwarder = Forwarder::new(fleet.clone(), node.streams().unwrap());
-        let (method, target, query) = (Method::GET, "/".parse().unwrap(), Query::parse(None).unwrap());
-        let call = Call { method, target, query, headers: HeaderMap::new(), body: Upload::new(Body::empty()) };
+        let (method, target, query) = (
+            Method::GET,
+            "/".parse().unwrap(),
+            Query::parse(None).unwrap(),
+        );
+        let call = Call {
+            method,
+            target,
+            query,
+            headers: HeaderMap::new(),
+            body: Upload::new(Body::empty()),
+        };
         let (nobody, counters) = (PeerId::random(), Counters::default());
         // All but one are under way: this one is let in, and reaches nobody.
         let others = u32::try_from(MAX_FORWARDED - 1).unwrap();
-        let under_way = Arc::clone(&forwarder.places).try_acquire_many_owned(others).unwrap();
-        assert!(matches!(forwarder.pass_on(nobody, &call, &counters).await, Passed::Missed));
+        let under_way = Arc::clone(&forwarder.places)
+            .try_acquire_many_owned(others)
+            .unwrap();
+        assert!(matches!(
+            forwarder.pass_on(nobody, &call, &counters).await,
+            Passed::Missed
+        ));
         let last = Arc::clone(&forwarder.places).try_acquire_owned().unwrap();
-        assert!(matches!(forwarder.pass_on(nobody, &call, &counters).await, Passed::Full(MAX_FORWARDED)));
+        assert!(matches!(
+            forwarder.pass_on(nobody, &call, &counters).await,
+            Passed::Full(MAX_FORWARDED)
+        ));
         drop((under_way, last));
         fleet.close().await;
         node.close().await.unwrap();

@@ -59,12 +59,26 @@ pub(super) enum Asker {
 
 impl Member {
     /// Serves this member; `None` without a network.
-    pub(super) fn new(fleet: Fleet, node: &Node, config: &FleetConfig, defaults: DatabaseDefaults) -> Option<Self> {
+    pub(super) fn new(
+        fleet: Fleet,
+        node: &Node,
+        config: &FleetConfig,
+        defaults: DatabaseDefaults,
+    ) -> Option<Self> {
         let forwarder = forward::Forwarder::new(fleet.clone(), node.streams()?);
         let (me, holders, deadline) = (node.peer_id(), config.holders, config.deadline);
         let dead_after = config.options.membership.dead_after;
         let counters = figures::Counters::default();
-        Some(Self(Arc::new(Inner { fleet, me, holders, defaults, deadline, dead_after, forwarder, counters })))
+        Some(Self(Arc::new(Inner {
+            fleet,
+            me,
+            holders,
+            defaults,
+            deadline,
+            dead_after,
+            forwarder,
+            counters,
+        })))
     }
 
     pub(super) fn fleet(&self) -> &Fleet {
@@ -87,9 +101,18 @@ impl Member {
 }
 
 /// Answers one request of a client of a fleet, or of another member.
-pub(super) async fn dispatch(app: &App, member: &Member, route: Route, call: Call, asker: Asker) -> Result<Response, Problem> {
+pub(super) async fn dispatch(
+    app: &App,
+    member: &Member,
+    route: Route,
+    call: Call,
+    asker: Asker,
+) -> Result<Response, Problem> {
     if asker == Asker::Member && !is_forwarded(&route) {
-        return Err(Problem::new(Code::Forbidden, "only reads and drain requests can be forwarded"));
+        return Err(Problem::new(
+            Code::Forbidden,
+            "only reads and drain requests can be forwarded",
+        ));
     }
     let answered = match route {
         Route::Members => admin::members(member, call).await,
@@ -105,7 +128,9 @@ pub(super) async fn dispatch(app: &App, member: &Member, route: Route, call: Cal
         Route::CreateDatabase(name) => admin::create(member, &name, call).await,
         Route::ChangeDatabase(name) => admin::change(member, &name, call).await,
         Route::DropDatabase(name) => admin::drop(member, &name, call).await,
-        Route::Key(_, KeyMethod::Put | KeyMethod::Delete, _) | Route::Batch(_) => write::write(member, route, call).await,
+        Route::Key(_, KeyMethod::Put | KeyMethod::Delete, _) | Route::Batch(_) => {
+            write::write(member, route, call).await
+        }
         Route::Verify(ref name)
         | Route::Disagreements(ref name)
         | Route::Quarantine(ref name)
@@ -127,9 +152,13 @@ pub(super) async fn dispatch(app: &App, member: &Member, route: Route, call: Cal
             let name = name.clone();
             read::read(app, member, &name, route, call, asker).await
         }
-        Route::Health | Route::Ready | Route::Metrics | Route::Status | Route::Peers | Route::Dial | Route::Backup => {
-            app.local(route, None, call).await
-        }
+        Route::Health
+        | Route::Ready
+        | Route::Metrics
+        | Route::Status
+        | Route::Peers
+        | Route::Dial
+        | Route::Backup => app.local(route, None, call).await,
     };
     let mut response = match (answered, asker) {
         (Ok(response), _) => response,

@@ -27,19 +27,34 @@ pub(super) async fn apply(member: &Member, call: Call) -> Result<Response, Probl
     let bad = |cause: String| {
         Problem::new(
             Code::BadRequest,
-            format!("the body must be {{\"forget\": [peer id, ...]}}, as in the plan from GET: {cause}"),
+            format!(
+                "the body must be {{\"forget\": [peer id, ...]}}, as in the plan from GET: {cause}"
+            ),
         )
     };
-    let body = body::read(call.body, &call.headers, MAX_JSON_BODY_BYTES, Code::BodyTooLong).await?;
+    let body = body::read(
+        call.body,
+        &call.headers,
+        MAX_JSON_BODY_BYTES,
+        Code::BodyTooLong,
+    )
+    .await?;
     let request: Request = serde_json::from_slice(&body).map_err(|error| bad(error.to_string()))?;
-    let parse = |text: &String| text.parse().map_err(|_| bad(format!("{text:?} is not a peer id")));
+    let parse = |text: &String| {
+        text.parse()
+            .map_err(|_| bad(format!("{text:?} is not a peer id")))
+    };
     let forget: BTreeSet<PeerId> = request.forget.iter().map(parse).collect::<Result<_, _>>()?;
     respond(&member.fleet().recover(&forget).await?, State::Applied)
 }
 
 fn respond(plan: &Plan, state: State) -> Result<Response, Problem> {
     let document = document::Plan {
-        state: if plan.has_changes() { state } else { State::NoChanges },
+        state: if plan.has_changes() {
+            state
+        } else {
+            State::NoChanges
+        },
         majority_lost: plan.majority_lost,
         present: plan.present.iter().map(ToString::to_string).collect(),
         forget: plan.forget.iter().map(ToString::to_string).collect(),
@@ -69,13 +84,19 @@ fn describe_copy(copy: &TrustedCopy) -> document::TrustedCopy {
         CopyKind::Restored => "restored",
         CopyKind::Unverified => "unverified",
     };
-    document::TrustedCopy { peer_id: copy.peer.to_string(), kind: kind.to_owned(), blocks: copy.blocks }
+    document::TrustedCopy {
+        peer_id: copy.peer.to_string(),
+        kind: kind.to_owned(),
+        blocks: copy.blocks,
+    }
 }
 
 impl From<RecoveryError> for Problem {
     fn from(error: RecoveryError) -> Self {
         let code = match error {
-            RecoveryError::Busy | RecoveryError::NoReport { .. } | RecoveryError::NoData => Code::NotReady,
+            RecoveryError::Busy | RecoveryError::NoReport { .. } | RecoveryError::NoData => {
+                Code::NotReady
+            }
             RecoveryError::Forgotten | RecoveryError::NotApproved { .. } => Code::BadRequest,
             RecoveryError::Unconfirmed => Code::RegistryUnconfirmed,
             _ => Code::NoAnswer,

@@ -23,9 +23,26 @@ pub(super) fn with_failover(read: Read, response: Response) -> Response {
         return response;
     }
     let (head, body) = response.into_parts();
-    let from = read.call.query.peek("from").filter(|from| !["now", "list"].contains(from));
-    let id = read.call.headers.get(LAST_EVENT_ID).cloned().or_else(|| from?.parse().ok());
-    let relay = Relay { read, holder, upstream: body.into_data_stream(), events: Events { id, ..Events::default() } };
+    let from = read
+        .call
+        .query
+        .peek("from")
+        .filter(|from| !["now", "list"].contains(from));
+    let id = read
+        .call
+        .headers
+        .get(LAST_EVENT_ID)
+        .cloned()
+        .or_else(|| from?.parse().ok());
+    let relay = Relay {
+        read,
+        holder,
+        upstream: body.into_data_stream(),
+        events: Events {
+            id,
+            ..Events::default()
+        },
+    };
     let chunks = futures::stream::unfold(Some(relay), async |relay| {
         let mut relay = relay?;
         let mut stopping = relay.read.app.stopping();
@@ -39,7 +56,14 @@ pub(super) fn with_failover(read: Read, response: Response) -> Response {
 }
 
 fn remote_holder(read: &Read, response: &Response) -> Option<PeerId> {
-    response.headers().get(SERVED_BY)?.to_str().ok()?.parse().ok().filter(|peer| *peer != read.member.id())
+    response
+        .headers()
+        .get(SERVED_BY)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
+        .filter(|peer| *peer != read.member.id())
 }
 
 struct Relay {
@@ -94,8 +118,15 @@ impl Relay {
         let response = self.read.answer().await?;
         let status = response.status();
         if !status.is_success() {
-            let body = axum::body::to_bytes(response.into_body(), MAX_JSON_BODY_BYTES).await.unwrap_or_default();
-            let unknown = |_| Problem::new(Code::NotReady, format!("the next holder refused the watch with {status}; reconnect"));
+            let body = axum::body::to_bytes(response.into_body(), MAX_JSON_BODY_BYTES)
+                .await
+                .unwrap_or_default();
+            let unknown = |_| {
+                Problem::new(
+                    Code::NotReady,
+                    format!("the next holder refused the watch with {status}; reconnect"),
+                )
+            };
             return Err(serde_json::from_slice(&body).unwrap_or_else(unknown));
         }
         self.holder = remote_holder(&self.read, &response);
@@ -125,17 +156,28 @@ impl Events {
     fn next(&mut self) -> Result<Parsed, Problem> {
         let Some(end) = self.buffer.windows(2).position(|pair| pair == b"\n\n") else {
             if self.buffer.len() > MAX_EVENT_BYTES {
-                return Err(Problem::new(Code::Internal, format!("the holder sent an event of over {MAX_EVENT_BYTES} bytes")));
+                return Err(Problem::new(
+                    Code::Internal,
+                    format!("the holder sent an event of over {MAX_EVENT_BYTES} bytes"),
+                ));
             }
             return Ok(Parsed::Incomplete);
         };
         let event = self.buffer.split_to(end + 2).freeze();
-        let field = |name: &[u8]| event.split(|byte| *byte == b'\n').find_map(|line| Some(line.strip_prefix(name)?.trim_ascii()));
+        let field = |name: &[u8]| {
+            event
+                .split(|byte| *byte == b'\n')
+                .find_map(|line| Some(line.strip_prefix(name)?.trim_ascii()))
+        };
         match field(b"event:") {
             Some(b"end") => return Ok(Parsed::HolderLeft),
             Some(b"error") => {
                 return match serde_json::from_slice(field(b"data:").unwrap_or_default()) {
-                    Ok(ErrorData { error }) if !matches!(error.code, Code::Closed | Code::NotReady) => Err(error),
+                    Ok(ErrorData { error })
+                        if !matches!(error.code, Code::Closed | Code::NotReady) =>
+                    {
+                        Err(error)
+                    }
                     _ => Ok(Parsed::HolderLeft),
                 };
             }
@@ -153,13 +195,19 @@ mod tests {
     use super::*;
 
     fn events(text: &str) -> Events {
-        Events { buffer: text.into(), id: None }
+        Events {
+            buffer: text.into(),
+            id: None,
+        }
     }
 
     #[test]
     fn only_whole_events_are_relayed_and_move_the_position() {
         let mut events = events(": alive\nid: 1\n\nevent: reset\nid: \n");
-        assert_eq!(events.next(), Ok(Parsed::Event(": alive\nid: 1\n\n".into())));
+        assert_eq!(
+            events.next(),
+            Ok(Parsed::Event(": alive\nid: 1\n\n".into()))
+        );
         assert_eq!(events.next(), Ok(Parsed::Incomplete));
         assert_eq!(events.id.as_ref().unwrap(), "1");
         events.buffer.extend_from_slice(b"\n");
@@ -168,10 +216,25 @@ mod tests {
 
     #[test]
     fn departure_fails_over_and_other_errors_end_the_watch() {
-        let error = |code| events(&format!("event: error\ndata: {}\n\n", error_data(Problem::new(code, "")))).next();
-        assert_eq!(events("event: end\ndata: {}\n\n").next(), Ok(Parsed::HolderLeft));
+        let error = |code| {
+            events(&format!(
+                "event: error\ndata: {}\n\n",
+                error_data(Problem::new(code, ""))
+            ))
+            .next()
+        };
+        assert_eq!(
+            events("event: end\ndata: {}\n\n").next(),
+            Ok(Parsed::HolderLeft)
+        );
         assert_eq!(error(Code::Closed), Ok(Parsed::HolderLeft));
         assert_eq!(error(Code::Dropped).unwrap_err().code, Code::Dropped);
-        assert_eq!(events(&"x".repeat(MAX_EVENT_BYTES + 1)).next().unwrap_err().code, Code::Internal);
+        assert_eq!(
+            events(&"x".repeat(MAX_EVENT_BYTES + 1))
+                .next()
+                .unwrap_err()
+                .code,
+            Code::Internal
+        );
     }
 }

@@ -67,10 +67,17 @@ struct InFleet {
 /// `PUT`, `DELETE` and batches of a fleet.
 pub(super) async fn write(member: &Member, route: Route, call: Call) -> Result<Response, Problem> {
     match route {
-        Route::Key(name, KeyMethod::Put, text) => keys::put(&Target::Fleet(member.clone(), name), text, call).await,
-        Route::Key(name, _, text) => keys::delete(&Target::Fleet(member.clone(), name), text, call).await,
+        Route::Key(name, KeyMethod::Put, text) => {
+            keys::put(&Target::Fleet(member.clone(), name), text, call).await
+        }
+        Route::Key(name, _, text) => {
+            keys::delete(&Target::Fleet(member.clone(), name), text, call).await
+        }
         Route::Batch(name) => batch::batch(&Target::Fleet(member.clone(), name), call).await,
-        _ => Err(Problem::new(Code::Internal, "the route is not a write route")),
+        _ => Err(Problem::new(
+            Code::Internal,
+            "the route is not a write route",
+        )),
     }
 }
 
@@ -80,19 +87,33 @@ impl Way {
     /// # Errors
     /// For what is malformed, or said twice.
     pub(in super::super) fn take(headers: &HeaderMap, query: &mut Query) -> Result<Self, Problem> {
-        let asked = either(headers, query, "kvdb-durability", "durability")?.map(|text| durability(&text)).transpose()?;
-        let request = either(headers, query, "kvdb-request", "request")?.map(|text| request_id(&text)).transpose()?;
+        let asked = either(headers, query, "kvdb-durability", "durability")?
+            .map(|text| durability(&text))
+            .transpose()?;
+        let request = either(headers, query, "kvdb-request", "request")?
+            .map(|text| request_id(&text))
+            .transpose()?;
         let deadline = deadline(headers, query)?;
         let attempt = query.take_flag("attempt")?;
-        Ok(Self { asked, request, deadline, attempt })
+        Ok(Self {
+            asked,
+            request,
+            deadline,
+            attempt,
+        })
     }
 }
 
 /// How long a call may take, if it says so.
-pub(super) fn deadline(headers: &HeaderMap, query: &mut Query) -> Result<Option<Duration>, Problem> {
+pub(super) fn deadline(
+    headers: &HeaderMap,
+    query: &mut Query,
+) -> Result<Option<Duration>, Problem> {
     let (low, high) = DEADLINE_MS;
     let text = either(headers, query, "kvdb-deadline-ms", "deadline_ms")?;
-    let millis = text.map(|text| whole_number("deadline_ms", &text, low..=high)).transpose()?;
+    let millis = text
+        .map(|text| whole_number("deadline_ms", &text, low..=high))
+        .transpose()?;
     Ok(millis.map(Duration::from_millis))
 }
 
@@ -100,7 +121,9 @@ pub(super) fn deadline(headers: &HeaderMap, query: &mut Query) -> Result<Option<
 pub(in super::super) fn durability(text: &str) -> Result<Asked, Problem> {
     let holders = |text: &str| {
         let text = text.strip_prefix('(')?.strip_suffix(')')?;
-        text.parse().ok().filter(|k| (1..=hoarder::limits::MAX_HOLDERS).contains(k))
+        text.parse()
+            .ok()
+            .filter(|k| (1..=hoarder::limits::MAX_HOLDERS).contains(k))
     };
     let asked = match text {
         "sync" => Some(Asked::Store(kvdb::Durability::Sync)),
@@ -108,12 +131,23 @@ pub(in super::super) fn durability(text: &str) -> Result<Asked, Problem> {
         "local" => Some(Asked::Fleet(hoarder::Durability::Local)),
         _ => None,
     };
-    let require = || Some(Asked::Fleet(hoarder::Durability::Require(holders(text.strip_prefix("require")?)?)));
-    let prefer = || Some(Asked::Fleet(hoarder::Durability::Prefer(holders(text.strip_prefix("prefer")?)?)));
+    let require = || {
+        Some(Asked::Fleet(hoarder::Durability::Require(holders(
+            text.strip_prefix("require")?,
+        )?)))
+    };
+    let prefer = || {
+        Some(Asked::Fleet(hoarder::Durability::Prefer(holders(
+            text.strip_prefix("prefer")?,
+        )?)))
+    };
     asked.or_else(require).or_else(prefer).ok_or_else(|| {
         let most = hoarder::limits::MAX_HOLDERS;
         let words = "sync or buffered, or in a fleet local, require(k) or prefer(k)";
-        Problem::new(Code::BadRequest, format!("durability={text:?}: expected {words}, with k from 1 to {most}"))
+        Problem::new(
+            Code::BadRequest,
+            format!("durability={text:?}: expected {words}, with k from 1 to {most}"),
+        )
     })
 }
 
@@ -135,15 +169,32 @@ impl Target {
         match self {
             Self::Here(database) => {
                 let batch = match way {
-                    Way { asked: Some(Asked::Fleet(_)), .. } | Way { deadline: Some(_), .. } | Way { attempt: true, .. } => {
+                    Way {
+                        asked: Some(Asked::Fleet(_)),
+                        ..
+                    }
+                    | Way {
+                        deadline: Some(_), ..
+                    }
+                    | Way { attempt: true, .. } => {
                         let detail = "this node is not in a fleet; use durability sync or buffered, without deadline or attempt";
                         return Err(Problem::new(Code::NoFleet, detail));
                     }
-                    Way { asked: Some(Asked::Store(durability)), .. } => batch.durability(durability),
+                    Way {
+                        asked: Some(Asked::Store(durability)),
+                        ..
+                    } => batch.durability(durability),
                     Way { asked: None, .. } => batch,
                 };
-                let batch = if let Some(request) = way.request { batch.request(request) } else { batch };
-                Ok(Done { written: database.batch(batch).await?, fleet: None })
+                let batch = if let Some(request) = way.request {
+                    batch.request(request)
+                } else {
+                    batch
+                };
+                Ok(Done {
+                    written: database.batch(batch).await?,
+                    fleet: None,
+                })
             }
             Self::Fleet(member, name) => member.write(name, batch, way).await,
         }
@@ -161,8 +212,16 @@ impl Member {
             Asked::Store(_) => hoarder::Durability::Local,
         });
         let deadline = way.deadline.unwrap_or(self.0.deadline);
-        let options = WriteOptions { durability, attempt: way.attempt, deadline, ..WriteOptions::default() };
-        let outcome = self.fleet().batch(name, batch.request(request), options).await;
+        let options = WriteOptions {
+            durability,
+            attempt: way.attempt,
+            deadline,
+            ..WriteOptions::default()
+        };
+        let outcome = self
+            .fleet()
+            .batch(name, batch.request(request), options)
+            .await;
         let took = began.elapsed();
         self.counters().took(took);
         self.counters().count(match &outcome {
@@ -174,9 +233,27 @@ impl Member {
             Err(_) => Counted::Refused,
         });
         match outcome {
-            Ok(WriteDone { dot, ops, holders, confirmed, served_by, stale, .. }) => {
-                let fleet = Some(InFleet { holders, served_by, confirmed, stale, request, took });
-                Ok(Done { written: Written { dot, ops }, fleet })
+            Ok(WriteDone {
+                dot,
+                ops,
+                holders,
+                confirmed,
+                served_by,
+                stale,
+                ..
+            }) => {
+                let fleet = Some(InFleet {
+                    holders,
+                    served_by,
+                    confirmed,
+                    stale,
+                    request,
+                    took,
+                });
+                Ok(Done {
+                    written: Written { dot, ops },
+                    fleet,
+                })
             }
             Err(FleetError::NoDatabase) => Err(no_database(name)),
             Err(error) => Err(Problem::from(error).with_request(hex(request))),
@@ -190,8 +267,19 @@ fn hex(request: RequestId) -> String {
 
 impl Done {
     /// The answer, with what the fleet says added to its fields.
-    pub(in super::super) fn answer(&self, fields: &mut Map<String, Value>) -> Result<Response, Problem> {
-        let Some(InFleet { holders, served_by, confirmed, stale, request, took }) = &self.fleet else {
+    pub(in super::super) fn answer(
+        &self,
+        fields: &mut Map<String, Value>,
+    ) -> Result<Response, Problem> {
+        let Some(InFleet {
+            holders,
+            served_by,
+            confirmed,
+            stale,
+            request,
+            took,
+        }) = &self.fleet
+        else {
             return json(StatusCode::OK, fields);
         };
         let holders: Vec<String> = holders.iter().map(ToString::to_string).collect();
@@ -202,9 +290,14 @@ impl Done {
         }
         fields.insert("served_by".into(), json!(served_by.to_string()));
         fields.insert("request".into(), json!(hex(*request)));
-        fields.insert("took_ms".into(), json!((took.as_secs_f64() * 1e6).round() / 1e3));
+        fields.insert(
+            "took_ms".into(),
+            json!((took.as_secs_f64() * 1e6).round() / 1e3),
+        );
         let mut response = json(StatusCode::OK, fields)?;
-        response.headers_mut().insert(SERVED_BY, keys::text_header(&served_by.to_string()));
+        response
+            .headers_mut()
+            .insert(SERVED_BY, keys::text_header(&served_by.to_string()));
         Ok(response)
     }
 }
@@ -240,20 +333,38 @@ mod tests {
             "prefer(-1)",
             "local(1)",
         ] {
-            assert_eq!(durability(text).unwrap_err().code, Code::BadRequest, "{text:?}");
+            assert_eq!(
+                durability(text).unwrap_err().code,
+                Code::BadRequest,
+                "{text:?}"
+            );
         }
     }
 
     #[test]
     fn headers_and_parameters_say_the_same_and_not_both() {
         let take = |headers: &[(&'static str, &str)], query: &str| {
-            let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+            let headers = headers
+                .iter()
+                .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+                .collect();
             Way::take(&headers, &mut Query::parse(Some(query)).unwrap())
         };
         let id = "0123456789abcdef0123456789abcdef";
-        let by_query = take(&[], &format!("durability=require(2)&deadline_ms=500&request={id}")).unwrap();
-        let by_header =
-            take(&[("kvdb-durability", "require(2)"), ("kvdb-deadline-ms", "500"), ("kvdb-request", id)], "").unwrap();
+        let by_query = take(
+            &[],
+            &format!("durability=require(2)&deadline_ms=500&request={id}"),
+        )
+        .unwrap();
+        let by_header = take(
+            &[
+                ("kvdb-durability", "require(2)"),
+                ("kvdb-deadline-ms", "500"),
+                ("kvdb-request", id),
+            ],
+            "",
+        )
+        .unwrap();
         assert_eq!(by_query, by_header);
         assert_eq!(by_query.deadline, Some(Duration::from_millis(500)));
         for (headers, query) in [
@@ -263,7 +374,11 @@ mod tests {
             (&[("kvdb-deadline-ms", "x")], ""),
             (&[("kvdb-request", "12")], ""),
         ] {
-            assert_eq!(take(headers, query).unwrap_err().code, Code::BadRequest, "{headers:?} {query}");
+            assert_eq!(
+                take(headers, query).unwrap_err().code,
+                Code::BadRequest,
+                "{headers:?} {query}"
+            );
         }
     }
 }

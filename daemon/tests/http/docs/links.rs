@@ -8,8 +8,13 @@ fn relative_links_and_anchors_resolve() {
     for page in Page::all() {
         for link in page.links().filter(|link| !link.contains("://")) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { page.path.clone() } else { page.path.with_file_name(file) };
-            let resolves = target.exists() && (anchor.is_empty() || Page::read(target).anchors().any(|found| found == anchor));
+            let target = if file.is_empty() {
+                page.path.clone()
+            } else {
+                page.path.with_file_name(file)
+            };
+            let resolves = target.exists()
+                && (anchor.is_empty() || Page::read(target).anchors().any(|found| found == anchor));
             if !resolves {
                 broken.push(format!("{}: {link}", page.path.display()));
             }
@@ -21,8 +26,15 @@ fn relative_links_and_anchors_resolve() {
 #[test]
 fn pages_with_rust_examples_are_doctests() {
     let doctests = std::fs::read_to_string(root().join("tests/src/lib.rs")).unwrap();
-    for page in Page::all().iter().filter(|page| page.blocks.iter().any(|block| block.language.starts_with("rust"))) {
+    for page in Page::all().iter().filter(|page| {
+        page.blocks
+            .iter()
+            .any(|block| block.language.starts_with("rust"))
+    }) {
         let path = page.path.strip_prefix(root()).unwrap().display();
-        assert!(doctests.contains(&format!("\"../../{path}\"")), "include {path} in tests/src/lib.rs");
+        assert!(
+            doctests.contains(&format!("\"../../{path}\"")),
+            "include {path} in tests/src/lib.rs"
+        );
     }
 }

@@ -25,13 +25,23 @@ impl Page {
     pub(super) fn read(path: impl AsRef<Path>) -> Self {
         let path = root().join(path);
         let text = fs::read_to_string(&path).unwrap();
-        let mut page = Self { path, prose: String::new(), blocks: Vec::new() };
+        let mut page = Self {
+            path,
+            prose: String::new(),
+            blocks: Vec::new(),
+        };
         let mut lines = text.split_inclusive('\n');
         while let Some(line) = lines.next() {
             match line.strip_prefix("```") {
                 Some(language) => {
-                    let code = lines.by_ref().take_while(|line| !line.starts_with("```")).collect();
-                    page.blocks.push(CodeBlock { language: language.trim().to_owned(), code });
+                    let code = lines
+                        .by_ref()
+                        .take_while(|line| !line.starts_with("```"))
+                        .collect();
+                    page.blocks.push(CodeBlock {
+                        language: language.trim().to_owned(),
+                        code,
+                    });
                 }
                 None => page.prose.push_str(line),
             }
@@ -45,7 +55,8 @@ impl Page {
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
                 let path = entry.path();
-                if entry.file_name().to_string_lossy().starts_with('.') || path.ends_with("target") {
+                if entry.file_name().to_string_lossy().starts_with('.') || path.ends_with("target")
+                {
                     continue;
                 }
                 if entry.file_type().unwrap().is_dir() {
@@ -60,20 +71,36 @@ impl Page {
     }
 
     pub(super) fn links(&self) -> impl Iterator<Item = &str> {
-        self.prose.split("](").skip(1).filter_map(|rest| rest.split(')').next())
+        self.prose
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split(')').next())
     }
 
     /// The anchors that GitHub derives from the headings.
     pub(super) fn anchors(&self) -> impl Iterator<Item = String> {
-        self.prose.lines().filter(|line| line.starts_with('#')).map(|line| {
-            let title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-            title.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
-        })
+        self.prose
+            .lines()
+            .filter(|line| line.starts_with('#'))
+            .map(|line| {
+                let title = line
+                    .trim_start_matches('#')
+                    .trim()
+                    .to_lowercase()
+                    .replace(' ', "-");
+                title
+                    .chars()
+                    .filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_'))
+                    .collect()
+            })
     }
 
     /// The cells of every table row.
     pub(super) fn rows(&self) -> impl Iterator<Item = Vec<&str>> {
-        self.prose.lines().filter_map(|line| line.strip_prefix('|')).map(|row| row.split('|').map(str::trim).collect())
+        self.prose
+            .lines()
+            .filter_map(|line| line.strip_prefix('|'))
+            .map(|row| row.split('|').map(str::trim).collect())
     }
 }
 

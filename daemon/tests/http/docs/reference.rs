@@ -12,7 +12,10 @@ fn assert_same<T: Ord + std::fmt::Debug>(documented: &BTreeSet<T>, actual: &BTre
     let missing: Vec<_> = actual.difference(documented).collect();
     let unknown: Vec<_> = documented.difference(actual).collect();
     assert!(!actual.is_empty());
-    assert!(missing.is_empty() && unknown.is_empty(), "undocumented: {missing:?}; not in the program: {unknown:?}");
+    assert!(
+        missing.is_empty() && unknown.is_empty(),
+        "undocumented: {missing:?}; not in the program: {unknown:?}"
+    );
 }
 
 fn first_column(page: &Page) -> impl Iterator<Item = &str> {
@@ -21,7 +24,11 @@ fn first_column(page: &Page) -> impl Iterator<Item = &str> {
 
 /// The help text of a command such as `kvdb db create`.
 fn help(name: &str) -> String {
-    let output = command(&[]).args(name.split(' ').skip(1)).arg("-h").output().unwrap();
+    let output = command(&[])
+        .args(name.split(' ').skip(1))
+        .arg("-h")
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{name} -h failed");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -32,10 +39,15 @@ fn commands() -> BTreeMap<String, String> {
     let mut pending = vec!["kvdb".to_owned()];
     while let Some(name) = pending.pop() {
         let text = help(&name);
-        let sections = text.split("\n\n").filter_map(|section| section.split_once(":\n"));
-        let listed =
-            sections.filter(|(heading, _)| heading.to_lowercase().ends_with("commands")).flat_map(|(_, list)| list.lines());
-        let children = listed.filter_map(|line| line.split_whitespace().next()).filter(|child| *child != "help");
+        let sections = text
+            .split("\n\n")
+            .filter_map(|section| section.split_once(":\n"));
+        let listed = sections
+            .filter(|(heading, _)| heading.to_lowercase().ends_with("commands"))
+            .flat_map(|(_, list)| list.lines());
+        let children = listed
+            .filter_map(|line| line.split_whitespace().next())
+            .filter(|child| *child != "help");
         pending.extend(children.map(|child| format!("{name} {child}")));
         commands.insert(name, text);
     }
@@ -43,7 +55,8 @@ fn commands() -> BTreeMap<String, String> {
 }
 
 fn flags(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| !c.is_alphanumeric() && c != '-').filter(|word| word.starts_with("--"))
+    text.split(|c: char| !c.is_alphanumeric() && c != '-')
+        .filter(|word| word.starts_with("--"))
 }
 
 #[test]
@@ -52,10 +65,18 @@ fn cli_reference_has_every_command_and_only_real_flags() {
     let page = Page::read("docs/reference/cli.md");
     let mut documented = BTreeSet::new();
     for usage in first_column(&page).filter(|usage| usage.starts_with("kvdb ")) {
-        let words: Vec<_> = usage.split(' ').take_while(|word| word.starts_with(char::is_lowercase)).collect();
-        let help = commands.get(&words.join(" ")).unwrap_or_else(|| panic!("no such command: {usage}"));
+        let words: Vec<_> = usage
+            .split(' ')
+            .take_while(|word| word.starts_with(char::is_lowercase))
+            .collect();
+        let help = commands
+            .get(&words.join(" "))
+            .unwrap_or_else(|| panic!("no such command: {usage}"));
         for flag in flags(usage) {
-            assert!(flags(help).any(|known| known == flag), "no flag {flag} in {usage}");
+            assert!(
+                flags(help).any(|known| known == flag),
+                "no flag {flag} in {usage}"
+            );
         }
         documented.extend((1..=words.len()).map(|length| words[..length].join(" ")));
     }
@@ -65,21 +86,38 @@ fn cli_reference_has_every_command_and_only_real_flags() {
 #[test]
 fn configuration_reference_has_every_setting() {
     let page = Page::read("docs/reference/configuration.md");
-    let documented = first_column(&page).map(|key| key.replace('.', "_").to_uppercase()).collect();
+    let documented = first_column(&page)
+        .map(|key| key.replace('.', "_").to_uppercase())
+        .collect();
     let help = help("kvdb run");
-    let variables = help.split("[env: KVDB_").skip(1).filter_map(|rest| rest.split(['=', ']']).next());
-    assert_same(&documented, &variables.filter(|name| *name != "CONFIG").map(str::to_owned).collect());
+    let variables = help
+        .split("[env: KVDB_")
+        .skip(1)
+        .filter_map(|rest| rest.split(['=', ']']).next());
+    assert_same(
+        &documented,
+        &variables
+            .filter(|name| *name != "CONFIG")
+            .map(str::to_owned)
+            .collect(),
+    );
 }
 
 #[test]
 fn setting_a_documented_default_changes_nothing() {
     let resolve = |setting: &str| {
-        let raw: Raw = toml::from_str(&format!("data_dir = 'data'\nfleet.single = true\n{setting}")).unwrap();
+        let raw: Raw = toml::from_str(&format!(
+            "data_dir = 'data'\nfleet.single = true\n{setting}"
+        ))
+        .unwrap();
         format!("{:?}", Config::resolve(raw).unwrap())
     };
     let defaults = resolve("");
     let page = Page::read("docs/reference/configuration.md");
-    let rows: Vec<_> = page.rows().filter(|row| row[1].starts_with('`') && row[0] != "`fleet.single`").collect();
+    let rows: Vec<_> = page
+        .rows()
+        .filter(|row| row[1].starts_with('`') && row[0] != "`fleet.single`")
+        .collect();
     assert!(!rows.is_empty());
     for row in rows {
         let setting = format!("{} = {}", row[0], row[1]).replace('`', "");
@@ -92,16 +130,31 @@ fn error_reference_has_every_code_with_its_status() {
     let parse = |name: &str| serde_json::from_value::<Code>(name.into());
     // Serde lists all variants when it rejects an unknown one.
     let variants = parse("?").unwrap_err().to_string();
-    let actual = code_spans(&variants).skip(1).map(|name| (parse(name).unwrap().status().0, name)).collect();
+    let actual = code_spans(&variants)
+        .skip(1)
+        .map(|name| (parse(name).unwrap().status().0, name))
+        .collect();
     let page = Page::read("docs/reference/errors.md");
-    let rows = page.rows().filter_map(|row| Some((row[0].parse::<u16>().ok()?, row[1])));
-    let documented = rows.flat_map(|(status, names)| code_spans(names).map(move |name| (status, name))).collect();
+    let rows = page
+        .rows()
+        .filter_map(|row| Some((row[0].parse::<u16>().ok()?, row[1])));
+    let documented = rows
+        .flat_map(|(status, names)| code_spans(names).map(move |name| (status, name)))
+        .collect();
     assert_same(&documented, &actual);
 }
 
 #[test]
 fn metrics_reference_has_every_metric() {
-    let metrics = TestNode::fleet(1)[0].send("GET", "/metrics", &[], b"").text();
-    let actual = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
-    assert_same(&first_column(&Page::read("docs/reference/metrics.md")).collect(), &actual);
+    let metrics = TestNode::fleet(1)[0]
+        .send("GET", "/metrics", &[], b"")
+        .text();
+    let actual = metrics
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
+        .collect();
+    assert_same(
+        &first_column(&Page::read("docs/reference/metrics.md")).collect(),
+        &actual,
+    );
 }

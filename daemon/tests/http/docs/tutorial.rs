@@ -20,8 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// Searches below the ephemeral range, so that no outgoing connection takes a port while its node restarts.
 fn free_base_port() -> u16 {
     let candidates = (0..100).map(|_| rand::random_range(30_500..32_700));
-    let mut free =
-        candidates.filter(|&base| (base..base + PORT_COUNT).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()));
+    let mut free = candidates.filter(|&base| {
+        (base..base + PORT_COUNT).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
+    });
     free.next().expect("a range of free ports")
 }
 
@@ -32,7 +33,10 @@ fn run(script: &str, dir: &Path) -> bool {
         .args(["-euxo", "pipefail", "-c", script])
         .current_dir(dir)
         .env_clear()
-        .env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap()))
+        .env(
+            "PATH",
+            format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap()),
+        )
         .stdin(Stdio::null())
         .stderr(File::create(dir.join("shell.log")).unwrap())
         .process_group(0)
@@ -49,11 +53,19 @@ fn run(script: &str, dir: &Path) -> bool {
 
 fn log_tails(dir: &Path) -> String {
     let mut tails = String::new();
-    let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let files = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     for path in files.filter(|path| path.extension().is_some_and(|extension| extension == "log")) {
         let log = fs::read_to_string(&path).unwrap();
         let lines: Vec<_> = log.lines().collect();
-        writeln!(tails, "{}:\n{}", path.display(), lines[lines.len().saturating_sub(15)..].join("\n")).unwrap();
+        writeln!(
+            tails,
+            "{}:\n{}",
+            path.display(),
+            lines[lines.len().saturating_sub(15)..].join("\n")
+        )
+        .unwrap();
     }
     tails
 }
@@ -61,7 +73,12 @@ fn log_tails(dir: &Path) -> String {
 #[test]
 fn tutorial_commands_succeed_and_print_the_documented_output() {
     let page = Page::read("docs/tutorial.md");
-    let blocks = |language: &'static str| page.blocks.iter().enumerate().filter(move |(_, block)| block.language == language);
+    let blocks = |language: &'static str| {
+        page.blocks
+            .iter()
+            .enumerate()
+            .filter(move |(_, block)| block.language == language)
+    };
     let mut script = "curl --version >/dev/null\n".to_owned();
     for (index, block) in blocks("sh") {
         writeln!(script, "exec >{index}.out\n{}", block.code).unwrap();
@@ -70,9 +87,18 @@ fn tutorial_commands_succeed_and_print_the_documented_output() {
     let script = script.replace(BASE_PORT, &format!("PORT={}", free_base_port()));
 
     let dir = tempfile::tempdir().unwrap();
-    assert!(run(&script, dir.path()), "the tutorial failed or timed out\n{}", log_tails(dir.path()));
+    assert!(
+        run(&script, dir.path()),
+        "the tutorial failed or timed out\n{}",
+        log_tails(dir.path())
+    );
     for (index, expected) in blocks("text") {
         let output = fs::read_to_string(dir.path().join(format!("{}.out", index - 1))).unwrap();
-        assert_eq!(output.trim_end(), expected.code.trim_end(), "output of:\n{}", page.blocks[index - 1].code);
+        assert_eq!(
+            output.trim_end(),
+            expected.code.trim_end(),
+            "output of:\n{}",
+            page.blocks[index - 1].code
+        );
     }
 }

@@ -27,12 +27,27 @@ pub(super) struct Failover {
 }
 
 impl Failover {
-    pub(super) fn new(fleet: &Fleet, database: DatabaseName, watch: WatchOptions, options: ReadOptions, current: Begun) -> Self {
+    pub(super) fn new(
+        fleet: &Fleet,
+        database: DatabaseName,
+        watch: WatchOptions,
+        options: ReadOptions,
+        current: Begun,
+    ) -> Self {
         let (position, restart) = match watch.from {
             WatchFrom::Token(token) => (Some(token.into()), watch.from(WatchFrom::Now)),
             WatchFrom::Now | WatchFrom::List => (None, watch),
         };
-        Self { fleet: WeakFleet::new(fleet), database, restart, options, current, position, announced: None, failures: 0 }
+        Self {
+            fleet: WeakFleet::new(fleet),
+            database,
+            restart,
+            options,
+            current,
+            position,
+            announced: None,
+            failures: 0,
+        }
     }
 
     pub(super) fn into_stream(self) -> BoxStream<'static, Result<(Source, Piece), FleetError>> {
@@ -56,14 +71,22 @@ impl Failover {
                 None => "the holder ended the watch".to_owned(),
             };
             // An error that recurs at once, such as a corrupt block, must reach the caller.
-            self.failures = if waiting.elapsed() < WATCH_CHECK_INTERVAL { self.failures + 1 } else { 0 };
+            self.failures = if waiting.elapsed() < WATCH_CHECK_INTERVAL {
+                self.failures + 1
+            } else {
+                0
+            };
             if self.failures > MAX_FORWARDS {
                 return Err(FleetError::CutShort { cause });
             }
             match self.reopen().await {
                 Ok(Some(reset)) => return Ok(Piece::Event(reset)),
                 Ok(None) => {}
-                Err(error) => return Err(FleetError::CutShort { cause: format!("{cause}; no holder took over: {error}") }),
+                Err(error) => {
+                    return Err(FleetError::CutShort {
+                        cause: format!("{cause}; no holder took over: {error}"),
+                    });
+                }
             }
         }
     }
@@ -87,10 +110,19 @@ impl Failover {
     }
 
     fn advance(&mut self, token: WatchToken) {
-        if self.position.as_ref().is_some_and(|position| position.token().revision() < token.revision()) {
+        if self
+            .position
+            .as_ref()
+            .is_some_and(|position| position.token().revision() < token.revision())
+        {
             self.failures = 0;
         }
-        self.position = Some(self.announced.clone().filter(|cursor| cursor.token() == token).unwrap_or_else(|| token.into()));
+        self.position = Some(
+            self.announced
+                .clone()
+                .filter(|cursor| cursor.token() == token)
+                .unwrap_or_else(|| token.into()),
+        );
     }
 
     /// Continues at any ready holder. Returns a reset if the watch had to start over.
@@ -100,8 +132,10 @@ impl Failover {
         tokio::time::sleep(AGAIN).await;
         let fleet = self.fleet.upgrade().ok_or(FleetError::Closed)?;
         if let Some(cursor) = &self.position {
-            let question =
-                Question::PortableWatch(self.restart.clone().from(WatchFrom::Token(cursor.token())), Some(cursor.clone()));
+            let question = Question::PortableWatch(
+                self.restart.clone().from(WatchFrom::Token(cursor.token())),
+                Some(cursor.clone()),
+            );
             match fleet.reading(&self.database, question, self.options).await {
                 Err(FleetError::TooOld) => self.position = None,
                 resumed => {
@@ -110,7 +144,16 @@ impl Failover {
                 }
             }
         }
-        self.current = fleet.reading(&self.database, Question::PortableWatch(self.restart.clone(), None), self.options).await?;
-        Ok(Some(WatchEvent { change: WatchChange::Reset, token: None }))
+        self.current = fleet
+            .reading(
+                &self.database,
+                Question::PortableWatch(self.restart.clone(), None),
+                self.options,
+            )
+            .await?;
+        Ok(Some(WatchEvent {
+            change: WatchChange::Reset,
+            token: None,
+        }))
     }
 }

@@ -11,7 +11,9 @@ use tokio::time::sleep;
 use super::Readings;
 use crate::driver::{Command, Lost, Room};
 use crate::fleet::{Fleet, ReadOptions, Serving};
-use crate::limits::{LINK_PROBE_INTERVAL, STREAM_PROBE_INTERVAL, WATCH_CHECK_FAILURES, WATCH_CHECK_INTERVAL};
+use crate::limits::{
+    LINK_PROBE_INTERVAL, STREAM_PROBE_INTERVAL, WATCH_CHECK_FAILURES, WATCH_CHECK_INTERVAL,
+};
 
 /// A handle that does not keep the node in the fleet, for streams that may outlive the user's handles.
 #[derive(Clone)]
@@ -25,19 +27,48 @@ pub(super) struct WeakFleet {
 
 impl WeakFleet {
     pub(super) fn new(fleet: &Fleet) -> Self {
-        let Fleet { commands, lost, room, me, readings } = fleet.clone();
-        Self { commands: commands.downgrade(), readings: Arc::downgrade(&readings), lost, room, me }
+        let Fleet {
+            commands,
+            lost,
+            room,
+            me,
+            readings,
+        } = fleet.clone();
+        Self {
+            commands: commands.downgrade(),
+            readings: Arc::downgrade(&readings),
+            lost,
+            room,
+            me,
+        }
     }
 
     pub(super) fn upgrade(&self) -> Option<Fleet> {
-        let Self { commands, readings, lost, room, me } = self.clone();
-        Some(Fleet { commands: commands.upgrade()?, readings: readings.upgrade()?, lost, room, me })
+        let Self {
+            commands,
+            readings,
+            lost,
+            room,
+            me,
+        } = self.clone();
+        Some(Fleet {
+            commands: commands.upgrade()?,
+            readings: readings.upgrade()?,
+            lost,
+            room,
+            me,
+        })
     }
 
     /// Runs a check as a task, so that a reader that stops polling holds neither a handle nor a slot in the command queue.
     /// `false` if the fleet is gone.
-    async fn check<F: Future<Output = bool> + Send + 'static>(&self, check: impl FnOnce(Fleet) -> F) -> bool {
-        let Some(fleet) = self.upgrade() else { return false };
+    async fn check<F: Future<Output = bool> + Send + 'static>(
+        &self,
+        check: impl FnOnce(Fleet) -> F,
+    ) -> bool {
+        let Some(fleet) = self.upgrade() else {
+            return false;
+        };
         tokio::spawn(check(fleet)).await.unwrap_or(false)
     }
 
@@ -47,7 +78,10 @@ impl WeakFleet {
         let mut silent = Duration::ZERO;
         loop {
             sleep(STREAM_PROBE_INTERVAL).await;
-            if self.check(|fleet| async move { fleet.any_responds(&[peer]).await }).await {
+            if self
+                .check(|fleet| async move { fleet.any_responds(&[peer]).await })
+                .await
+            {
                 silent = Duration::ZERO;
             } else if silent >= grace {
                 return;
@@ -62,7 +96,11 @@ impl Fleet {
     /// Resolves once a read is better retried elsewhere: `peer` is unresponsive and another of `holders` is not. A slow holder
     /// without an alternative is never given up.
     pub async fn failover_due(&self, peer: PeerId, holders: &[PeerId]) {
-        let others: Vec<PeerId> = holders.iter().copied().filter(|other| *other != peer).collect();
+        let others: Vec<PeerId> = holders
+            .iter()
+            .copied()
+            .filter(|other| *other != peer)
+            .collect();
         loop {
             self.unresponsive(peer).await;
             if self.any_responds(&others).await {
@@ -87,7 +125,9 @@ impl Fleet {
             while failures < WATCH_CHECK_FAILURES {
                 sleep(WATCH_CHECK_INTERVAL).await;
                 let database = database.clone();
-                let connected = fleet.check(|fleet| async move { fleet.receives_writes(&database).await }).await;
+                let connected = fleet
+                    .check(|fleet| async move { fleet.receives_writes(&database).await })
+                    .await;
                 failures = if connected { 0 } else { failures + 1 };
             }
         }
@@ -101,7 +141,10 @@ impl Fleet {
         {
             return true;
         }
-        let options = ReadOptions { deadline: WATCH_CHECK_INTERVAL, ..ReadOptions::default() };
+        let options = ReadOptions {
+            deadline: WATCH_CHECK_INTERVAL,
+            ..ReadOptions::default()
+        };
         matches!(self.readable(database, options).await, Ok(Serving::Here(_)))
     }
 
@@ -109,7 +152,8 @@ impl Fleet {
     async fn any_responds(&self, peers: &[PeerId]) -> bool {
         let mut responds = false;
         for &peer in peers {
-            responds |= peer != self.me && self.ask(|reply| Command::Monitor(peer, reply)).await == Ok(true);
+            responds |= peer != self.me
+                && self.ask(|reply| Command::Monitor(peer, reply)).await == Ok(true);
         }
         responds
     }

@@ -28,7 +28,13 @@ pub(super) struct Hearing {
 
 impl Hearing {
     pub(super) fn new(interval: Duration) -> Self {
-        Self { interval, connected: BTreeSet::new(), until: BTreeMap::new(), by_time: BTreeSet::new(), silent: BTreeMap::new() }
+        Self {
+            interval,
+            connected: BTreeSet::new(),
+            until: BTreeMap::new(),
+            by_time: BTreeSet::new(),
+            silent: BTreeMap::new(),
+        }
     }
 
     pub(super) fn connected(&mut self, peer: PeerId) {
@@ -63,27 +69,53 @@ impl Hearing {
     }
 
     pub(super) fn unsubscribed(&mut self, peer: &PeerId, database: &DatabaseId) {
-        let at = self.until.get_mut(peer).and_then(|databases| databases.remove(database));
+        let at = self
+            .until
+            .get_mut(peer)
+            .and_then(|databases| databases.remove(database));
         if let Some((at, _)) = at {
             self.by_time.remove(&(at, *peer, *database));
         }
     }
 
     pub(super) fn heard(&mut self, peer: PeerId, database: DatabaseId, now: Moment) {
-        if let Some((_, interval)) = self.until.get(&peer).and_then(|databases| databases.get(&database)).copied() {
+        if let Some((_, interval)) = self
+            .until
+            .get(&peer)
+            .and_then(|databases| databases.get(&database))
+            .copied()
+        {
             self.set(peer, database, interval, now);
         }
     }
 
     /// As [`Self::heard`]; what was heard is its own announcement, which says how long the next one may take.
-    pub(super) fn announced(&mut self, peer: PeerId, database: DatabaseId, interval: Duration, now: Moment) {
-        if self.until.get(&peer).is_some_and(|databases| databases.contains_key(&database)) {
-            self.set(peer, database, interval.clamp(REBROADCAST_INTERVAL.0, REBROADCAST_INTERVAL.1), now);
+    pub(super) fn announced(
+        &mut self,
+        peer: PeerId,
+        database: DatabaseId,
+        interval: Duration,
+        now: Moment,
+    ) {
+        if self
+            .until
+            .get(&peer)
+            .is_some_and(|databases| databases.contains_key(&database))
+        {
+            self.set(
+                peer,
+                database,
+                interval.clamp(REBROADCAST_INTERVAL.0, REBROADCAST_INTERVAL.1),
+                now,
+            );
         }
     }
 
     pub(super) fn subscribers(&self, database: DatabaseId) -> impl Iterator<Item = PeerId> + '_ {
-        self.until.iter().filter(move |(_, databases)| databases.contains_key(&database)).map(|(peer, _)| *peer)
+        self.until
+            .iter()
+            .filter(move |(_, databases)| databases.contains_key(&database))
+            .map(|(peer, _)| *peer)
     }
 
     pub(super) fn wake(&self) -> Option<Moment> {
@@ -93,7 +125,12 @@ impl Hearing {
     /// Peers that have been silent too long, each with one of its databases; not the same again soon.
     pub(super) fn deaf(&mut self, now: Moment) -> Vec<(PeerId, DatabaseId)> {
         let mut deaf = BTreeMap::new();
-        while let Some((_, peer, database)) = self.by_time.first().copied().filter(|(at, _, _)| *at <= now) {
+        while let Some((_, peer, database)) = self
+            .by_time
+            .first()
+            .copied()
+            .filter(|(at, _, _)| *at <= now)
+        {
             if deaf.insert(peer, database).is_none() {
                 *self.silent.entry(peer).or_default() += 1;
             }
@@ -103,9 +140,19 @@ impl Hearing {
     }
 
     fn set(&mut self, peer: PeerId, database: DatabaseId, interval: Duration, now: Moment) {
-        let doublings = self.silent.get(&peer).copied().unwrap_or(0).min(MAX_DOUBLINGS);
+        let doublings = self
+            .silent
+            .get(&peer)
+            .copied()
+            .unwrap_or(0)
+            .min(MAX_DOUBLINGS);
         let until = now + interval * DEAF_AFTER_INTERVALS * (1 << doublings);
-        if let Some((before, _)) = self.until.entry(peer).or_default().insert(database, (until, interval)) {
+        if let Some((before, _)) = self
+            .until
+            .entry(peer)
+            .or_default()
+            .insert(database, (until, interval))
+        {
             self.by_time.remove(&(before, peer, database));
         }
         self.by_time.insert((until, peer, database));

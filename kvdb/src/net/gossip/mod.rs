@@ -19,9 +19,10 @@ use libp2p::identity::{PublicKey, ed25519};
 use super::Moment;
 use super::budget::{self, Budget};
 use super::limits::{
-    GOSSIP_BLOCK_COST, GOSSIP_COST, GOSSIP_COST_PER_PEER, GOSSIP_COST_PER_PEER_PER_SECOND, GOSSIP_COST_PER_SECOND,
-    MAX_ANNOUNCE_INTERVALS, MAX_BOOTS_PER_PUBLISHER, MAX_GOSSIP_AHEAD, MAX_GOSSIP_BLOCK_BYTES, MAX_GOSSIP_PAUSE,
-    MAX_PUBLISHERS_PER_DATABASE, MAX_SYNC_GAP, MIN_ANNOUNCE_GAP, RELAY_ANNOUNCE_GAP,
+    GOSSIP_BLOCK_COST, GOSSIP_COST, GOSSIP_COST_PER_PEER, GOSSIP_COST_PER_PEER_PER_SECOND,
+    GOSSIP_COST_PER_SECOND, MAX_ANNOUNCE_INTERVALS, MAX_BOOTS_PER_PUBLISHER, MAX_GOSSIP_AHEAD,
+    MAX_GOSSIP_BLOCK_BYTES, MAX_GOSSIP_PAUSE, MAX_PUBLISHERS_PER_DATABASE, MAX_SYNC_GAP,
+    MIN_ANNOUNCE_GAP, RELAY_ANNOUNCE_GAP,
 };
 use super::local::Locals;
 use super::wire::{Announce, Message, WireError};
@@ -172,7 +173,10 @@ pub struct GossipMachine {
 
 impl std::fmt::Debug for GossipMachine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GossipMachine").field("topics", &self.topics).field("hearing", &self.hearing).finish_non_exhaustive()
+        f.debug_struct("GossipMachine")
+            .field("topics", &self.topics)
+            .field("hearing", &self.hearing)
+            .finish_non_exhaustive()
     }
 }
 
@@ -188,11 +192,29 @@ impl GossipMachine {
     ) -> Self {
         let hearing = Hearing::new(options.interval);
         let budget = Budget::new(
-            budget::Rate { burst: GOSSIP_COST_PER_PEER, per_second: GOSSIP_COST_PER_PEER_PER_SECOND },
-            budget::Rate { burst: GOSSIP_COST, per_second: GOSSIP_COST_PER_SECOND },
+            budget::Rate {
+                burst: GOSSIP_COST_PER_PEER,
+                per_second: GOSSIP_COST_PER_PEER_PER_SECOND,
+            },
+            budget::Rate {
+                burst: GOSSIP_COST,
+                per_second: GOSSIP_COST_PER_SECOND,
+            },
         );
         let (topics, due, out) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
-        Self { me, options, topics, due, hearing, counter: 0, budget, random, signer, verifier, out }
+        Self {
+            me,
+            options,
+            topics,
+            due,
+            hearing,
+            counter: 0,
+            budget,
+            random,
+            signer,
+            verifier,
+            out,
+        }
     }
 
     /// Processes one input.
@@ -206,13 +228,26 @@ impl GossipMachine {
                     self.out.push(Output::Unsubscribe(database));
                 }
             }
-            Input::Advanced { database, progress, fed } => self.advanced(database, progress, fed, now),
-            Input::Message { database, from, data } => {
+            Input::Advanced {
+                database,
+                progress,
+                fed,
+            } => self.advanced(database, progress, fed, now),
+            Input::Message {
+                database,
+                from,
+                data,
+            } => {
                 self.hearing.heard(from, database, now);
                 let verdict = self.judge(database, from, data, locals, now);
                 self.out.insert(0, Output::Verdict(verdict));
             }
-            Input::Delivered { database, from, author, merged } => {
+            Input::Delivered {
+                database,
+                from,
+                author,
+                merged,
+            } => {
                 if !merged {
                     self.start_sync(database, from, author, None);
                 }
@@ -232,7 +267,12 @@ impl GossipMachine {
     /// When `Tick` is wanted.
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
-        self.due.first().map(|(at, _)| *at).into_iter().chain(self.hearing.wake()).min()
+        self.due
+            .first()
+            .map(|(at, _)| *at)
+            .into_iter()
+            .chain(self.hearing.wake())
+            .min()
     }
 
     /// Peers that are subscribed to the topic of a database.
@@ -243,7 +283,13 @@ impl GossipMachine {
     fn opened(&mut self, database: DatabaseId, now: Moment) {
         let announce_at = now + self.jittered(self.options.interval);
         let (rate, publishers) = (Rate::new(now), BTreeMap::new());
-        let topic = Topic { rate, stirred_at: now, announce_at, announced_at: None, publishers };
+        let topic = Topic {
+            rate,
+            stirred_at: now,
+            announce_at,
+            announced_at: None,
+            publishers,
+        };
         match self.topics.insert(database, topic) {
             None => self.out.push(Output::Subscribe(database)),
             Some(before) => {
@@ -271,12 +317,16 @@ impl GossipMachine {
     /// nothing.
     fn interval(&self, stirred_at: Moment, now: Moment) -> Duration {
         let longest = (self.options.interval * MAX_ANNOUNCE_INTERVALS).min(MAX_SYNC_GAP);
-        now.saturating_sub(stirred_at).min(longest).max(self.options.interval)
+        now.saturating_sub(stirred_at)
+            .min(longest)
+            .max(self.options.interval)
     }
 
     /// There is something to hear of, or somebody to hear it: announcements come by the shortest interval again.
     fn stir(&mut self, database: DatabaseId, now: Moment) {
-        let Some(topic) = self.topics.get_mut(&database) else { return };
+        let Some(topic) = self.topics.get_mut(&database) else {
+            return;
+        };
         topic.stirred_at = now;
         if topic.announce_at > now + self.options.interval * 13 / 10 {
             let at = now + self.jittered(self.options.interval);
@@ -285,19 +335,28 @@ impl GossipMachine {
     }
 
     fn advanced(&mut self, database: DatabaseId, progress: &Progress, fed: bool, now: Moment) {
-        let Some(topic) = self.topics.get_mut(&database) else { return };
+        let Some(topic) = self.topics.get_mut(&database) else {
+            return;
+        };
         let mut unsent = progress.sealed_overflow;
         for block in progress.sealed.iter().filter(|_| !fed) {
             let bytes = block.bytes();
             if bytes.len() <= MAX_GOSSIP_BLOCK_BYTES && topic.rate.allows(bytes.len(), now) {
-                self.out.push(Output::Publish(database, Message::Block(bytes.clone()).encode()));
+                self.out.push(Output::Publish(
+                    database,
+                    Message::Block(bytes.clone()).encode(),
+                ));
             } else {
                 unsent = true;
             }
         }
         // What came from others is not published again, but a peer beyond the feeds must hear of it from somebody: the
         // hub of a star has more peers than feeds, and its spokes publish to nobody else.
-        let gap = if unsent { MIN_ANNOUNCE_GAP } else { RELAY_ANNOUNCE_GAP };
+        let gap = if unsent {
+            MIN_ANNOUNCE_GAP
+        } else {
+            RELAY_ANNOUNCE_GAP
+        };
         if progress.vv.is_empty() {
             return;
         }
@@ -322,13 +381,19 @@ impl GossipMachine {
     }
 
     fn announce(&mut self, database: DatabaseId, locals: &Locals, now: Moment) {
-        let Some(topic) = self.topics.get(&database) else { return };
+        let Some(topic) = self.topics.get(&database) else {
+            return;
+        };
         let interval = self.interval(topic.stirred_at, now);
         let next = now + self.jittered(interval);
         self.announce_at(database, next);
-        let Some(topic) = self.topics.get_mut(&database) else { return };
+        let Some(topic) = self.topics.get_mut(&database) else {
+            return;
+        };
         topic.announced_at = Some(now);
-        let Some(local) = locals.get(&database) else { return };
+        let Some(local) = locals.get(&database) else {
+            return;
+        };
         self.counter += 1;
         let summary = local.summary();
         let announce = Announce {
@@ -346,17 +411,29 @@ impl GossipMachine {
         self.out.push(Output::Publish(database, message.encode()));
     }
 
-    fn judge(&mut self, database: DatabaseId, from: PeerId, data: Bytes, locals: &Locals, now: Moment) -> Verdict {
+    fn judge(
+        &mut self,
+        database: DatabaseId,
+        from: PeerId,
+        data: Bytes,
+        locals: &Locals,
+        now: Moment,
+    ) -> Verdict {
         if !self.topics.contains_key(&database) {
             return Verdict::Ignore;
         }
         let message = Message::decode(data);
-        let cost = if matches!(message, Ok(Message::Block(_))) { GOSSIP_BLOCK_COST } else { 1 };
+        let cost = if matches!(message, Ok(Message::Block(_))) {
+            GOSSIP_BLOCK_COST
+        } else {
+            1
+        };
         // Who says too much pays for that alone: what strangers say must not keep this node from hearing the others.
         let ahead = self.budget.charge_alone(from, cost, now);
         let looked_at = ahead <= MAX_GOSSIP_AHEAD && self.budget.allows_all(cost, now);
         if !ahead.is_zero() {
-            self.out.push(Output::Pause(from, ahead.min(MAX_GOSSIP_PAUSE)));
+            self.out
+                .push(Output::Pause(from, ahead.min(MAX_GOSSIP_PAUSE)));
         }
         if !looked_at || !ahead.is_zero() {
             // Sync compares everything, however much was said, here or into a queue that is full.
@@ -367,25 +444,42 @@ impl GossipMachine {
         }
         match message {
             Ok(Message::Block(bytes)) => self.judge_block(database, from, bytes, locals),
-            Ok(Message::Announce(announce)) => self.judge_announce(database, from, &announce, locals, now),
+            Ok(Message::Announce(announce)) => {
+                self.judge_announce(database, from, &announce, locals, now)
+            }
             // A later release may say more; that is not this peer's fault.
             Err(WireError::UnknownKind { .. }) => Verdict::Ignore,
             Err(_) => Verdict::Reject,
         }
     }
 
-    fn judge_block(&mut self, database: DatabaseId, from: PeerId, bytes: Bytes, locals: &Locals) -> Verdict {
+    fn judge_block(
+        &mut self,
+        database: DatabaseId,
+        from: PeerId,
+        bytes: Bytes,
+        locals: &Locals,
+    ) -> Verdict {
         // What is merged already is known by its name, without the cost of a signature.
         let covered = |dot: &Dot| locals.get(&database).is_some_and(|local| local.covers(dot));
         match Block::from_store(bytes.clone()) {
-            Ok(block) if block.database() == database && covered(&block.dot()) => return Verdict::Ignore,
+            Ok(block) if block.database() == database && covered(&block.dot()) => {
+                return Verdict::Ignore;
+            }
             Ok(block) if block.database() == database => {}
             _ => return Verdict::Reject,
         }
-        let Ok(block) = Block::verify(bytes, self.verifier.as_mut()) else { return Verdict::Reject };
+        let Ok(block) = Block::verify(bytes, self.verifier.as_mut()) else {
+            return Verdict::Reject;
+        };
         let author = peer_of(&block.author().public_key).unwrap_or(from);
         if !active(Mutation::GossipBlockLost) {
-            self.out.push(Output::Deliver { database, from, author, block });
+            self.out.push(Output::Deliver {
+                database,
+                from,
+                author,
+                block,
+            });
         }
         Verdict::Accept
     }
@@ -398,8 +492,12 @@ impl GossipMachine {
         locals: &Locals,
         now: Moment,
     ) -> Verdict {
-        let Some(topic) = self.topics.get(&database) else { return Verdict::Ignore };
-        let Some(publisher) = peer_of(&announce.publisher) else { return Verdict::Reject };
+        let Some(topic) = self.topics.get(&database) else {
+            return Verdict::Ignore;
+        };
+        let Some(publisher) = peer_of(&announce.publisher) else {
+            return Verdict::Reject;
+        };
         if announce.database != database {
             return Verdict::Reject;
         }
@@ -409,9 +507,16 @@ impl GossipMachine {
         if !announce.verify(self.verifier.as_mut()) {
             return Verdict::Reject;
         }
-        let Some(topic) = self.topics.get_mut(&database) else { return Verdict::Ignore };
+        let Some(topic) = self.topics.get_mut(&database) else {
+            return Verdict::Ignore;
+        };
         topic.remember(announce);
-        self.hearing.announced(publisher, database, Duration::from_millis(announce.interval_ms), now);
+        self.hearing.announced(
+            publisher,
+            database,
+            Duration::from_millis(announce.interval_ms),
+            now,
+        );
         if let Some(local) = locals.get(&database) {
             let ours = local.summary();
             if ours.vv_hash != announce.vv_hash {
@@ -426,23 +531,39 @@ impl GossipMachine {
     }
 
     /// With whom it is from, if connected; else with who passed it on.
-    fn start_sync(&mut self, database: DatabaseId, from: PeerId, origin: PeerId, announced: Option<[u8; 32]>) {
+    fn start_sync(
+        &mut self,
+        database: DatabaseId,
+        from: PeerId,
+        origin: PeerId,
+        announced: Option<[u8; 32]>,
+    ) {
         let with_origin = self.hearing.is_connected(&origin);
         // What one peer passes on of another need not be what it has itself.
         let announced = announced.filter(|_| with_origin);
-        self.out.push(Output::StartSync(database, if with_origin { origin } else { from }, announced));
+        self.out.push(Output::StartSync(
+            database,
+            if with_origin { origin } else { from },
+            announced,
+        ));
     }
 }
 
 impl Topic {
     fn is_stale(&self, announce: &Announce) -> bool {
-        let mut boots = self.publishers.get(&announce.publisher).into_iter().flatten();
+        let mut boots = self
+            .publishers
+            .get(&announce.publisher)
+            .into_iter()
+            .flatten();
         boots.any(|(boot, counter)| *boot == announce.boot && *counter >= announce.counter)
     }
 
     /// Notes the counter. When there are too many publishers one is forgotten: a replay of its words costs one comparison.
     fn remember(&mut self, announce: &Announce) {
-        if self.publishers.len() >= MAX_PUBLISHERS_PER_DATABASE && !self.publishers.contains_key(&announce.publisher) {
+        if self.publishers.len() >= MAX_PUBLISHERS_PER_DATABASE
+            && !self.publishers.contains_key(&announce.publisher)
+        {
             self.publishers.pop_first();
         }
         let boots = self.publishers.entry(announce.publisher).or_default();

@@ -15,7 +15,11 @@ pub(super) struct Rate {
 
 impl Rate {
     pub(super) fn new(now: Moment) -> Self {
-        Self { since: now, blocks: 0, bytes: 0 }
+        Self {
+            since: now,
+            blocks: 0,
+            bytes: 0,
+        }
     }
 
     /// Whether one more block of this size may go out now; counts it if so.
@@ -40,7 +44,9 @@ mod tests {
     #[test]
     fn a_second_has_room_for_so_many_blocks_and_bytes() {
         let mut rate = Rate::new(Duration::ZERO);
-        let small = (0..100).filter(|_| rate.allows(10, Duration::from_millis(5))).count();
+        let small = (0..100)
+            .filter(|_| rate.allows(10, Duration::from_millis(5)))
+            .count();
         assert_eq!(small as u64, GOSSIP_BLOCKS_PER_SECOND);
         let later = Duration::from_secs(1);
         let large = (0..100).filter(|_| rate.allows(32 << 10, later)).count();

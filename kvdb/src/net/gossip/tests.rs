@@ -13,7 +13,10 @@ fn peer(seed: u8) -> PeerId {
 }
 
 fn machine(seed: u8) -> GossipMachine {
-    let options = GossipOptions { boot: u64::from(seed), interval: INTERVAL };
+    let options = GossipOptions {
+        boot: u64::from(seed),
+        interval: INTERVAL,
+    };
     let signer = Ed25519Signer::from_seed([seed; 32]);
     GossipMachine::new(
         peer(seed),
@@ -36,10 +39,19 @@ struct Node {
 
 impl Node {
     fn new(seed: u8, db: DatabaseId) -> Self {
-        let mut node = Self { machine: machine(seed), engine: ToyEngine::new(seed), locals: Locals::new() };
-        let News::Opened(_, progress) = node.engine.open(db) else { panic!() };
+        let mut node = Self {
+            machine: machine(seed),
+            engine: ToyEngine::new(seed),
+            locals: Locals::new(),
+        };
+        let News::Opened(_, progress) = node.engine.open(db) else {
+            panic!()
+        };
         node.locals.insert(db, Local::opened(&progress));
-        assert_eq!(node.handle(Input::Opened(db), secs(0)), [Output::Subscribe(db)]);
+        assert_eq!(
+            node.handle(Input::Opened(db), secs(0)),
+            [Output::Subscribe(db)]
+        );
         node
     }
 
@@ -49,20 +61,56 @@ impl Node {
 
     fn put(&mut self, db: DatabaseId, len: usize, fed: bool, now: Moment) -> (Block, Vec<Output>) {
         let (block, news) = self.engine.put(db, "/k", &vec![0; len]);
-        let News::Advanced(_, progress) = news else { panic!() };
+        let News::Advanced(_, progress) = news else {
+            panic!()
+        };
         self.locals.get_mut(&db).unwrap().advance(&progress);
-        (block, self.handle(Input::Advanced { database: db, progress: &progress, fed }, now))
+        (
+            block,
+            self.handle(
+                Input::Advanced {
+                    database: db,
+                    progress: &progress,
+                    fed,
+                },
+                now,
+            ),
+        )
     }
 
-    fn message(&mut self, db: DatabaseId, from: PeerId, data: &Bytes, now: Moment) -> (Verdict, Vec<Output>) {
-        let mut outputs = self.handle(Input::Message { database: db, from, data: data.clone() }, now);
-        let Output::Verdict(verdict) = outputs.remove(0) else { panic!() };
+    fn message(
+        &mut self,
+        db: DatabaseId,
+        from: PeerId,
+        data: &Bytes,
+        now: Moment,
+    ) -> (Verdict, Vec<Output>) {
+        let mut outputs = self.handle(
+            Input::Message {
+                database: db,
+                from,
+                data: data.clone(),
+            },
+            now,
+        );
+        let Output::Verdict(verdict) = outputs.remove(0) else {
+            panic!()
+        };
         (verdict, outputs)
     }
 }
 
 fn published(outputs: &[Output]) -> Vec<Bytes> {
-    outputs.iter().filter_map(|output| if let Output::Publish(_, data) = output { Some(data.clone()) } else { None }).collect()
+    outputs
+        .iter()
+        .filter_map(|output| {
+            if let Output::Publish(_, data) = output {
+                Some(data.clone())
+            } else {
+                None
+            }
+        })
+        .collect()
 }
 
 #[test]
@@ -73,23 +121,52 @@ fn a_block_is_published_judged_and_delivered_once() {
     let data = published(&outputs).remove(0);
     let (verdict, outputs) = b.message(db, peer(3), &data, secs(1));
     assert_eq!(verdict, Verdict::Accept);
-    assert_eq!(outputs, [Output::Deliver { database: db, from: peer(3), author: peer(1), block: block.clone() }]);
+    assert_eq!(
+        outputs,
+        [Output::Deliver {
+            database: db,
+            from: peer(3),
+            author: peer(1),
+            block: block.clone()
+        }]
+    );
     let (_, news) = b.engine.deliver(db, vec![block], crdt::Source(1));
-    let Some(News::Advanced(_, progress)) = news else { panic!() };
+    let Some(News::Advanced(_, progress)) = news else {
+        panic!()
+    };
     b.locals.get_mut(&db).unwrap().advance(&progress);
     // Known by now: not passed on.
-    assert_eq!(b.message(db, peer(3), &data, secs(2)), (Verdict::Ignore, vec![]));
+    assert_eq!(
+        b.message(db, peer(3), &data, secs(2)),
+        (Verdict::Ignore, vec![])
+    );
 }
 
 #[test]
 fn a_block_that_waits_for_others_starts_a_sync_with_its_author_if_connected() {
     let db = database("d");
     let mut b = Node::new(2, db);
-    let held = Input::Delivered { database: db, from: peer(3), author: peer(1), merged: false };
-    assert_eq!(b.handle(held, secs(1)), [Output::StartSync(db, peer(3), None)]);
+    let held = Input::Delivered {
+        database: db,
+        from: peer(3),
+        author: peer(1),
+        merged: false,
+    };
+    assert_eq!(
+        b.handle(held, secs(1)),
+        [Output::StartSync(db, peer(3), None)]
+    );
     b.handle(Input::Connected(peer(1)), secs(1));
-    let held = Input::Delivered { database: db, from: peer(3), author: peer(1), merged: false };
-    assert_eq!(b.handle(held, secs(1)), [Output::StartSync(db, peer(1), None)]);
+    let held = Input::Delivered {
+        database: db,
+        from: peer(3),
+        author: peer(1),
+        merged: false,
+    };
+    assert_eq!(
+        b.handle(held, secs(1)),
+        [Output::StartSync(db, peer(1), None)]
+    );
 }
 
 #[test]
@@ -119,14 +196,35 @@ fn r29_malformed_forged_and_foreign_messages_are_rejected() {
     for (what, data) in [
         ("no message", Bytes::from_static(b"xyz")),
         ("a forged block", Message::Block(forged.into()).encode()),
-        ("a block of another database", Message::Block(foreign.bytes().clone()).encode()),
-        ("an announcement of another database", announce(other, |_| {})),
-        ("a changed announcement", announce(db, |announce| announce.counter += 1)),
-        ("another's name", announce(db, |announce| announce.publisher = Ed25519Signer::from_seed([3; 32]).public_key())),
+        (
+            "a block of another database",
+            Message::Block(foreign.bytes().clone()).encode(),
+        ),
+        (
+            "an announcement of another database",
+            announce(other, |_| {}),
+        ),
+        (
+            "a changed announcement",
+            announce(db, |announce| announce.counter += 1),
+        ),
+        (
+            "another's name",
+            announce(db, |announce| {
+                announce.publisher = Ed25519Signer::from_seed([3; 32]).public_key()
+            }),
+        ),
     ] {
-        assert_eq!(b.message(db, peer(3), &data, secs(1)), (Verdict::Reject, vec![]), "{what}");
+        assert_eq!(
+            b.message(db, peer(3), &data, secs(1)),
+            (Verdict::Reject, vec![]),
+            "{what}"
+        );
     }
-    assert_eq!(b.message(db, peer(3), &announce(db, |_| {}), secs(1)).0, Verdict::Accept);
+    assert_eq!(
+        b.message(db, peer(3), &announce(db, |_| {}), secs(1)).0,
+        Verdict::Accept
+    );
 }
 
 #[test]
@@ -136,8 +234,13 @@ fn g03_more_and_larger_blocks_than_gossip_takes_are_announced_within_the_gap() {
     assert!(published(&a.put(db, MAX_GOSSIP_BLOCK_BYTES, false, secs(1)).1).is_empty());
     assert_eq!(a.machine.wake(), Some(secs(1)));
     let sent = published(&a.handle(Input::Tick, secs(1)));
-    assert!(matches!(Message::decode(sent[0].clone()), Ok(Message::Announce(_))));
-    let sent: usize = (0..100).map(|_| published(&a.put(db, 10, false, secs(1)).1).len()).sum();
+    assert!(matches!(
+        Message::decode(sent[0].clone()),
+        Ok(Message::Announce(_))
+    ));
+    let sent: usize = (0..100)
+        .map(|_| published(&a.put(db, 10, false, secs(1)).1).len())
+        .sum();
     assert_eq!(sent as u64, GOSSIP_BLOCKS_PER_SECOND);
     // The next announcement keeps its distance.
     assert_eq!(a.machine.wake(), Some(secs(1) + MIN_ANNOUNCE_GAP));
@@ -156,7 +259,11 @@ fn what_the_feeds_carry_is_not_published() {
 fn announced(node: &mut Node, from: u64, to: u64) -> Vec<u64> {
     let mut times = Vec::new();
     while let Some(now) = node.machine.wake().filter(|at| *at <= secs(to)) {
-        times.extend(published(&node.handle(Input::Tick, now)).iter().map(|_| now.as_secs() - from));
+        times.extend(
+            published(&node.handle(Input::Tick, now))
+                .iter()
+                .map(|_| now.as_secs() - from),
+        );
     }
     times
 }
@@ -177,7 +284,10 @@ fn announcements_repeat_by_the_interval_while_something_changes_and_each_is_new(
 fn what_nobody_uses_is_announced_less_and_less_until_something_changes_or_somebody_comes() {
     let db = database("d");
     let mut a = Node::new(1, db);
-    assert_eq!(announced(&mut a, 0, 1_300), [10, 20, 40, 80, 160, 320, 620, 920, 1_220]);
+    assert_eq!(
+        announced(&mut a, 0, 1_300),
+        [10, 20, 40, 80, 160, 320, 620, 920, 1_220]
+    );
     a.put(db, 10, true, secs(1_300));
     assert_eq!(announced(&mut a, 1_300, 1_400), [10, 20, 40, 80]);
     a.handle(Input::Subscribed(peer(2), db), secs(1_400));
@@ -220,10 +330,19 @@ fn r20_the_first_announcement_that_comes_through_starts_a_sync() {
     assert_eq!(announcements.len(), 51);
     let hash = a.locals[&db].summary().vv_hash;
     let (verdict, outputs) = b.message(db, peer(3), &announcements[50], secs(60));
-    assert_eq!((verdict, outputs), (Verdict::Accept, vec![Output::StartSync(db, peer(1), Some(hash))]));
+    assert_eq!(
+        (verdict, outputs),
+        (
+            Verdict::Accept,
+            vec![Output::StartSync(db, peer(1), Some(hash))]
+        )
+    );
     // Older ones are stale now, and the same again is too.
     for stale in [&announcements[49], &announcements[50], &announcements[0]] {
-        assert_eq!(b.message(db, peer(3), stale, secs(61)), (Verdict::Ignore, vec![]));
+        assert_eq!(
+            b.message(db, peer(3), stale, secs(61)),
+            (Verdict::Ignore, vec![])
+        );
     }
 }
 
@@ -263,11 +382,17 @@ fn what_is_said_of_a_database_that_was_closed_and_opened_again_is_new() {
 fn equal_vectors_with_another_digest_are_a_disagreement() {
     let db = database("d");
     let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
-    let odd = Progress { digest: Digest(9), ..Progress::default() };
+    let odd = Progress {
+        digest: Digest(9),
+        ..Progress::default()
+    };
     a.locals.get_mut(&db).unwrap().advance(&odd);
     let now = a.machine.wake().unwrap();
     let data = published(&a.handle(Input::Tick, now)).remove(0);
-    assert_eq!(b.message(db, peer(3), &data, now).1, [Output::Disagreement(db, peer(1))]);
+    assert_eq!(
+        b.message(db, peer(3), &data, now).1,
+        [Output::Disagreement(db, peer(1))]
+    );
 }
 
 #[test]
@@ -277,7 +402,10 @@ fn a_silent_co_subscriber_is_synced_with_and_connected_anew_less_and_less() {
     let patience = INTERVAL * DEAF_AFTER_INTERVALS;
     a.handle(Input::Connected(peer(2)), secs(0));
     a.handle(Input::Subscribed(peer(2), db), secs(0));
-    let deaf = [Output::StartSync(db, peer(2), None), Output::Reconnect(peer(2))];
+    let deaf = [
+        Output::StartSync(db, peer(2), None),
+        Output::Reconnect(peer(2)),
+    ];
     let mut found = Vec::new();
     for now in 1..1_000 {
         let outputs = a.handle(Input::Tick, secs(now));
@@ -288,9 +416,22 @@ fn a_silent_co_subscriber_is_synced_with_and_connected_anew_less_and_less() {
     let step = patience.as_secs();
     assert_eq!(found, [step, 3 * step, 7 * step, 15 * step]);
     // A word from it, and the patience begins again; it is not the first one, since the peer may just speak seldom.
-    a.handle(Input::Message { database: db, from: peer(2), data: Bytes::from_static(b"x") }, secs(1_000));
-    assert!(!a.handle(Input::Tick, secs(1_000 + 16 * step - 1)).ends_with(&deaf));
-    assert!(a.handle(Input::Tick, secs(1_000 + 16 * step)).ends_with(&deaf));
+    a.handle(
+        Input::Message {
+            database: db,
+            from: peer(2),
+            data: Bytes::from_static(b"x"),
+        },
+        secs(1_000),
+    );
+    assert!(
+        !a.handle(Input::Tick, secs(1_000 + 16 * step - 1))
+            .ends_with(&deaf)
+    );
+    assert!(
+        a.handle(Input::Tick, secs(1_000 + 16 * step))
+            .ends_with(&deaf)
+    );
     // Gone, or no longer subscribed: nothing is expected.
     a.handle(Input::Unsubscribed(peer(2), db), secs(2_000));
     assert!(!a.handle(Input::Tick, secs(9_000)).ends_with(&deaf));
@@ -304,53 +445,109 @@ fn gossip_is_read_no_faster_than_its_sender_gains_credit_and_sync_brings_what_ca
     let data = Message::Block(block.bytes().clone()).encode();
     let (flood, honest) = (peer(3), peer(4));
     let pause = |outputs: &[Output]| {
-        let pauses = outputs.iter().filter_map(|output| if let Output::Pause(_, pause) = output { Some(*pause) } else { None });
+        let pauses = outputs.iter().filter_map(|output| {
+            if let Output::Pause(_, pause) = output {
+                Some(*pause)
+            } else {
+                None
+            }
+        });
         pauses.sum::<Duration>()
     };
     for _ in 0..GOSSIP_COST_PER_PEER / GOSSIP_BLOCK_COST {
         let (verdict, outputs) = node.message(db, flood, &data, secs(1));
-        assert_eq!((verdict, pause(&outputs)), (Verdict::Accept, Duration::ZERO));
+        assert_eq!(
+            (verdict, pause(&outputs)),
+            (Verdict::Accept, Duration::ZERO)
+        );
     }
     // What was on its way is looked at, and the next is read later each time.
-    let each = Duration::from_secs(GOSSIP_BLOCK_COST) / u32::try_from(GOSSIP_COST_PER_PEER_PER_SECOND).unwrap();
+    let each = Duration::from_secs(GOSSIP_BLOCK_COST)
+        / u32::try_from(GOSSIP_COST_PER_PEER_PER_SECOND).unwrap();
     let mut ahead = each;
     while ahead <= MAX_GOSSIP_AHEAD {
         let (verdict, outputs) = node.message(db, flood, &data, secs(1));
-        assert_eq!((verdict, pause(&outputs)), (Verdict::Accept, ahead.min(MAX_GOSSIP_PAUSE)));
+        assert_eq!(
+            (verdict, pause(&outputs)),
+            (Verdict::Accept, ahead.min(MAX_GOSSIP_PAUSE))
+        );
         ahead += each;
     }
-    let left_to_sync = vec![Output::Pause(flood, MAX_GOSSIP_PAUSE), Output::StartSync(db, flood, None)];
+    let left_to_sync = vec![
+        Output::Pause(flood, MAX_GOSSIP_PAUSE),
+        Output::StartSync(db, flood, None),
+    ];
     // Not even what is no message is looked at.
     for data in [&data, &Bytes::from_static(b"rubbish")] {
-        assert_eq!(node.message(db, flood, data, secs(1)), (Verdict::Ignore, left_to_sync.clone()));
+        assert_eq!(
+            node.message(db, flood, data, secs(1)),
+            (Verdict::Ignore, left_to_sync.clone())
+        );
     }
-    assert_eq!(node.message(db, honest, &data, secs(1)).0, Verdict::Accept, "nobody else pays for it");
+    assert_eq!(
+        node.message(db, honest, &data, secs(1)).0,
+        Verdict::Accept,
+        "nobody else pays for it"
+    );
     let (verdict, outputs) = node.message(db, flood, &data, secs(3));
-    assert_eq!((verdict, pause(&outputs)), (Verdict::Accept, Duration::ZERO));
+    assert_eq!(
+        (verdict, pause(&outputs)),
+        (Verdict::Accept, Duration::ZERO)
+    );
     // Many identities that keep to their share are too many together. Then nobody is held up for it who does.
-    let strangers = (0..100).map(|n| peer(100 + n)).flat_map(|stranger| std::iter::repeat_n(stranger, 10));
-    let judged = strangers.filter(|stranger| node.message(db, *stranger, &data, secs(10)).0 == Verdict::Accept).count();
+    let strangers = (0..100)
+        .map(|n| peer(100 + n))
+        .flat_map(|stranger| std::iter::repeat_n(stranger, 10));
+    let judged = strangers
+        .filter(|stranger| node.message(db, *stranger, &data, secs(10)).0 == Verdict::Accept)
+        .count();
     assert_eq!(judged as u64, GOSSIP_COST / GOSSIP_BLOCK_COST);
-    assert_eq!(node.message(db, honest, &data, secs(10)), (Verdict::Ignore, vec![Output::StartSync(db, honest, None)]));
+    assert_eq!(
+        node.message(db, honest, &data, secs(10)),
+        (Verdict::Ignore, vec![Output::StartSync(db, honest, None)])
+    );
 }
 
 #[test]
 fn publishers_are_remembered_up_to_a_limit() {
-    let (rate, stirred_at, announce_at, publishers) = (Rate::new(secs(0)), secs(0), secs(0), BTreeMap::new());
-    let mut topic = Topic { rate, stirred_at, announce_at, announced_at: None, publishers };
+    let (rate, stirred_at, announce_at, publishers) =
+        (Rate::new(secs(0)), secs(0), secs(0), BTreeMap::new());
+    let mut topic = Topic {
+        rate,
+        stirred_at,
+        announce_at,
+        announced_at: None,
+        publishers,
+    };
     let announce = |n: usize, boot| {
         let mut publisher = [0; 32];
         publisher[..16].copy_from_slice(&ReplicaId((n as u128).to_be_bytes()).0);
         let (database, heads_hash, vv_hash, digest) = (database("d"), [0; 32], [0; 32], Digest(0));
-        Announce { database, publisher, boot, counter: 1, heads_hash, vv_hash, digest, interval_ms: 1, signature: [0; 64] }
+        Announce {
+            database,
+            publisher,
+            boot,
+            counter: 1,
+            heads_hash,
+            vv_hash,
+            digest,
+            interval_ms: 1,
+            signature: [0; 64],
+        }
     };
     for n in 0..MAX_PUBLISHERS_PER_DATABASE + 5 {
         topic.remember(&announce(n, 0));
-        assert!(topic.is_stale(&announce(n, 0)), "the newest is always remembered");
+        assert!(
+            topic.is_stale(&announce(n, 0)),
+            "the newest is always remembered"
+        );
     }
     assert_eq!(topic.publishers.len(), MAX_PUBLISHERS_PER_DATABASE);
     for boot in 0..100 {
         topic.remember(&announce(7, boot));
     }
-    assert_eq!(topic.publishers[&announce(7, 0).publisher].len(), MAX_BOOTS_PER_PUBLISHER);
+    assert_eq!(
+        topic.publishers[&announce(7, 0).publisher].len(),
+        MAX_BOOTS_PER_PUBLISHER
+    );
 }

@@ -8,13 +8,21 @@ use crate::net::limits::MAX_CONNECTIONS_PER_PEER;
 const SHORT_CONNECTION: Moment = Moment::from_millis(500);
 
 impl<R> NetMachine<R> {
-    pub(super) fn connected(&mut self, peer: PeerId, connection: ConnectionId, address: Multiaddr, outgoing: bool, count: u32) {
+    pub(super) fn connected(
+        &mut self,
+        peer: PeerId,
+        connection: ConnectionId,
+        address: Multiaddr,
+        outgoing: bool,
+        count: u32,
+    ) {
         let now = self.now;
         if count > MAX_CONNECTIONS_PER_PEER || self.book.is_banned(&peer, now) {
             // Bootstrap peers are exempt from the limits, but not from this one.
             self.out.push(Output::CloseConnection(connection));
         }
-        self.book.connected(peer, connection, address, outgoing, count, now);
+        self.book
+            .connected(peer, connection, address, outgoing, count, now);
         if self.book.is_configured(&peer) {
             self.sync.trust(peer);
         }
@@ -31,7 +39,10 @@ impl<R> NetMachine<R> {
 
     pub(super) fn disconnected(&mut self, peer: PeerId, left: u32) {
         let now = self.now;
-        let known = self.book.get_mut(&peer).map(|known| (known.since, known.outgoing));
+        let known = self
+            .book
+            .get_mut(&peer)
+            .map(|known| (known.since, known.outgoing));
         let jitter = (self.random)();
         self.book.disconnected(peer, left, now, jitter);
         if left > 0 {
@@ -54,7 +65,11 @@ impl<R> NetMachine<R> {
     pub(super) fn found(&mut self, found: Vec<(PeerId, Multiaddr)>) {
         let me = self.me;
         for (peer, address) in found.into_iter().filter(|(peer, _)| *peer != me) {
-            let what = if self.book.found(peer, address, self.now) { "mdns_found" } else { "mdns_full" };
+            let what = if self.book.found(peer, address, self.now) {
+                "mdns_found"
+            } else {
+                "mdns_full"
+            };
             self.count(what);
         }
         self.dial_due();
@@ -63,7 +78,11 @@ impl<R> NetMachine<R> {
     pub(super) fn dial_due(&mut self) {
         // Backwards: a target that is given up leaves the list.
         for (target, peer, address) in self.book.due(self.now).into_iter().rev() {
-            self.out.push(Output::Dial { target, peer, address });
+            self.out.push(Output::Dial {
+                target,
+                peer,
+                address,
+            });
         }
     }
 
@@ -106,19 +125,28 @@ impl<R> NetMachine<R> {
             return;
         }
         self.epoch += 1;
-        self.links.insert(peer, Linked { epoch: self.epoch, since: now });
+        self.links.insert(
+            peer,
+            Linked {
+                epoch: self.epoch,
+                since: now,
+            },
+        );
         self.out.push(Output::Link(peer, self.epoch));
         self.count("sync_streams");
         self.sync(sync::Input::PeerUp(peer));
     }
 
     pub(super) fn end_link(&mut self, peer: PeerId) {
-        let Some(Linked { since, .. }) = self.links.remove(&peer) else { return };
+        let Some(Linked { since, .. }) = self.links.remove(&peer) else {
+            return;
+        };
         self.out.push(Output::Unlink(peer));
         self.sync(sync::Input::PeerDown(peer));
         let now = self.now;
         if self.me < peer {
-            self.book.open_stream(peer, Some(now.saturating_sub(since)), now);
+            self.book
+                .open_stream(peer, Some(now.saturating_sub(since)), now);
         }
     }
 

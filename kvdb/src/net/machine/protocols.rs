@@ -18,8 +18,18 @@ impl<R> NetMachine<R> {
             }
             News::Advanced(database, progress) => {
                 // Whoever is fed gets the block with less delay and without the cost of a second signature.
-                let fed = self.gossip.subscribers(database).all(|peer| self.sync.feeds(&peer, database));
-                (*database, gossip::Input::Advanced { database: *database, progress, fed })
+                let fed = self
+                    .gossip
+                    .subscribers(database)
+                    .all(|peer| self.sync.feeds(&peer, database));
+                (
+                    *database,
+                    gossip::Input::Advanced {
+                        database: *database,
+                        progress,
+                        fed,
+                    },
+                )
             }
         };
         let outputs = self.gossip.handle(input, self.sync.locals(), self.now);
@@ -28,7 +38,10 @@ impl<R> NetMachine<R> {
         self.gossip_outputs(outputs, None);
         if opened {
             let topic = gossip::topic(&database);
-            let subscribed = self.subscriptions.iter().filter(|(_, topics)| topics.contains(&topic));
+            let subscribed = self
+                .subscriptions
+                .iter()
+                .filter(|(_, topics)| topics.contains(&topic));
             let subscribed: Vec<PeerId> = subscribed.map(|(peer, _)| *peer).collect();
             for peer in subscribed {
                 self.gossip(gossip::Input::Subscribed(peer, database), None);
@@ -46,20 +59,65 @@ impl<R> NetMachine<R> {
     pub(super) fn sync_output(&mut self, output: sync::Output) {
         match output {
             sync::Output::Send(peer, frame) => self.out.push(Output::Send(peer, frame)),
-            sync::Output::ReadLog { session, database, from, max_bytes, skip } => {
-                self.out.push(Output::ReadLog { session, database, from, max_bytes, skip });
+            sync::Output::ReadLog {
+                session,
+                database,
+                from,
+                max_bytes,
+                skip,
+            } => {
+                self.out.push(Output::ReadLog {
+                    session,
+                    database,
+                    from,
+                    max_bytes,
+                    skip,
+                });
             }
-            sync::Output::Deliver { session, database, peer, blocks, bytes } => {
+            sync::Output::Deliver {
+                session,
+                database,
+                peer,
+                blocks,
+                bytes,
+            } => {
                 let room = self.room.take().into_iter().collect();
-                let load = Load { session, database, source: source(&peer), blocks, bytes, room };
+                let load = Load {
+                    session,
+                    database,
+                    source: source(&peer),
+                    blocks,
+                    bytes,
+                    room,
+                };
                 self.out.extend(self.lanes.push(load).map(Output::Deliver));
             }
-            sync::Output::OpenView { id, database } => self.out.push(Output::OpenView { id, database }),
+            sync::Output::OpenView { id, database } => {
+                self.out.push(Output::OpenView { id, database })
+            }
             sync::Output::ReadView { id, at } => self.out.push(Output::ReadView { id, at }),
             sync::Output::CloseView(id) => self.out.push(Output::CloseView(id)),
-            sync::Output::Stage { database, id, write } => self.out.push(Output::Stage { database, id, write }),
-            sync::Output::ReadRange { reader, database, task } => self.out.push(Output::ReadRange { reader, database, task }),
-            sync::Output::Repaired(database, outcome) => self.out.push(Output::Repaired(database, outcome)),
+            sync::Output::Stage {
+                database,
+                id,
+                write,
+            } => self.out.push(Output::Stage {
+                database,
+                id,
+                write,
+            }),
+            sync::Output::ReadRange {
+                reader,
+                database,
+                task,
+            } => self.out.push(Output::ReadRange {
+                reader,
+                database,
+                task,
+            }),
+            sync::Output::Repaired(database, outcome) => {
+                self.out.push(Output::Repaired(database, outcome))
+            }
             sync::Output::Disconnect(peer, reason) => self.cut_off(peer, &reason),
             sync::Output::Report(report) => self.report(report),
         }
@@ -149,9 +207,15 @@ impl<R> NetMachine<R> {
 
     fn gossip_output(&mut self, output: gossip::Output, message: Option<PeerId>) {
         match output {
-            gossip::Output::Subscribe(database) => self.out.push(Output::Subscribe(gossip::topic(&database))),
-            gossip::Output::Unsubscribe(database) => self.out.push(Output::Unsubscribe(gossip::topic(&database))),
-            gossip::Output::Publish(database, data) => self.out.push(Output::Publish(gossip::topic(&database), data)),
+            gossip::Output::Subscribe(database) => {
+                self.out.push(Output::Subscribe(gossip::topic(&database)))
+            }
+            gossip::Output::Unsubscribe(database) => {
+                self.out.push(Output::Unsubscribe(gossip::topic(&database)))
+            }
+            gossip::Output::Publish(database, data) => self
+                .out
+                .push(Output::Publish(gossip::topic(&database), data)),
             gossip::Output::Verdict(verdict) => {
                 let Some(from) = message else { return };
                 self.count(match verdict {
@@ -167,7 +231,12 @@ impl<R> NetMachine<R> {
                     self.out.push(Output::Disconnect(from));
                 }
             }
-            gossip::Output::Deliver { database, from, author, block } => self.deliver_gossip(database, from, author, block),
+            gossip::Output::Deliver {
+                database,
+                from,
+                author,
+                block,
+            } => self.deliver_gossip(database, from, author, block),
             gossip::Output::StartSync(database, peer, announced) => {
                 self.sync(sync::Input::StartSync(database, peer, announced));
             }
@@ -178,7 +247,11 @@ impl<R> NetMachine<R> {
             gossip::Output::Reconnect(peer) => {
                 self.count("gossip_reconnects");
                 tracing::info!(%peer, "gossip subscriber is silent; reconnecting");
-                let addresses = self.book.get_mut(&peer).map(|known| known.addresses.clone()).unwrap_or_default();
+                let addresses = self
+                    .book
+                    .get_mut(&peer)
+                    .map(|known| known.addresses.clone())
+                    .unwrap_or_default();
                 self.out.push(Output::Disconnect(peer));
                 self.redial.insert(peer, addresses);
             }
@@ -193,11 +266,21 @@ impl<R> NetMachine<R> {
     fn deliver_gossip(&mut self, database: DatabaseId, from: PeerId, author: PeerId, block: Block) {
         let room = self.gossip_deliveries < MAX_GOSSIP_DELIVERIES;
         if !room || !self.sync.lets_in(from, database, &block.dot(), self.now) {
-            self.count(if room { "writers_put_off" } else { "gossip_delivery_full" });
+            self.count(if room {
+                "writers_put_off"
+            } else {
+                "gossip_delivery_full"
+            });
             self.sync(sync::Input::StartSync(database, from, None));
             return;
         }
         self.gossip_deliveries += 1;
-        self.out.push(Output::DeliverGossip { database, from, author, source: source(&from), block });
+        self.out.push(Output::DeliverGossip {
+            database,
+            from,
+            author,
+            source: source(&from),
+            block,
+        });
     }
 }

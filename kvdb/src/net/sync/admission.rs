@@ -9,8 +9,9 @@ use libp2p::PeerId;
 use super::{DatabaseId, Dot, Locals, Moment, ReplicaId, SessionId, SyncMachine};
 use crate::net::budget::{Budget, Rate};
 use crate::net::limits::{
-    MAX_WRITERS_LET_IN, NEW_WRITERS, NEW_WRITERS_PER_PEER, NEW_WRITERS_PER_PEER_PER_SECOND, NEW_WRITERS_PER_SECOND,
-    UNREADY_BYTES, UNREADY_BYTES_PER_PEER, UNREADY_BYTES_PER_PEER_PER_SECOND, UNREADY_BYTES_PER_SECOND,
+    MAX_WRITERS_LET_IN, NEW_WRITERS, NEW_WRITERS_PER_PEER, NEW_WRITERS_PER_PEER_PER_SECOND,
+    NEW_WRITERS_PER_SECOND, UNREADY_BYTES, UNREADY_BYTES_PER_PEER,
+    UNREADY_BYTES_PER_PEER_PER_SECOND, UNREADY_BYTES_PER_SECOND,
 };
 
 /// Who has brought how much.
@@ -52,8 +53,17 @@ impl Default for Admission {
 impl Admission {
     /// Whether a block of this name may go to the engine now: its writer is known, or is a new one that this peer may bring.
     /// The second block of an unknown writer may not: it would only wait for the first.
-    pub(super) fn lets_in(&mut self, locals: &Locals, from: PeerId, database: DatabaseId, dot: &Dot, now: Moment) -> bool {
-        let Some(local) = locals.get(&database) else { return true };
+    pub(super) fn lets_in(
+        &mut self,
+        locals: &Locals,
+        from: PeerId,
+        database: DatabaseId,
+        dot: &Dot,
+        now: Moment,
+    ) -> bool {
+        let Some(local) = locals.get(&database) else {
+            return true;
+        };
         let writer = (database, dot.replica);
         if local.vv().get(&dot.replica) > 0 {
             if let Some(number) = self.let_in.remove(&writer) {
@@ -97,12 +107,15 @@ impl SyncMachine {
 
     /// Whether a block that came by gossip may go to the engine now.
     pub fn lets_in(&mut self, from: PeerId, database: DatabaseId, dot: &Dot, now: Moment) -> bool {
-        self.admission.lets_in(&self.locals, from, database, dot, now)
+        self.admission
+            .lets_in(&self.locals, from, database, dot, now)
     }
 
     /// Counts bytes that could not be merged; if there were too many of late, the credit for them comes back late.
     pub(super) fn count_unready(&mut self, id: SessionId, bytes: u64) {
-        let Some(session) = self.sessions.get(&id) else { return };
+        let Some(session) = self.sessions.get(&id) else {
+            return;
+        };
         if self.admission.trusted.contains(&session.peer) {
             return;
         }
@@ -114,14 +127,26 @@ impl SyncMachine {
 
     /// Gives no credit back for so long, unless that is so already.
     pub(super) fn delay_credit(&mut self, id: SessionId, wait: Moment) {
-        let Some(session) = self.sessions.get_mut(&id).filter(|session| session.late.is_none()) else { return };
+        let Some(session) = self
+            .sessions
+            .get_mut(&id)
+            .filter(|session| session.late.is_none())
+        else {
+            return;
+        };
         session.late = Some(self.now + wait);
         self.admission.late.insert((self.now + wait, id));
     }
 
     /// Gives back credit that is late enough.
     pub(super) fn late_tick(&mut self) {
-        while let Some((at, id)) = self.admission.late.first().copied().filter(|(at, _)| *at <= self.now) {
+        while let Some((at, id)) = self
+            .admission
+            .late
+            .first()
+            .copied()
+            .filter(|(at, _)| *at <= self.now)
+        {
             self.admission.late.remove(&(at, id));
             if let Some(session) = self.sessions.get_mut(&id) {
                 session.late = None;

@@ -2,12 +2,16 @@
 
 use super::session::Cursor;
 use super::*;
-use crate::net::limits::{BLOCKS_FRAME_BYTES, MAX_CREDIT_DELAY, MAX_FRAME_BLOCKS, MAX_START_LOOKUPS, PEER_QUEUE_BYTES};
+use crate::net::limits::{
+    BLOCKS_FRAME_BYTES, MAX_CREDIT_DELAY, MAX_FRAME_BLOCKS, MAX_START_LOOKUPS, PEER_QUEUE_BYTES,
+};
 
 impl SyncMachine {
     /// The session may have something to do: let its peer's round robin look at it.
     pub(super) fn make_ready(&mut self, id: SessionId) {
-        let Some(session) = self.sessions.get(&id) else { return };
+        let Some(session) = self.sessions.get(&id) else {
+            return;
+        };
         let (peer, database) = (session.peer, session.database);
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.ready.insert(database);
@@ -22,8 +26,15 @@ impl SyncMachine {
             if peer.queued >= PEER_QUEUE_BYTES {
                 return;
             }
-            let after = peer.turn.and_then(|turn| peer.ready.range(turn..).find(|database| **database != turn).copied());
-            let Some(database) = after.or_else(|| peer.ready.first().copied()) else { return };
+            let after = peer.turn.and_then(|turn| {
+                peer.ready
+                    .range(turn..)
+                    .find(|database| **database != turn)
+                    .copied()
+            });
+            let Some(database) = after.or_else(|| peer.ready.first().copied()) else {
+                return;
+            };
             peer.turn = Some(database);
             let id = peer.sessions.get(&database).copied();
             if !id.is_some_and(|id| self.step(id))
@@ -36,7 +47,9 @@ impl SyncMachine {
 
     /// Sends one frame or starts one read; `false` when there is nothing to do before something else happens.
     fn step(&mut self, id: SessionId) -> bool {
-        let Some(session) = self.sessions.get_mut(&id) else { return false };
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return false;
+        };
         let mut blocks = Vec::new();
         let mut frame_bytes = 0;
         while let Some((dot, bytes)) = session.stash.front() {
@@ -72,9 +85,16 @@ impl SyncMachine {
                 Cursor::At(revision) => ReadFrom::Revision(revision),
                 Cursor::FirstMissing => read_from(self.locals.get(&database), &session.assumed),
             };
-            let max_bytes = usize::try_from(session.credit - session.in_flight_bytes).unwrap_or(usize::MAX);
+            let max_bytes =
+                usize::try_from(session.credit - session.in_flight_bytes).unwrap_or(usize::MAX);
             let skip = session.assumed.clone();
-            self.out.push(Output::ReadLog { session: id, database, from, max_bytes, skip });
+            self.out.push(Output::ReadLog {
+                session: id,
+                database,
+                from,
+                max_bytes,
+                skip,
+            });
         }
         false
     }
@@ -83,15 +103,25 @@ impl SyncMachine {
         if let Some((peer, database)) = self.reads.remove(&id)
             && !self.sessions.contains_key(&id)
         {
-            if let Some(next) = self.peers.get(&peer).and_then(|peer| peer.sessions.get(&database)).copied() {
+            if let Some(next) = self
+                .peers
+                .get(&peer)
+                .and_then(|peer| peer.sessions.get(&database))
+                .copied()
+            {
                 self.make_ready(next);
             }
             return;
         }
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return;
+        };
         session.reading = false;
         let stale = std::mem::replace(&mut session.discard, false);
-        let revision = self.locals.get(&session.database).map_or(0, Local::revision);
+        let revision = self
+            .locals
+            .get(&session.database)
+            .map_or(0, Local::revision);
         match chunk {
             // A store that cannot read has poisoned the node; the next comparison tries again.
             None => {
@@ -101,7 +131,9 @@ impl SyncMachine {
             }
             Some(_) if stale => {}
             Some(chunk) => {
-                session.stash.extend(chunk.blocks.into_iter().map(|(_, dot, bytes)| (dot, bytes)));
+                session
+                    .stash
+                    .extend(chunk.blocks.into_iter().map(|(_, dot, bytes)| (dot, bytes)));
                 session.cursor = Cursor::At(chunk.next);
                 session.caught_up = chunk.end && revision < chunk.next;
             }
@@ -117,9 +149,13 @@ impl SyncMachine {
     }
 
     pub(super) fn acked(&mut self, id: SessionId, consumed: u64, durable: &[(ReplicaId, u64)]) {
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return;
+        };
         let peer = session.peer;
-        let falls = durable.iter().any(|(replica, seq)| session.durable.get(replica) > *seq);
+        let falls = durable
+            .iter()
+            .any(|(replica, seq)| session.durable.get(replica) > *seq);
         if falls || consumed < session.taken || consumed > session.taken + session.in_flight_bytes {
             self.misbehaved(peer, Misbehaviour::Ack);
             return;
@@ -135,7 +171,9 @@ impl SyncMachine {
                 session.in_flight.pop_front();
             }
         }
-        let Some(local) = self.locals.get(&session.database) else { return };
+        let Some(local) = self.locals.get(&session.database) else {
+            return;
+        };
         for (replica, seq) in durable {
             if Session::keeps(&session.durable, local, replica) {
                 session.durable.raise(*replica, *seq);
@@ -148,8 +186,13 @@ impl SyncMachine {
     }
 
     pub(super) fn blocks(&mut self, from: PeerId, database: DatabaseId, mut blocks: Vec<Block>) {
-        let Some(id) = self.target(from, database) else { return };
-        let (Some(session), Some(local)) = (self.sessions.get_mut(&id), self.locals.get(&database)) else { return };
+        let Some(id) = self.target(from, database) else {
+            return;
+        };
+        let (Some(session), Some(local)) = (self.sessions.get_mut(&id), self.locals.get(&database))
+        else {
+            return;
+        };
         let mut bytes = 0;
         let mut wrong = None;
         for block in &blocks {
@@ -175,14 +218,29 @@ impl SyncMachine {
             return;
         }
         let came = blocks.len();
-        blocks.retain(|block| self.admission.lets_in(&self.locals, from, database, &block.dot(), self.now));
+        blocks.retain(|block| {
+            self.admission
+                .lets_in(&self.locals, from, database, &block.dot(), self.now)
+        });
         session.put_off += came - blocks.len();
-        self.out.push(Output::Deliver { session: id, database, peer: from, blocks, bytes });
+        self.out.push(Output::Deliver {
+            session: id,
+            database,
+            peer: from,
+            blocks,
+            bytes,
+        });
     }
 
     pub(super) fn delivered(&mut self, id: SessionId, bytes: u64, delivery: Option<Delivery>) {
-        let Some(session) = self.sessions.get_mut(&id) else { return };
-        session.consumed += if active(Mutation::CreditKept) { 0 } else { bytes };
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return;
+        };
+        session.consumed += if active(Mutation::CreditKept) {
+            0
+        } else {
+            bytes
+        };
         let Some(delivery) = delivery else {
             // A damaged row or a full disk is no other database's affair. The peer brings the blocks again, but not as fast as
             // they can be refused.
@@ -190,7 +248,11 @@ impl SyncMachine {
             self.unsettled(id);
             return;
         };
-        let (peer, database, put_off) = (session.peer, session.database, std::mem::take(&mut session.put_off));
+        let (peer, database, put_off) = (
+            session.peer,
+            session.database,
+            std::mem::take(&mut session.put_off),
+        );
         let unready = (put_off + delivery.held + delivery.dropped) as u64;
         let all = unready + (delivery.merged + delivery.duplicates) as u64;
         if unready > 0 {
@@ -212,26 +274,59 @@ impl SyncMachine {
     /// Tells the peer what was taken: in quarters, so that a stream of small blocks is not answered by one frame each; at
     /// once when nothing waits.
     pub(super) fn give_credit(&mut self, id: SessionId) {
-        let Some(session) = self.sessions.get_mut(&id).filter(|session| session.late.is_none()) else { return };
+        let Some(session) = self
+            .sessions
+            .get_mut(&id)
+            .filter(|session| session.late.is_none())
+        else {
+            return;
+        };
         let (peer, database, consumed) = (session.peer, session.database, session.consumed);
         if consumed == session.received || consumed - session.told >= SYNC_CREDIT_BYTES / 4 {
             session.told = consumed;
-            self.send(peer, Frame::Ack { database, consumed, durable: Vec::new() });
+            self.send(
+                peer,
+                Frame::Ack {
+                    database,
+                    consumed,
+                    durable: Vec::new(),
+                },
+            );
         }
     }
 }
 
 /// The first block that is missing of each writer, but for those whose next block is not kept any more.
-pub(super) fn first_missing<'a>(local: &'a Local, theirs: &'a VersionVector) -> impl Iterator<Item = Dot> + 'a {
-    let next = if active(Mutation::MissingSkipped) { 2 } else { 1 };
-    let has = local.vv().iter().map(|(replica, seq)| (replica, seq, theirs.get(&replica)));
-    let behind = has.filter(|(replica, seq, theirs)| theirs < seq && local.floors().get(replica) <= *theirs);
-    behind.map(move |(replica, _, theirs)| Dot { replica, seq: theirs + next })
+pub(super) fn first_missing<'a>(
+    local: &'a Local,
+    theirs: &'a VersionVector,
+) -> impl Iterator<Item = Dot> + 'a {
+    let next = if active(Mutation::MissingSkipped) {
+        2
+    } else {
+        1
+    };
+    let has = local
+        .vv()
+        .iter()
+        .map(|(replica, seq)| (replica, seq, theirs.get(&replica)));
+    let behind =
+        has.filter(|(replica, seq, theirs)| theirs < seq && local.floors().get(replica) <= *theirs);
+    behind.map(move |(replica, _, theirs)| Dot {
+        replica,
+        seq: theirs + next,
+    })
 }
 
 /// The lowest revision of what is missing is where to begin.
 fn read_from(local: Option<&Local>, theirs: &VersionVector) -> ReadFrom {
-    let missing = local.into_iter().flat_map(|local| first_missing(local, theirs));
+    let missing = local
+        .into_iter()
+        .flat_map(|local| first_missing(local, theirs));
     let dots: Vec<Dot> = missing.take(MAX_START_LOOKUPS + 1).collect();
-    if theirs.is_empty() || dots.len() > MAX_START_LOOKUPS { ReadFrom::Revision(1) } else { ReadFrom::Lowest(dots) }
+    if theirs.is_empty() || dots.len() > MAX_START_LOOKUPS {
+        ReadFrom::Revision(1)
+    } else {
+        ReadFrom::Lowest(dots)
+    }
 }

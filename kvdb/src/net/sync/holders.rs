@@ -14,12 +14,25 @@ pub(super) struct Gone(BTreeMap<DatabaseId, BTreeMap<PeerId, (Moment, VersionVec
 
 impl Gone {
     /// Remembers what a peer had on disk, as far as it is of use here. Of too many the one longest gone is forgotten.
-    pub(super) fn remember(&mut self, database: DatabaseId, peer: PeerId, durable: &VersionVector, local: &Local, now: Moment) {
-        let known = durable.iter().map(|(replica, seq)| (replica, seq.min(local.vv().get(&replica)))).collect();
+    pub(super) fn remember(
+        &mut self,
+        database: DatabaseId,
+        peer: PeerId,
+        durable: &VersionVector,
+        local: &Local,
+        now: Moment,
+    ) {
+        let known = durable
+            .iter()
+            .map(|(replica, seq)| (replica, seq.min(local.vv().get(&replica))))
+            .collect();
         let peers = self.0.entry(database).or_default();
         peers.insert(peer, (now, known));
         if peers.len() > MAX_KNOWN_HOLDERS
-            && let Some(oldest) = peers.iter().min_by_key(|(_, (at, _))| *at).map(|(peer, _)| *peer)
+            && let Some(oldest) = peers
+                .iter()
+                .min_by_key(|(_, (at, _))| *at)
+                .map(|(peer, _)| *peer)
         {
             peers.remove(&oldest);
         }
@@ -27,7 +40,9 @@ impl Gone {
 
     /// Tells whether it was known.
     pub(super) fn forget(&mut self, database: &DatabaseId, peer: &PeerId) -> bool {
-        let Some(peers) = self.0.get_mut(database) else { return false };
+        let Some(peers) = self.0.get_mut(database) else {
+            return false;
+        };
         let known = peers.remove(peer).is_some();
         if peers.is_empty() {
             self.0.remove(database);
@@ -47,8 +62,17 @@ impl SyncMachine {
     /// [`SyncMachine::holders`] for all databases, open or closed, for persistence.
     #[must_use]
     pub fn all_holders(&self) -> Holders {
-        let databases: BTreeSet<DatabaseId> = self.gone.0.keys().chain(self.ranks.keys()).copied().collect();
-        databases.into_iter().map(|database| (database, self.holders(&database))).collect()
+        let databases: BTreeSet<DatabaseId> = self
+            .gone
+            .0
+            .keys()
+            .chain(self.ranks.keys())
+            .copied()
+            .collect();
+        databases
+            .into_iter()
+            .map(|database| (database, self.holders(&database)))
+            .collect()
     }
 
     /// Loads persisted peer progress without overwriting newer state.
@@ -79,7 +103,10 @@ impl SyncMachine {
             }
             self.dropped.insert(*database);
             self.gone.forget_all(database);
-            let told = self.peers.iter().filter(|(_, peer)| peer.ever_offered.contains(database));
+            let told = self
+                .peers
+                .iter()
+                .filter(|(_, peer)| peer.ever_offered.contains(database));
             let told: Vec<PeerId> = told.map(|(id, _)| *id).collect();
             for peer in told {
                 self.send(peer, Frame::Dropped(*database));
@@ -93,10 +120,20 @@ impl SyncMachine {
     #[must_use]
     pub fn holders(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
         let gone = self.gone.0.get(database);
-        let mut holders: BTreeMap<PeerId, VersionVector> =
-            gone.into_iter().flatten().map(|(peer, (_, durable))| (*peer, durable.clone())).collect();
-        for id in self.ranks.get(database).into_iter().flat_map(BTreeMap::values) {
-            let Some(session) = self.sessions.get(id) else { continue };
+        let mut holders: BTreeMap<PeerId, VersionVector> = gone
+            .into_iter()
+            .flatten()
+            .map(|(peer, (_, durable))| (*peer, durable.clone()))
+            .collect();
+        for id in self
+            .ranks
+            .get(database)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+        {
+            let Some(session) = self.sessions.get(id) else {
+                continue;
+            };
             if session.known || !holders.contains_key(&session.peer) {
                 holders.insert(session.peer, session.durable.clone());
             }

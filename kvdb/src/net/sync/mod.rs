@@ -172,7 +172,9 @@ pub enum Output {
 #[non_exhaustive]
 pub enum DisconnectReason {
     /// The peer speaks another version.
-    #[error("the peer speaks version {theirs} of the sync protocol, this node {PROTOCOL_VERSION}: run the same release on both")]
+    #[error(
+        "the peer speaks version {theirs} of the sync protocol, this node {PROTOCOL_VERSION}: run the same release on both"
+    )]
     Version {
         /// The peer's version.
         theirs: u64,
@@ -267,7 +269,10 @@ pub enum Report {
 
 /// How far a session has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "facts that vary independently")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "facts that vary independently"
+)]
 pub struct SessionStatus {
     /// This node had all of the peer's blocks in the last anti-entropy round.
     pub synced: bool,
@@ -349,7 +354,9 @@ impl SyncMachine {
             Input::Chunk(peer, database, name, chunk) => self.chunk(peer, database, name, &chunk),
             Input::Staged(database, id, written) => self.staged(database, id, written),
             Input::RangeRead(reader, database, read) => self.range_read(reader, database, read),
-            Input::StartSync(database, peer, announced) => self.start_sync(database, peer, announced),
+            Input::StartSync(database, peer, announced) => {
+                self.start_sync(database, peer, announced)
+            }
             Input::Tick => {
                 self.tick();
                 self.offer_tick();
@@ -364,8 +371,15 @@ impl SyncMachine {
     /// When `Tick` is wanted.
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
-        let timers = self.timers.first().map(|(at, _)| *at).into_iter().chain(self.put_off.first().map(|(at, ..)| *at));
-        let timers = timers.chain(self.admission.wake()).chain(self.snapshots.wake());
+        let timers = self
+            .timers
+            .first()
+            .map(|(at, _)| *at)
+            .into_iter()
+            .chain(self.put_off.first().map(|(at, ..)| *at));
+        let timers = timers
+            .chain(self.admission.wake())
+            .chain(self.snapshots.wake());
         timers.chain(self.comparisons.wake(&self.peers)).min()
     }
 
@@ -378,13 +392,18 @@ impl SyncMachine {
     /// What the peer has on disk, by its acks since the stream began; `None` when there is no session.
     #[must_use]
     pub fn durable(&self, peer: &PeerId, database: &DatabaseId) -> Option<&VersionVector> {
-        self.session_of(peer, database).map(|session| &session.durable)
+        self.session_of(peer, database)
+            .map(|session| &session.durable)
     }
 
     /// Whether a peer has a database open: with this node, if it is open here too.
     #[must_use]
     pub fn has_open(&self, peer: &PeerId, database: &DatabaseId) -> bool {
-        let said = || self.peers.get(peer).is_some_and(|peer| peer.remote_open.contains(database));
+        let said = || {
+            self.peers
+                .get(peer)
+                .is_some_and(|peer| peer.remote_open.contains(database))
+        };
         self.session_of(peer, database).is_some() || (!self.locals.contains_key(database) && said())
     }
 
@@ -395,19 +414,28 @@ impl SyncMachine {
     }
 
     /// The sessions with a peer.
-    pub fn sessions(&self, peer: &PeerId) -> impl Iterator<Item = (DatabaseId, SessionStatus)> + '_ {
-        let sessions = self.peers.get(peer).into_iter().flat_map(|peer| &peer.sessions);
+    pub fn sessions(
+        &self,
+        peer: &PeerId,
+    ) -> impl Iterator<Item = (DatabaseId, SessionStatus)> + '_ {
+        let sessions = self
+            .peers
+            .get(peer)
+            .into_iter()
+            .flat_map(|peer| &peer.sessions);
         sessions.filter_map(|(database, id)| Some((*database, self.sessions.get(id)?.status())))
     }
 
     /// Whether every peer that has the database open gets its new blocks at once, and there is one.
     #[must_use]
     pub fn feeds(&self, peer: &PeerId, database: &DatabaseId) -> bool {
-        self.session_of(peer, database).is_some_and(|session| session.live && session.known)
+        self.session_of(peer, database)
+            .is_some_and(|session| session.live && session.known)
     }
 
     fn session_of(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Session> {
-        self.sessions.get(self.peers.get(peer)?.sessions.get(database)?)
+        self.sessions
+            .get(self.peers.get(peer)?.sessions.get(database)?)
     }
 
     fn news(&mut self, news: &News) {
@@ -424,25 +452,47 @@ impl SyncMachine {
         // A dropped generation can be opened again after `Node::forget_drops`. Peers must then repeat the offers that were refused.
         let was_dropped = self.dropped.remove(&database);
         self.staged_at_opening(database, progress.staged.as_ref());
-        let peers: Vec<PeerId> = self.peers.iter().filter(|(_, peer)| peer.hello.is_some()).map(|(id, _)| *id).collect();
+        let peers: Vec<PeerId> = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.hello.is_some())
+            .map(|(id, _)| *id)
+            .collect();
         for peer in peers {
-            if was_dropped { self.begin_anew(peer, database) } else { self.offer_new(peer, database) }
+            if was_dropped {
+                self.begin_anew(peer, database)
+            } else {
+                self.offer_new(peer, database)
+            }
         }
     }
 
     fn advanced(&mut self, database: DatabaseId, progress: &Progress) {
-        let Some(local) = self.locals.get_mut(&database) else { return };
+        let Some(local) = self.locals.get_mut(&database) else {
+            return;
+        };
         // A sync beside the engine may report after a later one; what is acknowledged never falls.
         let known = |(replica, seq): &&(ReplicaId, u64)| local.durable().get(replica) < *seq;
-        let durable: Vec<(ReplicaId, u64)> = progress.durable.iter().filter(known).copied().collect();
-        let durable = if active(Mutation::DurableIsMerged) { progress.vv.clone() } else { durable };
+        let durable: Vec<(ReplicaId, u64)> =
+            progress.durable.iter().filter(known).copied().collect();
+        let durable = if active(Mutation::DurableIsMerged) {
+            progress.vv.clone()
+        } else {
+            durable
+        };
         let next = local.revision() + 1;
         local.advance(progress);
         // Nothing came in between that was merged from others.
         let sealed = &progress.sealed;
         let all = !progress.sealed_overflow && next + sealed.len() as u64 == progress.revision + 1;
         let fresh = (next, if all { sealed.as_slice() } else { &[] });
-        let sessions: Vec<SessionId> = self.ranks.get(&database).into_iter().flatten().map(|(_, id)| *id).collect();
+        let sessions: Vec<SessionId> = self
+            .ranks
+            .get(&database)
+            .into_iter()
+            .flatten()
+            .map(|(_, id)| *id)
+            .collect();
         for id in sessions {
             if !progress.floors.is_empty() {
                 self.floors_rose(id);
@@ -455,8 +505,13 @@ impl SyncMachine {
     fn closed(&mut self, database: DatabaseId) {
         // What peers have on disk stays known: the database may be opened again.
         if let Some(local) = self.locals.remove(&database) {
-            for session in self.sessions.values().filter(|session| session.database == database && session.known) {
-                self.gone.remember(database, session.peer, &session.durable, &local, self.now);
+            for session in self
+                .sessions
+                .values()
+                .filter(|session| session.database == database && session.known)
+            {
+                self.gone
+                    .remember(database, session.peer, &session.durable, &local, self.now);
             }
         }
         let peers: Vec<PeerId> = self.peers.keys().copied().collect();
@@ -494,7 +549,9 @@ impl SyncMachine {
     }
 
     fn set_timer(&mut self, id: SessionId, at: Moment) {
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return;
+        };
         if let Some(before) = session.timer.replace(at) {
             self.timers.remove(&(before, id));
         }
@@ -503,7 +560,10 @@ impl SyncMachine {
 }
 
 fn distance(a: &PeerId, b: &PeerId) -> [u8; 32] {
-    let (mut a, b): ([u8; 32], [u8; 32]) = (Sha256::digest(a.to_bytes()).into(), Sha256::digest(b.to_bytes()).into());
+    let (mut a, b): ([u8; 32], [u8; 32]) = (
+        Sha256::digest(a.to_bytes()).into(),
+        Sha256::digest(b.to_bytes()).into(),
+    );
     a.iter_mut().zip(b).for_each(|(a, b)| *a ^= b);
     a
 }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::net::limits::{
-    FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_FRAME_ENTRIES, MAX_SESSIONS_PER_SECOND,
-    MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES,
+    FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_FRAME_ENTRIES,
+    MAX_SESSIONS_PER_SECOND, MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES,
 };
 use crate::net::wire::Hello;
 
@@ -48,7 +48,10 @@ impl Peer {
     pub(super) fn asked(&mut self, database: DatabaseId, now: Moment) -> &mut Asked {
         let asked = self.asked.entry(database).or_default();
         if asked.since + Moment::from_secs(1) <= now {
-            *asked = Asked { since: now, ..Asked::default() };
+            *asked = Asked {
+                since: now,
+                ..Asked::default()
+            };
         }
         asked
     }
@@ -83,7 +86,13 @@ impl SyncMachine {
     }
 
     pub(super) fn peer_down(&mut self, id: &PeerId) {
-        let databases: Vec<DatabaseId> = self.peers.get(id).into_iter().flat_map(|peer| peer.sessions.keys()).copied().collect();
+        let databases: Vec<DatabaseId> = self
+            .peers
+            .get(id)
+            .into_iter()
+            .flat_map(|peer| peer.sessions.keys())
+            .copied()
+            .collect();
         for database in databases {
             self.end_session(*id, database);
         }
@@ -91,7 +100,9 @@ impl SyncMachine {
     }
 
     pub(super) fn frame(&mut self, from: PeerId, frame: Frame) {
-        let Some(peer) = self.peers.get(&from) else { return };
+        let Some(peer) = self.peers.get(&from) else {
+            return;
+        };
         if matches!(&frame, Frame::Open(database) if peer.closing.contains_key(database)) {
             return;
         }
@@ -99,7 +110,10 @@ impl SyncMachine {
             (Frame::Hello(_), true) => self.misbehaved(from, Misbehaviour::SecondHello),
             (Frame::Hello(hello), false) => self.hello(from, hello),
             (Frame::Error { code, text }, _) => {
-                self.out.push(Output::Disconnect(from, DisconnectReason::Remote { code, text }));
+                self.out.push(Output::Disconnect(
+                    from,
+                    DisconnectReason::Remote { code, text },
+                ));
                 self.peer_down(&from);
             }
             (_, false) => self.misbehaved(from, Misbehaviour::BeforeHello),
@@ -113,17 +127,38 @@ impl SyncMachine {
                 self.gone.forget(&database, &from);
                 self.report(Report::Dropped(from, database));
             }
-            (Frame::Have { database, kind, summary }, true) => {
+            (
+                Frame::Have {
+                    database,
+                    kind,
+                    summary,
+                },
+                true,
+            ) => {
                 if let Some(id) = self.target(from, database) {
                     self.have(id, kind, &summary);
                 }
             }
-            (Frame::HaveList { database, entries, last }, true) => {
+            (
+                Frame::HaveList {
+                    database,
+                    entries,
+                    last,
+                },
+                true,
+            ) => {
                 if let Some(id) = self.target(from, database) {
                     self.have_list(id, entries, last);
                 }
             }
-            (Frame::Ack { database, consumed, durable }, true) => {
+            (
+                Frame::Ack {
+                    database,
+                    consumed,
+                    durable,
+                },
+                true,
+            ) => {
                 if let Some(id) = self.target(from, database) {
                     self.acked(id, consumed, &durable);
                 }
@@ -152,16 +187,38 @@ impl SyncMachine {
 
     fn hello(&mut self, from: PeerId, hello: Hello) {
         if hello.version != PROTOCOL_VERSION {
-            self.cut_off(from, ErrorCode::Version, DisconnectReason::Version { theirs: hello.version });
+            self.cut_off(
+                from,
+                ErrorCode::Version,
+                DisconnectReason::Version {
+                    theirs: hello.version,
+                },
+            );
             return;
         }
-        let frame = ("the largest frame in bytes", hello.max_frame_bytes, MAX_FRAME_BYTES as u64);
-        let credit = ("the credit in bytes", hello.credit_bytes, MAX_SYNC_CREDIT_BYTES);
-        for (bad, (what, value, limit)) in
-            [(frame.1 < frame.2, frame), (!(1..=MAX_SYNC_CREDIT_BYTES).contains(&hello.credit_bytes), credit)]
-        {
+        let frame = (
+            "the largest frame in bytes",
+            hello.max_frame_bytes,
+            MAX_FRAME_BYTES as u64,
+        );
+        let credit = (
+            "the credit in bytes",
+            hello.credit_bytes,
+            MAX_SYNC_CREDIT_BYTES,
+        );
+        for (bad, (what, value, limit)) in [
+            (frame.1 < frame.2, frame),
+            (
+                !(1..=MAX_SYNC_CREDIT_BYTES).contains(&hello.credit_bytes),
+                credit,
+            ),
+        ] {
             if bad {
-                self.cut_off(from, ErrorCode::Limit, DisconnectReason::Limit { what, value, limit });
+                self.cut_off(
+                    from,
+                    ErrorCode::Limit,
+                    DisconnectReason::Limit { what, value, limit },
+                );
                 return;
             }
         }
@@ -179,7 +236,9 @@ impl SyncMachine {
 
     /// Tells the peer that a database is open here, once between two closings, and begins if it is open there too.
     pub(super) fn offer(&mut self, to: PeerId, database: DatabaseId) {
-        let Some(peer) = self.peers.get_mut(&to) else { return };
+        let Some(peer) = self.peers.get_mut(&to) else {
+            return;
+        };
         peer.ever_offered.insert(database);
         if peer.offered.insert(database) {
             self.send(to, Frame::Open(database));
@@ -190,7 +249,11 @@ impl SyncMachine {
     /// As [`Self::offer`], of a database that was not open here. The peer may have said that it has it open when that could
     /// not be remembered: then it says so again.
     pub(super) fn offer_new(&mut self, to: PeerId, database: DatabaseId) {
-        if self.peers.get(&to).is_some_and(|peer| peer.more_open && !peer.remote_open.contains(&database)) {
+        if self
+            .peers
+            .get(&to)
+            .is_some_and(|peer| peer.more_open && !peer.remote_open.contains(&database))
+        {
             self.begin_anew(to, database);
         } else {
             self.offer(to, database);
@@ -202,9 +265,13 @@ impl SyncMachine {
             self.send(from, Frame::Dropped(database));
             return;
         }
-        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return;
+        };
         // However many it has open is its own affair; memory follows what is open here.
-        if self.locals.contains_key(&database) || peer.remote_open.len() < self.locals.len() + MAX_STRANGE_DATABASES {
+        if self.locals.contains_key(&database)
+            || peer.remote_open.len() < self.locals.len() + MAX_STRANGE_DATABASES
+        {
             peer.remote_open.insert(database);
             if let Some(until) = peer.puts_off(database, self.now) {
                 // As if it were closed here until then.
@@ -220,7 +287,12 @@ impl SyncMachine {
 
     /// Offers again what was put off.
     pub(super) fn offer_tick(&mut self) {
-        while let Some((_, peer, database)) = self.put_off.first().copied().filter(|(at, ..)| *at <= self.now) {
+        while let Some((_, peer, database)) = self
+            .put_off
+            .first()
+            .copied()
+            .filter(|(at, ..)| *at <= self.now)
+        {
             self.put_off.pop_first();
             if self.locals.contains_key(&database) {
                 self.offer(peer, database);
@@ -231,7 +303,9 @@ impl SyncMachine {
     /// Each `Close` has one of the other side's, sent at the same time or in answer. So both know where one session ends on the
     /// wire and the next begins, however often and whoever closes.
     fn remote_closed(&mut self, from: PeerId, database: DatabaseId) {
-        let Some(peer) = self.peers.get_mut(&from) else { return };
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return;
+        };
         if let Some(left) = peer.closing.get_mut(&database) {
             *left -= 1;
             if *left == 0 {
@@ -265,7 +339,11 @@ impl SyncMachine {
 
     /// The database is not open here any more: whoever was told that it is hears so.
     pub(super) fn unoffer(&mut self, with: PeerId, database: DatabaseId) {
-        if self.peers.get(&with).is_some_and(|peer| peer.offered.contains(&database)) {
+        if self
+            .peers
+            .get(&with)
+            .is_some_and(|peer| peer.offered.contains(&database))
+        {
             self.close_first(with, database);
         }
     }
@@ -277,18 +355,30 @@ impl SyncMachine {
     }
 
     fn begin(&mut self, with: PeerId, database: DatabaseId) {
-        let Some(local) = self.locals.get(&database) else { return };
-        let Some(peer) = self.peers.get_mut(&with) else { return };
+        let Some(local) = self.locals.get(&database) else {
+            return;
+        };
+        let Some(peer) = self.peers.get_mut(&with) else {
+            return;
+        };
         let both = peer.remote_open.contains(&database) && peer.offered.contains(&database);
-        let (true, Some(hello)) = (both, peer.hello) else { return };
+        let (true, Some(hello)) = (both, peer.hello) else {
+            return;
+        };
         if peer.sessions.contains_key(&database) {
             return;
         }
         self.next_session += 1;
         let id = SessionId(self.next_session);
         peer.sessions.insert(database, id);
-        self.sessions.insert(id, Session::new(with, database, hello.credit_bytes.min(SYNC_CREDIT_BYTES)));
-        self.ranks.entry(database).or_default().insert(distance(&self.me, &with), id);
+        self.sessions.insert(
+            id,
+            Session::new(with, database, hello.credit_bytes.min(SYNC_CREDIT_BYTES)),
+        );
+        self.ranks
+            .entry(database)
+            .or_default()
+            .insert(distance(&self.me, &with), id);
         let durable: Vec<(ReplicaId, u64)> = local.durable().iter().collect();
         self.rank(database);
         self.send_durable(id, &durable);
@@ -300,9 +390,13 @@ impl SyncMachine {
     }
 
     pub(super) fn end_session(&mut self, with: PeerId, database: DatabaseId) {
-        let Some(peer) = self.peers.get_mut(&with) else { return };
+        let Some(peer) = self.peers.get_mut(&with) else {
+            return;
+        };
         peer.ready.remove(&database);
-        let Some(id) = peer.sessions.remove(&database) else { return };
+        let Some(id) = peer.sessions.remove(&database) else {
+            return;
+        };
         self.snapshot_session_ended(id, with, database);
         self.comparison_cut(database, with);
         if let Some(session) = self.sessions.remove(&id) {
@@ -312,7 +406,8 @@ impl SyncMachine {
             self.admission.ended(id, session.late);
             // One that has said nothing yet is no better known than before.
             if let Some(local) = self.locals.get(&database).filter(|_| session.known) {
-                self.gone.remember(database, with, &session.durable, local, self.now);
+                self.gone
+                    .remember(database, with, &session.durable, local, self.now);
             }
         }
         if let Some(ranks) = self.ranks.get_mut(&database) {
@@ -326,9 +421,17 @@ impl SyncMachine {
 
     /// Chooses the live feeds: the peers nearest to this one.
     fn rank(&mut self, database: DatabaseId) {
-        let sessions: Vec<SessionId> = self.ranks.get(&database).into_iter().flatten().map(|(_, id)| *id).collect();
+        let sessions: Vec<SessionId> = self
+            .ranks
+            .get(&database)
+            .into_iter()
+            .flatten()
+            .map(|(_, id)| *id)
+            .collect();
         for (place, id) in sessions.into_iter().enumerate() {
-            let Some(session) = self.sessions.get_mut(&id) else { continue };
+            let Some(session) = self.sessions.get_mut(&id) else {
+                continue;
+            };
             let live = place < MAX_FEEDS_PER_DATABASE;
             if std::mem::replace(&mut session.live, live) != live {
                 self.make_ready(id);
@@ -339,12 +442,21 @@ impl SyncMachine {
     /// Tells the peer what became durable here, in parts.
     pub(super) fn send_durable(&mut self, id: SessionId, durable: &[(ReplicaId, u64)]) {
         for part in durable.chunks(MAX_FRAME_ENTRIES) {
-            let Some(session) = self.sessions.get_mut(&id) else { return };
+            let Some(session) = self.sessions.get_mut(&id) else {
+                return;
+            };
             if session.late.is_none() {
                 session.told = session.consumed;
             }
             let (peer, database, consumed) = (session.peer, session.database, session.told);
-            self.send(peer, Frame::Ack { database, consumed, durable: part.to_vec() });
+            self.send(
+                peer,
+                Frame::Ack {
+                    database,
+                    consumed,
+                    durable: part.to_vec(),
+                },
+            );
         }
     }
 }

@@ -9,8 +9,8 @@ use crdt::Digest;
 
 use super::*;
 use crate::net::limits::{
-    MAX_COMPARISONS, MAX_DIFFERING_KEYS, MAX_RANGE_READS, MAX_RANGE_STILL, MAX_RANGE_TRIES, MAX_RANGES_LEFT, MAX_TWO_BLOCKS,
-    RANGE_GAP, RANGE_PATIENCE, RANGE_RETRY,
+    MAX_COMPARISONS, MAX_DIFFERING_KEYS, MAX_RANGE_READS, MAX_RANGE_STILL, MAX_RANGE_TRIES,
+    MAX_RANGES_LEFT, MAX_TWO_BLOCKS, RANGE_GAP, RANGE_PATIENCE, RANGE_RETRY,
 };
 use crate::net::ranges::{Differing, RangeFound, RangeRead, RangeTask};
 use crate::net::wire::{RangeFrame, RangeRefusal, Span};
@@ -75,7 +75,10 @@ impl Comparison {
     /// Whether everything was compared and is the same.
     #[must_use]
     pub fn is_equal(&self) -> bool {
-        self.state == CompareState::Done && self.keys.is_empty() && self.more == 0 && self.two_blocks.is_empty()
+        self.state == CompareState::Done
+            && self.keys.is_empty()
+            && self.more == 0
+            && self.two_blocks.is_empty()
     }
 }
 
@@ -118,16 +121,33 @@ enum Step {
 
 impl Own {
     fn new(peer: PeerId, age: u64, now: Moment) -> Self {
-        let so_far =
-            Comparison { peer, state: CompareState::Running, keys: BTreeMap::new(), more: 0, two_blocks: BTreeSet::new() };
+        let so_far = Comparison {
+            peer,
+            state: CompareState::Running,
+            keys: BTreeMap::new(),
+            more: 0,
+            two_blocks: BTreeSet::new(),
+        };
         let left = vec![Span::default()];
-        Self { so_far, asked_for: false, digests: None, left, step: Step::Due(now), tries: 0, last: None, still: 0, age }
+        Self {
+            so_far,
+            asked_for: false,
+            digests: None,
+            left,
+            step: Step::Due(now),
+            tries: 0,
+            last: None,
+            still: 0,
+            age,
+        }
     }
 
     /// From the first key on. Names that two blocks bear are not found by comparing rows, and stay.
     fn begin(&mut self, now: Moment) {
-        (self.so_far.keys, self.so_far.more, self.so_far.state) = (BTreeMap::new(), 0, CompareState::Running);
-        (self.left, self.step, self.tries, self.still) = (vec![Span::default()], Step::Due(now), 0, 0);
+        (self.so_far.keys, self.so_far.more, self.so_far.state) =
+            (BTreeMap::new(), 0, CompareState::Running);
+        (self.left, self.step, self.tries, self.still) =
+            (vec![Span::default()], Step::Due(now), 0, 0);
     }
 
     fn runs(&self) -> bool {
@@ -144,7 +164,14 @@ impl Own {
 
     /// A part that is not the same: its keys, or to be asked about once more.
     fn narrow(&mut self, part: Differing) {
-        let Differing { span, theirs, mine, keys, last, digest } = part;
+        let Differing {
+            span,
+            theirs,
+            mine,
+            keys,
+            last,
+            digest,
+        } = part;
         if theirs > 1 {
             // Beyond the list it is only told that there are more, as far as that is known.
             let full = self.so_far.keys.len() >= MAX_DIFFERING_KEYS;
@@ -166,7 +193,14 @@ impl Own {
         }
         self.so_far.more = self.so_far.more.saturating_add(here - listed);
         if let Some(key) = there.filter(|_| last != Some(digest)) {
-            self.differs(key, if last.is_some() { Side::Both } else { Side::There });
+            self.differs(
+                key,
+                if last.is_some() {
+                    Side::Both
+                } else {
+                    Side::There
+                },
+            );
         }
     }
 }
@@ -175,7 +209,11 @@ impl Comparisons {
     pub(super) fn wake(&self, sessions: &BTreeMap<PeerId, Peer>) -> Option<Moment> {
         let running = self.own.iter().filter(|(_, own)| own.runs());
         let due = running.filter_map(|((database, peer), own)| match own.step {
-            Step::Due(at) => sessions.get(peer)?.sessions.contains_key(database).then_some(at),
+            Step::Due(at) => sessions
+                .get(peer)?
+                .sessions
+                .contains_key(database)
+                .then_some(at),
             Step::Asked(_, until) => Some(until),
             Step::Reading(..) => None,
         });
@@ -202,14 +240,24 @@ impl SyncMachine {
     /// Automatic and requested comparisons of a database, ordered by peer.
     pub fn comparisons(&self, database: &DatabaseId) -> impl Iterator<Item = &Comparison> + '_ {
         let database = *database;
-        self.comparisons.own.iter().filter(move |((of, _), _)| *of == database).map(|(_, own)| &own.so_far)
+        self.comparisons
+            .own
+            .iter()
+            .filter(move |((of, _), _)| *of == database)
+            .map(|(_, own)| &own.so_far)
     }
 
     /// The peer has the same blocks, and is not equal: here and there these were the digests.
-    pub(super) fn disagrees(&mut self, database: DatabaseId, peer: PeerId, digests: (Digest, Digest)) {
+    pub(super) fn disagrees(
+        &mut self,
+        database: DatabaseId,
+        peer: PeerId,
+        digests: (Digest, Digest),
+    ) {
         let (now, name) = (self.now, (database, peer));
         self.comparison(name, |own| {
-            let old = own.digests.replace(digests) != Some(digests) || own.so_far.state != CompareState::Done;
+            let old = own.digests.replace(digests) != Some(digests)
+                || own.so_far.state != CompareState::Done;
             if old && !own.runs() {
                 own.begin(now);
             }
@@ -238,12 +286,20 @@ impl SyncMachine {
     fn comparison(&mut self, name: (DatabaseId, PeerId), change: impl FnOnce(&mut Own)) {
         let (of, now) = (&mut self.comparisons, self.now);
         if !of.own.contains_key(&name) && of.own.len() >= MAX_COMPARISONS {
-            let oldest = of.own.iter().min_by_key(|(_, own)| (own.runs(), own.age)).map(|(name, _)| *name);
+            let oldest = of
+                .own
+                .iter()
+                .min_by_key(|(_, own)| (own.runs(), own.age))
+                .map(|(name, _)| *name);
             oldest.map(|name| of.own.remove(&name));
         }
         of.numbers += 1;
         let age = of.numbers;
-        change(of.own.entry(name).or_insert_with(|| Own::new(name.1, age, now)));
+        change(
+            of.own
+                .entry(name)
+                .or_insert_with(|| Own::new(name.1, age, now)),
+        );
     }
 
     pub(super) fn comparisons_closed(&mut self, database: &DatabaseId) {
@@ -261,12 +317,20 @@ impl SyncMachine {
     pub(super) fn compare_tick(&mut self) {
         let now = self.now;
         let mut asks = Vec::new();
-        for ((database, peer), own) in self.comparisons.own.iter_mut().filter(|(_, own)| own.runs()) {
+        for ((database, peer), own) in self
+            .comparisons
+            .own
+            .iter_mut()
+            .filter(|(_, own)| own.runs())
+        {
             let due = match own.step {
                 Step::Due(at) | Step::Asked(_, at) => at <= now,
                 Step::Reading(..) => false,
             };
-            let connected = self.peers.get(peer).is_some_and(|peer| peer.sessions.contains_key(database));
+            let connected = self
+                .peers
+                .get(peer)
+                .is_some_and(|peer| peer.sessions.contains_key(database));
             if !due || !connected {
                 continue;
             }
@@ -277,7 +341,10 @@ impl SyncMachine {
             self.comparisons.numbers += 1;
             let number = self.comparisons.numbers;
             own.step = Step::Asked(number, now + RANGE_PATIENCE);
-            asks.push((*peer, Frame::Ranges(*database, RangeFrame::Ask { number, span })));
+            asks.push((
+                *peer,
+                Frame::Ranges(*database, RangeFrame::Ask { number, span }),
+            ));
         }
         for (peer, frame) in asks {
             self.send(peer, frame);
@@ -285,16 +352,30 @@ impl SyncMachine {
     }
 
     pub(super) fn range_frame(&mut self, from: PeerId, database: DatabaseId, frame: RangeFrame) {
-        let Some(session) = self.target(from, database) else { return };
+        let Some(session) = self.target(from, database) else {
+            return;
+        };
         match frame {
-            RangeFrame::Ask { number, span } => self.range_asked(session, from, database, number, span),
-            RangeFrame::Parts { number, vv_hash, parts, through } => {
+            RangeFrame::Ask { number, span } => {
+                self.range_asked(session, from, database, number, span)
+            }
+            RangeFrame::Parts {
+                number,
+                vv_hash,
+                parts,
+                through,
+            } => {
                 // Of a question that was given up, perhaps.
-                let Some(own) = self.asked(database, from, number) else { return };
+                let Some(own) = self.asked(database, from, number) else {
+                    return;
+                };
                 let mut span = own.left.last().cloned().unwrap_or_default();
                 let outside = |part: &crate::net::wire::Part| {
                     Some(&part.through) <= span.after.as_ref()
-                        || span.through.as_ref().is_some_and(|through| part.through > *through)
+                        || span
+                            .through
+                            .as_ref()
+                            .is_some_and(|through| part.through > *through)
                 };
                 let stuck = through.is_some() && (through <= span.after || parts.is_empty());
                 if stuck || parts.iter().any(outside) {
@@ -306,11 +387,17 @@ impl SyncMachine {
                     span.through = through;
                 }
                 let reader = RangeReader::Own(from, number);
-                self.out.push(Output::ReadRange { reader, database, task: RangeTask::Check(span, parts) });
+                self.out.push(Output::ReadRange {
+                    reader,
+                    database,
+                    task: RangeTask::Check(span, parts),
+                });
             }
             RangeFrame::Refused { number, reason } => {
                 let now = self.now;
-                let Some(own) = self.asked(database, from, number) else { return };
+                let Some(own) = self.asked(database, from, number) else {
+                    return;
+                };
                 match reason {
                     RangeRefusal::Busy => own.step = Step::Due(now + Moment::from_secs(1)),
                     RangeRefusal::Unable => own.so_far.state = CompareState::PeerUnable,
@@ -324,33 +411,63 @@ impl SyncMachine {
         matches!(own.step, Step::Asked(asked, _) if asked == number && own.runs()).then_some(own)
     }
 
-    fn range_asked(&mut self, session: SessionId, from: PeerId, database: DatabaseId, number: u64, span: Span) {
+    fn range_asked(
+        &mut self,
+        session: SessionId,
+        from: PeerId,
+        database: DatabaseId,
+        number: u64,
+        span: Span,
+    ) {
         if !self.count_question(session) {
             return;
         }
         let reads = &mut self.comparisons.reads;
         if reads.contains_key(&session) || reads.len() >= MAX_RANGE_READS {
             let reason = RangeRefusal::Busy;
-            self.send(from, Frame::Ranges(database, RangeFrame::Refused { number, reason }));
+            self.send(
+                from,
+                Frame::Ranges(database, RangeFrame::Refused { number, reason }),
+            );
             self.report(Report::Busy(from, database));
             return;
         }
         reads.insert(session, number);
         let reader = RangeReader::Peer(session, number);
-        self.out.push(Output::ReadRange { reader, database, task: RangeTask::Divide(span) });
+        self.out.push(Output::ReadRange {
+            reader,
+            database,
+            task: RangeTask::Divide(span),
+        });
     }
 
     /// A range was read, or could not be.
-    pub(super) fn range_read(&mut self, reader: RangeReader, database: DatabaseId, read: Option<RangeRead>) {
+    pub(super) fn range_read(
+        &mut self,
+        reader: RangeReader,
+        database: DatabaseId,
+        read: Option<RangeRead>,
+    ) {
         match reader {
             RangeReader::Peer(session, number) => {
                 self.comparisons.reads.remove(&session);
-                let Some(peer) = self.sessions.get(&session).map(|session| session.peer) else { return };
+                let Some(peer) = self.sessions.get(&session).map(|session| session.peer) else {
+                    return;
+                };
                 let frame = match read {
-                    Some(RangeRead { vv_hash, found: RangeFound::Parts(parts, through) }) => {
-                        RangeFrame::Parts { number, vv_hash, parts, through }
-                    }
-                    _ => RangeFrame::Refused { number, reason: RangeRefusal::Unable },
+                    Some(RangeRead {
+                        vv_hash,
+                        found: RangeFound::Parts(parts, through),
+                    }) => RangeFrame::Parts {
+                        number,
+                        vv_hash,
+                        parts,
+                        through,
+                    },
+                    _ => RangeFrame::Refused {
+                        number,
+                        reason: RangeRefusal::Unable,
+                    },
                 };
                 self.send(peer, Frame::Ranges(database, frame));
             }
@@ -358,22 +475,45 @@ impl SyncMachine {
         }
     }
 
-    fn range_checked(&mut self, database: DatabaseId, peer: PeerId, number: u64, read: Option<RangeRead>) {
+    fn range_checked(
+        &mut self,
+        database: DatabaseId,
+        peer: PeerId,
+        number: u64,
+        read: Option<RangeRead>,
+    ) {
         let now = self.now;
-        let Some(own) = self.comparisons.own.get_mut(&(database, peer)).filter(|own| own.runs()) else { return };
-        let Step::Reading(asked, theirs, through) = &own.step else { return };
+        let Some(own) = self
+            .comparisons
+            .own
+            .get_mut(&(database, peer))
+            .filter(|own| own.runs())
+        else {
+            return;
+        };
+        let Step::Reading(asked, theirs, through) = &own.step else {
+            return;
+        };
         if *asked != number {
             return;
         }
         let (theirs, through) = (*theirs, through.clone());
-        let Some(RangeRead { vv_hash, found: RangeFound::Differing(parts) }) = read else {
+        let Some(RangeRead {
+            vv_hash,
+            found: RangeFound::Differing(parts),
+        }) = read
+        else {
             own.so_far.state = CompareState::Unable;
             return;
         };
         if vv_hash != theirs {
             let wait = RANGE_RETRY * (1 << own.tries.min(3));
             own.tries += 1;
-            own.still = if own.last == Some((vv_hash, theirs)) { own.still + 1 } else { 0 };
+            own.still = if own.last == Some((vv_hash, theirs)) {
+                own.still + 1
+            } else {
+                0
+            };
             own.last = Some((vv_hash, theirs));
             own.step = Step::Due(now + wait.max(RANGE_GAP));
             if own.tries >= MAX_RANGE_TRIES || own.still >= MAX_RANGE_STILL {
@@ -383,7 +523,10 @@ impl SyncMachine {
         }
         (own.tries, own.still) = (0, 0);
         if let (Some(span), Some(through)) = (own.left.pop(), through) {
-            own.left.push(Span { after: Some(through), through: span.through });
+            own.left.push(Span {
+                after: Some(through),
+                through: span.through,
+            });
         }
         // The first part is to be asked about first.
         for part in parts.into_iter().rev() {

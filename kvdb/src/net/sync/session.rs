@@ -17,7 +17,10 @@ pub(super) enum Cursor {
 
 /// One database with one peer.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "facts that vary independently")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "facts that vary independently"
+)]
 pub(super) struct Session {
     pub(super) peer: PeerId,
     pub(super) database: DatabaseId,
@@ -155,7 +158,9 @@ impl Session {
 
     /// Whether an entry of what the peer says that it has is kept: those of writers known here are, of others only so many.
     pub(super) fn keeps(kept: &VersionVector, local: &Local, replica: &ReplicaId) -> bool {
-        local.vv().get(replica) > 0 || kept.get(replica) > 0 || kept.len() < local.vv().len() + MAX_STRANGE_ENTRIES
+        local.vv().get(replica) > 0
+            || kept.get(replica) > 0
+            || kept.len() < local.vv().len() + MAX_STRANGE_ENTRIES
     }
 
     pub(super) fn status(&self) -> SessionStatus {
@@ -201,14 +206,21 @@ impl Session {
         self.stash.clear();
         self.discard = self.reading;
         self.peer_below = !self.assumed.dominates(local.floors());
-        self.caught_up = self.assumed.dominates(local.vv()) || (self.peer_below && !self.worth_reading(local, now));
-        self.cursor = if self.caught_up { Cursor::At(local.revision() + 1) } else { Cursor::FirstMissing };
+        self.caught_up = self.assumed.dominates(local.vv())
+            || (self.peer_below && !self.worth_reading(local, now));
+        self.cursor = if self.caught_up {
+            Cursor::At(local.revision() + 1)
+        } else {
+            Cursor::FirstMissing
+        };
     }
 
     /// Whether the log may hold something for a peer below our floor: it lacks blocks of other writers as well, and the log
     /// was not read for it a moment ago.
     fn worth_reading(&mut self, local: &Local, now: Moment) -> bool {
-        let recent = self.below_read_at.is_some_and(|at| now < at + BELOW_FLOOR_READ_INTERVAL);
+        let recent = self
+            .below_read_at
+            .is_some_and(|at| now < at + BELOW_FLOOR_READ_INTERVAL);
         let worth = !recent && first_missing(local, &self.assumed).next().is_some();
         if worth {
             self.below_read_at = Some(now);
@@ -222,6 +234,8 @@ impl Session {
             return true;
         }
         let follows = self.assumed.get(&dot.replica) + 1 == dot.seq;
-        follows && Block::from_store(bytes.clone()).is_ok_and(|block| block.builds_on().all(|on| self.assumed.covers(&on)))
+        follows
+            && Block::from_store(bytes.clone())
+                .is_ok_and(|block| block.builds_on().all(|on| self.assumed.covers(&on)))
     }
 }

@@ -13,7 +13,9 @@ use crdt::{PendingLimits, Source, Store as _, View as _};
 use quickcheck::quickcheck;
 
 use super::*;
-use crate::net::limits::{MAX_FRAME_BYTES, MAX_FRAME_ENTRIES, MAX_START_LOOKUPS, MAX_SYNC_GAP, PEER_QUEUE_BYTES};
+use crate::net::limits::{
+    MAX_FRAME_BYTES, MAX_FRAME_ENTRIES, MAX_START_LOOKUPS, MAX_SYNC_GAP, PEER_QUEUE_BYTES,
+};
 use crate::net::port::{PlainView, StandingView as _, read_view};
 use crate::net::ranges::read_range;
 use crate::net::testing::{ToyEngine, database};
@@ -22,7 +24,9 @@ use crate::net::wire::{HaveEntry, Hello, RangeFrame, SnapshotFrame, Summary};
 fn peer(n: u8) -> PeerId {
     let mut seed = [n; 32];
     let secret = libp2p::identity::ed25519::SecretKey::try_from_bytes(&mut seed).unwrap();
-    libp2p::identity::Keypair::from(libp2p::identity::ed25519::Keypair::from(secret)).public().to_peer_id()
+    libp2p::identity::Keypair::from(libp2p::identity::ed25519::Keypair::from(secret))
+        .public()
+        .to_peer_id()
 }
 
 /// What is on its way to a node: from the network, from its engine, from its store.
@@ -86,7 +90,13 @@ impl World {
             most_queued: 0,
             order: Vec::new(),
         });
-        Self { nodes: nodes.collect(), now: Duration::ZERO, random: seed, chunk_bytes: 300, snapshots: true }
+        Self {
+            nodes: nodes.collect(),
+            now: Duration::ZERO,
+            random: seed,
+            chunk_bytes: 300,
+            snapshots: true,
+        }
     }
 
     fn of(n: u8) -> Self {
@@ -94,7 +104,10 @@ impl World {
     }
 
     fn random(&mut self, below: usize) -> usize {
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         usize::try_from(self.random >> 33).unwrap() % below
     }
 
@@ -127,24 +140,55 @@ impl World {
                     if let Some(link) = self.nodes[to].links.get_mut(&from) {
                         link.push_back(frame);
                     }
-                    let queued = self.nodes[to]
-                        .links
-                        .get(&from)
-                        .map_or(0, |link| link.iter().filter(|f| matches!(f, Frame::Blocks { .. })).map(Frame::size_hint).sum());
+                    let queued = self.nodes[to].links.get(&from).map_or(0, |link| {
+                        link.iter()
+                            .filter(|f| matches!(f, Frame::Blocks { .. }))
+                            .map(Frame::size_hint)
+                            .sum()
+                    });
                     self.nodes[n].most_queued = self.nodes[n].most_queued.max(queued);
                 }
-                Output::Deliver { session, database, peer, blocks, bytes } => {
-                    self.nodes[n].jobs.push(Job::Deliver(session, database, peer, blocks, bytes));
+                Output::Deliver {
+                    session,
+                    database,
+                    peer,
+                    blocks,
+                    bytes,
+                } => {
+                    self.nodes[n]
+                        .jobs
+                        .push(Job::Deliver(session, database, peer, blocks, bytes));
                 }
-                Output::ReadLog { session, database, from, max_bytes, skip } => {
+                Output::ReadLog {
+                    session,
+                    database,
+                    from,
+                    max_bytes,
+                    skip,
+                } => {
                     *self.nodes[n].sent.entry("read").or_default() += 1;
-                    self.nodes[n].jobs.push(Job::Read(session, database, from, max_bytes, skip));
+                    self.nodes[n]
+                        .jobs
+                        .push(Job::Read(session, database, from, max_bytes, skip));
                 }
-                Output::OpenView { id, database } => self.nodes[n].jobs.push(Job::OpenView(id, database)),
+                Output::OpenView { id, database } => {
+                    self.nodes[n].jobs.push(Job::OpenView(id, database))
+                }
                 Output::ReadView { id, at } => self.nodes[n].jobs.push(Job::ReadView(id, at)),
-                Output::CloseView(id) => assert!(self.nodes[n].views.remove(&id).is_some(), "a view that is not open"),
-                Output::Stage { database, id, write } => self.nodes[n].jobs.push(Job::Stage(database, id, write)),
-                Output::ReadRange { reader, database, task } => self.nodes[n].jobs.push(Job::Range(reader, database, task)),
+                Output::CloseView(id) => assert!(
+                    self.nodes[n].views.remove(&id).is_some(),
+                    "a view that is not open"
+                ),
+                Output::Stage {
+                    database,
+                    id,
+                    write,
+                } => self.nodes[n].jobs.push(Job::Stage(database, id, write)),
+                Output::ReadRange {
+                    reader,
+                    database,
+                    task,
+                } => self.nodes[n].jobs.push(Job::Range(reader, database, task)),
                 Output::Repaired(_, outcome) => self.nodes[n].repairs.push(outcome),
                 Output::Disconnect(peer, reason) => self.nodes[n].cut.push((peer, reason)),
                 Output::Report(Report::SnapshotBegun(..)) => self.nodes[n].begun += 1,
@@ -178,7 +222,12 @@ impl World {
         let end = self.now + time;
         loop {
             while self.step() {}
-            match self.nodes.iter().filter_map(|node| node.machine.wake()).min() {
+            match self
+                .nodes
+                .iter()
+                .filter_map(|node| node.machine.wake())
+                .min()
+            {
                 Some(at) if at < end => {
                     self.now = at.max(self.now);
                     (0..self.nodes.len()).for_each(|n| self.input(n, Input::Tick));
@@ -252,7 +301,11 @@ impl World {
                 let engine = &self.nodes[n].engine;
                 let from = match from {
                     ReadFrom::Revision(revision) => revision,
-                    ReadFrom::Lowest(dots) => dots.iter().filter_map(|dot| engine.revision_of(&db, dot)).min().unwrap_or(1),
+                    ReadFrom::Lowest(dots) => dots
+                        .iter()
+                        .filter_map(|dot| engine.revision_of(&db, dot))
+                        .min()
+                        .unwrap_or(1),
                 };
                 let chunk = engine.read_log(&db, from, max_bytes, &|dot| skip.covers(dot));
                 self.nodes[n].jobs.push(Job::HaveRead(session, chunk));
@@ -267,7 +320,9 @@ impl World {
             }
             Job::ReadView(id, at) => {
                 // Closed meanwhile, perhaps.
-                let Some(PlainView(store, db)) = self.nodes[n].views.get(&id) else { return };
+                let Some(PlainView(store, db)) = self.nodes[n].views.get(&id) else {
+                    return;
+                };
                 let view = store.view(db).unwrap();
                 let chunk = read_view(&view, &view.state().unwrap(), &at, self.chunk_bytes).ok();
                 self.input(n, Input::ViewRead(id, at, chunk));
@@ -276,7 +331,9 @@ impl World {
                 self.nodes[n].engine.stage(db, write.clone());
                 self.nodes[n].jobs.push(Job::Join(db));
                 // The engine's thread may join before its answer has come.
-                self.nodes[n].jobs.push(Job::Input(Input::Staged(db, id, Some(write))));
+                self.nodes[n]
+                    .jobs
+                    .push(Job::Input(Input::Staged(db, id, Some(write))));
             }
             Job::Join(db) => {
                 if let Some(news) = self.nodes[n].engine.join_piece(db) {
@@ -301,7 +358,12 @@ impl World {
         let mut choices = Vec::new();
         for (n, node) in self.nodes.iter().enumerate() {
             choices.extend((!node.jobs.is_empty()).then_some((n, None)));
-            choices.extend(node.links.iter().filter(|(_, link)| !link.is_empty()).map(|(from, _)| (n, Some(*from))));
+            choices.extend(
+                node.links
+                    .iter()
+                    .filter(|(_, link)| !link.is_empty())
+                    .map(|(from, _)| (n, Some(*from))),
+            );
         }
         if choices.is_empty() {
             return false;
@@ -319,7 +381,12 @@ impl World {
                 self.job(n, job);
             }
             Some(from) => {
-                let frame = self.nodes[n].links.get_mut(&from).unwrap().pop_front().unwrap();
+                let frame = self.nodes[n]
+                    .links
+                    .get_mut(&from)
+                    .unwrap()
+                    .pop_front()
+                    .unwrap();
                 let size = frame.size_hint();
                 let written = matches!(frame, Frame::Blocks { .. });
                 self.receive(n, from, &frame);
@@ -337,13 +404,18 @@ impl World {
         let input = match Frame::decode(frame.encode()).unwrap() {
             Frame::Blocks { database, blocks } => {
                 // Signatures are not what these tests are about.
-                let blocks = blocks.into_iter().map(|bytes| Block::from_store(bytes).unwrap()).collect();
+                let blocks = blocks
+                    .into_iter()
+                    .map(|bytes| Block::from_store(bytes).unwrap())
+                    .collect();
                 Input::Blocks(from, database, blocks)
             }
-            Frame::Snapshot(db, SnapshotFrame::Chunk { name, hash, bytes }) => match Chunk::verify(&db, hash, bytes) {
-                Ok(chunk) => Input::Chunk(from, db, name, chunk),
-                Err(error) => Input::Garbage(from, error.to_string()),
-            },
+            Frame::Snapshot(db, SnapshotFrame::Chunk { name, hash, bytes }) => {
+                match Chunk::verify(&db, hash, bytes) {
+                    Ok(chunk) => Input::Chunk(from, db, name, chunk),
+                    Err(error) => Input::Garbage(from, error.to_string()),
+                }
+            }
             frame => Input::Frame(from, frame),
         };
         self.input(n, input);
@@ -355,7 +427,11 @@ impl World {
             if self.step() {
                 continue;
             }
-            let wake = self.nodes.iter().filter_map(|node| node.machine.wake()).min();
+            let wake = self
+                .nodes
+                .iter()
+                .filter_map(|node| node.machine.wake())
+                .min();
             match wake {
                 Some(at) if at < self.now + MAX_SYNC_GAP / 4 => {
                     self.now = at.max(self.now);
@@ -368,14 +444,24 @@ impl World {
     }
 
     fn equal(&self, db: &DatabaseId) -> bool {
-        let all: Vec<_> = self.nodes.iter().map(|node| node.engine.replica(db)).collect();
+        let all: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|node| node.engine.replica(db))
+            .collect();
         all.iter().all(|replica| {
-            replica.vv() == all[0].vv() && replica.heads() == all[0].heads() && replica.meta().digest == all[0].meta().digest
+            replica.vv() == all[0].vv()
+                && replica.heads() == all[0].heads()
+                && replica.meta().digest == all[0].meta().digest
         })
     }
 
     fn assert_equal(&self, db: &DatabaseId) {
-        let vvs: Vec<_> = self.nodes.iter().map(|node| node.engine.replica(db).vv()).collect();
+        let vvs: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|node| node.engine.replica(db).vv())
+            .collect();
         assert!(self.equal(db), "{vvs:?}");
         for node in &self.nodes {
             assert_eq!(node.engine.replica(db).pending(), (0, 0));
@@ -398,7 +484,10 @@ fn d13_opening_and_connecting_syncs_without_any_write() {
     world.assert_equal(&db);
     assert!(world.now < Duration::from_secs(2), "{:?}", world.now);
     for (n, other) in [(0, 1), (1, 0)] {
-        assert_eq!(world.nodes[n].reports, [Report::Synced(world.nodes[other].id, db)]);
+        assert_eq!(
+            world.nodes[n].reports,
+            [Report::Synced(world.nodes[other].id, db)]
+        );
         let durable = world.nodes[n].machine.durable(&world.nodes[other].id, &db);
         assert_eq!(durable, Some(&world.nodes[n].engine.replica(&db).vv()));
     }
@@ -410,11 +499,23 @@ fn d09_half_fetched_history_is_merged_once_the_missing_part_comes() {
         let mut world = World::new((1..=2).map(ToyEngine::new).collect(), seed);
         let db = database("d");
         (0..2).for_each(|n| world.open(n, db));
-        let blocks: Vec<Block> = (0..20).map(|i| world.nodes[0].engine.put(db, &format!("/k{}", i % 6), b"v").0).collect();
+        let blocks: Vec<Block> = (0..20)
+            .map(|i| {
+                world.nodes[0]
+                    .engine
+                    .put(db, &format!("/k{}", i % 6), b"v")
+                    .0
+            })
+            .collect();
         world.open(0, db);
         // All but one of the middle have come; what builds on it waits.
         let missing = 3 + usize::try_from(seed).unwrap() % 10;
-        let some = blocks.iter().enumerate().filter(|(at, _)| *at != missing).map(|(_, block)| block.clone()).collect();
+        let some = blocks
+            .iter()
+            .enumerate()
+            .filter(|(at, _)| *at != missing)
+            .map(|(_, block)| block.clone())
+            .collect();
         let (delivery, news) = world.nodes[1].engine.deliver(db, some, Source(7));
         assert_eq!((delivery.merged, delivery.held), (missing, 19 - missing));
         if let Some(news) = news {
@@ -431,7 +532,10 @@ fn a_live_feed_carries_each_new_block_once_and_not_back() {
     let mut world = World::of(2);
     let db = database("d");
     // Else what is on disk at the peer would tell what it has.
-    world.nodes.iter_mut().for_each(|node| node.engine.lazy = true);
+    world
+        .nodes
+        .iter_mut()
+        .for_each(|node| node.engine.lazy = true);
     (0..2).for_each(|n| world.open(n, db));
     world.connect(0, 1);
     world.settle();
@@ -464,7 +568,10 @@ fn questions_do_not_pile_up_on_a_link_that_stands_still() {
     }
     assert_eq!(world.nodes[0].sent["have"], 1);
     world.settle();
-    assert_eq!(world.nodes[0].sent["have"], 2, "what was announced since may have happened after the answer");
+    assert_eq!(
+        world.nodes[0].sent["have"], 2,
+        "what was announced since may have happened after the answer"
+    );
     world.put(1, db, "/k", 1);
     world.settle();
     world.assert_equal(&db);
@@ -575,8 +682,16 @@ fn gossip(world: &mut World, n: usize, db: DatabaseId, block: Block) {
 
 #[test]
 fn d18_blocks_that_cannot_merge_are_asked_for_without_any_write() {
-    let tight = PendingLimits { blocks: 3, bytes: 1 << 20, source_bytes: 1 << 20, source_blocks: 2 };
-    let mut world = World::new(vec![ToyEngine::new(1), ToyEngine::new(2).with_limits(tight)], 3);
+    let tight = PendingLimits {
+        blocks: 3,
+        bytes: 1 << 20,
+        source_bytes: 1 << 20,
+        source_blocks: 2,
+    };
+    let mut world = World::new(
+        vec![ToyEngine::new(1), ToyEngine::new(2).with_limits(tight)],
+        3,
+    );
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
     world.connect(0, 1);
@@ -588,7 +703,13 @@ fn d18_blocks_that_cannot_merge_are_asked_for_without_any_write() {
         let (block, news) = world.nodes[0].engine.put(db, &format!("/k{i}"), b"v");
         let peer = world.nodes[1].id;
         let id = world.nodes[0].machine.peers[&peer].sessions[&db];
-        world.nodes[0].machine.sessions.get_mut(&id).unwrap().assumed.raise(block.dot().replica, block.dot().seq);
+        world.nodes[0]
+            .machine
+            .sessions
+            .get_mut(&id)
+            .unwrap()
+            .assumed
+            .raise(block.dot().replica, block.dot().seq);
         world.news(0, news);
     }
     world.put(0, db, "/last", 1);
@@ -609,12 +730,21 @@ fn r20_an_announcement_of_what_was_never_seen_brings_everything() {
         let (block, news) = world.nodes[0].engine.put(db, &format!("/k{i}"), b"v");
         let peer = world.nodes[1].id;
         let id = world.nodes[0].machine.peers[&peer].sessions[&db];
-        world.nodes[0].machine.sessions.get_mut(&id).unwrap().assumed.raise(block.dot().replica, block.dot().seq);
+        world.nodes[0]
+            .machine
+            .sessions
+            .get_mut(&id)
+            .unwrap()
+            .assumed
+            .raise(block.dot().replica, block.dot().seq);
         world.news(0, news);
     }
     world.settle();
     assert!(!world.equal(&db));
-    let (from, hash) = (world.nodes[0].id, world.nodes[0].engine.replica(&db).vv().hash());
+    let (from, hash) = (
+        world.nodes[0].id,
+        world.nodes[0].engine.replica(&db).vv().hash(),
+    );
     world.input(1, Input::StartSync(db, from, Some(hash)));
     world.settle();
     world.assert_equal(&db);
@@ -649,7 +779,10 @@ fn g03_blocks_larger_than_credit_and_frame_pass_one_at_a_time() {
         let mut world = World::new((1..=2).map(ToyEngine::new).collect(), seed);
         let db = database("d");
         (0..2).for_each(|n| world.open(n, db));
-        for (i, len) in [300_000, 10, 1 << 20, 262_000, 262_144, 70_000, 65_536].into_iter().enumerate() {
+        for (i, len) in [300_000, 10, 1 << 20, 262_000, 262_144, 70_000, 65_536]
+            .into_iter()
+            .enumerate()
+        {
             world.put(0, db, &format!("/k{i}"), len);
         }
         world.connect(0, 1);
@@ -681,8 +814,20 @@ fn r02_a_database_that_is_never_merged_stops_no_other_and_memory_is_bounded() {
             break;
         }
     }
-    assert_eq!(world.nodes[0].engine.replica(&quick).vv(), world.nodes[1].engine.replica(&quick).vv());
-    let bytes: u64 = held.iter().map(|job| if let Job::Deliver(_, _, _, _, bytes) = job { *bytes } else { 0 }).sum();
+    assert_eq!(
+        world.nodes[0].engine.replica(&quick).vv(),
+        world.nodes[1].engine.replica(&quick).vv()
+    );
+    let bytes: u64 = held
+        .iter()
+        .map(|job| {
+            if let Job::Deliver(_, _, _, _, bytes) = job {
+                *bytes
+            } else {
+                0
+            }
+        })
+        .sum();
     assert!(bytes > 200_000 && bytes <= SYNC_CREDIT_BYTES, "{bytes}");
     assert!(world.nodes[0].most_queued <= PEER_QUEUE_BYTES + 128 * 1024);
     world.nodes[1].jobs.extend(held);
@@ -699,9 +844,14 @@ fn only_the_nearest_peers_are_fed_and_the_others_are_equal_after_an_announcement
     world.settle();
     world.put(0, db, "/k", 1);
     while world.step() {}
-    let behind: Vec<usize> = (1..11).filter(|n| world.nodes[*n].engine.replica(&db).vv().is_empty()).collect();
+    let behind: Vec<usize> = (1..11)
+        .filter(|n| world.nodes[*n].engine.replica(&db).vv().is_empty())
+        .collect();
     assert_eq!(behind.len(), 10 - 8);
-    let (from, hash) = (world.nodes[0].id, world.nodes[0].engine.replica(&db).vv().hash());
+    let (from, hash) = (
+        world.nodes[0].id,
+        world.nodes[0].engine.replica(&db).vv().hash(),
+    );
     for n in behind {
         world.input(n, Input::StartSync(db, from, Some(hash)));
     }
@@ -725,7 +875,9 @@ fn closing_and_opening_while_frames_fly_starts_over() {
                 if (seed >> (2 * i + n)) & 1 == 1 {
                     let n = usize::try_from(n).unwrap();
                     world.input(n, Input::News(News::Closed(db)));
-                    world.nodes[n].jobs.retain(|job| matches!(job, Job::Read(..) | Job::HaveRead(..)));
+                    world.nodes[n]
+                        .jobs
+                        .retain(|job| matches!(job, Job::Read(..) | Job::HaveRead(..)));
                     world.open(n, db);
                 }
             }
@@ -756,7 +908,9 @@ fn what_was_said_in_a_session_that_is_over_is_not_taken_for_the_next_one() {
                 world.open(n, db);
             } else {
                 world.input(n, Input::News(News::Closed(db)));
-                world.nodes[n].jobs.retain(|job| matches!(job, Job::Read(..) | Job::HaveRead(..)));
+                world.nodes[n]
+                    .jobs
+                    .retain(|job| matches!(job, Job::Read(..) | Job::HaveRead(..)));
             }
         }
         for n in (0..2).filter(|n| !open[*n]) {
@@ -774,15 +928,48 @@ fn with_too_many_gaps_the_log_is_read_from_its_start() {
     let read_from = |gaps: usize| {
         let mut machine = SyncMachine::new(peer(1), 1);
         // One writer more, of which the peer has everything.
-        let progress = Progress { vv: (0..=gaps).map(|n| (writer(n), 1)).collect(), revision: 1, ..Progress::default() };
+        let progress = Progress {
+            vv: (0..=gaps).map(|n| (writer(n), 1)).collect(),
+            revision: 1,
+            ..Progress::default()
+        };
         machine.handle(Input::News(News::Opened(db, progress)), Duration::ZERO);
         machine.handle(Input::PeerUp(other), Duration::ZERO);
-        let hello = Hello { version: 1, features: 0, max_frame_bytes: MAX_FRAME_BYTES as u64, credit_bytes: 1 };
-        let entries = vec![HaveEntry { replica: writer(0), seq: 1, floor: 0 }];
-        let frames = [Frame::Hello(hello), Frame::Open(db), Frame::HaveList { database: db, entries, last: true }];
-        let mut outputs = frames.into_iter().flat_map(|frame| machine.handle(Input::Frame(other, frame), Duration::ZERO));
-        outputs.find_map(|output| if let Output::ReadLog { from, .. } = output { Some(from) } else { None }).unwrap()
+        let hello = Hello {
+            version: 1,
+            features: 0,
+            max_frame_bytes: MAX_FRAME_BYTES as u64,
+            credit_bytes: 1,
+        };
+        let entries = vec![HaveEntry {
+            replica: writer(0),
+            seq: 1,
+            floor: 0,
+        }];
+        let frames = [
+            Frame::Hello(hello),
+            Frame::Open(db),
+            Frame::HaveList {
+                database: db,
+                entries,
+                last: true,
+            },
+        ];
+        let mut outputs = frames
+            .into_iter()
+            .flat_map(|frame| machine.handle(Input::Frame(other, frame), Duration::ZERO));
+        outputs
+            .find_map(|output| {
+                if let Output::ReadLog { from, .. } = output {
+                    Some(from)
+                } else {
+                    None
+                }
+            })
+            .unwrap()
     };
-    assert!(matches!(read_from(MAX_START_LOOKUPS), ReadFrom::Lowest(dots) if dots.len() == MAX_START_LOOKUPS));
+    assert!(
+        matches!(read_from(MAX_START_LOOKUPS), ReadFrom::Lowest(dots) if dots.len() == MAX_START_LOOKUPS)
+    );
     assert_eq!(read_from(MAX_START_LOOKUPS + 1), ReadFrom::Revision(1));
 }

@@ -10,7 +10,9 @@ use crdt::{DatabaseId, Digest, ReplicaId};
 use super::ranges::{self, RangeFrame};
 use super::snapshot::{self, SnapshotFrame};
 use super::{WireError, database, digest, entries, flag, items, open, write_entries};
-use crate::net::limits::{MAX_ERROR_TEXT_BYTES, MAX_FRAME_BLOCKS, MAX_FRAME_BYTES, MAX_FRAME_ENTRIES};
+use crate::net::limits::{
+    MAX_ERROR_TEXT_BYTES, MAX_FRAME_BLOCKS, MAX_FRAME_BYTES, MAX_FRAME_ENTRIES,
+};
 
 /// The version of the sync protocol that this node speaks.
 pub const PROTOCOL_VERSION: u64 = 1;
@@ -167,7 +169,9 @@ pub enum Frame {
 /// # Errors
 /// When a body of this length may not be sent.
 pub fn header(body: &[u8]) -> Result<[u8; 4], WireError> {
-    let error = WireError::FrameLength { bytes: body.len() as u64 };
+    let error = WireError::FrameLength {
+        bytes: body.len() as u64,
+    };
     let len = u32::try_from(body.len()).map_err(|_| error)?.to_be_bytes();
     frame_len(len)?;
     Ok(len)
@@ -192,39 +196,75 @@ impl Frame {
         let mut writer = Writer::with_capacity(self.size_hint());
         match self {
             Self::Hello(hello) => {
-                writer.array(5).uint(HELLO).uint(hello.version).uint(hello.features);
+                writer
+                    .array(5)
+                    .uint(HELLO)
+                    .uint(hello.version)
+                    .uint(hello.features);
                 writer.uint(hello.max_frame_bytes).uint(hello.credit_bytes);
             }
             Self::Open(database) => write_name(&mut writer, OPEN, database),
             Self::Close(database) => write_name(&mut writer, CLOSE, database),
             Self::Dropped(database) => write_name(&mut writer, DROPPED, database),
-            Self::Have { database, kind, summary } => {
-                writer.array(7).uint(HAVE).bytes(&database.0).uint(u64::from(*kind == HaveKind::Answer));
-                writer.bytes(&summary.vv_hash).uint(summary.count).bytes(&summary.heads_hash);
+            Self::Have {
+                database,
+                kind,
+                summary,
+            } => {
+                writer
+                    .array(7)
+                    .uint(HAVE)
+                    .bytes(&database.0)
+                    .uint(u64::from(*kind == HaveKind::Answer));
+                writer
+                    .bytes(&summary.vv_hash)
+                    .uint(summary.count)
+                    .bytes(&summary.heads_hash);
                 writer.bytes(&summary.digest.0.to_be_bytes());
             }
-            Self::HaveList { database, entries, last } => {
+            Self::HaveList {
+                database,
+                entries,
+                last,
+            } => {
                 writer.array(4).uint(HAVE_LIST).bytes(&database.0);
                 writer.array(entries.len() * 3);
-                for HaveEntry { replica, seq, floor } in entries {
+                for HaveEntry {
+                    replica,
+                    seq,
+                    floor,
+                } in entries
+                {
                     writer.bytes(&replica.0).uint(*seq).uint(*floor);
                 }
                 writer.uint(u64::from(*last));
             }
             Self::Blocks { database, blocks } => {
-                writer.array(3).uint(BLOCKS).bytes(&database.0).array(blocks.len());
+                writer
+                    .array(3)
+                    .uint(BLOCKS)
+                    .bytes(&database.0)
+                    .array(blocks.len());
                 for block in blocks {
                     writer.bytes(block);
                 }
             }
-            Self::Ack { database, consumed, durable } => {
+            Self::Ack {
+                database,
+                consumed,
+                durable,
+            } => {
                 writer.array(4).uint(ACK).bytes(&database.0).uint(*consumed);
                 write_entries(&mut writer, durable);
             }
             Self::Snapshot(database, frame) => frame.encode(database, &mut writer),
             Self::Ranges(database, frame) => frame.encode(database, &mut writer),
             Self::Error { code, text } => {
-                writer.array(3).uint(ERROR).uint(code.number()).bytes(text.as_bytes());
+                writer
+                    .array(3)
+                    .uint(ERROR)
+                    .uint(code.number())
+                    .bytes(text.as_bytes());
             }
         }
         writer.into_bytes()
@@ -241,11 +281,22 @@ impl Frame {
                 let version = reader.uint("a version")?;
                 if version != PROTOCOL_VERSION {
                     // Whatever else such a hello holds is not ours to judge.
-                    return Ok(Self::Hello(Hello { version, features: 0, max_frame_bytes: 0, credit_bytes: 0 }));
+                    return Ok(Self::Hello(Hello {
+                        version,
+                        features: 0,
+                        max_frame_bytes: 0,
+                        credit_bytes: 0,
+                    }));
                 }
                 items(count, 5)?;
-                let (features, max_frame_bytes) = (reader.uint("features")?, reader.uint("a frame size")?);
-                Self::Hello(Hello { version, features, max_frame_bytes, credit_bytes: reader.uint("a credit")? })
+                let (features, max_frame_bytes) =
+                    (reader.uint("features")?, reader.uint("a frame size")?);
+                Self::Hello(Hello {
+                    version,
+                    features,
+                    max_frame_bytes,
+                    credit_bytes: reader.uint("a credit")?,
+                })
             }
             OPEN => Self::Open(read_name(&mut reader, count)?),
             CLOSE => Self::Close(read_name(&mut reader, count)?),
@@ -254,19 +305,30 @@ impl Frame {
             HAVE_LIST => {
                 items(count, 4)?;
                 let (database, entries) = (database(&mut reader)?, read_have_entries(&mut reader)?);
-                Self::HaveList { database, entries, last: flag(&mut reader, "a last flag")? }
+                Self::HaveList {
+                    database,
+                    entries,
+                    last: flag(&mut reader, "a last flag")?,
+                }
             }
             BLOCKS => read_blocks(&mut reader, count)?,
             ACK => {
                 items(count, 4)?;
                 let (database, consumed) = (database(&mut reader)?, reader.uint("consumed bytes")?);
-                Self::Ack { database, consumed, durable: entries(&mut reader)? }
+                Self::Ack {
+                    database,
+                    consumed,
+                    durable: entries(&mut reader)?,
+                }
             }
             ERROR => {
                 items(count, 3)?;
                 let code = ErrorCode::from_number(reader.uint("an error code")?);
                 let text = reader.bytes("an error text", MAX_ERROR_TEXT_BYTES)?;
-                Self::Error { code, text: String::from_utf8_lossy(&text).into_owned() }
+                Self::Error {
+                    code,
+                    text: String::from_utf8_lossy(&text).into_owned(),
+                }
             }
             snapshot::FIRST..=snapshot::LAST => {
                 let (database, frame) = SnapshotFrame::decode(&mut reader, count, kind)?;
@@ -309,19 +371,34 @@ fn read_name(reader: &mut Reader, count: usize) -> Result<DatabaseId, WireError>
 fn read_have(reader: &mut Reader, count: usize) -> Result<Frame, WireError> {
     items(count, 7)?;
     let database = database(reader)?;
-    let kind = if flag(reader, "a have kind")? { HaveKind::Answer } else { HaveKind::Question };
+    let kind = if flag(reader, "a have kind")? {
+        HaveKind::Answer
+    } else {
+        HaveKind::Question
+    };
     let vv_hash = reader.bytes_of("a version vector hash")?;
     let count = reader.uint("a number of entries")?;
     let heads_hash = reader.bytes_of("a heads hash")?;
     let digest = digest(reader)?;
-    Ok(Frame::Have { database, kind, summary: Summary { vv_hash, count, heads_hash, digest } })
+    Ok(Frame::Have {
+        database,
+        kind,
+        summary: Summary {
+            vv_hash,
+            count,
+            heads_hash,
+            digest,
+        },
+    })
 }
 
 /// `[replica, seq, floor, …]`, ascending, no seq 0, no floor above its seq.
 fn read_have_entries(reader: &mut Reader) -> Result<Vec<HaveEntry>, WireError> {
     let items = reader.array("entries", 3 * MAX_FRAME_ENTRIES)?;
     if items % 3 != 0 {
-        return Err(WireError::Value { what: "the number of entries" });
+        return Err(WireError::Value {
+            what: "the number of entries",
+        });
     }
     let mut entries: Vec<HaveEntry> = Vec::with_capacity(items / 3);
     for _ in 0..items / 3 {
@@ -330,7 +407,11 @@ fn read_have_entries(reader: &mut Reader) -> Result<Vec<HaveEntry>, WireError> {
         if seq == 0 || floor > seq || entries.last().is_some_and(|last| last.replica >= replica) {
             return Err(WireError::Value { what: "an entry" });
         }
-        entries.push(HaveEntry { replica, seq, floor });
+        entries.push(HaveEntry {
+            replica,
+            seq,
+            floor,
+        });
     }
     Ok(entries)
 }
@@ -340,7 +421,9 @@ fn read_blocks(reader: &mut Reader, count: usize) -> Result<Frame, WireError> {
     let database = database(reader)?;
     let len = reader.array("blocks", MAX_FRAME_BLOCKS)?;
     if len == 0 {
-        return Err(WireError::Value { what: "the number of blocks" });
+        return Err(WireError::Value {
+            what: "the number of blocks",
+        });
     }
     let mut blocks = Vec::with_capacity(len);
     for _ in 0..len {

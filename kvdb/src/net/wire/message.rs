@@ -68,7 +68,10 @@ impl Message {
     /// When it is none of this version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         if bytes.len() > MAX_GOSSIP_MESSAGE_BYTES {
-            return Err(WireError::MessageTooLarge { bytes: bytes.len(), limit: MAX_GOSSIP_MESSAGE_BYTES });
+            return Err(WireError::MessageTooLarge {
+                bytes: bytes.len(),
+                limit: MAX_GOSSIP_MESSAGE_BYTES,
+            });
         }
         let (mut reader, count, kind) = open(bytes)?;
         let message = match kind {
@@ -99,7 +102,11 @@ impl Announce {
     /// Whether the publisher signed it.
     #[must_use]
     pub fn verify(&self, verifier: &mut dyn Verifier) -> bool {
-        let signed = Signed { public_key: self.publisher, signature: self.signature, message: self.message() };
+        let signed = Signed {
+            public_key: self.publisher,
+            signature: self.signature,
+            message: self.message(),
+        };
         verifier.verify(&[signed]) == [true]
     }
 
@@ -111,8 +118,17 @@ impl Announce {
     }
 
     fn write_body(&self, writer: &mut Writer) {
-        writer.array(10).uint(ANNOUNCE).bytes(&self.database.0).bytes(&self.publisher).uint(self.boot).uint(self.counter);
-        writer.bytes(&self.heads_hash).bytes(&self.vv_hash).bytes(&self.digest.0.to_be_bytes());
+        writer
+            .array(10)
+            .uint(ANNOUNCE)
+            .bytes(&self.database.0)
+            .bytes(&self.publisher)
+            .uint(self.boot)
+            .uint(self.counter);
+        writer
+            .bytes(&self.heads_hash)
+            .bytes(&self.vv_hash)
+            .bytes(&self.digest.0.to_be_bytes());
         writer.uint(self.interval_ms);
     }
 

@@ -10,7 +10,9 @@ use crdt::codec::cbor::{CborError, Reader, Writer};
 use crdt::{DatabaseId, Digest, ReplicaId};
 use thiserror::Error;
 
-pub use frame::{ErrorCode, Frame, HaveEntry, HaveKind, Hello, PROTOCOL_VERSION, Summary, frame_len, header};
+pub use frame::{
+    ErrorCode, Frame, HaveEntry, HaveKind, Hello, PROTOCOL_VERSION, Summary, frame_len, header,
+};
 pub use message::{Announce, Message};
 pub use ranges::{Part, RangeFrame, RangeRefusal, Span};
 pub use snapshot::{ChunkName, EndReason, Resume, SnapshotFrame};
@@ -66,7 +68,9 @@ fn digest(reader: &mut Reader) -> Result<Digest, WireError> {
 fn entries(reader: &mut Reader) -> Result<Entries, WireError> {
     let items = reader.array("entries", 2 * MAX_FRAME_ENTRIES)?;
     if items % 2 == 1 {
-        return Err(WireError::Value { what: "the number of entries" });
+        return Err(WireError::Value {
+            what: "the number of entries",
+        });
     }
     let mut entries: Entries = Vec::with_capacity(items / 2);
     for _ in 0..items / 2 {
@@ -96,7 +100,13 @@ fn flag(reader: &mut Reader, what: &'static str) -> Result<bool, WireError> {
 }
 
 fn items(found: usize, wanted: usize) -> Result<(), WireError> {
-    if found == wanted { Ok(()) } else { Err(WireError::Value { what: "the number of fields" }) }
+    if found == wanted {
+        Ok(())
+    } else {
+        Err(WireError::Value {
+            what: "the number of fields",
+        })
+    }
 }
 
 /// Reads `[kind, …]`: the number of items and the kind.
@@ -104,7 +114,9 @@ fn open(bytes: Bytes) -> Result<(Reader, usize, u64), WireError> {
     let mut reader = Reader::new(bytes);
     let count = reader.array("a frame", 16)?;
     if count == 0 {
-        return Err(WireError::Value { what: "the number of fields" });
+        return Err(WireError::Value {
+            what: "the number of fields",
+        });
     }
     let kind = reader.uint("a kind")?;
     Ok((reader, count, kind))

@@ -77,31 +77,69 @@ impl RangeFrame {
     pub(super) fn encode(&self, database: &DatabaseId, out: &mut Writer) {
         match self {
             Self::Ask { number, span } => {
-                out.array(5).uint(ASK).bytes(&database.0).uint(*number).text(text(span.after.as_ref()));
+                out.array(5)
+                    .uint(ASK)
+                    .bytes(&database.0)
+                    .uint(*number)
+                    .text(text(span.after.as_ref()));
                 out.text(text(span.through.as_ref()));
             }
-            Self::Parts { number, vv_hash, parts, through } => {
-                out.array(6).uint(PARTS).bytes(&database.0).uint(*number).bytes(vv_hash).array(parts.len() * 3);
-                for Part { through, keys, digest } in parts {
-                    out.text(through.as_str()).uint(*keys).bytes(&digest.0.to_be_bytes());
+            Self::Parts {
+                number,
+                vv_hash,
+                parts,
+                through,
+            } => {
+                out.array(6)
+                    .uint(PARTS)
+                    .bytes(&database.0)
+                    .uint(*number)
+                    .bytes(vv_hash)
+                    .array(parts.len() * 3);
+                for Part {
+                    through,
+                    keys,
+                    digest,
+                } in parts
+                {
+                    out.text(through.as_str())
+                        .uint(*keys)
+                        .bytes(&digest.0.to_be_bytes());
                 }
                 out.text(text(through.as_ref()));
             }
             Self::Refused { number, reason } => {
-                out.array(4).uint(REFUSED).bytes(&database.0).uint(*number).uint(match reason {
-                    RangeRefusal::Busy => 0,
-                    RangeRefusal::Unable => 1,
-                });
+                out.array(4)
+                    .uint(REFUSED)
+                    .bytes(&database.0)
+                    .uint(*number)
+                    .uint(match reason {
+                        RangeRefusal::Busy => 0,
+                        RangeRefusal::Unable => 1,
+                    });
             }
         }
     }
 
-    pub(super) fn decode(input: &mut Reader, count: usize, kind: u64) -> Result<(DatabaseId, Self), WireError> {
-        items(count, [5, 6, 4].get(usize::try_from(kind - FIRST).unwrap_or(usize::MAX)).copied().unwrap_or(0))?;
+    pub(super) fn decode(
+        input: &mut Reader,
+        count: usize,
+        kind: u64,
+    ) -> Result<(DatabaseId, Self), WireError> {
+        items(
+            count,
+            [5, 6, 4]
+                .get(usize::try_from(kind - FIRST).unwrap_or(usize::MAX))
+                .copied()
+                .unwrap_or(0),
+        )?;
         let (database, number) = (database(input)?, input.uint("a number")?);
         let frame = match kind {
             ASK => {
-                let span = Span { after: key(input)?, through: key(input)? };
+                let span = Span {
+                    after: key(input)?,
+                    through: key(input)?,
+                };
                 if span.after.is_some() && span.through.is_some() && span.after >= span.through {
                     return Err(WireError::Value { what: "a range" });
                 }
@@ -111,9 +149,16 @@ impl RangeFrame {
                 let (vv_hash, parts) = (input.bytes_of("a version vector hash")?, parts(input)?);
                 let through = key(input)?;
                 if through.is_some() && parts.last().map(|part| &part.through) > through.as_ref() {
-                    return Err(WireError::Value { what: "the end of the parts" });
+                    return Err(WireError::Value {
+                        what: "the end of the parts",
+                    });
                 }
-                Self::Parts { number, vv_hash, parts, through }
+                Self::Parts {
+                    number,
+                    vv_hash,
+                    parts,
+                    through,
+                }
             }
             _ => {
                 let reason = match input.uint("a reason")? {
@@ -132,7 +177,11 @@ impl RangeFrame {
         match self {
             Self::Ask { span, .. } => len(&span.after) + len(&span.through),
             Self::Parts { parts, through, .. } => {
-                len(through) + parts.iter().map(|part| part.through.as_bytes().len() + 30).sum::<usize>()
+                len(through)
+                    + parts
+                        .iter()
+                        .map(|part| part.through.as_bytes().len() + 30)
+                        .sum::<usize>()
             }
             Self::Refused { .. } => 0,
         }
@@ -149,23 +198,33 @@ fn key(input: &mut Reader) -> Result<Option<Key>, WireError> {
     if text.is_empty() {
         return Ok(None);
     }
-    Key::from_normal(&text).map(Some).map_err(|_| WireError::Value { what: "a key" })
+    Key::from_normal(&text)
+        .map(Some)
+        .map_err(|_| WireError::Value { what: "a key" })
 }
 
 /// `[last key, keys, digest, …]`, ascending, none empty.
 fn parts(input: &mut Reader) -> Result<Vec<Part>, WireError> {
     let items = input.array("parts", 3 * MAX_RANGE_PARTS)?;
     if items % 3 != 0 {
-        return Err(WireError::Value { what: "the number of parts" });
+        return Err(WireError::Value {
+            what: "the number of parts",
+        });
     }
     let mut parts: Vec<Part> = Vec::with_capacity(items / 3);
     for _ in 0..items / 3 {
-        let through = key(input)?.ok_or(WireError::Value { what: "a part's last key" })?;
+        let through = key(input)?.ok_or(WireError::Value {
+            what: "a part's last key",
+        })?;
         let (keys, digest) = (input.uint("a number of keys")?, digest(input)?);
         if keys == 0 || parts.last().is_some_and(|last| last.through >= through) {
             return Err(WireError::Value { what: "a part" });
         }
-        parts.push(Part { through, keys, digest });
+        parts.push(Part {
+            through,
+            keys,
+            digest,
+        });
     }
     Ok(parts)
 }

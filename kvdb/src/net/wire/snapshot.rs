@@ -94,12 +94,25 @@ impl SnapshotFrame {
             Self::Want(None) => _ = out.array(2).uint(WANT).bytes(&database.0),
             Self::Want(Some(resume)) => {
                 out.array(6).uint(WANT).bytes(&database.0);
-                write_id(out, &resume.id).uint(resume.index).bytes(&resume.at);
+                write_id(out, &resume.id)
+                    .uint(resume.index)
+                    .bytes(&resume.at);
             }
-            Self::Head { index, head } => _ = out.array(4).uint(HEAD).bytes(&database.0).uint(*index).bytes(head),
+            Self::Head { index, head } => {
+                _ = out
+                    .array(4)
+                    .uint(HEAD)
+                    .bytes(&database.0)
+                    .uint(*index)
+                    .bytes(head)
+            }
             Self::Chunk { name, hash, bytes } => {
                 out.array(8).uint(CHUNK).bytes(&database.0);
-                write_id(out, &name.id).uint(name.index).bytes(&name.next).bytes(hash).bytes(bytes);
+                write_id(out, &name.id)
+                    .uint(name.index)
+                    .bytes(&name.next)
+                    .bytes(hash)
+                    .bytes(bytes);
             }
             Self::Taken { id, index } => {
                 out.array(5).uint(TAKEN).bytes(&database.0);
@@ -117,7 +130,11 @@ impl SnapshotFrame {
         }
     }
 
-    pub(super) fn decode(input: &mut Reader, count: usize, kind: u64) -> Result<(DatabaseId, Self), WireError> {
+    pub(super) fn decode(
+        input: &mut Reader,
+        count: usize,
+        kind: u64,
+    ) -> Result<(DatabaseId, Self), WireError> {
         // The first field is looked at only if the number of fields is one that the kind has.
         let fields = match (kind, count) {
             (WANT, 2) => 2,
@@ -132,19 +149,37 @@ impl SnapshotFrame {
             WANT if count == 2 => Self::Want(None),
             WANT => {
                 let (id, index) = (read_id(input)?, input.uint("a chunk")?);
-                Self::Want(Some(Resume { id, index, at: input.bytes("a place", MAX_PLACE_BYTES)? }))
+                Self::Want(Some(Resume {
+                    id,
+                    index,
+                    at: input.bytes("a place", MAX_PLACE_BYTES)?,
+                }))
             }
             HEAD => {
                 let index = input.uint("a chunk")?;
-                Self::Head { index, head: input.bytes("a head", MAX_SNAPSHOT_HEAD_BYTES)? }
+                Self::Head {
+                    index,
+                    head: input.bytes("a head", MAX_SNAPSHOT_HEAD_BYTES)?,
+                }
             }
             CHUNK => {
                 let (id, index) = (read_id(input)?, input.uint("a chunk")?);
-                let name = ChunkName { id, index, next: input.bytes("a place", MAX_PLACE_BYTES)? };
+                let name = ChunkName {
+                    id,
+                    index,
+                    next: input.bytes("a place", MAX_PLACE_BYTES)?,
+                };
                 let hash = input.bytes_of("a hash")?;
-                Self::Chunk { name, hash, bytes: input.bytes("a chunk", MAX_CHUNK_BYTES)? }
+                Self::Chunk {
+                    name,
+                    hash,
+                    bytes: input.bytes("a chunk", MAX_CHUNK_BYTES)?,
+                }
             }
-            TAKEN => Self::Taken { id: read_id(input)?, index: input.uint("a chunk")? },
+            TAKEN => Self::Taken {
+                id: read_id(input)?,
+                index: input.uint("a chunk")?,
+            },
             _ => {
                 let id = read_id(input)?;
                 let reason = match input.uint("a reason")? {
@@ -175,5 +210,8 @@ fn write_id<'a>(out: &'a mut Writer, id: &SnapshotId) -> &'a mut Writer {
 }
 
 fn read_id(input: &mut Reader) -> Result<SnapshotId, WireError> {
-    Ok(SnapshotId { boot: input.uint("a boot id")?, view: input.uint("a view")? })
+    Ok(SnapshotId {
+        boot: input.uint("a boot id")?,
+        view: input.uint("a view")?,
+    })
 }

@@ -11,7 +11,9 @@ pub struct StoreId(pub [u8; 16]);
 impl StoreId {
     /// Reads what `Display` writes.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let number = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32)?;
+        let number = u128::from_str_radix(text, 16)
+            .ok()
+            .filter(|_| text.len() == 32)?;
         Some(Self(number.to_be_bytes()))
     }
 }
@@ -64,7 +66,12 @@ pub(in crate::store) struct Numbers {
 
 impl DatabaseRecord {
     /// One whose rows have its own number.
-    pub(super) fn new(name: &DatabaseName, generation: u64, number: u32, store_id: StoreId) -> Self {
+    pub(super) fn new(
+        name: &DatabaseName,
+        generation: u64,
+        number: u32,
+        store_id: StoreId,
+    ) -> Self {
         Self {
             name: name.clone(),
             id: DatabaseId::of(name, generation),
@@ -78,7 +85,10 @@ impl DatabaseRecord {
     }
 
     pub(in crate::store) fn numbers(&self) -> Numbers {
-        Numbers { number: self.number, rows: self.row_number }
+        Numbers {
+            number: self.number,
+            rows: self.row_number,
+        }
     }
 }
 
@@ -113,8 +123,11 @@ pub(super) fn write_database(record: &DatabaseRecord) -> Writer {
 
 /// The name in a key.
 pub(super) fn read_name(key: &[u8]) -> Result<DatabaseName, Malformed> {
-    let name = key.split_first().and_then(|(_, name)| std::str::from_utf8(name).ok());
-    name.and_then(|name| DatabaseName::parse(name).ok()).ok_or(Malformed("its key is no database name"))
+    let name = key
+        .split_first()
+        .and_then(|(_, name)| std::str::from_utf8(name).ok());
+    name.and_then(|name| DatabaseName::parse(name).ok())
+        .ok_or(Malformed("its key is no database name"))
 }
 
 pub(super) fn read_database(key: &[u8], bytes: &[u8]) -> Result<DatabaseRecord, Malformed> {
@@ -133,7 +146,16 @@ pub(super) fn read_database(key: &[u8], bytes: &[u8]) -> Result<DatabaseRecord, 
     if id != DatabaseId::of(&name, generation) {
         return Err(Malformed("the database's id does not follow from its name"));
     }
-    Ok(DatabaseRecord { name, id, generation, number, row_number, state, store_id, format })
+    Ok(DatabaseRecord {
+        name,
+        id,
+        generation,
+        number,
+        row_number,
+        state,
+        store_id,
+        format,
+    })
 }
 
 /// The store's own record.
@@ -195,8 +217,19 @@ pub(super) fn arrival_key(name: &DatabaseName) -> Vec<u8> {
 
 pub(super) fn write_arrival(arrival: &Arrival) -> Writer {
     let mut writer = Writer::default();
-    let Arrival { from, generation, number, whole, .. } = arrival;
-    writer.version().put(&[u8::from(*whole)]).put(&from.0).u64(*generation).u32(*number);
+    let Arrival {
+        from,
+        generation,
+        number,
+        whole,
+        ..
+    } = arrival;
+    writer
+        .version()
+        .put(&[u8::from(*whole)])
+        .put(&from.0)
+        .u64(*generation)
+        .u32(*number);
     writer
 }
 
@@ -211,7 +244,13 @@ pub(super) fn read_arrival(key: &[u8], bytes: &[u8]) -> Result<Arrival, Malforme
     let from = StoreId(reader.array()?);
     let (generation, number) = (reader.u64()?, reader.u32()?);
     reader.end()?;
-    Ok(Arrival { name, from, generation, number, whole })
+    Ok(Arrival {
+        name,
+        from,
+        generation,
+        number,
+        whole,
+    })
 }
 
 pub(super) fn unused_key(rows: u32) -> Vec<u8> {
@@ -232,8 +271,12 @@ pub(in crate::store) fn read_any(key: &[u8], bytes: &[u8]) -> bool {
     let mut writer = Writer::default();
     writer.version();
     let again = match key.first() {
-        Some(&STORE) => read_store(bytes).map(|id| _ = writer.put(&id.0)).map(|()| key.to_vec()),
-        Some(&NEXT_NUMBER) => read_next_number(bytes).map(|next| _ = writer.u32(next)).map(|()| key.to_vec()),
+        Some(&STORE) => read_store(bytes)
+            .map(|id| _ = writer.put(&id.0))
+            .map(|()| key.to_vec()),
+        Some(&NEXT_NUMBER) => read_next_number(bytes)
+            .map(|next| _ = writer.u32(next))
+            .map(|()| key.to_vec()),
         Some(&DATABASE) => read_database(key, bytes).map(|database| {
             writer = write_database(&database);
             database_key(&database.name)
@@ -254,7 +297,10 @@ pub(in crate::store) fn read_any(key: &[u8], bytes: &[u8]) -> bool {
         _ => return false,
     };
     again.is_ok_and(|again| {
-        assert!(again == key && writer.bytes() == bytes, "another record is written than was read: {key:?}, {bytes:?}");
+        assert!(
+            again == key && writer.bytes() == bytes,
+            "another record is written than was read: {key:?}, {bytes:?}"
+        );
         true
     })
 }
@@ -266,7 +312,14 @@ mod tests {
 
     #[test]
     fn entries_from_fuzzing_are_written_as_they_are_read() {
-        assert!(records().iter().filter(|(key, record)| read_any(key, record)).count() >= 7, "not one of each kind");
+        assert!(
+            records()
+                .iter()
+                .filter(|(key, record)| read_any(key, record))
+                .count()
+                >= 7,
+            "not one of each kind"
+        );
     }
 
     quickcheck::quickcheck! {
@@ -300,23 +353,53 @@ mod tests {
     #[test]
     fn golden_bytes_of_what_is_left_of_a_dropped_database() {
         let name = DatabaseName::parse("demo").unwrap();
-        let (key, bytes) = (remainder_key(3), Writer::default().version().u32(4).bytes().to_vec());
-        assert_eq!((key.as_slice(), bytes.as_slice()), (&[3, 0, 0, 0, 3][..], &[1, 0, 0, 0, 4][..]));
-        assert_eq!(read_remainder(&key, &bytes), Ok(Numbers { number: 3, rows: 4 }));
-        assert!(read_remainder(&key[..4], &bytes).is_err() && read_remainder(&key, &bytes[..4]).is_err());
-        let (key, bytes) = (generation_key(&name), Writer::default().version().u64(5).bytes().to_vec());
-        assert_eq!((key.as_slice(), bytes.as_slice()), (&b"\x04demo"[..], &[1, 0, 0, 0, 0, 0, 0, 0, 5][..]));
+        let (key, bytes) = (
+            remainder_key(3),
+            Writer::default().version().u32(4).bytes().to_vec(),
+        );
+        assert_eq!(
+            (key.as_slice(), bytes.as_slice()),
+            (&[3, 0, 0, 0, 3][..], &[1, 0, 0, 0, 4][..])
+        );
+        assert_eq!(
+            read_remainder(&key, &bytes),
+            Ok(Numbers { number: 3, rows: 4 })
+        );
+        assert!(
+            read_remainder(&key[..4], &bytes).is_err()
+                && read_remainder(&key, &bytes[..4]).is_err()
+        );
+        let (key, bytes) = (
+            generation_key(&name),
+            Writer::default().version().u64(5).bytes().to_vec(),
+        );
+        assert_eq!(
+            (key.as_slice(), bytes.as_slice()),
+            (&b"\x04demo"[..], &[1, 0, 0, 0, 0, 0, 0, 0, 5][..])
+        );
         assert_eq!(read_generation(&key, &bytes), Ok((name, 5)));
-        assert!(read_generation(b"\x04a/b", &bytes).is_err() && read_generation(&key, &bytes[..8]).is_err());
+        assert!(
+            read_generation(b"\x04a/b", &bytes).is_err()
+                && read_generation(&key, &bytes[..8]).is_err()
+        );
     }
 
     #[test]
     fn golden_bytes_of_an_arrival() {
         let name = DatabaseName::parse("demo").unwrap();
-        let arrival = Arrival { name: name.clone(), from: StoreId([5; 16]), generation: 2, number: 3, whole: true };
+        let arrival = Arrival {
+            name: name.clone(),
+            from: StoreId([5; 16]),
+            generation: 2,
+            number: 3,
+            whole: true,
+        };
         let (key, bytes) = (arrival_key(&name), write_arrival(&arrival).bytes().to_vec());
         let golden = [&[1, 1][..], &[5; 16], &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3]].concat();
-        assert_eq!((key.as_slice(), bytes.as_slice()), (&b"\x06demo"[..], golden.as_slice()));
+        assert_eq!(
+            (key.as_slice(), bytes.as_slice()),
+            (&b"\x06demo"[..], golden.as_slice())
+        );
         assert_eq!(read_arrival(&key, &bytes), Ok(arrival));
         for len in 0..bytes.len() {
             assert!(read_arrival(&key, &bytes[..len]).is_err());
@@ -339,7 +422,14 @@ mod tests {
         };
         let key = database_key(&name);
         let bytes = write_database(&record).bytes().to_vec();
-        let golden = [&[1, 1], &id.0[..], &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4], &[5; 16], &[0, 0, 0, 1]].concat();
+        let golden = [
+            &[1, 1],
+            &id.0[..],
+            &[0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 4],
+            &[5; 16],
+            &[0, 0, 0, 1],
+        ]
+        .concat();
         assert_eq!((key.as_slice(), &bytes), (&b"\x02demo"[..], &golden));
         assert_eq!(read_database(&key, &bytes), Ok(record));
         for len in 0..bytes.len() {
@@ -352,7 +442,13 @@ mod tests {
         };
         assert_eq!(with(0, 2), "its version is not known");
         assert_eq!(with(1, 9), "the database's state is not known");
-        assert_eq!(with(41, 3), "the database's id does not follow from its name");
-        assert_eq!(read_database(b"\x02a/b", &bytes).unwrap_err().0, "its key is no database name");
+        assert_eq!(
+            with(41, 3),
+            "the database's id does not follow from its name"
+        );
+        assert_eq!(
+            read_database(b"\x02a/b", &bytes).unwrap_err().0,
+            "its key is no database name"
+        );
     }
 }

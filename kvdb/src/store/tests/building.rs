@@ -15,12 +15,26 @@ impl Fixture {
     }
 
     fn row(&self, at: &str) -> (Key, Row) {
-        (key(at), self.store.view(&self.writer.replica.database()).unwrap().row(&key(at)).unwrap())
+        (
+            key(at),
+            self.store
+                .view(&self.writer.replica.database())
+                .unwrap()
+                .row(&key(at))
+                .unwrap(),
+        )
     }
 
     fn files_being_built(&self) -> usize {
-        let files = fs::read_dir(self.dir.path()).unwrap().map(|file| file.unwrap().path());
-        files.filter(|file| file.extension().is_some_and(|extension| extension == "building")).count()
+        let files = fs::read_dir(self.dir.path())
+            .unwrap()
+            .map(|file| file.unwrap().path());
+        files
+            .filter(|file| {
+                file.extension()
+                    .is_some_and(|extension| extension == "building")
+            })
+            .count()
     }
 }
 
@@ -31,7 +45,9 @@ fn of_rows_that_could_not_be_written_no_file_stays() {
     fixture.put("/b", b"2");
     // Keys out of order stand for a disk that is full: the first row is written, the second is refused.
     let rows = vec![fixture.row("/b"), fixture.row("/a")];
-    fixture.build(vec![SnapshotWrite::Build, SnapshotWrite::Append(rows)]).unwrap();
+    fixture
+        .build(vec![SnapshotWrite::Build, SnapshotWrite::Append(rows)])
+        .unwrap();
     fixture.build(vec![SnapshotWrite::Seal]).unwrap_err();
     assert_eq!(fixture.files_being_built(), 0);
     fixture.put("/goes", b"on");
@@ -55,11 +71,23 @@ fn with_a_database_goes_what_was_being_built_of_it() {
         let mut fixture = Fixture::new();
         fixture.put("/a", b"1");
         let rows = vec![fixture.row("/a")];
-        fixture.build(vec![SnapshotWrite::Build, SnapshotWrite::Append(rows), SnapshotWrite::Seal]).unwrap();
+        fixture
+            .build(vec![
+                SnapshotWrite::Build,
+                SnapshotWrite::Append(rows),
+                SnapshotWrite::Seal,
+            ])
+            .unwrap();
         let store = &fixture.store;
         let record = store.find_database(&name("demo")).unwrap().unwrap();
         let range = layout::number_range(store.0.inner.workshop().sealed(record.number).unwrap());
-        let built = || store.0.inner.scan(Family::Rows, range.clone(), |_, _| Ok(())).count();
+        let built = || {
+            store
+                .0
+                .inner
+                .scan(Family::Rows, range.clone(), |_, _| Ok(()))
+                .count()
+        };
         assert_eq!(built(), 1);
         if anew {
             store.begin_anew(&record).unwrap();

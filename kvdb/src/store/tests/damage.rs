@@ -20,8 +20,12 @@ fn crashed(puts: u32) -> (TempDir, DatabaseId) {
 }
 
 fn last_log(path: &Path) -> PathBuf {
-    let logs = fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
-    logs.filter(|path| path.extension().is_some_and(|ending| ending == "log")).max().unwrap()
+    let logs = fs::read_dir(path)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    logs.filter(|path| path.extension().is_some_and(|ending| ending == "log"))
+        .max()
+        .unwrap()
 }
 
 fn copy(from: &Path) -> TempDir {
@@ -54,7 +58,12 @@ fn a_log_cut_short_loses_its_last_write_only() {
         let dir = copy(dir.path());
         let log = last_log(dir.path());
         let len = fs::metadata(&log).unwrap().len();
-        fs::File::options().write(true).open(&log).unwrap().set_len(len - cut).unwrap();
+        fs::File::options()
+            .write(true)
+            .open(&log)
+            .unwrap()
+            .set_len(len - cut)
+            .unwrap();
         lacks_the_last(&dir, id);
         assert_eq!(condition(dir.path()).unwrap(), LogCondition::Whole);
     }
@@ -77,9 +86,19 @@ fn a_last_write_with_wrong_bytes_is_dropped() {
 /// Opens a store that is refused, by the number that the refusal names.
 fn accept(path: &Path) -> (RocksStore, StoreOptions) {
     let error = RocksStore::open(path, &StoreOptions::default()).unwrap_err();
-    let StoreOpenError::DamagedLog { number, .. } = error else { panic!("{error}") };
-    assert!(error.to_string().contains(&format!("accept_loss = {number}")), "{error}");
-    let options = StoreOptions { accept_loss: Some(number), ..StoreOptions::default() };
+    let StoreOpenError::DamagedLog { number, .. } = error else {
+        panic!("{error}")
+    };
+    assert!(
+        error
+            .to_string()
+            .contains(&format!("accept_loss = {number}")),
+        "{error}"
+    );
+    let options = StoreOptions {
+        accept_loss: Some(number),
+        ..StoreOptions::default()
+    };
     (RocksStore::open(path, &options).unwrap(), options)
 }
 
@@ -98,7 +117,10 @@ fn damage_in_the_middle_of_the_log_is_refused() {
     let (dir, id) = crashed(40);
     let store_id = open(copy(dir.path()).path()).id();
     let bytes = fs::read(last_log(dir.path())).unwrap();
-    let last = bytes.windows(5).rposition(|window| window == b"/0039").unwrap();
+    let last = bytes
+        .windows(5)
+        .rposition(|window| window == b"/0039")
+        .unwrap();
     let original = dir.path().to_owned();
     for at in (0..last - 1_000).step_by(2_477).chain([4, 5, 6]) {
         let dir = copy(&original);
@@ -107,7 +129,10 @@ fn damage_in_the_middle_of_the_log_is_refused() {
         bytes[at] ^= 0x40;
         fs::write(&log, &bytes).unwrap();
         let error = RocksStore::open(dir.path(), &StoreOptions::default()).unwrap_err();
-        assert!(matches!(error, StoreOpenError::DamagedLog { .. }), "{at}: {error}");
+        assert!(
+            matches!(error, StoreOpenError::DamagedLog { .. }),
+            "{at}: {error}"
+        );
         assert!(error.to_string().contains(".log at byte"), "{error}");
         assert_eq!(fs::read(&log).unwrap(), bytes);
         let (store, _) = accept(dir.path());
@@ -115,7 +140,9 @@ fn damage_in_the_middle_of_the_log_is_refused() {
         assert_ne!(store.id(), store_id);
         // What is left is a state that once was.
         let view = store.view(&id).ok();
-        let revision = view.as_ref().map_or(0, |view| view.state().unwrap().meta.revision);
+        let revision = view
+            .as_ref()
+            .map_or(0, |view| view.state().unwrap().meta.revision);
         assert!(revision < 40);
         assert_eq!(view.map_or(0, |view| view.log(0).count() as u64), revision);
         drop(store);
@@ -157,5 +184,8 @@ fn s07_a_loss_is_accepted_once_and_a_later_damage_is_refused_again() {
     drop(store);
     damage();
     let refused = RocksStore::open(dir.path(), &options).unwrap_err();
-    assert!(matches!(refused, StoreOpenError::DamagedLog { .. }), "{refused}");
+    assert!(
+        matches!(refused, StoreOpenError::DamagedLog { .. }),
+        "{refused}"
+    );
 }

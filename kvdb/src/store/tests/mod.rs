@@ -13,8 +13,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use crdt::{
-    Change, DatabaseId, DatabaseName, Durability, Ed25519Signer, Effect, Env, Input, Key, LocalOp, LocalWrite, PendingLimits,
-    Replica, RequestId, Step, Store as _, Token, View as _, WallTime,
+    Change, DatabaseId, DatabaseName, Durability, Ed25519Signer, Effect, Env, Input, Key, LocalOp,
+    LocalWrite, PendingLimits, Replica, RequestId, Step, Store as _, Token, View as _, WallTime,
 };
 use tempfile::TempDir;
 
@@ -52,7 +52,9 @@ impl Fixture {
     }
 
     pub(super) fn delete(&mut self, at: &str) {
-        self.writer.write(&mut self.store, at, Change::Tombstone, None).unwrap();
+        self.writer
+            .write(&mut self.store, at, Change::Tombstone, None)
+            .unwrap();
     }
 
     /// Closes the store and gives its directory back.
@@ -70,7 +72,10 @@ impl Writer {
     pub(super) fn new(store: &RocksStore, database: &str) -> Self {
         let id = store.open_database(&name(database)).unwrap().id;
         let state = store.view(&id).unwrap().state().unwrap();
-        Self { nonce: state.vv.len() as u64, replica: Replica::resume(id, state, PendingLimits::default()) }
+        Self {
+            nonce: state.vv.len() as u64,
+            replica: Replica::resume(id, state, PendingLimits::default()),
+        }
     }
 
     pub(super) fn put(&mut self, store: &mut RocksStore, at: &str, value: &[u8]) -> Vec<Effect> {
@@ -84,16 +89,33 @@ impl Writer {
         change: Change,
         request: Option<RequestId>,
     ) -> Result<Vec<Effect>, StoreError> {
-        let input = Input::Write(vec![LocalWrite { token: Token(0), request, ops: vec![LocalOp::new(key(at), change)] }]);
+        let input = Input::Write(vec![LocalWrite {
+            token: Token(0),
+            request,
+            ops: vec![LocalOp::new(key(at), change)],
+        }]);
         self.step(store, input)
     }
 
-    pub(super) fn step(&mut self, store: &mut RocksStore, input: Input) -> Result<Vec<Effect>, StoreError> {
+    pub(super) fn step(
+        &mut self,
+        store: &mut RocksStore,
+        input: Input,
+    ) -> Result<Vec<Effect>, StoreError> {
         let signer = Ed25519Signer::from_seed([7; 32]);
         let nonce = self.nonce;
-        let mut env = Env { now: WallTime(1_000), signer: &signer, random: &mut || nonce };
+        let mut env = Env {
+            now: WallTime(1_000),
+            signer: &signer,
+            random: &mut || nonce,
+        };
         let mut turn = self.replica.begin();
-        self.replica.handle(input, &mut env, &store.view(&self.replica.database())?, &mut turn)?;
+        self.replica.handle(
+            input,
+            &mut env,
+            &store.view(&self.replica.database())?,
+            &mut turn,
+        )?;
         let step = self.replica.finish(turn);
         let mut committed = Step::commit_all(vec![step], store, Durability::Buffered)?;
         Ok(committed.remove(0).effects)
@@ -101,5 +123,8 @@ impl Writer {
 }
 
 pub(super) fn put(value: &[u8]) -> Change {
-    Change::Put { value: Bytes::copy_from_slice(value), expiry: None }
+    Change::Put {
+        value: Bytes::copy_from_slice(value),
+        expiry: None,
+    }
 }

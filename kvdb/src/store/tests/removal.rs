@@ -8,7 +8,12 @@ use super::{Writer, name, open};
 use crate::store::{Family, RocksStore, layout};
 
 fn records(store: &RocksStore, family: Family, number: u32) -> usize {
-    store.0.inner.scan(family, layout::number_range(number), |_, _| Ok(())).map(Result::unwrap).count()
+    store
+        .0
+        .inner
+        .scan(family, layout::number_range(number), |_, _| Ok(()))
+        .map(Result::unwrap)
+        .count()
 }
 
 /// A crash may come before what is left is removed, or half way: opened again, the store removes the rest.
@@ -16,36 +21,71 @@ fn records(store: &RocksStore, family: Family, number: u32) -> usize {
 fn s02_what_a_drop_leaves_is_removed_after_a_crash_and_nothing_else() {
     let dir = TempDir::new().unwrap();
     let mut store = open(dir.path());
-    let mut writers: Vec<Writer> = ["few", "many", "stays"].into_iter().map(|name| Writer::new(&store, name)).collect();
+    let mut writers: Vec<Writer> = ["few", "many", "stays"]
+        .into_iter()
+        .map(|name| Writer::new(&store, name))
+        .collect();
     for (writer, puts) in writers.iter_mut().zip([10, 1_500, 50]) {
         for n in 0..puts {
             writer.put(&mut store, &format!("/{n}"), &[1; 600]);
         }
         // What is listed by time as well.
-        let expires = Change::Put { value: "x".into(), expiry: Expiry::at_unix_ms(9) };
-        writer.write(&mut store, "/expires", expires, Some(RequestId([7; 16]))).unwrap();
+        let expires = Change::Put {
+            value: "x".into(),
+            expiry: Expiry::at_unix_ms(9),
+        };
+        writer
+            .write(&mut store, "/expires", expires, Some(RequestId([7; 16])))
+            .unwrap();
     }
     let stays = store.find_database(&name("stays")).unwrap().unwrap();
     for (index, dropped) in ["few", "many"].into_iter().enumerate() {
         let record = store.drop_database(&name(dropped)).unwrap().unwrap();
-        assert!(store.view(&record.id).is_err() && store.find_database(&name(dropped)).unwrap().is_none());
-        assert!(records(&store, Family::Rows, record.row_number) > 0, "unlinked only");
-        assert_eq!((records(&store, Family::Expiries, record.row_number), records(&store, Family::Ages, record.number)), (1, 1));
+        assert!(
+            store.view(&record.id).is_err()
+                && store.find_database(&name(dropped)).unwrap().is_none()
+        );
+        assert!(
+            records(&store, Family::Rows, record.row_number) > 0,
+            "unlinked only"
+        );
+        assert_eq!(
+            (
+                records(&store, Family::Expiries, record.row_number),
+                records(&store, Family::Ages, record.number)
+            ),
+            (1, 1)
+        );
         drop(store);
         store = open(dir.path());
         assert!(store.view(&record.id).is_err(), "nothing brings it back");
         // Made again before the removal, under numbers of its own.
         let again = store.open_database(&name(dropped)).unwrap();
-        assert_eq!((again.generation, again.number), (1, 4 + u32::try_from(index).unwrap()));
+        assert_eq!(
+            (again.generation, again.number),
+            (1, 4 + u32::try_from(index).unwrap())
+        );
         if index == 1 {
             // Half way: some families are empty already.
             let range = layout::number_range(record.number);
             let handle = store.0.inner.family(Family::Blocks);
-            store.0.inner.rocks().delete_file_in_range_cf(handle, &range.start, &range.end).unwrap();
+            store
+                .0
+                .inner
+                .rocks()
+                .delete_file_in_range_cf(handle, &range.start, &range.end)
+                .unwrap();
         }
         store.remove_dropped().unwrap();
-        for family in Family::ALL.into_iter().filter(|family| *family != Family::Catalog) {
-            assert_eq!(records(&store, family, record.number) + records(&store, family, record.row_number), 0, "{family}");
+        for family in Family::ALL
+            .into_iter()
+            .filter(|family| *family != Family::Catalog)
+        {
+            assert_eq!(
+                records(&store, family, record.number) + records(&store, family, record.row_number),
+                0,
+                "{family}"
+            );
         }
         store.remove_dropped().unwrap();
     }
@@ -53,7 +93,13 @@ fn s02_what_a_drop_leaves_is_removed_after_a_crash_and_nothing_else() {
     assert_eq!(dropped.len(), 2);
     assert!(!dropped.contains(&stays.id));
     let numbers = store.numbers(&stays.id).unwrap();
-    assert_eq!((records(&store, Family::Rows, numbers.rows), records(&store, Family::Blocks, numbers.number)), (51, 51));
+    assert_eq!(
+        (
+            records(&store, Family::Rows, numbers.rows),
+            records(&store, Family::Blocks, numbers.number)
+        ),
+        (51, 51)
+    );
     drop(store);
     let mut store = open(dir.path());
     writers[2].put(&mut store, "/more", b"1");
@@ -86,14 +132,27 @@ fn s13_few_large_values_of_a_dropped_database_leave_the_disk() {
     let mut large = Writer::new(&store, "large");
     for n in 0..60 {
         // Nothing that could be compressed.
-        let value: Vec<u8> = (0..12_500).flat_map(|_| rand::random::<u64>().to_be_bytes()).collect();
+        let value: Vec<u8> = (0..12_500)
+            .flat_map(|_| rand::random::<u64>().to_be_bytes())
+            .collect();
         large.put(&mut store, &format!("/{n}"), &value);
     }
     let families = Family::ALL.map(|family| store.0.inner.family(family));
-    store.0.inner.rocks().flush_cfs_opt(&families, &FlushOptions::default()).unwrap();
+    store
+        .0
+        .inner
+        .rocks()
+        .flush_cfs_opt(&families, &FlushOptions::default())
+        .unwrap();
     let on_disk = || -> u64 {
-        let files = std::fs::read_dir(store.path()).unwrap().map(|file| file.unwrap());
-        let tables = files.filter(|file| file.path().extension().is_some_and(|kind| kind == "sst" || kind == "blob"));
+        let files = std::fs::read_dir(store.path())
+            .unwrap()
+            .map(|file| file.unwrap());
+        let tables = files.filter(|file| {
+            file.path()
+                .extension()
+                .is_some_and(|kind| kind == "sst" || kind == "blob")
+        });
         tables.map(|file| file.metadata().unwrap().len()).sum()
     };
     assert!(on_disk() > 6_000_000);

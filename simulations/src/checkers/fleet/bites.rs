@@ -15,12 +15,18 @@ const DATABASE: DatabaseId = DatabaseId([7; 32]);
 const NODE: usize = 0;
 
 fn dot(seq: u64) -> Dot {
-    Dot { replica: ReplicaId([9; 16]), seq }
+    Dot {
+        replica: ReplicaId([9; 16]),
+        seq,
+    }
 }
 
 fn put(number: u64, key: &str) -> Asked {
     let key = Key::parse(key).unwrap();
-    let change = Change::Put { value: Bytes::from_static(b"v"), expiry: None };
+    let change = Change::Put {
+        value: Bytes::from_static(b"v"),
+        expiry: None,
+    };
     Asked {
         number,
         client: 1,
@@ -35,7 +41,12 @@ fn put(number: u64, key: &str) -> Asked {
 }
 
 fn read(key: &str) -> Asked {
-    Asked { ops: Vec::new(), read: Some(Key::parse(key).unwrap()), conditional: false, ..put(9, key) }
+    Asked {
+        ops: Vec::new(),
+        read: Some(Key::parse(key).unwrap()),
+        conditional: false,
+        ..put(9, key)
+    }
 }
 
 fn served(check: &mut dyn Check, truth: &Truth, asked: &Asked, dot: Dot, epoch: u8) -> Verdict {
@@ -55,8 +66,21 @@ fn served(check: &mut dyn Check, truth: &Truth, asked: &Asked, dot: Dot, epoch: 
 }
 
 fn answered(check: &mut dyn Check, asked: &Asked, dot: Option<Dot>, stale: bool) -> Verdict {
-    let answer = Answer { served_by: PeerId::random(), stale, dot, holders: Vec::new(), reason: None, payload: Bytes::new() };
-    let seen = FleetSeen::Answered { node: NODE, asked, since: Time::ZERO, code: Code::Done, answer: &answer };
+    let answer = Answer {
+        served_by: PeerId::random(),
+        stale,
+        dot,
+        holders: Vec::new(),
+        reason: None,
+        payload: Bytes::new(),
+    };
+    let seen = FleetSeen::Answered {
+        node: NODE,
+        asked,
+        since: Time::ZERO,
+        code: Code::Done,
+        answer: &answer,
+    };
     check.seen(&Observation::Fleet(&seen), &Truth::default())
 }
 
@@ -65,13 +89,34 @@ fn two_winners_of_one_key_are_noticed_and_a_retry_of_the_first_is_none() {
     let (truth, mut check) = (Truth::default(), winner::Winner::default());
     let (one, other) = (put(1, "/once/1"), put(2, "/once/1"));
     assert!(served(&mut check, &truth, &one, dot(1), 1).is_ok());
-    assert!(served(&mut check, &truth, &one, dot(1), 1).is_ok(), "the same again");
-    assert!(served(&mut check, &truth, &put(3, "/once/2"), dot(2), 1).is_ok(), "another key");
-    assert!(served(&mut check, &truth, &other, dot(3), 1).unwrap_err().contains("has won"));
+    assert!(
+        served(&mut check, &truth, &one, dot(1), 1).is_ok(),
+        "the same again"
+    );
+    assert!(
+        served(&mut check, &truth, &put(3, "/once/2"), dot(2), 1).is_ok(),
+        "another key"
+    );
+    assert!(
+        served(&mut check, &truth, &other, dot(3), 1)
+            .unwrap_err()
+            .contains("has won")
+    );
     // While things go wrong views may differ, and then there is no promise; under one view there is.
     let mut check = winner::Winner::default();
-    check.seen(&Observation::Fault { number: 0, node: None }, &truth).unwrap();
-    assert!(served(&mut check, &truth, &one, dot(1), 1).is_ok() && served(&mut check, &truth, &other, dot(3), 2).is_ok());
+    check
+        .seen(
+            &Observation::Fault {
+                number: 0,
+                node: None,
+            },
+            &truth,
+        )
+        .unwrap();
+    assert!(
+        served(&mut check, &truth, &one, dot(1), 1).is_ok()
+            && served(&mut check, &truth, &other, dot(3), 2).is_ok()
+    );
     assert!(served(&mut check, &truth, &put(4, "/once/1"), dot(4), 2).is_err());
 }
 
@@ -80,10 +125,21 @@ fn a_request_with_two_outcomes_is_noticed() {
     let mut check = once::Once::default();
     let asked = put(1, "/keys/1");
     assert!(answered(&mut check, &asked, Some(dot(1)), false).is_ok());
-    assert!(answered(&mut check, &asked, Some(dot(1)), false).is_ok(), "asked again");
-    assert!(answered(&mut check, &asked, Some(dot(2)), false).unwrap_err().contains("for one request"));
+    assert!(
+        answered(&mut check, &asked, Some(dot(1)), false).is_ok(),
+        "asked again"
+    );
+    assert!(
+        answered(&mut check, &asked, Some(dot(2)), false)
+            .unwrap_err()
+            .contains("for one request")
+    );
     // A holder that confirms what no block of its own answers.
-    assert!(served(&mut check, &Truth::default(), &asked, dot(5), 1).unwrap_err().contains("its first outcome was"));
+    assert!(
+        served(&mut check, &Truth::default(), &asked, dot(5), 1)
+            .unwrap_err()
+            .contains("its first outcome was")
+    );
 }
 
 #[test]
@@ -94,13 +150,44 @@ fn a_confirmed_value_that_is_not_there_is_noticed_and_so_is_a_stale_answer_that_
     assert!(served(&mut check, &truth, &put(1, "/kept/1"), dot(1), 1).is_ok());
     truth.now = Time::secs(20);
     let looks = |check: &mut reads::Reads, since| {
-        let seen = FleetSeen::Read { node: NODE, database: DATABASE, key: &key, value: None, since };
+        let seen = FleetSeen::Read {
+            node: NODE,
+            database: DATABASE,
+            key: &key,
+            value: None,
+            since,
+        };
         check.seen(&Observation::Fleet(&seen), &truth)
     };
-    assert!(looks(&mut check, None).is_ok(), "one that is not ready says nothing about what was confirmed");
-    assert!(looks(&mut check, Some(Time::secs(5))).is_ok(), "confirmed after it began to catch up");
-    assert!(looks(&mut check, Some(Time::secs(15))).unwrap_err().contains("as absent"));
+    assert!(
+        looks(&mut check, None).is_ok(),
+        "one that is not ready says nothing about what was confirmed"
+    );
+    assert!(
+        looks(&mut check, Some(Time::secs(5))).is_ok(),
+        "confirmed after it began to catch up"
+    );
+    assert!(
+        looks(&mut check, Some(Time::secs(15)))
+            .unwrap_err()
+            .contains("as absent")
+    );
     assert!(answered(&mut check, &read("/kept/1"), None, false).is_ok());
-    assert!(answered(&mut check, &Asked { stale: true, ..read("/kept/1") }, None, true).is_ok());
-    assert!(answered(&mut check, &read("/kept/1"), None, true).unwrap_err().contains("did not allow"));
+    assert!(
+        answered(
+            &mut check,
+            &Asked {
+                stale: true,
+                ..read("/kept/1")
+            },
+            None,
+            true
+        )
+        .is_ok()
+    );
+    assert!(
+        answered(&mut check, &read("/kept/1"), None, true)
+            .unwrap_err()
+            .contains("did not allow")
+    );
 }

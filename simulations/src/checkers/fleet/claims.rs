@@ -23,7 +23,10 @@ pub(super) struct Claims {
 
 impl Claims {
     pub(super) fn new(members: usize) -> Self {
-        Self { members, complete: BTreeSet::new() }
+        Self {
+            members,
+            complete: BTreeSet::new(),
+        }
     }
 }
 
@@ -42,21 +45,40 @@ impl Check for Claims {
             }
             _ => {}
         }
-        let Observation::Fleet(FleetSeen::Claims { node, database, joins, up_for, alone_for, dropped, wanted }) = seen else {
+        let Observation::Fleet(FleetSeen::Claims {
+            node,
+            database,
+            joins,
+            up_for,
+            alone_for,
+            dropped,
+            wanted,
+        }) = seen
+        else {
             return Ok(());
         };
-        let what = if *joins { "claims" } else { "withdraws its claim to" };
+        let what = if *joins {
+            "claims"
+        } else {
+            "withdraws its claim to"
+        };
         if *dropped {
             return Ok(());
         }
         if *up_for < SETTLE && !self.complete.contains(node) {
-            return Err(format!("n{node} {what} {database} {up_for} s after its start"));
+            return Err(format!(
+                "n{node} {what} {database} {up_for} s after its start"
+            ));
         }
         if *alone_for > KNOWS {
-            return Err(format!("n{node} {what} {database}, out of reach of half of the members for {alone_for} s"));
+            return Err(format!(
+                "n{node} {what} {database}, out of reach of half of the members for {alone_for} s"
+            ));
         }
         if *joins && *wanted == Some(false) {
-            return Err(format!("n{node} claims {database}, which others should hold"));
+            return Err(format!(
+                "n{node} claims {database}, which others should hold"
+            ));
         }
         Ok(())
     }

@@ -21,32 +21,70 @@ impl Check for Copies {
     fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
         self.0.seen(truth.now, seen, truth);
         match seen {
-            Observation::Fleet(FleetSeen::Served { node, database, dot, durability, done, named, .. }) => {
-                if let Some(other) = named.iter().find(|other| !self.0.ever_had(**other, *database, dot, truth)) {
-                    return Err(format!("n{node} reports {dot} as durable on n{other}, which never had it"));
+            Observation::Fleet(FleetSeen::Served {
+                node,
+                database,
+                dot,
+                durability,
+                done,
+                named,
+                ..
+            }) => {
+                if let Some(other) = named
+                    .iter()
+                    .find(|other| !self.0.ever_had(**other, *database, dot, truth))
+                {
+                    return Err(format!(
+                        "n{node} reports {dot} as durable on n{other}, which never had it"
+                    ));
                 }
-                let hoarder::Durability::Require(k) = durability else { return Ok(()) };
+                let hoarder::Durability::Require(k) = durability else {
+                    return Ok(());
+                };
                 if *done && named.len() < usize::from(*k) {
-                    return Err(format!("n{node} confirms {dot} with {} holders, but the write requires {k}", named.len()));
+                    return Err(format!(
+                        "n{node} confirms {dot} with {} holders, but the write requires {k}",
+                        named.len()
+                    ));
                 }
                 Ok(())
             }
             // Whatever another attempt with the same request was content with.
-            Observation::Fleet(FleetSeen::Answered { node, asked, code: Code::Done, answer, .. }) if answer.dot.is_some() => {
-                let Some(hoarder::Durability::Require(k)) = asked.durability else { return Ok(()) };
+            Observation::Fleet(FleetSeen::Answered {
+                node,
+                asked,
+                code: Code::Done,
+                answer,
+                ..
+            }) if answer.dot.is_some() => {
+                let Some(hoarder::Durability::Require(k)) = asked.durability else {
+                    return Ok(());
+                };
                 let named = answer.holders.len();
                 if named < usize::from(k) {
-                    return Err(format!("n{node} confirms require({k}) to client {}, but lists {named} holders", asked.client));
+                    return Err(format!(
+                        "n{node} confirms require({k}) to client {}, but lists {named} holders",
+                        asked.client
+                    ));
                 }
                 Ok(())
             }
-            Observation::Fleet(FleetSeen::Released { node, database }) => self.count(*database, Some(*node), truth),
+            Observation::Fleet(FleetSeen::Released { node, database }) => {
+                self.count(*database, Some(*node), truth)
+            }
             Observation::Ended { .. } => self.count_all(truth),
             _ => Ok(()),
         }
     }
 
-    fn started(&mut self, node: NodeId, database: DatabaseId, before: &Copy, image: bool, truth: &Truth) -> Verdict {
+    fn started(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        before: &Copy,
+        image: bool,
+        truth: &Truth,
+    ) -> Verdict {
         self.0.started(node, database, before, image, truth);
         self.count(database, None, truth)
     }
@@ -54,12 +92,25 @@ impl Check for Copies {
     fn finish(&mut self, world: &WorldView<'_>, truth: &Truth) -> Verdict {
         self.count_all(truth)?;
         // By now each is wherever its database is.
-        for (database, writes) in self.0.writes.iter().filter(|(database, _)| !self.0.dropped.contains(*database)) {
-            for write in writes.iter().filter(|write| write.losses < usize::from(write.k)) {
+        for (database, writes) in self
+            .0
+            .writes
+            .iter()
+            .filter(|(database, _)| !self.0.dropped.contains(*database))
+        {
+            for write in writes
+                .iter()
+                .filter(|write| write.losses < usize::from(write.k))
+            {
                 let keeps = |node: &NodeId| world.is_up(*node) && world.keeps(*node, database);
-                if let Some(node) = (0..world.nodes()).filter(keeps).find(|node| !truth.copy(*node, *database).covers(&write.dot))
+                if let Some(node) = (0..world.nodes())
+                    .filter(keeps)
+                    .find(|node| !truth.copy(*node, *database).covers(&write.dot))
                 {
-                    return Err(format!("{} was confirmed, but n{node} lacks it at the end of the run", write.dot));
+                    return Err(format!(
+                        "{} was confirmed, but n{node} lacks it at the end of the run",
+                        write.dot
+                    ));
                 }
             }
         }
@@ -70,7 +121,9 @@ impl Check for Copies {
 impl Copies {
     fn count_all(&mut self, truth: &Truth) -> Verdict {
         let databases: Vec<DatabaseId> = self.0.writes.keys().copied().collect();
-        databases.into_iter().try_for_each(|database| self.count(database, None, truth))
+        databases
+            .into_iter()
+            .try_for_each(|database| self.count(database, None, truth))
     }
 
     /// Counts the disks that have each write; of one node not, if named.
@@ -80,7 +133,10 @@ impl Copies {
         }
         let disks = self.0.disks(database, but, truth);
         for write in self.0.writes.get_mut(&database).into_iter().flatten() {
-            let copies = disks.iter().filter(|(_, dots)| dots.contains(&write.dot)).count();
+            let copies = disks
+                .iter()
+                .filter(|(_, dots)| dots.contains(&write.dot))
+                .count();
             let k = usize::from(write.k);
             if copies >= k {
                 write.losses = 0;

@@ -38,13 +38,27 @@ pub(super) struct Liveness {
 impl Liveness {
     pub(super) fn new(scenario: &Scenario) -> Self {
         let expect = Directives::of(&scenario.script).expect;
-        Self { expect, members: scenario.fleet.members, clients_start: Time::ms(scenario.fleet.start_ms), ..Self::default() }
+        Self {
+            expect,
+            members: scenario.fleet.members,
+            clients_start: Time::ms(scenario.fleet.start_ms),
+            ..Self::default()
+        }
     }
 
     fn request(&mut self, node: NodeId, asked: &Asked, started: Time) {
-        let limit = if asked.conditional { self.expect.conditional } else { self.expect.plain };
+        let limit = if asked.conditional {
+            self.expect.conditional
+        } else {
+            self.expect.plain
+        };
         if let Some(limit) = limit.filter(|_| !self.failed.contains(&node)) {
-            self.pending.entry(asked.number).or_insert_with(|| Pending { node, started, limit, text: asked.text() });
+            self.pending.entry(asked.number).or_insert_with(|| Pending {
+                node,
+                started,
+                limit,
+                text: asked.text(),
+            });
         }
     }
 
@@ -52,7 +66,10 @@ impl Liveness {
         let succeeded = match code {
             Code::Done | Code::Absent => true,
             Code::Refused => {
-                matches!(Refusal::decode(answer.payload.clone()), Ok(Refusal::Write(WriteRefusal::Condition { .. })))
+                matches!(
+                    Refusal::decode(answer.payload.clone()),
+                    Ok(Refusal::Write(WriteRefusal::Condition { .. }))
+                )
             }
             _ => false,
         };
@@ -69,7 +86,8 @@ impl Liveness {
     }
 
     fn check_all_served(&self) -> Verdict {
-        let idle = (0..self.members).find(|node| !self.failed.contains(node) && !self.serving.contains(node));
+        let idle = (0..self.members)
+            .find(|node| !self.failed.contains(node) && !self.serving.contains(node));
         match idle.filter(|_| self.expect.limits_latency()) {
             Some(node) => Err(format!("n{node} completed no call after the last fault")),
             None => Ok(()),
@@ -87,18 +105,43 @@ impl Check for Liveness {
         if now < self.clients_start {
             return Ok(());
         }
-        if let Some(Pending { node, started, limit, text }) = self.pending.values().find(|call| now > call.started + call.limit) {
-            return Err(format!("{text} through n{node}, started at {started} s, did not succeed within {limit} s"));
+        if let Some(Pending {
+            node,
+            started,
+            limit,
+            text,
+        }) = self
+            .pending
+            .values()
+            .find(|call| now > call.started + call.limit)
+        {
+            return Err(format!(
+                "{text} through n{node}, started at {started} s, did not succeed within {limit} s"
+            ));
         }
         match seen {
             Observation::Ended { node, .. } => self.fault(Some(*node)),
             Observation::Fault { node, .. } => self.fault(*node),
-            Observation::Fleet(FleetSeen::Asked { node, asked, .. }) if !self.healed => self.request(*node, asked, now),
-            Observation::Fleet(FleetSeen::Answered { asked, code, answer, .. }) => self.response(asked, *code, answer),
-            Observation::Fleet(FleetSeen::Claims { node, database, joins: true, .. }) if self.expect.no_copy => {
+            Observation::Fleet(FleetSeen::Asked { node, asked, .. }) if !self.healed => {
+                self.request(*node, asked, now)
+            }
+            Observation::Fleet(FleetSeen::Answered {
+                asked,
+                code,
+                answer,
+                ..
+            }) => self.response(asked, *code, answer),
+            Observation::Fleet(FleetSeen::Claims {
+                node,
+                database,
+                joins: true,
+                ..
+            }) if self.expect.no_copy => {
                 return Err(format!("n{node} starts to copy {database}"));
             }
-            Observation::Fleet(FleetSeen::Ready { node, .. } | FleetSeen::ViewChanged { node, .. }) if self.expect.stable => {
+            Observation::Fleet(
+                FleetSeen::Ready { node, .. } | FleetSeen::ViewChanged { node, .. },
+            ) if self.expect.stable => {
                 return Err(format!("n{node} flaps: its view or its readiness changed"));
             }
             Observation::Healed => {

@@ -34,7 +34,9 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
         Box::new(claims::Claims::new(scenario.fleet.members)),
         Box::new(releases::Releases::default()),
         Box::new(once::Once::default()),
-        Box::new(winner::Winner::new(Directives::of(&scenario.script).expect.one_winner)),
+        Box::new(winner::Winner::new(
+            Directives::of(&scenario.script).expect.one_winner,
+        )),
     ]
 }
 
@@ -75,7 +77,11 @@ impl Ledger {
     pub(super) fn seen(&mut self, at: Time, seen: &Observation<'_>, truth: &Truth) {
         match seen {
             Observation::Booted { node } => drop(self.nodes.insert(*node)),
-            Observation::Ended { node, how: End::Gone, .. } => {
+            Observation::Ended {
+                node,
+                how: End::Gone,
+                ..
+            } => {
                 self.gone.insert(*node);
                 for database in self.writes.keys().copied().collect::<Vec<_>>() {
                     let had = synced(truth.copy(*node, database));
@@ -83,9 +89,14 @@ impl Ledger {
                 }
             }
             Observation::Fleet(FleetSeen::Released { node, database }) => {
-                self.former.entry((*node, *database)).or_default().extend(synced(truth.copy(*node, *database)));
+                self.former
+                    .entry((*node, *database))
+                    .or_default()
+                    .extend(synced(truth.copy(*node, *database)));
             }
-            Observation::Fleet(FleetSeen::Drops { database }) => drop(self.dropped.insert(*database)),
+            Observation::Fleet(FleetSeen::Drops { database }) => {
+                drop(self.dropped.insert(*database))
+            }
             Observation::Fleet(FleetSeen::Holders { database, holders }) => {
                 self.wanted.insert(*database, *holders);
                 for write in self.writes.entry(*database).or_default() {
@@ -104,23 +115,48 @@ impl Ledger {
                 lowest,
                 ..
             }) => {
-                let Durability::Require(k) = durability else { return };
+                let Durability::Require(k) = durability else {
+                    return;
+                };
                 // An answer may have been under way when a disk was lost.
-                let taken = |node: &&NodeId| self.taken.get(&(**node, *database)).is_some_and(|dots| dots.contains(dot));
+                let taken = |node: &&NodeId| {
+                    self.taken
+                        .get(&(**node, *database))
+                        .is_some_and(|dots| dots.contains(dot))
+                };
                 let losses = named.iter().filter(taken).count();
                 let wanted = self.wanted.get(database).unwrap_or(k);
-                let (k, full) = ((*k).min(*lowest).min(*wanted), k >= holders || asked.durability.is_none());
-                self.writes.entry(*database).or_default().push(Confirmed { dot: *dot, k, full, at, losses });
+                let (k, full) = (
+                    (*k).min(*lowest).min(*wanted),
+                    k >= holders || asked.durability.is_none(),
+                );
+                self.writes.entry(*database).or_default().push(Confirmed {
+                    dot: *dot,
+                    k,
+                    full,
+                    at,
+                    losses,
+                });
             }
             _ => {}
         }
     }
 
     /// A node's disk was found not to have any more what it had.
-    pub(super) fn started(&mut self, node: NodeId, database: DatabaseId, before: &Copy, image: bool, truth: &Truth) {
+    pub(super) fn started(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        before: &Copy,
+        image: bool,
+        truth: &Truth,
+    ) {
         if image {
             let now = truth.copy(node, database);
-            let lost = synced(before).into_iter().filter(|dot| !now.covers(dot)).collect();
+            let lost = synced(before)
+                .into_iter()
+                .filter(|dot| !now.covers(dot))
+                .collect();
             self.lost(node, database, lost);
         }
     }
@@ -129,20 +165,48 @@ impl Ledger {
         for write in self.writes.entry(database).or_default() {
             write.losses += usize::from(lost.contains(&write.dot));
         }
-        self.taken.entry((node, database)).or_default().extend(lost.iter().copied());
-        self.former.entry((node, database)).or_default().extend(lost);
+        self.taken
+            .entry((node, database))
+            .or_default()
+            .extend(lost.iter().copied());
+        self.former
+            .entry((node, database))
+            .or_default()
+            .extend(lost);
     }
 
     /// Whether a disk has or had a write.
-    pub(super) fn ever_had(&self, node: NodeId, database: DatabaseId, dot: &Dot, truth: &Truth) -> bool {
+    pub(super) fn ever_had(
+        &self,
+        node: NodeId,
+        database: DatabaseId,
+        dot: &Dot,
+        truth: &Truth,
+    ) -> bool {
         let copy = truth.copy(node, database);
-        copy.order.iter().take(copy.synced).any(|known| known == dot)
-            || self.former.get(&(node, database)).is_some_and(|dots| dots.contains(dot))
+        copy.order
+            .iter()
+            .take(copy.synced)
+            .any(|known| known == dot)
+            || self
+                .former
+                .get(&(node, database))
+                .is_some_and(|dots| dots.contains(dot))
     }
 
     /// The disks of nodes that are not gone, with what is on them of a database; of one node not, if named.
-    pub(super) fn disks(&self, database: DatabaseId, but: Option<NodeId>, truth: &Truth) -> Vec<(NodeId, BTreeSet<Dot>)> {
-        let there = self.nodes.iter().filter(|node| !self.gone.contains(node) && Some(**node) != but);
-        there.map(|node| (*node, synced(truth.copy(*node, database)))).collect()
+    pub(super) fn disks(
+        &self,
+        database: DatabaseId,
+        but: Option<NodeId>,
+        truth: &Truth,
+    ) -> Vec<(NodeId, BTreeSet<Dot>)> {
+        let there = self
+            .nodes
+            .iter()
+            .filter(|node| !self.gone.contains(node) && Some(**node) != but);
+        there
+            .map(|node| (*node, synced(truth.copy(*node, database))))
+            .collect()
     }
 }

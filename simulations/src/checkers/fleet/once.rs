@@ -26,24 +26,45 @@ impl Check for Once {
     fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
         match seen {
             Observation::Fault { .. } | Observation::Ended { .. } => self.faults = true,
-            Observation::Fleet(FleetSeen::Served { node, database, asked, dot, done, .. }) => {
+            Observation::Fleet(FleetSeen::Served {
+                node,
+                database,
+                asked,
+                dot,
+                done,
+                ..
+            }) => {
                 let copy = truth.copy(*node, *database);
                 let first = copy.answers.get(&asked.request);
                 // Of two outcomes that one snapshot brings, from both sides of a partition, the one that its sender had first is
                 // told here too. Which that was does not follow from what is merged here; that it is one of them does.
-                let one_of_them = copy.unsure.contains(&asked.request) && answers(truth, *database, dot, &asked.request);
-                if !one_of_them && (first.is_some_and(|first| first != dot) || (first.is_none() && *done)) {
-                    return Err(format!("n{node} responds to #{} with {dot}, but its first outcome was {first:?}", asked.number));
+                let one_of_them = copy.unsure.contains(&asked.request)
+                    && answers(truth, *database, dot, &asked.request);
+                if !one_of_them
+                    && (first.is_some_and(|first| first != dot) || (first.is_none() && *done))
+                {
+                    return Err(format!(
+                        "n{node} responds to #{} with {dot}, but its first outcome was {first:?}",
+                        asked.number
+                    ));
                 }
             }
-            Observation::Fleet(FleetSeen::Answered { asked, code: Code::Done, answer, .. }) => {
+            Observation::Fleet(FleetSeen::Answered {
+                asked,
+                code: Code::Done,
+                answer,
+                ..
+            }) => {
                 let Some(dot) = answer.dot else { return Ok(()) };
                 let outcomes = self.outcomes.entry(asked.request).or_default();
                 outcomes.insert(dot);
                 if outcomes.len() > 1 {
                     self.twice += 1;
                     if !self.faults {
-                        return Err(format!("client {} received {outcomes:?} for one request", asked.client));
+                        return Err(format!(
+                            "client {} received {outcomes:?} for one request",
+                            asked.client
+                        ));
                     }
                 }
             }
@@ -62,7 +83,10 @@ impl Check for Once {
         for block in truth.blocks.values() {
             for answer in block.answers() {
                 if let Some(other) = answers.insert(answer.request, block.dot()) {
-                    return Err(format!("{other} and {} apply the same request", block.dot()));
+                    return Err(format!(
+                        "{other} and {} apply the same request",
+                        block.dot()
+                    ));
                 }
             }
         }
@@ -72,5 +96,10 @@ impl Check for Once {
 
 /// Whether a block answers a request.
 fn answers(truth: &Truth, database: DatabaseId, dot: &Dot, request: &RequestId) -> bool {
-    truth.blocks.get(&(database, *dot)).is_some_and(|block| block.answers().iter().any(|answer| answer.request == *request))
+    truth.blocks.get(&(database, *dot)).is_some_and(|block| {
+        block
+            .answers()
+            .iter()
+            .any(|answer| answer.request == *request)
+    })
 }

@@ -18,23 +18,40 @@ impl Check for Ready {
 
     fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
         self.0.seen(truth.now, seen, truth);
-        let Observation::Fleet(FleetSeen::Ready { node, database, since }) = seen else { return Ok(()) };
+        let Observation::Fleet(FleetSeen::Ready {
+            node,
+            database,
+            since,
+        }) = seen
+        else {
+            return Ok(());
+        };
         if self.0.dropped.contains(database) {
             return Ok(());
         }
         let copy = truth.copy(*node, *database);
         let writes = self.0.writes.get(database).into_iter().flatten();
-        let mut due = writes.filter(|write| write.full && write.at < *since && write.losses < usize::from(write.k));
+        let mut due = writes
+            .filter(|write| write.full && write.at < *since && write.losses < usize::from(write.k));
         match due.find(|write| !copy.covers(&write.dot)) {
             Some(write) => {
                 let (dot, at) = (write.dot, write.at);
-                Err(format!("n{node} is ready without {dot}, confirmed at {at}; it caught up from {since}"))
+                Err(format!(
+                    "n{node} is ready without {dot}, confirmed at {at}; it caught up from {since}"
+                ))
             }
             None => Ok(()),
         }
     }
 
-    fn started(&mut self, node: NodeId, database: DatabaseId, before: &Copy, image: bool, truth: &Truth) -> Verdict {
+    fn started(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        before: &Copy,
+        image: bool,
+        truth: &Truth,
+    ) -> Verdict {
         self.0.started(node, database, before, image, truth);
         Ok(())
     }

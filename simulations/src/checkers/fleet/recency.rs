@@ -62,13 +62,18 @@ struct Register(BTreeMap<RequestId, Write>);
 impl Register {
     /// Among the writes confirmed before `start`, one that must have replaced `write`.
     fn successor(&self, write: &Write, start: Position) -> Option<&Write> {
-        self.0.values().find(|later| later.confirmed_before(start) && write.confirmed_before(later.started))
+        self.0
+            .values()
+            .find(|later| later.confirmed_before(start) && write.confirmed_before(later.started))
     }
 
     fn check_not_obsolete(&self, dot: Dot, start: Position) -> Verdict {
         for write in self.0.values().filter(|write| write.dot() == Some(dot)) {
             if let Some(later) = self.successor(write, start) {
-                return Err(format!("sees #{} ({dot}), which the confirmed write #{} replaced", write.number, later.number));
+                return Err(format!(
+                    "sees #{} ({dot}), which the confirmed write #{} replaced",
+                    write.number, later.number
+                ));
             }
         }
         Ok(())
@@ -76,26 +81,50 @@ impl Register {
 
     /// `present` holds the writes whose values `caller` saw.
     fn check_nothing_lost(&self, present: &[&Write], caller: &Asked, start: Position) -> Verdict {
-        let others = self.0.iter().filter(|(request, _)| **request != caller.request).map(|(_, write)| write);
-        let puts = others.clone().filter(|write| write.value.is_some() && write.confirmed_before(start));
-        let Some(latest) = puts.max_by_key(|write| write.started) else { return Ok(()) };
+        let others = self
+            .0
+            .iter()
+            .filter(|(request, _)| **request != caller.request)
+            .map(|(_, write)| write);
+        let puts = others
+            .clone()
+            .filter(|write| write.value.is_some() && write.confirmed_before(start));
+        let Some(latest) = puts.max_by_key(|write| write.started) else {
+            return Ok(());
+        };
         let deletes = others.filter(|write| write.value.is_none());
-        if present.iter().copied().chain(deletes).all(|write| write.precedes(latest)) {
+        if present
+            .iter()
+            .copied()
+            .chain(deletes)
+            .all(|write| write.precedes(latest))
+        {
             return Err(format!("misses the confirmed put #{}", latest.number));
         }
         Ok(())
     }
 
     /// Returns how many of the siblings are second copies of overwritten requests.
-    fn check_siblings(&self, siblings: &[&Version], caller: &Asked, start: Position) -> Result<u64, String> {
+    fn check_siblings(
+        &self,
+        siblings: &[&Version],
+        caller: &Asked,
+        start: Position,
+    ) -> Result<u64, String> {
         let mut present = Vec::new();
         for Version { dot, value, .. } in siblings {
-            let write = self.0.values().find(|write| write.value.as_ref() == Some(value));
+            let write = self
+                .0
+                .values()
+                .find(|write| write.value.as_ref() == Some(value));
             present.push(write.ok_or_else(|| format!("sees {value:?}, which no client wrote"))?);
             self.check_not_obsolete(*dot, start)?;
         }
         self.check_nothing_lost(&present, caller, start)?;
-        Ok(present.iter().filter(|write| self.successor(write, start).is_some()).count() as u64)
+        Ok(present
+            .iter()
+            .filter(|write| self.successor(write, start).is_some())
+            .count() as u64)
     }
 }
 
@@ -113,28 +142,59 @@ pub(super) struct Recency {
 impl Recency {
     fn request(&mut self, database: DatabaseId, asked: &Asked) {
         let started = self.position;
-        let call = self.calls.entry(asked.request).or_insert((database, started));
+        let call = self
+            .calls
+            .entry(asked.request)
+            .or_insert((database, started));
         if call.0 != database {
             *call = (database, started);
         }
         // The last operation of a batch on a key is the one that counts.
-        let changes: BTreeMap<&Key, &Change> = asked.ops.iter().map(|op| (&op.key, &op.change)).collect();
+        let changes: BTreeMap<&Key, &Change> =
+            asked.ops.iter().map(|op| (&op.key, &op.change)).collect();
         for (key, change) in changes {
-            let value = if let Change::Put { value, .. } = change { Some(value.clone()) } else { None };
-            let write = Write { number: asked.number, value, started, confirmed: None, retried: false };
-            let register = self.registers.entry(database).or_default().entry(key.clone()).or_default();
-            register.0.entry(asked.request).and_modify(|write| write.retried = true).or_insert(write);
+            let value = if let Change::Put { value, .. } = change {
+                Some(value.clone())
+            } else {
+                None
+            };
+            let write = Write {
+                number: asked.number,
+                value,
+                started,
+                confirmed: None,
+                retried: false,
+            };
+            let register = self
+                .registers
+                .entry(database)
+                .or_default()
+                .entry(key.clone())
+                .or_default();
+            register
+                .0
+                .entry(asked.request)
+                .and_modify(|write| write.retried = true)
+                .or_insert(write);
         }
     }
 
     fn response(&mut self, asked: &Asked, code: Code, answer: &Answer) -> Verdict {
-        let Some(&(database, start)) = self.calls.get(&asked.request) else { return Ok(()) };
-        let promised = if asked.read.is_some() { !asked.stale } else { asked.durability.is_none() };
+        let Some(&(database, start)) = self.calls.get(&asked.request) else {
+            return Ok(());
+        };
+        let promised = if asked.read.is_some() {
+            !asked.stale
+        } else {
+            asked.durability.is_none()
+        };
         if !promised || self.dropped.contains(&database) {
             return Ok(());
         }
         match (&asked.read, code) {
-            (Some(path), Code::Done | Code::Absent) => self.read(database, path, asked, start, &answer.payload),
+            (Some(path), Code::Done | Code::Absent) => {
+                self.read(database, path, asked, start, &answer.payload)
+            }
             (None, Code::Done) => self.confirmed(database, asked, start, answer.dot),
             (None, Code::Refused) => match Refusal::decode(answer.payload.clone()) {
                 Ok(Refusal::Write(WriteRefusal::Condition { key, current })) => {
@@ -147,25 +207,53 @@ impl Recency {
         }
     }
 
-    fn read(&mut self, database: DatabaseId, path: &Key, asked: &Asked, start: Position, payload: &[u8]) -> Verdict {
+    fn read(
+        &mut self,
+        database: DatabaseId,
+        path: &Key,
+        asked: &Asked,
+        start: Position,
+        payload: &[u8],
+    ) -> Verdict {
         let versions = listing::decode(payload).ok_or("has a malformed response")?;
         let registers = self.registers.entry(database).or_default();
         for version in &versions {
             registers.entry(version.key.clone()).or_default();
         }
         let (mut duplicates, mut conflicts) = (0, 0);
-        for (key, register) in registers.iter().filter(|(key, _)| listing::covers(path, key)) {
-            let siblings: Vec<&Version> = versions.iter().filter(|version| version.key == *key).collect();
-            duplicates += register.check_siblings(&siblings, asked, start).map_err(|what| format!("{what} at {key}"))?;
+        for (key, register) in registers
+            .iter()
+            .filter(|(key, _)| listing::covers(path, key))
+        {
+            let siblings: Vec<&Version> = versions
+                .iter()
+                .filter(|version| version.key == *key)
+                .collect();
+            duplicates += register
+                .check_siblings(&siblings, asked, start)
+                .map_err(|what| format!("{what} at {key}"))?;
             conflicts += u64::from(siblings.len() > 1);
         }
-        self.mark(if versions.iter().all(|version| version.key == *path) { "recency_gets" } else { "recency_lists" }, 1);
+        self.mark(
+            if versions.iter().all(|version| version.key == *path) {
+                "recency_gets"
+            } else {
+                "recency_lists"
+            },
+            1,
+        );
         self.mark("recency_siblings", conflicts);
         self.mark("recency_duplicates", duplicates);
         Ok(())
     }
 
-    fn confirmed(&mut self, database: DatabaseId, asked: &Asked, start: Position, dot: Option<Dot>) -> Verdict {
+    fn confirmed(
+        &mut self,
+        database: DatabaseId,
+        asked: &Asked,
+        start: Position,
+        dot: Option<Dot>,
+    ) -> Verdict {
         for op in &asked.ops {
             let observed = match op.terms.as_ref().and_then(|terms| terms.condition) {
                 Some(Condition::IfAbsent) => Some(("recency_if_absent", None)),
@@ -176,7 +264,10 @@ impl Recency {
                 self.mark(mark, 1);
                 self.check_winner(database, &op.key, winner, asked, start)?;
             }
-            let register = self.registers.get_mut(&database).and_then(|registers| registers.get_mut(&op.key));
+            let register = self
+                .registers
+                .get_mut(&database)
+                .and_then(|registers| registers.get_mut(&op.key));
             if let Some(write) = register.and_then(|register| register.0.get_mut(&asked.request)) {
                 write.confirmed.get_or_insert((self.position, dot));
             }
@@ -185,8 +276,21 @@ impl Recency {
     }
 
     /// Checks an observation that reveals only the winning version of a key.
-    fn check_winner(&self, database: DatabaseId, key: &Key, winner: Option<Dot>, asked: &Asked, start: Position) -> Verdict {
-        let Some(register) = self.registers.get(&database).and_then(|registers| registers.get(key)) else { return Ok(()) };
+    fn check_winner(
+        &self,
+        database: DatabaseId,
+        key: &Key,
+        winner: Option<Dot>,
+        asked: &Asked,
+        start: Position,
+    ) -> Verdict {
+        let Some(register) = self
+            .registers
+            .get(&database)
+            .and_then(|registers| registers.get(key))
+        else {
+            return Ok(());
+        };
         let verdict = match winner {
             Some(dot) => register.check_not_obsolete(dot, start),
             None => register.check_nothing_lost(&[], asked, start),
@@ -205,12 +309,23 @@ impl Check for Recency {
     }
 
     fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
-        let Observation::Fleet(seen) = seen else { return Ok(()) };
+        let Observation::Fleet(seen) = seen else {
+            return Ok(());
+        };
         self.position += 1;
         match seen {
-            FleetSeen::Asked { database, asked, .. } => self.request(*database, asked),
-            FleetSeen::Answered { node, asked, code, answer, .. } => {
-                self.response(asked, *code, answer).map_err(|what| format!("{} through n{node} {what}", asked.text()))?;
+            FleetSeen::Asked {
+                database, asked, ..
+            } => self.request(*database, asked),
+            FleetSeen::Answered {
+                node,
+                asked,
+                code,
+                answer,
+                ..
+            } => {
+                self.response(asked, *code, answer)
+                    .map_err(|what| format!("{} through n{node} {what}", asked.text()))?;
             }
             FleetSeen::Drops { database } => drop(self.dropped.insert(*database)),
             _ => {}

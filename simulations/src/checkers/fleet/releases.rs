@@ -33,13 +33,22 @@ impl Check for Releases {
                 *lowest = (*lowest).min(*holders);
                 Ok(())
             }
-            Observation::Fleet(FleetSeen::Releases { node, database, dropped: false, holders }) => {
+            Observation::Fleet(FleetSeen::Releases {
+                node,
+                database,
+                dropped: false,
+                holders,
+            }) => {
                 let own = synced(truth.copy(*node, *database));
                 let covering = self.ledger.disks(*database, Some(*node), truth);
-                let covering = covering.iter().filter(|(_, dots)| dots.is_superset(&own)).count();
+                let covering = covering
+                    .iter()
+                    .filter(|(_, dots)| dots.is_superset(&own))
+                    .count();
                 let since = Time(truth.now.0.saturating_sub(LATELY.0));
                 let lately = self.losses.iter().filter(|at| **at >= since).count();
-                let holders = (*holders).min(self.lowest.get(database).copied().unwrap_or(*holders));
+                let holders =
+                    (*holders).min(self.lowest.get(database).copied().unwrap_or(*holders));
                 if !own.is_empty() && covering + lately < usize::from(holders) {
                     return Err(format!(
                         "n{node} deletes {database} while only {covering} of {holders} other holders have a full copy"
@@ -51,7 +60,14 @@ impl Check for Releases {
         }
     }
 
-    fn started(&mut self, node: NodeId, database: DatabaseId, before: &Copy, image: bool, truth: &Truth) -> Verdict {
+    fn started(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        before: &Copy,
+        image: bool,
+        truth: &Truth,
+    ) -> Verdict {
         self.ledger.started(node, database, before, image, truth);
         if image {
             self.losses.push(truth.now);

@@ -23,7 +23,10 @@ pub(super) struct Winner {
 
 impl Winner {
     pub(super) fn new(across_views: bool) -> Self {
-        Self { across_views, ..Self::default() }
+        Self {
+            across_views,
+            ..Self::default()
+        }
     }
 }
 
@@ -35,16 +38,32 @@ impl Check for Winner {
     fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
         match seen {
             Observation::Fault { .. } => self.faults = true,
-            Observation::Fleet(FleetSeen::Served { node, database, asked, dot, done: true, epoch, durability, .. })
-                if asked.conditional && matches!(durability, hoarder::Durability::Require(2..)) =>
-            {
-                for op in asked.ops.iter().filter(|op| op.key.as_str().starts_with("/once/")) {
+            Observation::Fleet(FleetSeen::Served {
+                node,
+                database,
+                asked,
+                dot,
+                done: true,
+                epoch,
+                durability,
+                ..
+            }) if asked.conditional && matches!(durability, hoarder::Durability::Require(2..)) => {
+                for op in asked
+                    .ops
+                    .iter()
+                    .filter(|op| op.key.as_str().starts_with("/once/"))
+                {
                     let won = self.won.entry((*database, op.key.clone())).or_default();
                     let other = won.iter().find(|(other, request, seen)| {
-                        other != dot && *request != asked.request && (seen == epoch || !self.faults || self.across_views)
+                        other != dot
+                            && *request != asked.request
+                            && (seen == epoch || !self.faults || self.across_views)
                     });
                     if let Some((other, _, _)) = other {
-                        return Err(format!("n{node} lets {dot} win at {}, where {other} has won already", op.key));
+                        return Err(format!(
+                            "n{node} lets {dot} win at {}, where {other} has won already",
+                            op.key
+                        ));
                     }
                     won.push((*dot, asked.request, *epoch));
                 }

@@ -38,7 +38,11 @@ impl Pair {
             }
         };
         ear.dial(None, vec![address]).unwrap();
-        let mut this = Self { speaker, ear, heard: BTreeSet::new() };
+        let mut this = Self {
+            speaker,
+            ear,
+            heard: BTreeSet::new(),
+        };
         let mut known = 0;
         this.until("all topics known", |event| {
             known += usize::from(matches!(event, Some(Event::Subscribed(..))));
@@ -61,7 +65,9 @@ impl Pair {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), run).await.unwrap_or_else(|_| panic!("never: {what}"));
+        tokio::time::timeout(Duration::from_secs(60), run)
+            .await
+            .unwrap_or_else(|_| panic!("never: {what}"));
     }
 
     async fn hears(&mut self, what: &str, len: usize, first: u8) {
@@ -90,14 +96,19 @@ async fn deaf_by_more_topics_than_the_usual_filter_takes_and_a_hello_above_the_u
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deaf_by_a_message_at_the_limit_of_its_size() {
     let mut pair = Pair::meet(1).await;
-    for (round, len) in (1..).zip([MAX_GOSSIP_MESSAGE_BYTES - 1, MAX_GOSSIP_MESSAGE_BYTES, GOSSIP_FRAME_BYTES / 2]) {
+    for (round, len) in (1..).zip([
+        MAX_GOSSIP_MESSAGE_BYTES - 1,
+        MAX_GOSSIP_MESSAGE_BYTES,
+        GOSSIP_FRAME_BYTES / 2,
+    ]) {
         pair.says(0, len, round).unwrap();
         pair.hears("a large message", len, round).await;
     }
     // What is too large is refused here, and does not end the stream.
     assert!(pair.says(0, GOSSIP_FRAME_BYTES + 1, 9).is_err());
     pair.says(0, 10, 10).unwrap();
-    pair.hears("a small message after one that was too large", 10, 10).await;
+    pair.hears("a small message after one that was too large", 10, 10)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,12 +120,16 @@ async fn deaf_by_a_burst_larger_than_a_frame() {
         pair.says(0, MAX_GOSSIP_MESSAGE_BYTES, n).unwrap();
     }
     for n in 0..count {
-        pair.hears("all of the burst", MAX_GOSSIP_MESSAGE_BYTES, n).await;
+        pair.hears("all of the burst", MAX_GOSSIP_MESSAGE_BYTES, n)
+            .await;
     }
 }
 
 fn fast() -> NetworkOptions {
-    NetworkOptions { rebroadcast_interval: Duration::from_millis(100), ..options() }
+    NetworkOptions {
+        rebroadcast_interval: Duration::from_millis(100),
+        ..options()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -131,7 +146,9 @@ async fn deaf_whoever_is_subscribed_and_says_nothing_is_connected_anew() {
             match silent.next().await {
                 Event::Connected { .. } => met += 1,
                 // It comes back, as whoever was configured does.
-                Event::Disconnected { left: 0, .. } if met < 2 => drop(silent.dial(None, vec![node.address()])),
+                Event::Disconnected { left: 0, .. } if met < 2 => {
+                    drop(silent.dial(None, vec![node.address()]))
+                }
                 _ => {}
             }
             if met == 2 {
@@ -139,7 +156,9 @@ async fn deaf_whoever_is_subscribed_and_says_nothing_is_connected_anew() {
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), talk).await.expect("it is left in its silence");
+    tokio::time::timeout(Duration::from_secs(60), talk)
+        .await
+        .expect("it is left in its silence");
     assert!(node.count("gossip_reconnects") >= 1);
 }
 
@@ -177,7 +196,10 @@ async fn deaf_after_a_long_idle_time() {
     a.backend.open(db);
     b.backend.open(db);
     // Many minutes by usual intervals in which nobody writes: announcements come less and less often.
-    eventually("nine announcements of each", || a.count("gossip_accepted").min(b.count("gossip_accepted")) >= 9).await;
+    eventually("nine announcements of each", || {
+        a.count("gossip_accepted").min(b.count("gossip_accepted")) >= 9
+    })
+    .await;
     let heard = b.count("gossip_accepted");
     let dot = a.backend.put(db, "/after", b"v");
     eventually("the block", || b.state(&db).0.covers(&dot)).await;

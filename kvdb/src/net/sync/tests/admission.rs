@@ -5,18 +5,37 @@ use crdt::{Author, Change, Draft, Ed25519Signer, Key, Op, Signer as _, Stamp};
 use super::hostile::{against, hello};
 use super::*;
 use crate::net::limits::{
-    MAX_CREDIT_DELAY, MAX_STRANGE_ENTRIES, MAX_WRITERS_LET_IN, NEW_WRITERS_PER_PEER, NEW_WRITERS_PER_PEER_PER_SECOND,
-    UNREADY_BYTES_PER_PEER,
+    MAX_CREDIT_DELAY, MAX_STRANGE_ENTRIES, MAX_WRITERS_LET_IN, NEW_WRITERS_PER_PEER,
+    NEW_WRITERS_PER_PEER_PER_SECOND, UNREADY_BYTES_PER_PEER,
 };
 
 /// A block of the writer with this nonce, whose parents are whatever was before.
 fn block(nonce: u64, seq: u64, len: usize) -> Block {
     let signer = Ed25519Signer::from_seed([77; 32]);
-    let author = Author { public_key: signer.public_key(), nonce };
-    let change = Change::Put { value: vec![b'v'; len].into(), expiry: None };
-    let op = Op { key: Key::parse("/k").unwrap(), change, superseded: Vec::new(), kept: Vec::new() };
+    let author = Author {
+        public_key: signer.public_key(),
+        nonce,
+    };
+    let change = Change::Put {
+        value: vec![b'v'; len].into(),
+        expiry: None,
+    };
+    let op = Op {
+        key: Key::parse("/k").unwrap(),
+        change,
+        superseded: Vec::new(),
+        kept: Vec::new(),
+    };
     let (database, stamp) = (database("d"), Stamp(seq));
-    let draft = Draft { database, author, seq, stamp, parents: Vec::new(), ops: vec![op], answers: Vec::new() };
+    let draft = Draft {
+        database,
+        author,
+        seq,
+        stamp,
+        parents: Vec::new(),
+        ops: vec![op],
+        answers: Vec::new(),
+    };
     Block::seal(draft, &signer).unwrap()
 }
 
@@ -36,21 +55,38 @@ impl Talk {
 
     fn blocks(&mut self, blocks: &[Block]) {
         let blocks = blocks.iter().map(|block| block.bytes().clone()).collect();
-        self.world.receive(0, self.peer, &Frame::Blocks { database: database("d"), blocks });
+        self.world.receive(
+            0,
+            self.peer,
+            &Frame::Blocks {
+                database: database("d"),
+                blocks,
+            },
+        );
         while self.world.step() {}
         assert_eq!(self.world.nodes[0].cut, []);
     }
 
     fn writers(&self) -> u64 {
-        self.world.nodes[0].engine.replica(&database("d")).vv().len() as u64
+        self.world.nodes[0]
+            .engine
+            .replica(&database("d"))
+            .vv()
+            .len() as u64
     }
 
     fn session(&self) -> &Session {
-        self.world.nodes[0].machine.session_of(&self.peer, &database("d")).unwrap()
+        self.world.nodes[0]
+            .machine
+            .session_of(&self.peer, &database("d"))
+            .unwrap()
     }
 
     fn put_off(&self) -> bool {
-        self.world.nodes[0].reports.iter().any(|report| matches!(report, Report::WritersPutOff(..)))
+        self.world.nodes[0]
+            .reports
+            .iter()
+            .any(|report| matches!(report, Report::WritersPutOff(..)))
     }
 }
 
@@ -60,15 +96,26 @@ fn so_many_new_writers_at_once_and_the_others_later() {
     let own = talk.writers();
     let (all, more) = (NEW_WRITERS_PER_PEER, 100);
     for nonces in (0..all).collect::<Vec<_>>().chunks(500) {
-        talk.blocks(&nonces.iter().map(|nonce| block(*nonce, 1, 1)).collect::<Vec<_>>());
+        talk.blocks(
+            &nonces
+                .iter()
+                .map(|nonce| block(*nonce, 1, 1))
+                .collect::<Vec<_>>(),
+        );
     }
     assert_eq!((talk.writers() - own, talk.put_off()), (all, false));
     let rest: Vec<Block> = (all..all + more).map(|nonce| block(nonce, 1, 1)).collect();
     talk.blocks(&rest);
     assert_eq!((talk.writers() - own, talk.put_off()), (all, true));
     let (session, now) = (talk.session(), talk.world.now);
-    assert!(!session.settled && session.due.is_some(), "what was put off is asked for again");
-    assert_eq!(session.consumed, session.received, "and the credit for it comes back");
+    assert!(
+        !session.settled && session.due.is_some(),
+        "what was put off is asked for again"
+    );
+    assert_eq!(
+        session.consumed, session.received,
+        "and the credit for it comes back"
+    );
     // A writer that is known already writes on.
     talk.blocks(&[block(3, 2, 1)]);
     assert_eq!(talk.session().consumed, talk.session().received);
@@ -76,7 +123,10 @@ fn so_many_new_writers_at_once_and_the_others_later() {
     // With time some of the others come in, as often as they are sent.
     talk.world.now = now + Duration::from_secs(5);
     talk.blocks(&rest);
-    assert_eq!(talk.writers() - own, all + 5 * NEW_WRITERS_PER_PEER_PER_SECOND);
+    assert_eq!(
+        talk.writers() - own,
+        all + 5 * NEW_WRITERS_PER_PEER_PER_SECOND
+    );
     // Whom this node was told to connect to may bring any number.
     let peer = talk.peer;
     talk.world.nodes[0].machine.trust(peer);
@@ -96,9 +146,15 @@ fn so_many_writers_are_on_their_way_to_the_engine_and_for_one_more_the_first_is_
         machine.lets_in(peer, database("d"), &Dot { replica, seq }, now)
     };
     assert!((0..MAX_WRITERS_LET_IN).all(|writer| lets_in(writer, 1)));
-    assert!((0..MAX_WRITERS_LET_IN).all(|writer| lets_in(writer, 2)), "what follows a first block may come at once");
+    assert!(
+        (0..MAX_WRITERS_LET_IN).all(|writer| lets_in(writer, 2)),
+        "what follows a first block may come at once"
+    );
     assert!(lets_in(MAX_WRITERS_LET_IN, 1) && lets_in(MAX_WRITERS_LET_IN, 2));
-    assert!(!lets_in(0, 2) && lets_in(1, 2), "only the first is forgotten");
+    assert!(
+        !lets_in(0, 2) && lets_in(1, 2),
+        "only the first is forgotten"
+    );
     // It is no worse off than one that nobody has heard of.
     assert!(lets_in(0, 1) && lets_in(0, 2) && !lets_in(1, 2));
 }
@@ -107,7 +163,10 @@ fn so_many_writers_are_on_their_way_to_the_engine_and_for_one_more_the_first_is_
 fn a_later_block_of_an_unknown_writer_does_not_fill_the_pool() {
     let mut talk = Talk::new();
     talk.blocks(&(2..500).map(|seq| block(1, seq, 10)).collect::<Vec<_>>());
-    assert_eq!(talk.world.nodes[0].engine.replica(&database("d")).pending(), (0, 0));
+    assert_eq!(
+        talk.world.nodes[0].engine.replica(&database("d")).pending(),
+        (0, 0)
+    );
     assert!(!talk.session().settled);
     // In order it is merged, in one frame or in several.
     talk.blocks(&[block(1, 1, 10), block(1, 2, 10)]);
@@ -119,7 +178,15 @@ fn a_later_block_of_an_unknown_writer_does_not_fill_the_pool() {
 fn what_a_peer_had_when_compared_is_enough_to_be_synced_however_much_it_writes_on() {
     let mut talk = Talk::new();
     let replica = block(1, 1, 10).dot().replica;
-    let list = |seq| Frame::HaveList { database: database("d"), entries: vec![HaveEntry { replica, seq, floor: 0 }], last: true };
+    let list = |seq| Frame::HaveList {
+        database: database("d"),
+        entries: vec![HaveEntry {
+            replica,
+            seq,
+            floor: 0,
+        }],
+        last: true,
+    };
     for first in [1, 11, 21] {
         // Each comparison finds the peer ahead.
         talk.world.receive(0, talk.peer, &list(first + 9));
@@ -140,33 +207,70 @@ fn what_a_peer_had_when_compared_is_enough_to_be_synced_however_much_it_writes_o
 #[test]
 fn lists_and_acknowledgements_without_end_are_not_kept_and_do_not_end_the_sync() {
     let db = database("d");
-    let entry = |part: usize, n: usize| ReplicaId(((part * MAX_FRAME_ENTRIES + n + 1) as u128).to_be_bytes());
+    let entry = |part: usize, n: usize| {
+        ReplicaId(((part * MAX_FRAME_ENTRIES + n + 1) as u128).to_be_bytes())
+    };
     let parts = 0..200_usize;
     let ack = |part| {
-        let durable = (0..MAX_FRAME_ENTRIES).map(|n| (entry(part, n), 1)).collect();
-        Frame::Ack { database: db, consumed: 0, durable }
+        let durable = (0..MAX_FRAME_ENTRIES)
+            .map(|n| (entry(part, n), 1))
+            .collect();
+        Frame::Ack {
+            database: db,
+            consumed: 0,
+            durable,
+        }
     };
     let list = |part| {
-        let entries = (0..MAX_FRAME_ENTRIES).map(|n| HaveEntry { replica: entry(part, n), seq: 1, floor: 0 }).collect();
-        Frame::HaveList { database: db, entries, last: part == 199 }
+        let entries = (0..MAX_FRAME_ENTRIES)
+            .map(|n| HaveEntry {
+                replica: entry(part, n),
+                seq: 1,
+                floor: 0,
+            })
+            .collect();
+        Frame::HaveList {
+            database: db,
+            entries,
+            last: part == 199,
+        }
     };
-    let frames = [hello(), Frame::Open(db)].into_iter().chain(parts.clone().map(list)).chain(parts.map(ack)).collect();
+    let frames = [hello(), Frame::Open(db)]
+        .into_iter()
+        .chain(parts.clone().map(list))
+        .chain(parts.map(ack))
+        .collect();
     let world = against(frames);
     assert_eq!(world.nodes[0].cut, []);
     let other = world.nodes[1].id;
     let session = world.nodes[0].machine.session_of(&other, &db).unwrap();
     let most = 1 + MAX_STRANGE_ENTRIES;
     // What it acknowledges it has.
-    assert!(session.assumed.len() <= 2 * most && session.durable.len() <= most, "{}", session.assumed.len());
-    assert!(session.durable_more && !session.settled, "that there is more is remembered");
+    assert!(
+        session.assumed.len() <= 2 * most && session.durable.len() <= most,
+        "{}",
+        session.assumed.len()
+    );
+    assert!(
+        session.durable_more && !session.settled,
+        "that there is more is remembered"
+    );
 }
 
 #[test]
 fn writers_of_blocks_without_end_are_not_kept() {
     let mut talk = Talk::new();
     // Not the first block of any of them, so that none becomes known.
-    for nonces in (0..MAX_STRANGE_ENTRIES as u64 + 500).collect::<Vec<_>>().chunks(500) {
-        talk.blocks(&nonces.iter().map(|nonce| block(*nonce, 2, 1)).collect::<Vec<_>>());
+    for nonces in (0..MAX_STRANGE_ENTRIES as u64 + 500)
+        .collect::<Vec<_>>()
+        .chunks(500)
+    {
+        talk.blocks(
+            &nonces
+                .iter()
+                .map(|nonce| block(*nonce, 2, 1))
+                .collect::<Vec<_>>(),
+        );
         talk.world.pass(MAX_CREDIT_DELAY);
     }
     assert_eq!(talk.session().assumed.len(), 1 + MAX_STRANGE_ENTRIES);
@@ -177,11 +281,26 @@ fn what_was_not_kept_of_acknowledgements_is_said_again_once_the_writers_are_know
     let mut world = World::of(2);
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
-    let many: Vec<Block> = (0..MAX_STRANGE_ENTRIES as u64 + 500).map(|nonce| block(nonce, 1, 1)).collect();
+    let many: Vec<Block> = (0..MAX_STRANGE_ENTRIES as u64 + 500)
+        .map(|nonce| block(nonce, 1, 1))
+        .collect();
     for blocks in many.chunks(500) {
-        let (_, news) = world.nodes[0].engine.deliver(db, blocks.to_vec(), Source(9));
-        let News::Advanced(_, progress) = news.unwrap() else { panic!() };
-        world.news(0, News::Advanced(db, Progress { durable: progress.vv.clone(), ..progress }));
+        let (_, news) = world.nodes[0]
+            .engine
+            .deliver(db, blocks.to_vec(), Source(9));
+        let News::Advanced(_, progress) = news.unwrap() else {
+            panic!()
+        };
+        world.news(
+            0,
+            News::Advanced(
+                db,
+                Progress {
+                    durable: progress.vv.clone(),
+                    ..progress
+                },
+            ),
+        );
     }
     while world.step() {}
     world.connect(0, 1);
@@ -189,7 +308,12 @@ fn what_was_not_kept_of_acknowledgements_is_said_again_once_the_writers_are_know
     world.assert_equal(&db);
     let (first, second) = (world.nodes[0].id, &world.nodes[1]);
     let known = second.machine.durable(&first, &db).unwrap();
-    assert!(many.iter().all(|block| known.covers(&block.dot())), "{} of {}", known.len(), many.len());
+    assert!(
+        many.iter().all(|block| known.covers(&block.dot())),
+        "{} of {}",
+        known.len(),
+        many.len()
+    );
 }
 
 #[test]
@@ -200,7 +324,10 @@ fn the_credit_for_what_cannot_be_merged_comes_back_late() {
     let mut seq = 3;
     while talk.session().late.is_none() {
         let orphan = block(1, seq, 60_000);
-        assert!(sent <= UNREADY_BYTES_PER_PEER + 60_500, "{sent} bytes came for nothing, and nothing is late");
+        assert!(
+            sent <= UNREADY_BYTES_PER_PEER + 60_500,
+            "{sent} bytes came for nothing, and nothing is late"
+        );
         talk.blocks(std::slice::from_ref(&orphan));
         (sent, seq) = (sent + orphan.bytes().len() as u64, seq + 1);
     }
@@ -210,19 +337,29 @@ fn the_credit_for_what_cannot_be_merged_comes_back_late() {
     let wake = talk.world.nodes[0].machine.wake().unwrap();
     assert!(wake <= talk.world.now + MAX_CREDIT_DELAY);
     talk.world.pass(MAX_CREDIT_DELAY);
-    assert_eq!(talk.session().told, talk.session().received, "late, but not lost");
+    assert_eq!(
+        talk.session().told,
+        talk.session().received,
+        "late, but not lost"
+    );
     // Who does not wait for it breaks the protocol.
     while talk.session().late.is_none() {
         talk.blocks(&[block(1, seq, 60_000)]);
         seq += 1;
     }
     for _ in 0..5 {
-        let more = Frame::Blocks { database: database("d"), blocks: vec![block(1, seq, 60_000).bytes().clone()] };
+        let more = Frame::Blocks {
+            database: database("d"),
+            blocks: vec![block(1, seq, 60_000).bytes().clone()],
+        };
         talk.world.receive(0, talk.peer, &more);
         while talk.world.step() {}
         seq += 1;
     }
-    assert!(matches!(talk.world.nodes[0].cut[..], [(_, DisconnectReason::Misbehaved(Misbehaviour::Credit))]));
+    assert!(matches!(
+        talk.world.nodes[0].cut[..],
+        [(_, DisconnectReason::Misbehaved(Misbehaviour::Credit))]
+    ));
 }
 
 #[test]
@@ -236,12 +373,28 @@ fn a_database_that_cannot_be_merged_into_stops_no_other() {
     world.nodes[1].engine.damaged = Some(damaged);
     world.connect(0, 1);
     world.pass(MAX_CREDIT_DELAY / 2);
-    assert_eq!(world.nodes[0].engine.replica(&whole).vv(), world.nodes[1].engine.replica(&whole).vv());
-    assert!(world.nodes.iter().all(|node| node.cut.is_empty()), "the stream stands");
+    assert_eq!(
+        world.nodes[0].engine.replica(&whole).vv(),
+        world.nodes[1].engine.replica(&whole).vv()
+    );
+    assert!(
+        world.nodes.iter().all(|node| node.cut.is_empty()),
+        "the stream stands"
+    );
     let (first, second) = (world.nodes[0].id, world.nodes[1].id);
-    assert!(world.nodes[0].machine.durable(&second, &damaged).unwrap().is_empty(), "nothing is said to be on disk");
+    assert!(
+        world.nodes[0]
+            .machine
+            .durable(&second, &damaged)
+            .unwrap()
+            .is_empty(),
+        "nothing is said to be on disk"
+    );
     let session = world.nodes[1].machine.session_of(&first, &damaged).unwrap();
-    assert!(session.late.is_some() && !session.settled, "it is tried again, but not at once");
+    assert!(
+        session.late.is_some() && !session.settled,
+        "it is tried again, but not at once"
+    );
     world.nodes[1].engine.damaged = None;
     world.settle();
     world.assert_equal(&damaged);

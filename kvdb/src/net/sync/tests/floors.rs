@@ -28,15 +28,25 @@ fn d03_a_peer_below_the_floor_is_told_and_nothing_loops() {
     assert_eq!(world.nodes[1].engine.replica(&db).meta().revision, 1);
     assert_eq!(world.nodes[0].reports, [Report::NeedsSnapshot(b, db)]);
     assert_eq!(world.nodes[1].reports, [Report::BelowFloor(a, db)]);
-    let status = |n: usize, other: PeerId| world.nodes[n].machine.sessions(&other).next().unwrap().1;
+    let status =
+        |n: usize, other: PeerId| world.nodes[n].machine.sessions(&other).next().unwrap().1;
     assert!(status(0, b).needs_snapshot && !status(0, b).below_floor && status(0, b).synced);
     assert!(status(1, a).below_floor && !status(1, a).needs_snapshot && !status(1, a).synced);
-    assert_eq!(world.nodes[1].engine.replica(&db).pending(), (0, 0), "nothing came that cannot be merged");
+    assert_eq!(
+        world.nodes[1].engine.replica(&db).pending(),
+        (0, 0),
+        "nothing came that cannot be merged"
+    );
     // Neither an hour of waiting nor writes on either side make it busy.
     world.nodes.iter_mut().for_each(|node| node.sent.clear());
     world.pass(Duration::from_secs(3_600));
-    let sent =
-        |world: &World, kind: &str| world.nodes.iter().map(|node| node.sent.get(kind).copied().unwrap_or(0)).sum::<usize>();
+    let sent = |world: &World, kind: &str| {
+        world
+            .nodes
+            .iter()
+            .map(|node| node.sent.get(kind).copied().unwrap_or(0))
+            .sum::<usize>()
+    };
     assert!(sent(&world, "have") < 60, "{}", sent(&world, "have"));
     assert_eq!(sent(&world, "blocks"), 0);
     assert_eq!(world.nodes[0].reports.len(), 1, "said once");
@@ -101,10 +111,20 @@ fn history_dropped_while_it_is_sent_is_noticed() {
         world.settle();
         let b = world.nodes[1].id;
         if world.equal(&db) {
-            assert!(!world.nodes[0].machine.sessions(&b).next().unwrap().1.needs_snapshot);
+            assert!(
+                !world.nodes[0]
+                    .machine
+                    .sessions(&b)
+                    .next()
+                    .unwrap()
+                    .1
+                    .needs_snapshot
+            );
         } else {
             assert!(
-                world.nodes[0].reports.contains(&Report::NeedsSnapshot(b, db)),
+                world.nodes[0]
+                    .reports
+                    .contains(&Report::NeedsSnapshot(b, db)),
                 "after {steps}: {:?}",
                 world.nodes[0].reports
             );
@@ -136,7 +156,13 @@ fn whoever_has_everything_does_not_mind_a_floor() {
     let floors = |n: usize| world.nodes[n].machine.locals()[&db].floors().clone();
     assert_eq!((floors(0).len(), floors(1).len()), (2, 2));
     for node in &world.nodes {
-        assert!(node.reports.iter().all(|report| matches!(report, Report::Synced(..))), "{:?}", node.reports);
+        assert!(
+            node.reports
+                .iter()
+                .all(|report| matches!(report, Report::Synced(..))),
+            "{:?}",
+            node.reports
+        );
     }
 }
 
@@ -148,8 +174,21 @@ fn dropped_history_is_told_without_waiting_for_a_comparison() {
     (0..3).for_each(|i| world.put(0, db, &format!("/k{i}"), 10));
     while world.step() {}
     world.input(0, Input::PeerUp(other));
-    let hello = Hello { version: 1, features: 0, max_frame_bytes: MAX_FRAME_BYTES as u64, credit_bytes: 1 };
-    for frame in [Frame::Hello(hello), Frame::Open(db), Frame::HaveList { database: db, entries: Vec::new(), last: true }] {
+    let hello = Hello {
+        version: 1,
+        features: 0,
+        max_frame_bytes: MAX_FRAME_BYTES as u64,
+        credit_bytes: 1,
+    };
+    for frame in [
+        Frame::Hello(hello),
+        Frame::Open(db),
+        Frame::HaveList {
+            database: db,
+            entries: Vec::new(),
+            last: true,
+        },
+    ] {
         world.receive(0, other, &frame);
     }
     // One block is on its way, for the next there is no credit.
@@ -177,7 +216,10 @@ fn t01_a_writer_below_the_floor_does_not_make_others_read_their_whole_log_again_
         world.put(1, db, &format!("/own{i}"), 10);
         world.pass(Duration::from_millis(200));
     }
-    let (reads, seconds) = (world.nodes[0].sent.get("read").copied().unwrap_or(0), world.now.saturating_sub(begin).as_secs());
+    let (reads, seconds) = (
+        world.nodes[0].sent.get("read").copied().unwrap_or(0),
+        world.now.saturating_sub(begin).as_secs(),
+    );
     assert_eq!(seconds, 40);
     // Each of them reads a chunk of the log, and that nothing follows it.
     assert!((1..=20).contains(&reads), "{reads} reads");
@@ -208,17 +250,29 @@ fn t06_a_peer_that_is_away_counts_with_its_last_word() {
     assert_eq!(holders(&world), BTreeMap::from([(other, all)]));
     world.settle();
     world.assert_equal(&db);
-    assert_eq!(holders(&world), BTreeMap::from([(other, VersionVector::default())]));
+    assert_eq!(
+        holders(&world),
+        BTreeMap::from([(other, VersionVector::default())])
+    );
     world.nodes[0].engine.lazy = true;
     let closed = News::Closed(db);
     world.input(0, Input::News(closed));
-    assert_eq!(holders(&world), BTreeMap::from([(other, VersionVector::default())]), "closed, and perhaps opened again");
+    assert_eq!(
+        holders(&world),
+        BTreeMap::from([(other, VersionVector::default())]),
+        "closed, and perhaps opened again"
+    );
     // Another run knows what this one has written down, and its own peers better.
     let mut next = World::of(1);
-    next.nodes[0].machine.recall(world.nodes[0].machine.all_holders());
+    next.nodes[0]
+        .machine
+        .recall(world.nodes[0].machine.all_holders());
     assert_eq!(next.nodes[0].machine.holders(&db), holders(&world));
     assert!(next.nodes[0].machine.forget_holder(&db, Some(&other)));
-    assert!(!next.nodes[0].machine.forget_holder(&db, Some(&other)) && next.nodes[0].machine.holders(&db).is_empty());
+    assert!(
+        !next.nodes[0].machine.forget_holder(&db, Some(&other))
+            && next.nodes[0].machine.holders(&db).is_empty()
+    );
     world.nodes[0].machine.drop_databases(&[db]);
     assert!(holders(&world).is_empty());
 }
@@ -237,7 +291,9 @@ fn t05_whoever_offers_a_dropped_database_is_told_so() {
     let drop_there = |world: &mut World| {
         let outputs = world.nodes[0].machine.drop_databases(&[db]);
         for output in outputs {
-            let Output::Send(_, frame) = output else { panic!("{output:?}") };
+            let Output::Send(_, frame) = output else {
+                panic!("{output:?}")
+            };
             let from = world.nodes[0].id;
             world.receive(1, from, &frame);
         }
@@ -251,15 +307,30 @@ fn t05_whoever_offers_a_dropped_database_is_told_so() {
     world.put(1, db, "/late", 1);
     world.connect(0, 1);
     world.settle();
-    assert_eq!(world.nodes[1].reports.iter().filter(|report| **report == Report::Dropped(a, db)).count(), 2);
-    assert!(world.nodes[1].machine.sessions(&a).all(|(with, _)| with == kept));
+    assert_eq!(
+        world.nodes[1]
+            .reports
+            .iter()
+            .filter(|report| **report == Report::Dropped(a, db))
+            .count(),
+        2
+    );
+    assert!(
+        world.nodes[1]
+            .machine
+            .sessions(&a)
+            .all(|(with, _)| with == kept)
+    );
     assert!(world.nodes.iter().all(|node| node.cut.is_empty()));
 }
 
 #[test]
 fn of_too_many_peers_that_are_away_the_one_longest_gone_is_forgotten() {
     let (db, local, durable) = (database("d"), Local::default(), VersionVector::default());
-    let peers: Vec<PeerId> = (1..=u8::MAX).take(MAX_KNOWN_HOLDERS + 1).map(peer).collect();
+    let peers: Vec<PeerId> = (1..=u8::MAX)
+        .take(MAX_KNOWN_HOLDERS + 1)
+        .map(peer)
+        .collect();
     for (count, first) in [(MAX_KNOWN_HOLDERS, true), (MAX_KNOWN_HOLDERS + 1, false)] {
         let mut gone = Gone::default();
         for (id, second) in peers.iter().zip(0..).take(count) {
@@ -267,22 +338,33 @@ fn of_too_many_peers_that_are_away_the_one_longest_gone_is_forgotten() {
         }
         let known: Vec<bool> = peers.iter().map(|id| gone.forget(&db, id)).collect();
         assert_eq!(known[0], first);
-        assert_eq!(known.iter().filter(|known| **known).count(), MAX_KNOWN_HOLDERS);
+        assert_eq!(
+            known.iter().filter(|known| **known).count(),
+            MAX_KNOWN_HOLDERS
+        );
     }
     // Nor does an earlier run bring more of them.
     let mut machine = SyncMachine::new(peer(0), 1);
-    machine.recall(BTreeMap::from([(db, peers.iter().map(|id| (*id, durable.clone())).collect())]));
+    machine.recall(BTreeMap::from([(
+        db,
+        peers.iter().map(|id| (*id, durable.clone())).collect(),
+    )]));
     assert_eq!(machine.holders(&db).len(), MAX_KNOWN_HOLDERS);
 }
 
 #[test]
 fn dropped_databases_are_remembered_up_to_a_limit() {
-    let databases: Vec<DatabaseId> = (0..=MAX_DROPPED_DATABASES).map(|n| database(&format!("d{n}"))).collect();
+    let databases: Vec<DatabaseId> = (0..=MAX_DROPPED_DATABASES)
+        .map(|n| database(&format!("d{n}")))
+        .collect();
     let (last, before) = databases.split_last().unwrap();
     let mut machine = SyncMachine::new(peer(1), 1);
     machine.drop_databases(before);
     assert!(before.iter().all(|db| machine.dropped.contains(db)));
     machine.drop_databases(&[*last]);
-    assert!(machine.dropped.contains(last), "the newest is always remembered");
+    assert!(
+        machine.dropped.contains(last),
+        "the newest is always remembered"
+    );
     assert_eq!(machine.dropped.len(), MAX_DROPPED_DATABASES);
 }

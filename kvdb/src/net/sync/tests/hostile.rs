@@ -1,11 +1,18 @@
 //! Peers that say what no correct peer says, or much too much of it.
 
 use super::*;
-use crate::net::limits::{MAX_QUESTIONS_PER_SECOND, MAX_SESSIONS_PER_SECOND, MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES};
+use crate::net::limits::{
+    MAX_QUESTIONS_PER_SECOND, MAX_SESSIONS_PER_SECOND, MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES,
+};
 use crate::net::wire::HaveKind;
 
 pub(super) fn hello() -> Frame {
-    Frame::Hello(Hello { version: 1, features: 0, max_frame_bytes: MAX_FRAME_BYTES as u64, credit_bytes: 262_144 })
+    Frame::Hello(Hello {
+        version: 1,
+        features: 0,
+        max_frame_bytes: MAX_FRAME_BYTES as u64,
+        credit_bytes: 262_144,
+    })
 }
 
 /// A node with one database of one block, and a peer that says what the test says.
@@ -26,7 +33,11 @@ pub(super) fn against(frames: Vec<Frame>) -> World {
 #[test]
 fn opening_and_closing_for_ever_costs_one_read_at_a_time() {
     let db = database("d");
-    let list = Frame::HaveList { database: db, entries: vec![], last: true };
+    let list = Frame::HaveList {
+        database: db,
+        entries: vec![],
+        last: true,
+    };
     let round = [Frame::Open(db), list, Frame::Close(db)];
     let mut world = against(vec![hello()]);
     let other = world.nodes[1].id;
@@ -37,8 +48,17 @@ fn opening_and_closing_for_ever_costs_one_read_at_a_time() {
             world.receive(0, other, frame);
         }
     }
-    round.iter().take(2).for_each(|frame| world.receive(0, other, frame));
-    let reads = |world: &World| world.nodes[0].jobs.iter().filter(|job| matches!(job, Job::Read(..))).count();
+    round
+        .iter()
+        .take(2)
+        .for_each(|frame| world.receive(0, other, frame));
+    let reads = |world: &World| {
+        world.nodes[0]
+            .jobs
+            .iter()
+            .filter(|job| matches!(job, Job::Read(..)))
+            .count()
+    };
     assert_eq!(reads(&world), 1);
     // Its answer belongs to a session that has ended; the one that stands reads then.
     while reads(&world) > 0 || !world.nodes[0].sent.contains_key("blocks") {
@@ -51,8 +71,15 @@ fn a_peer_that_closes_and_opens_for_ever_begins_few_sessions_a_second() {
     let db = database("d");
     let frames = (0..100).flat_map(|_| [Frame::Open(db), Frame::Close(db)]);
     let world = against(std::iter::once(hello()).chain(frames).collect());
-    assert_eq!(world.nodes[0].machine.met(), u64::from(MAX_SESSIONS_PER_SECOND));
-    assert_eq!(world.nodes[0].cut, [], "what is too much is put off, not judged");
+    assert_eq!(
+        world.nodes[0].machine.met(),
+        u64::from(MAX_SESSIONS_PER_SECOND)
+    );
+    assert_eq!(
+        world.nodes[0].cut,
+        [],
+        "what is too much is put off, not judged"
+    );
 }
 
 #[test]
@@ -76,50 +103,147 @@ fn who_closes_and_opens_very_often_is_served_a_little_later() {
 #[test]
 fn a_peer_that_breaks_the_protocol_is_cut_off_and_told_why() {
     let (db, other) = (database("d"), database("other"));
-    let summary = Summary { vv_hash: [1; 32], count: 1, heads_hash: [1; 32], digest: crdt::Digest(1) };
-    let version = Frame::Hello(Hello { version: 2, features: 0, max_frame_bytes: 1, credit_bytes: 1 });
-    let small = Frame::Hello(Hello { version: 1, features: 0, max_frame_bytes: 1, credit_bytes: 1 });
-    let list = |n: u8| {
-        let entries = vec![HaveEntry { replica: ReplicaId([n; 16]), seq: 1, floor: 0 }];
-        Frame::HaveList { database: db, entries, last: false }
+    let summary = Summary {
+        vv_hash: [1; 32],
+        count: 1,
+        heads_hash: [1; 32],
+        digest: crdt::Digest(1),
     };
-    let ack = |consumed, seq| Frame::Ack { database: db, consumed, durable: vec![(ReplicaId([1; 16]), seq)] };
+    let version = Frame::Hello(Hello {
+        version: 2,
+        features: 0,
+        max_frame_bytes: 1,
+        credit_bytes: 1,
+    });
+    let small = Frame::Hello(Hello {
+        version: 1,
+        features: 0,
+        max_frame_bytes: 1,
+        credit_bytes: 1,
+    });
+    let list = |n: u8| {
+        let entries = vec![HaveEntry {
+            replica: ReplicaId([n; 16]),
+            seq: 1,
+            floor: 0,
+        }];
+        Frame::HaveList {
+            database: db,
+            entries,
+            last: false,
+        }
+    };
+    let ack = |consumed, seq| Frame::Ack {
+        database: db,
+        consumed,
+        durable: vec![(ReplicaId([1; 16]), seq)],
+    };
     let block = |name: &str, len: usize| {
         let mut engine = ToyEngine::new(9);
         engine.open(database(name));
-        engine.put(database(name), "/k", &vec![0; len]).0.bytes().clone()
+        engine
+            .put(database(name), "/k", &vec![0; len])
+            .0
+            .bytes()
+            .clone()
     };
-    let blocks = |blocks| Frame::Blocks { database: db, blocks };
-    let have = |summary| Frame::Have { database: db, kind: HaveKind::Question, summary };
-    let unasked = Frame::Have { database: db, kind: HaveKind::Answer, summary };
+    let blocks = |blocks| Frame::Blocks {
+        database: db,
+        blocks,
+    };
+    let have = |summary| Frame::Have {
+        database: db,
+        kind: HaveKind::Question,
+        summary,
+    };
+    let unasked = Frame::Have {
+        database: db,
+        kind: HaveKind::Answer,
+        summary,
+    };
     let misbehaved = DisconnectReason::Misbehaved;
     let what = "the largest frame in bytes";
-    let frame = DisconnectReason::Limit { what, value: 1, limit: MAX_FRAME_BYTES as u64 };
+    let frame = DisconnectReason::Limit {
+        what,
+        value: 1,
+        limit: MAX_FRAME_BYTES as u64,
+    };
     let answers = |n| std::iter::repeat_n(unasked.clone(), n);
     for (frames, reason) in [
         (vec![Frame::Open(db)], misbehaved(Misbehaviour::BeforeHello)),
-        (vec![blocks(vec![block("d", 1)])], misbehaved(Misbehaviour::BeforeHello)),
-        (vec![hello(), hello()], misbehaved(Misbehaviour::SecondHello)),
+        (
+            vec![blocks(vec![block("d", 1)])],
+            misbehaved(Misbehaviour::BeforeHello),
+        ),
+        (
+            vec![hello(), hello()],
+            misbehaved(Misbehaviour::SecondHello),
+        ),
         (vec![version], DisconnectReason::Version { theirs: 2 }),
         (vec![small], frame),
-        (vec![hello(), Frame::HaveList { database: other, entries: vec![], last: true }], misbehaved(Misbehaviour::NotOpen)),
-        (vec![hello(), Frame::Open(db), blocks(vec![block("other", 1)])], misbehaved(Misbehaviour::ForeignBlock)),
         (
-            vec![hello(), Frame::Open(db), blocks(vec![block("d", 200_000)]), blocks(vec![block("d", 200_000)])],
+            vec![
+                hello(),
+                Frame::HaveList {
+                    database: other,
+                    entries: vec![],
+                    last: true,
+                },
+            ],
+            misbehaved(Misbehaviour::NotOpen),
+        ),
+        (
+            vec![hello(), Frame::Open(db), blocks(vec![block("other", 1)])],
+            misbehaved(Misbehaviour::ForeignBlock),
+        ),
+        (
+            vec![
+                hello(),
+                Frame::Open(db),
+                blocks(vec![block("d", 200_000)]),
+                blocks(vec![block("d", 200_000)]),
+            ],
             misbehaved(Misbehaviour::Credit),
         ),
-        (vec![hello(), Frame::Open(db), ack(0, 5), ack(0, 4)], misbehaved(Misbehaviour::Ack)),
-        (vec![hello(), Frame::Open(db), ack(1, 5)], misbehaved(Misbehaviour::Ack)),
-        (vec![hello(), Frame::Open(db), list(2), list(2)], misbehaved(Misbehaviour::Order)),
         (
-            [hello(), Frame::Open(db)].into_iter().chain(std::iter::repeat_n(have(summary), 21)).collect(),
+            vec![hello(), Frame::Open(db), ack(0, 5), ack(0, 4)],
+            misbehaved(Misbehaviour::Ack),
+        ),
+        (
+            vec![hello(), Frame::Open(db), ack(1, 5)],
+            misbehaved(Misbehaviour::Ack),
+        ),
+        (
+            vec![hello(), Frame::Open(db), list(2), list(2)],
+            misbehaved(Misbehaviour::Order),
+        ),
+        (
+            [hello(), Frame::Open(db)]
+                .into_iter()
+                .chain(std::iter::repeat_n(have(summary), 21))
+                .collect(),
             misbehaved(Misbehaviour::Questions),
         ),
         (
-            vec![hello(), Frame::Error { code: ErrorCode::Limit, text: "no".into() }],
-            DisconnectReason::Remote { code: ErrorCode::Limit, text: "no".into() },
+            vec![
+                hello(),
+                Frame::Error {
+                    code: ErrorCode::Limit,
+                    text: "no".into(),
+                },
+            ],
+            DisconnectReason::Remote {
+                code: ErrorCode::Limit,
+                text: "no".into(),
+            },
         ),
-        ([hello(), Frame::Open(db)].into_iter().chain(answers(3)).collect(), misbehaved(Misbehaviour::Unasked)),
+        (
+            [hello(), Frame::Open(db)]
+                .into_iter()
+                .chain(answers(3))
+                .collect(),
+            misbehaved(Misbehaviour::Unasked),
+        ),
     ] {
         let mut world = against(frames.clone());
         let other = world.nodes[1].id;
@@ -127,28 +251,59 @@ fn a_peer_that_breaks_the_protocol_is_cut_off_and_told_why() {
         // What else it says is not looked at.
         world.receive(0, other, &Frame::Open(db));
         assert_eq!(world.nodes[0].cut.len(), 1);
-        assert!(world.nodes[0].machine.sessions.is_empty() && world.nodes[0].machine.timers.is_empty());
+        assert!(
+            world.nodes[0].machine.sessions.is_empty() && world.nodes[0].machine.timers.is_empty()
+        );
     }
 }
 
 #[test]
 fn what_a_peer_may_ask_and_grant_at_its_limit_and_above() {
     let db = database("d");
-    let summary = Summary { vv_hash: [1; 32], count: 1, heads_hash: [1; 32], digest: crdt::Digest(1) };
-    let question = Frame::Have { database: db, kind: HaveKind::Question, summary };
-    let questions = |n| [hello(), Frame::Open(db)].into_iter().chain(std::iter::repeat_n(question.clone(), n)).collect();
+    let summary = Summary {
+        vv_hash: [1; 32],
+        count: 1,
+        heads_hash: [1; 32],
+        digest: crdt::Digest(1),
+    };
+    let question = Frame::Have {
+        database: db,
+        kind: HaveKind::Question,
+        summary,
+    };
+    let questions = |n| {
+        [hello(), Frame::Open(db)]
+            .into_iter()
+            .chain(std::iter::repeat_n(question.clone(), n))
+            .collect()
+    };
     let credit = |credit_bytes| {
-        vec![Frame::Hello(Hello { version: 1, features: 0, max_frame_bytes: MAX_FRAME_BYTES as u64, credit_bytes })]
+        vec![Frame::Hello(Hello {
+            version: 1,
+            features: 0,
+            max_frame_bytes: MAX_FRAME_BYTES as u64,
+            credit_bytes,
+        })]
     };
     let most = usize::try_from(MAX_QUESTIONS_PER_SECOND).unwrap();
     let good: [Vec<Frame>; 2] = [questions(most), credit(MAX_SYNC_CREDIT_BYTES)];
     for frames in good {
         let count = frames.len();
-        assert_eq!(against(frames).nodes[0].cut, [], "{count} frames are within the limit");
+        assert_eq!(
+            against(frames).nodes[0].cut,
+            [],
+            "{count} frames are within the limit"
+        );
     }
     // Another session is no other second.
-    let session = |n| std::iter::once(Frame::Open(db)).chain(std::iter::repeat_n(question.clone(), n)).chain([Frame::Close(db)]);
-    let sessions = std::iter::once(hello()).chain((0..3).flat_map(|_| session(most / 3 + 1))).collect();
+    let session = |n| {
+        std::iter::once(Frame::Open(db))
+            .chain(std::iter::repeat_n(question.clone(), n))
+            .chain([Frame::Close(db)])
+    };
+    let sessions = std::iter::once(hello())
+        .chain((0..3).flat_map(|_| session(most / 3 + 1)))
+        .collect();
     let bad: [(Vec<Frame>, &str); 3] = [
         (questions(most + 1), "more than 20 requests"),
         (sessions, "more than 20 requests"),
@@ -156,7 +311,9 @@ fn what_a_peer_may_ask_and_grant_at_its_limit_and_above() {
     ];
     for (frames, words) in bad {
         let world = against(frames);
-        let [(_, reason)] = world.nodes[0].cut.as_slice() else { panic!("{words}: {:?}", world.nodes[0].cut) };
+        let [(_, reason)] = world.nodes[0].cut.as_slice() else {
+            panic!("{words}: {:?}", world.nodes[0].cut)
+        };
         assert!(reason.to_string().contains(words), "{reason}");
     }
 }
@@ -164,7 +321,9 @@ fn what_a_peer_may_ask_and_grant_at_its_limit_and_above() {
 #[test]
 fn a_peer_may_have_any_number_of_databases_open_and_costs_no_more_memory_than_some() {
     let mut world = World::of(2);
-    let all: Vec<DatabaseId> = (0..MAX_STRANGE_DATABASES + 20).map(|n| database(&format!("d{n}"))).collect();
+    let all: Vec<DatabaseId> = (0..MAX_STRANGE_DATABASES + 20)
+        .map(|n| database(&format!("d{n}")))
+        .collect();
     for db in &all {
         world.open(1, *db);
         world.put(1, *db, "/k", 1);
@@ -173,10 +332,20 @@ fn a_peer_may_have_any_number_of_databases_open_and_costs_no_more_memory_than_so
     world.connect(0, 1);
     world.settle();
     world.assert_equal(&all[0]);
-    let known = world.nodes[0].machine.peers[&world.nodes[1].id].remote_open.clone();
-    assert!((MAX_STRANGE_DATABASES..=MAX_STRANGE_DATABASES + 2).contains(&known.len()), "{}", known.len());
+    let known = world.nodes[0].machine.peers[&world.nodes[1].id]
+        .remote_open
+        .clone();
+    assert!(
+        (MAX_STRANGE_DATABASES..=MAX_STRANGE_DATABASES + 2).contains(&known.len()),
+        "{}",
+        known.len()
+    );
     // What is opened here later is found with the peer, remembered or not.
-    let forgotten: Vec<DatabaseId> = all.iter().filter(|db| !known.contains(*db)).copied().collect();
+    let forgotten: Vec<DatabaseId> = all
+        .iter()
+        .filter(|db| !known.contains(*db))
+        .copied()
+        .collect();
     assert!(forgotten.len() >= 18);
     for db in forgotten.into_iter().chain(known.into_iter().take(5)) {
         world.open(0, db);
@@ -190,9 +359,15 @@ fn what_was_read_before_the_peer_said_what_it_has_is_read_again() {
     let db = database("d");
     let mut world = against(vec![hello(), Frame::Open(db)]);
     let other = world.nodes[1].id;
-    let list = Frame::HaveList { database: db, entries: Vec::new(), last: true };
+    let list = Frame::HaveList {
+        database: db,
+        entries: Vec::new(),
+        last: true,
+    };
     world.receive(0, other, &list);
-    let Some(Job::Read(..)) = world.nodes[0].jobs.last() else { panic!() };
+    let Some(Job::Read(..)) = world.nodes[0].jobs.last() else {
+        panic!()
+    };
     world.receive(0, other, &list);
     let read = world.nodes[0].jobs.pop().unwrap();
     world.job(0, read);
@@ -215,8 +390,20 @@ fn a_write_behind_the_back_of_a_read_goes_out_too() {
         world.job(0, job);
     };
     // It did not fit into the news, so the log is read for it.
-    let News::Advanced(_, progress) = world.nodes[0].engine.put(db, "/first", b"v").1 else { panic!() };
-    world.news(0, News::Advanced(db, Progress { sealed: Vec::new(), sealed_overflow: true, ..progress }));
+    let News::Advanced(_, progress) = world.nodes[0].engine.put(db, "/first", b"v").1 else {
+        panic!()
+    };
+    world.news(
+        0,
+        News::Advanced(
+            db,
+            Progress {
+                sealed: Vec::new(),
+                sealed_overflow: true,
+                ..progress
+            },
+        ),
+    );
     next(&mut world);
     // Read, and before it is handed in:
     next(&mut world);
@@ -235,7 +422,12 @@ fn what_is_written_here_goes_out_without_a_look_at_the_log() {
     world.settle();
     for writer in [0, 0, 1, 1, 0] {
         world.put(writer, db, "/k", 1);
-        assert!(!world.nodes[writer].jobs.iter().any(|job| matches!(job, Job::Read(..))));
+        assert!(
+            !world.nodes[writer]
+                .jobs
+                .iter()
+                .any(|job| matches!(job, Job::Read(..)))
+        );
         while world.step() {}
         world.assert_equal(&db);
     }
@@ -255,7 +447,15 @@ fn databases_share_a_full_queue_in_turn() {
     world.receive(0, other, &hello());
     for db in &dbs {
         world.receive(0, other, &Frame::Open(*db));
-        world.receive(0, other, &Frame::HaveList { database: *db, entries: Vec::new(), last: true });
+        world.receive(
+            0,
+            other,
+            &Frame::HaveList {
+                database: *db,
+                entries: Vec::new(),
+                last: true,
+            },
+        );
     }
     while world.step() {}
     let queued = world.nodes[0].order.len();
@@ -272,9 +472,20 @@ fn equal_vectors_with_another_digest_are_reported() {
     let mut world = against(vec![hello(), Frame::Open(database("d"))]);
     let db = database("d");
     let ours = world.nodes[0].machine.locals()[&db].summary();
-    let theirs = Summary { digest: crdt::Digest(1), ..ours };
+    let theirs = Summary {
+        digest: crdt::Digest(1),
+        ..ours
+    };
     let other = world.nodes[1].id;
-    world.receive(0, other, &Frame::Have { database: db, kind: HaveKind::Question, summary: theirs });
+    world.receive(
+        0,
+        other,
+        &Frame::Have {
+            database: db,
+            kind: HaveKind::Question,
+            summary: theirs,
+        },
+    );
     assert_eq!(world.nodes[0].reports, [Report::Disagreement(other, db)]);
 }
 
@@ -282,10 +493,35 @@ fn equal_vectors_with_another_digest_are_reported() {
 fn a_difference_that_never_heals_is_asked_about_less_and_less() {
     let mut world = against(vec![hello(), Frame::Open(database("d"))]);
     let (db, other) = (database("d"), world.nodes[1].id);
-    let theirs = Summary { vv_hash: [1; 32], count: 1, heads_hash: [1; 32], digest: crdt::Digest(1) };
-    let entries = vec![HaveEntry { replica: ReplicaId([1; 16]), seq: 1, floor: 0 }];
-    world.receive(0, other, &Frame::Have { database: db, kind: HaveKind::Question, summary: theirs });
-    world.receive(0, other, &Frame::HaveList { database: db, entries: entries.clone(), last: true });
+    let theirs = Summary {
+        vv_hash: [1; 32],
+        count: 1,
+        heads_hash: [1; 32],
+        digest: crdt::Digest(1),
+    };
+    let entries = vec![HaveEntry {
+        replica: ReplicaId([1; 16]),
+        seq: 1,
+        floor: 0,
+    }];
+    world.receive(
+        0,
+        other,
+        &Frame::Have {
+            database: db,
+            kind: HaveKind::Question,
+            summary: theirs,
+        },
+    );
+    world.receive(
+        0,
+        other,
+        &Frame::HaveList {
+            database: db,
+            entries: entries.clone(),
+            last: true,
+        },
+    );
     let mut questions = 0;
     while world.now < Duration::from_secs(3_600) {
         world.now = world.nodes[0].machine.wake().unwrap();
@@ -294,8 +530,24 @@ fn a_difference_that_never_heals_is_asked_about_less_and_less() {
         while world.step() {}
         if world.nodes[0].sent["have"] > before {
             questions += 1;
-            world.receive(0, other, &Frame::Have { database: db, kind: HaveKind::Answer, summary: theirs });
-            world.receive(0, other, &Frame::HaveList { database: db, entries: entries.clone(), last: true });
+            world.receive(
+                0,
+                other,
+                &Frame::Have {
+                    database: db,
+                    kind: HaveKind::Answer,
+                    summary: theirs,
+                },
+            );
+            world.receive(
+                0,
+                other,
+                &Frame::HaveList {
+                    database: db,
+                    entries: entries.clone(),
+                    last: true,
+                },
+            );
         }
     }
     assert!((12..=30).contains(&questions), "{questions}");

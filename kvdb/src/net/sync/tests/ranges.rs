@@ -4,8 +4,8 @@ use crdt::{Digest, Key, Row};
 
 use super::*;
 use crate::net::limits::{
-    MAX_COMPARISONS, MAX_DIFFERING_KEYS, MAX_RANGE_KEYS, MAX_RANGE_READS, MAX_RANGE_STILL, MAX_RANGE_TRIES, MAX_RANGES_LEFT,
-    MAX_TWO_BLOCKS,
+    MAX_COMPARISONS, MAX_DIFFERING_KEYS, MAX_RANGE_KEYS, MAX_RANGE_READS, MAX_RANGE_STILL,
+    MAX_RANGE_TRIES, MAX_RANGES_LEFT, MAX_TWO_BLOCKS,
 };
 use crate::net::ranges::{Differing, RangeFound};
 use crate::net::wire::{RangeRefusal, Span};
@@ -30,7 +30,11 @@ fn key(i: usize) -> Key {
 impl World {
     /// Another row at a key of one replica, and the digest that goes with it.
     fn damage(&mut self, n: usize, db: DatabaseId, key: &Key, change: impl FnOnce(&mut Row)) {
-        let sum = |row: &Row| row.siblings().iter().fold(0_u128, |sum, one| sum.wrapping_add(one.check.0));
+        let sum = |row: &Row| {
+            row.siblings()
+                .iter()
+                .fold(0_u128, |sum, one| sum.wrapping_add(one.check.0))
+        };
         self.nodes[n].engine.store.damage(&db, key, |row, digest| {
             let before = sum(row);
             change(row);
@@ -49,7 +53,12 @@ impl World {
     }
 
     fn found(&self, n: usize, db: &DatabaseId) -> Comparison {
-        self.nodes[n].machine.comparisons(db).next().cloned().unwrap()
+        self.nodes[n]
+            .machine
+            .comparisons(db)
+            .next()
+            .cloned()
+            .unwrap()
     }
 }
 
@@ -69,14 +78,22 @@ fn the_keys_that_differ_are_found_and_told_on_both_sides() {
         world.lose(0, db, &middle);
         world.reopen(db);
         world.settle();
-        let mut expected = BTreeMap::from([(first, Side::Both), (last, Side::Here), (middle, Side::There)]);
+        let mut expected = BTreeMap::from([
+            (first, Side::Both),
+            (last, Side::Here),
+            (middle, Side::There),
+        ]);
         if keys == 1 {
             // One key lost by both.
             assert!(world.nodes[0].machine.comparisons(&db).next().is_none());
             continue;
         }
         let found = world.found(0, &db);
-        assert_eq!((&found.state, &found.keys, found.more), (&CompareState::Done, &expected, 0), "{keys}");
+        assert_eq!(
+            (&found.state, &found.keys, found.more),
+            (&CompareState::Done, &expected, 0),
+            "{keys}"
+        );
         for side in expected.values_mut() {
             *side = match side {
                 Side::Here => Side::There,
@@ -99,9 +116,14 @@ fn a_whole_half_may_be_gone_and_what_is_beyond_the_list_is_counted() {
     world.reopen(db);
     world.settle();
     for n in 0..2 {
-        let Comparison { state, keys, more, .. } = world.found(n, &db);
+        let Comparison {
+            state, keys, more, ..
+        } = world.found(n, &db);
         let side = if n == 0 { Side::Here } else { Side::There };
-        assert_eq!((state, keys.len()), (CompareState::Done, MAX_DIFFERING_KEYS));
+        assert_eq!(
+            (state, keys.len()),
+            (CompareState::Done, MAX_DIFFERING_KEYS)
+        );
         assert!(keys.values().all(|found| *found == side), "{n}");
         assert!(more >= 1_000, "{more}");
     }
@@ -127,9 +149,14 @@ fn a_comparison_survives_cuts_and_writes_meanwhile() {
             world.pass(Duration::from_millis(150));
         }
         world.settle();
-        let expected: BTreeMap<Key, Side> = lost.iter().map(|key| (key.clone(), Side::Here)).collect();
+        let expected: BTreeMap<Key, Side> =
+            lost.iter().map(|key| (key.clone(), Side::Here)).collect();
         let found = world.found(0, &db);
-        assert_eq!((found.state, found.keys), (CompareState::Done, expected), "seed {seed}");
+        assert_eq!(
+            (found.state, found.keys),
+            (CompareState::Done, expected),
+            "seed {seed}"
+        );
     }
 }
 
@@ -158,19 +185,39 @@ fn equal_replicas_are_compared_when_somebody_asks() {
     let (begun, outputs) = world.nodes[0].machine.compare(db, other);
     assert!(begun && outputs.len() == 1);
     for output in outputs {
-        let Output::Send(_, frame) = output else { panic!() };
+        let Output::Send(_, frame) = output else {
+            panic!()
+        };
         let from = world.nodes[0].id;
-        world.nodes[1].links.get_mut(&from).unwrap().push_back(frame);
+        world.nodes[1]
+            .links
+            .get_mut(&from)
+            .unwrap()
+            .push_back(frame);
     }
     world.settle();
     assert!(world.found(0, &db).is_equal());
-    assert_eq!(world.nodes[0].machine.comparisons(&database("other")).count(), 0);
+    assert_eq!(
+        world.nodes[0]
+            .machine
+            .comparisons(&database("other"))
+            .count(),
+        0
+    );
 }
 
 #[test]
 fn an_answer_that_has_nothing_to_do_with_the_question_ends_the_stream() {
-    let part = |i: usize, keys| crate::net::wire::Part { through: key(i), keys, digest: Digest(1) };
-    let cases = [(vec![], Some(key(1)), true), (vec![part(1, 1)], None, false), (vec![part(1, 1)], Some(key(5)), false)];
+    let part = |i: usize, keys| crate::net::wire::Part {
+        through: key(i),
+        keys,
+        digest: Digest(1),
+    };
+    let cases = [
+        (vec![], Some(key(1)), true),
+        (vec![part(1, 1)], None, false),
+        (vec![part(1, 1)], Some(key(5)), false),
+    ];
     for (parts, through, bad) in cases {
         let (mut world, db) = pair(20, 1);
         world.lose(1, db, &key(4));
@@ -181,10 +228,20 @@ fn an_answer_that_has_nothing_to_do_with_the_question_ends_the_stream() {
         let other = world.nodes[1].id;
         for number in 0..20 {
             let parts = parts.clone();
-            let frame = RangeFrame::Parts { number, vv_hash: [0; 32], parts, through: through.clone() };
+            let frame = RangeFrame::Parts {
+                number,
+                vv_hash: [0; 32],
+                parts,
+                through: through.clone(),
+            };
             world.receive(0, other, &Frame::Ranges(db, frame));
         }
-        assert_eq!(!world.nodes[0].cut.is_empty(), bad, "{:?}", world.nodes[0].cut);
+        assert_eq!(
+            !world.nodes[0].cut.is_empty(),
+            bad,
+            "{:?}",
+            world.nodes[0].cut
+        );
     }
 }
 
@@ -203,14 +260,28 @@ fn few_ranges_are_read_for_peers_at_a_time_and_the_next_one_asks_again() {
     let (mut world, db) = with_peers(MAX_RANGE_READS + 1);
     let ask = |world: &mut World, n: usize| {
         let (from, now) = (world.nodes[n].id, world.now);
-        let frame = Frame::Ranges(db, RangeFrame::Ask { number: 7, span: Span::default() });
-        world.nodes[0].machine.handle(Input::Frame(from, frame), now)
+        let frame = Frame::Ranges(
+            db,
+            RangeFrame::Ask {
+                number: 7,
+                span: Span::default(),
+            },
+        );
+        world.nodes[0]
+            .machine
+            .handle(Input::Frame(from, frame), now)
     };
     for n in 1..=MAX_RANGE_READS {
-        assert!(matches!(ask(&mut world, n)[..], [Output::ReadRange { .. }]), "{n}");
+        assert!(
+            matches!(ask(&mut world, n)[..], [Output::ReadRange { .. }]),
+            "{n}"
+        );
     }
     let refused = ask(&mut world, MAX_RANGE_READS + 1);
-    let [Output::Send(_, Frame::Ranges(_, RangeFrame::Refused { reason, .. })), Output::Report(Report::Busy(..))] = refused[..]
+    let [
+        Output::Send(_, Frame::Ranges(_, RangeFrame::Refused { reason, .. })),
+        Output::Report(Report::Busy(..)),
+    ] = refused[..]
     else {
         panic!("{refused:?}")
     };
@@ -218,15 +289,30 @@ fn few_ranges_are_read_for_peers_at_a_time_and_the_next_one_asks_again() {
 }
 
 /// The peer answers the question among these outputs, and then this is read here.
-fn answered(machine: &mut SyncMachine, outputs: &[Output], read: RangeRead, now: Moment) -> Vec<Output> {
+fn answered(
+    machine: &mut SyncMachine,
+    outputs: &[Output],
+    read: RangeRead,
+    now: Moment,
+) -> Vec<Output> {
     let asked = outputs.iter().find_map(|output| match output {
-        Output::Send(to, Frame::Ranges(db, RangeFrame::Ask { number, .. })) => Some((*to, *db, *number)),
+        Output::Send(to, Frame::Ranges(db, RangeFrame::Ask { number, .. })) => {
+            Some((*to, *db, *number))
+        }
         _ => None,
     });
     let (other, db, number) = asked.unwrap();
-    let answer = RangeFrame::Parts { number, vv_hash: [0; 32], parts: Vec::new(), through: None };
+    let answer = RangeFrame::Parts {
+        number,
+        vv_hash: [0; 32],
+        parts: Vec::new(),
+        through: None,
+    };
     machine.handle(Input::Frame(other, Frame::Ranges(db, answer)), now);
-    machine.handle(Input::RangeRead(RangeReader::Own(other, number), db, Some(read)), now)
+    machine.handle(
+        Input::RangeRead(RangeReader::Own(other, number), db, Some(read)),
+        now,
+    )
 }
 
 /// How often a peer is asked whose replica never has the blocks of this one; the hash of what is here, each time.
@@ -236,9 +322,15 @@ fn asked_in_vain(hash: fn(u8) -> [u8; 32]) -> u32 {
     let machine = &mut world.nodes[0].machine;
     let mut outputs = machine.compare(db, other).1;
     for round in 1..=u8::MAX {
-        let read = RangeRead { vv_hash: hash(round), found: RangeFound::Differing(Vec::new()) };
+        let read = RangeRead {
+            vv_hash: hash(round),
+            found: RangeFound::Differing(Vec::new()),
+        };
         answered(machine, &outputs, read, now);
-        if machine.comparisons(&db).any(|comparison| comparison.state == CompareState::Moving) {
+        if machine
+            .comparisons(&db)
+            .any(|comparison| comparison.state == CompareState::Moving)
+        {
             return u32::from(round);
         }
         now += Duration::from_secs(1);
@@ -262,14 +354,28 @@ fn a_peer_that_leaves_too_many_ranges_to_ask_about_is_cut_off() {
         let machine = &mut world.nodes[0].machine;
         let asks = machine.compare(db, other).1;
         let (span, digest) = (Span::default(), Digest::default());
-        let part = Differing { span, theirs: 2, mine: 0, keys: Vec::new(), last: None, digest };
-        let read = RangeRead { vv_hash: [0; 32], found: RangeFound::Differing(vec![part; count]) };
+        let part = Differing {
+            span,
+            theirs: 2,
+            mine: 0,
+            keys: Vec::new(),
+            last: None,
+            digest,
+        };
+        let read = RangeRead {
+            vv_hash: [0; 32],
+            found: RangeFound::Differing(vec![part; count]),
+        };
         let outputs = answered(machine, &asks, read, now);
         let reason = outputs.into_iter().find_map(|output| match output {
             Output::Disconnect(_, reason) => Some(reason),
             _ => None,
         });
-        assert_eq!(reason, cut.then_some(DisconnectReason::Misbehaved(Misbehaviour::Range)), "{count}");
+        assert_eq!(
+            reason,
+            cut.then_some(DisconnectReason::Misbehaved(Misbehaviour::Range)),
+            "{count}"
+        );
     }
 }
 
@@ -280,7 +386,10 @@ fn absurd_numbers_of_keys_are_counted_as_far_as_counting_goes() {
     let machine = &mut world.nodes[0].machine;
     let asks = machine.compare(db, other).1;
     let part = |theirs, keys: usize| Differing {
-        span: Span { after: None, through: Some(key(keys)) },
+        span: Span {
+            after: None,
+            through: Some(key(keys)),
+        },
         theirs,
         mine: keys as u64,
         keys: (0..keys).map(key).collect(),
@@ -288,24 +397,48 @@ fn absurd_numbers_of_keys_are_counted_as_far_as_counting_goes() {
         digest: Digest::default(),
     };
     // The last one is looked at first, and fills the list.
-    let parts = vec![part(u64::MAX >> 1, 0), part(u64::MAX >> 1, 0), part(u64::MAX >> 1, 0), part(1, MAX_DIFFERING_KEYS)];
-    answered(machine, &asks, RangeRead { vv_hash: [0; 32], found: RangeFound::Differing(parts) }, now);
+    let parts = vec![
+        part(u64::MAX >> 1, 0),
+        part(u64::MAX >> 1, 0),
+        part(u64::MAX >> 1, 0),
+        part(1, MAX_DIFFERING_KEYS),
+    ];
+    answered(
+        machine,
+        &asks,
+        RangeRead {
+            vv_hash: [0; 32],
+            found: RangeFound::Differing(parts),
+        },
+        now,
+    );
     let found = machine.comparisons(&db).next().unwrap();
-    assert_eq!((found.keys.len(), found.more), (MAX_DIFFERING_KEYS, u64::MAX));
+    assert_eq!(
+        (found.keys.len(), found.more),
+        (MAX_DIFFERING_KEYS, u64::MAX)
+    );
 }
 
 #[test]
 fn of_too_many_comparisons_the_oldest_is_forgotten() {
-    let databases: Vec<DatabaseId> = (0..=MAX_COMPARISONS).map(|n| database(&format!("d{n}"))).collect();
+    let databases: Vec<DatabaseId> = (0..=MAX_COMPARISONS)
+        .map(|n| database(&format!("d{n}")))
+        .collect();
     let other = peer(2);
     for (count, first) in [(MAX_COMPARISONS, true), (MAX_COMPARISONS + 1, false)] {
         let mut machine = SyncMachine::new(peer(1), 1);
         for db in &databases[..count] {
             machine.two_blocks(*db, other, &[]);
         }
-        let known: Vec<bool> = databases.iter().map(|db| machine.comparisons(db).next().is_some()).collect();
+        let known: Vec<bool> = databases
+            .iter()
+            .map(|db| machine.comparisons(db).next().is_some())
+            .collect();
         assert_eq!(known[0], first);
-        assert_eq!(known.iter().filter(|known| **known).count(), MAX_COMPARISONS);
+        assert_eq!(
+            known.iter().filter(|known| **known).count(),
+            MAX_COMPARISONS
+        );
     }
 }
 
@@ -313,12 +446,22 @@ fn of_too_many_comparisons_the_oldest_is_forgotten() {
 fn names_of_two_blocks_are_remembered_up_to_a_limit() {
     let (db, other) = (database("d"), peer(2));
     let mut machine = SyncMachine::new(peer(1), 1);
-    let dots: Vec<Dot> = (1..).map(|seq| Dot { replica: ReplicaId([1; 16]), seq }).take(MAX_TWO_BLOCKS + 1).collect();
+    let dots: Vec<Dot> = (1..)
+        .map(|seq| Dot {
+            replica: ReplicaId([1; 16]),
+            seq,
+        })
+        .take(MAX_TWO_BLOCKS + 1)
+        .collect();
     let (taken, left_out) = dots.split_at(MAX_TWO_BLOCKS);
     machine.two_blocks(db, other, taken);
     machine.two_blocks(db, other, left_out);
     let found = machine.comparisons(&db).next().unwrap();
-    assert!(found.two_blocks.iter().eq(taken), "{}", found.two_blocks.len());
+    assert!(
+        found.two_blocks.iter().eq(taken),
+        "{}",
+        found.two_blocks.len()
+    );
 }
 
 #[test]
@@ -329,11 +472,23 @@ fn so_many_keys_are_read_for_one_answer_and_it_says_how_far_it_reaches() {
     engine.put(db, "/one", b"v");
     // Written once and copied: what counts is that there are rows.
     let mut row = Row::default();
-    engine.store.damage(&db, &Key::parse("/one").unwrap(), |one, _| row = std::mem::take(one));
-    let copy = |engine: &mut ToyEngine, i: usize| engine.store.damage(&db, &key(i), |at, _| *at = row.clone());
+    engine
+        .store
+        .damage(&db, &Key::parse("/one").unwrap(), |one, _| {
+            row = std::mem::take(one)
+        });
+    let copy = |engine: &mut ToyEngine, i: usize| {
+        engine.store.damage(&db, &key(i), |at, _| *at = row.clone())
+    };
     let read = |engine: &ToyEngine| {
-        let read = read_range(&engine.store.view(&db).unwrap(), &RangeTask::Divide(Span::default())).unwrap();
-        let RangeFound::Parts(parts, through) = read.found else { panic!("{read:?}") };
+        let read = read_range(
+            &engine.store.view(&db).unwrap(),
+            &RangeTask::Divide(Span::default()),
+        )
+        .unwrap();
+        let RangeFound::Parts(parts, through) = read.found else {
+            panic!("{read:?}")
+        };
         (parts.iter().map(|part| part.keys).sum::<u64>(), through)
     };
     (0..keys).for_each(|i| copy(&mut engine, i));

@@ -19,7 +19,10 @@ fn damaged(seed: u64) -> (World, DatabaseId) {
     world.settle();
     world.assert_equal(&db);
     for lost in [3, 30, 59] {
-        world.nodes[0].engine.store.damage(&db, &key(lost), |row, _| *row = Row::default());
+        world.nodes[0]
+            .engine
+            .store
+            .damage(&db, &key(lost), |row, _| *row = Row::default());
     }
     (world, db)
 }
@@ -32,7 +35,11 @@ impl World {
             match output {
                 Output::Send(to, frame) => {
                     let (to, from) = (self.index(&to), self.nodes[0].id);
-                    self.nodes[to].links.get_mut(&from).unwrap().push_back(frame);
+                    self.nodes[to]
+                        .links
+                        .get_mut(&from)
+                        .unwrap()
+                        .push_back(frame);
                 }
                 Output::Repaired(_, outcome) => self.nodes[0].repairs.push(outcome),
                 Output::Report(_) => {}
@@ -44,7 +51,8 @@ impl World {
     fn keys(&self, n: usize, db: &DatabaseId) -> usize {
         let view = self.nodes[n].engine.store.view(db).unwrap();
         let all = crdt::KeyRange::of(&crdt::Prefix::root());
-        view.scan(all, crdt::Order::Ascending, crdt::Projection::Keys).count()
+        view.scan(all, crdt::Order::Ascending, crdt::Projection::Keys)
+            .count()
     }
 
     /// The rows are whole, and the figures those of the rows.
@@ -66,14 +74,23 @@ fn d08_a_replica_is_replaced_and_the_sync_goes_on() {
         assert_eq!(world.keys(0, &db), 60);
         world.assert_whole(0, &db);
         world.assert_equal(&db);
-        assert!(world.nodes.iter().all(|node| node.views.is_empty()), "views are closed");
+        assert!(
+            world.nodes.iter().all(|node| node.views.is_empty()),
+            "views are closed"
+        );
         // No history is left, and what is new is fed both ways; the next write is another writer's.
         let before = world.nodes[0].engine.replica(&db).vv();
         (0..4).for_each(|i| world.put(i % 2, db, "/new", 10));
         world.settle();
         world.assert_equal(&db);
-        assert_eq!(world.nodes[0].engine.replica(&db).vv().len(), before.len() + 1);
-        assert_eq!(world.nodes[1].machine.durable(&world.nodes[0].id, &db), Some(&world.nodes[0].engine.replica(&db).vv()));
+        assert_eq!(
+            world.nodes[0].engine.replica(&db).vv().len(),
+            before.len() + 1
+        );
+        assert_eq!(
+            world.nodes[1].machine.durable(&world.nodes[0].id, &db),
+            Some(&world.nodes[0].engine.replica(&db).vv())
+        );
     }
 }
 
@@ -94,7 +111,11 @@ fn what_the_peer_lacks_is_not_lost_unless_that_is_accepted() {
     world.nodes[0].engine.put(db, "/mine", b"and this");
     world.repair(db, Purpose::Replace);
     world.settle();
-    assert!(matches!(world.nodes[0].repairs[1], Err(RepairFailure::Lacking(_))), "{:?}", world.nodes[0].repairs);
+    assert!(
+        matches!(world.nodes[0].repairs[1], Err(RepairFailure::Lacking(_))),
+        "{:?}",
+        world.nodes[0].repairs
+    );
     assert_eq!(world.keys(0, &db), 58, "as it was");
     assert!(world.nodes[0].cut.is_empty() && world.nodes[1].cut.is_empty());
     world.repair(db, Purpose::ReplaceAndLose);
@@ -137,5 +158,8 @@ fn a_repair_that_is_cut_or_ends_with_its_process_leaves_the_old_replica_or_the_n
         world.assert_whole(0, &db);
         assert!(world.equal(&db), "seed {seed}");
     }
-    assert!(old > 0 && new > 0 && cut > 0, "{old} old, {new} new, {cut} cut");
+    assert!(
+        old > 0 && new > 0 && cut > 0,
+        "{old} old, {new} new, {cut} cut"
+    );
 }

@@ -2,7 +2,9 @@
 
 use super::hostile::hello;
 use super::*;
-use crate::net::limits::{MAX_SNAPSHOT_VIEWS, MAX_SNAPSHOTS_SERVED, SNAPSHOT_CHUNK_TIME, SNAPSHOT_KEEP, SNAPSHOT_STALL};
+use crate::net::limits::{
+    MAX_SNAPSHOT_VIEWS, MAX_SNAPSHOTS_SERVED, SNAPSHOT_CHUNK_TIME, SNAPSHOT_KEEP, SNAPSHOT_STALL,
+};
 use crate::net::wire::EndReason;
 
 /// The first nodes have written and dropped history, the last one has been away.
@@ -35,7 +37,9 @@ impl World {
         let view = store.view(db).unwrap();
         let (state, mut at, mut count) = (view.state().unwrap(), Some(Cursor::START), 0);
         while let Some(place) = at {
-            at = read_view(&view, &state, &place, self.chunk_bytes).unwrap().next;
+            at = read_view(&view, &state, &place, self.chunk_bytes)
+                .unwrap()
+                .next;
             count += 1;
         }
         count
@@ -58,7 +62,10 @@ impl World {
 
 /// A peer asks the first node for a snapshot, and takes nothing of it.
 fn want(world: &mut World, from: PeerId, db: DatabaseId) {
-    for frame in [Frame::Open(db), Frame::Snapshot(db, SnapshotFrame::Want(None))] {
+    for frame in [
+        Frame::Open(db),
+        Frame::Snapshot(db, SnapshotFrame::Want(None)),
+    ] {
         world.receive(0, from, &frame);
     }
     while world.step() {}
@@ -76,9 +83,18 @@ fn d03_a_node_that_was_away_for_longer_than_the_history_comes_back_by_a_snapshot
         world.settle();
         world.assert_equal(&db);
         assert_eq!(world.nodes[2].begun, 1, "one snapshot, whoever offers one");
-        assert!(world.nodes.iter().all(|node| node.views.is_empty()), "views are closed");
+        assert!(
+            world.nodes.iter().all(|node| node.views.is_empty()),
+            "views are closed"
+        );
         let db = &db;
-        assert!(world.nodes.iter().all(|node| node.machine.snapshot_views(db).next().is_none()), "nothing is held back");
+        assert!(
+            world
+                .nodes
+                .iter()
+                .all(|node| node.machine.snapshot_views(db).next().is_none()),
+            "nothing is held back"
+        );
         // A feed like any other from now on.
         world.put(0, *db, "/later", 10);
         world.put(2, *db, "/later too", 10);
@@ -117,7 +133,14 @@ fn a_cut_transfer_goes_on_with_the_same_view_only() {
         }
         world.settle();
         let before = chunks(&world);
-        let staged = world.nodes[1].engine.store.view(&db).unwrap().staged().unwrap().unwrap();
+        let staged = world.nodes[1]
+            .engine
+            .store
+            .view(&db)
+            .unwrap()
+            .staged()
+            .unwrap()
+            .unwrap();
         assert!(staged.chunks > 0 && !staged.is_complete());
         world.put(0, db, "/meanwhile", 10);
         world.connect(0, 1);
@@ -136,7 +159,10 @@ fn a_cut_transfer_goes_on_with_the_same_view_only() {
         other.connect(0, 1);
         other.settle();
         other.assert_equal(&db);
-        assert!(chunks(&other) - before >= total, "everything comes again by another view");
+        assert!(
+            chunks(&other) - before >= total,
+            "everything comes again by another view"
+        );
     }
 }
 
@@ -149,7 +175,9 @@ fn a_silent_sender_is_given_up_for_another_one() {
     }
     // Node 0 reads nothing from its store any more.
     for _ in 0..10_000 {
-        world.nodes[0].jobs.retain(|job| !matches!(job, Job::OpenView(..) | Job::ReadView(..)));
+        world.nodes[0]
+            .jobs
+            .retain(|job| !matches!(job, Job::OpenView(..) | Job::ReadView(..)));
         if !world.step() {
             break;
         }
@@ -181,7 +209,13 @@ fn a_node_serves_few_snapshots_at_a_time_and_the_others_come_later() {
     world.settle();
     world.assert_equal(&db);
     assert!(most <= 2, "{most} views at a time");
-    assert!(world.nodes[0].reports.iter().any(|report| matches!(report, Report::Busy(..))), "nobody was told to wait");
+    assert!(
+        world.nodes[0]
+            .reports
+            .iter()
+            .any(|report| matches!(report, Report::Busy(..))),
+        "nobody was told to wait"
+    );
 }
 
 #[test]
@@ -222,16 +256,26 @@ fn a_receiver_that_takes_nothing_keeps_neither_a_view_nor_others_waiting() {
     let talk = |world: &mut World, times: u32, pause: Duration| {
         for _ in 0..times {
             for (db, id) in dbs.into_iter().zip(&views) {
-                world.receive(0, silent, &Frame::Snapshot(db, SnapshotFrame::Taken { id: *id, index: 0 }));
+                world.receive(
+                    0,
+                    silent,
+                    &Frame::Snapshot(db, SnapshotFrame::Taken { id: *id, index: 0 }),
+                );
             }
             world.pass(pause);
         }
     };
     talk(&mut world, 6, SNAPSHOT_STALL / 2);
-    assert_eq!(world.nodes[2].engine.replica(&dbs[0]).vv(), world.nodes[0].engine.replica(&dbs[0]).vv());
+    assert_eq!(
+        world.nodes[2].engine.replica(&dbs[0]).vv(),
+        world.nodes[0].engine.replica(&dbs[0]).vv()
+    );
     talk(&mut world, 2, SNAPSHOT_KEEP.saturating_sub(SNAPSHOT_STALL));
     assert!(world.nodes[0].views.is_empty());
-    assert!(dbs.iter().all(|db| world.nodes[0].machine.pinned(db).is_none()));
+    assert!(
+        dbs.iter()
+            .all(|db| world.nodes[0].machine.pinned(db).is_none())
+    );
     assert_eq!(world.nodes[0].cut, []);
 }
 
@@ -247,7 +291,11 @@ fn a_receiver_that_takes_a_chunk_now_and_then_is_given_up_in_time() {
     want(&mut world, slow, db);
     let id = *world.nodes[0].views.keys().next().unwrap();
     world.pass(SNAPSHOT_KEEP.saturating_sub(SNAPSHOT_STALL));
-    world.receive(0, slow, &Frame::Snapshot(db, SnapshotFrame::Taken { id, index: 1 }));
+    world.receive(
+        0,
+        slow,
+        &Frame::Snapshot(db, SnapshotFrame::Taken { id, index: 1 }),
+    );
     world.pass(SNAPSHOT_STALL);
     assert!(!world.nodes[0].views.is_empty());
     world.pass(SNAPSHOT_CHUNK_TIME * 2);
@@ -268,7 +316,10 @@ fn of_too_many_receivers_that_take_nothing_the_longest_silent_makes_room() {
         world.pass(SNAPSHOT_STALL);
     }
     let kept: Vec<u64> = world.nodes[0].views.keys().map(|id| id.view).collect();
-    assert_eq!(kept, (2..=MAX_SNAPSHOT_VIEWS as u64 + 1).collect::<Vec<_>>());
+    assert_eq!(
+        kept,
+        (2..=MAX_SNAPSHOT_VIEWS as u64 + 1).collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -276,7 +327,9 @@ fn a_view_is_closed_once_everything_is_taken_and_the_history_above_it_stays_unti
     let (mut world, db) = away(2, 2);
     world.connect(0, 1);
     loop {
-        world.nodes[1].jobs.retain(|job| !matches!(job, Job::Join(_)));
+        world.nodes[1]
+            .jobs
+            .retain(|job| !matches!(job, Job::Join(_)));
         if !world.step() {
             break;
         }
@@ -328,8 +381,17 @@ fn a_sender_that_begins_anew_with_another_view_is_followed() {
             assert!(world.step());
         }
         // As if the receiver had asked again, which it has not.
-        let (receiver, id) = (world.nodes[1].id, *world.nodes[0].views.keys().next().unwrap());
-        for frame in [SnapshotFrame::End { id, reason: EndReason::Unwanted }, SnapshotFrame::Want(None)] {
+        let (receiver, id) = (
+            world.nodes[1].id,
+            *world.nodes[0].views.keys().next().unwrap(),
+        );
+        for frame in [
+            SnapshotFrame::End {
+                id,
+                reason: EndReason::Unwanted,
+            },
+            SnapshotFrame::Want(None),
+        ] {
             world.receive(0, receiver, &Frame::Snapshot(db, frame));
         }
         world.settle();
@@ -359,8 +421,21 @@ fn a_sender_of_bad_snapshots_is_cut_off_and_another_one_is_asked() {
         world.nodes[2].cut.as_slice(),
         [(peer, DisconnectReason::Misbehaved(Misbehaviour::Snapshot(_)))] if *peer == bad
     ));
-    assert_eq!(world.nodes[2].engine.replica(&db).vv(), before, "nothing has changed");
-    assert_eq!(world.nodes[2].engine.store.view(&db).unwrap().staged().unwrap(), None);
+    assert_eq!(
+        world.nodes[2].engine.replica(&db).vv(),
+        before,
+        "nothing has changed"
+    );
+    assert_eq!(
+        world.nodes[2]
+            .engine
+            .store
+            .view(&db)
+            .unwrap()
+            .staged()
+            .unwrap(),
+        None
+    );
     world.nodes[2].cut.clear();
     world.nodes[0].links.remove(&to);
     world.input(0, Input::PeerDown(to));
@@ -376,10 +451,18 @@ fn a_node_whose_disk_cannot_join_asks_for_snapshots_less_and_less_often() {
     world.nodes[2].engine.joins_fail = true;
     connect_all(&mut world, 2);
     world.pass(Duration::from_secs(600));
-    let sent = |world: &World| world.nodes[0].machine.snapshot_count() + world.nodes[1].machine.snapshot_count();
+    let sent = |world: &World| {
+        world.nodes[0].machine.snapshot_count() + world.nodes[1].machine.snapshot_count()
+    };
     let asked = sent(&world);
-    assert!((2..=10).contains(&asked), "{asked} snapshots in ten minutes");
-    assert!(world.nodes.iter().all(|node| node.cut.is_empty()), "nobody is cut off for it");
+    assert!(
+        (2..=10).contains(&asked),
+        "{asked} snapshots in ten minutes"
+    );
+    assert!(
+        world.nodes.iter().all(|node| node.cut.is_empty()),
+        "nobody is cut off for it"
+    );
     world.nodes[2].engine.joins_fail = false;
     world.pass(Duration::from_secs(900));
     world.assert_equal(&db);
