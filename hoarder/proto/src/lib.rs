@@ -1,0 +1,1 @@
+//! The fleet state machines of kvdb, without I/O.

@@ -1,0 +1,1 @@
+//! The engine and replication state machines of kvdb, without I/O.
