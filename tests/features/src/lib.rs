@@ -1,0 +1,1 @@
+//! Selecting this package too makes `cargo -p` reuse the dependencies of a workspace build.
