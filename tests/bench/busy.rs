@@ -123,9 +123,7 @@ pub(crate) fn attack(scale: &Scale, report: &mut Report) {
 
 /// Health, readiness and status of two nodes with disks of 5 MB a second: one is listed and written to, the other catches up.
 pub(crate) fn health(scale: &Scale, report: &mut Report) {
-    let Some(busy) = executor::busy(scale.listed) else {
-        return;
-    };
+    let busy = executor::busy(scale.listed);
     let mut all: Vec<f64> = busy
         .times
         .iter()

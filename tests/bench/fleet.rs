@@ -304,9 +304,7 @@ pub(crate) fn confirmed1_http(scale: &Scale, report: &mut Report) {
 /// the processors to be measured, which both holders share here and do not elsewhere.
 pub(crate) fn confirmed_1ms(scale: &Scale, report: &mut Report) {
     let dir = temp();
-    let Some((disk, env)) = Disk::below(dir.path().to_owned(), dir.path().join("disk")) else {
-        return;
-    };
+    let (disk, env) = Disk::below(dir.path().to_owned(), dir.path().join("disk"));
     disk.set(Field::SyncNs, 1_000_000);
     let out = dir.path().join("figures");
     let mut child = Command::new(std::env::current_exe().expect("this program"));

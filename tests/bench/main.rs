@@ -21,7 +21,7 @@ mod quorum;
 mod report;
 mod rows;
 
-/// The nodes, the sick disk and the adversaries of the tests.
+/// The nodes, the faulty disk and the adversaries of the tests.
 #[path = "../tests"]
 #[allow(
     dead_code,

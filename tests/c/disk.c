@@ -1,4 +1,4 @@
-// A sick disk: stands between a program (LD_PRELOAD) and the files below one directory, and fails, fills, slows or
+// A faulty disk: stands between a program (LD_PRELOAD) and the files below one directory, and fails, fills, slows or
 // stops it as a control file says. It also stops the program at its n-th write, sync or send, as a power failure would.
 //
 // The control file is an array of u64, mapped and shared with the test that started the program; see tests/crash/sick.rs.
@@ -45,7 +45,7 @@ static volatile int dead;
 static void *real(const char *name) { return dlsym(RTLD_NEXT, name); }
 
 __attribute__((constructor)) static void start(void) {
-    const char *control = getenv("SICK_DISK_CONTROL"), *below = getenv("SICK_DISK_DIR");
+    const char *control = getenv("FAULTY_DISK_CONTROL"), *below = getenv("FAULTY_DISK_DIR");
     if (!control || !below || strlen(below) >= sizeof dir) return;
     int fd = REAL(open)(control, O_RDWR | O_CLOEXEC);
     if (fd < 0) return;

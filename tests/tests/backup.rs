@@ -72,15 +72,16 @@ async fn backup_and_restore_accept_a_new_volume_with_lost_and_found() {
 struct Small(PathBuf);
 
 impl Small {
-    /// `None` where none may be mounted.
-    fn mount(at: &Path) -> Option<Self> {
+    fn mount(at: &Path) -> Self {
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"])
             .arg(at)
             .status();
-        mounted
-            .is_ok_and(|status| status.success())
-            .then(|| Self(at.to_owned()))
+        assert!(
+            mounted.unwrap().success(),
+            "cannot mount a tmpfs; run as root"
+        );
+        Self(at.to_owned())
     }
 }
 
@@ -91,12 +92,10 @@ impl Drop for Small {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root to mount a file system"]
 async fn f03_a_backup_for_which_there_is_no_room_says_so_and_harms_nothing() {
     let (dir, backup) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let Some(_mounted) = Small::mount(backup.path()) else {
-        eprintln!("skipped: no file system may be mounted here");
-        return;
-    };
+    let _mounted = Small::mount(backup.path());
     let node = Node::open(options(dir.path(), 1)).await.unwrap();
     let database = node.database(&name("one")).await.unwrap();
     database.put(&key("/first"), "1").await.unwrap();

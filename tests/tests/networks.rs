@@ -1,5 +1,5 @@
 //! Two daemons in network namespaces of their own, with a bad wire between them: loss, delay, reordering, cuts in one
-//! direction, flapping, other addresses. Needs Linux, root and a C compiler; skipped with a message elsewhere.
+//! direction, flapping, other addresses. Needs Linux, root and a C compiler.
 
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -43,8 +43,8 @@ pub(crate) struct Wire {
 }
 
 impl Wire {
-    fn lay(spaces: &[String; 2]) -> Option<Self> {
-        let program = c_program("wire.c", &[])?;
+    fn lay(spaces: &[String; 2]) -> Self {
+        let program = c_program("wire.c", &[]);
         let mut command = Command::new(program);
         command
             .args([&spaces[0], &spaces[1], DEVICE])
@@ -60,7 +60,8 @@ impl Wire {
             input,
             output,
         };
-        (this.answer() == "ready").then_some(this)
+        assert_eq!(this.answer(), "ready", "cannot create TAP devices");
+        this
     }
 
     fn answer(&mut self) -> String {
@@ -241,7 +242,7 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    pub(crate) fn build() -> Option<Self> {
+    pub(crate) fn build() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let spaces = ["a", "b"].map(|side| format!("kvdb{}-{number}{side}", std::process::id()));
@@ -256,15 +257,12 @@ impl Net {
             let made = Command::new("ip")
                 .args(["netns", "add", &host.space])
                 .output();
-            if !made.is_ok_and(|output| output.status.success()) {
-                eprintln!("skipped: no network namespaces may be made here");
-                return None;
-            }
+            assert!(
+                made.as_ref().is_ok_and(|output| output.status.success()),
+                "cannot create a network namespace; install iproute2 and run as root: {made:?}"
+            );
         }
-        let Some(wire) = Wire::lay(&spaces) else {
-            eprintln!("skipped: no TAP devices may be made here");
-            return None;
-        };
+        let wire = Wire::lay(&spaces);
         let this = Self { hosts, wire };
         for host in &this.hosts {
             host.ip(&["link", "set", "lo", "up"]);
@@ -277,18 +275,18 @@ impl Net {
             ]);
             host.ip(&["link", "set", DEVICE, "up"]);
         }
-        Some(this)
+        this
     }
 
     /// Builds the net and starts both daemons, each with the other as bootstrap peer.
-    fn started() -> Option<Self> {
-        let mut this = Self::build()?;
+    fn started() -> Self {
+        let mut this = Self::build();
         let addresses = this.hosts.each_ref().map(|host| host.address.clone());
         this.hosts[0].start(&addresses[1]);
         this.hosts[1].start(&addresses[0]);
         this.hosts[0].put("/met");
         this.wait_equal("the first meeting", 1);
-        Some(this)
+        this
     }
 
     fn wait_equal(&self, when: &str, keys: u64) {
@@ -322,10 +320,9 @@ impl Net {
 }
 
 #[test]
+#[ignore = "needs root for network namespaces"]
 fn loss_delay_and_reordering_delay_and_lose_nothing() {
-    let Some(mut net) = Net::started() else {
-        return;
-    };
+    let mut net = Net::started();
     let mut keys = 1;
     for (when, weather) in [
         (
@@ -368,10 +365,9 @@ fn loss_delay_and_reordering_delay_and_lose_nothing() {
 }
 
 #[test]
+#[ignore = "needs root for network namespaces"]
 fn cuts_in_one_direction_and_flapping_heal_without_a_write() {
-    let Some(mut net) = Net::started() else {
-        return;
-    };
+    let mut net = Net::started();
     let mut keys = 1;
     for cut in [[true, false], [false, true], [true, true]] {
         net.wire.be(Weather::cut(cut));
@@ -400,10 +396,9 @@ fn cuts_in_one_direction_and_flapping_heal_without_a_write() {
 }
 
 #[test]
+#[ignore = "needs root for network namespaces"]
 fn c04_a_quick_restart_with_the_same_identity_over_a_dead_connection() {
-    let Some(mut net) = Net::started() else {
-        return;
-    };
+    let mut net = Net::started();
     let mut keys = 1;
     for round in 0..3 {
         // The end of the connection is never heard of on the other side.
@@ -422,8 +417,9 @@ fn c04_a_quick_restart_with_the_same_identity_over_a_dead_connection() {
 }
 
 #[test]
+#[ignore = "needs root for network namespaces"]
 fn g10_an_address_that_goes_another_that_comes_and_the_first_again() {
-    let Some(net) = Net::started() else { return };
+    let net = Net::started();
     let mut keys = 1;
     let change = |from: &str, to: &str| {
         net.hosts[1].ip(&["addr", "del", &format!("{from}/24"), "dev", DEVICE]);
@@ -437,8 +433,9 @@ fn g10_an_address_that_goes_another_that_comes_and_the_first_again() {
 }
 
 #[test]
+#[ignore = "needs root for network namespaces"]
 fn nodes_of_a_local_network_find_each_other_when_they_are_told_to() {
-    let Some(mut net) = Net::build() else { return };
+    let mut net = Net::build();
     for host in &mut net.hosts {
         host.run(&["--p2p-mdns", "true"]);
     }

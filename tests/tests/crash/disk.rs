@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use super::sick::{Disk, Field};
+use super::injection::{Disk, Field};
 use super::{ask, at};
 use crate::cluster::{Node, PATIENCE, wait_equal};
 
@@ -37,11 +37,10 @@ fn expect(status: u16, code: &str, outcome: &str) -> (u16, String, String) {
 }
 
 #[test]
+#[ignore = "needs Linux for fault injection"]
 fn a_failed_sync_poisons_and_a_restart_heals() {
     let mut node = Node::new();
-    let Some(disk) = Disk::under(&mut node) else {
-        return;
-    };
+    let disk = Disk::under(&mut node);
     node.start(&[]);
     assert_eq!(put(&node, "/before", b"1").unwrap().0, 200);
     disk.set(Field::FailSync, 1);
@@ -74,11 +73,10 @@ fn a_failed_sync_poisons_and_a_restart_heals() {
 }
 
 #[test]
+#[ignore = "needs Linux for fault injection"]
 fn a_failed_sync_of_a_table_or_of_the_list_of_tables_costs_nothing_that_was_confirmed() {
     let mut node = Node::new();
-    let Some(disk) = Disk::under(&mut node) else {
-        return;
-    };
+    let disk = Disk::under(&mut node);
     // The first that fails is of a table, or of what is written right after one.
     for (round, spared) in [(0, 0), (1, 1), (2, 2)] {
         node.start(&[]);
@@ -139,11 +137,10 @@ fn a_failed_sync_of_a_table_or_of_the_list_of_tables_costs_nothing_that_was_conf
 }
 
 #[test]
+#[ignore = "needs Linux for fault injection"]
 fn a_failed_sync_of_what_a_peer_sent_is_never_acknowledged() {
     let (mut node, mut peer) = (Node::new(), Node::new());
-    let Some(disk) = Disk::under(&mut node) else {
-        return;
-    };
+    let disk = Disk::under(&mut node);
     peer.start(&[]);
     node.start(&[peer.peer]);
     assert_eq!(put(&peer, "/met", b"1").unwrap().0, 200);
@@ -170,11 +167,10 @@ fn a_failed_sync_of_what_a_peer_sent_is_never_acknowledged() {
 }
 
 #[test]
+#[ignore = "needs Linux for fault injection"]
 fn a_read_that_fails_is_an_error_and_never_an_absence_or_an_end() {
     let (mut node, mut late) = (Node::new(), Node::new());
-    let Some(disk) = Disk::under(&mut node) else {
-        return;
-    };
+    let disk = Disk::under(&mut node);
     node.start(&[]);
     assert!(node.import("/k", 0, 2_000));
     node.kill();
@@ -253,11 +249,10 @@ fn all_there(node: &Node, count: usize, len: usize) {
 }
 
 #[test]
+#[ignore = "needs Linux for fault injection"]
 fn s06_a_full_disk_heals_by_itself_once_there_is_room() {
     let (mut node, mut peer) = (Node::new(), Node::new());
-    let Some(disk) = Disk::under(&mut node) else {
-        return;
-    };
+    let disk = Disk::under(&mut node);
     peer.start(&[]);
     node.start(&[peer.peer]);
     let mut confirmed = 0;
@@ -292,11 +287,10 @@ fn s06_a_full_disk_heals_by_itself_once_there_is_room() {
 }
 
 #[test]
+#[ignore = "needs Linux for fault injection"]
 fn s06_a_full_disk_is_told_reads_go_on_and_room_heals() {
     let mut node = Node::new();
-    let Some(disk) = Disk::under(&mut node) else {
-        return;
-    };
+    let disk = Disk::under(&mut node);
     node.start(&[]);
     let mut confirmed = 0;
     for _ in 0..3 {
@@ -341,7 +335,7 @@ fn s06_a_full_disk_is_told_reads_go_on_and_room_heals() {
 struct Small(std::path::PathBuf);
 
 impl Small {
-    fn mount(file: &Path, at: &Path) -> Option<Self> {
+    fn mount(file: &Path, at: &Path) -> Self {
         let run = |program: &str, args: &[&std::ffi::OsStr]| {
             Command::new(program)
                 .args(args)
@@ -364,7 +358,8 @@ impl Small {
                 at.as_os_str(),
             ],
         );
-        made.then(|| Self(at.to_owned()))
+        assert!(made, "cannot mount an ext4 image; run as root");
+        Self(at.to_owned())
     }
 }
 
@@ -375,14 +370,12 @@ impl Drop for Small {
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn s06_a_small_real_file_system_that_runs_full() {
     let mut node = Node::new();
     let data = node.dir.path().join("data");
     std::fs::create_dir(&data).unwrap();
-    let Some(_mounted) = Small::mount(&node.dir.path().join("image"), &data) else {
-        eprintln!("skipped: no loop file system may be mounted here");
-        return;
-    };
+    let _mounted = Small::mount(&node.dir.path().join("image"), &data);
     let ballast = data.join("ballast");
     std::fs::write(&ballast, vec![1; 70 << 20]).unwrap();
     node.start(&[]);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::ask;
-use super::sick::{Disk, Field};
+use super::injection::{Disk, Field};
 use crate::cluster::{Node, wait_equal};
 
 /// Asks again and again until told to stop; the time of each answer, ascending.
@@ -53,10 +53,10 @@ pub(crate) struct Busy {
 }
 
 /// Asks for health while a node with a disk of 5 MB a second lists all of so many keys, is written to, and another node with such
-/// a disk catches up with it. `None`, with a message, where no such disk can be made.
-pub(crate) fn busy(keys: usize) -> Option<Busy> {
+/// a disk catches up with it.
+pub(crate) fn busy(keys: usize) -> Busy {
     let (mut node, mut late) = (Node::new(), Node::new());
-    let (disk, other) = (Disk::under(&mut node)?, Disk::under(&mut late)?);
+    let (disk, other) = (Disk::under(&mut node), Disk::under(&mut late));
     node.start(&[]);
     assert!(node.import("/k", 0, keys));
     node.kill();
@@ -81,7 +81,7 @@ pub(crate) fn busy(keys: usize) -> Option<Busy> {
         (0, 0),
         "a peer was dropped"
     );
-    Some(busy)
+    busy
 }
 
 fn meanwhile(node: &Node, late: &Node, keys: usize) -> Busy {
@@ -154,10 +154,9 @@ fn write(http: u16, writer: u32, stop: &AtomicBool) -> u32 {
 
 /// How long the answers take is measured by the row `health-busy` of the benchmark; here each must come, and nobody be dropped.
 #[test]
+#[ignore = "needs Linux for fault injection"]
 fn s12_health_answers_and_no_peer_is_dropped_while_a_slow_disk_is_busy() {
-    let Some(Busy { times, round_trips }) = busy(60_000) else {
-        return;
-    };
+    let Busy { times, round_trips } = busy(60_000);
     for (path, times) in times {
         let at = |percent: usize| times[(times.len() * percent / 100).min(times.len() - 1)];
         println!(

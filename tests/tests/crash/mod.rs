@@ -2,10 +2,10 @@
 
 mod disk;
 pub(crate) mod executor;
+mod injection;
 mod points;
-mod sick;
 
-pub(crate) use sick::{Disk, Field, c_program};
+pub(crate) use injection::{Disk, Field, c_program};
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

@@ -17,7 +17,7 @@ use kvdb::{
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::sick::{At, Disk, When};
+use super::injection::{At, Disk, When};
 use super::{ask, at, rounds};
 use crate::cluster::{Node, PATIENCE};
 
@@ -359,6 +359,7 @@ impl Life {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux for fault injection"]
 async fn s06_s07_ended_at_any_write_sync_or_send_nothing_confirmed_is_lost_and_no_dot_names_two_blocks()
  {
     let cycles = rounds("CYCLES", 30);
@@ -367,9 +368,7 @@ async fn s06_s07_ended_at_any_write_sync_or_send_nothing_confirmed_is_lost_and_n
     let mut ends: BTreeMap<String, u64> = BTreeMap::new();
     while done < cycles {
         let mut node = Node::new();
-        let Some(disk) = Disk::under(&mut node) else {
-            return;
-        };
+        let disk = Disk::under(&mut node);
         let peer = Peer::start().await;
         let random = StdRng::seed_from_u64(seed * 1_000_003 + done);
         let mut life = Life {

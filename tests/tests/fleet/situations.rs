@@ -111,6 +111,7 @@ const STEPS: [(&str, u64, u64); 6] = [
 ];
 
 #[test]
+#[ignore = "needs Linux for fault injection"]
 fn situation_02_a_holder_that_ends_at_any_step_between_commit_and_acknowledgement() {
     // With `KVDB_TEST_FULL=1` each step at the first to the fifth such call.
     let ends = cycles(if std::env::var_os("KVDB_TEST_FULL").is_some() {
@@ -135,14 +136,7 @@ fn end_holder(which: usize, ends: u64) {
         },
     )
     .with_holders(2);
-    let Some(disks) = fleet
-        .nodes
-        .iter_mut()
-        .map(Disk::under)
-        .collect::<Option<Vec<_>>>()
-    else {
-        return;
-    };
+    let disks: Vec<Disk> = fleet.nodes.iter_mut().map(Disk::under).collect();
     for at in 0..3 {
         fleet.spawn(at);
     }

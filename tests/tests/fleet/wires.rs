@@ -8,10 +8,9 @@ use super::{strings, wait_for};
 use crate::cluster::program;
 use crate::networks::{DEVICE, Host, Net, Weather};
 
-/// Two members that hold everything, once they confirm each other's writes, and call each other dead after so many milliseconds;
-/// `None` where no namespaces may be made.
-fn two_members(dead: &str) -> Option<Net> {
-    let mut net = Net::build()?;
+/// Two members that hold everything, once they confirm each other's writes, and call each other dead after so many milliseconds.
+fn two_members(dead: &str) -> Net {
+    let mut net = Net::build();
     let ids = net.hosts.each_ref().map(|host| {
         let made = host
             .inside(program().to_str().unwrap())
@@ -61,7 +60,7 @@ fn two_members(dead: &str) -> Option<Net> {
         wait_for("the database is made", || known().then_some(()));
     }
     confirm(&net, "/met");
-    Some(net)
+    net
 }
 
 /// A put that both members are to have on disk: its exit code, answer and error.
@@ -117,11 +116,10 @@ fn confirm(net: &Net, key: &str) {
 }
 
 #[test]
+#[ignore = "needs root for network namespaces"]
 fn situation_03_the_only_other_holder_is_cut_off_one_way() {
     // Nobody is called dead: whoever is alone would write nothing.
-    let Some(mut net) = two_members("300000") else {
-        return;
-    };
+    let mut net = two_members("300000");
     for (number, cut) in [[true, false], [false, true]].into_iter().enumerate() {
         net.wire.be(Weather::cut(cut));
         let writes = [0, 1].map(|side| {
@@ -153,10 +151,9 @@ fn situation_03_the_only_other_holder_is_cut_off_one_way() {
 }
 
 #[test]
+#[ignore = "needs root for network namespaces"]
 fn g10_members_find_each_other_after_an_address_went_and_another_came() {
-    let Some(net) = two_members("3000") else {
-        return;
-    };
+    let net = two_members("3000");
     for (number, (from, to)) in [("10.77.0.2", "10.77.0.9"), ("10.77.0.9", "10.77.0.2")]
         .into_iter()
         .enumerate()

@@ -1,4 +1,4 @@
-//! The sick disk of `tests/c/disk.c`: built once with the system's C compiler, and told what to do through a shared file.
+//! Disk fault injection: preloads `tests/c/disk.c` and controls it through a shared file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -62,13 +62,9 @@ pub(crate) enum When {
 pub(crate) struct Disk(File);
 
 impl Disk {
-    /// A sick disk for all files below a directory, and the environment of the program that is to have it; `None`, with a
-    /// message, where it cannot be built.
-    pub(crate) fn below(
-        dir: PathBuf,
-        control: PathBuf,
-    ) -> Option<(Self, [(&'static str, PathBuf); 3])> {
-        let library = library()?;
+    /// Injects faults below a directory, in a program started with the returned environment.
+    pub(crate) fn below(dir: PathBuf, control: PathBuf) -> (Self, [(&'static str, PathBuf); 3]) {
+        let library = library();
         std::fs::write(&control, vec![0; 4_096]).unwrap();
         let disk = Self(
             File::options()
@@ -77,24 +73,24 @@ impl Disk {
                 .open(&control)
                 .unwrap(),
         );
-        Some((
+        (
             disk,
             [
                 ("LD_PRELOAD", library),
-                ("SICK_DISK_CONTROL", control),
-                ("SICK_DISK_DIR", dir),
+                ("FAULTY_DISK_CONTROL", control),
+                ("FAULTY_DISK_DIR", dir),
             ],
-        ))
+        )
     }
 
-    /// Puts the sick disk under a node's store from its next start on.
-    pub(crate) fn under(node: &mut Node) -> Option<Self> {
+    /// Injects faults into a node's store from its next start on.
+    pub(crate) fn under(node: &mut Node) -> Self {
         let (disk, env) = Self::below(
             node.dir.path().join("data/store"),
             node.dir.path().join("disk"),
-        )?;
+        );
         node.env.extend(env);
-        Some(disk)
+        disk
     }
 
     pub(crate) fn set(&self, field: Field, value: u64) {
@@ -138,13 +134,13 @@ impl Disk {
     }
 }
 
-fn library() -> Option<PathBuf> {
+fn library() -> PathBuf {
     c_program("disk.c", &["-shared", "-fPIC", "-ldl", "-lpthread"])
 }
 
-/// Builds a C source of `tests/c`, once; `None`, with a message, where there is no compiler.
-pub(crate) fn c_program(source: &'static str, flags: &[&str]) -> Option<PathBuf> {
-    static BUILT: Mutex<BTreeMap<&str, Option<PathBuf>>> = Mutex::new(BTreeMap::new());
+/// Builds a C source of `tests/c`, once.
+pub(crate) fn c_program(source: &'static str, flags: &[&str]) -> PathBuf {
+    static BUILT: Mutex<BTreeMap<&str, PathBuf>> = Mutex::new(BTreeMap::new());
     BUILT
         .lock()
         .unwrap()
@@ -153,38 +149,28 @@ pub(crate) fn c_program(source: &'static str, flags: &[&str]) -> Option<PathBuf>
         .clone()
 }
 
-fn build(source: &str, flags: &[&str]) -> Option<PathBuf> {
-    if !cfg!(target_os = "linux") {
-        eprintln!("skipped: {source} is for Linux");
-        return None;
-    }
+fn build(source: &str, flags: &[&str]) -> PathBuf {
     let package = std::env::var("CARGO_MANIFEST_DIR")
         .unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
     // Beside this test's program; renamed when it is whole, since several runs may build it at once.
     let beside = std::env::current_exe().unwrap();
-    let place = |ending: &str| beside.with_file_name(format!("sick-{source}-{ending}"));
+    let place = |ending: &str| beside.with_file_name(format!("c-{source}-{ending}"));
     let built = place(&std::process::id().to_string());
     let source = Path::new(&package).join("c").join(source);
-    match Command::new("cc")
+    let output = Command::new("cc")
         .arg("-O1")
         .arg("-o")
         .arg(&built)
         .arg(&source)
         .args(flags)
         .output()
-    {
-        Ok(output) if output.status.success() => {
-            std::fs::rename(&built, place("built")).unwrap();
-            Some(place("built"))
-        }
-        Ok(output) => panic!(
-            "{}: {}",
-            source.display(),
-            String::from_utf8_lossy(&output.stderr)
-        ),
-        Err(error) => {
-            eprintln!("skipped: no C compiler: {error}");
-            None
-        }
-    }
+        .expect("a C compiler is installed");
+    assert!(
+        output.status.success(),
+        "{}: {}",
+        source.display(),
+        String::from_utf8_lossy(&output.stderr)
+    );
+    std::fs::rename(&built, place("built")).unwrap();
+    place("built")
 }
