@@ -12,38 +12,40 @@ set -euo pipefail
 readonly RELEASE=d7badaa
 readonly CRATES=(crdt kvdb hoarder kvdb_client daemon)
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
-CARGO_TARGET_DIR=$(realpath -m "$("$ROOT/scripts/cargo" target-dir)")
+CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$ROOT/target}")
 export CARGO_TARGET_DIR
 readonly ROOT CACHE="$CARGO_TARGET_DIR/compat/$RELEASE"
 
 die() { printf 'compat: %s\n' "$*" >&2; exit 1; }
 
-# Each checkout's own scripts/cargo invalidates what the other checkout left in the shared target directory.
-cargo_in() { (cd "$1" && scripts/cargo "${@:2}"); }
+# Runs from this checkout, so that both versions get the same Cargo configuration.
+cargo_in() { (cd "$ROOT" && cargo "$2" --manifest-path "$1/Cargo.toml" "${@:3}"); }
 
-# The sources must lie outside the target directory. Cargo tracks files inside it by their path from there, and would go on
-# taking the release's artifacts for up-to-date builds of this checkout.
 extract_release() {
   git -C "$ROOT" cat-file -e "$RELEASE^{commit}" || die "commit $RELEASE is not in this clone; run: git fetch --unshallow"
   SOURCE=$(mktemp -d)
   trap 'rm -rf "$SOURCE"' EXIT
   git -C "$ROOT" archive "$RELEASE" | tar -x -m -C "$SOURCE"
+  # A distinct version keeps the release's artifacts apart from this checkout's.
+  sed -i 's/^\(version = ".*\)"/\1+release"/' "$SOURCE/Cargo.toml"
+  cargo_in "$SOURCE" update --workspace --quiet
   mkdir -p "$CACHE"
 }
 
 # Writes doc/CRATE.json in the target directory. Left to itself, cargo-semver-checks would build RocksDB for each version.
 describe_api() {
+  rm -f "$CARGO_TARGET_DIR"/doc/*.json
   RUSTDOC="$ROOT/scripts/rustdoc-unstable" \
     RUSTDOCFLAGS='-Z unstable-options --output-format json --document-private-items --document-hidden-items --cap-lints allow' \
     cargo_in "$1" doc --release --workspace --lib --no-deps --locked
 }
 
 api() {
-  local baseline crate failed=()
-  cargo_in "$ROOT" semver-checks --version ||
+  local baseline crate parts failed=()
+  cargo semver-checks --version ||
     die 'cargo-semver-checks is not installed; run: cargo install --locked cargo-semver-checks'
   # The JSON format depends on the toolchain.
-  baseline="$CACHE/api-$(cargo_in "$ROOT" --version | cut -d' ' -f2)"
+  baseline="$CACHE/api-$(cargo --version | cut -d' ' -f2)"
   if [ ! -d "$baseline" ]; then
     extract_release
     describe_api "$SOURCE"
@@ -54,8 +56,11 @@ api() {
   describe_api "$ROOT"
   for crate in "${CRATES[@]}"; do
     echo "compat: checking $crate"
-    cargo_in "$ROOT" semver-checks --release-type minor \
-      --baseline-rustdoc "$baseline/$crate.json" --current-rustdoc "$CARGO_TARGET_DIR/doc/$crate.json" || failed+=("$crate")
+    parts=("$CARGO_TARGET_DIR/doc/$crate.json")
+    [ ! -d "$ROOT/$crate/proto" ] || parts+=("$CARGO_TARGET_DIR/doc/${crate}_proto.json")
+    cargo_in "$ROOT" run --release --locked --quiet --bin inline-api -- "${parts[@]}" >"$CACHE/current.json"
+    cargo semver-checks --release-type minor \
+      --baseline-rustdoc "$baseline/$crate.json" --current-rustdoc "$CACHE/current.json" || failed+=("$crate")
   done
   [ "${#failed[@]}" -eq 0 ] || die "the API check against $RELEASE failed for: ${failed[*]}; see the findings above"
   echo "compat: the API is compatible with $RELEASE"
