@@ -1,14 +1,12 @@
-# What a developer or a first user calls. Everything is built in the release profile and in one target directory, so that
-# RocksDB and libp2p are built once; scripts/cargo sets the environment for all. Always the whole workspace is selected:
-# `-p` of one crate would unify the features of fewer dependencies, and build libp2p a second time.
+# Shortcuts for plain cargo commands.
 
-CARGO := scripts/cargo
-BUILD := $(CARGO) build --release --workspace --locked
-BIN = $(shell scripts/cargo target-dir)/release
+BUILD := cargo build --release --locked
+TEST := cargo test --locked --no-fail-fast
+BIN := $(or $(CARGO_TARGET_DIR),target)/release
 # Rows of `make bench`, separated by commas; empty for all.
 ROWS ?=
 
-.PHONY: help setup demo demo-stop test sim check check-quick compat bench
+.PHONY: help setup demo demo-stop test test-full sim check check-quick compat bench
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-12s %s\n", $$1, $$2}' Makefile
@@ -22,11 +20,14 @@ demo: setup ## start a local three-node fleet, load data, kill a node and print 
 demo-stop: ## stop the demo fleet
 	@scripts/demo.sh stop
 
-test: setup ## run all tests
-	$(CARGO) test --release --workspace --locked --no-fail-fast
+test: setup ## run the quick tests
+	$(TEST)
+
+test-full: test ## also run the slow tests and fault injection (needs Linux and root)
+	$(TEST) --tests -- --ignored
 
 sim: setup ## simulate clusters under faults: fixed seeds, then random seeds (printed for replay)
-	$(BUILD) --bin simulations
+	$(BUILD) -p simulations
 	$(BIN)/simulations run --scenario chaos --seeds 0..120
 	$(BIN)/simulations run --scenario swarm --seeds 0..80
 	$(BIN)/simulations run --scenario chaos-fleet --seeds 0..10
@@ -41,13 +42,13 @@ check: check-quick test sim ## run all pre-commit checks: lints, tests, simulati
 	$(BIN)/bench --quick --out /dev/null
 
 check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crdt; runs no tests
-	$(CARGO) fmt --all --check
-	$(CARGO) clippy --release --workspace --all-targets --locked -- -D warnings
-	RUSTFLAGS='--cfg fuzzing' $(CARGO) check --manifest-path fuzz/Cargo.toml --release --locked
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --release --workspace --no-deps --locked
+	cargo fmt --all --check
+	cargo clippy --all-targets --locked -- -D warnings
+	RUSTFLAGS='--cfg fuzzing' cargo check --manifest-path fuzz/Cargo.toml --locked
+	RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --locked
 	@if rustup target list --installed 2>/dev/null | grep -qx wasm32-unknown-unknown; then \
-	  echo '$(CARGO) build -p crdt --target wasm32-unknown-unknown'; \
-	  $(CARGO) build --release -p crdt --locked --target wasm32-unknown-unknown; \
+	  echo 'cargo build -p crdt --target wasm32-unknown-unknown'; \
+	  cargo build --release -p crdt --locked --target wasm32-unknown-unknown; \
 	else echo 'skipped: crdt for wasm32-unknown-unknown (rustup target add wasm32-unknown-unknown)'; fi
 	@if command -v shellcheck >/dev/null; then shellcheck scripts/* .ci/run; \
 	else echo 'skipped: shellcheck is not installed'; fi

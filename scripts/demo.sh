@@ -22,7 +22,7 @@ readonly SECONDS_AFTER_KILL=8
 for name in "${!KVDB_@}"; do
   case "$name" in KVDB_DEMO_*) ;; *) unset "$name" ;; esac
 done
-KVDB="${KVDB_DEMO_BINARY:-$(scripts/cargo target-dir)/release/kvdb}"
+KVDB="${KVDB_DEMO_BINARY:-$(realpath -m "${CARGO_TARGET_DIR:-target}")/release/kvdb}"
 readonly KVDB
 
 say() { printf '\n== %s\n' "$*"; }
@@ -294,7 +294,7 @@ start() {
   prepare
   if [ -z "${KVDB_DEMO_BINARY:-}" ]; then
     say 'Building kvdb'
-    scripts/cargo build --release --workspace --locked --bin kvdb
+    cargo build --release --locked --bin kvdb
   fi
   [ -x "$KVDB" ] || die "$KVDB is not an executable; unset KVDB_DEMO_BINARY to build it"
 

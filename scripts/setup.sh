@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Installs what the build needs besides Rust, on Debian and Ubuntu, if it is missing. Does nothing when all is there.
+# With --ci, also installs a compiler cache and the tools for fault tests and lints.
 set -euo pipefail
 
 has() { command -v "$1" >/dev/null 2>&1; }
@@ -26,7 +27,12 @@ fi
 
 packages=()
 if ! has cc || ! has c++; then packages+=(build-essential); fi
-has ccache || packages+=(ccache)
+if [ "${1:-}" = --ci ]; then
+  has ccache || packages+=(ccache)
+  has ip || packages+=(iproute2)
+  has mkfs.ext4 || packages+=(e2fsprogs)
+  has shellcheck || packages+=(shellcheck)
+fi
 has curl || packages+=(curl)
 has_libclang || packages+=(libclang-dev)
 [ "${#packages[@]}" -gt 0 ] || exit 0
@@ -34,8 +40,6 @@ has_libclang || packages+=(libclang-dev)
 if ! has apt-get; then
   printf 'setup: missing packages (Debian names): %s\n' "${packages[*]}" >&2
   echo 'setup: apt-get not found; install the equivalents with your package manager' >&2
-  # A compiler cache only saves time.
-  [ "${packages[*]}" = ccache ] && exit 0
   exit 1
 fi
 
