@@ -195,7 +195,7 @@ impl Op {
 }
 
 /// The result of a successful write.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Written {
     /// The dot of the write, or `None` if nothing was written, as when deleting an absent key.
     pub dot: Option<String>,

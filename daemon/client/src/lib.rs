@@ -18,8 +18,9 @@
 //! ```
 //!
 //! In an async program, run calls on a blocking thread, for example with `spawn_blocking`. The types in
-//! [`problem`] and [`encoding`] are shared with the daemon.
+//! [`api`], [`problem`] and [`encoding`] are shared with the daemon.
 
+pub mod api;
 mod client;
 mod database;
 pub mod encoding;

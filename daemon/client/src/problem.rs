@@ -1,11 +1,13 @@
 //! Problem documents (RFC 9457): the error format of the HTTP API, shared by server and client.
 
+use crdt::KeyError;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::limits;
 
 /// The fixed set of stable, machine-readable error codes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Code {
     /// The path, query or body is invalid for the route.
@@ -131,7 +133,7 @@ pub enum Code {
 }
 
 /// Whether the write of a failed request exists.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// Nothing was written.
@@ -264,7 +266,7 @@ impl Code {
 }
 
 /// The replication state of an unconfirmed write.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Whereabouts {
     /// The dot of the write, if known.
@@ -278,7 +280,7 @@ pub struct Whereabouts {
 }
 
 /// The body of an error response.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     /// A URN derived from the code.
     #[serde(rename = "type")]
@@ -296,6 +298,7 @@ pub struct Problem {
     pub limit: Option<usize>,
     /// After a failed precondition: the dot of the current value, or null if the key is absent.
     #[serde(skip_serializing_if = "Option::is_none", default)]
+    #[schema(value_type = Option<String>)]
     pub current: Option<Box<serde_json::Value>>,
     /// For a fleet write that may exist: its holders and the request id to retry with.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -329,6 +332,16 @@ impl Problem {
             outcome,
             retry,
         }
+    }
+}
+
+impl From<KeyError> for Problem {
+    fn from(error: KeyError) -> Self {
+        let code = match error {
+            KeyError::TooLong { .. } => Code::KeyTooLong,
+            _ => Code::BadKey,
+        };
+        Self::new(code, error.to_string())
     }
 }
 

@@ -75,7 +75,7 @@ struct Line {
 }
 
 /// The record that marks a listing as complete.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, serde::Serialize, utoipa::ToSchema)]
 pub struct End {
     /// The number of preceding records.
     pub count: usize,

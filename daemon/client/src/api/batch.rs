@@ -1,0 +1,256 @@
+//! Batch requests: one JSON document, or NDJSON with one op per line.
+
+use std::fmt;
+
+use crdt::limits::{MAX_BLOCK_OPS, MAX_UINT};
+use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, WallTime};
+use serde::de::{Deserializer, IgnoredAny, SeqAccess, Visitor};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::encoding::Encoding;
+use crate::problem::{Code, Problem};
+
+/// Longest time to live of a put, in milliseconds: a hundred years.
+pub const MAX_TTL_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
+
+/// Ops that are written atomically.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BatchRequest {
+    #[serde(deserialize_with = "bounded")]
+    pub ops: Vec<BatchOp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub durability: Option<String>,
+}
+
+/// A `put` of a key with a `value`, or a `delete` of a key, with optional preconditions.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BatchOp {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub put: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delete: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encoding: Option<Encoding>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub if_absent: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub if_match: Option<String>,
+    /// The dots of the siblings to replace; by default, all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seen: Option<Vec<String>>,
+}
+
+impl BatchRequest {
+    /// Parses a JSON document.
+    ///
+    /// # Errors
+    /// If it is malformed. The problem never quotes the body.
+    pub fn read(json: &[u8]) -> Result<Self, Problem> {
+        parse(json, "")
+    }
+
+    /// Parses NDJSON.
+    ///
+    /// # Errors
+    /// As [`BatchRequest::read`].
+    pub fn read_lines(json: &[u8]) -> Result<Self, Problem> {
+        let ops = json
+            .split(|byte| *byte == b'\n')
+            .zip(1..)
+            .filter(|(line, _)| !line.trim_ascii().is_empty())
+            .take(MAX_BLOCK_OPS + 1)
+            .map(|(line, number)| parse(line, &format!("line {number}: ")))
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            ops,
+            durability: None,
+        })
+    }
+
+    /// Validates and decodes the ops. Times to live count from `now`.
+    ///
+    /// # Errors
+    /// If there are too many ops, or one is invalid.
+    pub fn into_ops(self, now: WallTime) -> Result<Vec<LocalOp>, Problem> {
+        if self.ops.len() > MAX_BLOCK_OPS {
+            let detail = format!("the batch exceeds the limit of {MAX_BLOCK_OPS} ops; split it");
+            return Err(Problem {
+                limit: Some(MAX_BLOCK_OPS),
+                ..Problem::new(Code::BatchTooLarge, detail)
+            });
+        }
+        let decode = |(op, number): (BatchOp, usize)| {
+            op.decode(now).map_err(|problem| Problem {
+                detail: format!("op {number}: {}", problem.detail),
+                ..problem
+            })
+        };
+        self.ops.into_iter().zip(1..).map(decode).collect()
+    }
+}
+
+impl BatchOp {
+    fn decode(self, now: WallTime) -> Result<LocalOp, Problem> {
+        let mut op = match (self.put, self.delete, self.value) {
+            (Some(key), None, Some(value)) => {
+                let value = self.encoding.unwrap_or(Encoding::Utf8).decode(value);
+                let value = value.map_err(|error| bad(error.to_string()))?.into();
+                let expiry = self.ttl_ms.map_or(Ok(None), |ttl| expiry(now, ttl))?;
+                LocalOp::new(Key::parse(&key)?, Change::Put { value, expiry })
+            }
+            (None, Some(key), None) if self.encoding.is_none() && self.ttl_ms.is_none() => {
+                LocalOp::new(Key::parse(&key)?, Change::Tombstone)
+            }
+            _ => {
+                return Err(bad(
+                    "an op must be a put with a value, or a delete without one",
+                ));
+            }
+        };
+        let condition = match (self.if_absent, self.if_match) {
+            (true, Some(_)) => return Err(bad("if_absent and if_match are mutually exclusive")),
+            (false, Some(text)) => Some(Condition::IfMatch(dot(&text)?)),
+            (if_absent, None) => if_absent.then_some(Condition::IfAbsent),
+        };
+        if condition.is_some() {
+            op.terms.get_or_insert_default().condition = condition;
+        }
+        if let Some(seen) = self.seen {
+            let dots: Result<_, _> = seen.iter().map(|text| dot(text)).collect();
+            op.terms.get_or_insert_default().seen = Some(dots?);
+        }
+        Ok(op)
+    }
+}
+
+fn expiry(now: WallTime, ttl_ms: u64) -> Result<Option<Expiry>, Problem> {
+    if !(1..=MAX_TTL_MS).contains(&ttl_ms) {
+        let detail = format!("ttl_ms {ttl_ms}: expected a whole number from 1 to {MAX_TTL_MS}");
+        return Err(bad(detail));
+    }
+    let at = now.0.saturating_add(ttl_ms).min(MAX_UINT);
+    Ok(Expiry::at_unix_ms(at))
+}
+
+fn dot(text: &str) -> Result<Dot, Problem> {
+    text.parse()
+        .map_err(|error| bad(format!("{text:?}: {error}")))
+}
+
+fn bad(detail: impl Into<String>) -> Problem {
+    Problem::new(Code::BadRequest, detail)
+}
+
+/// Keeps at most one op over the limit, since a parsed op can be fifty times the size of its JSON.
+fn bounded<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<BatchOp>, D::Error> {
+    struct Ops;
+
+    impl<'de> Visitor<'de> for Ops {
+        type Value = Vec<BatchOp>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a list of ops")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
+            let mut ops = Vec::new();
+            while ops.len() <= MAX_BLOCK_OPS {
+                match list.next_element()? {
+                    Some(op) => ops.push(op),
+                    None => return Ok(ops),
+                }
+            }
+            // serde_json rejects a sequence that is not read to its end.
+            while list.next_element::<IgnoredAny>()?.is_some() {}
+            Ok(ops)
+        }
+    }
+
+    list.deserialize_seq(Ops)
+}
+
+fn parse<T: for<'de> Deserialize<'de>>(json: &[u8], place: &str) -> Result<T, Problem> {
+    serde_json::from_slice(json).map_err(|error| {
+        // The parser's message quotes a mistyped value, which may be a secret: say where, and the kind of error.
+        let what = match error.classify() {
+            serde_json::error::Category::Syntax => "is not JSON",
+            serde_json::error::Category::Eof => "is truncated",
+            _ => "is not a batch: {\"ops\": [{\"put\": key, \"encoding\": \"utf8\" or \"base64\", \"value\": text}, {\"delete\": key}]}",
+        };
+        Problem::new(Code::BadRequest, format!("{place}the body {what} (line {}, column {})", error.line(), error.column()))
+    })
+}
+
+/// Fuzzing entry point: whether the body is a valid batch. Panics if the two formats disagree.
+#[doc(hidden)]
+pub fn check_batch_body(body: &[u8]) -> bool {
+    let ops = |document: Result<BatchRequest, Problem>| {
+        document
+            .and_then(|batch| batch.into_ops(WallTime(0)))
+            .map(|batch| batch.len())
+    };
+    let lines = ops(BatchRequest::read_lines(body));
+    if let Ok(count) = lines {
+        let lines: Vec<&[u8]> = body
+            .split(|byte| *byte == b'\n')
+            .filter(|line| !line.trim_ascii().is_empty())
+            .collect();
+        assert_eq!(
+            ops(BatchRequest::read(
+                &[b"{\"ops\":[", &lines.join(&b',')[..], b"]}"].concat()
+            )),
+            Ok(count)
+        );
+    }
+    lines.is_ok() || ops(BatchRequest::read(body)).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parser_keeps_at_most_one_op_over_the_limit() {
+        let most = MAX_BLOCK_OPS + 1;
+        for (ops, kept) in [
+            (0, 0),
+            (most - 1, most - 1),
+            (most, most),
+            (10 * most, most),
+        ] {
+            let text = format!(
+                "{{\"ops\":[{}],\"durability\":\"sync\"}}",
+                vec!["{}"; ops].join(",")
+            );
+            let document = BatchRequest::read(text.as_bytes()).unwrap();
+            assert_eq!(
+                (document.ops.len(), document.durability.as_deref()),
+                (kept, Some("sync"))
+            );
+        }
+    }
+
+    #[test]
+    fn bodies_from_fuzzing_are_batches_or_problems() {
+        let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
+        let files =
+            std::fs::read_dir(std::path::Path::new(&package).join("../../fuzz/corpus/body"))
+                .unwrap();
+        assert!(
+            files
+                .filter(|file| check_batch_body(
+                    &std::fs::read(file.as_ref().unwrap().path()).unwrap()
+                ))
+                .count()
+                > 3,
+            "the corpus has too few valid batches"
+        );
+    }
+}

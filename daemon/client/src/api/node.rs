@@ -1,0 +1,108 @@
+//! Node status and peers.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{DatabaseStats, FleetStatus};
+
+/// The state of a node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Status {
+    pub caught_up: bool,
+    pub databases: Vec<OpenDatabase>,
+    pub directories: Vec<Directory>,
+    pub disk: DiskUse,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fleet: Option<FleetStatus>,
+    pub listen: Vec<String>,
+    /// Counts of network events, by kind.
+    pub network: BTreeMap<String, u64>,
+    pub peer_id: String,
+    pub peers: Vec<Peer>,
+    /// Why the store rejects writes.
+    pub poisoned: Option<String>,
+    pub uptime_seconds: u64,
+    pub version: String,
+    pub waiting_bytes: usize,
+    pub watchers: usize,
+}
+
+/// A data directory. The nullable fields give the cause of a fault.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Directory {
+    pub directory: String,
+    pub failing: Option<String>,
+    pub lost_writes: Option<String>,
+    pub open_databases: usize,
+    pub poisoned: Option<String>,
+    pub store_id: String,
+    pub unavailable: Option<String>,
+}
+
+/// Estimated disk usage.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DiskUse {
+    pub engine_bytes: u64,
+    pub history_bytes: u64,
+    pub live_bytes: u64,
+}
+
+/// The connected peers.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Peers {
+    pub peers: Vec<Peer>,
+}
+
+/// A connected peer.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Peer {
+    pub addresses: Vec<String>,
+    pub agent: String,
+    pub connected_seconds: u64,
+    pub databases: Vec<PeerDatabase>,
+    pub misbehaviour: u64,
+    pub outgoing: bool,
+    pub peer_id: String,
+    pub protocol: String,
+    pub round_trip_ms: Option<f64>,
+    pub syncing: bool,
+}
+
+/// The replication state of one database with one peer.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PeerDatabase {
+    /// This node needs a snapshot.
+    pub below_floor: bool,
+    pub disagrees: bool,
+    pub feeding: bool,
+    pub id: String,
+    pub in_flight_bytes: u64,
+    pub name: Option<String>,
+    /// The peer needs a snapshot.
+    pub needs_snapshot: bool,
+    pub synced: bool,
+}
+
+/// The multiaddr of a peer to connect to.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DialRequest {
+    pub address: String,
+}
+
+/// An established connection.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Dialed {
+    pub address: String,
+    pub connected: bool,
+}
+
+/// The stats of an open database, or why they cannot be read.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum OpenDatabase {
+    Stats(Box<DatabaseStats>),
+    Failing { failing: String, name: String },
+}
