@@ -5,6 +5,7 @@
 
 #![deny(missing_docs)]
 
+mod backoff;
 pub mod block;
 pub mod clock;
 pub mod codec;
@@ -27,6 +28,7 @@ pub mod step;
 pub mod store;
 pub mod testing;
 
+pub use backoff::Backoff;
 pub use block::{
     Answer, Block, BlockError, BlockHash, Change, Draft, Expiry, Op, Parent, RequestId, Rule,
 };
