@@ -6,10 +6,10 @@ use std::time::Duration;
 use crdt::{DatabaseName, DatabaseNameError, Dot};
 use thiserror::Error;
 
-pub use crate::engine::port::WriteError;
-use crate::net::NetworkError;
-use crate::shards::PlaceError;
+pub use kvdb_proto::{ReadError, WriteError};
+
 use crate::store::StoreOpenError;
+use crate::transport::NetworkError;
 
 /// An error opening a node. Nothing was changed unless the message says so.
 #[derive(Debug, Error)]
@@ -165,33 +165,6 @@ pub enum DropError {
     },
 }
 
-/// A read error. A missing key is not an error.
-#[derive(Debug, Clone, Error)]
-#[non_exhaustive]
-pub enum ReadError {
-    /// The database is closed.
-    #[error("the database is closed")]
-    Closed,
-    /// The database was dropped on this node.
-    #[error("the database was dropped")]
-    Dropped,
-    /// A stalled listing was interrupted so that the store could be reopened after a disk failure.
-    #[error("the listing was interrupted to reopen the store after a disk failure; list again")]
-    Reopened,
-    /// Too many listing streams are open.
-    #[error("the limit of {limit} open listing streams is reached; try again later")]
-    TooManyStreams {
-        /// The limit.
-        limit: usize,
-    },
-    /// The store could not read.
-    #[error("cannot read from the store: {cause}")]
-    Store {
-        /// The failure.
-        cause: String,
-    },
-}
-
 /// An error waiting for a dot.
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
@@ -228,28 +201,4 @@ pub enum CloseError {
     /// The last sync failed: buffered writes may be lost at a power failure.
     #[error("the last sync failed: {0}")]
     Sync(WriteError),
-}
-
-/// Opening and dropping fail alike when the place of a database cannot be had.
-macro_rules! from_place_error {
-    ($($error:ident),*) => {
-        $(impl From<PlaceError> for $error {
-            fn from(error: PlaceError) -> Self {
-                match error {
-                    PlaceError::Read(ReadError::Closed) => Self::Closed,
-                    PlaceError::Unavailable { directory, cause } => Self::Unavailable { directory, cause },
-                    PlaceError::Read(error) => Self::Store { cause: error.to_string() },
-                    PlaceError::Notes(cause) => Self::Store { cause },
-                }
-            }
-        })*
-    };
-}
-
-from_place_error!(OpenDatabaseError, DropError);
-
-pub(crate) fn read_error<E: std::error::Error>(error: &E) -> ReadError {
-    ReadError::Store {
-        cause: error.to_string(),
-    }
 }

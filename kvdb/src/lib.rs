@@ -18,66 +18,71 @@
 
 #![deny(missing_docs)]
 
-mod backend;
-pub mod backup;
+mod api;
+#[doc(hidden)]
 pub mod batch;
 mod clock;
-pub mod compact;
-#[cfg(test)]
-mod corpus;
-pub mod database;
+mod compat;
+#[doc(hidden)]
 pub mod engine;
+#[doc(hidden)]
 pub mod error;
-pub mod expiry;
-mod heal;
-pub mod holders;
-mod identity;
-mod known;
-pub mod limits;
-pub mod list;
-pub mod net;
-pub mod node;
+mod fs;
+mod maintenance;
+#[doc(hidden)]
 pub mod options;
-pub mod pattern;
-
-mod remembered;
-pub mod repair;
 mod shards;
+#[doc(hidden)]
 pub mod store;
-pub mod stream;
-mod upkeep;
-pub mod verify;
-pub mod watch;
+mod transport;
 
-pub use backup::{BackupError, BackupInfo, BackupOptions, BackupProgress};
+pub use api::database::Database;
+pub use api::holders::{HoldersError, KnownPeer};
+pub use api::list_stream::ListStream;
+pub use api::node::{Node, NodeStatus};
+pub use api::repair::{BegunAnew, CompareError, RepairError, RepairLoss, Repaired, Salvage};
+pub use api::watch::{Follower, WatchCursors, WatchStream};
+#[doc(inline)]
 pub use batch::{Batch, Op};
-pub use compact::{CompactError, CompactOptions, CompactProgress, Compacted};
+pub use compat::*;
+#[doc(inline)]
 pub use crdt::{
     BlockHash, DatabaseId, DatabaseName, DatabaseNameError, Digest, Dot, Durability, Expiry, Key,
     KeyError, OpOutcome, Order, Prefix, QuarantineReason, Quarantined, ReplicaId, RequestId, Stamp,
     WriteRefusal,
 };
-pub use database::{Database, DatabaseStats};
-pub use engine::history::HistoryOptions;
-pub use engine::port::{WriteError, Written};
-pub use error::{
-    CloseError, DropError, OpenDatabaseError, OpenError, ReadAtError, ReadError, WaitError,
+#[doc(inline)]
+pub use error::{CloseError, DropError, OpenDatabaseError, OpenError, ReadAtError, WaitError};
+#[doc(inline)]
+pub use kvdb_proto::engine::history::HistoryOptions;
+#[doc(inline)]
+pub use kvdb_proto::engine::types::{WriteError, Written};
+#[doc(inline)]
+pub use kvdb_proto::error::ReadError;
+#[doc(inline)]
+pub use kvdb_proto::list::{After, Entry, ListItem, ListOptions, Page};
+#[doc(inline)]
+pub use kvdb_proto::pattern::{PatternError, Patterns};
+#[doc(inline)]
+pub use kvdb_proto::replication::status::{DatabaseStatus, PeerStatus};
+#[doc(inline)]
+pub use kvdb_proto::replication::sync::{CompareState, Comparison, RepairFailure, Side};
+#[doc(inline)]
+pub use kvdb_proto::verify::{Damage, Verified};
+#[doc(inline)]
+pub use kvdb_proto::watch::{
+    WatchChange, WatchCursor, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut,
+    WatchToken, WatchTokenError,
 };
-pub use holders::{HoldersError, KnownPeer};
+#[doc(inline)]
+pub use kvdb_proto::{DatabaseStats, limits};
 pub use libp2p::identity::Keypair;
-pub use libp2p::{Multiaddr, PeerId};
-pub use list::{After, Entry, ListItem, ListOptions, Page};
-pub use net::sync::{CompareState, Comparison, RepairFailure, Side};
-pub use net::{DialError, DurableChange, DurableChanges, NetworkError, PeerStatus};
-pub use node::{DatabaseInfo, Node, NodeStatus, ShardStatus};
+pub use libp2p::{Multiaddr, PeerId, Stream};
+pub use maintenance::backup::{self, BackupError, BackupInfo, BackupOptions, BackupProgress};
+pub use maintenance::compaction::{CompactError, CompactOptions, CompactProgress, Compacted};
+#[doc(inline)]
 pub use options::{NetworkKey, NetworkOptions, NodeOptions, StoreOptions};
-pub use pattern::{PatternError, Patterns};
-pub use repair::{BegunAnew, CompareError, RepairError, RepairLoss, Repaired, Salvage};
-pub use shards::{MoveError, MoveStep, Moved, move_database};
-pub use store::{SavedSibling, Unreadable};
-pub use stream::ListStream;
-pub use verify::{Damage, Verified};
-pub use watch::{
-    Follower, WatchChange, WatchCursor, WatchCursors, WatchError, WatchEvent, WatchFrom,
-    WatchOptions, WatchPut, WatchStream, WatchToken, WatchTokenError,
-};
+pub use shards::{DatabaseInfo, MoveError, MoveStep, Moved, ShardStatus, move_database};
+#[doc(inline)]
+pub use store::{DiskUse, SavedSibling, StoreId, StoreOpenError, Unreadable};
+pub use transport::{DialError, DurableChange, DurableChanges, NetworkError, Streams};

@@ -4,12 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crdt::Durability;
+use kvdb_proto::limits::EXPIRY_GRACE;
 
-use crate::limits::EXPIRY_GRACE;
-
-pub use crate::engine::history::HistoryOptions;
-pub use crate::net::{NetworkKey, NetworkOptions};
 pub use crate::store::StoreOptions;
+pub use crate::transport::{NetworkKey, NetworkOptions};
+pub use kvdb_proto::engine::history::HistoryOptions;
 
 /// Options for opening a node.
 #[derive(Debug, Clone)]
@@ -17,7 +16,7 @@ pub struct NodeOptions {
     /// Directory for the identity and store, created if missing. Only one process can open it at a time.
     pub data_dir: PathBuf,
     /// Additional data directories on other disks, each with its own store. A new database is placed in the least loaded one
-    /// and stays there. At most [`crate::limits::MAX_SHARDS`], including `data_dir`; none by default. Directories can be
+    /// and stays there. At most [`kvdb_proto::limits::MAX_SHARDS`], including `data_dir`; none by default. Directories can be
     /// added at any time, but one that contains databases must stay configured.
     pub directories: Vec<PathBuf>,
     /// The store's memory and file limits.
@@ -29,7 +28,7 @@ pub struct NodeOptions {
     pub durability: Durability,
     /// History retention for lagging peers.
     pub history: HistoryOptions,
-    /// Delay between a value's expiry and its deletion; reads hide it immediately. Default [`crate::limits::EXPIRY_GRACE`].
+    /// Delay between a value's expiry and its deletion; reads hide it immediately. Default [`kvdb_proto::limits::EXPIRY_GRACE`].
     /// If clock skew exceeds this, nodes with slow clocks see values disappear early.
     pub expiry_grace: Duration,
 }

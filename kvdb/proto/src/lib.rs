@@ -1,1 +1,34 @@
-//! The engine and replication state machines of kvdb, without I/O.
+//! kvdb's state machines and encodings, without I/O.
+//!
+//! Time, randomness and the store are arguments. The `kvdb` crate drives this code with RocksDB, threads and libp2p; the
+//! simulator and the fuzz targets drive it without them. Applications use `kvdb`, which re-exports the types they need.
+
+#![deny(missing_docs)]
+
+#[cfg(test)]
+mod corpus;
+pub mod engine;
+pub mod error;
+pub mod expiry;
+pub mod format;
+pub mod identity;
+pub mod limits;
+pub mod list;
+pub mod pattern;
+pub mod replication;
+mod stats;
+pub mod verify;
+pub mod watch;
+
+pub use engine::types::{WriteError, Written};
+pub use error::ReadError;
+pub use libp2p_identity::PeerId;
+pub use libp2p_swarm::ConnectionId;
+pub use list::{After, Entry, ListItem, ListOptions, Page};
+pub use multiaddr::Multiaddr;
+pub use pattern::{PatternError, Patterns};
+pub use stats::DatabaseStats;
+pub use watch::{
+    WatchChange, WatchCursor, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut,
+    WatchToken, WatchTokenError,
+};

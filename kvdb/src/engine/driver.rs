@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, TryLockError};
+use std::sync::{Arc, OnceLock, PoisonError, TryLockError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -14,17 +14,18 @@ use crdt::{
     Block, BlockHash, DatabaseId, Durability, LocalOp, Quarantined, RequestId, Signer,
     SnapshotWrite, Source, Stamp, Store,
 };
+use kvdb_proto::engine::machine::{Advance, Engine, Reply, TurnEnv, TurnOutcome, Work, whole_vv};
+use kvdb_proto::engine::queue::{WorkQueue, inbox_cost, inbox_room, is_received, work_bytes};
+use kvdb_proto::engine::sync_schedule::SyncSchedule;
+use kvdb_proto::engine::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
+use kvdb_proto::limits::{INBOX_WAIT, SLOW_TURN};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::machine::{Advance, Engine, Reply, TurnEnv, TurnOutcome, Work, whole_vv};
-use super::news::{NewsDesk, NewsFeed};
-use super::pace::SyncPace;
-use super::port::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
-use super::queue::{WorkQueue, inbox_cost, inbox_room, is_received, work_bytes};
-use super::shared::{Figures, Shared};
+use super::events::{EventReceiver, EventSender};
+use super::shared::{ReplicaStats, Shared};
 use crate::batch::Batch;
 use crate::clock::wall_time;
-use crate::limits::{INBOX_WAIT, SLOW_TURN};
 
 /// Why writes are refused once a turn has panicked.
 const PANICKED: &str = "the engine panicked";
@@ -46,7 +47,8 @@ impl<S: Store> std::fmt::Debug for EngineHandle<S> {
 
 struct Inner<S> {
     /// `None` once closed, so that handles left over do not keep the store open.
-    engine: Mutex<Option<Engine<S>>>,
+    /// A `std` mutex, because poisoning keeps the engine from running after a panic in a turn.
+    engine: std::sync::Mutex<Option<Engine<S>>>,
     inbox: Inbox,
     /// A second way to the same store, to sync it beside the engine.
     store: Mutex<Option<S>>,
@@ -56,7 +58,7 @@ struct Inner<S> {
     /// The last turn waited for the disk: callers leave the next one to the engine's thread, since theirs have more to do.
     slow: AtomicBool,
     signer: Arc<dyn Signer + Send + Sync>,
-    news: NewsDesk,
+    news: EventSender,
     /// Why writes are refused, for whoever asks while a turn waits for the disk.
     poison: Mutex<Option<String>>,
     open: RwLock<BTreeMap<DatabaseId, Arc<Shared>>>,
@@ -146,14 +148,14 @@ where
     /// When the system gives no thread.
     pub(crate) fn start(store: S, signer: Arc<dyn Signer + Send + Sync>) -> std::io::Result<Self> {
         let inner = Arc::new(Inner {
-            engine: Mutex::new(Some(Engine::new(store.clone()))),
+            engine: std::sync::Mutex::new(Some(Engine::new(store.clone()))),
             inbox: Inbox::default(),
             store: Mutex::new(Some(store)),
             sync: SyncBell::default(),
             in_flight: AtomicUsize::new(0),
             slow: AtomicBool::new(false),
             signer,
-            news: NewsDesk::default(),
+            news: EventSender::default(),
             poison: Mutex::default(),
             open: RwLock::default(),
             watchers_changed: AtomicBool::new(false),
@@ -170,7 +172,7 @@ where
             spawn("kvdb-engine", Inner::run)?,
             spawn("kvdb-sync", Inner::run_sync)?,
         ];
-        *lock(&inner.threads) = threads;
+        *inner.threads.lock() = threads;
         Ok(Self(inner))
     }
 
@@ -232,7 +234,7 @@ where
     ) -> Vec<Result<Written, WriteError>> {
         // Whoever comes meanwhile joins them.
         let _here = InFlight::enter(&self.0.in_flight);
-        let (mut answers, mut gathered) = (
+        let (mut answers, mut coalesced) = (
             Vec::with_capacity(writes.len()),
             Vec::with_capacity(writes.len()),
         );
@@ -254,7 +256,7 @@ where
                     Some(room) => Ok(room),
                     None => {
                         // What holds room already must not wait for more of it.
-                        self.0.submit_all(std::mem::take(&mut gathered));
+                        self.0.submit_all(std::mem::take(&mut coalesced));
                         self.0.inbox.room(bytes, false).await
                     }
                 },
@@ -262,11 +264,11 @@ where
             };
             answers.push(room.map(|room| {
                 let (reply, answer) = oneshot::channel();
-                gathered.push((work, bytes, Caller { reply, _room: room }));
+                coalesced.push((work, bytes, Caller { reply, _room: room }));
                 answer
             }));
         }
-        self.0.submit_all(gathered);
+        self.0.submit_all(coalesced);
         let mut written = Vec::with_capacity(answers.len());
         for answer in answers {
             written.push(match answer {
@@ -432,21 +434,19 @@ where
         let engine = engine.as_mut()?;
         let forgotten = engine.forget_quarantined(database, which)?;
         if let Some(shared) = self.0.shared(database) {
-            shared.advance(&[], figures(engine, database), None);
+            shared.advance(&[], stats(engine, database), None);
         }
         Some(forgotten)
     }
 
     /// Subscribes to engine events, starting with `Opened` for each open database. Supports one consumer.
-    pub fn news(&self) -> NewsFeed {
+    pub fn news(&self) -> EventReceiver {
         // Under the engine's lock no turn slips in between.
-        let engine = lock(&self.0.engine);
+        let engine = self.0.engine.lock().unwrap_or_else(PoisonError::into_inner);
         let feed = self.0.news.feed();
         if let Some(engine) = engine.as_ref() {
             for database in self.open_databases() {
-                self.0
-                    .news
-                    .put(|gathering| gathering.opened(engine, database));
+                self.0.news.put(|buffer| buffer.opened(engine, database));
             }
         }
         feed
@@ -464,12 +464,14 @@ where
 
     /// Databases that are open.
     pub(crate) fn open_databases(&self) -> Vec<DatabaseId> {
-        read(&self.0.open).keys().copied().collect()
+        self.0.open.read().keys().copied().collect()
     }
 
     /// Why writes are refused, if they are. Never waits for a turn.
     pub fn poison(&self) -> Option<String> {
-        lock(&self.0.poison)
+        self.0
+            .poison
+            .lock()
             .clone()
             .or_else(|| self.0.engine.is_poisoned().then(|| PANICKED.to_owned()))
     }
@@ -485,7 +487,7 @@ where
         exchange: impl FnOnce(&mut dyn FnMut()) -> Option<Result<S, E>>,
     ) -> Option<Result<(), E>> {
         let mut engine = self.0.engine.lock().ok()?;
-        let mut second = lock(&self.0.store);
+        let mut second = self.0.store.lock();
         let (databases, frozen) = (self.open_databases(), engine.as_ref()?.frozen().clone());
         let store = match exchange(&mut || {
             drop(engine.take());
@@ -500,7 +502,7 @@ where
         for database in &outcome.closed {
             tracing::error!(%database, "closed a database that is unreadable after reopening the store");
         }
-        *lock(&self.0.poison) = None;
+        *self.0.poison.lock() = None;
         self.0.watchers_changed.store(true, Ordering::Release);
         self.0.publish(&renewed, &outcome);
         // The engine's thread, which is to join what is staged, sleeps until something comes. Without room something has come.
@@ -546,14 +548,20 @@ where
     pub(crate) fn stop(&self) {
         self.0.shut();
         // Held to the end: whoever stops at the same time waits until it is done.
-        let mut threads = lock(&self.0.threads);
+        let mut threads = self.0.threads.lock();
         for thread in threads.drain(..) {
             if thread.join().is_err() {
                 tracing::error!("engine thread panicked");
             }
         }
-        drop(lock(&self.0.engine).take());
-        drop(lock(&self.0.store).take());
+        drop(
+            self.0
+                .engine
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .take(),
+        );
+        drop(self.0.store.lock().take());
     }
 
     async fn done(&self, work: Work) -> Result<(), WriteError> {
@@ -632,7 +640,9 @@ impl<S: Store + Clone> Inner<S> {
         let Some(HistoryLimit { bytes: limit, full }) = self.history.get() else {
             return Ok(());
         };
-        let bytes = read(&self.open)
+        let bytes = self
+            .open
+            .read()
             .get(database)
             .map_or(0, |shared| shared.unsafe_bytes());
         if bytes <= *limit {
@@ -652,7 +662,7 @@ impl<S: Store + Clone> Inner<S> {
         caller: Caller,
         inline: bool,
     ) -> Result<(), WriteError> {
-        let mut queue = lock(&self.inbox.queue);
+        let mut queue = self.inbox.queue.lock();
         if queue.closed {
             return Err(self.ended());
         }
@@ -676,7 +686,7 @@ impl<S: Store + Clone> Inner<S> {
 
     /// Has all of these writes wait for the same turn.
     fn submit_all(&self, writes: Vec<(Work, usize, Caller)>) {
-        let mut queue = lock(&self.inbox.queue);
+        let mut queue = self.inbox.queue.lock();
         if queue.closed {
             drop(queue);
             for (_, _, caller) in writes {
@@ -698,13 +708,9 @@ impl<S: Store + Clone> Inner<S> {
         let _end = QueueEnd(self);
         let mut joining = false;
         loop {
-            let mut queue = lock(&self.inbox.queue);
+            let mut queue = self.inbox.queue.lock();
             while queue.works.is_empty() && !queue.closed && !joining {
-                queue = self
-                    .inbox
-                    .arrived
-                    .wait(queue)
-                    .unwrap_or_else(PoisonError::into_inner);
+                self.inbox.arrived.wait(&mut queue);
             }
             if queue.works.is_empty() && queue.closed {
                 return;
@@ -717,7 +723,7 @@ impl<S: Store + Clone> Inner<S> {
             let Some(engine) = engine.as_mut() else {
                 return;
             };
-            let (works, callers) = lock(&self.inbox.queue).works.take();
+            let (works, callers) = self.inbox.queue.lock().works.take();
             if !works.is_empty() {
                 self.turn(engine, works, callers);
             }
@@ -730,21 +736,17 @@ impl<S: Store + Clone> Inner<S> {
 
     /// The syncing thread: what peers wait to see acknowledged reaches the disk soon.
     fn run_sync(&self) {
-        let (started, mut pace) = (Instant::now(), SyncPace::default());
+        let (started, mut pace) = (Instant::now(), SyncSchedule::default());
         loop {
-            let mut state = lock(&self.sync.owed);
+            let mut state = self.sync.owed.lock();
             while !state.owed && !state.closed {
-                state = self
-                    .sync
-                    .rung
-                    .wait(state)
-                    .unwrap_or_else(PoisonError::into_inner);
+                self.sync.rung.wait(&mut state);
             }
-            let (state, _) = self
-                .sync
-                .rung
-                .wait_timeout_while(state, pace.wait(started.elapsed()), |state| !state.closed)
-                .unwrap_or_else(PoisonError::into_inner);
+            self.sync.rung.wait_while_for(
+                &mut state,
+                |state| !state.closed,
+                pace.wait(started.elapsed()),
+            );
             if state.closed {
                 return;
             }
@@ -759,7 +761,7 @@ impl<S: Store + Clone> Inner<S> {
     /// committed meanwhile.
     fn sync_once(&self) -> Option<(Instant, Duration, bool)> {
         // First, so that a debt that nobody can pay any more is not looked at again and again.
-        lock(&self.sync.owed).owed = false;
+        self.sync.owed.lock().owed = false;
         let (unsynced, commits) = {
             let mut engine = self.engine.lock().ok()?;
             let engine = engine.as_mut()?;
@@ -768,7 +770,7 @@ impl<S: Store + Clone> Inner<S> {
         if unsynced.is_empty() {
             return None;
         }
-        let mut store = lock(&self.store).clone()?;
+        let mut store = self.store.lock().clone()?;
         let began = Instant::now();
         let synced = store.commit(&[], Durability::Sync);
         let took = began.elapsed();
@@ -780,7 +782,7 @@ impl<S: Store + Clone> Inner<S> {
                 if let Some(engine) = engine.as_mut() {
                     let synced = engine.synced(unsynced);
                     beside = engine.commits() != commits;
-                    self.news.put(|gathering| gathering.synced(&synced));
+                    self.news.put(|buffer| buffer.synced(&synced));
                 }
             }
             Err(error) => {
@@ -791,7 +793,7 @@ impl<S: Store + Clone> Inner<S> {
                     engine.set_poison(error.to_string());
                 }
                 // The first failure is the cause of all later ones.
-                lock(&self.poison).get_or_insert(error.to_string());
+                self.poison.lock().get_or_insert(error.to_string());
             }
         }
         Some((began, took, beside))
@@ -810,7 +812,8 @@ impl<S: Store + Clone> Inner<S> {
             && self.watchers_changed.swap(false, Ordering::AcqRel)
         {
             engine.set_watched(
-                read(&self.open)
+                self.open
+                    .read()
                     .iter()
                     .filter(|(_, shared)| shared.is_watched())
                     .map(|(id, _)| *id)
@@ -827,7 +830,7 @@ impl<S: Store + Clone> Inner<S> {
                 "a commit failed; the store refuses writes from now on"
             );
             // The first failure is the cause of all later ones.
-            lock(&self.poison).get_or_insert(cause.to_owned());
+            self.poison.lock().get_or_insert(cause.to_owned());
         }
         self.publish(engine, &outcome);
         for (caller, reply) in callers.into_iter().zip(outcome.replies) {
@@ -841,7 +844,7 @@ impl<S: Store + Clone> Inner<S> {
 
     /// Rings the syncing thread, unless it has been rung already.
     fn owe_sync(&self) {
-        let mut state = lock(&self.sync.owed);
+        let mut state = self.sync.owed.lock();
         if !state.owed {
             state.owed = true;
             drop(state);
@@ -852,8 +855,8 @@ impl<S: Store + Clone> Inner<S> {
     /// Lets readers and the network know, before any reply goes out.
     fn publish(&self, engine: &Engine<S>, outcome: &TurnOutcome) {
         for database in &outcome.opened {
-            let shared = Shared::new(whole_vv(engine, database), figures(engine, database));
-            write(&self.open).insert(*database, Arc::new(shared));
+            let shared = Shared::new(whole_vv(engine, database), stats(engine, database));
+            self.open.write().insert(*database, Arc::new(shared));
         }
         for Advance {
             database,
@@ -864,25 +867,25 @@ impl<S: Store + Clone> Inner<S> {
         } in &outcome.advanced
         {
             if let Some(shared) = self.shared(database).filter(|_| *switched) {
-                shared.reset(whole_vv(engine, database), figures(engine, database));
+                shared.reset(whole_vv(engine, database), stats(engine, database));
             } else if let Some(shared) = self.shared(database) {
-                shared.advance(vv, figures(engine, database), changes.clone());
+                shared.advance(vv, stats(engine, database), changes.clone());
             }
         }
         for database in &outcome.replaced {
             if let Some(shared) = self.shared(database) {
-                shared.reset(whole_vv(engine, database), figures(engine, database));
+                shared.reset(whole_vv(engine, database), stats(engine, database));
             }
         }
         for database in &outcome.renewed {
             if let Some(shared) = self.shared(database) {
                 // Perhaps with the turn whose commit failed; watchers read the log for it.
                 let vv: Vec<_> = whole_vv(engine, database).iter().collect();
-                shared.advance(&vv, figures(engine, database), None);
+                shared.advance(&vv, stats(engine, database), None);
             }
         }
         for database in &outcome.closed {
-            if let Some(shared) = write(&self.open).remove(database) {
+            if let Some(shared) = self.open.write().remove(database) {
                 shared.close();
             }
         }
@@ -892,11 +895,11 @@ impl<S: Store + Clone> Inner<S> {
                 outcome => tracing::error!(%database, ?outcome, "failed to apply snapshot"),
             }
         }
-        self.news.put(|gathering| gathering.turn(engine, outcome));
+        self.news.put(|buffer| buffer.turn(engine, outcome));
     }
 
     fn shared(&self, database: &DatabaseId) -> Option<Arc<Shared>> {
-        read(&self.open).get(database).cloned()
+        self.open.read().get(database).cloned()
     }
 
     /// Why nothing is taken in any more.
@@ -910,34 +913,34 @@ impl<S: Store + Clone> Inner<S> {
 
     fn refuse_all(&self) {
         // Dropping a sender tells its caller that the engine is gone.
-        let mut queue = lock(&self.inbox.queue);
+        let mut queue = self.inbox.queue.lock();
         queue.closed = true;
         queue.works.clear();
     }
 
     /// Ends the threads once what waits is done; callers that come later are refused.
     fn shut(&self) {
-        lock(&self.inbox.queue).closed = true;
+        self.inbox.queue.lock().closed = true;
         self.inbox.room.close();
         self.inbox.received_room.close();
         self.inbox.arrived.notify_all();
-        lock(&self.sync.owed).closed = true;
+        self.sync.owed.lock().closed = true;
         self.sync.rung.notify_all();
-        for shared in std::mem::take(&mut *write(&self.open)).into_values() {
+        for shared in std::mem::take(&mut *self.open.write()).into_values() {
             shared.close();
         }
         self.news.end();
     }
 }
 
-fn figures<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Figures {
+fn stats<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> ReplicaStats {
     engine
         .replica(database)
-        .map_or_else(Figures::default, |replica| {
+        .map_or_else(ReplicaStats::default, |replica| {
             let ((pending_blocks, pending_bytes), conflicts) =
                 (replica.pending(), replica.conflicts());
             let (meta, heads, ahead) = (*replica.meta(), replica.heads().len(), replica.ahead());
-            Figures {
+            ReplicaStats {
                 meta,
                 heads,
                 pending_blocks,
@@ -960,19 +963,5 @@ fn panicked() -> WriteError {
     }
 }
 
-/// A panic elsewhere leaves these small states whole: each is changed in one step.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn read<T>(lock: &RwLock<T>) -> std::sync::RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn write<T>(lock: &RwLock<T>) -> std::sync::RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
-#[path = "driver_tests.rs"]
 mod tests;

@@ -1,16 +1,9 @@
-//! The engine: one serialised path for everything that changes a database.
+//! Runs [`kvdb_proto::engine`] on threads and publishes its results to readers and replication.
 
-pub(crate) mod driver;
-pub mod history;
-mod join;
-pub mod machine;
-mod news;
-pub mod pace;
-pub mod port;
-pub mod queue;
+mod driver;
+mod events;
 pub(crate) mod shared;
-#[cfg(test)]
-pub(crate) mod tests;
 
+pub use crate::compat::engine_aliases::*;
 pub use driver::EngineHandle;
-pub use news::{Gathering, NewsFeed};
+pub use events::EventReceiver;

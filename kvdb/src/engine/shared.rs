@@ -1,19 +1,18 @@
 //! Database state that readers can access without calling the engine.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use crdt::{Changes, Dot, Meta, ReplicaId, VersionVector};
+use kvdb_proto::engine::history::{Ages, CheckSchedule, Peak, UnreplicatedBytes};
+use kvdb_proto::error::ReadError;
+use kvdb_proto::watch::{Recent, VvSum};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
-
-use super::history::{Ages, Looks, Peak, Unsafe};
-use crate::error::ReadError;
-use crate::watch::{Recent, VvSum};
 
 /// The figures of one open database after its last turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Figures {
+pub(crate) struct ReplicaStats {
     /// Clock, digest and counters.
     pub meta: Meta,
     /// Number of heads.
@@ -47,7 +46,7 @@ pub(crate) struct Shared {
 struct State {
     vv: VersionVector,
     sum: VvSum,
-    figures: Figures,
+    stats: ReplicaStats,
     /// For watchers; empty while there are none.
     recent: Recent,
 }
@@ -56,11 +55,11 @@ struct State {
 #[derive(Debug)]
 pub(crate) struct History {
     pub(crate) ages: Ages,
-    pub(crate) unsafe_bytes: Unsafe,
+    pub(crate) unsafe_bytes: UnreplicatedBytes,
     /// Bytes dropped since files were rewritten.
     pub(crate) garbage: u64,
     pub(crate) peak: Peak,
-    pub(crate) looks: Looks,
+    pub(crate) looks: CheckSchedule,
     /// The revision up to which everything was synced for the sake of other nodes.
     pub(crate) synced: u64,
 }
@@ -73,21 +72,21 @@ pub(crate) enum WaitEnd {
 }
 
 impl Shared {
-    pub(crate) fn new(vv: VersionVector, figures: Figures) -> Self {
+    pub(crate) fn new(vv: VersionVector, stats: ReplicaStats) -> Self {
         let history = History {
             ages: Ages::default(),
-            unsafe_bytes: Unsafe::unknown(figures.meta.history_bytes),
+            unsafe_bytes: UnreplicatedBytes::unknown(stats.meta.history_bytes),
             garbage: 0,
             peak: Peak::default(),
-            looks: Looks::default(),
+            looks: CheckSchedule::default(),
             synced: 0,
         };
         let sum = VvSum::of(&vv);
         let state = RwLock::new(State {
             vv,
             sum,
-            recent: Recent::new(figures.meta.revision, sum),
-            figures,
+            recent: Recent::new(stats.meta.revision, sum),
+            stats,
         });
         Self {
             state,
@@ -104,30 +103,30 @@ impl Shared {
     pub(crate) fn advance(
         &self,
         vv: &[(ReplicaId, u64)],
-        figures: Figures,
+        stats: ReplicaStats,
         changes: Option<Changes>,
     ) {
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write();
         for (replica, seq) in vv {
             let before = state.vv.get(replica);
             state.sum = state.sum.raised(replica, before, before.max(*seq));
             state.vv.raise(*replica, *seq);
         }
         let sum = state.sum;
-        state.recent.advance(figures.meta.revision, sum, changes);
-        state.figures = figures;
+        state.recent.advance(stats.meta.revision, sum, changes);
+        state.stats = stats;
         drop(state);
         self.signal();
     }
 
     /// The replica's state was replaced as a whole, and its log begins anew after this revision, which must be higher
     /// than any before: live watchers are told to list again.
-    pub(crate) fn reset(&self, vv: VersionVector, figures: Figures) {
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn reset(&self, vv: VersionVector, stats: ReplicaStats) {
+        let mut state = self.state.write();
         state.sum = VvSum::of(&vv);
         let sum = state.sum;
-        state.recent.reset(figures.meta.revision, sum);
-        (state.vv, state.figures) = (vv, figures);
+        state.recent.reset(stats.meta.revision, sum);
+        (state.vv, state.stats) = (vv, stats);
         drop(state);
         self.signal();
     }
@@ -136,12 +135,12 @@ impl Shared {
     pub(crate) fn unsafe_bytes(&self) -> u64 {
         self.history()
             .unsafe_bytes
-            .bytes(self.figures().meta.history_bytes)
+            .bytes(self.stats().meta.history_bytes)
     }
 
     /// What is known of the history, for a short look.
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 
     /// One watcher more.
@@ -152,11 +151,7 @@ impl Shared {
     /// One watcher less; with the last one the memory of changes goes.
     pub(crate) fn unwatch(&self) {
         if self.watchers.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.state
-                .write()
-                .unwrap_or_else(PoisonError::into_inner)
-                .recent
-                .clear();
+            self.state.write().recent.clear();
         }
     }
 
@@ -216,8 +211,8 @@ impl Shared {
         self.closed.load(Ordering::Acquire)
     }
 
-    pub(crate) fn figures(&self) -> Figures {
-        self.read(|state| state.figures)
+    pub(crate) fn stats(&self) -> ReplicaStats {
+        self.read(|state| state.stats)
     }
 
     pub(crate) fn vv(&self) -> VersionVector {
@@ -246,6 +241,6 @@ impl Shared {
     }
 
     fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+        look(&self.state.read())
     }
 }

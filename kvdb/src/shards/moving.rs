@@ -4,9 +4,10 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use crdt::DatabaseName;
+use kvdb_proto::format::shard_index::{Place, ShardIndex};
 use thiserror::Error;
 
-use super::notes::{Noted, Notes, Place};
+use super::index::IndexFile;
 use super::open::Stores;
 use crate::error::OpenError;
 use crate::options::NodeOptions;
@@ -23,7 +24,7 @@ pub enum MoveStep {
     /// In both directories; from now on it is served from the new one.
     Arrived,
     /// The data directory index records the new location.
-    Noted,
+    ShardIndex,
     /// In the new directory only.
     Left,
     /// The source data is removed.
@@ -150,8 +151,8 @@ pub fn move_database(
 }
 
 /// The notes, written anew as the catalogues are.
-fn known_places(stores: &Stores) -> Result<Option<Notes>, MoveError> {
-    let known = Noted::of_stores(
+fn known_places(stores: &Stores) -> Result<Option<IndexFile>, MoveError> {
+    let known = ShardIndex::of_stores(
         stores
             .open
             .iter()
@@ -160,7 +161,7 @@ fn known_places(stores: &Stores) -> Result<Option<Notes>, MoveError> {
     if stores.open.len() == 1 {
         return Ok(None);
     }
-    Notes::write(&stores.home, &known)
+    IndexFile::write(&stores.home, &known)
         .map(Some)
         .map_err(MoveError::Notes)
 }

@@ -2,19 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crdt::Signer;
+use kvdb_proto::format::shard_index::ShardIndex;
+use kvdb_proto::limits::MAX_SHARDS;
+use parking_lot::Mutex;
 
+use super::index::{self, IndexFile};
 use super::moving::finish;
-use super::notes::{self, Noted, Notes};
-use super::{Lost, Shard, Shards};
-use crate::backend::StoreSlot;
-use crate::backup;
+use super::{Lost, Shard, Shards, markers};
 use crate::engine::EngineHandle;
 use crate::error::OpenError;
-use crate::limits::MAX_SHARDS;
-use crate::store::{RocksStore, StoreError, StoreId, StoreOpenError, StoreOptions};
+use crate::store::{RocksStore, StoreError, StoreId, StoreOpenError, StoreOptions, StoreSlot};
 
 /// The stores of a node before their engines run.
 #[derive(Debug)]
@@ -45,10 +45,10 @@ impl Stores {
             .collect();
         check(&directories)?;
         let unreadable = |reason| OpenError::Notes {
-            path: notes::path(home),
+            path: index::path(home),
             reason,
         };
-        let before = notes::read(home).map_err(unreadable)?;
+        let before = index::read(home).map_err(unreadable)?;
         let known = before.is_some() || directories.len() > 1;
         let before = before.unwrap_or_default();
         let options = options.share(directories.len());
@@ -94,7 +94,7 @@ impl Stores {
 
     /// Every store that was there before must be there now, or be known to be lost: a directory that was taken out of the
     /// configuration, or a disk that was exchanged, is not to be taken for an empty one.
-    fn compare(&self, before: &Noted) -> Result<(), OpenError> {
+    fn compare(&self, before: &ShardIndex) -> Result<(), OpenError> {
         let here: BTreeSet<StoreId> = self.open.iter().map(|(_, store)| store.id()).collect();
         let lost: BTreeSet<StoreId> = self.lost.iter().map(|lost| lost.id).collect();
         for (id, directory) in before
@@ -111,7 +111,7 @@ impl Stores {
             if !all_there {
                 return Err(OpenError::MissingDirectory {
                     directory: directory.clone(),
-                    notes: notes::path(&self.home),
+                    notes: index::path(&self.home),
                 });
             }
         }
@@ -152,14 +152,15 @@ impl Stores {
             }));
         }
         let notes = if known {
-            let path = notes::path(&home);
+            let path = index::path(&home);
             let failed = |reason: String| OpenError::Notes {
                 path: path.clone(),
                 reason,
             };
-            let known = Noted::gather(&shards, &lost).map_err(|error| failed(error.to_string()));
+            let known =
+                ShardIndex::gather(&shards, &lost).map_err(|error| failed(error.to_string()));
             let written = known.and_then(|known| {
-                Notes::write(&home, &known).map_err(|error| failed(error.to_string()))
+                IndexFile::write(&home, &known).map_err(|error| failed(error.to_string()))
             });
             Some(written.inspect_err(|_| shards.iter().for_each(|shard| shard.engine.stop()))?)
         } else {
@@ -205,7 +206,7 @@ fn open_one(
     options: &StoreOptions,
 ) -> Result<RocksStore, OpenError> {
     let path = store_path(directory);
-    if !backup::finish_restore(directory) {
+    if !markers::finish_restore(directory) {
         return Err(OpenError::Unfinished {
             directory: directory.to_owned(),
         });
@@ -220,7 +221,8 @@ fn open_one(
         source,
     })?;
     let store = RocksStore::open(&path, options)?;
-    backup::clean(directory);
+    // If this fails, the next backup reports it.
+    let _ = markers::remove_checkpoint(&directory.join(markers::CHECKPOINT));
     Ok(store)
 }
 

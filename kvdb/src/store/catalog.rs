@@ -1,22 +1,23 @@
 //! The catalogue: which databases a store has, and under which numbers.
 
-mod entry;
-
 use crdt::DatabaseName;
 use rocksdb::WriteBatch;
 
-pub(super) use entry::{Arrival, Numbers};
-pub use entry::{DatabaseRecord, DatabaseState, StoreId};
+use super::error::Locate as _;
 
-use super::error::StoreError;
-use super::layout::{Family, Malformed, Writer};
-use super::rocks::Inner;
-use entry::{
+pub(super) use kvdb_proto::format::catalog::{Arrival, Numbers};
+pub use kvdb_proto::format::catalog::{DatabaseRecord, DatabaseState, StoreId};
+
+use kvdb_proto::format::catalog::{
     ARRIVAL, DATABASE, GENERATION, NEXT_NUMBER, REMAINDER, STORE, UNUSED_ROWS, arrival_key,
     database_key, generation_key, read_arrival, read_database, read_generation, read_name,
     read_next_number, read_remainder, read_store, read_unused, remainder_key, unused_key,
     write_arrival, write_database,
 };
+use kvdb_proto::format::layout::{Family, Malformed, Writer};
+
+use super::error::StoreError;
+use super::rocks::Inner;
 
 const FIRST_NUMBER: u32 = 1;
 

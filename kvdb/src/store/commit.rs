@@ -1,10 +1,10 @@
 //! Turns write sets into one batch.
 
 use crdt::{Expiry, HeadsChange, RowWrite, WriteSet};
+use kvdb_proto::format::layout::{self, Family, Writer};
 use rocksdb::{ColumnFamily, WriteBatch};
 
 use super::catalog::Numbers;
-use super::layout::{self, Family, Writer};
 use super::rocks::Inner;
 
 /// Buffers for keys and records, used for every record of a commit.

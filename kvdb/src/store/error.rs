@@ -1,13 +1,11 @@
 //! Store errors.
 
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
+use std::{fmt, io};
 
 use crdt::{DatabaseId, DatabaseName};
+use kvdb_proto::format::layout::{Family, Malformed};
 use thiserror::Error;
-
-use super::layout::Family;
 
 /// Why a store could not be opened. Nothing in the directory was changed, except where it says so.
 #[derive(Debug, Error)]
@@ -193,6 +191,21 @@ impl FailureKind {
     }
 }
 
+/// Adds the record's location to a decoding error.
+pub(super) trait Locate {
+    fn at(self, family: Family, key: &[u8]) -> StoreError;
+}
+
+impl Locate for Malformed {
+    fn at(self, family: Family, key: &[u8]) -> StoreError {
+        StoreError::Corrupt {
+            family,
+            key: RecordKey(key.to_vec()),
+            what: self.0,
+        }
+    }
+}
+
 impl From<rocksdb::Error> for StoreError {
     fn from(error: rocksdb::Error) -> Self {
         Self::RocksDb(Failure::of(error))
@@ -205,7 +218,7 @@ pub struct RecordKey(pub Vec<u8>);
 
 impl fmt::Display for RecordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(&self.0))
     }
 }
 

@@ -1,13 +1,13 @@
 //! A point-in-time view, readable from any thread, for sending snapshots.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crdt::limits::CHUNK_BYTES;
 use crdt::snapshot::{Piece, SnapshotReadError, read_piece};
 use crdt::{Cursor, DatabaseId, ReplicaState, View as _};
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use super::{RocksStore, StoreError};
@@ -18,7 +18,7 @@ const RECALL_LOOK: Duration = Duration::from_secs(1);
 /// A RocksDB snapshot owned by a dedicated thread, because it cannot move between threads. Until dropped, it keeps the store
 /// open and old data on disk.
 #[derive(Debug)]
-pub struct StandingRocks {
+pub struct ExportView {
     asks: Option<SyncSender<Ask>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -26,13 +26,13 @@ pub struct StandingRocks {
 #[derive(Debug)]
 enum Ask {
     State(SyncSender<ReplicaState>),
-    Read(Cursor, SyncSender<Result<Piece, StandingError>>),
+    Read(Cursor, SyncSender<Result<Piece, ExportError>>),
 }
 
 /// Why a standing view cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
-pub enum StandingError {
+pub enum ExportError {
     /// The store cannot read, or lacks a value.
     #[error(transparent)]
     Read(#[from] SnapshotReadError<StoreError>),
@@ -44,18 +44,18 @@ pub enum StandingError {
     Ended,
 }
 
-impl From<StoreError> for StandingError {
+impl From<StoreError> for ExportError {
     fn from(error: StoreError) -> Self {
         Self::Read(error.into())
     }
 }
 
-impl StandingRocks {
+impl ExportView {
     /// Opens a view of the state at some point during the call.
     ///
     /// # Errors
     /// The database is not in the store, or a thread cannot be spawned.
-    pub fn open(store: RocksStore, database: DatabaseId) -> Result<Self, StandingError> {
+    pub fn open(store: RocksStore, database: DatabaseId) -> Result<Self, ExportError> {
         let (asks, asked) = sync_channel(1);
         let (ready, opened) = sync_channel(1);
         let thread = std::thread::Builder::new()
@@ -66,8 +66,8 @@ impl StandingRocks {
                     let _ = ready.send(Err(error.into()));
                 }
             })
-            .map_err(|error| StandingError::Thread(error.to_string()))?;
-        opened.recv().map_err(|_| StandingError::Ended)??;
+            .map_err(|error| ExportError::Thread(error.to_string()))?;
+        opened.recv().map_err(|_| ExportError::Ended)??;
         Ok(Self {
             asks: Some(asks),
             thread: Mutex::new(Some(thread)),
@@ -78,7 +78,7 @@ impl StandingRocks {
     ///
     /// # Errors
     /// When its thread has ended.
-    pub fn state(&self) -> Result<ReplicaState, StandingError> {
+    pub fn state(&self) -> Result<ReplicaState, ExportError> {
         self.ask(Ask::State)
     }
 
@@ -86,22 +86,22 @@ impl StandingRocks {
     ///
     /// # Errors
     /// The store cannot be read.
-    pub fn read(&self, at: &Cursor) -> Result<Piece, StandingError> {
+    pub fn read(&self, at: &Cursor) -> Result<Piece, ExportError> {
         self.ask(|reply| Ask::Read(at.clone(), reply))?
     }
 
-    fn ask<T>(&self, ask: impl FnOnce(SyncSender<T>) -> Ask) -> Result<T, StandingError> {
+    fn ask<T>(&self, ask: impl FnOnce(SyncSender<T>) -> Ask) -> Result<T, ExportError> {
         let (reply, answer) = sync_channel(1);
-        let asks = self.asks.as_ref().ok_or(StandingError::Ended)?;
-        asks.send(ask(reply)).map_err(|_| StandingError::Ended)?;
-        answer.recv().map_err(|_| StandingError::Ended)
+        let asks = self.asks.as_ref().ok_or(ExportError::Ended)?;
+        asks.send(ask(reply)).map_err(|_| ExportError::Ended)?;
+        answer.recv().map_err(|_| ExportError::Ended)
     }
 }
 
 fn serve(
     store: &RocksStore,
     database: &DatabaseId,
-    ready: &SyncSender<Result<(), StandingError>>,
+    ready: &SyncSender<Result<(), ExportError>>,
     asked: &Receiver<Ask>,
 ) -> Result<(), StoreError> {
     let recalls = store.recalls();
@@ -114,7 +114,7 @@ fn serve(
             Ok(Ask::State(reply)) => _ = reply.send(state.clone()),
             Ok(Ask::Read(at, reply)) => {
                 _ = reply
-                    .send(read_piece(&view, &state, &at, CHUNK_BYTES).map_err(StandingError::from));
+                    .send(read_piece(&view, &state, &at, CHUNK_BYTES).map_err(ExportError::from));
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
@@ -123,15 +123,10 @@ fn serve(
     Ok(())
 }
 
-impl Drop for StandingRocks {
+impl Drop for ExportView {
     fn drop(&mut self) {
         drop(self.asks.take());
-        if let Some(thread) = self
-            .thread
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
-        {
+        if let Some(thread) = self.thread.lock().take() {
             // It ends with its last answer; the store is let go of when this returns.
             drop(thread.join());
         }

@@ -1,6 +1,6 @@
 //! The on-disk store: one RocksDB instance for many databases.
 //!
-//! `layout` defines the encoding, `directory` manages the non-RocksDB files, `rocks` wraps the instance, `catalog` lists its
+//! [`layout`] defines the encoding, `directory` manages the non-RocksDB files, `rocks` wraps the instance, `catalog` lists its
 //! databases, `commit` writes and `view` reads. No other module depends on RocksDB.
 
 mod catalog;
@@ -9,7 +9,6 @@ mod commit;
 mod directory;
 mod error;
 mod export;
-mod layout;
 mod migrate;
 mod moving;
 mod options;
@@ -17,24 +16,28 @@ mod reclaim;
 mod removal;
 mod rocks;
 mod salvage;
+mod slot;
 mod staging;
+mod verify;
 mod view;
 mod wal;
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use crdt::{Author, DatabaseId, DatabaseName, Dot, Durability, Meta, ReplicaId, Store, WriteSet};
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{DBRecoveryMode, ErrorKind, Range, WriteOptions};
 use tokio::sync::watch;
 
+pub use crate::compat::store_aliases::*;
 pub use catalog::{DatabaseRecord, DatabaseState, StoreId};
 pub use directory::STORE_FORMAT;
 pub use error::{Failure, FailureKind, RecordKey, StoreError, StoreOpenError};
-pub use export::{StandingError, StandingRocks};
-pub use layout::Family;
+pub use export::{ExportError, ExportView};
+pub use kvdb_proto::format::layout::Family;
 pub use options::StoreOptions;
 pub(crate) use options::allowed_files;
 pub use reclaim::{DiskUse, Reclaim};
@@ -42,17 +45,21 @@ pub use reclaim::{DiskUse, Reclaim};
 pub use salvage::RawRecord;
 pub(crate) use salvage::SalvageError;
 pub use salvage::{SavedSibling, Unreadable};
+pub(crate) use slot::StoreSlot;
 pub use view::RocksView;
 
-use crate::engine::port::LogChunk;
+use kvdb_proto::engine::types::LogChunk;
+use kvdb_proto::format::layout;
+use kvdb_proto::format::wal::LogCondition;
+
 use catalog::Numbers;
 use commit::Assembly;
 use directory::{Directory, Stage};
+use error::Locate as _;
 use migrate::{MIGRATIONS, Migration};
 use options::{Files, Logs};
 use rocks::{Inner, Rocks};
 use staging::Switches;
-use wal::LogCondition;
 
 /// Databases on disk. Cloning is cheap; the files are closed with the last clone.
 ///
@@ -193,7 +200,7 @@ impl RocksStore {
 
     /// Removes the rows that are being built: nobody will join them in a store that refuses writes, and its disk may be full.
     pub(crate) fn stop_building(&self) {
-        self.0.inner.workshop().forget_all(self.path());
+        self.0.inner.staging_area().forget_all(self.path());
     }
 
     /// Changes when that is done from now on.
@@ -237,11 +244,7 @@ impl RocksStore {
         name: &DatabaseName,
         at_least: u64,
     ) -> Result<DatabaseRecord, StoreError> {
-        let _creating = self
-            .0
-            .creating
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _creating = self.0.creating.lock();
         if let Some(record) = catalog::find(&self.0.inner, name)? {
             return Ok(record);
         }
@@ -249,18 +252,13 @@ impl RocksStore {
         self.0
             .numbers
             .write()
-            .unwrap_or_else(PoisonError::into_inner)
             .insert(record.id, Arc::new(record.numbers()));
         Ok(record)
     }
 
     /// The number of databases.
     pub(crate) fn count(&self) -> usize {
-        self.0
-            .numbers
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .len()
+        self.0.numbers.read().len()
     }
 
     /// All databases in order of name.
@@ -305,11 +303,7 @@ impl RocksStore {
     /// When the database is not in this store.
     pub fn snapshot(&self, database: &DatabaseId) -> Result<RocksView<'_>, StoreError> {
         // Under the lock, so that no switch of rows comes between numbers and snapshot.
-        let all = self
-            .0
-            .numbers
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.numbers.read();
         Ok(RocksView::pinned(
             &self.0.inner,
             numbers_of(&all, database)?,
@@ -391,14 +385,7 @@ impl RocksStore {
     }
 
     fn numbers(&self, database: &DatabaseId) -> Result<Arc<Numbers>, StoreError> {
-        numbers_of(
-            &self
-                .0
-                .numbers
-                .read()
-                .unwrap_or_else(PoisonError::into_inner),
-            database,
-        )
+        numbers_of(&self.0.numbers.read(), database)
     }
 }
 
@@ -431,12 +418,7 @@ impl Store for RocksStore {
         }
         // No number is given twice.
         let building = writes.iter().any(|set| !set.snapshot.is_empty());
-        let _creating = building.then(|| {
-            self.0
-                .creating
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        });
+        let _creating = building.then(|| self.0.creating.lock());
         let numbers = writes
             .iter()
             .map(|set| self.numbers(&set.database))
@@ -446,14 +428,14 @@ impl Store for RocksStore {
         let mut switches = Switches::default();
         for (set, numbers) in writes.iter().zip(&numbers) {
             if !set.snapshot.is_empty() {
-                let done = inner.workshop().run(
+                let done = inner.staging_area().run(
                     (**numbers, self.path()),
                     &set.snapshot,
                     &mut assembly,
                     &mut switches,
                 );
                 // No join goes on with what was built, and that may be what has filled the disk.
-                done.inspect_err(|_| inner.workshop().forget(numbers.number, self.path()))?;
+                done.inspect_err(|_| inner.staging_area().forget(numbers.number, self.path()))?;
             }
             assembly.set(set, **numbers);
         }
@@ -463,20 +445,16 @@ impl Store for RocksStore {
             inner.write(assembly.batch, &options)?;
         } else {
             // Whoever begins to read sees all of the old state or all of the new one.
-            let mut current = self
-                .0
-                .numbers
-                .write()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut current = self.0.numbers.write();
             inner.write(assembly.batch, &options)?;
             for (set, old) in writes.iter().zip(numbers) {
                 if let Some(new) = switches.of(old.number) {
                     current.insert(set.database, Arc::new(new));
-                    inner.workshop().switched(old);
+                    inner.staging_area().switched(old);
                 }
             }
         }
-        if let Err(error) = inner.workshop().collect(inner) {
+        if let Err(error) = inner.staging_area().collect(inner) {
             // What was to be written is.
             tracing::warn!(%error, "cannot remove unreferenced rows; they will be removed at the next start");
         }

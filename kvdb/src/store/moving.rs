@@ -1,18 +1,18 @@
 //! Moves a database between stores. After each step it is complete in exactly one catalogue.
 
 use std::ops::ControlFlow;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use crdt::DatabaseName;
+use kvdb_proto::format::layout::{self, Family};
+use kvdb_proto::limits::BUILD_BATCH_BYTES;
 use rocksdb::{WriteBatch, WriteOptions};
 
 use super::catalog::{self, Arrival, Numbers};
-use super::error::StoreError;
-use super::layout::{self, Family};
+use super::error::{Locate as _, StoreError};
 use super::removal::{FAMILIES, number_of};
 use super::rocks::Inner;
 use super::{DatabaseRecord, RocksStore, StoreId};
-use crate::limits::BUILD_BATCH_BYTES;
 
 /// A record without the number that its key begins with, and its bytes.
 type Pair = (Vec<u8>, Vec<u8>);
@@ -51,11 +51,7 @@ impl RocksStore {
         record: &DatabaseRecord,
         on_bytes: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<Option<Copied>, StoreError> {
-        let _creating = self
-            .0
-            .creating
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _creating = self.0.creating.lock();
         let (here, there) = (&self.0.inner, &from.0.inner);
         // Of one with a damaged entry nothing would be found, and an empty one would arrive.
         from.numbers(&record.id)?;
@@ -97,11 +93,7 @@ impl RocksStore {
     /// Takes a copy into the catalogue, in one synced write.
     pub(crate) fn arrive(&self, copied: &Copied) -> Result<Arrived, StoreError> {
         let record = catalog::arrive(&self.0.inner, &copied.0, self.0.id)?;
-        let mut all = self
-            .0
-            .numbers
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.numbers.write();
         all.insert(record.id, Arc::new(record.numbers()));
         Ok(Arrived {
             arrival: Arrival {
@@ -127,11 +119,7 @@ impl RocksStore {
             return Ok(());
         };
         catalog::unlink_moved(&self.0.inner, &record)?;
-        self.0
-            .numbers
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&record.id);
+        self.0.numbers.write().remove(&record.id);
         Ok(())
     }
 

@@ -3,12 +3,11 @@
 use std::sync::OnceLock;
 use std::thread;
 
-use rocksdb::{BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, Options};
-
-use super::layout::Family;
-use crate::limits::{
+use kvdb_proto::format::layout::Family;
+use kvdb_proto::limits::{
     MAX_INLINE_VALUE_BYTES, MAX_STORE_OPEN_FILES, MIN_STORE_OPEN_FILES, ROW_MEMTABLES,
 };
+use rocksdb::{BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, Options};
 
 const MIB: usize = 1 << 20;
 

@@ -1,14 +1,14 @@
 //! Disk usage and space reclamation.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use crdt::DatabaseId;
+use kvdb_proto::format::layout::{self, Family};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
+use super::RocksStore;
+use super::catalog::{self, Numbers};
 use super::error::StoreError;
-use super::layout::{self, Family};
-use super::{RocksStore, catalog, catalog::Numbers};
 
 /// Disk usage in bytes by category, across all databases in a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -43,11 +43,7 @@ impl RocksStore {
     pub fn reclaim(&self, database: &DatabaseId, what: Reclaim) -> Result<(), StoreError> {
         let numbers = self.numbers(database)?;
         // One at a time: they share the disk, and an option.
-        let _one = self
-            .0
-            .reclaiming
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _one = self.0.reclaiming.lock();
         for family in [Family::Blocks, Family::Log] {
             self.rewrite(family, *numbers);
         }
@@ -70,7 +66,7 @@ impl RocksStore {
 
     /// Ends rewriting under way, and all to come: the store is about to be closed.
     pub(crate) fn stop_reclaiming(&self) {
-        if !self.0.stopping.swap(true, Ordering::AcqRel) && self.0.reclaiming.try_lock().is_err() {
+        if !self.0.stopping.swap(true, Ordering::AcqRel) && self.0.reclaiming.is_locked() {
             self.0.inner.rocks().cancel_all_background_work(false);
         }
     }

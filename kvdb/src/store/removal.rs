@@ -1,17 +1,17 @@
 //! Dropping databases: unlinked first, removed afterwards.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use crdt::{DatabaseId, DatabaseName};
+use kvdb_proto::format::layout::{self, Family};
+use kvdb_proto::limits::{DROP_PIECE_BYTES, DROP_PIECE_RECORDS, MAX_DROPPED_GENERATIONS};
 use rocksdb::{CompactOptions, WriteBatch};
 
 use super::catalog::{self, Numbers};
 use super::error::StoreError;
-use super::layout::{self, Family};
 use super::rocks::Inner;
 use super::{DatabaseRecord, RocksStore};
-use crate::limits::{DROP_PIECE_BYTES, DROP_PIECE_RECORDS, MAX_DROPPED_GENERATIONS};
 
 /// The families that hold a database's records.
 pub(super) const FAMILIES: [Family; 9] = [
@@ -60,21 +60,16 @@ impl RocksStore {
         name: &DatabaseName,
         unlink: impl FnOnce(&Inner, &DatabaseRecord) -> Result<(), StoreError>,
     ) -> Result<Option<DatabaseRecord>, StoreError> {
-        let _creating = self
-            .0
-            .creating
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _creating = self.0.creating.lock();
         let Some(record) = catalog::find(&self.0.inner, name)? else {
             return Ok(None);
         };
         unlink(&self.0.inner, &record)?;
-        self.0.inner.workshop().forget(record.number, self.path());
         self.0
-            .numbers
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&record.id);
+            .inner
+            .staging_area()
+            .forget(record.number, self.path());
+        self.0.numbers.write().remove(&record.id);
         Ok(Some(record))
     }
 
@@ -87,18 +82,13 @@ impl RocksStore {
     /// # Durability
     /// On disk when this returns. A crash leaves what was there or the empty one.
     pub(crate) fn begin_anew(&self, record: &DatabaseRecord) -> Result<(), StoreError> {
-        let _creating = self
-            .0
-            .creating
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        self.0.inner.workshop().forget(record.number, self.path());
+        let _creating = self.0.creating.lock();
+        self.0
+            .inner
+            .staging_area()
+            .forget(record.number, self.path());
         let record = catalog::begin_anew(&self.0.inner, record)?;
-        let mut all = self
-            .0
-            .numbers
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.numbers.write();
         all.insert(record.id, Arc::new(record.numbers()));
         Ok(())
     }
@@ -109,12 +99,8 @@ impl RocksStore {
     /// When the store cannot read or write; what is left is removed another time.
     pub fn remove_dropped(&self) -> Result<(), StoreError> {
         // One at a time, so that nothing is removed twice.
-        let _one = self
-            .0
-            .reclaiming
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        self.0.inner.workshop().collect(&self.0.inner)?;
+        let _one = self.0.reclaiming.lock();
+        self.0.inner.staging_area().collect(&self.0.inner)?;
         for numbers in catalog::remainders(&self.0.inner)? {
             let mut large = Vec::new();
             for family in FAMILIES {
@@ -195,11 +181,7 @@ impl RocksStore {
 
     /// Forgets which names were dropped, so that any generation of them can be created again.
     pub(crate) fn forget_drops(&self) -> Result<(), StoreError> {
-        let _creating = self
-            .0
-            .creating
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _creating = self.0.creating.lock();
         catalog::forget_generations(&self.0.inner)
     }
 

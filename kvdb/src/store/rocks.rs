@@ -4,14 +4,14 @@ use std::ops::Range;
 use std::sync::OnceLock;
 
 use crdt::Order;
+use kvdb_proto::format::layout::{Family, Malformed};
 use rocksdb::{
     ColumnFamily, DBRawIteratorWithThreadMode, DBWithThreadMode, ReadOptions, SingleThreaded,
     WriteBatch, WriteOptions,
 };
 
-use super::error::{Failure, FailureKind, StoreError};
-use super::layout::{Family, Malformed};
-use super::staging::Workshop;
+use super::error::{Failure, FailureKind, Locate as _, StoreError};
+use super::staging::StagingArea;
 
 /// All column families are opened at the start, so handles need no lock.
 pub(super) type Rocks = DBWithThreadMode<SingleThreaded>;
@@ -23,7 +23,7 @@ pub(super) struct Inner {
     rocks: Rocks,
     read: ReadOptions,
     poison: OnceLock<Failure>,
-    workshop: Workshop,
+    staging_area: StagingArea,
 }
 
 impl Inner {
@@ -32,13 +32,13 @@ impl Inner {
             rocks,
             read: ReadOptions::default(),
             poison: OnceLock::new(),
-            workshop: Workshop::default(),
+            staging_area: StagingArea::default(),
         }
     }
 
     /// Rows that are being built.
-    pub(super) fn workshop(&self) -> &Workshop {
-        &self.workshop
+    pub(super) fn staging_area(&self) -> &StagingArea {
+        &self.staging_area
     }
 
     pub(super) fn rocks(&self) -> &Rocks {

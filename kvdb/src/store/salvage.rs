@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use crdt::{DatabaseId, Dot, Expiry, Key, Order, Projection, Row, Stamp, View as _};
+use kvdb_proto::format::layout::{self, Family};
 use rocksdb::{IteratorMode, WriteBatch, WriteOptions};
 
 use super::RocksStore;
 use super::error::StoreError;
-use super::layout::{self, Family};
 
 /// A sibling salvaged from a possibly corrupt store.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,20 +6,21 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use crdt::{Dot, Expiry, Key, LogEntry, Row, SnapshotWrite};
+use kvdb_proto::format::layout::{self, Family, Malformed, Writer};
+use kvdb_proto::limits::{BUILD_BATCH_BYTES, BUILD_FILE_BYTES};
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{IngestExternalFileOptions, SstFileWriter, WriteBatch, WriteOptions};
 
 use super::catalog::{self, Numbers, StoreId};
 use super::commit::Assembly;
-use super::error::StoreError;
-use super::layout::{self, Family, Malformed, Writer};
+use super::error::{Locate as _, StoreError};
 use super::options::row_files;
 use super::rocks::Inner;
-use crate::limits::{BUILD_BATCH_BYTES, BUILD_FILE_BYTES};
 
 /// Files of rows that were not taken in yet.
 const BUILDING: &str = "building";
@@ -28,13 +29,13 @@ const RECORDS_WAITING: usize = 4;
 
 /// Rows being built, for each database by its number, and row numbers that are not in use any more.
 #[derive(Default)]
-pub(super) struct Workshop {
+pub(super) struct StagingArea {
     built: Mutex<BTreeMap<u32, Built>>,
     /// Row numbers to be emptied once nobody reads them.
     garbage: Mutex<Vec<Arc<Numbers>>>,
 }
 
-impl std::fmt::Debug for Workshop {
+impl std::fmt::Debug for StagingArea {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Workshop")
     }
@@ -140,7 +141,7 @@ impl Switches {
     }
 }
 
-impl Workshop {
+impl StagingArea {
     /// Does the steps of one write set: what belongs to the atomic batch is added to it, the rest is done at once.
     pub(super) fn run(
         &self,
@@ -177,7 +178,7 @@ impl Workshop {
                         files: Files::begin(directory, rows)?,
                         sealed: false,
                     };
-                    lock(&self.built).insert(number, built);
+                    self.built.lock().insert(number, built);
                 }
                 SnapshotWrite::Value { key, dot, value } => {
                     apart.put(self.rows(number)?, key, dot, value)?
@@ -187,7 +188,7 @@ impl Workshop {
                 }
                 SnapshotWrite::Append(rows) => self.append(number, rows, &mut apart)?,
                 SnapshotWrite::Seal => {
-                    let mut built = lock(&self.built);
+                    let mut built = self.built.lock();
                     let built = built.get_mut(&number).ok_or(NOTHING_BUILT)?;
                     let files = built.files.end()?;
                     if !files.is_empty() {
@@ -219,7 +220,8 @@ impl Workshop {
 
     /// The number under which a database's rows are being built.
     fn rows(&self, number: u32) -> Result<u32, StoreError> {
-        lock(&self.built)
+        self.built
+            .lock()
             .get(&number)
             .map(|built| built.rows)
             .ok_or(NOTHING_BUILT)
@@ -227,7 +229,8 @@ impl Workshop {
 
     /// The number of rows that can be read.
     pub(super) fn sealed(&self, number: u32) -> Option<u32> {
-        lock(&self.built)
+        self.built
+            .lock()
             .get(&number)
             .filter(|built| built.sealed)
             .map(|built| built.rows)
@@ -239,7 +242,7 @@ impl Workshop {
         rows: &[(Key, Row)],
         apart: &mut Apart<'_>,
     ) -> Result<(), StoreError> {
-        let mut all = lock(&self.built);
+        let mut all = self.built.lock();
         let built = all.get_mut(&number).ok_or(NOTHING_BUILT)?;
         let (mut key, mut record) = (
             Writer::with_capacity(1 << 7),
@@ -268,7 +271,7 @@ impl Workshop {
 
     /// The rows that were being built of the database with this number are not wanted.
     pub(super) fn forget(&self, number: u32, directory: &Path) {
-        let built = lock(&self.built).remove(&number);
+        let built = self.built.lock().remove(&number);
         if let Some(mut built) = built {
             // Some files are there even if they could not be written.
             drop(built.files.end());
@@ -282,7 +285,7 @@ impl Workshop {
 
     /// No rows that were being built are wanted.
     pub(super) fn forget_all(&self, directory: &Path) {
-        let numbers: Vec<u32> = lock(&self.built).keys().copied().collect();
+        let numbers: Vec<u32> = self.built.lock().keys().copied().collect();
         for number in numbers {
             self.forget(number, directory);
         }
@@ -290,17 +293,17 @@ impl Workshop {
 
     /// The switch is written: the old rows go once nobody reads them.
     pub(super) fn switched(&self, old: Arc<Numbers>) {
-        lock(&self.built).remove(&old.number);
+        self.built.lock().remove(&old.number);
         self.discard(old);
     }
 
     fn discard(&self, numbers: Arc<Numbers>) {
-        lock(&self.garbage).push(numbers);
+        self.garbage.lock().push(numbers);
     }
 
     /// Empties row numbers that nobody reads any more. Whoever reads one holds its `Arc`.
     pub(super) fn collect(&self, inner: &Inner) -> Result<(), StoreError> {
-        let mut garbage = lock(&self.garbage);
+        let mut garbage = self.garbage.lock();
         if garbage.is_empty() {
             return Ok(());
         }
@@ -458,8 +461,4 @@ impl Assembly<'_> {
         self.put(self.inner.family(Family::Log));
         catalog::switch_rows(self.inner, &mut self.batch, number, rows, store)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -8,12 +8,12 @@ use crdt::{
     ReplicaId, ReplicaState, RequestId, RequestRecord, Row, Staged, Stamp, StoredBlock, View,
     WallTime,
 };
+use kvdb_proto::engine::types::LogChunk;
+use kvdb_proto::format::layout::{self, Family, Malformed, StateRecord, Writer};
 
 use super::catalog::Numbers;
-use super::error::StoreError;
-use super::layout::{self, Family, Malformed, StateRecord, Writer};
+use super::error::{Locate as _, StoreError};
 use super::rocks::{Inner, Snapshot};
-use crate::engine::port::LogChunk;
 
 /// Room for most keys of records, so that building one allocates once.
 const KEY_CAPACITY: usize = 128;
@@ -405,7 +405,7 @@ impl View for RocksView<'_> {
     fn built(&self, key: &Key) -> Result<Row, StoreError> {
         let rows = self
             .inner
-            .workshop()
+            .staging_area()
             .sealed(self.numbers.number)
             .ok_or(StoreError::NothingBuilt)?;
         let row = self.get(

@@ -3,10 +3,11 @@
 use std::fs;
 
 use crdt::{Durability, Key, Row, SnapshotWrite, Step, Store as _, View as _};
+use kvdb_proto::format::layout;
 use tempfile::TempDir;
 
 use super::{Fixture, key, name, open};
-use crate::store::{Family, RocksStore, StoreError, StoreOptions, layout};
+use crate::store::{Family, RocksStore, StoreError, StoreOptions};
 
 impl Fixture {
     fn build(&mut self, writes: Vec<SnapshotWrite>) -> Result<(), StoreError> {
@@ -80,7 +81,8 @@ fn with_a_database_goes_what_was_being_built_of_it() {
             .unwrap();
         let store = &fixture.store;
         let record = store.find_database(&name("demo")).unwrap().unwrap();
-        let range = layout::number_range(store.0.inner.workshop().sealed(record.number).unwrap());
+        let range =
+            layout::number_range(store.0.inner.staging_area().sealed(record.number).unwrap());
         let built = || {
             store
                 .0

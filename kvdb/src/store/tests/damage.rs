@@ -4,10 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crdt::{DatabaseId, Store as _, View as _};
+use kvdb_proto::format::wal::LogCondition;
 use tempfile::TempDir;
 
 use super::{Fixture, Writer, key, open};
-use crate::store::wal::{LogCondition, condition};
+use crate::store::wal::condition;
 use crate::store::{RocksStore, StoreOpenError, StoreOptions};
 
 /// A closed store whose last log holds `puts` puts.

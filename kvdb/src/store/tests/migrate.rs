@@ -2,9 +2,10 @@
 
 use std::fs;
 
+use kvdb_proto::format::layout::Family;
+
 use super::*;
 use crate::store::error::{Failure, FailureKind, StoreOpenError};
-use crate::store::layout::Family;
 use crate::store::migrate::Migration;
 use crate::store::rocks::Inner;
 

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use crdt::{
     Effect, Input, KeyRange, Order, Prefix, Projection, RequestId, Source, Store as _, View,
 };
+use kvdb_proto::format::layout;
 use tempfile::TempDir;
 
 use super::{Fixture, Writer, key, open, put};
-use crate::store::{FailureKind, Family, RocksStore, StoreError, layout};
+use crate::store::{FailureKind, Family, RocksStore, StoreError};
 
 fn keys<V: View>(view: &V, prefix: &str, order: Order) -> Vec<String> {
     let range = KeyRange::of(&Prefix::parse(prefix).unwrap());

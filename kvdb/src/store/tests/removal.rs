@@ -1,11 +1,12 @@
 //! Dropped databases and what is left of them.
 
 use crdt::{Change, Expiry, RequestId, Store as _};
+use kvdb_proto::format::layout;
 use rocksdb::FlushOptions;
 use tempfile::TempDir;
 
 use super::{Writer, name, open};
-use crate::store::{Family, RocksStore, layout};
+use crate::store::{Family, RocksStore};
 
 fn records(store: &RocksStore, family: Family, number: u32) -> usize {
     store

@@ -1,11 +1,11 @@
 //! Damage of every kind, done to records behind the store's back, is named.
 
 use crdt::Dot;
+use kvdb_proto::format::layout::{Family, Writer as Record};
+use kvdb_proto::verify::Damage;
 use rocksdb::WriteBatch;
 
 use super::*;
-use crate::store::layout::{Family, Writer as Record};
-use crate::verify::Damage;
 
 fn damaged(damage: impl Fn(&Fixture, &mut WriteBatch)) -> Vec<Damage> {
     let mut fixture = Fixture::new();

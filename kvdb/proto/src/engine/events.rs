@@ -1,0 +1,276 @@
+//! Engine events for replication, coalesced until read so that a slow network never delays the engine.
+
+use std::collections::BTreeMap;
+
+use crdt::{DatabaseId, Meta, ReplicaId, Store, View as _};
+
+use super::machine::{Advance, Engine, Entries, TurnOutcome, whole_vv};
+use super::types::{EngineEvent, Progress, SnapshotOutcome};
+use crate::limits::MAX_SEALED_NEWS_BYTES;
+
+/// Unread engine events, coalesced across turns.
+#[derive(Debug, Default)]
+pub struct EventBuffer {
+    news: Vec<Item>,
+    /// For each database the item that further progress joins.
+    last: BTreeMap<DatabaseId, usize>,
+}
+
+#[derive(Debug)]
+enum Item {
+    Opened(DatabaseId, Coalesced),
+    Advanced(DatabaseId, Coalesced),
+    Snapshot(DatabaseId, SnapshotOutcome),
+    Closed(DatabaseId),
+}
+
+#[derive(Debug, Default)]
+struct Coalesced {
+    vv: BTreeMap<ReplicaId, u64>,
+    durable: BTreeMap<ReplicaId, u64>,
+    floors: BTreeMap<ReplicaId, u64>,
+    progress: Progress,
+    sealed_bytes: usize,
+}
+
+impl EventBuffer {
+    /// Records an opened database with its full state.
+    pub fn opened<S: Store>(&mut self, engine: &Engine<S>, database: DatabaseId) {
+        self.last.insert(database, self.news.len());
+        let mut coalesced = Coalesced::default();
+        let staged = engine.store().view(&database).and_then(|view| view.staged()).unwrap_or_else(|error| {
+            tracing::warn!(%database, %error, "cannot read the staged snapshot; restarting the transfer");
+            None
+        });
+        coalesced.merge(Progress {
+            staged,
+            ..whole_progress(engine, &database)
+        });
+        self.news.push(Item::Opened(database, coalesced));
+    }
+
+    /// Records the outcome of a turn.
+    pub fn turn<S: Store>(&mut self, engine: &Engine<S>, outcome: &TurnOutcome) {
+        for database in &outcome.opened {
+            self.opened(engine, *database);
+        }
+        for Advance {
+            database,
+            vv,
+            floors,
+            meta,
+            sealed,
+            ..
+        } in &outcome.advanced
+        {
+            let progress = Progress {
+                vv: vv.clone(),
+                floors: floors.clone(),
+                revision: meta.revision,
+                digest: meta.digest,
+                heads_hash: heads_hash(engine, database),
+                sealed: sealed.clone(),
+                ..Progress::default()
+            };
+            self.advanced(*database, progress);
+        }
+        self.synced(&outcome.durable);
+        self.news.extend(
+            outcome
+                .snapshots
+                .iter()
+                .map(|(database, outcome)| Item::Snapshot(*database, outcome.clone())),
+        );
+        for database in outcome.replaced.iter().chain(&outcome.renewed) {
+            // A session is one replica's: peers must not go on by what they knew of the other one.
+            self.news.push(Item::Closed(*database));
+            self.opened(engine, *database);
+        }
+        for database in &outcome.closed {
+            self.last.remove(database);
+            self.news.push(Item::Closed(*database));
+        }
+    }
+
+    /// A sync has brought these entries to disk.
+    pub fn synced(&mut self, covered: &Entries) {
+        for (database, durable) in covered {
+            let durable = durable
+                .iter()
+                .map(|(replica, seq)| (*replica, *seq))
+                .collect();
+            self.advanced(
+                *database,
+                Progress {
+                    durable,
+                    ..Progress::default()
+                },
+            );
+        }
+    }
+
+    /// Whether there is nothing new.
+    pub fn is_empty(&self) -> bool {
+        self.news.is_empty()
+    }
+
+    /// Drains the pending events.
+    pub fn take(&mut self) -> Vec<EngineEvent> {
+        self.last.clear();
+        std::mem::take(&mut self.news)
+            .into_iter()
+            .map(Item::into_event)
+            .collect()
+    }
+
+    fn advanced(&mut self, database: DatabaseId, progress: Progress) {
+        let at = self.last.get(&database).copied();
+        match at.and_then(|at| self.news.get_mut(at)) {
+            Some(Item::Opened(_, coalesced) | Item::Advanced(_, coalesced)) => {
+                coalesced.merge(progress)
+            }
+            _ => {
+                self.last.insert(database, self.news.len());
+                let mut coalesced = Coalesced::default();
+                coalesced.merge(progress);
+                self.news.push(Item::Advanced(database, coalesced));
+            }
+        }
+    }
+}
+
+/// All of a database, as for a consumer that knows nothing yet.
+fn whole_progress<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Progress {
+    let meta = engine
+        .replica(database)
+        .map_or_else(Meta::default, |replica| *replica.meta());
+    Progress {
+        vv: whole_vv(engine, database).iter().collect(),
+        durable: engine.durable(database),
+        floors: engine
+            .replica(database)
+            .map(|replica| replica.floors().iter().collect())
+            .unwrap_or_default(),
+        revision: meta.revision,
+        digest: meta.digest,
+        heads_hash: heads_hash(engine, database),
+        ..Progress::default()
+    }
+}
+
+fn heads_hash<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> [u8; 32] {
+    engine
+        .replica(database)
+        .map_or([0; 32], |replica| replica.heads().hash())
+}
+
+impl Item {
+    fn into_event(self) -> EngineEvent {
+        match self {
+            Self::Opened(database, coalesced) => {
+                EngineEvent::Opened(database, coalesced.into_progress())
+            }
+            Self::Advanced(database, coalesced) => {
+                EngineEvent::Advanced(database, coalesced.into_progress())
+            }
+            Self::Snapshot(database, outcome) => EngineEvent::Snapshot(database, outcome),
+            Self::Closed(database) => EngineEvent::Closed(database),
+        }
+    }
+}
+
+impl Coalesced {
+    fn merge(&mut self, progress: Progress) {
+        self.vv.extend(progress.vv);
+        for (replica, seq) in progress.durable {
+            // A sync beside the engine may report after a later one.
+            let entry = self.durable.entry(replica).or_default();
+            *entry = (*entry).max(seq);
+        }
+        self.floors.extend(progress.floors);
+        // A report of durability only carries no figures.
+        if progress.revision >= self.progress.revision {
+            self.progress.revision = progress.revision;
+            self.progress.digest = progress.digest;
+            self.progress.heads_hash = progress.heads_hash;
+        }
+        if progress.staged.is_some() {
+            self.progress.staged = progress.staged;
+        }
+        for block in progress.sealed {
+            let bytes = block.bytes().len();
+            if self.sealed_bytes + bytes > MAX_SEALED_NEWS_BYTES {
+                self.progress.sealed_overflow = true;
+            } else {
+                self.sealed_bytes += bytes;
+                self.progress.sealed.push(block);
+            }
+        }
+    }
+
+    fn into_progress(self) -> Progress {
+        Progress {
+            vv: self.vv.into_iter().collect(),
+            durable: self.durable.into_iter().collect(),
+            floors: self.floors.into_iter().collect(),
+            ..self.progress
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crdt::{Author, Block, Change, Draft, Ed25519Signer, Key, Op, Signer as _, Stamp};
+
+    use super::*;
+
+    fn block(len: usize) -> Block {
+        let signer = Ed25519Signer::from_seed([1; 32]);
+        let author = Author {
+            public_key: signer.public_key(),
+            nonce: 1,
+        };
+        let change = Change::Put {
+            value: vec![0; len].into(),
+            expiry: None,
+        };
+        let op = Op {
+            key: Key::parse("/k").unwrap(),
+            change,
+            superseded: Vec::new(),
+            kept: Vec::new(),
+        };
+        let (database, stamp) = (DatabaseId([1; 32]), Stamp(1));
+        let draft = Draft {
+            database,
+            author,
+            seq: 1,
+            stamp,
+            parents: Vec::new(),
+            ops: vec![op],
+            answers: Vec::new(),
+        };
+        Block::seal(draft, &signer).unwrap()
+    }
+
+    #[test]
+    fn own_blocks_are_kept_for_gossip_up_to_a_limit() {
+        let first = block(500_000);
+        let wrapping = first.bytes().len() - 500_000;
+        let left = MAX_SEALED_NEWS_BYTES - first.bytes().len() - wrapping;
+        for (len, kept, overflow) in [(left, 2, false), (left + 1, 1, true)] {
+            let mut coalesced = Coalesced::default();
+            coalesced.merge(Progress {
+                sealed: vec![first.clone(), block(len)],
+                ..Progress::default()
+            });
+            assert_eq!(
+                (
+                    coalesced.progress.sealed.len(),
+                    coalesced.progress.sealed_overflow
+                ),
+                (kept, overflow)
+            );
+        }
+    }
+}

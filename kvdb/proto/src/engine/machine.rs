@@ -1,0 +1,899 @@
+//! Group commit: each turn combines queued work into one atomic batch and at most one sync. Uses no threads, clocks or
+//! sockets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use crdt::limits::MAX_JOIN_ROWS;
+use crdt::mutation::{Mutation, active};
+use crdt::snapshot::{Purpose, SnapshotJoin};
+use crdt::{
+    Author, Block, BlockHash, Changes, Committed, DatabaseId, Dot, Durability, Effect, Env, Input,
+    LocalOp, LocalWrite, Meta, PendingLimits, Replica, ReplicaId, RequestId, Signer, SnapshotWrite,
+    Source, Stamp, Step, Store, Token, Turn, VersionVector, View, WallTime,
+};
+
+use super::join::Staging;
+use super::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
+use crate::limits::MAX_WRITERS_KEPT;
+
+/// One piece of work for a turn.
+#[derive(Debug)]
+pub enum Work {
+    /// A local write.
+    Write {
+        /// The database.
+        database: DatabaseId,
+        /// The ops of the batch.
+        ops: Vec<LocalOp>,
+        /// The caller's id of the write, so that a retry is recognised.
+        request: Option<RequestId>,
+        /// Whether the commit must be on disk before the reply.
+        durability: Durability,
+    },
+    /// Verified blocks from a peer.
+    Blocks {
+        /// The database.
+        database: DatabaseId,
+        /// The blocks.
+        blocks: Vec<Block>,
+        /// The sender.
+        source: Source,
+    },
+    /// Discards the oldest history, except blocks needed to apply a snapshot. The caller must check that peers do not need
+    /// it.
+    Truncate {
+        /// The database.
+        database: DatabaseId,
+        /// The last log revision to drop.
+        through: u64,
+        /// Most blocks to drop in this turn.
+        limit: usize,
+    },
+    /// Stages a verified snapshot header or chunk. After the last chunk, idle turns apply the snapshot.
+    Stage {
+        /// The database.
+        database: DatabaseId,
+        /// The part.
+        write: SnapshotWrite,
+    },
+    /// Forgets the outcomes of requests, as [`Input::Forget`].
+    Forget {
+        /// The database.
+        database: DatabaseId,
+        /// The first stamp that stays.
+        before: Stamp,
+        /// How many stay.
+        keep: u64,
+        /// Most to forget in this turn.
+        limit: usize,
+    },
+    /// Suspends or resumes writes and block delivery while the replica is replaced.
+    Freeze {
+        /// The database.
+        database: DatabaseId,
+        /// Whether writes and blocks are rejected.
+        frozen: bool,
+    },
+    /// Everything committed before must be on disk.
+    Sync,
+    /// Opens a database that is in the store's catalogue.
+    Open(DatabaseId),
+    /// Closes a database; what waits in its pending pool is dropped, since sync brings it again.
+    Close(DatabaseId),
+}
+
+/// The result of a work item.
+#[derive(Debug)]
+pub enum Reply {
+    /// To [`Work::Write`].
+    Written(Result<Written, WriteError>),
+    /// To [`Work::Blocks`].
+    Delivered(Result<Delivery, WriteError>),
+    /// To [`Work::Truncate`].
+    Truncated(Result<Truncated, WriteError>),
+    /// To [`Work::Forget`]: how many were forgotten.
+    Forgotten(Result<usize, WriteError>),
+    /// To [`Work::Stage`], [`Work::Freeze`], [`Work::Sync`], [`Work::Open`] and [`Work::Close`].
+    Done(Result<(), WriteError>),
+}
+
+/// The results of a turn, released only after its commit.
+#[derive(Debug, Default)]
+pub struct TurnOutcome {
+    /// One reply for each piece of work, in order.
+    pub replies: Vec<Reply>,
+    /// Databases opened in this turn.
+    pub opened: Vec<DatabaseId>,
+    /// Databases closed in this turn.
+    pub closed: Vec<DatabaseId>,
+    /// Databases that advanced.
+    pub advanced: Vec<Advance>,
+    /// Version vector entries that this turn's sync has brought to disk.
+    pub durable: Entries,
+    /// Databases whose replica was replaced; consumers must discard cached state.
+    pub replaced: Vec<DatabaseId>,
+    /// Databases reloaded after the store was reopened.
+    pub renewed: Vec<DatabaseId>,
+    /// Outcomes of staged snapshots.
+    pub snapshots: Vec<(DatabaseId, SnapshotOutcome)>,
+    /// Whether received blocks wait for a sync.
+    pub owes_sync: bool,
+}
+
+/// How one database advanced in a turn.
+#[derive(Debug)]
+pub struct Advance {
+    /// The database.
+    pub database: DatabaseId,
+    /// Version vector entries that rose.
+    pub vv: Vec<(ReplicaId, u64)>,
+    /// The floors of history that rose.
+    pub floors: Vec<(ReplicaId, u64)>,
+    /// Metadata after the turn.
+    pub meta: Meta,
+    /// Locally created blocks.
+    pub sealed: Vec<Block>,
+    /// Changed keys, if the database is watched.
+    pub changes: Option<Changes>,
+    /// Whether applying a snapshot replaced all rows.
+    pub switched: bool,
+}
+
+/// The clock, signer and randomness for a turn.
+pub struct TurnEnv<'a> {
+    /// The time by this node's clock.
+    pub now: WallTime,
+    /// Signs local blocks.
+    pub signer: &'a dyn Signer,
+    /// Random numbers for nonces.
+    pub random: &'a mut dyn FnMut() -> u64,
+}
+
+impl std::fmt::Debug for TurnEnv<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "TurnEnv({:?})", self.now)
+    }
+}
+
+/// Version vector entries of several databases.
+pub type Entries = BTreeMap<DatabaseId, BTreeMap<ReplicaId, u64>>;
+
+/// All open databases of one store, and the only writer to it.
+#[derive(Debug)]
+pub struct Engine<S> {
+    pub(super) store: S,
+    pub(super) open: BTreeMap<DatabaseId, Replica>,
+    /// Whom closed databases were written as. Each new writer is one more entry in all version vectors, and a fleet closes and
+    /// opens databases again and again.
+    pub(super) writers: BTreeMap<DatabaseId, (Author, u64)>,
+    /// Snapshots that are staged, and the joins that have begun.
+    pub(super) joins: BTreeMap<DatabaseId, Option<SnapshotJoin>>,
+    /// Databases that take nothing in, because somebody wants it so.
+    pub(super) frozen: BTreeSet<DatabaseId>,
+    /// Databases that take nothing in, because the process ended when they were about to be replaced.
+    pub(super) replacing: BTreeSet<DatabaseId>,
+    /// Version vector entries committed but not yet synced.
+    unsynced: Entries,
+    /// Whether received blocks are among them, which a peer waits to see acknowledged.
+    pub(super) owes_sync: bool,
+    commits: u64,
+    poison: Option<String>,
+    /// Databases whose changed keys somebody wants to know.
+    pub(super) watched: BTreeSet<DatabaseId>,
+    /// Rows of a snapshot that are joined in one turn.
+    pub(super) join_rows: usize,
+}
+
+impl<S: Store> Engine<S> {
+    /// An engine over a store, with no database open.
+    pub fn new(store: S) -> Self {
+        Self {
+            store,
+            open: BTreeMap::new(),
+            writers: BTreeMap::new(),
+            joins: BTreeMap::new(),
+            frozen: BTreeSet::new(),
+            replacing: BTreeSet::new(),
+            unsynced: BTreeMap::new(),
+            owes_sync: false,
+            commits: 0,
+            poison: None,
+            watched: BTreeSet::new(),
+            join_rows: MAX_JOIN_ROWS,
+        }
+    }
+
+    /// Overrides [`MAX_JOIN_ROWS`], so that tests with small stores can apply a snapshot over several turns.
+    pub fn set_join_rows(&mut self, rows: usize) {
+        self.join_rows = rows;
+    }
+
+    /// The store.
+    pub fn store(&self) -> &S {
+        &self.store
+    }
+
+    /// Mutable access for disk management. Only a turn may change the store's contents.
+    pub fn store_mut(&mut self) -> &mut S {
+        &mut self.store
+    }
+
+    /// Returns the store as a process exit would leave it.
+    pub fn into_store(self) -> S {
+        self.store
+    }
+
+    /// Databases that take nothing in, because somebody wants it so.
+    pub fn frozen(&self) -> &BTreeSet<DatabaseId> {
+        &self.frozen
+    }
+
+    /// An open database's replica.
+    pub fn replica(&self, database: &DatabaseId) -> Option<&Replica> {
+        self.open.get(database)
+    }
+
+    /// Forgets one block of an open database's quarantine, or all.
+    pub fn forget_quarantined(
+        &mut self,
+        database: &DatabaseId,
+        which: Option<BlockHash>,
+    ) -> Option<usize> {
+        self.open
+            .get_mut(database)
+            .map(|replica| replica.forget_quarantined(which))
+    }
+
+    /// Sets the databases for which later turns report changed winners.
+    pub fn set_watched(&mut self, watched: BTreeSet<DatabaseId>) {
+        self.watched = watched;
+    }
+
+    /// Why writes are refused, if they are.
+    pub fn poison(&self) -> Option<&str> {
+        self.poison.as_deref()
+    }
+
+    /// Refuses writes from now on: a commit or sync failed, so what is on disk is unknown.
+    pub fn set_poison(&mut self, cause: String) {
+        if !active(Mutation::PoisonForgotten) {
+            self.poison.get_or_insert(cause);
+        }
+    }
+
+    /// The entries that a sync started now will cover. They remain pending until [`Engine::synced`].
+    pub fn unsynced(&mut self) -> Entries {
+        self.owes_sync = false;
+        self.unsynced.clone()
+    }
+
+    /// Records a successful sync and returns the covered entries that still apply.
+    pub fn synced(&mut self, mut covered: Entries) -> Entries {
+        self.leave_out_what_is_gone(&mut covered);
+        for (database, entries) in &covered {
+            if let Some(left) = self.unsynced.get_mut(database) {
+                left.retain(|replica, seq| entries.get(replica).is_none_or(|done| *seq > *done));
+            }
+        }
+        self.unsynced.retain(|_, left| !left.is_empty());
+        covered
+    }
+
+    /// Number of commits.
+    pub fn commits(&self) -> u64 {
+        self.commits
+    }
+
+    /// An open database's durable version vector entries: those present at opening or synced since. Empty after a failed
+    /// commit or sync, because the on-disk state is then unknown.
+    pub fn durable(&self, database: &DatabaseId) -> Vec<(ReplicaId, u64)> {
+        if self.poison.is_some() {
+            return Vec::new();
+        }
+        let unsynced = self.unsynced.get(database);
+        let vv = whole_vv(self, database);
+        vv.iter()
+            .filter(|(replica, _)| unsynced.is_none_or(|entries| !entries.contains_key(replica)))
+            .collect()
+    }
+
+    /// Runs all work in one commit. With no work, applies part of any staged snapshot.
+    pub fn turn(&mut self, works: Vec<Work>, env: &mut TurnEnv<'_>) -> TurnOutcome {
+        let mut outcome = TurnOutcome::default();
+        if works.is_empty() {
+            self.join_piece(env, &mut outcome);
+            outcome.owes_sync = self.owes_sync;
+            return outcome;
+        }
+        let mut replies: Vec<Option<Reply>> = Vec::new();
+        replies.resize_with(works.len(), || None);
+        let mut jobs: BTreeMap<DatabaseId, Job> = BTreeMap::new();
+        let mut syncs = Vec::new();
+        let mut closing = Vec::new();
+        for (index, work) in works.into_iter().enumerate() {
+            match work {
+                Work::Write {
+                    database,
+                    ops,
+                    request,
+                    durability,
+                } => {
+                    let job = jobs.entry(database).or_default();
+                    job.sync |= durability == Durability::Sync;
+                    job.writes.push(LocalWrite {
+                        token: Token(index as u64),
+                        request,
+                        ops,
+                    });
+                }
+                Work::Blocks {
+                    database,
+                    blocks,
+                    source,
+                } => {
+                    jobs.entry(database).or_default().deliveries.push(Incoming {
+                        index,
+                        blocks,
+                        source,
+                    });
+                }
+                Work::Truncate {
+                    database,
+                    through,
+                    limit,
+                } => {
+                    jobs.entry(database).or_default().truncations.push((
+                        Token(index as u64),
+                        through,
+                        limit,
+                    ));
+                }
+                Work::Stage { database, write } => jobs
+                    .entry(database)
+                    .or_default()
+                    .stages
+                    .push((index, write)),
+                Work::Forget {
+                    database,
+                    before,
+                    keep,
+                    limit,
+                } => {
+                    let input = Input::Forget {
+                        token: Token(index as u64),
+                        before,
+                        keep,
+                        limit,
+                    };
+                    jobs.entry(database)
+                        .or_default()
+                        .forgets
+                        .push((index, input));
+                }
+                Work::Freeze { database, frozen } => {
+                    let known = self.open.contains_key(&database);
+                    if known && frozen {
+                        self.frozen.insert(database)
+                    } else {
+                        self.frozen.remove(&database)
+                    };
+                    set(
+                        &mut replies,
+                        index,
+                        Reply::Done(if known {
+                            Ok(())
+                        } else {
+                            Err(WriteError::Closed)
+                        }),
+                    );
+                }
+                Work::Sync => syncs.push(index),
+                Work::Open(database) => set(
+                    &mut replies,
+                    index,
+                    Reply::Done(self.open(database, &mut outcome)),
+                ),
+                Work::Close(database) => closing.push((index, database)),
+            }
+        }
+        let mut wants_sync = !syncs.is_empty();
+        let mut steps = Vec::new();
+        let mut parts = Vec::new();
+        for (database, job) in jobs {
+            wants_sync |= job.sync;
+            self.step(database, job, env, &mut steps, &mut parts, &mut replies);
+        }
+        let durability = if wants_sync {
+            Durability::Sync
+        } else {
+            Durability::Buffered
+        };
+        match self.commit(steps, durability) {
+            Ok(committed) => {
+                for (part, step) in parts.into_iter().zip(committed) {
+                    self.release(part, step, &mut outcome, &mut replies);
+                }
+                if wants_sync || active(Mutation::DurableBeforeSync) {
+                    outcome.durable = self.all_synced();
+                }
+                for index in syncs {
+                    set(&mut replies, index, Reply::Done(Ok(())));
+                }
+            }
+            Err(error) => {
+                for part in parts {
+                    part.fail(&error, &mut replies);
+                }
+                for index in syncs {
+                    set(&mut replies, index, Reply::Done(Err(error.clone())));
+                }
+            }
+        }
+        for (index, database) in closing {
+            if self.joins.remove(&database).flatten().is_some() {
+                self.forget_built(database);
+            }
+            self.frozen.remove(&database);
+            self.replacing.remove(&database);
+            if let Some(replica) = self.open.remove(&database) {
+                let writer = replica.writer().filter(|_| self.poison.is_none());
+                if self.writers.len() >= MAX_WRITERS_KEPT {
+                    self.writers.pop_first();
+                }
+                self.writers.extend(writer.map(|writer| (database, writer)));
+                outcome.closed.push(database);
+            }
+            set(&mut replies, index, Reply::Done(Ok(())));
+        }
+        outcome.owes_sync = self.owes_sync;
+        // Every piece of work has had its answer; one without would be a fault of the code above.
+        debug_assert!(replies.iter().all(Option::is_some));
+        outcome.replies = replies
+            .into_iter()
+            .map(|reply| reply.unwrap_or(Reply::Done(Err(WriteError::Closed))))
+            .collect();
+        outcome
+    }
+
+    /// Opens what was open, and keeps what was frozen, on a store that was opened again; what cannot be read there is closed.
+    pub fn reopen(
+        &mut self,
+        databases: Vec<DatabaseId>,
+        frozen: BTreeSet<DatabaseId>,
+    ) -> TurnOutcome {
+        let mut outcome = TurnOutcome::default();
+        self.frozen = frozen;
+        for database in databases {
+            match self.open(database, &mut TurnOutcome::default()) {
+                Ok(()) => outcome.renewed.push(database),
+                Err(_) => outcome.closed.push(database),
+            }
+        }
+        outcome
+    }
+
+    fn open(&mut self, database: DatabaseId, outcome: &mut TurnOutcome) -> Result<(), WriteError> {
+        if self.open.contains_key(&database) {
+            return Ok(());
+        }
+        let mut replica = self.resume(database)?;
+        if let Some(writer) = self.writers.remove(&database) {
+            replica.go_on(writer);
+        }
+        let staged = self
+            .store
+            .view(&database)
+            .and_then(|view| view.staged())
+            .map_err(|error| read_error(&error))?;
+        if let Some(staged) = staged.filter(crdt::Staged::is_complete) {
+            // The process ended before it was joined.
+            self.joins.insert(database, None);
+            if Purpose::unwrap(staged.head).is_ok_and(|(purpose, _)| purpose.replaces()) {
+                self.replacing.insert(database);
+            }
+        }
+        self.open.insert(database, replica);
+        outcome.opened.push(database);
+        Ok(())
+    }
+
+    /// A sync has covered everything. Tells what of it counts.
+    pub(super) fn all_synced(&mut self) -> Entries {
+        let mut entries = self.unsynced();
+        self.unsynced.clear();
+        self.leave_out_what_is_gone(&mut entries);
+        entries
+    }
+
+    /// A replica that was replaced, or removed and opened again, has less than was committed before.
+    fn leave_out_what_is_gone(&self, entries: &mut Entries) {
+        for (database, entries) in entries {
+            let replica = self.open.get(database);
+            entries.retain(|id, seq| {
+                replica.is_some_and(|replica| {
+                    replica.covers(&Dot {
+                        replica: *id,
+                        seq: *seq,
+                    })
+                })
+            });
+        }
+    }
+
+    pub(super) fn note_unsynced(&mut self, database: DatabaseId, vv: &[(ReplicaId, u64)]) {
+        self.unsynced
+            .entry(database)
+            .or_default()
+            .extend(vv.iter().copied());
+    }
+
+    pub(super) fn resume(&self, database: DatabaseId) -> Result<Replica, WriteError> {
+        let state = self
+            .store
+            .view(&database)
+            .and_then(|view| view.state())
+            .map_err(|error| read_error(&error))?;
+        Ok(Replica::resume(database, state, PendingLimits::default()))
+    }
+
+    /// Takes one database's work through its replica, without committing.
+    fn step(
+        &mut self,
+        database: DatabaseId,
+        mut job: Job,
+        env: &mut TurnEnv<'_>,
+        steps: &mut Vec<Step>,
+        parts: &mut Vec<Part>,
+        replies: &mut [Option<Reply>],
+    ) {
+        let mut part = Part::of(&job);
+        if let Some(cause) = &self.poison {
+            return part.fail(
+                &WriteError::Poisoned {
+                    cause: cause.clone(),
+                },
+                replies,
+            );
+        }
+        if let Some(Some(join)) = self.joins.get(&database) {
+            // It looks at the end at what came since it began, and would else begin again and again.
+            let needed = join.needs_after();
+            job.truncations
+                .iter_mut()
+                .for_each(|(_, through, _)| *through = needed.min(*through));
+        }
+        let Some(replica) = self.open.get_mut(&database) else {
+            return part.fail(&WriteError::Closed, replies);
+        };
+        if self.frozen.contains(&database) || self.replacing.contains(&database) {
+            part.refuse(&mut job, replies);
+        }
+        let mut turn = replica.begin();
+        if self.watched.contains(&database) {
+            turn = turn.watched(env.now);
+        }
+        let worked = self
+            .store
+            .view(&database)
+            .and_then(|view| part.run(job, replica, env, &view, &mut turn));
+        match worked {
+            Ok(()) => {
+                steps.push(replica.finish(turn));
+                parts.push(part);
+            }
+            Err(error) => {
+                // Nothing of this turn is committed: go on from what the store has.
+                let error = read_error(&error);
+                part.fail(&error, replies);
+                self.read_anew(database);
+            }
+        }
+    }
+
+    pub(super) fn commit(
+        &mut self,
+        steps: Vec<Step>,
+        durability: Durability,
+    ) -> Result<Vec<Committed>, WriteError> {
+        if let Some(cause) = &self.poison {
+            return Err(WriteError::Poisoned {
+                cause: cause.clone(),
+            });
+        }
+        let databases: Vec<DatabaseId> = steps.iter().map(Step::database).collect();
+        self.commits += 1;
+        Step::commit_all(steps, &mut self.store, durability).map_err(|error| {
+            if self.store.goes_on() {
+                for database in databases {
+                    self.read_anew(database);
+                }
+                return read_error(&error);
+            }
+            let cause = error.to_string();
+            self.set_poison(cause.clone());
+            WriteError::Unknown { cause }
+        })
+    }
+
+    /// Goes on from what the store has, because a turn of this replica was not committed.
+    pub(super) fn read_anew(&mut self, database: DatabaseId) {
+        match self.resume(database) {
+            Ok(_) if active(Mutation::ReplicaKeptAfterFailedRead) => {}
+            Ok(replica) => drop(self.open.insert(database, replica)),
+            Err(error) => self.set_poison(error.to_string()),
+        }
+    }
+
+    /// Lets the effects of one committed step out.
+    fn release(
+        &mut self,
+        part: Part,
+        step: Committed,
+        outcome: &mut TurnOutcome,
+        replies: &mut [Option<Reply>],
+    ) {
+        let Committed {
+            database,
+            meta,
+            vv,
+            floors,
+            effects,
+            changes,
+            switched,
+        } = step;
+        let mut deliveries: Vec<(usize, Range<usize>, Delivery)> = part
+            .deliveries
+            .into_iter()
+            .map(|(index, effects)| (index, effects, Delivery::default()))
+            .collect();
+        let mut current = deliveries.iter_mut().peekable();
+        let mut sealed = Vec::new();
+        for (at, effect) in effects.into_iter().enumerate() {
+            while current
+                .next_if(|(_, effects, _)| effects.end <= at)
+                .is_some()
+            {}
+            let delivery = current
+                .peek_mut()
+                .filter(|(_, effects, _)| effects.contains(&at))
+                .map(|(_, _, delivery)| delivery);
+            match (effect, delivery) {
+                (Effect::Written { token, outcome }, _) => {
+                    let written = Written {
+                        dot: outcome.dot,
+                        ops: outcome.ops,
+                    };
+                    set(replies, index_of(token), Reply::Written(Ok(written)));
+                }
+                (Effect::Refused { token, refusal }, _) => set(
+                    replies,
+                    index_of(token),
+                    Reply::Written(Err(refusal.into())),
+                ),
+                (Effect::Forgotten { token, requests }, _) => {
+                    set(replies, index_of(token), Reply::Forgotten(Ok(requests)));
+                }
+                (
+                    Effect::Truncated {
+                        token,
+                        blocks,
+                        bytes,
+                        log_floor,
+                    },
+                    _,
+                ) => {
+                    set(
+                        replies,
+                        index_of(token),
+                        Reply::Truncated(Ok(Truncated {
+                            blocks,
+                            bytes,
+                            log_floor,
+                        })),
+                    );
+                }
+                (Effect::Sealed { block, .. }, _) => sealed.push(block),
+                (Effect::Merged { .. }, Some(delivery)) => {
+                    delivery.merged += 1;
+                    self.owes_sync = true;
+                }
+                (Effect::Duplicate { .. }, Some(delivery)) => delivery.duplicates += 1,
+                (Effect::Held { .. }, Some(delivery)) => delivery.held += 1,
+                (Effect::Dropped { .. }, Some(delivery)) => delivery.dropped += 1,
+                (Effect::Disagreement { dot, .. }, Some(delivery)) => {
+                    delivery.disagreements.push(dot)
+                }
+                // A local write can set waiting blocks free: nobody waits for an answer about those.
+                (Effect::Merged { .. }, None) => self.owes_sync = true,
+                (_, None) => {}
+            }
+        }
+        for (index, _, delivery) in deliveries {
+            set(replies, index, Reply::Delivered(Ok(delivery)));
+        }
+        for (index, staging) in part.stages {
+            self.staged(database, staging);
+            set(replies, index, Reply::Done(Ok(())));
+        }
+        if !vv.is_empty() {
+            self.note_unsynced(database, &vv);
+        }
+        if !vv.is_empty() || !floors.is_empty() {
+            outcome.advanced.push(Advance {
+                database,
+                vv,
+                floors,
+                meta,
+                sealed,
+                changes,
+                switched,
+            });
+        }
+    }
+}
+
+/// One database's work of a turn.
+#[derive(Debug, Default)]
+struct Job {
+    writes: Vec<LocalWrite>,
+    deliveries: Vec<Incoming>,
+    stages: Vec<(usize, SnapshotWrite)>,
+    /// Token, last revision, most blocks.
+    truncations: Vec<(Token, u64, usize)>,
+    forgets: Vec<(usize, Input)>,
+    sync: bool,
+}
+
+#[derive(Debug)]
+struct Incoming {
+    index: usize,
+    blocks: Vec<Block>,
+    source: Source,
+}
+
+/// Whom a step's effects belong to.
+#[derive(Debug)]
+struct Part {
+    writes: Vec<usize>,
+    truncations: Vec<usize>,
+    stages: Vec<(usize, Staging)>,
+    forgets: Vec<usize>,
+    /// For each delivery its reply and which of the step's effects are its own.
+    deliveries: Vec<(usize, Range<usize>)>,
+}
+
+impl Part {
+    fn of(job: &Job) -> Self {
+        let writes = job
+            .writes
+            .iter()
+            .map(|write| index_of(write.token))
+            .collect();
+        let truncations = job
+            .truncations
+            .iter()
+            .map(|(token, ..)| index_of(*token))
+            .collect();
+        let stages = job
+            .stages
+            .iter()
+            .map(|(index, write)| (*index, Staging::of(write)))
+            .collect();
+        let forgets = job.forgets.iter().map(|(index, _)| *index).collect();
+        let deliveries = job
+            .deliveries
+            .iter()
+            .map(|incoming| (incoming.index, 0..0))
+            .collect();
+        Self {
+            writes,
+            truncations,
+            stages,
+            forgets,
+            deliveries,
+        }
+    }
+
+    fn run<V: View>(
+        &mut self,
+        job: Job,
+        replica: &mut Replica,
+        env: &mut TurnEnv<'_>,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
+        let mut env = Env {
+            now: env.now,
+            signer: env.signer,
+            random: &mut *env.random,
+        };
+        if !job.writes.is_empty() {
+            replica.handle(Input::Write(job.writes), &mut env, view, turn)?;
+        }
+        for (incoming, (_, effects)) in job.deliveries.into_iter().zip(&mut self.deliveries) {
+            let Incoming { blocks, source, .. } = incoming;
+            let start = turn.effects();
+            replica.handle(Input::Blocks { blocks, source }, &mut env, view, turn)?;
+            *effects = start..turn.effects();
+        }
+        job.stages
+            .into_iter()
+            .for_each(|(_, write)| turn.stage(write));
+        for (token, through, limit) in job.truncations {
+            replica.handle(
+                Input::Truncate {
+                    token,
+                    through,
+                    limit,
+                },
+                &mut env,
+                view,
+                turn,
+            )?;
+        }
+        for (_, input) in job.forgets {
+            replica.handle(input, &mut env, view, turn)?;
+        }
+        Ok(())
+    }
+
+    /// Takes in neither writes nor blocks; what comes from peers counts as dropped, so that sync brings it again.
+    fn refuse(&mut self, job: &mut Job, replies: &mut [Option<Reply>]) {
+        job.writes.clear();
+        for index in std::mem::take(&mut self.writes) {
+            set(replies, index, Reply::Written(Err(WriteError::Repairing)));
+        }
+        self.deliveries.clear();
+        for Incoming { index, blocks, .. } in std::mem::take(&mut job.deliveries) {
+            let delivery = Delivery {
+                dropped: blocks.len(),
+                ..Delivery::default()
+            };
+            set(replies, index, Reply::Delivered(Ok(delivery)));
+        }
+    }
+
+    fn fail(self, error: &WriteError, replies: &mut [Option<Reply>]) {
+        for index in self.writes {
+            set(replies, index, Reply::Written(Err(error.clone())));
+        }
+        for (index, _) in self.stages {
+            set(replies, index, Reply::Done(Err(error.clone())));
+        }
+        for index in self.truncations {
+            set(replies, index, Reply::Truncated(Err(error.clone())));
+        }
+        for index in self.forgets {
+            set(replies, index, Reply::Forgotten(Err(error.clone())));
+        }
+        for (index, _) in self.deliveries {
+            set(replies, index, Reply::Delivered(Err(error.clone())));
+        }
+    }
+}
+
+/// The whole version vector of an open database, for a consumer that starts now.
+pub fn whole_vv<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> VersionVector {
+    engine
+        .replica(database)
+        .map(Replica::vv)
+        .unwrap_or_default()
+}
+
+fn set(replies: &mut [Option<Reply>], index: usize, reply: Reply) {
+    if let Some(slot) = replies.get_mut(index) {
+        *slot = Some(reply);
+    }
+}
+
+/// Tokens are indexes of the turn's work.
+fn index_of(token: Token) -> usize {
+    usize::try_from(token.0).unwrap_or(usize::MAX)
+}
+
+fn read_error<E: std::error::Error>(error: &E) -> WriteError {
+    WriteError::Read {
+        cause: error.to_string(),
+    }
+}

@@ -1,0 +1,11 @@
+//! The engine's state machine: the single serialized path for every change to a database.
+
+pub mod events;
+pub mod history;
+mod join;
+pub mod machine;
+pub mod queue;
+pub mod sync_schedule;
+#[cfg(test)]
+pub(crate) mod tests;
+pub mod types;

@@ -1,0 +1,168 @@
+//! The engine's result, error and event types.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::{Block, DatabaseId, Digest, Dot, OpOutcome, ReplicaId, Staged, WriteRefusal};
+use thiserror::Error;
+
+/// The result of a write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Written {
+    /// The block that has it; `None` when there was nothing to write.
+    pub dot: Option<Dot>,
+    /// One outcome for each op, in the caller's order.
+    pub ops: Vec<OpOutcome>,
+}
+
+/// A write error. Each variant states whether the write may exist.
+#[derive(Debug, Clone, Error)]
+#[non_exhaustive]
+pub enum WriteError {
+    /// Nothing was written: the write breaks a limit.
+    #[error(transparent)]
+    Refused(#[from] WriteRefusal),
+    /// Nothing was written: the queue stayed full for the time that a caller waits. Try again later.
+    #[error(
+        "the write queue stayed full ({limit} bytes) for {waited:?}; nothing was written, retry later"
+    )]
+    QueueFull {
+        /// The queue's limit in bytes.
+        limit: usize,
+        /// How long the caller waited.
+        waited: Duration,
+    },
+    /// Nothing was written: unreplicated history, which cannot be compacted, has reached its limit.
+    #[error(
+        "{bytes} bytes of history are on no other node, the limit is {limit}; nothing was written. Connect a node that has \
+         the database open, or compact with the `alone` option"
+    )]
+    HistoryFull {
+        /// Bytes of blocks that too few other nodes have.
+        bytes: u64,
+        /// The limit.
+        limit: u64,
+    },
+    /// Nothing was written: the database was dropped on this node.
+    #[error("the database was dropped; nothing was written")]
+    Dropped,
+    /// Nothing was written: the database is closed.
+    #[error("the database is closed; nothing was written")]
+    Closed,
+    /// Nothing was written: an earlier commit or sync failed, and the store refuses writes until it is reopened.
+    #[error(
+        "the store refuses writes after a failed commit: {cause}; check the disk, and restart the node if writes do not \
+         resume"
+    )]
+    Poisoned {
+        /// The failure.
+        cause: String,
+    },
+    /// Nothing was written: the replica is being replaced by a peer's. Try again later.
+    #[error("the replica is being repaired from a peer; nothing was written, try again")]
+    Repairing,
+    /// Nothing was written: a read that the write needed failed.
+    #[error("a read failed, nothing was written: {cause}")]
+    Read {
+        /// The failure.
+        cause: String,
+    },
+    /// The commit or its sync failed: the write may exist, and may appear after the store is reopened.
+    #[error("the commit failed, the write may or may not exist: {cause}")]
+    Unknown {
+        /// The failure.
+        cause: String,
+    },
+}
+
+/// How far history was dropped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Truncated {
+    /// Blocks dropped.
+    pub blocks: usize,
+    /// Total size of those blocks in bytes.
+    pub bytes: u64,
+    /// The log revision through which history has been discarded.
+    pub log_floor: u64,
+}
+
+/// The outcome of delivering a peer's blocks.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Delivery {
+    /// Blocks merged, including previously pending ones.
+    pub merged: usize,
+    /// Merged before.
+    pub duplicates: usize,
+    /// Received blocks waiting for dependencies.
+    pub held: usize,
+    /// Dropped because the pending pool, or this sender's share, is full.
+    pub dropped: usize,
+    /// Dots shared by two different blocks.
+    pub disagreements: Vec<Dot>,
+}
+
+/// Changes to an open database since the consumer's last read, coalesced across turns.
+#[derive(Debug, Clone, Default)]
+pub struct Progress {
+    /// The version vector entries that rose, at their latest.
+    pub vv: Vec<(ReplicaId, u64)>,
+    /// The last log revision.
+    pub revision: u64,
+    /// The state digest at that revision.
+    pub digest: Digest,
+    /// SHA-256 of the heads at that revision.
+    pub heads_hash: [u8; 32],
+    /// Durable version vector entries that advanced. May lag behind `vv`, because syncs run concurrently with later commits.
+    pub durable: Vec<(ReplicaId, u64)>,
+    /// The floors of history that rose, at their latest.
+    pub floors: Vec<(ReplicaId, u64)>,
+    /// Staged snapshot progress, reported only on opening.
+    pub staged: Option<Staged>,
+    /// New local blocks for gossip, up to the size limit.
+    pub sealed: Vec<Block>,
+    /// Whether local blocks exceeded that limit and must be announced instead.
+    pub sealed_overflow: bool,
+}
+
+/// The outcome of a staged snapshot. Staging is cleared except after `Failed`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SnapshotOutcome {
+    /// Its rows are this replica's, and its blocks count as merged.
+    Joined,
+    /// The snapshot did not match its header. The replica is unchanged.
+    Invalid {
+        /// What is wrong with it.
+        cause: String,
+    },
+    /// A replacement snapshot lacks locally merged blocks. The replica is unchanged.
+    Lacking {
+        /// Such a block.
+        dot: Dot,
+    },
+    /// Store I/O failed. The staged snapshot is applied when the database is reopened.
+    Failed,
+}
+
+/// An engine event for replication.
+#[derive(Debug, Clone)]
+pub enum EngineEvent {
+    /// A database was opened, with its full version vector and metadata.
+    Opened(DatabaseId, Progress),
+    /// A database has advanced.
+    Advanced(DatabaseId, Progress),
+    /// A snapshot that was staged has been joined, or cannot be.
+    Snapshot(DatabaseId, SnapshotOutcome),
+    /// A database was closed.
+    Closed(DatabaseId),
+}
+
+/// A piece of the change log for a peer.
+#[derive(Debug, Clone, Default)]
+pub struct LogChunk {
+    /// Blocks in merge order, each with its revision.
+    pub blocks: Vec<(u64, Dot, Bytes)>,
+    /// The next revision to read.
+    pub next: u64,
+    /// Whether the log ended at `next`.
+    pub end: bool,
+}

@@ -1,0 +1,15 @@
+//! On-disk encodings, specified in `docs/reference/formats.md`.
+
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    reason = "the format reference documents the fields, and decoders fail on malformed input"
+)]
+
+pub mod catalog;
+pub mod layout;
+pub mod manifest;
+pub mod peer_addresses;
+pub mod peer_progress;
+pub mod shard_index;
+pub mod wal;

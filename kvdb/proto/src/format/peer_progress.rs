@@ -1,0 +1,132 @@
+//! The peer progress file `holders`: text with a checksum on its last line.
+
+use std::fmt::Write as _;
+
+use crdt::{DatabaseId, Dot, VersionVector};
+use hex::FromHex;
+use libp2p_identity::PeerId;
+use sha2::{Digest as _, Sha256};
+
+use crate::limits::MAX_KNOWN_BYTES;
+use crate::replication::sync::Holders;
+
+const HEAD: &str = "kvdb-holders 1\n";
+
+/// A line for each database and peer: the id, the peer, the version vector as dots; and at the end the hash of all before.
+/// Tells how many lines did not fit.
+pub fn encode(holders: &Holders) -> (String, usize) {
+    let (mut text, mut left_out) = (HEAD.to_owned(), 0);
+    for (database, peers) in holders {
+        for (peer, durable) in peers {
+            let dots: String = durable
+                .iter()
+                .fold(String::new(), |mut dots, (replica, seq)| {
+                    // Writing into a string cannot fail.
+                    let _ = write!(dots, " {}", Dot { replica, seq });
+                    dots
+                });
+            let line = format!("{database} {peer}{dots}\n");
+            if text.len() + line.len() <= MAX_KNOWN_BYTES {
+                text.push_str(&line);
+            } else {
+                left_out += 1;
+            }
+        }
+    }
+    let hash = hex::encode(Sha256::digest(&text));
+    let _ = writeln!(text, "sha256 {hash}");
+    (text, left_out)
+}
+
+/// `None` for whatever this program has not written.
+pub fn decode(text: &str) -> Option<Holders> {
+    let (body, hash) = text.strip_suffix('\n')?.rsplit_once("sha256 ")?;
+    if hash != hex::encode(Sha256::digest(body)) {
+        return None;
+    }
+    let mut holders = Holders::new();
+    for line in body.strip_prefix(HEAD)?.lines() {
+        let mut words = line.split(' ');
+        let database = DatabaseId(FromHex::from_hex(words.next()?).ok()?);
+        let peer: PeerId = words.next()?.parse().ok()?;
+        let dots: Option<VersionVector> = words
+            .map(|dot| dot.parse::<Dot>().ok().map(|dot| (dot.replica, dot.seq)))
+            .collect();
+        holders.entry(database).or_default().insert(peer, dots?);
+    }
+    Some(holders)
+}
+
+/// Any text is refused, or says the same when it is written again; tells which. What lacks nothing but the hash is given it.
+#[cfg(any(test, feature = "fuzzing"))]
+pub fn read_any(text: &str) -> bool {
+    let hashed = format!("{text}sha256 {}\n", hex::encode(Sha256::digest(text)));
+    decode(text)
+        .or_else(|| decode(&hashed))
+        .is_some_and(|holders| {
+            assert_eq!(decode(&encode(&holders).0).as_ref(), Some(&holders));
+            true
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use crdt::ReplicaId;
+
+    use super::*;
+
+    fn vv(entries: &[(u8, u64)]) -> VersionVector {
+        entries
+            .iter()
+            .map(|(replica, seq)| (ReplicaId([*replica; 16]), *seq))
+            .collect()
+    }
+
+    #[test]
+    fn what_is_written_is_read_and_nothing_that_is_damaged() {
+        let (one, other) = (PeerId::random(), PeerId::random());
+        let peers = BTreeMap::from([(one, vv(&[(1, 7), (2, u64::MAX >> 1)])), (other, vv(&[]))]);
+        let holders = Holders::from([
+            (DatabaseId([0xab; 32]), peers),
+            (DatabaseId([1; 32]), BTreeMap::from([(one, vv(&[(3, 1)]))])),
+        ]);
+        let (text, left_out) = encode(&holders);
+        assert_eq!((decode(&text), left_out), (Some(holders), 0));
+        assert_eq!(decode(&encode(&Holders::new()).0), Some(Holders::new()));
+        for at in 0..text.len() {
+            assert_eq!(decode(&text[..at]), None, "cut at {at}");
+            let mut bytes = text.clone().into_bytes();
+            bytes[at] ^= 1;
+            assert_eq!(
+                decode(&String::from_utf8_lossy(&bytes)),
+                None,
+                "byte {at} changed"
+            );
+        }
+    }
+
+    #[test]
+    fn files_from_fuzzing_are_refused_or_say_the_same_again() {
+        assert!(crate::corpus::texts(read_any) > 0, "not one");
+    }
+
+    #[test]
+    fn no_more_is_written_than_the_limit() {
+        let wide = vv(&(0..=255)
+            .map(|replica| (replica, u64::MAX >> 1))
+            .collect::<Vec<_>>());
+        let peers: BTreeMap<PeerId, VersionVector> =
+            (0..64).map(|_| (PeerId::random(), wide.clone())).collect();
+        let holders: Holders = (0..32)
+            .map(|n| (DatabaseId([n; 32]), peers.clone()))
+            .collect();
+        let (text, left_out) = encode(&holders);
+        let kept: usize = decode(&text).unwrap().values().map(BTreeMap::len).sum();
+        assert!(
+            text.len() <= MAX_KNOWN_BYTES + 128 && left_out > 0 && kept + left_out == 64 * 32,
+            "{kept} {left_out}"
+        );
+    }
+}

@@ -1,0 +1,574 @@
+//! The gossip state machine: publishing, validation and detection of silent subscribers.
+//!
+//! The driver supplies messages, engine events and the time, and executes the outputs.
+
+mod liveness;
+mod rate;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::mutation::{Mutation, active};
+use crdt::{Block, DatabaseId, Dot, Signer, Verifier};
+use libp2p_identity::{PeerId, PublicKey, ed25519};
+
+use super::Moment;
+use super::budget::{self, Budget};
+use super::limits::{
+    GOSSIP_BLOCK_COST, GOSSIP_COST, GOSSIP_COST_PER_PEER, GOSSIP_COST_PER_PEER_PER_SECOND,
+    GOSSIP_COST_PER_SECOND, MAX_ANNOUNCE_INTERVALS, MAX_BOOTS_PER_PUBLISHER, MAX_GOSSIP_AHEAD,
+    MAX_GOSSIP_BLOCK_BYTES, MAX_GOSSIP_PAUSE, MAX_PUBLISHERS_PER_DATABASE, MAX_SYNC_GAP,
+    MIN_ANNOUNCE_GAP, RELAY_ANNOUNCE_GAP,
+};
+use super::local::Locals;
+use super::wire::{Announce, Message, WireError};
+use crate::engine::types::Progress;
+use crate::identity::peer_of;
+use liveness::Liveness;
+use rate::Rate;
+
+/// The topic of a database.
+#[must_use]
+pub fn topic(database: &DatabaseId) -> String {
+    format!("kvdb/1/{}", hex::encode(&database.0[..16]))
+}
+
+/// An input to the state machine.
+#[derive(Debug)]
+pub enum Input<'a> {
+    /// A database was opened.
+    Opened(DatabaseId),
+    /// A database was closed.
+    Closed(DatabaseId),
+    /// A database has advanced.
+    Advanced {
+        /// The database.
+        database: DatabaseId,
+        /// The changes.
+        progress: &'a Progress,
+        /// Every peer that has it open gets its blocks by its feed, so that publishing them would only send them twice.
+        fed: bool,
+    },
+    /// A message of this database's topic.
+    Message {
+        /// The database whose topic it is.
+        database: DatabaseId,
+        /// The forwarding peer.
+        from: PeerId,
+        /// Its data.
+        data: Bytes,
+    },
+    /// The outcome of a block delivery.
+    Delivered {
+        /// The database.
+        database: DatabaseId,
+        /// The forwarding peer.
+        from: PeerId,
+        /// The block's author, if it is a peer.
+        author: PeerId,
+        /// Whether it could be merged, or was before.
+        merged: bool,
+    },
+    /// A connection was established.
+    Connected(PeerId),
+    /// The last connection with a peer is gone.
+    Disconnected(PeerId),
+    /// A connected peer subscribed to the topic of a database.
+    Subscribed(PeerId, DatabaseId),
+    /// A peer unsubscribed from a topic.
+    Unsubscribed(PeerId, DatabaseId),
+    /// A wake-up time has come.
+    Tick,
+}
+
+/// The result of validating a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// Forward the message.
+    Accept,
+    /// A duplicate: neither forwarded nor penalized.
+    Ignore,
+    /// Malformed or forged.
+    Reject,
+}
+
+/// An action for the driver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Output {
+    /// Subscribe to the topic of a database.
+    Subscribe(DatabaseId),
+    /// Unsubscribe from it.
+    Unsubscribe(DatabaseId),
+    /// Publish on the topic of a database.
+    Publish(DatabaseId, Bytes),
+    /// The verdict on the message handed in.
+    Verdict(Verdict),
+    /// Give a block to the engine and answer with `Delivered`.
+    Deliver {
+        /// The database.
+        database: DatabaseId,
+        /// The forwarding peer.
+        from: PeerId,
+        /// Its author, if it is a peer.
+        author: PeerId,
+        /// The block.
+        block: Block,
+    },
+    /// Sync with a peer; the hash of the version vector that was announced, if one was.
+    StartSync(DatabaseId, PeerId, Option<[u8; 32]>),
+    /// Pause reading from a peer that exceeded its rate limit.
+    Pause(PeerId, Duration),
+    /// Drop the connection with a peer and make a new one.
+    Reconnect(PeerId),
+    /// Same blocks, but other heads or another digest than the publisher.
+    Disagreement(DatabaseId, PeerId),
+}
+
+/// Announcement settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GossipOptions {
+    /// This start of the node: drawn at random, below 2^63.
+    pub boot: u64,
+    /// Time between announcements of one database, on average; longer while nothing changes.
+    pub interval: Duration,
+}
+
+/// One open database.
+#[derive(Debug)]
+struct Topic {
+    rate: Rate,
+    /// When it was last changed, or a peer came that may not know it.
+    stirred_at: Moment,
+    announce_at: Moment,
+    announced_at: Option<Moment>,
+    /// For each publisher its boots and the last counter of each, newest boot last.
+    publishers: BTreeMap<[u8; 32], Vec<(u64, u64)>>,
+}
+
+/// The gossip state machine of one node.
+pub struct GossipMachine {
+    me: PeerId,
+    options: GossipOptions,
+    topics: BTreeMap<DatabaseId, Topic>,
+    /// When each database is announced.
+    due: BTreeSet<(Moment, DatabaseId)>,
+    liveness: Liveness,
+    /// Announcements so far, of all databases: one that is closed and opened again must not repeat numbers.
+    counter: u64,
+    budget: Budget,
+    random: Box<dyn FnMut() -> u64 + Send>,
+    signer: Box<dyn Signer + Send>,
+    verifier: Box<dyn Verifier + Send>,
+    out: Vec<Output>,
+}
+
+impl std::fmt::Debug for GossipMachine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GossipMachine")
+            .field("topics", &self.topics)
+            .field("hearing", &self.liveness)
+            .finish_non_exhaustive()
+    }
+}
+
+impl GossipMachine {
+    /// A machine without databases and peers.
+    #[must_use]
+    pub fn new(
+        me: PeerId,
+        options: GossipOptions,
+        signer: Box<dyn Signer + Send>,
+        verifier: Box<dyn Verifier + Send>,
+        random: Box<dyn FnMut() -> u64 + Send>,
+    ) -> Self {
+        let liveness = Liveness::new(options.interval);
+        let budget = Budget::new(
+            budget::Rate {
+                burst: GOSSIP_COST_PER_PEER,
+                per_second: GOSSIP_COST_PER_PEER_PER_SECOND,
+            },
+            budget::Rate {
+                burst: GOSSIP_COST,
+                per_second: GOSSIP_COST_PER_SECOND,
+            },
+        );
+        let (topics, due, out) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+        Self {
+            me,
+            options,
+            topics,
+            due,
+            liveness,
+            counter: 0,
+            budget,
+            random,
+            signer,
+            verifier,
+            out,
+        }
+    }
+
+    /// Processes one input.
+    pub fn handle(&mut self, input: Input<'_>, locals: &Locals, now: Moment) -> Vec<Output> {
+        match input {
+            Input::Opened(database) => self.opened(database, now),
+            Input::Closed(database) => {
+                if let Some(topic) = self.topics.remove(&database) {
+                    self.due.remove(&(topic.announce_at, database));
+                    self.liveness.closed(&database);
+                    self.out.push(Output::Unsubscribe(database));
+                }
+            }
+            Input::Advanced {
+                database,
+                progress,
+                fed,
+            } => self.advanced(database, progress, fed, now),
+            Input::Message {
+                database,
+                from,
+                data,
+            } => {
+                self.liveness.heard(from, database, now);
+                let verdict = self.judge(database, from, data, locals, now);
+                self.out.insert(0, Output::Verdict(verdict));
+            }
+            Input::Delivered {
+                database,
+                from,
+                author,
+                merged,
+            } => {
+                if !merged {
+                    self.start_sync(database, from, author, None);
+                }
+            }
+            Input::Connected(peer) => self.liveness.connected(peer),
+            Input::Disconnected(peer) => self.liveness.disconnected(&peer),
+            Input::Subscribed(peer, database) => {
+                self.liveness.subscribed(peer, database, now);
+                self.stir(database, now);
+            }
+            Input::Unsubscribed(peer, database) => self.liveness.unsubscribed(&peer, &database),
+            Input::Tick => self.tick(locals, now),
+        }
+        std::mem::take(&mut self.out)
+    }
+
+    /// When `Tick` is wanted.
+    #[must_use]
+    pub fn wake(&self) -> Option<Moment> {
+        self.due
+            .first()
+            .map(|(at, _)| *at)
+            .into_iter()
+            .chain(self.liveness.wake())
+            .min()
+    }
+
+    /// Peers that are subscribed to the topic of a database.
+    pub fn subscribers(&self, database: &DatabaseId) -> impl Iterator<Item = PeerId> + '_ {
+        self.liveness.subscribers(*database)
+    }
+
+    fn opened(&mut self, database: DatabaseId, now: Moment) {
+        let announce_at = now + self.jittered(self.options.interval);
+        let (rate, publishers) = (Rate::new(now), BTreeMap::new());
+        let topic = Topic {
+            rate,
+            stirred_at: now,
+            announce_at,
+            announced_at: None,
+            publishers,
+        };
+        match self.topics.insert(database, topic) {
+            None => self.out.push(Output::Subscribe(database)),
+            Some(before) => {
+                self.due.remove(&(before.announce_at, database));
+            }
+        }
+        self.due.insert((announce_at, database));
+    }
+
+    fn announce_at(&mut self, database: DatabaseId, at: Moment) {
+        if let Some(topic) = self.topics.get_mut(&database) {
+            self.due.remove(&(topic.announce_at, database));
+            topic.announce_at = at;
+            self.due.insert((at, database));
+        }
+    }
+
+    /// The interval, 30 % more or less, so that the nodes of a database do not speak at once.
+    fn jittered(&mut self, interval: Duration) -> Duration {
+        let thousandth = u32::try_from((self.random)() % 601).unwrap_or(300);
+        interval * (700 + thousandth) / 1_000
+    }
+
+    /// The time between announcements now: as long as nothing has changed, so that a database that nobody uses costs next to
+    /// nothing.
+    fn interval(&self, stirred_at: Moment, now: Moment) -> Duration {
+        let longest = (self.options.interval * MAX_ANNOUNCE_INTERVALS).min(MAX_SYNC_GAP);
+        now.saturating_sub(stirred_at)
+            .min(longest)
+            .max(self.options.interval)
+    }
+
+    /// There is something to hear of, or somebody to hear it: announcements come by the shortest interval again.
+    fn stir(&mut self, database: DatabaseId, now: Moment) {
+        let Some(topic) = self.topics.get_mut(&database) else {
+            return;
+        };
+        topic.stirred_at = now;
+        if topic.announce_at > now + self.options.interval * 13 / 10 {
+            let at = now + self.jittered(self.options.interval);
+            self.announce_at(database, at);
+        }
+    }
+
+    fn advanced(&mut self, database: DatabaseId, progress: &Progress, fed: bool, now: Moment) {
+        let Some(topic) = self.topics.get_mut(&database) else {
+            return;
+        };
+        let mut unsent = progress.sealed_overflow;
+        for block in progress.sealed.iter().filter(|_| !fed) {
+            let bytes = block.bytes();
+            if bytes.len() <= MAX_GOSSIP_BLOCK_BYTES && topic.rate.allows(bytes.len(), now) {
+                self.out.push(Output::Publish(
+                    database,
+                    Message::Block(bytes.clone()).encode(),
+                ));
+            } else {
+                unsent = true;
+            }
+        }
+        // What came from others is not published again, but a peer beyond the feeds must hear of it from somebody: the
+        // hub of a star has more peers than feeds, and its spokes publish to nobody else.
+        let gap = if unsent {
+            MIN_ANNOUNCE_GAP
+        } else {
+            RELAY_ANNOUNCE_GAP
+        };
+        if progress.vv.is_empty() {
+            return;
+        }
+        if !fed {
+            let allowed = topic.announced_at.map_or(now, |at| now.max(at + gap));
+            let at = topic.announce_at.min(allowed);
+            self.announce_at(database, at);
+        }
+        self.stir(database, now);
+    }
+
+    fn tick(&mut self, locals: &Locals, now: Moment) {
+        while let Some((_, database)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
+            self.announce(database, locals, now);
+        }
+        for (peer, database) in self.liveness.deaf(now) {
+            if self.topics.contains_key(&database) {
+                self.out.push(Output::StartSync(database, peer, None));
+                self.out.push(Output::Reconnect(peer));
+            }
+        }
+    }
+
+    fn announce(&mut self, database: DatabaseId, locals: &Locals, now: Moment) {
+        let Some(topic) = self.topics.get(&database) else {
+            return;
+        };
+        let interval = self.interval(topic.stirred_at, now);
+        let next = now + self.jittered(interval);
+        self.announce_at(database, next);
+        let Some(topic) = self.topics.get_mut(&database) else {
+            return;
+        };
+        topic.announced_at = Some(now);
+        let Some(local) = locals.get(&database) else {
+            return;
+        };
+        self.counter += 1;
+        let summary = local.summary();
+        let announce = Announce {
+            database,
+            publisher: [0; 32],
+            boot: self.options.boot,
+            counter: self.counter,
+            heads_hash: summary.heads_hash,
+            vv_hash: summary.vv_hash,
+            digest: summary.digest,
+            interval_ms: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX >> 1),
+            signature: [0; 64],
+        };
+        let message = Message::Announce(Box::new(announce.signed(self.signer.as_ref())));
+        self.out.push(Output::Publish(database, message.encode()));
+    }
+
+    fn judge(
+        &mut self,
+        database: DatabaseId,
+        from: PeerId,
+        data: Bytes,
+        locals: &Locals,
+        now: Moment,
+    ) -> Verdict {
+        if !self.topics.contains_key(&database) {
+            return Verdict::Ignore;
+        }
+        let message = Message::decode(data);
+        let cost = if matches!(message, Ok(Message::Block(_))) {
+            GOSSIP_BLOCK_COST
+        } else {
+            1
+        };
+        // Who says too much pays for that alone: what strangers say must not keep this node from hearing the others.
+        let ahead = self.budget.charge_alone(from, cost, now);
+        let looked_at = ahead <= MAX_GOSSIP_AHEAD && self.budget.allows_all(cost, now);
+        if !ahead.is_zero() {
+            self.out
+                .push(Output::Pause(from, ahead.min(MAX_GOSSIP_PAUSE)));
+        }
+        if !looked_at || !ahead.is_zero() {
+            // Sync compares everything, however much was said, here or into a queue that is full.
+            self.out.push(Output::StartSync(database, from, None));
+        }
+        if !looked_at {
+            return Verdict::Ignore;
+        }
+        match message {
+            Ok(Message::Block(bytes)) => self.judge_block(database, from, bytes, locals),
+            Ok(Message::Announce(announce)) => {
+                self.judge_announce(database, from, &announce, locals, now)
+            }
+            // A later release may say more; that is not this peer's fault.
+            Err(WireError::UnknownKind { .. }) => Verdict::Ignore,
+            Err(_) => Verdict::Reject,
+        }
+    }
+
+    fn judge_block(
+        &mut self,
+        database: DatabaseId,
+        from: PeerId,
+        bytes: Bytes,
+        locals: &Locals,
+    ) -> Verdict {
+        // What is merged already is known by its name, without the cost of a signature.
+        let covered = |dot: &Dot| locals.get(&database).is_some_and(|local| local.covers(dot));
+        match Block::from_store(bytes.clone()) {
+            Ok(block) if block.database() == database && covered(&block.dot()) => {
+                return Verdict::Ignore;
+            }
+            Ok(block) if block.database() == database => {}
+            _ => return Verdict::Reject,
+        }
+        let Ok(block) = Block::verify(bytes, self.verifier.as_mut()) else {
+            return Verdict::Reject;
+        };
+        let author = peer_of(&block.author().public_key).unwrap_or(from);
+        if !active(Mutation::GossipBlockLost) {
+            self.out.push(Output::Deliver {
+                database,
+                from,
+                author,
+                block,
+            });
+        }
+        Verdict::Accept
+    }
+
+    fn judge_announce(
+        &mut self,
+        database: DatabaseId,
+        from: PeerId,
+        announce: &Announce,
+        locals: &Locals,
+        now: Moment,
+    ) -> Verdict {
+        let Some(topic) = self.topics.get(&database) else {
+            return Verdict::Ignore;
+        };
+        let Some(publisher) = peer_of(&announce.publisher) else {
+            return Verdict::Reject;
+        };
+        if announce.database != database {
+            return Verdict::Reject;
+        }
+        if publisher == self.me || topic.is_stale(announce) {
+            return Verdict::Ignore;
+        }
+        if !announce.verify(self.verifier.as_mut()) {
+            return Verdict::Reject;
+        }
+        let Some(topic) = self.topics.get_mut(&database) else {
+            return Verdict::Ignore;
+        };
+        topic.remember(announce);
+        self.liveness.announced(
+            publisher,
+            database,
+            Duration::from_millis(announce.interval_ms),
+            now,
+        );
+        if let Some(local) = locals.get(&database) {
+            let ours = local.summary();
+            if ours.vv_hash != announce.vv_hash {
+                if !active(Mutation::AnnouncementIgnored) {
+                    self.start_sync(database, from, publisher, Some(announce.vv_hash));
+                }
+            } else if (ours.heads_hash, ours.digest) != (announce.heads_hash, announce.digest) {
+                self.out.push(Output::Disagreement(database, publisher));
+            }
+        }
+        Verdict::Accept
+    }
+
+    /// With whom it is from, if connected; else with who passed it on.
+    fn start_sync(
+        &mut self,
+        database: DatabaseId,
+        from: PeerId,
+        origin: PeerId,
+        announced: Option<[u8; 32]>,
+    ) {
+        let with_origin = self.liveness.is_connected(&origin);
+        // What one peer passes on of another need not be what it has itself.
+        let announced = announced.filter(|_| with_origin);
+        self.out.push(Output::StartSync(
+            database,
+            if with_origin { origin } else { from },
+            announced,
+        ));
+    }
+}
+
+impl Topic {
+    fn is_stale(&self, announce: &Announce) -> bool {
+        let mut boots = self
+            .publishers
+            .get(&announce.publisher)
+            .into_iter()
+            .flatten();
+        boots.any(|(boot, counter)| *boot == announce.boot && *counter >= announce.counter)
+    }
+
+    /// Notes the counter. When there are too many publishers one is forgotten: a replay of its words costs one comparison.
+    fn remember(&mut self, announce: &Announce) {
+        if self.publishers.len() >= MAX_PUBLISHERS_PER_DATABASE
+            && !self.publishers.contains_key(&announce.publisher)
+        {
+            self.publishers.pop_first();
+        }
+        let boots = self.publishers.entry(announce.publisher).or_default();
+        match boots.iter_mut().find(|(boot, _)| *boot == announce.boot) {
+            Some((_, counter)) => *counter = announce.counter,
+            None => {
+                if boots.len() >= MAX_BOOTS_PER_PUBLISHER {
+                    boots.remove(0);
+                }
+                boots.push((announce.boot, announce.counter));
+            }
+        }
+    }
+}

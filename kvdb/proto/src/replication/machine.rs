@@ -1,0 +1,721 @@
+//! The replication state machine: connections, dials, streams, gossip, sync and pending deliveries. Sockets and tasks belong
+//! to the driver, so the simulator can run this code without them.
+
+mod connections;
+mod protocols;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use crdt::snapshot::{Chunk, Purpose};
+use crdt::{
+    Block, Cursor, DatabaseId, Dot, ReplicaId, Signer, SnapshotId, SnapshotWrite, Source, Verifier,
+    VersionVector,
+};
+use libp2p_identity::PeerId;
+use libp2p_swarm::ConnectionId;
+use multiaddr::Multiaddr;
+use sha2::{Digest as _, Sha256};
+
+use super::Moment;
+use super::gossip::{self, GossipMachine, GossipOptions, Verdict};
+use super::lanes::{Lanes, Load};
+use super::peers::{DialReason, PeerBook, peer_in};
+use super::ranges::{RangeRead, RangeTask};
+use super::status::PeerStatus;
+use super::sync::{
+    self, Holders, OpenedView, RangeReader, ReadChunk, ReadFrom, SessionId, SyncMachine,
+};
+use super::wire::{ChunkName, Frame};
+use crate::engine::types::{Delivery, EngineEvent, LogChunk};
+
+/// A caller's number for a dial, which comes back with its outcome.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(pub u64);
+
+/// Numbers a peer's streams, so that events from a replaced stream can be ignored.
+pub type Epoch = u64;
+
+/// An input to the state machine. `R` is a memory reservation held until received blocks are merged.
+#[derive(Debug)]
+pub enum Input<R> {
+    /// A connection was established.
+    Connected {
+        /// The peer.
+        peer: PeerId,
+        /// The connection.
+        connection: ConnectionId,
+        /// Its address.
+        address: Multiaddr,
+        /// Whether this node dialled.
+        outgoing: bool,
+        /// Connections with this peer now.
+        count: u32,
+    },
+    /// A connection is gone.
+    Disconnected {
+        /// The peer.
+        peer: PeerId,
+        /// Connections with this peer now.
+        left: u32,
+    },
+    /// [`Output::Dial`] has begun, or was refused at once.
+    Dialled(usize, Result<ConnectionId, String>),
+    /// A dial failed.
+    DialFailed {
+        /// The attempted connection.
+        connection: ConnectionId,
+        /// The address is this node's own.
+        ourself: bool,
+        /// The reason.
+        cause: String,
+    },
+    /// A peer's identify response.
+    Identified {
+        /// The peer.
+        peer: PeerId,
+        /// Its software.
+        agent: String,
+        /// Its protocol family.
+        protocol: String,
+        /// Its addresses.
+        addresses: Vec<Multiaddr>,
+    },
+    /// These addresses were found in the local network.
+    Found(Vec<(PeerId, Multiaddr)>),
+    /// These mDNS addresses are no longer advertised.
+    Lost(Vec<(PeerId, Multiaddr)>),
+    /// A round-trip time.
+    Ping(PeerId, Moment),
+    /// A connected peer subscribed to a topic.
+    Subscribed(PeerId, String),
+    /// A peer unsubscribed from a topic.
+    Unsubscribed(PeerId, String),
+    /// A gossip message: forwarding peer, topic and data. The outputs include its verdict.
+    Gossip(PeerId, String, Bytes),
+    /// [`Output::OpenStream`] has succeeded, or not.
+    StreamOpened(PeerId, Result<(), String>),
+    /// A peer has opened a stream.
+    StreamAccepted(PeerId),
+    /// A sync stream event.
+    Stream(PeerId, Epoch, StreamEvent<R>),
+    /// [`Output::Send`] found more than `WRITE_QUEUE_BYTES` waiting: the peer does not read.
+    QueueFull(PeerId),
+    /// An engine event for replication.
+    News(EngineEvent),
+    /// The answer to [`Output::ReadLog`]; `None` when the store could not read.
+    LogRead(SessionId, Option<LogChunk>),
+    /// The answer to [`Output::OpenView`]; `None` when the store could not read.
+    ViewOpened(SnapshotId, Option<OpenedView>),
+    /// The answer to [`Output::ReadView`]; `None` when the store could not read.
+    ViewRead(SnapshotId, Cursor, Option<ReadChunk>),
+    /// The answer to [`Output::Stage`]: what was written; `None` when the engine refused.
+    Staged(DatabaseId, SnapshotId, Option<SnapshotWrite>),
+    /// The answer to [`Output::ReadRange`]; `None` when the store could not read.
+    RangeRead(RangeReader, DatabaseId, Option<RangeRead>),
+    /// The answer to [`Output::Deliver`], see [`super::lanes::outcome`].
+    Delivered(SessionId, u64, Option<Delivery>),
+    /// The answer to [`Output::DeliverGossip`]; `None` when the engine refused.
+    GossipDelivered {
+        /// The database.
+        database: DatabaseId,
+        /// The forwarding peer.
+        from: PeerId,
+        /// The block's author.
+        author: PeerId,
+        /// The outcome.
+        delivery: Option<Delivery>,
+    },
+    /// A wake-up time has come.
+    Tick,
+}
+
+/// A sync stream event.
+#[derive(Debug)]
+pub enum StreamEvent<R> {
+    /// A frame without blocks.
+    Frame(Frame),
+    /// Verified blocks, with a memory reservation held until they are merged.
+    Blocks(DatabaseId, Vec<Block>, R),
+    /// A verified snapshot chunk, with a memory reservation held until it is processed.
+    Chunk(DatabaseId, ChunkName, Chunk, R),
+    /// A malformed frame or invalid block.
+    Garbage(String),
+    /// A frame with blocks, of this size, was written.
+    Written(usize),
+    /// The stream has ended.
+    Ended(String),
+}
+
+/// An action for the driver. Actions must run in order.
+#[derive(Debug)]
+pub enum Output<R> {
+    /// Dial, and answer with [`Input::Dialled`] before the next output.
+    Dial {
+        /// Echoed in the response.
+        target: usize,
+        /// The peer, if it must be that one.
+        peer: Option<PeerId>,
+        /// The address.
+        address: Multiaddr,
+    },
+    /// Reconnect to a deliberately disconnected peer, without reporting the outcome.
+    Redial(PeerId, Vec<Multiaddr>),
+    /// Report a dial's outcome to its caller.
+    DialDone(Ticket, Result<(), String>),
+    /// Close all connections with a peer.
+    Disconnect(PeerId),
+    /// Close one connection.
+    CloseConnection(ConnectionId),
+    /// Open a sync stream and answer with [`Input::StreamOpened`].
+    OpenStream(PeerId),
+    /// Use the new stream for this peer and tag its events with this epoch.
+    Link(PeerId, Epoch),
+    /// Stop reading the peer's stream and flush its queue for a limited time.
+    Unlink(PeerId),
+    /// Write this frame to the peer's stream.
+    Send(PeerId, Frame),
+    /// Read the log and answer with [`Input::LogRead`].
+    ReadLog {
+        /// Echoed in the response.
+        session: SessionId,
+        /// The database.
+        database: DatabaseId,
+        /// Where to begin.
+        from: ReadFrom,
+        /// About how much to read.
+        max_bytes: usize,
+        /// Blocks in this set are skipped.
+        skip: VersionVector,
+    },
+    /// Open a point-in-time view, held until [`Output::CloseView`], and respond with [`Input::ViewOpened`].
+    OpenView {
+        /// Echoed in the response.
+        id: SnapshotId,
+        /// The database.
+        database: DatabaseId,
+    },
+    /// Read the chunk at a place and answer with [`Input::ViewRead`].
+    ReadView {
+        /// The view.
+        id: SnapshotId,
+        /// The place.
+        at: Cursor,
+    },
+    /// The view is not needed any more.
+    CloseView(SnapshotId),
+    /// Give a part of a snapshot to the engine and answer with [`Input::Staged`].
+    Stage {
+        /// The database.
+        database: DatabaseId,
+        /// Echoed in the response.
+        id: SnapshotId,
+        /// The part.
+        write: SnapshotWrite,
+    },
+    /// Summarize a key range and respond with [`Input::RangeRead`].
+    ReadRange {
+        /// Echoed in the response.
+        reader: RangeReader,
+        /// The database.
+        database: DatabaseId,
+        /// What to read.
+        task: RangeTask,
+    },
+    /// Give blocks to the engine and answer with [`Input::Delivered`].
+    Deliver(Load<R>),
+    /// Give a block to the engine and answer with [`Input::GossipDelivered`].
+    DeliverGossip {
+        /// The database.
+        database: DatabaseId,
+        /// The forwarding peer.
+        from: PeerId,
+        /// Its author, if it is a peer.
+        author: PeerId,
+        /// The sender's number.
+        source: Source,
+        /// The block.
+        block: Block,
+    },
+    /// Subscribe to a topic.
+    Subscribe(String),
+    /// Unsubscribe from it.
+    Unsubscribe(String),
+    /// Publish on a topic.
+    Publish(String, Bytes),
+    /// The verdict on the message handed in.
+    Verdict(Verdict),
+    /// Pause reading this peer's gossip for the given time.
+    PauseGossip(PeerId, Moment),
+    /// Increment the named counter.
+    Count(&'static str),
+    /// The outcome of [`NetMachine::repair`].
+    Repaired(DatabaseId, Result<(), sync::RepairFailure>),
+    /// Replicas diverged, with any conflicting dots. Reported once per pair.
+    Disagreement(PeerId, DatabaseId, Vec<Dot>),
+}
+
+/// Options for the replication state machine.
+pub struct NetMachineOptions {
+    /// This node.
+    pub me: PeerId,
+    /// Addresses that are dialled for ever.
+    pub bootstrap: Vec<Multiaddr>,
+    /// Boot id and interval of announcements.
+    pub gossip: GossipOptions,
+    /// Signs announcements.
+    pub signer: Box<dyn Signer + Send>,
+    /// Verifies announcements and blocks that come by gossip.
+    pub verifier: Box<dyn Verifier + Send>,
+    /// Random numbers for the gossip machine.
+    pub gossip_random: Box<dyn FnMut() -> u64 + Send>,
+    /// Random numbers for the waits between dials.
+    pub random: Box<dyn FnMut() -> u64 + Send>,
+}
+
+impl<R> Input<R> {
+    /// The database whose durable state this input may advance on some node.
+    #[must_use]
+    pub fn tells_durable(&self) -> Option<DatabaseId> {
+        match self {
+            Self::News(EngineEvent::Opened(database, _)) => Some(*database),
+            Self::News(EngineEvent::Advanced(database, progress))
+                if !progress.durable.is_empty() =>
+            {
+                Some(*database)
+            }
+            Self::Stream(
+                _,
+                _,
+                StreamEvent::Frame(Frame::Ack {
+                    database, durable, ..
+                }),
+            ) if !durable.is_empty() => Some(*database),
+            _ => None,
+        }
+    }
+}
+
+impl std::fmt::Debug for NetMachineOptions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "NetMachineOptions({})", self.me)
+    }
+}
+
+/// A stream that stands.
+#[derive(Debug)]
+struct Linked {
+    epoch: Epoch,
+    since: Moment,
+}
+
+/// The replication of one node.
+pub struct NetMachine<R> {
+    me: PeerId,
+    sync: SyncMachine,
+    gossip: GossipMachine,
+    book: PeerBook,
+    links: BTreeMap<PeerId, Linked>,
+    lanes: Lanes<R>,
+    gossip_deliveries: usize,
+    /// The open databases by topic.
+    topics: BTreeMap<String, DatabaseId>,
+    /// The topics of each connected peer, known here or not.
+    subscriptions: BTreeMap<PeerId, BTreeSet<String>>,
+    /// With whom this node disagrees, and whether by two blocks of one name, which no equality mends.
+    disagreements: BTreeMap<(PeerId, DatabaseId), bool>,
+    /// Peers that were disconnected to be connected anew, and where to dial them.
+    redial: BTreeMap<PeerId, Vec<Multiaddr>>,
+    /// Peers that broke the protocol and have until then to read why.
+    last_words: BTreeSet<(Moment, PeerId)>,
+    epoch: Epoch,
+    /// Room of the blocks that the sync machine is being given.
+    room: Option<R>,
+    random: Box<dyn FnMut() -> u64 + Send>,
+    now: Moment,
+    out: Vec<Output<R>>,
+}
+
+impl<R> std::fmt::Debug for NetMachine<R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "NetMachine({})", self.me)
+    }
+}
+
+impl<R> NetMachine<R> {
+    /// A machine without databases and connections.
+    #[must_use]
+    pub fn new(options: NetMachineOptions) -> Self {
+        let NetMachineOptions {
+            me,
+            bootstrap,
+            gossip,
+            signer,
+            verifier,
+            gossip_random,
+            random,
+        } = options;
+        let mut book = PeerBook::default();
+        let mut sync = SyncMachine::new(me, gossip.boot);
+        bootstrap
+            .iter()
+            .filter_map(peer_in)
+            .for_each(|peer| sync.trust(peer));
+        for address in bootstrap {
+            if peer_in(&address) != Some(me) {
+                book.add(address, DialReason::Configured, Moment::ZERO, None);
+            }
+        }
+        Self {
+            me,
+            sync,
+            gossip: GossipMachine::new(me, gossip, signer, verifier, gossip_random),
+            book,
+            links: BTreeMap::new(),
+            lanes: Lanes::default(),
+            gossip_deliveries: 0,
+            topics: BTreeMap::new(),
+            subscriptions: BTreeMap::new(),
+            disagreements: BTreeMap::new(),
+            redial: BTreeMap::new(),
+            last_words: BTreeSet::new(),
+            epoch: 0,
+            room: None,
+            random,
+            now: Moment::ZERO,
+            out: Vec::new(),
+        }
+    }
+
+    /// Processes one input.
+    pub fn handle(&mut self, input: Input<R>, now: Moment) -> Vec<Output<R>> {
+        self.now = self.now.max(now);
+        match input {
+            Input::Connected {
+                peer,
+                connection,
+                address,
+                outgoing,
+                count,
+            } => {
+                self.connected(peer, connection, address, outgoing, count);
+            }
+            Input::Disconnected { peer, left } => self.disconnected(peer, left),
+            Input::Dialled(target, outcome) => {
+                let jitter = (self.random)();
+                self.book.dialled(target, outcome, self.now, jitter);
+            }
+            Input::DialFailed {
+                connection,
+                ourself,
+                cause,
+            } => {
+                self.count("dials_failed");
+                let jitter = (self.random)();
+                self.book
+                    .dial_failed(connection, ourself, cause, self.now, jitter);
+            }
+            Input::Identified {
+                peer,
+                agent,
+                protocol,
+                addresses,
+            } => self.book.identified(&peer, agent, protocol, addresses),
+            Input::Found(found) => self.found(found),
+            Input::Lost(lost) => self.book.lost(&lost),
+            Input::Ping(peer, time) => self.book.ping(&peer, time),
+            Input::Subscribed(peer, topic) => self.subscribed(peer, topic),
+            Input::Unsubscribed(peer, topic) => self.unsubscribed(peer, &topic),
+            Input::Gossip(from, topic, data) => match self.topics.get(&topic).copied() {
+                Some(database) => self.gossip(
+                    gossip::Input::Message {
+                        database,
+                        from,
+                        data,
+                    },
+                    Some(from),
+                ),
+                None => self.out.push(Output::Verdict(Verdict::Ignore)),
+            },
+            Input::StreamOpened(peer, outcome) => self.stream_opened(peer, outcome),
+            Input::StreamAccepted(peer) => {
+                // Only the smaller id opens: two streams would be one too many.
+                if peer < self.me {
+                    self.start_link(peer)
+                } else {
+                    self.count("sync_streams_refused")
+                }
+            }
+            Input::Stream(peer, epoch, event) => self.stream_event(peer, epoch, event),
+            Input::QueueFull(peer) => {
+                self.count("sync_queue_full");
+                // Or it would have as much kept for it again at once.
+                self.book.punish(peer, false, self.now);
+                self.out.push(Output::Disconnect(peer));
+                self.end_link(peer);
+            }
+            Input::News(news) => self.news(news),
+            Input::LogRead(session, chunk) => self.sync(sync::Input::LogRead(session, chunk)),
+            Input::ViewOpened(id, opened) => self.sync(sync::Input::ViewOpened(id, opened)),
+            Input::ViewRead(id, at, chunk) => self.sync(sync::Input::ViewRead(id, at, chunk)),
+            Input::Staged(database, id, written) => {
+                self.sync(sync::Input::Staged(database, id, written))
+            }
+            Input::RangeRead(reader, database, read) => {
+                self.sync(sync::Input::RangeRead(reader, database, read))
+            }
+            Input::Delivered(session, bytes, delivery) => {
+                self.count_dropped(delivery.as_ref());
+                self.out
+                    .extend(self.lanes.done(session).map(Output::Deliver));
+                self.sync(sync::Input::Delivered(session, bytes, delivery));
+            }
+            Input::GossipDelivered {
+                database,
+                from,
+                author,
+                delivery,
+            } => {
+                self.gossip_deliveries = self.gossip_deliveries.saturating_sub(1);
+                self.count_dropped(delivery.as_ref());
+                let merged =
+                    delivery.is_some_and(|delivery| delivery.held == 0 && delivery.dropped == 0);
+                self.gossip(
+                    gossip::Input::Delivered {
+                        database,
+                        from,
+                        author,
+                        merged,
+                    },
+                    None,
+                );
+            }
+            Input::Tick => self.tick(),
+        }
+        let answers = self.book.take_answers();
+        self.out.extend(
+            answers
+                .into_iter()
+                .map(|(ticket, outcome)| Output::DialDone(ticket, outcome)),
+        );
+        std::mem::take(&mut self.out)
+    }
+
+    /// Dials an address, and again whenever that peer is lost once it has been reached. `false` when there are too many
+    /// addresses already; else the outcome comes as [`Output::DialDone`].
+    pub fn dial(
+        &mut self,
+        address: Multiaddr,
+        ticket: Ticket,
+        now: Moment,
+    ) -> (bool, Vec<Output<R>>) {
+        self.dial_as(DialReason::Asked, address, ticket, now)
+    }
+
+    /// As [`Self::dial`]; the reason says for how long it is dialled again.
+    pub fn dial_as(
+        &mut self,
+        why: DialReason,
+        address: Multiaddr,
+        ticket: Ticket,
+        now: Moment,
+    ) -> (bool, Vec<Output<R>>) {
+        let room = self.book.add(address, why, self.now.max(now), Some(ticket));
+        (room, self.handle(Input::Tick, now))
+    }
+
+    /// See [`SyncMachine::drop_databases`].
+    pub fn drop_databases(&mut self, databases: &[DatabaseId], now: Moment) -> Vec<Output<R>> {
+        for output in self.sync.drop_databases(databases) {
+            self.sync_output(output);
+        }
+        self.handle(Input::Tick, now)
+    }
+
+    /// See [`SyncMachine::compare`].
+    pub fn compare(
+        &mut self,
+        database: DatabaseId,
+        peer: PeerId,
+        now: Moment,
+    ) -> (bool, Vec<Output<R>>) {
+        let (begun, outputs) = self.sync.compare(database, peer);
+        for output in outputs {
+            self.sync_output(output);
+        }
+        (begun, self.handle(Input::Tick, now))
+    }
+
+    /// See [`SyncMachine::repair`].
+    pub fn repair(
+        &mut self,
+        database: DatabaseId,
+        peer: PeerId,
+        purpose: Purpose,
+        now: Moment,
+    ) -> Vec<Output<R>> {
+        for output in self.sync.repair(database, peer, purpose) {
+            self.sync_output(output);
+        }
+        self.handle(Input::Tick, now)
+    }
+
+    /// When `Tick` is wanted.
+    #[must_use]
+    pub fn wake(&self) -> Option<Moment> {
+        let last_words = self.last_words.first().map(|(at, _)| *at);
+        [
+            self.sync.wake(),
+            self.gossip.wake(),
+            self.book.wake(),
+            last_words,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// The sync machine, to look at.
+    #[must_use]
+    pub fn sync_machine(&self) -> &SyncMachine {
+        &self.sync
+    }
+
+    /// Whether this node was configured to connect to the peer.
+    #[must_use]
+    pub fn is_configured(&self, peer: &PeerId) -> bool {
+        self.book.is_configured(peer)
+    }
+
+    /// Whether the peer is connected.
+    #[must_use]
+    pub fn is_connected(&self, peer: &PeerId) -> bool {
+        self.book.is_connected(peer)
+    }
+
+    /// The connected peers.
+    pub fn connected_peers(&self) -> impl Iterator<Item = PeerId> + '_ {
+        self.book.connected_peers().map(|(peer, _)| *peer)
+    }
+
+    /// The peers with a sync stream.
+    pub fn linked_peers(&self) -> impl Iterator<Item = PeerId> + '_ {
+        self.links.keys().copied()
+    }
+
+    /// What each peer with this database has on disk, by its acks.
+    #[must_use]
+    pub fn durable(&self, database: &DatabaseId) -> Vec<(PeerId, VersionVector)> {
+        let peers = self
+            .links
+            .keys()
+            .filter_map(|peer| Some((*peer, self.sync.durable(peer, database)?.clone())));
+        let own = self
+            .sync
+            .locals()
+            .get(database)
+            .map(|local| (self.me, local.durable().clone()));
+        peers.chain(own).collect()
+    }
+
+    /// The known peers of an open database with what they have on disk, see [`SyncMachine::holders`].
+    #[must_use]
+    pub fn holders(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
+        self.sync.holders(database)
+    }
+
+    /// See [`SyncMachine::all_holders`].
+    #[must_use]
+    pub fn all_holders(&self) -> Holders {
+        self.sync.all_holders()
+    }
+
+    /// See [`SyncMachine::recall`].
+    pub fn recall(&mut self, holders: Holders) {
+        self.sync.recall(holders);
+    }
+
+    /// See [`SyncMachine::forget_holder`].
+    pub fn forget_holder(&mut self, database: &DatabaseId, peer: Option<&PeerId>) -> bool {
+        self.sync.forget_holder(database, peer)
+    }
+
+    /// The peers that have a block on disk, by their acks.
+    #[must_use]
+    pub fn held_by(&self, database: &DatabaseId, dot: &Dot) -> Vec<PeerId> {
+        let holds = |peer: &&PeerId| {
+            self.sync
+                .durable(peer, database)
+                .is_some_and(|vv| vv.covers(dot))
+        };
+        self.links.keys().filter(holds).copied().collect()
+    }
+
+    /// Whether a peer has all of these blocks on disk, by its acks.
+    #[must_use]
+    pub fn covers(&self, peer: &PeerId, database: &DatabaseId, vv: &VersionVector) -> bool {
+        self.sync
+            .durable(peer, database)
+            .is_some_and(|durable| durable.dominates(vv))
+    }
+
+    /// See [`SyncMachine::pinned`].
+    #[must_use]
+    pub fn pinned(&self, database: &DatabaseId) -> Option<u64> {
+        self.sync.pinned(database)
+    }
+
+    /// Entries of a peer's durable version vector, without a copy of it.
+    #[must_use]
+    pub fn durable_at(&self, peer: &PeerId, database: &DatabaseId, replica: &ReplicaId) -> u64 {
+        self.sync
+            .durable(peer, database)
+            .map_or(0, |vv| vv.get(replica))
+    }
+
+    fn count(&mut self, what: &'static str) {
+        self.out.push(Output::Count(what));
+    }
+
+    /// Blocks that waited for others and found no room among those that do.
+    fn count_dropped(&mut self, delivery: Option<&Delivery>) {
+        if delivery.is_some_and(|delivery| delivery.dropped > 0) {
+            self.count("pending_full");
+        }
+    }
+
+    /// Does whatever is due.
+    fn tick(&mut self) {
+        let now = self.now;
+        if self.sync.wake().is_some_and(|at| at <= now) {
+            self.sync(sync::Input::Tick);
+        }
+        if self.gossip.wake().is_some_and(|at| at <= now) {
+            self.gossip(gossip::Input::Tick, None);
+        }
+        self.dial_due();
+        for peer in self.book.due_streams(now) {
+            self.out.push(Output::OpenStream(peer));
+        }
+        while let Some((at, peer)) = self
+            .last_words
+            .first()
+            .copied()
+            .filter(|(at, _)| *at <= now)
+        {
+            self.last_words.remove(&(at, peer));
+            self.out.push(Output::Disconnect(peer));
+        }
+    }
+}
+
+/// The number by which the engine tells senders apart.
+#[must_use]
+pub fn source(peer: &PeerId) -> Source {
+    let hash = Sha256::digest(peer.to_bytes());
+    Source(
+        hash.iter()
+            .take(8)
+            .fold(0, |number, byte| number << 8 | u64::from(*byte)),
+    )
+}

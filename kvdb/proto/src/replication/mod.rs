@@ -1,0 +1,21 @@
+//! The replication protocol: gossip, sync and peer management, combined in [`machine::NetMachine`].
+
+pub mod backend;
+mod budget;
+pub mod gossip;
+pub mod lanes;
+pub mod limits;
+pub mod local;
+pub mod machine;
+mod peers;
+pub mod ranges;
+pub mod status;
+pub mod sync;
+#[doc(hidden)]
+pub mod testing;
+pub mod wire;
+
+pub use peers::{DialReason, peer_in};
+
+/// Time elapsed since the driver started.
+pub type Moment = std::time::Duration;

@@ -1,0 +1,143 @@
+//! Tracks peer progress across disconnects, so that history is retained for offline peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::{DatabaseId, VersionVector};
+use libp2p_identity::PeerId;
+
+use super::{Frame, Local, Moment, Output, SyncMachine};
+use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
+
+/// The last word of peers whose sessions have ended, per database.
+#[derive(Debug, Default)]
+pub(super) struct Gone(BTreeMap<DatabaseId, BTreeMap<PeerId, (Moment, VersionVector)>>);
+
+impl Gone {
+    /// Remembers what a peer had on disk, as far as it is of use here. Of too many the one longest gone is forgotten.
+    pub(super) fn remember(
+        &mut self,
+        database: DatabaseId,
+        peer: PeerId,
+        durable: &VersionVector,
+        local: &Local,
+        now: Moment,
+    ) {
+        let known = durable
+            .iter()
+            .map(|(replica, seq)| (replica, seq.min(local.vv().get(&replica))))
+            .collect();
+        let peers = self.0.entry(database).or_default();
+        peers.insert(peer, (now, known));
+        if peers.len() > MAX_KNOWN_HOLDERS
+            && let Some(oldest) = peers
+                .iter()
+                .min_by_key(|(_, (at, _))| *at)
+                .map(|(peer, _)| *peer)
+        {
+            peers.remove(&oldest);
+        }
+    }
+
+    /// Tells whether it was known.
+    pub(super) fn forget(&mut self, database: &DatabaseId, peer: &PeerId) -> bool {
+        let Some(peers) = self.0.get_mut(database) else {
+            return false;
+        };
+        let known = peers.remove(peer).is_some();
+        if peers.is_empty() {
+            self.0.remove(database);
+        }
+        known
+    }
+
+    pub(super) fn forget_all(&mut self, database: &DatabaseId) {
+        self.0.remove(database);
+    }
+}
+
+/// What known peers have on disk, per database.
+pub type Holders = BTreeMap<DatabaseId, BTreeMap<PeerId, VersionVector>>;
+
+impl SyncMachine {
+    /// [`SyncMachine::holders`] for all databases, open or closed, for persistence.
+    #[must_use]
+    pub fn all_holders(&self) -> Holders {
+        let databases: BTreeSet<DatabaseId> = self
+            .gone
+            .0
+            .keys()
+            .chain(self.ranks.keys())
+            .copied()
+            .collect();
+        databases
+            .into_iter()
+            .map(|database| (database, self.holders(&database)))
+            .collect()
+    }
+
+    /// Loads persisted peer progress without overwriting newer state.
+    pub fn recall(&mut self, holders: Holders) {
+        for (database, peers) in holders {
+            let known = self.gone.0.entry(database).or_default();
+            for (peer, durable) in peers {
+                if known.len() < MAX_KNOWN_HOLDERS {
+                    known.entry(peer).or_insert((self.now, durable));
+                }
+            }
+        }
+    }
+
+    /// Forgets one or all of a database's peers until they reconnect. Returns whether any was known.
+    pub fn forget_holder(&mut self, database: &DatabaseId, peer: Option<&PeerId>) -> bool {
+        match peer {
+            Some(peer) => self.gone.forget(database, peer),
+            None => self.gone.0.remove(database).is_some(),
+        }
+    }
+
+    /// Records local drops, and notifies peers that were offered or that offer these databases.
+    pub fn drop_databases(&mut self, databases: &[DatabaseId]) -> Vec<Output> {
+        for database in databases.iter().take(MAX_DROPPED_DATABASES) {
+            while self.dropped.len() >= MAX_DROPPED_DATABASES {
+                self.dropped.pop_first();
+            }
+            self.dropped.insert(*database);
+            self.gone.forget_all(database);
+            let told = self
+                .peers
+                .iter()
+                .filter(|(_, peer)| peer.ever_offered.contains(database));
+            let told: Vec<PeerId> = told.map(|(id, _)| *id).collect();
+            for peer in told {
+                self.send(peer, Frame::Dropped(*database));
+            }
+        }
+        std::mem::take(&mut self.out)
+    }
+
+    /// The last reported durable version vectors of current peers and up to [`MAX_KNOWN_HOLDERS`] former ones, including
+    /// those from earlier runs. A returning peer's entry is replaced after an anti-entropy round.
+    #[must_use]
+    pub fn holders(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
+        let gone = self.gone.0.get(database);
+        let mut holders: BTreeMap<PeerId, VersionVector> = gone
+            .into_iter()
+            .flatten()
+            .map(|(peer, (_, durable))| (*peer, durable.clone()))
+            .collect();
+        for id in self
+            .ranks
+            .get(database)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+        {
+            let Some(session) = self.sessions.get(id) else {
+                continue;
+            };
+            if session.known || !holders.contains_key(&session.peer) {
+                holders.insert(session.peer, session.durable.clone());
+            }
+        }
+        holders
+    }
+}

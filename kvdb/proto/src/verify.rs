@@ -1,0 +1,439 @@
+//! Replica verification: recomputes derived state from values and blocks, and reports mismatches.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use crdt::{
+    Block, DatabaseId, Digest, Dot, Heads, Key, KeyRange, LogEntry, Order, Prefix, Projection,
+    ReplicaId, ReplicaState, Row, Verifier, View, Zip215,
+};
+
+use crate::error::{ReadError, read_error};
+use crate::limits::{MAX_DAMAGES, VERIFY_BATCH_BLOCKS, VERIFY_BATCH_BYTES};
+
+/// The result of verifying a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Verified {
+    /// Number of keys with a live value.
+    pub keys: u64,
+    /// Values.
+    pub siblings: u64,
+    /// Blocks that are kept.
+    pub blocks: u64,
+    /// The first 1,000 problems found.
+    pub damages: Vec<Damage>,
+    /// Number of additional problems.
+    pub more: u64,
+}
+
+impl Verified {
+    /// Whether no corruption was found.
+    #[must_use]
+    pub fn is_sound(&self) -> bool {
+        self.damages.is_empty()
+    }
+
+    fn damage(&mut self, damage: Damage) {
+        if self.damages.len() < MAX_DAMAGES {
+            self.damages.push(damage);
+        } else {
+            self.more += 1;
+        }
+    }
+}
+
+/// An inconsistency found by verification.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Damage {
+    /// A value does not match its checksum.
+    #[error("the value of {dot} at {key} does not have its check")]
+    Value {
+        /// The key.
+        key: Key,
+        /// The sibling.
+        dot: Dot,
+    },
+    /// A value is missing.
+    #[error("the value of {dot} at {key} is missing")]
+    NoValue {
+        /// The key.
+        key: Key,
+        /// The sibling.
+        dot: Dot,
+    },
+    /// A sibling's dot is not in the version vector.
+    #[error("{dot} at {key} is of a block that is not merged")]
+    NotMerged {
+        /// The key.
+        key: Key,
+        /// The sibling.
+        dot: Dot,
+    },
+    /// The stored digest does not match the rows.
+    #[error("the digest of the rows is {found}, but {kept} is kept")]
+    Digest {
+        /// Computed from the values.
+        found: Digest,
+        /// The stored digest.
+        kept: Digest,
+    },
+    /// The stored key count does not match the rows.
+    #[error("there are {found} keys, but {kept} are counted")]
+    Keys {
+        /// The actual count.
+        found: u64,
+        /// The stored count.
+        kept: u64,
+    },
+    /// A block is invalid or missing.
+    #[error("the block {dot}: {what}")]
+    Block {
+        /// The block's dot.
+        dot: Dot,
+        /// What is wrong with it.
+        what: String,
+    },
+    /// A head is inconsistent with the stored blocks.
+    #[error("the head {dot}: {what}")]
+    Head {
+        /// The block's dot.
+        dot: Dot,
+        /// What is wrong with it.
+        what: &'static str,
+    },
+    /// A replica id does not match its writer's key.
+    #[error("the writer {0} is not who it says")]
+    Author(ReplicaId),
+    /// A record is unreadable; the rest of that part was not checked.
+    #[error("{part} cannot be read further: {cause}")]
+    Unreadable {
+        /// Catalogue, state, rows or log.
+        part: &'static str,
+        /// The store's error message, which identifies the record.
+        cause: String,
+    },
+}
+
+/// Verifies a whole database from one view, in bounded memory.
+pub fn verify<V: View>(view: &V, database: &DatabaseId, verifier: &mut dyn Verifier) -> Verified {
+    let mut found = Verified::default();
+    let state = match view.state() {
+        Ok(state) => state,
+        Err(error) => {
+            found.damage(Damage::Unreadable {
+                part: "the state",
+                cause: error.to_string(),
+            });
+            return found;
+        }
+    };
+    for (replica, entry) in &state.vv {
+        if entry.author.replica(database) != *replica {
+            found.damage(Damage::Author(*replica));
+        }
+    }
+    if let Err(error) = rows(view, &state, &mut found) {
+        found.damage(Damage::Unreadable {
+            part: "the rows",
+            cause: error.to_string(),
+        });
+    }
+    let mut history = History {
+        state: &state,
+        verifier,
+        next: BTreeMap::new(),
+        ends: BTreeSet::new(),
+        batch: Vec::new(),
+        bytes: 0,
+    };
+    match history.read(view, &mut found) {
+        Ok(()) => history.end(&mut found),
+        Err(error) => found.damage(Damage::Unreadable {
+            part: "the log",
+            cause: error.to_string(),
+        }),
+    }
+    found
+}
+
+fn rows<V: View>(view: &V, state: &ReplicaState, verified: &mut Verified) -> Result<(), V::Error> {
+    let mut digest = Digest::default();
+    for found in view.scan(
+        KeyRange::of(&Prefix::root()),
+        Order::Ascending,
+        Projection::Rows,
+    ) {
+        let (key, row) = found?;
+        verified.keys += 1;
+        self::row(view, state, &key, &row, &mut digest, verified)?;
+    }
+    if digest != state.meta.digest {
+        verified.damage(Damage::Digest {
+            found: digest,
+            kept: state.meta.digest,
+        });
+    }
+    if verified.keys != state.meta.keys {
+        verified.damage(Damage::Keys {
+            found: verified.keys,
+            kept: state.meta.keys,
+        });
+    }
+    Ok(())
+}
+
+fn row<V: View>(
+    view: &V,
+    state: &ReplicaState,
+    key: &Key,
+    row: &Row,
+    digest: &mut Digest,
+    verified: &mut Verified,
+) -> Result<(), V::Error> {
+    for sibling in row.siblings() {
+        let dot = sibling.dot;
+        verified.siblings += 1;
+        if state
+            .vv
+            .get(&dot.replica)
+            .is_none_or(|entry| entry.seq < dot.seq)
+        {
+            verified.damage(Damage::NotMerged {
+                key: key.clone(),
+                dot,
+            });
+        }
+        let value = match &sibling.value {
+            Some(value) => Some(value.clone()),
+            None => view.value(key, &dot)?,
+        };
+        let Some(value) = value else {
+            verified.damage(Damage::NoValue {
+                key: key.clone(),
+                dot,
+            });
+            continue;
+        };
+        let check = crdt::row::check(key, &dot, sibling.stamp, sibling.expiry, &value);
+        digest.add(check);
+        if check != sibling.check || value.len() as u64 != u64::from(sibling.len) {
+            verified.damage(Damage::Value {
+                key: key.clone(),
+                dot,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// The blocks that are kept, in the order of the log.
+struct History<'a> {
+    state: &'a ReplicaState,
+    verifier: &'a mut dyn Verifier,
+    /// Of each replica the last seq that was found above its floor.
+    next: BTreeMap<ReplicaId, u64>,
+    /// Blocks that came and that no later one has as a parent.
+    ends: BTreeSet<Dot>,
+    batch: Vec<(LogEntry, crdt::BlockHash, Bytes)>,
+    bytes: usize,
+}
+
+impl History<'_> {
+    fn read<V: View>(&mut self, view: &V, verified: &mut Verified) -> Result<(), V::Error> {
+        for entry in view.log(self.state.meta.log_floor + 1) {
+            let entry = entry?;
+            if !entry.names_block() {
+                // What builds on the blocks before it may have come as rows.
+                self.judge(view, verified)?;
+                self.ends.clear();
+                continue;
+            }
+            match view.block(&entry.dot)? {
+                Some(block) => {
+                    verified.blocks += 1;
+                    self.bytes += block.bytes.len();
+                    self.batch.push((entry, block.hash, block.bytes));
+                }
+                None => verified.damage(Damage::Block {
+                    dot: entry.dot,
+                    what: "it is missing".to_owned(),
+                }),
+            }
+            if self.batch.len() >= VERIFY_BATCH_BLOCKS || self.bytes >= VERIFY_BATCH_BYTES {
+                self.judge(view, verified)?;
+            }
+        }
+        self.judge(view, verified)
+    }
+
+    fn judge<V: View>(&mut self, view: &V, verified: &mut Verified) -> Result<(), V::Error> {
+        self.bytes = 0;
+        let (names, bytes): (Vec<_>, Vec<_>) = std::mem::take(&mut self.batch)
+            .into_iter()
+            .map(|(entry, hash, bytes)| ((entry, hash), bytes))
+            .unzip();
+        for ((entry, hash), verdict) in names
+            .into_iter()
+            .zip(Block::verify_all(bytes, self.verifier))
+        {
+            let dot = entry.dot;
+            let block = match verdict {
+                Ok(block) => block,
+                Err(error) => {
+                    verified.damage(Damage::Block {
+                        dot,
+                        what: error.to_string(),
+                    });
+                    continue;
+                }
+            };
+            if block.hash() != hash || block.dot() != dot {
+                verified.damage(Damage::Block {
+                    dot,
+                    what: "another block is kept in its place".to_owned(),
+                });
+                continue;
+            }
+            self.place(&block, verified);
+            self.parents(view, &block, verified)?;
+        }
+        Ok(())
+    }
+
+    /// Above a floor no block of a writer is missing, and none is there that does not count as merged.
+    fn place(&mut self, block: &Block, verified: &mut Verified) {
+        let dot = block.dot();
+        let floor = self.state.floors.get(&dot.replica);
+        if dot.seq <= floor {
+            return;
+        }
+        let last = self.next.insert(dot.replica, dot.seq).unwrap_or(floor);
+        if last + 1 != dot.seq {
+            let what = format!("it follows {last} in the log");
+            verified.damage(Damage::Block { dot, what });
+        }
+        if self
+            .state
+            .vv
+            .get(&dot.replica)
+            .is_none_or(|entry| entry.seq < dot.seq)
+        {
+            verified.damage(Damage::Block {
+                dot,
+                what: "it does not count as merged".to_owned(),
+            });
+        }
+    }
+
+    fn parents<V: View>(
+        &mut self,
+        view: &V,
+        block: &Block,
+        verified: &mut Verified,
+    ) -> Result<(), V::Error> {
+        let Dot { replica, seq } = block.dot();
+        // Named or not, its writer's block before it is no head.
+        self.ends.remove(&Dot {
+            replica,
+            seq: seq - 1,
+        });
+        self.ends.insert(block.dot());
+        for parent in block.parents() {
+            self.ends.remove(&parent.dot);
+            if self.state.heads.get(&parent.dot).is_some() {
+                verified.damage(Damage::Head {
+                    dot: parent.dot,
+                    what: "a kept block has it as a parent",
+                });
+            }
+            if view
+                .block_hash(&parent.dot)?
+                .is_some_and(|kept| kept != parent.hash)
+            {
+                let what = format!("its parent {} is another block here", parent.dot);
+                verified.damage(Damage::Block {
+                    dot: block.dot(),
+                    what,
+                });
+            }
+        }
+        let head = self.state.heads.get(&block.dot());
+        if head.is_some_and(|head| head.hash != block.hash() || head.stamp != block.stamp()) {
+            verified.damage(Damage::Head {
+                dot: block.dot(),
+                what: "the block of its name is another one",
+            });
+        }
+        Ok(())
+    }
+
+    /// Everything that counts as merged and is above its floor must have come.
+    fn end(&self, verified: &mut Verified) {
+        for (replica, entry) in &self.state.vv {
+            let last = self
+                .next
+                .get(replica)
+                .copied()
+                .unwrap_or_else(|| self.state.floors.get(replica));
+            if last < entry.seq {
+                let dot = Dot {
+                    replica: *replica,
+                    seq: last + 1,
+                };
+                verified.damage(Damage::Block {
+                    dot,
+                    what: "it counts as merged, but is not in the log".to_owned(),
+                });
+            }
+        }
+        // Of a block that is not there nobody knows whose child it is.
+        let whole = !verified
+            .damages
+            .iter()
+            .any(|damage| matches!(damage, Damage::Block { .. }));
+        for dot in self
+            .ends
+            .iter()
+            .filter(|dot| whole && self.state.heads.get(dot).is_none())
+        {
+            verified.damage(Damage::Head {
+                dot: *dot,
+                what: "it is missing, though no kept block builds on it",
+            });
+        }
+        let covered = |dot: &Dot| {
+            self.state
+                .vv
+                .get(&dot.replica)
+                .is_some_and(|entry| entry.seq >= dot.seq)
+        };
+        let heads: &Heads = &self.state.heads;
+        for (dot, _) in heads.iter().filter(|(dot, _)| !covered(dot)) {
+            verified.damage(Damage::Head {
+                dot: *dot,
+                what: "it does not count as merged",
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damages_are_named_up_to_a_limit_and_counted_beyond_it() {
+        let mut verified = Verified::default();
+        let damage = Damage::Digest {
+            found: Digest(1),
+            kept: Digest(2),
+        };
+        for _ in 0..MAX_DAMAGES {
+            verified.damage(damage.clone());
+        }
+        assert_eq!((verified.damages.len(), verified.more), (MAX_DAMAGES, 0));
+        verified.damage(damage);
+        assert_eq!((verified.damages.len(), verified.more), (MAX_DAMAGES, 1));
+    }
+}

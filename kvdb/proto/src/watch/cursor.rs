@@ -1,0 +1,230 @@
+//! Watch positions that are portable between replicas.
+//!
+//! Replicas merge blocks in different orders, so a revision means nothing elsewhere. A version vector does, but it grows with
+//! every restart of a writer. A cursor therefore spells out only the entries of recent writers and leaves the rest to the token's
+//! checksum. Another replica rewinds its own log until its remaining entries complete that checksum, which recovers the vector.
+//! Missing entries can make that search fail, but cannot make it find another position.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crdt::{Dot, LogEntry, VersionVector, View};
+
+use super::{Position, VvSum, WatchToken, WatchTokenError};
+use crate::error::{ReadError, read_error};
+use crate::limits::{MAX_CURSOR_WRITERS, WATCH_CURSOR_WINDOW};
+
+/// A [`WatchToken`] with what another replica needs to resume from it: see `kvdb::Database::translate`.
+///
+/// As text the token, followed by `@<dots>_<dots>` if there are any, with periods between the dots.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WatchCursor {
+    token: WatchToken,
+    /// The last block of each recent writer at the token's position, except the token's own block.
+    at: Vec<Dot>,
+    /// The same at the later position whose values events may have carried.
+    seen: Vec<Dot>,
+}
+
+/// A bare token is usually portable only to a replica that merged concurrent writes in a similar order.
+impl From<WatchToken> for WatchCursor {
+    fn from(token: WatchToken) -> Self {
+        Self {
+            token,
+            at: Vec::new(),
+            seen: Vec::new(),
+        }
+    }
+}
+
+impl WatchCursor {
+    /// The position on the replica that issued the cursor.
+    #[must_use]
+    pub fn token(&self) -> WatchToken {
+        self.token
+    }
+
+    /// Blocks that a replica needs before it can resume from here.
+    #[doc(hidden)]
+    pub fn dots(&self) -> impl Iterator<Item = Dot> {
+        self.at
+            .iter()
+            .chain(&self.seen)
+            .copied()
+            .chain(self.token.dot())
+    }
+
+    /// A token of the viewed replica that skips no change after this cursor. `latest` must be no newer than the view.
+    #[doc(hidden)]
+    pub fn translate<V: View>(
+        &self,
+        latest: Position,
+        view: &V,
+    ) -> Result<Option<WatchToken>, ReadError> {
+        // A value from a block that this replica lacks would never be corrected.
+        if let Some((_, sum)) = self.token.seen
+            && locate(view, latest, sum, &self.seen)?.is_none()
+        {
+            return Ok(None);
+        }
+        let writers: Vec<Dot> = self.at.iter().copied().chain(self.token.dot()).collect();
+        let at = locate(view, latest, self.token.at.sum, &writers)?;
+        Ok(at.map(|at| WatchToken {
+            at,
+            seen: (latest.revision > at.revision).then_some((latest.revision, latest.sum)),
+        }))
+    }
+}
+
+/// The last log position that lies within the version vector with this checksum and these entries. `None` unless the replica
+/// covers that vector at `latest` and has kept its log since the position.
+fn locate<V: View>(
+    view: &V,
+    latest: Position,
+    wanted: VvSum,
+    entries: &[Dot],
+) -> Result<Option<Position>, ReadError> {
+    let named: VersionVector = entries.iter().map(|dot| (dot.replica, dot.seq)).collect();
+    let state = view.state().map_err(|error| read_error(&error))?;
+    let merged: VersionVector = state
+        .vv
+        .iter()
+        .map(|(replica, entry)| (*replica, entry.seq))
+        .collect();
+    if !merged.dominates(&named) {
+        return Ok(None);
+    }
+    let (mut revision, mut sum) = (state.meta.revision, VvSum::of(&merged));
+    // The checksum at `revision` with the named entries in place of the local ones. It stays once it matches.
+    let mut candidate = named.iter().fold(sum, |sum, (replica, seq)| {
+        sum.raised(&replica, merged.get(&replica), seq)
+    });
+    // Blocks of the named writers, up to `revision`, that are outside the vector.
+    let mut excess = named
+        .iter()
+        .map(|(replica, seq)| merged.get(&replica) - seq)
+        .fold(0, u64::saturating_add);
+    let mut window = Vec::new();
+    while revision > 0 {
+        if window.is_empty() {
+            window = log_window(view, 0, revision)?;
+        }
+        let Some(LogEntry { dot, .. }) = window
+            .pop()
+            .filter(|entry| entry.revision == revision && entry.names_block())
+        else {
+            return Ok(None);
+        };
+        if candidate == wanted && excess == 0 {
+            return Ok((revision <= latest.revision).then_some(Position {
+                revision,
+                dot: Some(dot),
+                sum,
+            }));
+        }
+        match named.get(&dot.replica) {
+            0 if candidate != wanted => candidate = candidate.without(&dot),
+            seq if seq > 0 && dot.seq > seq => excess = excess.saturating_sub(1),
+            _ if revision > latest.revision => return Ok(None),
+            _ => {}
+        }
+        (revision, sum) = (revision - 1, sum.without(&dot));
+    }
+    Ok((candidate == wanted).then(Position::default))
+}
+
+/// The log entries in `(after, end]`, at most the last [`WATCH_CURSOR_WINDOW`].
+fn log_window<V: View>(view: &V, after: u64, end: u64) -> Result<Vec<LogEntry>, ReadError> {
+    let log = view.log(after.max(end.saturating_sub(WATCH_CURSOR_WINDOW)) + 1);
+    let entries = log.take_while(|entry| !entry.as_ref().is_ok_and(|entry| entry.revision > end));
+    entries
+        .map(|entry| entry.map_err(|error| read_error(&error)))
+        .collect()
+}
+
+/// The writers of the log entries shortly before a revision.
+#[derive(Debug, Clone, Default)]
+pub struct RecentWriters {
+    revision: u64,
+    /// The last entry of each, newest first.
+    entries: Vec<LogEntry>,
+}
+
+impl RecentWriters {
+    /// The cursor for a token of the viewed replica. Reads only the log entries since the previous call.
+    pub fn cursor<V: View>(
+        &mut self,
+        token: WatchToken,
+        view: &V,
+    ) -> Result<WatchCursor, ReadError> {
+        let mut at = self.advance(token.revision(), view)?;
+        at.retain(|dot| Some(*dot) != token.dot());
+        let seen = token
+            .seen
+            .map(|(revision, _)| self.clone().advance(revision, view))
+            .transpose()?;
+        Ok(WatchCursor {
+            token,
+            at,
+            seen: seen.unwrap_or_default(),
+        })
+    }
+
+    fn advance<V: View>(&mut self, revision: u64, view: &V) -> Result<Vec<Dot>, ReadError> {
+        if revision < self.revision {
+            *self = Self::default();
+        }
+        for entry in log_window(view, self.revision, revision)? {
+            if entry.names_block() {
+                self.entries
+                    .retain(|known| known.dot.replica != entry.dot.replica);
+                self.entries.insert(0, entry);
+                self.entries.truncate(MAX_CURSOR_WRITERS);
+            } else {
+                // A snapshot may have advanced any writer.
+                self.entries.clear();
+            }
+        }
+        self.revision = revision;
+        self.entries
+            .retain(|entry| revision - entry.revision < WATCH_CURSOR_WINDOW);
+        Ok(self.entries.iter().map(|entry| entry.dot).collect())
+    }
+}
+
+impl fmt::Display for WatchCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.at.is_empty() && self.seen.is_empty() {
+            return self.token.fmt(f);
+        }
+        let join = |dots: &[Dot]| {
+            dots.iter()
+                .map(Dot::to_string)
+                .collect::<Vec<_>>()
+                .join(".")
+        };
+        write!(f, "{}@{}_{}", self.token, join(&self.at), join(&self.seen))
+    }
+}
+
+impl FromStr for WatchCursor {
+    type Err = WatchTokenError;
+
+    fn from_str(text: &str) -> Result<Self, WatchTokenError> {
+        let (token, writers) = text.split_once('@').unwrap_or((text, "_"));
+        let (at, seen) = writers.split_once('_').ok_or(WatchTokenError)?;
+        // Excess dots stay in the last part, which then fails to parse.
+        let dots = |text: &str| match text {
+            "" => Ok(Vec::new()),
+            _ => text
+                .splitn(MAX_CURSOR_WRITERS, '.')
+                .map(|dot| dot.parse().map_err(|_| WatchTokenError))
+                .collect(),
+        };
+        Ok(Self {
+            token: token.parse()?,
+            at: dots(at)?,
+            seen: dots(seen)?,
+        })
+    }
+}

@@ -1,0 +1,312 @@
+//! The watcher state machine: turns changed keys into events, without clocks, locks or tasks.
+
+use std::collections::BTreeSet;
+
+use crdt::mutation::{Mutation, active};
+use crdt::{Block, Key, LogEntry, Prefix, View, WallTime};
+
+use super::token::Seen;
+use super::{Position, Recent, VvSum, WatchChange, WatchEvent, WatchPut, WatchToken};
+use crate::error::{ReadError, read_error};
+use crate::limits::{
+    MAX_WATCH_BATCH_BYTES, MAX_WATCH_BATCH_EVENTS, MAX_WATCH_KEYS, MAX_WATCH_LOG_BYTES,
+    MAX_WATCH_VALUE_BYTES,
+};
+use crate::list;
+
+/// A watcher's position and pending changes.
+///
+/// Runs in two phases so that no lock is held during store reads: [`Watcher::look`] collects the engine's recent changes,
+/// then [`Watcher::read`] builds events from a view *opened after that call*.
+#[derive(Debug)]
+pub struct Watcher {
+    prefix: Prefix,
+    keys_only: bool,
+    /// Everything up to here has been told.
+    at: Position,
+    /// Keys to tell of, with what is there then.
+    keys: BTreeSet<Key>,
+    /// Everything up to here has been told once `keys` are.
+    to: Position,
+    /// The log is to be read up to here: the engine's memory does not reach back so far.
+    behind: Option<Position>,
+    /// Where the log ended at the last look.
+    latest: Position,
+    /// The latest place as of which values were told.
+    seen: Option<Seen>,
+    /// Resets of the log that were told.
+    resets: u64,
+    reset: bool,
+}
+
+impl Watcher {
+    /// A watcher of what changes after this position.
+    #[must_use]
+    pub fn new(prefix: Prefix, keys_only: bool, at: Position, recent: &Recent) -> Self {
+        let resets = recent.resets();
+        let latest = recent.latest();
+        Self {
+            prefix,
+            keys_only,
+            at,
+            keys: BTreeSet::new(),
+            to: at,
+            behind: None,
+            latest,
+            seen: None,
+            resets,
+            reset: false,
+        }
+    }
+
+    /// Whether the token is valid: the log has its block at the same revision with the same predecessors, and all delivered
+    /// changes. Read `latest` before opening the view. Scans the log after the token.
+    ///
+    /// # Errors
+    /// When the view cannot read.
+    pub fn can_resume<V: View>(
+        token: &WatchToken,
+        latest: Position,
+        view: &V,
+    ) -> Result<bool, ReadError> {
+        let WatchToken { at, seen } = *token;
+        let mut log = view.log(at.revision);
+        if let Some(dot) = at.dot
+            && log
+                .next()
+                .transpose()
+                .map_err(|error| read_error(&error))?
+                .map(|entry| (entry.revision, entry.dot))
+                != Some((at.revision, dot))
+        {
+            return Ok(false);
+        }
+        let agrees = |revision: u64, sum: VvSum| {
+            let told = seen.is_none_or(|(told, then)| told != revision || then == sum);
+            told && (revision != latest.revision || sum == latest.sum)
+        };
+        if latest.revision < seen.map_or(at.revision, |(revision, _)| revision)
+            || !agrees(at.revision, at.sum)
+        {
+            return Ok(false);
+        }
+        let (mut reached, mut sum) = (at.revision, at.sum);
+        for (revision, entry) in (at.revision + 1..=latest.revision).zip(log) {
+            let entry = entry.map_err(|error| read_error(&error))?;
+            if entry.revision != revision {
+                return Ok(false);
+            }
+            if entry.dot.seq == 0 {
+                // Rows were replaced as a whole.
+                return Ok(active(Mutation::TokenAcrossReset));
+            }
+            (reached, sum) = (revision, sum.with(&entry.dot));
+            if !agrees(revision, sum) {
+                return Ok(false);
+            }
+        }
+        // A log of which nothing is kept ends at once.
+        Ok(reached == latest.revision)
+    }
+
+    /// Resumes from the token, with one event for each key changed since.
+    #[must_use]
+    pub fn resume(prefix: Prefix, keys_only: bool, token: WatchToken, recent: &Recent) -> Self {
+        let mut watcher = Self::new(prefix, keys_only, token.at, recent);
+        watcher.seen = token.seen;
+        // The reader may hold a value from another replica that never won here. `Recent` omits such keys; the log has them.
+        watcher.behind = token.seen.map(|_| watcher.latest);
+        watcher
+    }
+
+    /// The position through which all changes have been delivered.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.at
+    }
+
+    /// The token to resume from here, if there can be one.
+    #[must_use]
+    pub fn token(&self) -> Option<WatchToken> {
+        let seen = self
+            .seen
+            .filter(|(revision, _)| *revision > self.at.revision);
+        self.at.token().map(|token| WatchToken { seen, ..token })
+    }
+
+    /// Whether values are left out.
+    pub fn keys_only(&self) -> bool {
+        self.keys_only
+    }
+
+    /// Goes on from here: everything before was told by a listing.
+    pub fn restart(&mut self, at: Position) {
+        self.keys.clear();
+        (self.behind, self.seen) = (None, None);
+        (self.at, self.to) = (at, at);
+    }
+
+    /// Collects recent changes and returns whether to call [`Watcher::read`].
+    pub fn look(&mut self, recent: &Recent) -> bool {
+        if recent.resets() != self.resets {
+            self.resets = recent.resets();
+            self.start_over(recent.latest());
+        }
+        if self.reset || self.behind.is_some() || !self.keys.is_empty() {
+            return true;
+        }
+        let latest = recent.latest();
+        self.latest = latest;
+        if latest.revision <= self.at.revision {
+            return false;
+        }
+        match recent.since(self.at.revision) {
+            Some(keys) => {
+                self.keys
+                    .extend(keys.filter(|key| self.prefix.covers(key)).cloned());
+                self.to = latest;
+                if self.keys.is_empty() {
+                    self.at = latest;
+                }
+            }
+            None => self.behind = Some(latest),
+        }
+        self.behind.is_some() || !self.keys.is_empty()
+    }
+
+    /// The next events, some or none; then look again. The last event of a round carries a later token than the others.
+    ///
+    /// # Errors
+    /// When the view cannot read. The watcher is of no use then; a new one can resume from the last event's token.
+    pub fn read<V: View>(&mut self, view: &V, now: WallTime) -> Result<Vec<WatchEvent>, ReadError> {
+        if self.keys.is_empty()
+            && let Some(latest) = self.behind
+            && !self.gather(view, latest)?
+        {
+            self.start_over(latest);
+        }
+        if std::mem::take(&mut self.reset) {
+            return Ok(vec![WatchEvent {
+                change: WatchChange::Reset,
+                token: self.at.token(),
+            }]);
+        }
+        if !self.keys.is_empty() {
+            self.seen = Some(end_of(view, self.latest)?);
+        }
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        while events.len() < MAX_WATCH_BATCH_EVENTS && bytes < MAX_WATCH_BATCH_BYTES {
+            let Some(key) = self.keys.pop_first() else {
+                break;
+            };
+            let change = self.tell(view, key, now)?;
+            if let WatchChange::Put(WatchPut {
+                value: Some(value), ..
+            }) = &change
+            {
+                bytes += value.len();
+            }
+            events.push(WatchEvent {
+                change,
+                token: self.token(),
+            });
+        }
+        if self.keys.is_empty() {
+            self.at = self.to;
+            if let Some(last) = events.last_mut() {
+                last.token = self.token();
+            }
+        }
+        Ok(events)
+    }
+
+    /// From here on, after telling that something was missed.
+    fn start_over(&mut self, at: Position) {
+        self.restart(at);
+        self.reset = true;
+    }
+
+    /// Collects keys from the log. Tells whether the log had every block.
+    fn gather<V: View>(&mut self, view: &V, latest: Position) -> Result<bool, ReadError> {
+        let mut bytes = 0;
+        self.to = self.at;
+        for entry in view.log(self.at.revision + 1) {
+            let LogEntry { revision, dot, .. } = entry.map_err(|error| read_error(&error))?;
+            if revision != self.to.revision + 1 {
+                return Ok(false);
+            }
+            if dot.seq == 0 && active(Mutation::TokenAcrossReset) {
+                self.to = Position {
+                    revision,
+                    dot: None,
+                    sum: self.to.sum,
+                };
+                continue;
+            }
+            if dot.seq == 0 {
+                // Rows were replaced as a whole.
+                return Ok(false);
+            }
+            let stored = view.block(&dot).map_err(|error| read_error(&error))?;
+            // Dropped history goes from log and blocks in one batch: this is damage.
+            let stored = stored.ok_or_else(|| ReadError::Store {
+                cause: format!("the block {dot} of the log is missing"),
+            })?;
+            bytes += stored.bytes.len();
+            let block = Block::from_store(stored.bytes).map_err(|error| read_error(&error))?;
+            let keys = block
+                .ops()
+                .iter()
+                .map(|op| &op.key)
+                .filter(|key| self.prefix.covers(key));
+            self.keys.extend(keys.cloned());
+            self.to = Position {
+                revision,
+                dot: Some(dot),
+                sum: self.to.sum.with(&dot),
+            };
+            if revision >= latest.revision {
+                break;
+            }
+            if self.keys.len() >= MAX_WATCH_KEYS || bytes >= MAX_WATCH_LOG_BYTES {
+                return Ok(true);
+            }
+        }
+        self.behind = None;
+        Ok(self.to.revision >= latest.revision)
+    }
+
+    fn tell<V: View>(&self, view: &V, key: Key, now: WallTime) -> Result<WatchChange, ReadError> {
+        let row = view.row(&key).map_err(|error| read_error(&error))?;
+        let Some(winner) = row.winner(now) else {
+            return Ok(WatchChange::Deleted(key));
+        };
+        let short = usize::try_from(winner.len).is_ok_and(|len| len <= MAX_WATCH_VALUE_BYTES);
+        let value = if self.keys_only || !short {
+            None
+        } else {
+            Some(list::value(view, &key, winner)?)
+        };
+        let siblings = row.visible(now).count();
+        Ok(WatchChange::Put(WatchPut {
+            dot: winner.dot,
+            stamp: winner.stamp,
+            siblings,
+            len: winner.len,
+            value,
+            key,
+        }))
+    }
+}
+
+/// Where the log of a view ends that was opened after `latest` was looked at. After a switch the sum is not known: a token
+/// with it is good nowhere, and the next look is a reset.
+fn end_of<V: View>(view: &V, latest: Position) -> Result<Seen, ReadError> {
+    let mut end = (latest.revision, latest.sum);
+    for entry in view.log(latest.revision + 1) {
+        let LogEntry { revision, dot, .. } = entry.map_err(|error| read_error(&error))?;
+        end = (revision, end.1.with(&dot));
+    }
+    Ok(end)
+}

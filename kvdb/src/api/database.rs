@@ -1,0 +1,504 @@
+//! One open database: the public API for reading and writing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::{
+    BlockHash, DatabaseId, DatabaseName, Digest, Dot, Durability, Key, Quarantined, ReplicaId,
+    Stamp, Store as _, View as _,
+};
+use kvdb_proto::DatabaseStats;
+use kvdb_proto::engine::types::{WriteError, Written};
+use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::limits::{MAX_LIST_STREAMS, MAX_PAGE_BYTES, MAX_PAGE_ITEMS};
+use kvdb_proto::list::{Entry, ListItem, ListOptions, Page, visible, walk};
+use kvdb_proto::watch::Position;
+use libp2p::PeerId;
+use tokio::sync::oneshot;
+
+use crate::api::list_stream::ListStream;
+use crate::api::node;
+use crate::batch::Batch;
+use crate::clock::wall_time;
+use crate::engine::shared::{Shared, WaitEnd};
+use crate::error::{CloseError, ReadAtError, WaitError};
+use crate::shards::Shard;
+use crate::store::{RocksStore, RocksView};
+
+/// A cheaply cloneable handle to an open database. All of a node's handles to one database share the same state.
+///
+/// Reads are local: they see this node's writes immediately and may lag behind other nodes. They can block on disk I/O, so
+/// async code should read cold data in `spawn_blocking`. Writes are async.
+#[derive(Debug, Clone)]
+pub struct Database(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    name: DatabaseName,
+    id: DatabaseId,
+    shared: Arc<Shared>,
+    place: Arc<Shard>,
+    node: Arc<node::Inner>,
+}
+
+impl Database {
+    pub(crate) fn new(
+        name: DatabaseName,
+        id: DatabaseId,
+        shared: Arc<Shared>,
+        place: Arc<Shard>,
+        node: Arc<node::Inner>,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            name,
+            id,
+            shared,
+            place,
+            node,
+        }))
+    }
+
+    /// The name.
+    pub fn name(&self) -> &DatabaseName {
+        &self.0.name
+    }
+
+    /// The id, the same on every node.
+    pub fn id(&self) -> DatabaseId {
+        self.0.id
+    }
+
+    /// Puts a value with the node's default durability and returns its dot.
+    ///
+    /// # Errors
+    /// See [`WriteError`]. Values are limited to 1 MiB.
+    ///
+    /// # Durability
+    /// The default of [`crate::NodeOptions::durability`].
+    ///
+    /// # Cancel safety
+    /// Once polled, the put may commit even if the future is dropped. It is always atomic.
+    pub async fn put(&self, key: &Key, value: impl Into<Bytes>) -> Result<Dot, WriteError> {
+        self.put_with(key, value, self.0.node.durability).await
+    }
+
+    /// As [`Database::put`] with a given durability.
+    ///
+    /// # Errors
+    /// See [`WriteError`].
+    pub async fn put_with(
+        &self,
+        key: &Key,
+        value: impl Into<Bytes>,
+        durability: Durability,
+    ) -> Result<Dot, WriteError> {
+        let batch = Batch::new().put(key.clone(), value).durability(durability);
+        let written = self.batch(batch).await?;
+        // A put always makes or joins a block.
+        written.dot.ok_or(WriteError::Closed)
+    }
+
+    /// Deletes the values this node has at the key; a concurrent put elsewhere survives. Returns `None` if the key is
+    /// absent.
+    ///
+    /// # Errors
+    /// See [`WriteError`].
+    pub async fn delete(&self, key: &Key) -> Result<Option<Dot>, WriteError> {
+        Ok(self.batch(Batch::new().delete(key.clone())).await?.dot)
+    }
+
+    /// Writes a batch or a single [`crate::Op`] in one block, which becomes visible atomically on every node.
+    ///
+    /// The returned dot identifies the block. It identifies an op's value only if the outcome is [`crate::OpOutcome::Put`]:
+    /// when concurrent puts to one key share a block, the last wins and the others return [`crate::OpOutcome::Replaced`].
+    ///
+    /// # Errors
+    /// See [`WriteError`]. A batch is limited to 16,384 ops and a 4 MiB block. A failed precondition rejects the whole batch
+    /// and reports the current dot.
+    ///
+    /// # Durability
+    /// As set on the batch, otherwise the node's default.
+    ///
+    /// # Cancel safety
+    /// Once polled, the batch may commit even if the future is dropped. It is always atomic.
+    pub async fn batch(&self, batch: impl Into<Batch>) -> Result<Written, WriteError> {
+        let batch = batch.into();
+        if self.0.shared.is_closed() {
+            return Err(self.unwritten(WriteError::Closed));
+        }
+        let durability = batch.durability.unwrap_or(self.0.node.durability);
+        let written = self
+            .0
+            .place
+            .engine
+            .write(self.0.id, batch.ops, batch.request, durability)
+            .await;
+        written.map_err(|error| self.unwritten(error))
+    }
+
+    /// Group-commits several batches, sharing blocks where they fit, as concurrent calls do. Returns one [`Self::batch`]
+    /// result per batch, in order. A rejected batch does not affect the others.
+    ///
+    /// # Cancel safety
+    /// As [`Self::batch`], for each.
+    pub async fn batches(&self, mut batches: Vec<Batch>) -> Vec<Result<Written, WriteError>> {
+        if let [one] = batches.as_mut_slice() {
+            return vec![self.batch(std::mem::take(one)).await];
+        }
+        if self.0.shared.is_closed() {
+            return batches
+                .iter()
+                .map(|_| Err(self.unwritten(WriteError::Closed)))
+                .collect();
+        }
+        for batch in &mut batches {
+            batch.durability.get_or_insert(self.0.node.durability);
+        }
+        let written = self.0.place.engine.write_all(self.0.id, batches).await;
+        written
+            .into_iter()
+            .map(|written| written.map_err(|error| self.unwritten(error)))
+            .collect()
+    }
+
+    /// Returns the value at a key, or the winner if there are several siblings.
+    ///
+    /// # Errors
+    /// The database is closed or the store is unreadable. A missing key is not an error.
+    pub fn get(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
+        let now = wall_time();
+        let row = self.read(|store| {
+            store
+                .view(&self.0.id)
+                .and_then(|view| view.row(key))
+                .map_err(|error| read_error(&error))
+        })?;
+        let Some(winner) = row.winner(now) else {
+            return Ok(None);
+        };
+        if let Some(value) = &winner.value {
+            let siblings = row.visible(now).count();
+            let (dot, stamp, expiry, len) = (winner.dot, winner.stamp, winner.expiry, winner.len);
+            return Ok(Some(Entry {
+                key: key.clone(),
+                value: value.clone(),
+                len,
+                dot,
+                stamp,
+                expiry,
+                siblings,
+            }));
+        }
+        // The value is kept apart: read both from one snapshot, so that no write comes between.
+        Ok(self.siblings(key)?.into_iter().next())
+    }
+
+    /// Returns all live values at a key, winner first. Several values indicate a conflict, which a later write resolves.
+    ///
+    /// # Errors
+    /// As [`Database::get`].
+    pub fn siblings(&self, key: &Key) -> Result<Vec<Entry>, ReadError> {
+        self.read(|store| {
+            let view = store
+                .snapshot(&self.0.id)
+                .map_err(|error| read_error(&error))?;
+            let row = view.row(key).map_err(|error| read_error(&error))?;
+            visible(&view, key, &row, wall_time())
+        })
+    }
+
+    /// Waits for a dot to be merged, then calls [`Database::get`]. Pass the dot of a write on any node for read-your-writes
+    /// consistency. The result may be a newer value.
+    ///
+    /// # Errors
+    /// The wait times out, or [`Database::get`] fails.
+    pub async fn get_at(
+        &self,
+        key: &Key,
+        dot: Dot,
+        timeout: Duration,
+    ) -> Result<Option<Entry>, ReadAtError> {
+        self.wait_for(dot, timeout).await?;
+        let (database, key) = (self.clone(), key.clone());
+        let read = tokio::task::spawn_blocking(move || database.get(&key)).await;
+        read.map_err(|error| ReadError::Store {
+            cause: error.to_string(),
+        })?
+        .map_err(ReadAtError::Read)
+    }
+
+    /// The node that writes under a replica id, as in a dot; `None` when none of its blocks has been merged here.
+    ///
+    /// # Errors
+    /// As [`Database::get`].
+    pub fn author(&self, replica: &ReplicaId) -> Result<Option<PeerId>, ReadError> {
+        let key = self.read(|store| {
+            store
+                .author(&self.0.id, replica)
+                .map_err(|error| read_error(&error))
+        })?;
+        Ok(key.and_then(|author| kvdb_proto::identity::peer_of(&author.public_key)))
+    }
+
+    /// One page of a listing: at least one item if there is any, 10,000 items or about 16 MiB at most.
+    ///
+    /// # Errors
+    /// As [`Database::get`].
+    pub fn list(&self, options: &ListOptions) -> Result<Page, ReadError> {
+        let limit = options
+            .limit
+            .unwrap_or(MAX_PAGE_ITEMS)
+            .clamp(1, MAX_PAGE_ITEMS);
+        // One item more than asked tells whether there is more.
+        let options = options.clone().limit(limit + 1);
+        let mut items: Vec<ListItem> = Vec::new();
+        let mut bytes = 0;
+        self.read(|store| {
+            let view = store
+                .snapshot(&self.0.id)
+                .map_err(|error| read_error(&error))?;
+            walk(
+                &view,
+                &options,
+                wall_time(),
+                &mut |item| {
+                    bytes += item.bytes();
+                    items.push(item);
+                    bytes <= MAX_PAGE_BYTES
+                },
+                &|| true,
+            )
+        })?;
+        let more = items.len() > limit || bytes > MAX_PAGE_BYTES;
+        items.truncate(limit);
+        let next = if more {
+            items.last().map(ListItem::position)
+        } else {
+            None
+        };
+        Ok(Page { items, next })
+    }
+
+    /// A listing of any length as a stream from one snapshot. Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// When the database is closed, or too many streams are open on this node.
+    pub fn list_stream(&self, options: ListOptions) -> Result<ListStream, ReadError> {
+        self.list_from(options, None)
+    }
+
+    /// As [`Database::list_stream`]; tells where in the log its snapshot stands.
+    pub(crate) fn list_from(
+        &self,
+        options: ListOptions,
+        opened: Option<oneshot::Sender<Position>>,
+    ) -> Result<ListStream, ReadError> {
+        let store = self.read(|store| Ok(store.clone()))?;
+        // However many watches begin with a listing and do not read it, there is room for others.
+        let places = if opened.is_some() {
+            &self.0.node.watch_streams
+        } else {
+            &self.0.node.streams
+        };
+        let place =
+            Arc::clone(places)
+                .try_acquire_owned()
+                .map_err(|_| ReadError::TooManyStreams {
+                    limit: MAX_LIST_STREAMS,
+                })?;
+        let shared = Arc::clone(&self.0.shared);
+        let mut stream = ListStream::start(store, (self.0.id, shared), options, place, opened);
+        stream.database = Some(self.clone());
+        Ok(stream)
+    }
+
+    /// Waits for a dot to be merged. Pass the dot of a write on any node for read-your-writes consistency.
+    ///
+    /// # Errors
+    /// The wait times out or the database is closed.
+    pub async fn wait_for(&self, dot: Dot, timeout: Duration) -> Result<(), WaitError> {
+        self.0
+            .shared
+            .wait_for(&dot, timeout)
+            .await
+            .map_err(|end| match end {
+                WaitEnd::TimedOut => WaitError::NotCovered {
+                    dot,
+                    waited: timeout,
+                },
+                WaitEnd::Closed => WaitError::Closed,
+            })
+    }
+
+    /// Returns statistics for this replica.
+    ///
+    /// # Errors
+    /// As [`Database::get`].
+    pub fn stats(&self) -> Result<DatabaseStats, ReadError> {
+        let sizes =
+            self.read(|store| store.stats(&self.0.id).map_err(|error| read_error(&error)))?;
+        let stats = self.0.shared.stats();
+        let vv = self.0.shared.vv();
+        Ok(DatabaseStats {
+            keys: stats.meta.keys,
+            digest: stats.meta.digest,
+            heads: stats.heads,
+            replicas: vv.len(),
+            vv_hash: vv.hash(),
+            revision: stats.meta.revision,
+            clock: stats.meta.clock,
+            pending_blocks: stats.pending_blocks,
+            pending_bytes: stats.pending_bytes,
+            conflicts: stats.conflicts,
+            ahead_blocks: stats.ahead.0,
+            ahead_writer: stats.ahead.1,
+            disk_bytes: sizes.rows + sizes.blocks + sizes.other,
+            history_bytes: stats.meta.history_bytes,
+            unsafe_bytes: self.0.shared.unsafe_bytes(),
+            log_floor: stats.meta.log_floor,
+        })
+    }
+
+    /// Lists received blocks that cannot be merged, with the reason: a missing dependency or a conflict with merged blocks.
+    /// The quarantine is bounded and in memory. A short wait is normal; a long one means that no peer has the dependency.
+    /// May block on a running commit.
+    ///
+    /// # Errors
+    /// When the database is closed.
+    pub fn quarantine(&self) -> Result<Vec<Quarantined>, ReadError> {
+        self.0
+            .place
+            .engine
+            .quarantine(&self.0.id)
+            .ok_or_else(|| self.gone())
+    }
+
+    /// Discards one quarantined block by hash, or all of them, and returns the count. Merged state is unchanged, and peers
+    /// may resend the blocks.
+    ///
+    /// # Errors
+    /// When the database is closed.
+    pub fn forget_quarantined(&self, which: Option<BlockHash>) -> Result<usize, ReadError> {
+        self.0
+            .place
+            .engine
+            .forget_quarantined(&self.0.id, which)
+            .ok_or_else(|| self.gone())
+    }
+
+    /// Waits until all previously acknowledged writes are durable on this node.
+    ///
+    /// # Errors
+    /// See [`WriteError`].
+    pub async fn sync(&self) -> Result<(), WriteError> {
+        self.0.place.engine.sync().await
+    }
+
+    /// Schedules a sync of all acknowledged writes without waiting, so a `buffered` write can reach local and remote disks
+    /// in parallel. [`Node::durable_changes`](crate::Node::durable_changes) signals completion. If the sync fails, no
+    /// notification is sent and the store refuses writes.
+    pub fn sync_soon(&self) {
+        self.0.place.engine.sync_soon();
+    }
+
+    /// The version vector of all merged blocks, including those not yet durable.
+    #[must_use]
+    pub fn merged(&self) -> crdt::VersionVector {
+        self.0.shared.vv()
+    }
+
+    /// Closes the database for all of this node's handles. Replication stops until it is reopened.
+    ///
+    /// # Errors
+    /// The final sync failed. The database is still closed.
+    pub async fn close(&self) -> Result<(), CloseError> {
+        let synced = self.0.place.engine.sync().await;
+        match self
+            .0
+            .place
+            .engine
+            .close_database(self.0.id)
+            .await
+            .and(synced)
+        {
+            Ok(()) | Err(WriteError::Closed) => Ok(()),
+            Err(error) => Err(CloseError::Sync(error)),
+        }
+    }
+
+    /// Like [`Database::close`], but returns the durable version vector, which covers every merged block.
+    ///
+    /// # Errors
+    /// The final sync failed. The database is still closed.
+    pub async fn close_and_tell(&self) -> Result<crdt::VersionVector, CloseError> {
+        let closed = self.0.place.engine.close_database(self.0.id).await;
+        // Nothing is merged from here on, so that this sync covers everything.
+        match self.0.place.engine.sync().await.and(closed) {
+            Ok(()) => Ok(self.0.shared.vv()),
+            Err(error) => Err(CloseError::Sync(error)),
+        }
+    }
+
+    /// Whether other handles (clones, streams or watches) share this open database.
+    pub fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
+    /// Whether the database was closed.
+    pub fn is_closed(&self) -> bool {
+        self.0.shared.is_closed()
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.0.shared
+    }
+
+    pub(crate) fn shard(&self) -> &Arc<Shard> {
+        &self.0.place
+    }
+
+    pub(crate) fn node(&self) -> &Arc<node::Inner> {
+        &self.0.node
+    }
+
+    /// Reads from one snapshot.
+    pub(crate) fn with_view<T>(
+        &self,
+        read: impl FnOnce(&RocksView<'_>) -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        self.read(|store| {
+            read(
+                &store
+                    .snapshot(&self.0.id)
+                    .map_err(|error| read_error(&error))?,
+            )
+        })
+    }
+
+    pub(crate) fn read<T>(
+        &self,
+        read: impl FnOnce(&RocksStore) -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        if self.is_closed() || self.0.shared.is_dropped() {
+            return Err(self.gone());
+        }
+        let found = self.0.place.store.read(read)?;
+        // Whole files of a copy that goes are deleted below whoever reads it.
+        self.0.shared.gone().map_or(Ok(found), Err)
+    }
+
+    /// Why a database that is not open any more cannot be read.
+    pub(crate) fn gone(&self) -> ReadError {
+        if self.0.shared.is_dropped() {
+            ReadError::Dropped
+        } else {
+            ReadError::Closed
+        }
+    }
+
+    fn unwritten(&self, error: WriteError) -> WriteError {
+        let dropped = matches!(error, WriteError::Closed) && self.0.shared.is_dropped();
+        if dropped { WriteError::Dropped } else { error }
+    }
+}

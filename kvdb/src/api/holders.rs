@@ -1,0 +1,180 @@
+//! Waits for writes to become durable on other nodes.
+
+use std::time::Duration;
+
+use crdt::{Dot, VersionVector};
+use kvdb_proto::engine::types::WriteError;
+use libp2p::PeerId;
+use thiserror::Error;
+
+use crate::api::database::Database;
+
+/// An error waiting for replication.
+#[derive(Debug, Clone, Error)]
+#[non_exhaustive]
+pub enum HoldersError {
+    /// Too few nodes acknowledged the block as durable before the timeout. Others may have it or receive it later.
+    #[error("{dot} is acknowledged as durable by {} of {wanted} nodes after {waited:?}; replication continues", .holders.len())]
+    TooFew {
+        /// The block.
+        dot: Dot,
+        /// The required number of nodes.
+        wanted: usize,
+        /// The nodes on which the block is durable, possibly including this one.
+        holders: Vec<PeerId>,
+        /// Time spent waiting.
+        waited: Duration,
+    },
+    /// The peer is disconnected or did not acknowledge all blocks before the timeout.
+    #[error(
+        "{peer} has not acknowledged all writes as durable after {waited:?}; check that it is connected"
+    )]
+    PeerBehind {
+        /// The peer.
+        peer: PeerId,
+        /// Time spent waiting.
+        waited: Duration,
+    },
+    /// The node has no network, so it cannot replicate.
+    #[error("this node has no network, so writes cannot be replicated")]
+    NoNetwork,
+    /// The database or the node was closed.
+    #[error("the database is closed")]
+    Closed,
+    /// The local disk sync failed.
+    #[error("the write may not be durable on this node: {0}")]
+    Sync(WriteError),
+}
+
+/// A peer that has replicated a database with this node, in this or an earlier run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownPeer {
+    /// The node.
+    pub peer: PeerId,
+    /// Merged blocks that the peer has not acknowledged as durable. They are retained, up to the history size limit, until
+    /// the peer is forgotten.
+    pub lacks: u64,
+}
+
+impl Database {
+    /// The nodes for which history is kept.
+    pub async fn known_peers(&self) -> Vec<KnownPeer> {
+        let Some(net) = self.node().net() else {
+            return Vec::new();
+        };
+        let (known, mine) = (net.holders(self.id()).await, self.shared().vv());
+        let lacks = |theirs: VersionVector| {
+            mine.iter()
+                .map(|(replica, seq)| seq.saturating_sub(theirs.get(&replica)))
+                .sum()
+        };
+        known
+            .into_iter()
+            .map(|(peer, theirs)| KnownPeer {
+                peer,
+                lacks: lacks(theirs),
+            })
+            .collect()
+    }
+
+    /// Stops retaining history for a peer and returns whether it was known. A peer that returns catches up by snapshot. A
+    /// peer that currently has the database open stays known.
+    ///
+    /// # Durability
+    /// Persisted within a few seconds and on close.
+    pub async fn forget_peer(&self, peer: PeerId) -> bool {
+        match self.node().net() {
+            Some(net) => net.forget_holder(self.id(), Some(peer)).await,
+            None => false,
+        }
+    }
+
+    /// Waits until the block is durable on `count` nodes, including this one, and returns them. A peer counts only while it
+    /// is connected and after its own acknowledgement. A `buffered` write is durable locally only after the next sync, so
+    /// the writer may count last.
+    ///
+    /// Unlike a fleet barrier, this counts any node with the database open and does not guarantee that it keeps its copy.
+    ///
+    /// # Errors
+    /// See [`HoldersError`]. The write is not rolled back and continues to replicate.
+    ///
+    /// # Cancel safety
+    /// Nothing is lost when the future is dropped.
+    pub async fn wait_for_holders(
+        &self,
+        dot: Dot,
+        count: usize,
+        timeout: Duration,
+    ) -> Result<Vec<PeerId>, HoldersError> {
+        let mut holders = Vec::new();
+        let held = self.until_held(dot, count, &mut holders);
+        match tokio::time::timeout(timeout, held).await {
+            Ok(held) => held.map(|()| holders),
+            Err(_) => Err(HoldersError::TooFew {
+                dot,
+                wanted: count,
+                holders,
+                waited: timeout,
+            }),
+        }
+    }
+
+    /// Keeps in `holders` who is known to have it on disk.
+    async fn until_held(
+        &self,
+        dot: Dot,
+        count: usize,
+        holders: &mut Vec<PeerId>,
+    ) -> Result<(), HoldersError> {
+        // The caller's time-out ends this one too.
+        self.wait_for(dot, Duration::MAX)
+            .await
+            .map_err(|_| HoldersError::Closed)?;
+        self.sync().await.map_err(|error| match error {
+            WriteError::Closed => HoldersError::Closed,
+            error => HoldersError::Sync(error),
+        })?;
+        holders.push(self.node().peer_id());
+        if count <= 1 {
+            return Ok(());
+        }
+        let net = self.node().net().ok_or(HoldersError::NoNetwork)?;
+        let mut enough = |peers: Vec<PeerId>| {
+            holders.truncate(1);
+            holders.extend(peers);
+            holders.len() >= count
+        };
+        if net.until_held(self.id(), dot, &mut enough).await {
+            Ok(())
+        } else {
+            Err(HoldersError::Closed)
+        }
+    }
+
+    /// Waits until a connected peer acknowledges as durable every block merged locally before the call.
+    ///
+    /// # Errors
+    /// See [`HoldersError`].
+    ///
+    /// # Cancel safety
+    /// Nothing is lost when the future is dropped.
+    pub async fn wait_for_peer(&self, peer: PeerId, timeout: Duration) -> Result<(), HoldersError> {
+        if self.is_closed() {
+            return Err(HoldersError::Closed);
+        }
+        let net = self.node().net().ok_or(HoldersError::NoNetwork)?;
+        match tokio::time::timeout(
+            timeout,
+            net.until_covered(self.id(), peer, self.shared().vv()),
+        )
+        .await
+        {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(HoldersError::Closed),
+            Err(_) => Err(HoldersError::PeerBehind {
+                peer,
+                waited: timeout,
+            }),
+        }
+    }
+}

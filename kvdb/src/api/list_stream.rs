@@ -1,0 +1,170 @@
+//! Streaming listings: a blocking-pool thread scans one snapshot and prefetches a few chunks.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use crdt::{DatabaseId, View as _};
+use futures::Stream;
+use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::limits::{LIST_CHUNK_BYTES, LIST_CHUNK_ITEMS};
+use kvdb_proto::list::{ListItem, ListOptions, walk};
+use kvdb_proto::watch::{Position, VvSum};
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+
+use crate::api::database::Database;
+use crate::clock::wall_time;
+use crate::engine::shared::Shared;
+use crate::store::{RocksStore, RocksView};
+
+/// A stream of listing items from one snapshot.
+///
+/// Buffers only a few chunks, and holds the snapshot for as long as the reader needs. Failures are yielded as items, so a
+/// stream that ends without one is complete.
+#[derive(Debug)]
+pub struct ListStream {
+    chunks: mpsc::Receiver<Chunk>,
+    items: std::vec::IntoIter<ListItem>,
+    ended: bool,
+    _place: OwnedSemaphorePermit,
+    /// Whoever is about to let go of the database sees that it is read.
+    pub(crate) database: Option<Database>,
+}
+
+#[derive(Debug)]
+enum Chunk {
+    Items(Vec<ListItem>),
+    End(Result<(), ReadError>),
+}
+
+impl ListStream {
+    /// `opened` is told where in the log the listing's snapshot stands.
+    pub(crate) fn start(
+        store: RocksStore,
+        (database, shared): (DatabaseId, Arc<Shared>),
+        options: ListOptions,
+        place: OwnedSemaphorePermit,
+        opened: Option<oneshot::Sender<Position>>,
+    ) -> Self {
+        let (sender, chunks) = mpsc::channel(2);
+        let runtime = Handle::current();
+        tokio::task::spawn_blocking(move || {
+            let recalls = store.recalls();
+            let is_recalled = || recalls.has_changed().unwrap_or(true);
+            let mut chunk = Vec::with_capacity(LIST_CHUNK_ITEMS);
+            let mut bytes = 0;
+            let mut read_on = true;
+            let mut take = |item: ListItem| {
+                bytes += item.bytes();
+                chunk.push(item);
+                if chunk.len() >= LIST_CHUNK_ITEMS || bytes >= LIST_CHUNK_BYTES {
+                    bytes = 0;
+                    let full = Chunk::Items(std::mem::replace(
+                        &mut chunk,
+                        Vec::with_capacity(LIST_CHUNK_ITEMS),
+                    ));
+                    // A reader that has gone ends the walk, and so does a store that is wanted back from one that does not read.
+                    let mut recalled = recalls.clone();
+                    read_on = runtime.block_on(async {
+                        tokio::select! {
+                            sent = sender.send(full) => sent.is_ok(),
+                            _ = recalled.changed() => false,
+                        }
+                    });
+                }
+                read_on &= shared.gone().is_none();
+                read_on
+            };
+            let result = store
+                .snapshot(&database)
+                .map_err(|error| read_error(&error))
+                .and_then(|view| {
+                    if let Some(opened) = opened {
+                        // Whoever waits for it may have gone.
+                        let _ = opened.send(position(&view)?);
+                    }
+                    walk(&view, &options, wall_time(), &mut take, &|| {
+                        !sender.is_closed() && !is_recalled()
+                    })
+                });
+            let recalled = is_recalled();
+            // Before anything is said to a reader that may not listen for long.
+            drop(store);
+            if let Some(error) = shared.gone() {
+                drop(sender.blocking_send(Chunk::End(Err(error))));
+            } else if recalled {
+                drop(sender.blocking_send(Chunk::End(Err(ReadError::Reopened))));
+            } else if read_on
+                && (chunk.is_empty() || sender.blocking_send(Chunk::Items(chunk)).is_ok())
+            {
+                drop(sender.blocking_send(Chunk::End(result)));
+            }
+        });
+        Self {
+            chunks,
+            items: Vec::new().into_iter(),
+            ended: false,
+            _place: place,
+            database: None,
+        }
+    }
+}
+
+/// Where the snapshot stands in the log.
+fn position(view: &RocksView<'_>) -> Result<Position, ReadError> {
+    let state = view.state().map_err(|error| read_error(&error))?;
+    let (revision, sum) = (
+        state.meta.revision,
+        VvSum::of(
+            &state
+                .vv
+                .iter()
+                .map(|(replica, entry)| (*replica, entry.seq))
+                .collect(),
+        ),
+    );
+    let entry = view
+        .log(revision)
+        .next()
+        .transpose()
+        .map_err(|error| read_error(&error))?;
+    Ok(Position {
+        revision,
+        dot: entry
+            .filter(|entry| entry.revision == revision)
+            .map(|entry| entry.dot),
+        sum,
+    })
+}
+
+impl Stream for ListStream {
+    type Item = Result<ListItem, ReadError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(item) = self.items.next() {
+                return Poll::Ready(Some(Ok(item)));
+            }
+            if self.ended {
+                return Poll::Ready(None);
+            }
+            match std::task::ready!(self.chunks.poll_recv(context)) {
+                Some(Chunk::Items(items)) => self.items = items.into_iter(),
+                Some(Chunk::End(result)) => {
+                    self.ended = true;
+                    if let Err(error) = result {
+                        return Poll::Ready(Some(Err(error)));
+                    }
+                }
+                // The walk ended without saying so: it panicked, or its runtime was shut down.
+                None => {
+                    self.ended = true;
+                    return Poll::Ready(Some(Err(ReadError::Store {
+                        cause: "the listing was cut short".to_owned(),
+                    })));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! On-demand maintenance: compaction, verification and backup.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::verify::Verified;
+
+use super::database::Database;
+use super::node::Node;
+use crate::maintenance::backup::{BackupError, BackupInfo, BackupOptions, BackupProgress, back_up};
+use crate::maintenance::compaction::{
+    self, CompactError, CompactOptions, CompactProgress, Compacted,
+};
+use crate::store::Reclaim;
+
+impl Database {
+    /// Discards unneeded history and reclaims its space. Rows are unchanged, and reads and writes continue. Waits for any
+    /// running compaction of this database. Always rewrites the files, which removes superseded values from the disk.
+    ///
+    /// # Errors
+    /// See [`CompactError`].
+    ///
+    /// # Durability
+    /// A power failure may undo a discard, but never partially.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the compaction after the current step.
+    pub async fn compact(
+        &self,
+        options: &CompactOptions,
+        mut progress: impl FnMut(CompactProgress) + Send,
+    ) -> Result<Compacted, CompactError> {
+        compaction::run(
+            &self.node().compactor,
+            self.shard(),
+            self.id(),
+            self.shared(),
+            options,
+            Reclaim::Everything,
+            &mut progress,
+        )
+        .await
+    }
+
+    /// Verifies a snapshot of this replica while reads and writes continue. Recomputes value checksums and the digest,
+    /// checks block hashes and signatures, and checks the version vector, heads and floors against the blocks.
+    ///
+    /// # Errors
+    /// The database is closed. Unreadable records are reported in the result.
+    ///
+    /// # Cancel safety
+    /// Dropping the future discards the result but does not stop the scan.
+    pub async fn verify(&self) -> Result<Verified, ReadError> {
+        let database = self.clone();
+        let verified = tokio::task::spawn_blocking(move || {
+            let store = database.read(|store| Ok(store.clone()))?;
+            store
+                .verify(&database.id())
+                .map_err(|error| read_error(&error))
+        });
+        verified.await.map_err(|error| ReadError::Store {
+            cause: error.to_string(),
+        })?
+    }
+}
+
+/// Clears a flag that the backup thread polls.
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Release);
+    }
+}
+
+impl Node {
+    /// Backs up every data directory and the identity, initializing the target if it is empty or missing. Reads and writes
+    /// continue. The backup includes every write acknowledged before the call. Each data directory is captured at its own
+    /// point in time during the call.
+    ///
+    /// The backup contains the node's private key; keep it secret.
+    ///
+    /// # Errors
+    /// See [`BackupError`]. Existing backups are unchanged.
+    ///
+    /// # Durability
+    /// Durable on return. A crash leaves existing backups intact.
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the backup after the current chunk.
+    pub async fn backup(
+        &self,
+        to: &Path,
+        options: &BackupOptions,
+        mut progress: impl FnMut(BackupProgress) + Send + 'static,
+    ) -> Result<BackupInfo, BackupError> {
+        let (node, to, keep) = (self.clone(), to.to_owned(), options.keep.max(1));
+        let wanted = CancelOnDrop(Arc::new(AtomicBool::new(true)));
+        let still = Arc::clone(&wanted.0);
+        let task = tokio::task::spawn_blocking(move || {
+            let mut report = |at| {
+                progress(at);
+                if still.load(Ordering::Acquire) {
+                    Ok(())
+                } else {
+                    Err(BackupError::GivenUp)
+                }
+            };
+            let Some(_guard) = node.inner().backup.try_lock() else {
+                return Err(BackupError::Busy { path: to });
+            };
+            back_up(&node.inner().shards, node.peer_id(), &to, keep, &mut report)
+        });
+        task.await.map_err(|error| BackupError::Store {
+            cause: error.to_string(),
+        })?
+    }
+}

@@ -1,0 +1,9 @@
+//! The handles that applications use: [`node::Node`], [`database::Database`] and their streams.
+
+pub(crate) mod database;
+pub(crate) mod holders;
+pub(crate) mod list_stream;
+mod maintenance;
+pub(crate) mod node;
+pub(crate) mod repair;
+pub(crate) mod watch;

@@ -1,0 +1,731 @@
+//! A node: one process's identity, store and network.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crdt::{DatabaseId, DatabaseName, Digest, Durability, Store as _, VersionVector, View as _};
+use kvdb_proto::engine::types::WriteError;
+use kvdb_proto::error::ReadError;
+use kvdb_proto::limits::{
+    MAX_LIST_STREAMS, MAX_OPEN_DATABASES, MAX_STORE_OPEN_FILES, MAX_WATCHERS,
+};
+use kvdb_proto::replication::status::PeerStatus;
+use libp2p::{Multiaddr, PeerId};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::task::AbortHandle;
+
+use crate::api::database::Database;
+use crate::clock;
+use crate::error::{CloseError, DropError, OpenDatabaseError, OpenError};
+use crate::maintenance::cleanup::Cleanup;
+use crate::maintenance::compaction::Compactor;
+use crate::maintenance::{peer_addresses, peer_progress};
+use crate::options::{HistoryOptions, NodeOptions};
+use crate::shards::{
+    DatabaseInfo, EngineBackend, MergedEvents, PlaceError, ShardStatus, Shards, Stores, identity,
+};
+use crate::store::{DiskUse, RocksStore, StoreId, allowed_files};
+use crate::transport::{DialError, NetHandle};
+
+/// A cheaply cloneable handle to a running node. [`Node::close`] shuts it down cleanly. Dropping the last node or database
+/// handle also stops it, blocking until queued writes are committed.
+#[derive(Debug, Clone)]
+pub struct Node(Arc<Inner>);
+
+/// What the handles of a node and its databases share.
+#[derive(Debug)]
+pub(crate) struct Inner {
+    peer_id: PeerId,
+    home: PathBuf,
+    signer: Identity,
+    pub(crate) shards: Arc<Shards>,
+    net: Option<NetHandle>,
+    pub(crate) durability: Durability,
+    pub(crate) compactor: Arc<Compactor>,
+    /// Held while a database is opened, dropped or begun anew.
+    pub(crate) lifecycle: tokio::sync::Mutex<()>,
+    /// Ends with the node.
+    upkeep: AbortHandle,
+    /// Why a store is gone, if one is.
+    gone: watch::Receiver<Option<String>>,
+    /// Places for listings.
+    pub(crate) streams: Arc<Semaphore>,
+    /// Places for the listings with which watches begin.
+    pub(crate) watch_streams: Arc<Semaphore>,
+    /// Held while a backup is made.
+    pub(crate) backup: parking_lot::Mutex<()>,
+    pub(crate) watchers: Arc<Semaphore>,
+}
+
+impl Inner {
+    pub(crate) fn peer_id(&self) -> PeerId {
+        self.peer_id
+    }
+
+    pub(crate) fn net(&self) -> Option<&NetHandle> {
+        self.net.as_ref()
+    }
+}
+
+/// The signer, without a word about it in debug output.
+struct Identity(Arc<dyn crdt::Signer + Send + Sync>);
+
+impl std::fmt::Debug for Identity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Identity(..)")
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.upkeep.abort();
+        // The network ends when the engine's news do.
+        self.shards.stop();
+    }
+}
+
+/// Node health and statistics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeStatus {
+    /// The reason a store refuses writes, if any; see `shards` for details.
+    pub poisoned: Option<String>,
+    /// Bytes of writes and received blocks that wait for the engine.
+    pub waiting_bytes: usize,
+    /// Databases open.
+    pub open_databases: usize,
+    /// Watchers open.
+    pub watchers: usize,
+    /// Whether the node appears up to date: no connected peer has blocks it lacks, and it has compared with at least one
+    /// peer. The latter is waived if none is configured or none responded within [`kvdb_proto::limits::CAUGHT_UP_GRACE`].
+    pub caught_up: bool,
+    /// The data directories.
+    pub shards: Vec<ShardStatus>,
+}
+
+impl Node {
+    /// Opens the store, generates an identity on first use, and starts the network.
+    ///
+    /// # Errors
+    /// See [`OpenError`]. A locked, read-only, corrupt or newer-format directory is left unchanged.
+    pub async fn open(options: NodeOptions) -> Result<Self, OpenError> {
+        let NodeOptions {
+            data_dir,
+            directories,
+            store: store_options,
+            network,
+            durability,
+            history,
+            expiry_grace: grace,
+        } = options;
+        let (allowed, wanted) = (
+            allowed_files(),
+            2 * u64::from(MAX_STORE_OPEN_FILES.unsigned_abs()),
+        );
+        if let Some(allowed) = allowed.filter(|allowed| *allowed < wanted) {
+            tracing::warn!(
+                allowed,
+                wanted,
+                "open file limit is low, so the store keeps fewer files open; raise it with `ulimit -n`"
+            );
+        }
+        // First what may be wrong or taken, so that nothing is made in vain.
+        if let Some(network) = &network {
+            network.check()?;
+        }
+        let (home, stores) = (data_dir.clone(), directories.len() + 1);
+        let opened = tokio::task::spawn_blocking(move || {
+            let directory = |source| OpenError::Directory {
+                path: data_dir.clone(),
+                source,
+            };
+            std::fs::create_dir_all(&data_dir).map_err(directory)?;
+            let stores = Stores::open(&data_dir, &directories, &store_options)?;
+            let keypair = identity::load_or_create(&data_dir)?;
+            let signer =
+                kvdb_proto::identity::signer(&keypair).ok_or_else(|| OpenError::Identity {
+                    path: data_dir.clone(),
+                    reason: "it is not an ed25519 key".to_owned(),
+                })?;
+            let signer: Arc<dyn crdt::Signer + Send + Sync> = Arc::new(signer);
+            Ok::<_, OpenError>((stores.start(&signer)?, keypair, signer))
+        });
+        let (shards, keypair, signer) = opened
+            .await
+            .map_err(|error| OpenError::Thread(error.into()))??;
+        let (shards, peer_id) = (Arc::new(shards), keypair.public().to_peer_id());
+        let backend = EngineBackend::new(Arc::clone(&shards));
+        let listeners = network
+            .as_ref()
+            .map_or(0, |network| network.listeners().count());
+        let start = |network| {
+            crate::transport::spawn(&network, &keypair, backend, MergedEvents::of(&shards))
+        };
+        let net = network
+            .map(start)
+            .transpose()
+            .inspect_err(|_| shards.stop())?;
+        if let Some(net) = &net {
+            net.listening(listeners).await;
+            tokio::spawn(peer_addresses::run(net.clone(), home.clone()));
+            let from = home.clone();
+            let known = tokio::task::spawn_blocking(move || peer_progress::load(&from))
+                .await
+                .map_err(|error| OpenError::Thread(error.into()))?;
+            net.recall(known.clone()).await;
+            tokio::spawn(peer_progress::run(net.clone(), home.clone(), known));
+        }
+        let upkeep = Cleanup {
+            me: peer_id,
+            shards: Arc::clone(&shards),
+            net: net.clone(),
+            grace,
+        };
+        let (gone, is_gone) = watch::channel(None);
+        let store_options = store_options.share(stores);
+        let heal = crate::maintenance::reopen::run(Arc::clone(&shards), store_options, gone);
+        let upkeep = tokio::spawn(async { tokio::join!(upkeep.run(), heal) }).abort_handle();
+        let compactor = Compactor::start(Arc::clone(&shards), net.clone(), history);
+        let node = Arc::new(Inner {
+            peer_id,
+            home,
+            signer: Identity(signer),
+            shards,
+            net,
+            durability,
+            compactor,
+            lifecycle: tokio::sync::Mutex::new(()),
+            upkeep,
+            gone: is_gone,
+            streams: Arc::new(Semaphore::new(MAX_LIST_STREAMS)),
+            watch_streams: Arc::new(Semaphore::new(MAX_LIST_STREAMS)),
+            backup: parking_lot::Mutex::new(()),
+            watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
+        });
+        if let Some(net) = &node.net {
+            net.dropped(node.shards.dropped().unwrap_or_default()).await;
+        }
+        // What a crash has left.
+        remove_dropped(&node);
+        Ok(Self(node))
+    }
+
+    pub(crate) fn inner(&self) -> &Arc<Inner> {
+        &self.0
+    }
+
+    /// The node's signer, for higher-level protocols.
+    pub fn signer(&self) -> Arc<dyn crdt::Signer + Send + Sync> {
+        Arc::clone(&self.0.signer.0)
+    }
+
+    /// Streams of other protocols over this node's connections; `None` without a network.
+    pub fn streams(&self) -> Option<crate::transport::Streams> {
+        self.0.net.as_ref().map(NetHandle::streams)
+    }
+
+    /// The durable version vectors of this node and, as acknowledged, of each connected peer. Empty if the database is not
+    /// open or the node has no network.
+    pub async fn durable(&self, database: DatabaseId) -> Vec<(PeerId, crdt::VersionVector)> {
+        match &self.0.net {
+            Some(net) => net.durable(database).await,
+            None => Vec::new(),
+        }
+    }
+
+    /// Whether the node has a network without an [allow list](crate::transport::NetworkOptions::allow). A network key, if set,
+    /// still applies.
+    pub fn is_open_to_all(&self) -> bool {
+        self.0.net.as_ref().is_some_and(NetHandle::is_open_to_all)
+    }
+
+    /// Adds a peer to [`NetworkOptions::allow`](crate::transport::NetworkOptions::allow) until the node closes. Does nothing
+    /// without a network.
+    pub async fn let_in(&self, peer: PeerId) {
+        if let Some(net) = &self.0.net {
+            net.let_in(peer).await;
+        }
+    }
+
+    /// Subscribes to possible changes in [`Self::durable`]; `None` without a network.
+    pub fn durable_changes(&self) -> Option<crate::transport::DurableChanges> {
+        self.0.net.as_ref().map(NetHandle::durable_changes)
+    }
+
+    /// The data directory, the first one if there are several.
+    pub fn data_dir(&self) -> &Path {
+        &self.0.home
+    }
+
+    /// The node's identity.
+    pub fn peer_id(&self) -> PeerId {
+        self.0.peer_id
+    }
+
+    /// Addresses at which the node listens; empty without a network.
+    pub fn listen_addresses(&self) -> Vec<Multiaddr> {
+        self.0
+            .net
+            .as_ref()
+            .map(NetHandle::listen_addresses)
+            .unwrap_or_default()
+    }
+
+    /// The peers connected now.
+    pub fn peers(&self) -> Vec<PeerStatus> {
+        self.0
+            .net
+            .as_ref()
+            .map(NetHandle::peers)
+            .unwrap_or_default()
+    }
+
+    /// Counters of the network since the start.
+    pub fn network_counters(&self) -> std::collections::BTreeMap<&'static str, u64> {
+        self.0
+            .net
+            .as_ref()
+            .map(NetHandle::counters)
+            .unwrap_or_default()
+    }
+
+    /// Connects to a peer and, after the first success, reconnects as needed until the node closes. Bootstrap peers are
+    /// retried indefinitely.
+    ///
+    /// # Errors
+    /// The node has no network or the peer is unreachable.
+    pub async fn dial(&self, address: Multiaddr) -> Result<(), DialError> {
+        match &self.0.net {
+            Some(net) => net.dial(address).await,
+            None => Err(DialError::Closed),
+        }
+    }
+
+    /// Opens a database, creating it if necessary. Nodes that independently create the same name share one database.
+    ///
+    /// # Errors
+    /// See [`OpenDatabaseError`].
+    pub async fn database(&self, name: &DatabaseName) -> Result<Database, OpenDatabaseError> {
+        self.open_database(name, Wanted::Any).await
+    }
+
+    /// Opens an existing database.
+    ///
+    /// # Errors
+    /// [`OpenDatabaseError::NotFound`] if it does not exist.
+    pub async fn existing_database(
+        &self,
+        name: &DatabaseName,
+    ) -> Result<Database, OpenDatabaseError> {
+        self.open_database(name, Wanted::Existing).await
+    }
+
+    /// Like [`Node::database`], for callers that coordinate generations across nodes. Creates the given generation if the
+    /// database does not exist locally and that generation was not dropped.
+    ///
+    /// # Errors
+    /// [`OpenDatabaseError::Generation`] if a different generation exists or this one was dropped.
+    pub async fn database_at(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+    ) -> Result<Database, OpenDatabaseError> {
+        self.open_database(name, Wanted::Generation(generation))
+            .await
+    }
+
+    async fn open_database(
+        &self,
+        name: &DatabaseName,
+        which: Wanted,
+    ) -> Result<Database, OpenDatabaseError> {
+        // Nothing is dropped between the look into the catalogue and the opening.
+        let _one = self.0.lifecycle.lock().await;
+        let (shards, wanted, open) = (
+            Arc::clone(&self.0.shards),
+            name.clone(),
+            self.0.shards.open_databases(),
+        );
+        let found = tokio::task::spawn_blocking(move || {
+            let there = shards.find(&wanted)?;
+            if which == Wanted::Existing && there.is_none() {
+                return Err(OpenDatabaseError::NotFound(wanted));
+            }
+            if open.len() >= MAX_OPEN_DATABASES
+                && !there
+                    .as_ref()
+                    .is_some_and(|(_, record)| open.contains(&record.id))
+            {
+                return Err(OpenDatabaseError::TooManyOpen {
+                    limit: MAX_OPEN_DATABASES,
+                });
+            }
+            let mut at_least = 0;
+            if let Wanted::Generation(generation) = which {
+                let here = shards.generation(&wanted)?;
+                if here > generation || (here < generation && there.is_some()) {
+                    return Err(OpenDatabaseError::Generation { here });
+                }
+                at_least = generation;
+            }
+            Ok(there.map_or_else(|| shards.find_or_make(&wanted, at_least), Ok)?)
+        });
+        let found = found.await.map_err(|error| OpenDatabaseError::Store {
+            cause: error.to_string(),
+        })?;
+        let (place, record) = found?;
+        let shared = place.open(record.id).await.map_err(|error| match error {
+            WriteError::Closed => OpenDatabaseError::Closed,
+            WriteError::Read { cause } => OpenDatabaseError::Damaged { cause },
+            error => OpenDatabaseError::Store {
+                cause: error.to_string(),
+            },
+        })?;
+        Ok(Database::new(
+            name.clone(),
+            record.id,
+            shared,
+            place,
+            Arc::clone(&self.0),
+        ))
+    }
+
+    /// Drops a database on this node. The name is free immediately and the data is removed in the background. Remaining
+    /// handles, streams and watches fail with `Dropped`. Reusing the name creates the next generation, which never merges
+    /// with the old one, even on nodes that were offline.
+    ///
+    /// # Errors
+    /// See [`DropError`].
+    ///
+    /// # Durability
+    /// Durable on return.
+    ///
+    /// # Cancel safety
+    /// Once polled, the operation continues even if the future is dropped.
+    pub async fn drop_database(&self, name: &DatabaseName) -> Result<(), DropError> {
+        let task = tokio::spawn(drop_database(
+            Arc::clone(&self.0),
+            name.clone(),
+            None,
+            Leaves::Generation,
+        ));
+        task.await.unwrap_or_else(|error| {
+            Err(DropError::Store {
+                cause: error.to_string(),
+            })
+        })
+    }
+
+    /// Like [`Node::drop_database`], but only if the generation matches.
+    ///
+    /// # Errors
+    /// See [`DropError`]. A different generation gives `NotFound`.
+    pub async fn drop_generation(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+    ) -> Result<(), DropError> {
+        self.take_out(name, generation, Leaves::Generation).await
+    }
+
+    /// Deletes only the local copy of a database generation. Peers keep theirs and are not notified of a drop. The same
+    /// generation can be reopened empty. The caller must ensure that another node has the data.
+    ///
+    /// # Errors
+    /// See [`DropError`]. A different generation gives `NotFound`.
+    ///
+    /// # Durability
+    /// Durable on return.
+    pub async fn remove_copy(&self, name: &DatabaseName, generation: u64) -> Result<(), DropError> {
+        self.take_out(name, generation, Leaves::Nothing).await
+    }
+
+    /// Forgets which databases this node has dropped, so that [`Node::database_at`] accepts any generation of their names. For
+    /// a node that joins a fleet, which counts generations itself. Dropped data stay deleted here, but a peer that still has a
+    /// dropped generation replicates it again once it is opened.
+    ///
+    /// # Errors
+    /// When a store cannot be written.
+    pub async fn forget_drops(&self) -> Result<(), ReadError> {
+        let _one = self.0.lifecycle.lock().await;
+        let shards = Arc::clone(&self.0.shards);
+        let forget = move || {
+            shards
+                .all()
+                .iter()
+                .try_for_each(|shard| shard.read(RocksStore::forget_drops))
+        };
+        tokio::task::spawn_blocking(forget)
+            .await
+            .map_err(|error| ReadError::Store {
+                cause: error.to_string(),
+            })?
+    }
+
+    async fn take_out(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+        leaves: Leaves,
+    ) -> Result<(), DropError> {
+        let task = tokio::spawn(drop_database(
+            Arc::clone(&self.0),
+            name.clone(),
+            Some(generation),
+            leaves,
+        ));
+        task.await.unwrap_or_else(|error| {
+            Err(DropError::Store {
+                cause: error.to_string(),
+            })
+        })
+    }
+
+    /// All databases in the catalogue, by name.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn databases(&self) -> Result<Vec<DatabaseInfo>, ReadError> {
+        self.databases_after(None, usize::MAX)
+    }
+
+    /// Up to `limit` databases in the catalogue after a name, by name, open or not.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn databases_after(
+        &self,
+        after: Option<&DatabaseName>,
+        limit: usize,
+    ) -> Result<Vec<DatabaseInfo>, ReadError> {
+        self.0.shards.databases_after(after, limit)
+    }
+
+    /// Whether a database is in the catalogue, open or not.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn has_database(&self, name: &DatabaseName) -> Result<bool, ReadError> {
+        match self.0.shards.find(name) {
+            Ok(found) => Ok(found.is_some()),
+            Err(PlaceError::Unavailable { .. }) => Ok(true),
+            Err(PlaceError::Read(error)) => Err(error),
+            Err(PlaceError::Notes(cause)) => Err(ReadError::Store { cause }),
+        }
+    }
+
+    /// The corruption that made the last attempt to open a database fail, if any; see [`Node::begin_anew`].
+    pub fn damage(&self, name: &DatabaseName) -> Option<String> {
+        let (place, record) = self.0.shards.find(name).ok()??;
+        place.damage(&record.id)
+    }
+
+    /// The stored state of an open or closed database; `None` if it does not exist. If the database has not been opened
+    /// since startup, all of that state is durable.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn stored(&self, name: &DatabaseName) -> Result<Option<crdt::VersionVector>, ReadError> {
+        let found = match self.0.shards.find(name) {
+            Ok(found) => found,
+            Err(PlaceError::Unavailable { .. }) => None,
+            Err(PlaceError::Read(error)) => return Err(error),
+            Err(PlaceError::Notes(cause)) => return Err(ReadError::Store { cause }),
+        };
+        let Some((shard, record)) = found else {
+            return Ok(None);
+        };
+        let state = shard.read(|store| store.view(&record.id)?.state())?;
+        Ok(Some(
+            state
+                .vv
+                .iter()
+                .map(|(replica, entry)| (*replica, entry.seq))
+                .collect(),
+        ))
+    }
+
+    /// Free bytes available to this process on the database's disk or, for an unknown database, on the disk with the most.
+    /// May block on disk I/O.
+    ///
+    /// # Errors
+    /// The store is unreadable or the filesystem query fails.
+    pub fn free_bytes(&self, name: &DatabaseName) -> Result<u64, ReadError> {
+        self.0.shards.free_bytes(name)
+    }
+
+    /// Disk usage by category. May block on disk I/O.
+    ///
+    /// # Errors
+    /// When the store's directory cannot be read.
+    pub fn disk_use(&self) -> Result<DiskUse, ReadError> {
+        self.0.shards.disk_use()
+    }
+
+    /// Number of write slowdowns and stops caused by a slow disk since startup. May block on disk I/O.
+    pub fn write_stalls(&self) -> u64 {
+        self.0.shards.write_stalls()
+    }
+
+    /// Returns node health and statistics.
+    pub fn status(&self) -> NodeStatus {
+        NodeStatus {
+            poisoned: self.refuses_writes(),
+            waiting_bytes: self.0.shards.waiting_bytes(),
+            open_databases: self.0.shards.open_databases().len(),
+            watchers: MAX_WATCHERS.saturating_sub(self.0.watchers.available_permits()),
+            caught_up: self.0.net.as_ref().is_none_or(NetHandle::caught_up),
+            shards: self.0.shards.status(),
+        }
+    }
+
+    /// The reason writes are refused, if any: a full or failed disk. See [`NodeStatus::shards`] for details.
+    pub fn refuses_writes(&self) -> Option<String> {
+        self.0.shards.poison()
+    }
+
+    /// Waits for a fatal condition and returns its cause. Either a store could not be reopened after a disk failure, leaving
+    /// its databases unavailable until restart, or replication stopped because of a bug or shutdown.
+    ///
+    /// # Cancel safety
+    /// Nothing is lost when the future is dropped.
+    pub async fn failed(&self) -> String {
+        let mut gone = self.0.gone.clone();
+        let store = async {
+            match gone
+                .wait_for(Option::is_some)
+                .await
+                .map(|cause| cause.clone().unwrap_or_default())
+            {
+                Ok(cause) => format!("a store was closed and cannot be reopened: {cause}"),
+                // The node is closed.
+                Err(_) => std::future::pending().await,
+            }
+        };
+        let network = async {
+            match &self.0.net {
+                Some(net) => net.ended().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            cause = store => cause,
+            () = network => "replication has ended".to_owned(),
+        }
+    }
+
+    /// Disconnects peers, finishes queued work and syncs. The directory is unlocked once all listing streams are closed. All
+    /// handles then return `Closed`.
+    ///
+    /// # Errors
+    /// The final sync failed. The node is still closed.
+    pub async fn close(&self) -> Result<(), CloseError> {
+        self.0.upkeep.abort();
+        if let Some(net) = &self.0.net {
+            peer_progress::save_last(net, &self.0.home).await;
+            net.close().await;
+        }
+        let closed = self.0.shards.close().await.map_err(CloseError::Sync);
+        self.0.shards.release();
+        closed
+    }
+}
+
+/// Which database is to be opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Wanted {
+    /// The one of this name, made if it is not there.
+    Any,
+    /// This generation, made if it is not there.
+    Generation(u64),
+    /// The one that is there.
+    Existing,
+}
+
+/// What is left of a database that is taken out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Leaves {
+    /// It was dropped: its name goes on with the next generation, and peers are told.
+    Generation,
+    /// Only this copy goes.
+    Nothing,
+}
+
+async fn drop_database(
+    node: Arc<Inner>,
+    name: DatabaseName,
+    generation: Option<u64>,
+    leaves: Leaves,
+) -> Result<(), DropError> {
+    let _one = node.lifecycle.lock().await;
+    let dropped_for_all = leaves == Leaves::Generation;
+    let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
+    let found = tokio::task::spawn_blocking(move || shards.find(&wanted)).await;
+    let found = found.map_err(|error| DropError::Store {
+        cause: error.to_string(),
+    })??;
+    let found =
+        found.filter(|(_, record)| generation.is_none_or(|wanted| wanted == record.generation));
+    let (place, record) = found.ok_or_else(|| DropError::NotFound(name.clone()))?;
+    let shared = place.engine.shared(&record.id);
+    if let Some(shared) = &shared {
+        if dropped_for_all {
+            shared.set_dropped()
+        } else {
+            shared.set_removed()
+        }
+    }
+    // Closed first: no turn may write what is nobody's.
+    let closed = place
+        .engine
+        .close_database(record.id)
+        .await
+        .map_err(|error| match error {
+            WriteError::Closed => DropError::Closed,
+            error => DropError::Store {
+                cause: error.to_string(),
+            },
+        });
+    let dropped = match closed {
+        Ok(()) => {
+            let shards = Arc::clone(&node.shards);
+            let unlinked =
+                tokio::task::spawn_blocking(move || shards.unlink(&place, &name, dropped_for_all))
+                    .await;
+            let failed = |error: tokio::task::JoinError| {
+                Err(ReadError::Store {
+                    cause: error.to_string(),
+                }
+                .into())
+            };
+            unlinked.unwrap_or_else(failed).map_err(DropError::from)
+        }
+        Err(error) => Err(error),
+    };
+    if let Err(error) = dropped {
+        if let Some(shared) = &shared {
+            shared.keep();
+        }
+        return Err(error);
+    }
+    if let Some(net) = &node.net {
+        net.forget_holder(record.id, None).await;
+        if dropped_for_all {
+            net.dropped(vec![record.id]).await;
+        }
+    }
+    remove_dropped(&node);
+    Ok(())
+}
+
+/// Removes the data of dropped databases in the background, in each directory on its own.
+pub(crate) fn remove_dropped(node: &Inner) {
+    for shard in node.shards.all().iter().map(Arc::clone) {
+        tokio::task::spawn_blocking(move || match shard.read(RocksStore::remove_dropped) {
+            Ok(()) | Err(ReadError::Closed) => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot remove a dropped database's data; it will be removed at the next start")
+            }
+        });
+    }
+}

@@ -1,0 +1,9 @@
+//! Watches on an open database, driving [`kvdb_proto::watch`].
+
+mod follower;
+mod portable;
+mod stream;
+
+pub use follower::Follower;
+pub use portable::WatchCursors;
+pub use stream::WatchStream;

@@ -1,0 +1,165 @@
+//! Issues and translates [`WatchCursor`]s on an open database.
+
+use std::time::Duration;
+
+use crdt::Dot;
+use kvdb_proto::error::ReadError;
+use kvdb_proto::limits::WATCH_CURSOR_WINDOW;
+use kvdb_proto::watch::{Recent, RecentWriters, WatchCursor, WatchError, WatchToken, Watcher};
+
+use crate::api::database::Database;
+
+/// Waits for replication per position. A round of many batches would otherwise cost a round trip for each.
+const MAX_WAITS_PER_POSITION: u32 = 2;
+
+/// Turns the successive tokens of one watch into cursors.
+#[derive(Debug)]
+pub struct WatchCursors {
+    database: Database,
+    writers: RecentWriters,
+    last: Option<WatchCursor>,
+    replication_timeout: Duration,
+    replication: Replication,
+    /// Cursors issued for the revision of `last`.
+    issued: u32,
+}
+
+/// Whether waiting for peers is worthwhile.
+#[derive(Debug, Clone, Copy)]
+enum Replication {
+    Unknown,
+    /// Not until a peer has this block: there may be no peer.
+    Awaiting(Dot),
+    Working,
+}
+
+impl WatchCursors {
+    /// For a watch of this database. No other replica can resume from a position with blocks that only this one has, so
+    /// [`Self::of`] waits up to `replication_timeout` for a peer to acknowledge them. It does not wait while the watch is far
+    /// behind, nor before peers have acknowledged an earlier block or the one that timed out.
+    #[must_use]
+    pub fn new(database: Database, replication_timeout: Duration) -> Self {
+        Self {
+            database,
+            writers: RecentWriters::default(),
+            last: None,
+            replication_timeout,
+            replication: Replication::Unknown,
+            issued: 0,
+        }
+    }
+
+    /// The cursor for a token. If the log cannot be read this is the bare token, and the watch itself reports the error.
+    pub async fn of(&mut self, token: WatchToken) -> WatchCursor {
+        if let Some(last) = self.last.as_ref().filter(|last| last.token() == token) {
+            return last.clone();
+        }
+        let (database, mut writers) = (self.database.clone(), std::mem::take(&mut self.writers));
+        let read = tokio::task::spawn_blocking(move || {
+            (
+                database.with_view(|view| writers.cursor(token, view)),
+                writers,
+            )
+        });
+        let Ok((Ok(cursor), writers)) = read.await else {
+            return token.into();
+        };
+        self.writers = writers;
+        let same_position = self
+            .last
+            .as_ref()
+            .is_some_and(|last| last.token().revision() == token.revision());
+        self.issued = if same_position {
+            self.issued.saturating_add(1)
+        } else {
+            1
+        };
+        let far_behind = token
+            .seen
+            .is_some_and(|(seen, _)| seen.saturating_sub(token.revision()) > WATCH_CURSOR_WINDOW);
+        if !self.replication_timeout.is_zero()
+            && !far_behind
+            && self.issued <= MAX_WAITS_PER_POSITION
+        {
+            self.replication = self.replicate(&cursor).await;
+        }
+        self.last.insert(cursor).clone()
+    }
+
+    async fn replicate(&self, cursor: &WatchCursor) -> Replication {
+        let (Some(net), id) = (self.database.node().net(), self.database.id()) else {
+            return Replication::Unknown;
+        };
+        match self.replication {
+            Replication::Unknown => {
+                return cursor
+                    .dots()
+                    .next()
+                    .map_or(Replication::Unknown, Replication::Awaiting);
+            }
+            Replication::Awaiting(dot) => {
+                let mut held = false;
+                let mut look_once = |peers: Vec<_>| {
+                    held = !peers.is_empty();
+                    true
+                };
+                net.until_held(id, dot, &mut look_once).await;
+                if !held {
+                    return self.replication;
+                }
+            }
+            Replication::Working => {}
+        }
+        let is_new = |dot: &Dot| {
+            self.last
+                .as_ref()
+                .is_none_or(|last| last.dots().all(|known| known != *dot))
+        };
+        let deadline = tokio::time::sleep(self.replication_timeout).deadline();
+        for dot in cursor.dots().filter(is_new).collect::<Vec<_>>() {
+            if tokio::time::timeout_at(
+                deadline,
+                net.until_held(id, dot, &mut |peers| !peers.is_empty()),
+            )
+            .await
+            .is_err()
+            {
+                return Replication::Awaiting(dot);
+            }
+        }
+        Replication::Working
+    }
+}
+
+impl Database {
+    /// A token with which a watch of this replica continues a watch of any replica. It misses no change, but may repeat some.
+    /// Waits up to `timeout` for blocks that the other replica had.
+    ///
+    /// # Errors
+    /// [`WatchError::TooOld`] if this replica still lacks such blocks, or its log does not reach back to the cursor.
+    pub async fn translate(
+        &self,
+        cursor: &WatchCursor,
+        timeout: Duration,
+    ) -> Result<WatchToken, WatchError> {
+        // The translation below reports a block that did not arrive.
+        futures::future::join_all(cursor.dots().map(|dot| self.wait_for(dot, timeout))).await;
+        let (database, cursor, token) = (self.clone(), cursor.clone(), cursor.token());
+        let translated = tokio::task::spawn_blocking(move || {
+            let latest = database.shared().recent(Recent::latest);
+            database.with_view(|view| {
+                if Watcher::can_resume(&token, latest, view)? {
+                    Ok(Some(token))
+                } else {
+                    cursor.translate(latest, view)
+                }
+            })
+        });
+        translated
+            .await
+            .map_err(|error| ReadError::Store {
+                cause: error.to_string(),
+            })??
+            .ok_or(WatchError::TooOld { token })
+    }
+}

@@ -1,0 +1,19 @@
+//! Durable file writes.
+
+use std::fs::{File, OpenOptions};
+use std::io::Write as _;
+use std::path::Path;
+
+/// Atomically replaces a file, readable only by its owner, and syncs it.
+pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let scratch = path.with_extension("new");
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let mut file = options.open(&scratch)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    std::fs::rename(&scratch, path)?;
+    File::open(dir)?.sync_all()
+}

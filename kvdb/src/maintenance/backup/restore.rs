@@ -1,0 +1,314 @@
+//! Backup restore and verification.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use kvdb_proto::format::manifest::{Hash, Manifest};
+use libp2p::PeerId;
+
+use super::target::{Target, copy, failed, hash_of, is_empty};
+use super::{BackupError, BackupInfo, BackupProgress};
+use crate::shards::markers::{RESTORING, WHOLE};
+use crate::shards::{identity, store_path};
+use crate::store::{RocksStore, STORE_FORMAT};
+
+/// In the home directory of a restored node: the peer id of the node that was backed up.
+const RESTORED: &str = "kvdb.restored";
+
+/// Restore options.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RestoreOptions {
+    /// The backup to restore. Default: the latest.
+    pub number: Option<u64>,
+    /// Also restore the identity. Use this only if the original node is gone: two nodes with one identity displace each
+    /// other's connections. Otherwise the restored node generates an identity when it first starts.
+    pub keep_identity: bool,
+}
+
+/// The result of verifying a backup directory.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct BackupVerified {
+    /// Backups with a readable manifest, oldest first.
+    pub backups: Vec<BackupInfo>,
+    /// Number of distinct files checked.
+    pub files: u64,
+    /// Total size of the files in bytes.
+    pub bytes: u64,
+    /// Descriptions of corrupt or missing files.
+    pub damages: Vec<String>,
+}
+
+/// Restores a backup into empty or missing directories, one per original data directory, starting with the node's home.
+/// Verifies every file's hash. Each store gets a new id, catches up like a node that was offline, and writes under new
+/// replica ids. Blocks the thread.
+///
+/// # Errors
+/// See [`BackupError`]. [`crate::Node::open`] rejects a partial restore; restoring into the same directories starts over.
+///
+/// # Durability
+/// Durable on return.
+pub fn restore(
+    backup: &Path,
+    directories: &[PathBuf],
+    options: &RestoreOptions,
+    progress: &mut dyn FnMut(BackupProgress),
+) -> Result<BackupInfo, BackupError> {
+    let target = Target::read(backup)?;
+    let (number, manifest) = choose(&target, options.number)?;
+    if manifest.shards.len() != directories.len() {
+        let stored = manifest
+            .shards
+            .iter()
+            .map(|shard| shard.directory.clone())
+            .collect();
+        return Err(BackupError::Directories {
+            stored,
+            given: directories.len(),
+        });
+    }
+    if let Some(newer) = manifest
+        .shards
+        .iter()
+        .map(|shard| shard.format)
+        .find(|format| *format > STORE_FORMAT)
+    {
+        return Err(BackupError::OtherFormat {
+            path: backup.to_owned(),
+            found: format!("store {newer}"),
+        });
+    }
+    directories
+        .iter()
+        .try_for_each(|directory| begin(directory))?;
+    let of = manifest.files().map(|file| file.len).sum();
+    let mut bytes = 0;
+    for (shard, directory) in manifest.shards.iter().zip(directories) {
+        let store = store_path(directory);
+        fs::create_dir_all(&store).map_err(failed(&store))?;
+        for file in &shard.files {
+            let mut each = |piece| {
+                bytes += piece;
+                progress(BackupProgress { bytes, of });
+                Ok(())
+            };
+            put_back(
+                &target,
+                (file.hash, file.len),
+                &store.join(&file.name),
+                &mut each,
+            )?;
+        }
+        // Names and all, and then the word that makes a store of it.
+        RocksStore::mark_restored(&store, shard.format).map_err(|source| BackupError::Store {
+            cause: source.to_string(),
+        })?;
+    }
+    if let (true, Some(home)) = (options.keep_identity, directories.first()) {
+        put_back(
+            &target,
+            manifest.identity,
+            &identity::path(home),
+            &mut |_| Ok(()),
+        )?;
+    }
+    if let Some(home) = directories.first() {
+        let path = home.join(RESTORED);
+        fs::write(&path, format!("{}\n", manifest.peer))
+            .and_then(|()| File::open(&path)?.sync_all())
+            .map_err(failed(&path))?;
+    }
+    end(directories)?;
+    Ok(super::info(number, &manifest))
+}
+
+/// The node from whose backup a home directory was restored; `None` if it was not, or after [`clear_restored`]. A fleet uses
+/// this to tell a restored disk from a wiped one.
+///
+/// # Errors
+/// When the record cannot be read or is corrupt.
+pub fn restored_from(home: &Path) -> Result<Option<PeerId>, BackupError> {
+    let path = home.join(RESTORED);
+    let corrupt = |_| {
+        std::io::Error::other(
+            "the file holds no peer id; restore the backup again, or delete the file",
+        )
+    };
+    match fs::read_to_string(&path).and_then(|text| text.trim().parse().map_err(corrupt)) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(failed(&path)),
+    }
+}
+
+/// Durably removes the record that [`restored_from`] reads, if there is one.
+///
+/// # Errors
+/// When the directory cannot be written.
+pub fn clear_restored(home: &Path) -> Result<(), BackupError> {
+    let path = home.join(RESTORED);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed
+            .and_then(|()| File::open(home)?.sync_all())
+            .map_err(failed(&path)),
+    }
+}
+
+/// Verifies every file referenced by the backups in a directory. Blocks the thread while reading them.
+///
+/// # Errors
+/// The directory is unreadable or has no backups. Corruption is reported in the result.
+pub fn verify(
+    backup: &Path,
+    progress: &mut dyn FnMut(BackupProgress),
+) -> Result<BackupVerified, BackupError> {
+    let target = Target::read(backup)?;
+    let mut verified = BackupVerified::default();
+    let mut needed: BTreeMap<Hash, (u64, u64)> = BTreeMap::new();
+    for (number, manifest) in target.manifests()? {
+        let Some(manifest) = manifest else {
+            verified
+                .damages
+                .push(format!("what backup {number} says of itself is damaged"));
+            continue;
+        };
+        needed.extend(manifest.objects().map(|(hash, len)| (hash, (len, number))));
+        verified.backups.push(super::info(number, &manifest));
+    }
+    let of = needed.values().map(|(len, _)| len).sum();
+    for (hash, (len, number)) in needed {
+        let wrong = match hash_of(&target.object(hash)) {
+            Ok(found) if found == (hash, len) => None,
+            Ok(_) => Some("is not what it was".to_owned()),
+            Err(error) => Some(format!("cannot be read: {error}")),
+        };
+        verified.damages.extend(wrong.map(|wrong| format!("the file {hash} of backup {number} {wrong}; without it the next backup takes it in anew, if the node still has it")));
+        verified.files += 1;
+        verified.bytes += len;
+        progress(BackupProgress {
+            bytes: verified.bytes,
+            of,
+        });
+    }
+    Ok(verified)
+}
+
+fn choose(target: &Target, number: Option<u64>) -> Result<(u64, Manifest), BackupError> {
+    let mut manifests = target.manifests()?;
+    let number = number.or_else(|| manifests.last_key_value().map(|(last, _)| *last));
+    let found = number.and_then(|number| Some((number, manifests.remove(&number)?)));
+    match found {
+        Some((number, Some(manifest))) => Ok((number, manifest)),
+        Some((number, None)) => Err(BackupError::Damaged {
+            what: format!("invalid manifest for backup {number}"),
+        }),
+        None => Err(BackupError::NoSuchBackup {
+            numbers: manifests.into_keys().collect(),
+        }),
+    }
+}
+
+/// Marks a directory as one that is being restored. It must be empty, or hold what a restore has left that did not end.
+fn begin(directory: &Path) -> Result<(), BackupError> {
+    let (marker, io) = (directory.join(RESTORING), failed(directory));
+    let begin = || {
+        fs::create_dir_all(directory)?;
+        if !marker.exists() && !is_empty(directory, &[])? {
+            return Ok(false);
+        }
+        File::create(&marker)?.sync_all()?;
+        for left in [store_path(directory), identity::path(directory)] {
+            match if left.is_dir() {
+                fs::remove_dir_all(&left)
+            } else {
+                fs::remove_file(&left)
+            } {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        File::open(directory)?.sync_all()?;
+        Ok(true)
+    };
+    match begin() {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(BackupError::NotEmpty {
+            path: directory.to_owned(),
+        }),
+        Err(error) => Err(io(error)),
+    }
+}
+
+/// Takes the marks away, the home's first: until then no node starts and all can be begun anew, from then on none of the others
+/// stands in its way.
+fn end(directories: &[PathBuf]) -> Result<(), BackupError> {
+    for directory in directories.iter().skip(1) {
+        let marker = directory.join(RESTORING);
+        let write = || {
+            fs::write(&marker, WHOLE)?;
+            File::open(&marker)?.sync_all()?;
+            File::open(directory)?.sync_all()
+        };
+        write().map_err(failed(&marker))?;
+    }
+    for directory in directories {
+        let remove = || {
+            File::open(directory)?.sync_all()?;
+            fs::remove_file(directory.join(RESTORING))?;
+            File::open(directory)?.sync_all()
+        };
+        remove().map_err(failed(directory))?;
+    }
+    Ok(())
+}
+
+/// Copies an object to its place, and checks it.
+fn put_back(
+    target: &Target,
+    (hash, len): (Hash, u64),
+    to: &Path,
+    each: &mut dyn FnMut(u64) -> Result<(), BackupError>,
+) -> Result<(), BackupError> {
+    let object = target.object(hash);
+    let mut from = File::open(&object).map_err(failed(&object))?;
+    if copy(&mut from, to, each)? != (hash, len) {
+        return Err(BackupError::Damaged {
+            what: format!("checksum or size mismatch in the file {hash}"),
+        });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shards::markers::finish_restore;
+
+    #[test]
+    fn a_restore_whose_end_was_cut_off_can_be_repeated_until_nothing_is_left_to_do() {
+        let dir = tempfile::tempdir().unwrap();
+        let both = ["home", "other"].map(|name| dir.path().join(name));
+        let fill = |directory: &PathBuf| {
+            begin(directory).unwrap();
+            fs::create_dir(store_path(directory)).unwrap();
+        };
+        both.iter().for_each(fill);
+        // The home's mark cannot be taken away.
+        let marker = both[0].join(RESTORING);
+        fs::remove_file(&marker).unwrap();
+        fs::create_dir(&marker).unwrap();
+        end(&both).unwrap_err();
+        assert!(!finish_restore(&both[0]));
+        fs::remove_dir(&marker).unwrap();
+        fs::write(&marker, "").unwrap();
+        both.iter().for_each(fill);
+        // It was, and that of the other is still there.
+        end(&both).unwrap();
+        fs::write(both[1].join(RESTORING), WHOLE).unwrap();
+        assert!(both.iter().all(|directory| finish_restore(directory)));
+        assert!(
+            both.iter()
+                .all(|directory| matches!(begin(directory), Err(BackupError::NotEmpty { .. })))
+        );
+    }
+}

@@ -1,0 +1,83 @@
+//! Persists peer progress, so that a restarted node still retains the history its peers need.
+//!
+//! A missing or corrupt file is treated as empty: a peer's progress must never be overestimated.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use kvdb_proto::format::peer_progress::{decode, encode};
+use kvdb_proto::limits::{KNOWN_INTERVAL, MAX_KNOWN_BYTES, REMEMBER_INTERVAL};
+use kvdb_proto::replication::sync::Holders;
+
+use crate::clock;
+use crate::fs::write_synced;
+use crate::transport::NetHandle;
+
+const FILE: &str = "holders";
+
+/// What an earlier run has written down.
+pub(crate) fn load(data_dir: &Path) -> Holders {
+    let path = data_dir.join(FILE);
+    let mut bytes = Vec::new();
+    let most = MAX_KNOWN_BYTES as u64 + 1_024;
+    match std::fs::File::open(&path).and_then(|file| file.take(most).read_to_end(&mut bytes)) {
+        Ok(_) => {}
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Holders::new(),
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "cannot read the peer progress file")
+        }
+    }
+    decode(&String::from_utf8_lossy(&bytes)).unwrap_or_else(|| {
+        tracing::warn!(path = %path.display(), "ignoring corrupt peer progress file; it will be rebuilt");
+        Holders::new()
+    })
+}
+
+/// Writes it down.
+async fn save(data_dir: &Path, holders: &Holders) {
+    let (text, left_out) = encode(holders);
+    if left_out > 0 {
+        tracing::warn!(
+            left_out,
+            limit = MAX_KNOWN_BYTES,
+            "peer progress file reached its size limit; some entries were not saved"
+        );
+    }
+    let (dir, path) = (data_dir.to_owned(), data_dir.join(FILE));
+    let written =
+        tokio::task::spawn_blocking(move || write_synced(&dir, &path, text.as_bytes())).await;
+    if let Ok(Err(error)) = written {
+        tracing::warn!(%error, "cannot save the peer progress file");
+    }
+}
+
+/// Writes down what is known now, before the network ends.
+pub(crate) async fn save_last(net: &NetHandle, data_dir: &Path) {
+    if let Some(holders) = net.all_holders().await {
+        save(data_dir, &holders).await;
+    }
+}
+
+/// Keeps the file until the network ends: soon when a peer may be new, now and then when one has more than before. One that has
+/// more than the file says is merely waited for longer.
+pub(crate) async fn run(net: NetHandle, data_dir: PathBuf, mut written: Holders) {
+    let (mut met, mut looked_at) = (0, clock::now());
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(KNOWN_INTERVAL) => {}
+            () = net.ended() => return,
+        }
+        // With thousands of databases looking at all of them takes a while.
+        if net.met() == met && looked_at.elapsed() < REMEMBER_INTERVAL {
+            continue;
+        }
+        (met, looked_at) = (net.met(), clock::now());
+        let Some(holders) = net.all_holders().await else {
+            return;
+        };
+        if holders != written {
+            save(&data_dir, &holders).await;
+            written = holders;
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Reopens a store after a full disk or a background read error, once there is free space, without a process restart.
+//!
+//! After a failed commit the on-disk state is unknown and RocksDB rejects writes. Reopening replays the write-ahead log, as
+//! a restart would; until then the old instance serves reads. A failed sync cannot be recovered this way, because the page
+//! cache may hold data that never reached the disk.
+
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use crdt::Backoff;
+use kvdb_proto::limits::{
+    HEAL_INTERVAL, HEAL_POLITE_LOOKS, HEAL_PROBE_BYTES, MAX_HEAL_INTERVAL, RECALL_TRIES,
+    REOPEN_PAUSE, REOPEN_TRIES,
+};
+use tokio::sync::watch;
+
+use crate::shards::{Shard, Shards};
+use crate::store::{Failure, FailureKind, RocksStore, StoreOptions};
+
+/// What became of a look at a store.
+#[derive(Debug, PartialEq, Eq)]
+enum Look {
+    /// It takes writes.
+    Well,
+    /// It refuses them, and does so still.
+    Ill,
+    /// There would be room, but somebody reads from it for longer than a moment.
+    Held,
+    /// It was opened again.
+    Healed,
+    /// It is closed, and could not be opened again.
+    Gone(String),
+}
+
+/// Looks after the stores until it is aborted, and opens each with these options. Tells why, if one is gone.
+pub(crate) async fn run(
+    shards: Arc<Shards>,
+    options: StoreOptions,
+    gone: watch::Sender<Option<String>>,
+) {
+    let mut backoff = Backoff::new(HEAL_INTERVAL, MAX_HEAL_INTERVAL);
+    let mut held = vec![0; shards.all().len()];
+    loop {
+        tokio::time::sleep(backoff.delay()).await;
+        let mut ill = false;
+        for (shard, held) in shards.all().iter().zip(&mut held) {
+            if shard.engine.poison().is_none() {
+                continue;
+            }
+            let (one, options) = (Arc::clone(shard), options);
+            let readers = if *held < HEAL_POLITE_LOOKS {
+                Readers::WaitedFor
+            } else {
+                Readers::Recalled
+            };
+            let look = tokio::task::spawn_blocking(move || look(&one, &options, readers)).await;
+            *held = if matches!(look, Ok(Look::Held)) {
+                *held + 1
+            } else {
+                0
+            };
+            match look {
+                Ok(Look::Healed) => {
+                    tracing::warn!(directory = %shard.directory.display(), "store reopened; accepting writes");
+                }
+                Ok(Look::Gone(cause)) => {
+                    tracing::error!(directory = %shard.directory.display(), cause, "failed to reopen the store");
+                    gone.send_replace(Some(cause));
+                }
+                Ok(Look::Well) => {}
+                Ok(Look::Ill | Look::Held) | Err(_) => ill = true,
+            }
+        }
+        // A disk that stays full is looked at less and less often.
+        if ill {
+            backoff.increase();
+        } else {
+            backoff.reset();
+        }
+    }
+}
+
+/// Whether opening the store again leads to a state that is on disk.
+fn may_heal(failure: &Failure) -> bool {
+    matches!(failure.kind, FailureKind::NoSpace | FailureKind::Io)
+}
+
+/// What is done about listings under way, and snapshots being sent, which keep the old store open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Readers {
+    /// The store is opened another time.
+    WaitedFor,
+    /// They end with an error. One that nobody reads on would else keep the store from taking writes for ever.
+    Recalled,
+}
+
+fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
+    if shard.engine.poison().is_none() {
+        return Look::Well;
+    }
+    let read = shard.read(|store| {
+        // A join may have filled the disk, and does not go on.
+        store.stop_building();
+        Ok((store.path().to_owned(), store.failure()))
+    });
+    let Ok((path, failure)) = read else {
+        return Look::Well;
+    };
+    // Without a failed write the state of a replica could not be read: the others go on without it.
+    if !failure.as_ref().is_none_or(may_heal) {
+        return Look::Ill;
+    }
+    if let Err(error) = probe(&path) {
+        tracing::debug!(%error, "disk is still not writable");
+        return Look::Ill;
+    }
+    let open = || {
+        let mut last = String::new();
+        for _ in 0..REOPEN_TRIES {
+            match RocksStore::open(&path, options) {
+                Ok(store) => return Ok(store),
+                Err(error) => last = error.to_string(),
+            }
+            std::thread::sleep(REOPEN_PAUSE);
+        }
+        Err(last)
+    };
+    // The engine's two, and the one through which everybody reads.
+    let exchange = |let_go: &mut dyn FnMut()| {
+        let free = |store: &RocksStore| {
+            let free = store.is_held_by(3) || (readers == Readers::Recalled && recall(store));
+            if free {
+                let_go();
+            }
+            free
+        };
+        shard.store.renew(readers == Readers::Recalled, free, open)
+    };
+    match shard.engine.renew(exchange) {
+        None => Look::Held,
+        Some(Ok(())) => Look::Healed,
+        Some(Err(cause)) => Look::Gone(cause),
+    }
+}
+
+/// Whether nobody else has the store any more, a moment after all were told to let go.
+fn recall(store: &RocksStore) -> bool {
+    store.recall();
+    (0..RECALL_TRIES).any(|_| {
+        std::thread::sleep(REOPEN_PAUSE);
+        store.is_held_by(3)
+    })
+}
+
+/// Whether there is room for opening the store: it may write once more what its logs hold.
+fn probe(directory: &Path) -> std::io::Result<()> {
+    let mut room = HEAL_PROBE_BYTES as u64;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if entry
+            .path()
+            .extension()
+            .is_some_and(|extension| extension == "log")
+        {
+            room += entry.metadata()?.len();
+        }
+    }
+    let path = directory.join("kvdb.probe");
+    let write = || {
+        let mut file = File::create(&path)?;
+        std::io::copy(&mut std::io::repeat(0x5a).take(room), &mut file)?;
+        file.sync_all()
+    };
+    let written = write();
+    let removed = fs::remove_file(&path);
+    written.and(removed)
+}
+
+#[cfg(test)]
+mod tests {
+    use crdt::{
+        Change, Durability, Ed25519Signer, Key, LocalOp, PendingLimits, Prefix, Replica,
+        SnapshotWrite, Step, Store as _, View as _,
+    };
+    use futures::StreamExt as _;
+    use kvdb_proto::error::ReadError;
+    use kvdb_proto::list::ListOptions;
+    use tokio::sync::Semaphore;
+
+    use super::*;
+    use crate::api::list_stream::ListStream;
+    use crate::shards::Stores;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_a_join_was_building_makes_room_on_a_full_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions::default();
+        let shards = Stores::open(dir.path(), &[], &options)
+            .unwrap()
+            .start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _));
+        let shards = shards.unwrap();
+        let (shard, record) = shards.find_or_make(&"demo".parse().unwrap(), 0).unwrap();
+        shard.open(record.id).await.unwrap();
+        let key = Key::parse("/k").unwrap();
+        let put = || {
+            LocalOp::new(
+                key.clone(),
+                Change::Put {
+                    value: "v".into(),
+                    expiry: None,
+                },
+            )
+        };
+        let write = || {
+            shard
+                .engine
+                .write(record.id, vec![put()], None, Durability::Sync)
+        };
+        write().await.unwrap();
+        let mut store = shard.store.read(|store| Ok(store.clone())).unwrap();
+        let state = store.view(&record.id).unwrap().state().unwrap();
+        let row = store.view(&record.id).unwrap().row(&key).unwrap();
+        let built = vec![
+            SnapshotWrite::Build,
+            SnapshotWrite::Append(vec![(key.clone(), row)]),
+        ];
+        let step =
+            Replica::resume(record.id, state, PendingLimits::default()).stage(built, Vec::new());
+        Step::commit_all(vec![step], &mut store, Durability::Buffered).unwrap();
+        let path = store.path().to_owned();
+        let is_building = || {
+            let mut files = fs::read_dir(&path)
+                .unwrap()
+                .map(|file| file.unwrap().path());
+            files.any(|file| {
+                file.extension()
+                    .is_some_and(|extension| extension == "building")
+            })
+        };
+        while !is_building() {
+            std::thread::sleep(REOPEN_PAUSE);
+        }
+        store.fail_writes(FailureKind::NoSpace, "no space left");
+        drop(store);
+        write().await.unwrap_err();
+        // No file can be written in the place of this.
+        fs::create_dir(path.join("kvdb.probe")).unwrap();
+        assert_eq!(look(&shard, &options, Readers::WaitedFor), Look::Ill);
+        assert!(!is_building());
+        fs::remove_dir(path.join("kvdb.probe")).unwrap();
+        assert_eq!(look(&shard, &options, Readers::WaitedFor), Look::Healed);
+        write().await.unwrap();
+        shards.stop();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_reader_that_never_reads_on_keeps_a_store_from_healing_for_a_while_only() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions::default();
+        let shards = Stores::open(dir.path(), &[], &options)
+            .unwrap()
+            .start(&(Arc::new(Ed25519Signer::from_seed([1; 32])) as _));
+        let shards = shards.unwrap();
+        let (shard, record) = shards.find_or_make(&"demo".parse().unwrap(), 0).unwrap();
+        let opened = shard.open(record.id).await.unwrap();
+        let put = |n: u32| {
+            LocalOp::new(
+                Key::parse(&format!("/{n}")).unwrap(),
+                Change::Put {
+                    value: "v".into(),
+                    expiry: None,
+                },
+            )
+        };
+        let write = |ops: Vec<LocalOp>| shard.engine.write(record.id, ops, None, Durability::Sync);
+        // More than is read ahead.
+        write((0..10_000).map(put).collect()).await.unwrap();
+        let store = shard.store.read(|store| Ok(store.clone())).unwrap();
+        let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
+        let mut stream = ListStream::start(
+            store.clone(),
+            (record.id, opened),
+            ListOptions::new(Prefix::root()),
+            place,
+            None,
+        );
+        assert!(stream.next().await.unwrap().is_ok());
+        store.fail_writes(FailureKind::NoSpace, "no space left");
+        drop(store);
+        write(vec![put(1)]).await.unwrap_err();
+        assert_eq!(look(&shard, &options, Readers::WaitedFor), Look::Held);
+        assert_eq!(look(&shard, &options, Readers::Recalled), Look::Healed);
+        write(vec![put(10_000)]).await.unwrap();
+        // What was read ahead is there, and the end is none.
+        let (mut read, mut last) = (1, None);
+        while let Some(item) = stream.next().await {
+            read += usize::from(item.is_ok());
+            last = item.err();
+        }
+        assert!(
+            read < 10_000 && matches!(last, Some(ReadError::Reopened)),
+            "{read}, {last:?}"
+        );
+        shards.stop();
+    }
+}

@@ -1,0 +1,158 @@
+//! Connects replication to the engines and stores.
+
+use std::sync::{Arc, TryLockError};
+use std::time::Duration;
+
+use crdt::{Block, Cursor, DatabaseId, Dot, SnapshotId, SnapshotWrite, Source};
+use futures::future::select_all;
+use kvdb_proto::engine::types::{Delivery, EngineEvent, LogChunk, WriteError};
+use kvdb_proto::error::ReadError;
+use kvdb_proto::replication::backend::{
+    Backend, BackendError, LogSource, SnapshotView, opened_view,
+};
+use kvdb_proto::replication::ranges::{RangeRead, RangeTask, read_range};
+use kvdb_proto::replication::sync::{OpenedView, ReadChunk};
+use parking_lot::{RwLock, RwLockWriteGuard};
+
+use crate::engine::EventReceiver;
+use crate::shards::Shards;
+use crate::store::{ExportView, RocksStore, StoreError};
+use crate::transport::EventSource;
+
+/// What replication needs of a node.
+#[derive(Debug, Clone)]
+pub(crate) struct EngineBackend(Arc<Shards>);
+
+impl EngineBackend {
+    pub(crate) fn new(shards: Arc<Shards>) -> Self {
+        Self(shards)
+    }
+
+    fn read<T>(
+        &self,
+        database: &DatabaseId,
+        read: impl FnOnce(&RocksStore) -> Result<T, StoreError>,
+    ) -> Result<T, BackendError> {
+        let shard = self
+            .0
+            .of(database)
+            .ok_or_else(|| BackendError(ReadError::Closed.to_string()))?;
+        shard
+            .read(read)
+            .map_err(|error| BackendError(error.to_string()))
+    }
+}
+
+impl Backend for EngineBackend {
+    async fn deliver(
+        &self,
+        database: DatabaseId,
+        blocks: Vec<Block>,
+        source: Source,
+    ) -> Result<Delivery, WriteError> {
+        let shard = self.0.of(&database).ok_or(WriteError::Closed)?;
+        shard.engine.deliver(database, blocks, source).await
+    }
+
+    async fn stage(&self, database: DatabaseId, write: SnapshotWrite) -> Result<(), WriteError> {
+        let shard = self.0.of(&database).ok_or(WriteError::Closed)?;
+        shard.engine.stage(database, write).await
+    }
+
+    fn read_range(
+        &self,
+        database: &DatabaseId,
+        task: &RangeTask,
+    ) -> Result<RangeRead, BackendError> {
+        self.read(database, |store| {
+            read_range(&store.snapshot(database)?, task)
+        })
+    }
+
+    type View = RocksSnapshotView;
+
+    fn view(&self, database: &DatabaseId) -> Result<RocksSnapshotView, BackendError> {
+        let store = self.read(database, |store| Ok(store.clone()))?;
+        ExportView::open(store, *database)
+            .map(RocksSnapshotView)
+            .map_err(|error| BackendError(error.to_string()))
+    }
+}
+
+/// A view of the store that stands still.
+#[derive(Debug)]
+pub(crate) struct RocksSnapshotView(ExportView);
+
+impl SnapshotView for RocksSnapshotView {
+    fn opened(&self, id: SnapshotId) -> Result<OpenedView, BackendError> {
+        let state = self
+            .0
+            .state()
+            .map_err(|error| BackendError(error.to_string()))?;
+        Ok(opened_view(id, &state))
+    }
+
+    fn read(&self, at: &Cursor) -> Result<ReadChunk, BackendError> {
+        self.0
+            .read(at)
+            .map(ReadChunk::from)
+            .map_err(|error| BackendError(error.to_string()))
+    }
+}
+
+impl LogSource for EngineBackend {
+    fn read_log(
+        &self,
+        database: &DatabaseId,
+        from: u64,
+        max_bytes: usize,
+        skip: &dyn Fn(&Dot) -> bool,
+    ) -> Result<LogChunk, BackendError> {
+        self.read(database, |store| {
+            store.read_log(database, from, max_bytes, skip)
+        })
+    }
+
+    fn revision_of(&self, database: &DatabaseId, dot: &Dot) -> Result<Option<u64>, BackendError> {
+        self.read(database, |store| store.revision_of(database, dot))
+    }
+}
+
+/// The news of all engines of a node.
+#[derive(Debug)]
+pub(crate) struct MergedEvents(Vec<EventReceiver>);
+
+impl MergedEvents {
+    pub(crate) fn of(shards: &Shards) -> Self {
+        Self(
+            shards
+                .all()
+                .iter()
+                .map(|shard| shard.engine.news())
+                .collect(),
+        )
+    }
+}
+
+impl EventSource for MergedEvents {
+    /// Ends with the last engine.
+    async fn next(&mut self) -> Option<Vec<EngineEvent>> {
+        loop {
+            let (news, at) = match self.0.as_mut_slice() {
+                [] => return None,
+                [only] => (only.next().await, 0),
+                all => {
+                    let (news, at, _) =
+                        select_all(all.iter_mut().map(|feed| Box::pin(feed.next()))).await;
+                    (news, at)
+                }
+            };
+            if news.is_some() {
+                // Whoever was heard is asked last next time, so that a busy engine keeps no other one waiting.
+                self.0.rotate_left(at + 1);
+                return news;
+            }
+            self.0.remove(at);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! The data directory index: lists a node's stores and the databases in each.
+//!
+//! The store catalogues are authoritative. When one is unreadable, the index prevents its databases from being recreated
+//! empty in another store. The index is one file in the first data directory, rewritten at startup and appended to before
+//! each database is created.
+
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use crdt::DatabaseName;
+use kvdb_proto::format::shard_index::{Place, ShardIndex, line};
+use kvdb_proto::limits::MAX_SHARD_NOTES;
+
+use crate::fs::write_synced;
+
+const FILE: &str = "shards";
+
+/// The file, open for adding.
+#[derive(Debug)]
+pub(super) struct IndexFile {
+    file: File,
+    /// Lines that may be added until the file is written anew.
+    room: usize,
+}
+
+/// Reads the file of a home; `None` when there is none.
+pub(super) fn read(home: &Path) -> Result<Option<ShardIndex>, String> {
+    match std::fs::read_to_string(path(home)) {
+        Ok(text) => ShardIndex::decode(&text).map(Some),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+pub(super) fn path(home: &Path) -> PathBuf {
+    home.join(FILE)
+}
+
+impl IndexFile {
+    /// Writes the file anew, whole or not at all.
+    pub(super) fn write(home: &Path, known: &ShardIndex) -> io::Result<Self> {
+        let path = path(home);
+        write_synced(home, &path, known.encode().as_bytes())?;
+        let file = OpenOptions::new().append(true).open(path)?;
+        Ok(Self {
+            file,
+            room: known.places.len().max(MAX_SHARD_NOTES),
+        })
+    }
+
+    /// Adds a line and has it on disk.
+    pub(super) fn add(&mut self, name: &DatabaseName, place: &Place) -> io::Result<()> {
+        let left = std::mem::take(&mut self.room);
+        self.file.write_all(line(name, place).as_bytes())?;
+        self.file.sync_data()?;
+        // After a failure a part of the line may be there: then the file is written anew before anything is added.
+        self.room = left.saturating_sub(1);
+        Ok(())
+    }
+
+    /// Whether so much was added that the file is to be written anew.
+    pub(super) fn is_long(&self) -> bool {
+        self.room == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::StoreId;
+
+    fn known() -> ShardIndex {
+        let store = StoreId([1; 16]);
+        let place = Place {
+            store,
+            generation: 0,
+            live: true,
+        };
+        ShardIndex {
+            stores: vec![(store, "/a".into())],
+            places: [("one".parse().unwrap(), place)].into(),
+        }
+    }
+
+    #[test]
+    fn what_is_added_last_counts() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(read(dir.path()), Ok(None));
+        let mut notes = IndexFile::write(dir.path(), &known()).unwrap();
+        let one = DatabaseName::parse("one").unwrap();
+        let place = Place {
+            store: StoreId([0xfe; 16]),
+            generation: 1,
+            live: true,
+        };
+        notes.add(&one, &place).unwrap();
+        assert_eq!(
+            read(dir.path()).unwrap().unwrap().places.get(&one),
+            Some(&place)
+        );
+    }
+
+    #[test]
+    fn after_so_many_lines_the_file_is_to_be_written_anew() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut notes = IndexFile::write(dir.path(), &known()).unwrap();
+        let one = DatabaseName::parse("one").unwrap();
+        let place = Place {
+            store: StoreId([1; 16]),
+            generation: 1,
+            live: true,
+        };
+        // As if all but two had been added: each waits for the disk.
+        notes.room -= MAX_SHARD_NOTES - 2;
+        notes.add(&one, &place).unwrap();
+        assert!(!notes.is_long());
+        notes.add(&one, &place).unwrap();
+        assert!(notes.is_long());
+    }
+}

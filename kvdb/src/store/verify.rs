@@ -1,0 +1,27 @@
+//! Verifies a database on disk.
+
+use crdt::{DatabaseId, Zip215};
+use kvdb_proto::verify::{Damage, Verified, verify};
+
+use super::{RocksStore, StoreError};
+
+impl RocksStore {
+    /// Verifies a whole database from one snapshot. Blocks the thread while reading it.
+    ///
+    /// # Errors
+    /// When the database is not in this store.
+    pub fn verify(&self, database: &DatabaseId) -> Result<Verified, StoreError> {
+        match self.snapshot(database) {
+            Ok(view) => Ok(verify(&view, database, &mut Zip215(rand::rng()))),
+            Err(error @ StoreError::DamagedEntry(_)) => {
+                let mut found = Verified::default();
+                found.damages.push(Damage::Unreadable {
+                    part: "the catalogue",
+                    cause: error.to_string(),
+                });
+                Ok(found)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,544 @@
+//! The node's handle to its network.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crdt::snapshot::Purpose;
+use crdt::{DatabaseId, Dot, VersionVector};
+use kvdb_proto::limits::CAUGHT_UP_GRACE;
+use kvdb_proto::replication::DialReason;
+use kvdb_proto::replication::limits::LISTEN_WAIT;
+use kvdb_proto::replication::status::PeerStatus;
+use kvdb_proto::replication::sync::{Comparison, Holders, RepairFailure};
+use libp2p::{Multiaddr, PeerId};
+use parking_lot::{Mutex, MutexGuard};
+use thiserror::Error;
+use tokio::sync::{broadcast, mpsc, oneshot};
+
+use super::app_streams::Streams;
+
+/// Why a dial did not lead to a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum DialError {
+    /// The network is closed.
+    #[error("the network is closed")]
+    Closed,
+    /// The limit on dial addresses is reached.
+    #[error("the limit of {limit} dial addresses is reached")]
+    TooMany {
+        /// The limit.
+        limit: usize,
+    },
+    /// The connection attempt failed.
+    #[error("cannot connect to {address}: {cause}")]
+    Failed {
+        /// The address.
+        address: Multiaddr,
+        /// The cause, including the setting most likely responsible.
+        cause: String,
+    },
+}
+
+/// What the driver tells the handles.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    pub(super) listen: Vec<Multiaddr>,
+    pub(super) peers: Vec<PeerStatus>,
+    /// When that list was made.
+    pub(super) peers_at: Option<Instant>,
+    /// When a peer was last known to have what is lacking here, unless the last ones had nothing of that kind.
+    pub(super) lacking_at: Option<Instant>,
+    /// How often a database was begun to be synced with a peer.
+    pub(super) met: u64,
+    pub(super) counters: BTreeMap<&'static str, u64>,
+}
+
+impl Shared {
+    /// Takes in a new list of peers, made then.
+    pub(super) fn set_peers(&mut self, peers: Vec<PeerStatus>, at: Instant) {
+        let mut sessions = peers.iter().flat_map(|peer| &peer.databases).peekable();
+        if sessions.peek().is_some() {
+            self.lacking_at = (!sessions.all(|session| session.synced)).then_some(at);
+        }
+        (self.peers, self.peers_at) = (peers, Some(at));
+    }
+
+    fn caught_up(&self, now: Instant) -> bool {
+        let mut sessions = self
+            .peers
+            .iter()
+            .flat_map(|peer| &peer.databases)
+            .peekable();
+        if sessions.peek().is_some() {
+            return sessions.all(|session| session.synced);
+        }
+        // Nobody to compare with: whoever had what is lacking may come back.
+        self.lacking_at
+            .is_none_or(|at| now.saturating_duration_since(at) >= CAUGHT_UP_GRACE)
+    }
+}
+
+/// A notification from [`DurableChanges::next`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DurableChange {
+    /// These databases may have new durable blocks on some node.
+    Of(BTreeSet<DatabaseId>),
+    /// More than [`kvdb_proto::replication::limits::MAX_DURABLE_CHANGES`] notifications were unread; any database may have changed.
+    Missed,
+}
+
+/// Notifications of durability progress, from local syncs and peer acknowledgements.
+#[derive(Debug)]
+pub struct DurableChanges(broadcast::Receiver<DatabaseId>);
+
+impl DurableChanges {
+    /// Waits for changes and returns all of them since the last call; `None` once the channel is closed.
+    ///
+    /// # Cancel safety
+    /// Nothing is lost when the future is dropped.
+    pub async fn next(&mut self) -> Option<DurableChange> {
+        let first = match self.0.recv().await {
+            Ok(database) => database,
+            Err(broadcast::error::RecvError::Lagged(_)) => return Some(self.missed()),
+            Err(broadcast::error::RecvError::Closed) => return None,
+        };
+        let mut databases = BTreeSet::from([first]);
+        loop {
+            match self.0.try_recv() {
+                Ok(database) => drop(databases.insert(database)),
+                Err(broadcast::error::TryRecvError::Lagged(_)) => return Some(self.missed()),
+                Err(_) => return Some(DurableChange::Of(databases)),
+            }
+        }
+    }
+
+    fn missed(&mut self) -> DurableChange {
+        self.0 = self.0.resubscribe();
+        DurableChange::Missed
+    }
+
+    /// Waits until it may be this database.
+    async fn of(&mut self, database: &DatabaseId) {
+        loop {
+            match self.next().await {
+                Some(DurableChange::Of(databases)) if !databases.contains(database) => {}
+                Some(_) => return,
+                // Only when all handles are gone; but the caller has one.
+                None => std::future::pending().await,
+            }
+        }
+    }
+}
+
+/// What a handle asks of the driver.
+#[derive(Debug)]
+pub(super) enum Command {
+    Dial(
+        DialReason,
+        Multiaddr,
+        oneshot::Sender<Result<(), String>>,
+        oneshot::Sender<bool>,
+    ),
+    Durable(DatabaseId, oneshot::Sender<Vec<(PeerId, VersionVector)>>),
+    Holders(DatabaseId, oneshot::Sender<BTreeMap<PeerId, VersionVector>>),
+    AllHolders(oneshot::Sender<Holders>),
+    Recall(Holders),
+    /// Whether it was known.
+    ForgetHolder(DatabaseId, Option<PeerId>, oneshot::Sender<bool>),
+    Pinned(DatabaseId, oneshot::Sender<Option<u64>>),
+    Dropped(Vec<DatabaseId>),
+    /// The peers that have the block on disk.
+    HeldBy(DatabaseId, Dot, oneshot::Sender<Vec<PeerId>>),
+    /// Whether the peer has all of these blocks on disk.
+    Covers(
+        DatabaseId,
+        PeerId,
+        Arc<VersionVector>,
+        oneshot::Sender<bool>,
+    ),
+    /// Whether a comparison with the peer was begun.
+    Compare(DatabaseId, PeerId, oneshot::Sender<bool>),
+    Comparisons(DatabaseId, oneshot::Sender<Vec<Comparison>>),
+    Repair(
+        DatabaseId,
+        PeerId,
+        Purpose,
+        oneshot::Sender<Result<(), RepairFailure>>,
+    ),
+    /// Whether the peer has the database open.
+    HasOpen(DatabaseId, PeerId, oneshot::Sender<bool>),
+    /// Lets a peer in from now on.
+    LetIn(PeerId),
+    Close(oneshot::Sender<()>),
+}
+
+/// A cheaply cloneable handle to the network. Dropping every handle leaves the network running until the engine closes.
+#[derive(Debug, Clone)]
+pub struct NetHandle {
+    pub(super) peer: PeerId,
+    pub(super) open_to_all: bool,
+    pub(super) shared: Arc<Mutex<Shared>>,
+    pub(super) commands: mpsc::Sender<Command>,
+    pub(super) streams: Streams,
+    pub(super) durable: broadcast::Sender<DatabaseId>,
+}
+
+impl NetHandle {
+    /// This node.
+    #[must_use]
+    pub fn peer_id(&self) -> PeerId {
+        self.peer
+    }
+
+    /// Where this node listens, ports resolved.
+    #[must_use]
+    pub fn listen_addresses(&self) -> Vec<Multiaddr> {
+        self.shared.lock().listen.clone()
+    }
+
+    /// Waits until each of so many listeners has an address; not for ever, since one may have failed, which is logged.
+    pub(crate) async fn listening(&self, listeners: usize) {
+        let all = async {
+            while self.shared.lock().listen.len() < listeners {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        if tokio::time::timeout(LISTEN_WAIT, all).await.is_err() {
+            tracing::warn!(
+                listeners,
+                "not all listeners have an address after {LISTEN_WAIT:?}"
+            );
+        }
+    }
+
+    /// The connected peers, as of their last change.
+    #[must_use]
+    pub fn peers(&self) -> Vec<PeerStatus> {
+        let shared = self.shared.lock();
+        let age = shared.peers_at.map_or(Duration::ZERO, |at| at.elapsed());
+        let mut peers = shared.peers.clone();
+        for peer in &mut peers {
+            peer.connected_for += age;
+        }
+        peers
+    }
+
+    /// Whether no peer is known to have what is lacking here. Of those that are gone this is believed for [`CAUGHT_UP_GRACE`], and
+    /// as long of bootstrap peers that do not answer.
+    pub(crate) fn caught_up(&self) -> bool {
+        self.shared.lock().caught_up(crate::clock::now())
+    }
+
+    /// Event counters since startup, by name.
+    #[must_use]
+    pub fn counters(&self) -> BTreeMap<&'static str, u64> {
+        self.shared.lock().counters.clone()
+    }
+
+    /// Connects to a peer and, after the first success, reconnects whenever the connection is lost.
+    ///
+    /// # Errors
+    /// The connection attempt failed.
+    ///
+    /// # Cancel safety
+    /// Dropping the future does not cancel the attempt.
+    pub async fn dial(&self, address: Multiaddr) -> Result<(), DialError> {
+        self.dial_as(DialReason::Asked, address).await
+    }
+
+    /// As [`Self::dial`], but once the peer is lost it is dialled for a while only.
+    pub(crate) async fn dial_remembered(&self, address: Multiaddr) -> Result<(), DialError> {
+        self.dial_as(DialReason::Remembered, address).await
+    }
+
+    async fn dial_as(&self, why: DialReason, address: Multiaddr) -> Result<(), DialError> {
+        let ((reply, outcome), (taken, room)) = (oneshot::channel(), oneshot::channel());
+        let command = Command::Dial(why, address.clone(), reply, taken);
+        self.commands
+            .send(command)
+            .await
+            .map_err(|_| DialError::Closed)?;
+        if !room.await.map_err(|_| DialError::Closed)? {
+            return Err(DialError::TooMany {
+                limit: kvdb_proto::replication::limits::MAX_CONFIGURED_ADDRESSES,
+            });
+        }
+        let outcome = outcome.await.map_err(|_| DialError::Closed)?;
+        outcome.map_err(|cause| DialError::Failed { address, cause })
+    }
+
+    /// Streams of other protocols over the same connections.
+    #[must_use]
+    pub fn streams(&self) -> Streams {
+        self.streams.clone()
+    }
+
+    /// Whether there is no allow list. A network key, if set, still applies.
+    #[must_use]
+    pub fn is_open_to_all(&self) -> bool {
+        self.open_to_all
+    }
+
+    /// Adds a peer to [`allow`](super::NetworkOptions::allow) at runtime.
+    pub async fn let_in(&self, peer: PeerId) {
+        // An error says that the network has ended.
+        let _ = self.commands.send(Command::LetIn(peer)).await;
+    }
+
+    /// Subscribes to possible changes in [`Self::durable`].
+    #[must_use]
+    pub fn durable_changes(&self) -> DurableChanges {
+        DurableChanges(self.durable.subscribe())
+    }
+
+    /// The durable version vector acknowledged by each peer, and this node's own if the database is open.
+    pub async fn durable(&self, database: DatabaseId) -> Vec<(PeerId, VersionVector)> {
+        let (reply, answer) = oneshot::channel();
+        if self
+            .commands
+            .send(Command::Durable(database, reply))
+            .await
+            .is_err()
+        {
+            return Vec::new();
+        }
+        answer.await.unwrap_or_default()
+    }
+
+    /// The last acknowledged durable version vector of each known peer of an open database, including offline peers.
+    pub async fn holders(&self, database: DatabaseId) -> BTreeMap<PeerId, VersionVector> {
+        let (reply, answer) = oneshot::channel();
+        if self
+            .commands
+            .send(Command::Holders(database, reply))
+            .await
+            .is_err()
+        {
+            return BTreeMap::new();
+        }
+        answer.await.unwrap_or_default()
+    }
+
+    /// Rises when there may be a new peer of a database.
+    pub(crate) fn met(&self) -> u64 {
+        self.shared.lock().met
+    }
+
+    /// The known peers of all databases, for writing them down; `None` once the network has ended.
+    pub(crate) async fn all_holders(&self) -> Option<Holders> {
+        let (reply, answer) = oneshot::channel();
+        self.commands.send(Command::AllHolders(reply)).await.ok()?;
+        answer.await.ok()
+    }
+
+    /// Takes in the known peers of earlier runs.
+    pub(crate) async fn recall(&self, holders: Holders) {
+        // Without a network nobody asks.
+        drop(self.commands.send(Command::Recall(holders)).await);
+    }
+
+    /// Forgets what a known peer of a database has, or all of them, unless they are connected. Tells whether one was known.
+    pub(crate) async fn forget_holder(&self, database: DatabaseId, peer: Option<PeerId>) -> bool {
+        let (reply, answer) = oneshot::channel();
+        self.commands
+            .send(Command::ForgetHolder(database, peer, reply))
+            .await
+            .is_ok()
+            && answer.await.unwrap_or(false)
+    }
+
+    /// The first log revision pinned by an outgoing snapshot.
+    pub async fn pinned(&self, database: DatabaseId) -> Option<u64> {
+        let (reply, answer) = oneshot::channel();
+        self.commands
+            .send(Command::Pinned(database, reply))
+            .await
+            .ok()?;
+        answer.await.ok()?
+    }
+
+    /// Begins to compare a database with a peer's by ranges; `false` when the peer does not have it open.
+    pub(crate) async fn compare(&self, database: DatabaseId, peer: PeerId) -> bool {
+        let (reply, answer) = oneshot::channel();
+        self.commands
+            .send(Command::Compare(database, peer, reply))
+            .await
+            .is_ok()
+            && answer.await.unwrap_or(false)
+    }
+
+    /// Replaces this node's replica by a peer's; resolves when that is done, or has failed.
+    pub(crate) async fn repair(
+        &self,
+        database: DatabaseId,
+        peer: PeerId,
+        purpose: Purpose,
+    ) -> Result<(), RepairFailure> {
+        let (reply, answer) = oneshot::channel();
+        let command = Command::Repair(database, peer, purpose, reply);
+        self.commands
+            .send(command)
+            .await
+            .map_err(|_| RepairFailure::NotConnected)?;
+        answer.await.unwrap_or(Err(RepairFailure::NotConnected))
+    }
+
+    /// Whether a peer has the database open now: with this node, if it is open here too.
+    pub(crate) async fn has_open(&self, database: DatabaseId, peer: PeerId) -> bool {
+        let (reply, answer) = oneshot::channel();
+        self.commands
+            .send(Command::HasOpen(database, peer, reply))
+            .await
+            .is_ok()
+            && answer.await.unwrap_or(false)
+    }
+
+    /// Known differences from peer replicas that merged the same blocks.
+    pub async fn comparisons(&self, database: DatabaseId) -> Vec<Comparison> {
+        let (reply, answer) = oneshot::channel();
+        if self
+            .commands
+            .send(Command::Comparisons(database, reply))
+            .await
+            .is_err()
+        {
+            return Vec::new();
+        }
+        answer.await.unwrap_or_default()
+    }
+
+    /// These databases were dropped on this node: peers that offer one are told so.
+    pub(crate) async fn dropped(&self, databases: Vec<DatabaseId>) {
+        // A network that has ended tells nobody anything.
+        let _ = self.commands.send(Command::Dropped(databases)).await;
+    }
+
+    /// Asks who has the block on disk, and again after each acknowledgement, until that is enough. `false` when the network
+    /// has ended.
+    pub(crate) async fn until_held(
+        &self,
+        database: DatabaseId,
+        dot: Dot,
+        enough: &mut (dyn FnMut(Vec<PeerId>) -> bool + Send),
+    ) -> bool {
+        self.until(
+            &database,
+            |reply| Command::HeldBy(database, dot, reply),
+            enough,
+        )
+        .await
+    }
+
+    /// Asks whether the peer has all of these blocks on disk, and again after each acknowledgement, until it has. `false`
+    /// when the network has ended.
+    pub(crate) async fn until_covered(
+        &self,
+        database: DatabaseId,
+        peer: PeerId,
+        vv: VersionVector,
+    ) -> bool {
+        let vv = Arc::new(vv);
+        self.until(
+            &database,
+            |reply| Command::Covers(database, peer, Arc::clone(&vv), reply),
+            &mut |covers| covers,
+        )
+        .await
+    }
+
+    async fn until<A>(
+        &self,
+        database: &DatabaseId,
+        ask: impl Fn(oneshot::Sender<A>) -> Command,
+        enough: &mut (dyn FnMut(A) -> bool + Send),
+    ) -> bool {
+        // Before the question, so that no acknowledgement slips in between.
+        let mut changes = self.durable_changes();
+        loop {
+            let (reply, answer) = oneshot::channel();
+            if self.commands.send(ask(reply)).await.is_err() {
+                return false;
+            }
+            let Ok(answer) = answer.await else {
+                return false;
+            };
+            if enough(answer) {
+                return true;
+            }
+            tokio::select! {
+                () = changes.of(database) => {}
+                () = self.commands.closed() => return false,
+            }
+        }
+    }
+
+    /// Resolves when the network has ended.
+    pub(crate) async fn ended(&self) {
+        self.commands.closed().await;
+    }
+
+    /// Disconnects gracefully and waits for the network to stop.
+    pub async fn close(&self) {
+        let (reply, done) = oneshot::channel();
+        if self.commands.send(Command::Close(reply)).await.is_ok() {
+            // An error says that the driver has ended already.
+            let _ = done.await;
+        }
+        self.commands.closed().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvdb_proto::replication::status::DatabaseStatus;
+
+    use super::*;
+
+    fn peer(synced: &[bool]) -> PeerStatus {
+        let database = |synced: &bool| DatabaseStatus {
+            database: DatabaseId([1; 32]),
+            synced: *synced,
+            feeding: true,
+            in_flight: 0,
+            needs_snapshot: false,
+            below_floor: false,
+            disagrees: false,
+        };
+        PeerStatus {
+            peer: PeerId::random(),
+            addresses: Vec::new(),
+            connected_for: Duration::ZERO,
+            outgoing: true,
+            agent: String::new(),
+            protocol: String::new(),
+            syncing: true,
+            databases: synced.iter().map(database).collect(),
+            round_trip: None,
+            misbehaviour: 0,
+        }
+    }
+
+    #[test]
+    fn d01_a_stream_that_breaks_off_in_a_catch_up_does_not_end_it() {
+        let (mut shared, start) = (Shared::default(), crate::clock::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        assert!(shared.caught_up(start), "nobody is expected");
+        shared.lacking_at = Some(start);
+        assert!(
+            !shared.caught_up(at(9)) && shared.caught_up(at(10)),
+            "nobody came"
+        );
+        shared.set_peers(vec![peer(&[true]), peer(&[true, false])], at(20));
+        assert!(!shared.caught_up(at(60)));
+        shared.set_peers(vec![peer(&[])], at(60));
+        assert!(
+            !shared.caught_up(at(29)) && shared.caught_up(at(30)),
+            "since one was known to have more"
+        );
+        shared.set_peers(vec![peer(&[true])], at(70));
+        shared.set_peers(Vec::new(), at(71));
+        assert!(shared.caught_up(at(71)), "the last one had nothing more");
+    }
+}

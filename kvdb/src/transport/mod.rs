@@ -1,0 +1,19 @@
+//! Runs [`kvdb_proto::replication`] over libp2p.
+
+mod app_streams;
+mod driver;
+mod event_source;
+mod handle;
+mod handshakes;
+mod options;
+mod streams;
+mod swarm;
+#[cfg(test)]
+mod testing;
+mod throttle;
+
+pub use app_streams::Streams;
+pub use driver::spawn;
+pub use event_source::EventSource;
+pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
+pub use options::{NetworkError, NetworkKey, NetworkOptions};

@@ -1,0 +1,712 @@
+//! The two tasks of a sync stream: one reads, decodes and verifies, one writes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::snapshot::Chunk;
+use crdt::{Block, Zip215};
+use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
+use kvdb_proto::replication::limits::{
+    ALL_WRITE_QUEUES_BYTES, BLOCKS_FRAME_BYTES, FAREWELL, FRAME_TIMEOUT, HELLO_TIMEOUT,
+    PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
+};
+use kvdb_proto::replication::wire::{Frame, SnapshotFrame, WireError, frame_len, header};
+use libp2p::PeerId;
+use thiserror::Error;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+
+/// Up to this many signatures are checked without leaving the task: less than a switch of threads is worth.
+const VERIFY_INLINE: usize = 4;
+/// The same for bytes.
+const VERIFY_INLINE_BYTES: usize = 64 << 10;
+
+/// Bytes of a frame that are copied to go out together with its length.
+const SMALL_FRAME: usize = 4 << 10;
+/// Bytes that are kept ready for a frame of which only the length has come: enough for one of many small blocks.
+const PROMISED_BYTES: usize = BLOCKS_FRAME_BYTES + (4 << 10);
+/// Bytes of a long frame that must come within [`FRAME_TIMEOUT`]: a thirtieth of what a link of 1 Mbit/s carries. With a time
+/// for the whole frame a large block would never get through a slow link; with one for each byte a peer that drips would hold
+/// a stream, and room for a frame, for days.
+const PIECE_BYTES: usize = 128 << 10;
+
+/// Who may verify: one thread less than the machine runs at a time, so that a flood of blocks leaves one to everything else.
+pub(super) fn verifiers() -> Arc<Semaphore> {
+    let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    Arc::new(Semaphore::new(threads.saturating_sub(1).max(1)))
+}
+
+/// What a stream has to say; blocks hold room of their peer's until they are merged.
+pub(super) type StreamEvent = kvdb_proto::replication::machine::StreamEvent<OwnedSemaphorePermit>;
+
+/// Why reading ended.
+#[derive(Debug, Error)]
+enum ReadError {
+    #[error("closed by the peer")]
+    Closed,
+    #[error("closed by the peer within a frame")]
+    Cut,
+    #[error("the peer stalled for {0:?} within a frame or before its Hello")]
+    Slow(Duration),
+    #[error("{0}")]
+    Io(std::io::Error),
+    #[error(transparent)]
+    Wire(#[from] WireError),
+}
+
+/// The sending end of a stream, by which the driver holds it. Dropped, it writes what is queued and closes.
+#[derive(Debug)]
+pub(super) struct Link {
+    frames: mpsc::UnboundedSender<(Frame, Queued)>,
+    queued: Arc<AtomicUsize>,
+    /// The same of all links.
+    all: Arc<AtomicUsize>,
+    reader: AbortHandle,
+    /// Dropped with the link: the writer then has a little time for what is queued.
+    _alive: oneshot::Sender<()>,
+}
+
+/// The peer reads so little that its queue has grown to the limit.
+#[derive(Debug, Error)]
+#[error(
+    "{queued} bytes are queued for a peer that is not reading, the limit is {WRITE_QUEUE_BYTES}"
+)]
+pub(super) struct QueueFull {
+    queued: usize,
+}
+
+/// Counts the bytes of a frame until it is written or given up.
+#[derive(Debug)]
+struct Queued {
+    bytes: usize,
+    in_link: Arc<AtomicUsize>,
+    in_all: Arc<AtomicUsize>,
+}
+
+impl Drop for Queued {
+    fn drop(&mut self) {
+        self.in_link.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.in_all.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// Where the streams report to: peer, epoch of its stream, event.
+pub(super) type Reports = mpsc::Sender<(PeerId, u64, StreamEvent)>;
+
+impl Link {
+    pub(super) fn start<S>(
+        stream: S,
+        peer: PeerId,
+        epoch: u64,
+        reports: Reports,
+        verifiers: Arc<Semaphore>,
+        all: Arc<AtomicUsize>,
+    ) -> Self
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let (reading, writing) = stream.split();
+        let (frames, queue) = mpsc::unbounded_channel();
+        let writer = Writer {
+            reports: reports.clone(),
+            peer,
+            epoch,
+        };
+        let (alive, gone) = oneshot::channel();
+        tokio::spawn(writer.run(writing, queue, gone));
+        let reader = tokio::spawn(async move {
+            let end = read(
+                BufReader::with_capacity(64 << 10, reading),
+                peer,
+                epoch,
+                &reports,
+                &verifiers,
+            )
+            .await;
+            if let Err(error) = end {
+                let event = match error {
+                    ReadError::Wire(error) => StreamEvent::Garbage(error.to_string()),
+                    error => StreamEvent::Ended(error.to_string()),
+                };
+                // The driver being gone is the end of everything.
+                let _ = reports.send((peer, epoch, event)).await;
+            }
+        });
+        Self {
+            frames,
+            queued: Arc::default(),
+            all,
+            reader: reader.abort_handle(),
+            _alive: alive,
+        }
+    }
+
+    /// Bytes that wait for the peer.
+    pub(super) fn queued(&self) -> usize {
+        self.queued.load(Ordering::Relaxed)
+    }
+
+    /// Queues a frame; never waits.
+    ///
+    /// # Errors
+    /// When the peer does not read.
+    pub(super) fn send(&self, frame: Frame) -> Result<(), QueueFull> {
+        let bytes = frame.size_hint();
+        let queued = self.queued.fetch_add(bytes, Ordering::Relaxed);
+        self.all.fetch_add(bytes, Ordering::Relaxed);
+        let counted = Queued {
+            bytes,
+            in_link: Arc::clone(&self.queued),
+            in_all: Arc::clone(&self.all),
+        };
+        if queued > WRITE_QUEUE_BYTES {
+            return Err(QueueFull { queued });
+        }
+        // A writer that has ended has reported it.
+        let _ = self.frames.send((frame, counted));
+        Ok(())
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.reader.abort();
+    }
+}
+
+/// When more than [`ALL_WRITE_QUEUES_BYTES`] wait for all peers together: the one for which most waits, and how much.
+///
+/// `all` counts the queues of links that were just dropped too, which last a little longer than these. They must not cost one
+/// peer after the other its connection, so the links that stand have to be above the limit by themselves.
+pub(super) fn longest_queue(links: &BTreeMap<PeerId, Link>, all: usize) -> Option<(PeerId, usize)> {
+    // The first look spares each frame the second one.
+    if all <= ALL_WRITE_QUEUES_BYTES
+        || links.values().map(Link::queued).sum::<usize>() <= ALL_WRITE_QUEUES_BYTES
+    {
+        return None;
+    }
+    links
+        .iter()
+        .map(|(peer, link)| (*peer, link.queued()))
+        .max_by_key(|(_, queued)| *queued)
+}
+
+struct Writer {
+    reports: Reports,
+    peer: PeerId,
+    epoch: u64,
+}
+
+impl Writer {
+    async fn run<W: AsyncWrite + Unpin>(
+        self,
+        mut stream: W,
+        mut frames: mpsc::UnboundedReceiver<(Frame, Queued)>,
+        gone: oneshot::Receiver<()>,
+    ) {
+        let late = async {
+            // The sender never sends; an error says that the link was dropped.
+            let _ = gone.await;
+            tokio::time::sleep(FAREWELL).await;
+        };
+        let end = tokio::select! {
+            end = self.write(&mut stream, &mut frames) => end,
+            () = late => return,
+        };
+        if let Err(error) = end {
+            let _ = self
+                .reports
+                .send((self.peer, self.epoch, StreamEvent::Ended(error.to_string())))
+                .await;
+        }
+    }
+
+    async fn write<W: AsyncWrite + Unpin>(
+        &self,
+        stream: &mut W,
+        frames: &mut mpsc::UnboundedReceiver<(Frame, Queued)>,
+    ) -> std::io::Result<()> {
+        while let Some((frame, counted)) = frames.recv().await {
+            let size = counted.bytes;
+            let body = frame.encode();
+            let header = header(&body).map_err(std::io::Error::other)?;
+            // In one piece only if that costs next to nothing.
+            let small = [
+                &header,
+                body.get(..SMALL_FRAME.min(body.len())).unwrap_or_default(),
+            ]
+            .concat();
+            for part in [
+                small.as_slice(),
+                body.get(SMALL_FRAME..).unwrap_or_default(),
+            ] {
+                let mut left = part;
+                while !left.is_empty() {
+                    let written = patiently(stream.write(left)).await?;
+                    if written == 0 {
+                        return Err(std::io::ErrorKind::WriteZero.into());
+                    }
+                    left = left.get(written..).unwrap_or_default();
+                }
+            }
+            drop(counted);
+            if frames.is_empty() {
+                patiently(stream.flush()).await?;
+            }
+            if matches!(frame, Frame::Blocks { .. }) {
+                let _ = self
+                    .reports
+                    .send((self.peer, self.epoch, StreamEvent::Written(size)))
+                    .await;
+            }
+        }
+        patiently(stream.close()).await
+    }
+}
+
+async fn patiently<T>(io: impl Future<Output = std::io::Result<T>>) -> std::io::Result<T> {
+    let late = || {
+        std::io::Error::new(
+            std::io::ErrorKind::TimedOut,
+            format!("writing to the peer timed out after {WRITE_TIMEOUT:?}"),
+        )
+    };
+    timeout(WRITE_TIMEOUT, io)
+        .await
+        .unwrap_or_else(|_| Err(late()))
+}
+
+async fn read<R: AsyncRead + Unpin>(
+    mut stream: R,
+    peer: PeerId,
+    epoch: u64,
+    reports: &Reports,
+    verifiers: &Arc<Semaphore>,
+) -> Result<(), ReadError> {
+    let room = Arc::new(Semaphore::new(PEER_UNMERGED_BYTES));
+    let mut wait = Some(HELLO_TIMEOUT);
+    loop {
+        let body = read_body(&mut stream, wait.take(), FRAME_TIMEOUT).await?;
+        let event = match Frame::decode(body)? {
+            Frame::Snapshot(database, SnapshotFrame::Chunk { name, hash, bytes }) => {
+                let permits = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+                let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else {
+                    return Ok(());
+                };
+                let verdict =
+                    tokio::task::spawn_blocking(move || Chunk::verify(&database, hash, bytes))
+                        .await;
+                match verdict {
+                    Ok(Ok(chunk)) => StreamEvent::Chunk(database, name, chunk, permit),
+                    Ok(Err(error)) => StreamEvent::Garbage(format!("a bad snapshot: {error}")),
+                    Err(error) => StreamEvent::Garbage(error.to_string()),
+                }
+            }
+            Frame::Blocks { database, blocks } => {
+                let bytes: usize = blocks.iter().map(Bytes::len).sum();
+                let permits = u32::try_from(bytes.min(PEER_UNMERGED_BYTES)).unwrap_or(u32::MAX);
+                // While the engine is behind nothing more is read, and the peer's window closes.
+                let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else {
+                    return Ok(());
+                };
+                match verify(blocks, verifiers).await {
+                    Ok(blocks) => StreamEvent::Blocks(database, blocks, permit),
+                    Err(error) => StreamEvent::Garbage(error),
+                }
+            }
+            frame => StreamEvent::Frame(frame),
+        };
+        if reports.send((peer, epoch, event)).await.is_err() {
+            return Ok(());
+        }
+    }
+}
+
+async fn verify(blocks: Vec<Bytes>, verifiers: &Arc<Semaphore>) -> Result<Vec<Block>, String> {
+    let small = blocks.len() <= VERIFY_INLINE
+        && blocks.iter().map(Bytes::len).sum::<usize>() <= VERIFY_INLINE_BYTES;
+    let turn = Arc::clone(verifiers)
+        .acquire_owned()
+        .await
+        .map_err(|error| error.to_string())?;
+    let check = move || -> Result<Vec<Block>, String> {
+        // Kept to the end, even when nobody waits any more.
+        let _turn = turn;
+        let verdicts = Block::verify_all(blocks, &mut Zip215(rand::rng()));
+        verdicts
+            .into_iter()
+            .map(|verdict| verdict.map_err(|error| error.to_string()))
+            .collect()
+    };
+    if small {
+        return check();
+    }
+    tokio::task::spawn_blocking(check)
+        .await
+        .unwrap_or_else(|error| Err(error.to_string()))
+}
+
+async fn read_exact<R: AsyncRead + Unpin>(
+    stream: &mut R,
+    bytes: &mut [u8],
+) -> Result<(), ReadError> {
+    stream
+        .read_exact(bytes)
+        .await
+        .map_err(|error| match error.kind() {
+            std::io::ErrorKind::UnexpectedEof => ReadError::Cut,
+            _ => ReadError::Io(error),
+        })
+}
+
+async fn within<T>(
+    limit: Duration,
+    read: impl Future<Output = Result<T, ReadError>>,
+) -> Result<T, ReadError> {
+    timeout(limit, read)
+        .await
+        .unwrap_or(Err(ReadError::Slow(limit)))
+}
+
+/// Room for a frame of which so much has come: as much again, so that a peer must send half of what it takes up here.
+fn room_for(come: usize, len: usize) -> usize {
+    len.min(PROMISED_BYTES.max(2 * come))
+}
+
+/// Reads one frame. Between frames a peer may be silent as long as it likes; within one its beginning, and then each
+/// [`PIECE_BYTES`], must come within `patience`.
+async fn read_body<R: AsyncRead + Unpin>(
+    stream: &mut R,
+    first_byte: Option<Duration>,
+    patience: Duration,
+) -> Result<Bytes, ReadError> {
+    let (mut first, mut others) = ([0; 1], [0; 3]);
+    let read = stream.read(&mut first);
+    let read = match first_byte {
+        Some(limit) => timeout(limit, read)
+            .await
+            .map_err(|_| ReadError::Slow(limit))?,
+        None => read.await,
+    };
+    if read.map_err(ReadError::Io)? == 0 {
+        return Err(ReadError::Closed);
+    }
+    let beginning = async {
+        stream
+            .read_exact(&mut others)
+            .await
+            .map_err(|_| ReadError::Cut)?;
+        let ([a], [b, c, d]) = (first, others);
+        let len = frame_len([a, b, c, d])?;
+        let mut body = vec![0; room_for(0, len)];
+        read_exact(&mut *stream, &mut body).await?;
+        Ok((len, body))
+    };
+    let (len, mut body) = within(patience, beginning).await?;
+    while body.len() < len {
+        let come = body.len();
+        let room = room_for(come, len);
+        // `resize` alone might take twice as much.
+        body.reserve_exact(room - come);
+        body.resize(room, 0);
+        for piece in body
+            .get_mut(come..)
+            .unwrap_or_default()
+            .chunks_mut(PIECE_BYTES)
+        {
+            within(patience, read_exact(stream, piece)).await?;
+        }
+    }
+    Ok(body.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::{Pin, pin};
+    use std::task::{Context, Poll};
+
+    use futures::{StreamExt as _, TryStreamExt as _};
+    use kvdb_proto::replication::limits::MAX_FRAME_BYTES;
+    use kvdb_proto::replication::testing::{ToyEngine, database};
+    use kvdb_proto::replication::wire::Hello;
+
+    use super::*;
+
+    fn framed(body: &[u8]) -> Vec<u8> {
+        [&header(body).unwrap()[..], body].concat()
+    }
+
+    async fn from(bytes: &[u8]) -> Result<Bytes, ReadError> {
+        read_body(
+            &mut futures::io::Cursor::new(bytes.to_vec()),
+            Some(HELLO_TIMEOUT),
+            FRAME_TIMEOUT,
+        )
+        .await
+    }
+
+    /// A link that takes so long for each piece.
+    fn link(pieces: Vec<Vec<u8>>, each: Duration) -> impl AsyncRead + Unpin {
+        let pieces = futures::stream::iter(pieces).then(move |piece| async move {
+            tokio::time::sleep(each).await;
+            Ok::<_, std::io::Error>(piece)
+        });
+        Box::pin(pieces.into_async_read())
+    }
+
+    /// Says nothing and takes nothing.
+    struct Mute;
+
+    impl AsyncRead for Mute {
+        fn poll_read(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            _: &mut [u8],
+        ) -> Poll<std::io::Result<usize>> {
+            Poll::Pending
+        }
+    }
+
+    impl AsyncWrite for Mute {
+        fn poll_write(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            _: &[u8],
+        ) -> Poll<std::io::Result<usize>> {
+            Poll::Pending
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+            Poll::Pending
+        }
+
+        fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+            Poll::Pending
+        }
+    }
+
+    #[tokio::test]
+    async fn r29_bad_lengths_and_cut_frames_end_the_stream() {
+        let frame = Frame::Hello(Hello {
+            version: 1,
+            features: 0,
+            max_frame_bytes: 1,
+            credit_bytes: 1,
+        })
+        .encode();
+        let framed = framed(&frame);
+        assert_eq!(from(&framed).await.unwrap(), frame);
+        assert!(matches!(from(&[]).await, Err(ReadError::Closed)));
+        assert!(matches!(from(&framed[..3]).await, Err(ReadError::Cut)));
+        assert!(matches!(
+            from(&framed[..framed.len() - 1]).await,
+            Err(ReadError::Cut)
+        ));
+        assert!(matches!(
+            from(&(-1_i32).to_be_bytes()).await,
+            Err(ReadError::Wire(_))
+        ));
+        assert!(matches!(from(&[0, 0, 0, 0]).await, Err(ReadError::Wire(_))));
+        assert!(matches!(
+            from(&[0x7f, 0, 0, 0]).await,
+            Err(ReadError::Wire(_))
+        ));
+    }
+
+    #[tokio::test]
+    async fn frames_of_all_lengths_arrive_as_they_were() {
+        for len in [
+            1,
+            PROMISED_BYTES,
+            PROMISED_BYTES + 1,
+            2 * PROMISED_BYTES + 1,
+            MAX_FRAME_BYTES,
+        ] {
+            let body: Vec<u8> = (0..len).map(|n| n.to_le_bytes()[n % 3]).collect();
+            assert!(from(&framed(&body)).await.unwrap() == body, "{len} bytes");
+        }
+    }
+
+    #[tokio::test]
+    async fn a09_a_block_of_four_mib_gets_through_a_link_of_one_mbit_a_second() {
+        // Everything goes so many times as fast.
+        let faster = 5;
+        let body = vec![7; 4 << 20];
+        let pieces = framed(&body).chunks(64 << 10).map(<[u8]>::to_vec).collect();
+        let each = Duration::from_secs(64 << 10) / 125_000 / faster;
+        let read = read_body(&mut link(pieces, each), None, FRAME_TIMEOUT / faster).await;
+        assert!(read.unwrap() == body);
+    }
+
+    #[tokio::test]
+    async fn a_peer_that_drips_is_cut_off_wherever_in_a_frame_it_begins_to() {
+        let framed = framed(&vec![7; 1 << 20]);
+        for at in [1, 1 << 19] {
+            let (fast, slow) = framed.split_at(at);
+            let pieces = std::iter::once(fast)
+                .chain(slow.chunks(1).take(100))
+                .map(<[u8]>::to_vec)
+                .collect();
+            let read = read_body(
+                &mut link(pieces, Duration::from_millis(10)),
+                None,
+                Duration::from_millis(200),
+            )
+            .await;
+            assert!(matches!(read, Err(ReadError::Slow(_))), "{read:?}");
+        }
+    }
+
+    #[test]
+    fn a_peer_that_promises_much_takes_up_twice_what_it_has_sent() {
+        assert_eq!(room_for(0, 100), 100);
+        assert_eq!(room_for(0, 4 << 20), PROMISED_BYTES);
+        assert_eq!(room_for(64 << 10, 4 << 20), 128 << 10);
+        assert_eq!(room_for(3 << 20, 4 << 20), 4 << 20);
+    }
+
+    #[tokio::test]
+    async fn so_much_waits_for_a_peer_that_takes_nothing_and_then_it_is_given_up() {
+        let (reports, _events) = mpsc::channel(1);
+        let all = Arc::new(AtomicUsize::new(0));
+        let link = Link::start(
+            Mute,
+            PeerId::random(),
+            1,
+            reports,
+            verifiers(),
+            Arc::clone(&all),
+        );
+        let frame = Frame::Blocks {
+            database: database("d"),
+            blocks: vec![Bytes::from(vec![0_u8; 1 << 20])],
+        };
+        for _ in 0..=WRITE_QUEUE_BYTES / frame.size_hint() {
+            link.send(frame.clone()).unwrap();
+            // What the writer has in its hands waits as well.
+            tokio::task::yield_now().await;
+        }
+        let refused = link.send(frame).unwrap_err();
+        assert!(
+            refused.to_string().contains(&WRITE_QUEUE_BYTES.to_string()),
+            "{refused}"
+        );
+        let (mine, of_all) = (link.queued(), all.load(Ordering::Relaxed));
+        assert!(mine > WRITE_QUEUE_BYTES && of_all == mine);
+        drop(link);
+        while all.load(Ordering::Relaxed) > 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn when_too_much_waits_for_all_the_peer_with_the_longest_queue_is_given_up_and_no_other()
+    {
+        let (reports, _events) = mpsc::channel(1);
+        let all = Arc::new(AtomicUsize::new(0));
+        let start = || {
+            let peer = PeerId::random();
+            (
+                peer,
+                Link::start(
+                    Mute,
+                    peer,
+                    1,
+                    reports.clone(),
+                    verifiers(),
+                    Arc::clone(&all),
+                ),
+            )
+        };
+        let mut links: BTreeMap<PeerId, Link> = (0..16).map(|_| start()).collect();
+        // All frames share these bytes.
+        let bytes = Bytes::from(vec![0_u8; 1 << 20]);
+        let frame = |len| Frame::Blocks {
+            database: database("d"),
+            blocks: vec![bytes.slice(..len)],
+        };
+        let wrapping = frame(0).size_hint();
+        for link in links.values() {
+            (0..16).for_each(|_| link.send(frame((1 << 20) - wrapping)).unwrap());
+        }
+        let given_up =
+            |links: &BTreeMap<PeerId, Link>| longest_queue(links, all.load(Ordering::Relaxed));
+        assert_eq!(
+            (all.load(Ordering::Relaxed), given_up(&links)),
+            (ALL_WRITE_QUEUES_BYTES, None)
+        );
+        let (longest, link) = links.iter().nth(5).unwrap();
+        let longest = *longest;
+        link.send(frame(0)).unwrap();
+        assert_eq!(
+            given_up(&links),
+            Some((longest, ALL_WRITE_QUEUES_BYTES / 16 + wrapping))
+        );
+        // Its writer has a little time for what is queued.
+        drop(links.remove(&longest));
+        tokio::task::yield_now().await;
+        assert!(all.load(Ordering::Relaxed) > ALL_WRITE_QUEUES_BYTES);
+        assert_eq!(given_up(&links), None);
+    }
+
+    #[tokio::test]
+    async fn nothing_more_is_read_while_so_much_of_a_peer_waits_to_be_merged() {
+        let mut engine = ToyEngine::new(1);
+        let db = database("d");
+        engine.open(db);
+        let block = engine.put(db, "/k", &vec![7; 60_000]).0.bytes().clone();
+        let room = PEER_UNMERGED_BYTES / block.len();
+        let frame = Frame::Blocks {
+            database: db,
+            blocks: vec![block],
+        }
+        .encode();
+        let stream = futures::io::Cursor::new(framed(&frame).repeat(room + 10));
+        let ((reports, mut events), verifiers) = (mpsc::channel(room + 10), verifiers());
+        // Without tokio's budget it goes on until it has to wait.
+        let reader = tokio::task::coop::unconstrained(read(
+            stream,
+            PeerId::random(),
+            1,
+            &reports,
+            &verifiers,
+        ));
+        let mut reader = pin!(reader);
+        assert!(futures::poll!(reader.as_mut()).is_pending());
+        let mut waiting: Vec<_> = std::iter::from_fn(|| events.try_recv().ok()).collect();
+        assert_eq!(waiting.len(), room);
+        // One is merged, and one more is read.
+        waiting.pop();
+        assert!(futures::poll!(reader.as_mut()).is_pending());
+        waiting.extend(std::iter::from_fn(|| events.try_recv().ok()));
+        assert_eq!(waiting.len(), room);
+        drop(waiting);
+        assert!(matches!(reader.await, Err(ReadError::Closed)));
+    }
+
+    #[tokio::test]
+    async fn forged_blocks_are_garbage() {
+        let verifiers = verifiers();
+        assert!(
+            verify(vec![Bytes::from_static(b"no block")], &verifiers)
+                .await
+                .is_err()
+        );
+        let mut engine = ToyEngine::new(1);
+        let db = database("d");
+        engine.open(db);
+        let good: Vec<Bytes> = (0..10)
+            .map(|i| engine.put(db, &format!("/k{i}"), b"v").0.bytes().clone())
+            .collect();
+        assert_eq!(verify(good.clone(), &verifiers).await.unwrap().len(), 10);
+        let mut bad = good;
+        let mut last = bad[9].to_vec();
+        *last.last_mut().unwrap() ^= 1;
+        bad[9] = last.into();
+        assert!(verify(bad, &verifiers).await.is_err());
+    }
+}
