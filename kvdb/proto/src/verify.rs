@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use crdt::{
     Block, DatabaseId, Digest, Dot, Heads, Key, KeyRange, LogEntry, Order, Prefix, Projection,
-    ReplicaId, ReplicaState, Row, Verifier, View, Zip215,
+    ReplicaId, ReplicaState, Row, Verifier, View,
 };
 
-use crate::error::{ReadError, read_error};
 use crate::limits::{MAX_DAMAGES, VERIFY_BATCH_BLOCKS, VERIFY_BATCH_BYTES};
 
 /// The result of verifying a replica.

@@ -8,9 +8,8 @@
 //! A log consists of 32 KiB blocks of records: masked CRC-32C (u32 le) of the rest, length (u16 le), kind, data. Long data
 //! spans records in several blocks.
 
-use std::fs::{self, File};
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;

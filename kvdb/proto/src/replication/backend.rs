@@ -12,7 +12,7 @@ use thiserror::Error;
 
 use super::ranges::{RangeRead, RangeTask};
 use super::sync::{OpenedView, ReadChunk, ReadFrom};
-use crate::engine::types::{Delivery, EngineEvent, LogChunk, WriteError};
+use crate::engine::types::{Delivery, LogChunk, WriteError};
 
 /// The store could not read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

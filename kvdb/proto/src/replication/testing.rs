@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "test support")]
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use crdt::snapshot::{JoinError, SnapshotJoin};
@@ -14,11 +13,8 @@ use crdt::{
     Token, View, WallTime,
 };
 
-use super::backend::{Backend, BackendError, LogSource, PlainLog, PlainView};
-use super::ranges::{RangeRead, RangeTask, read_range};
-use crate::engine::types::{
-    Delivery, EngineEvent, LogChunk, Progress, SnapshotOutcome, WriteError,
-};
+use super::backend::{LogSource, PlainLog};
+use crate::engine::types::{Delivery, EngineEvent, LogChunk, Progress, SnapshotOutcome};
 
 pub fn database(name: &str) -> DatabaseId {
     DatabaseId::of(&DatabaseName::parse(name).unwrap(), 0)

@@ -1,7 +1,5 @@
 //! Golden bytes: what is on disk today must be readable tomorrow, and damage must be told from it.
 
-use std::fmt::Write as _;
-
 use bytes::Bytes;
 use crdt::{
     Author, BlockHash, Check, Digest, Dot, Expiry, Head, Key, LogEntry, Meta, Projection,

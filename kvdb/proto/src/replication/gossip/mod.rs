@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
 use crdt::{Block, DatabaseId, Dot, Signer, Verifier};
-use libp2p_identity::{PeerId, PublicKey, ed25519};
+use libp2p_identity::PeerId;
 
 use super::Moment;
 use super::budget::{self, Budget};
