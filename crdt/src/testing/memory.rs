@@ -180,7 +180,7 @@ impl Contents {
         match write {
             SnapshotWrite::Discard => (self.staged, self.built) = (None, None),
             SnapshotWrite::Begin { head } => {
-                (self.staged, self.built) = (Some((head.clone(), Vec::new())), None)
+                (self.staged, self.built) = (Some((head.clone(), Vec::new())), None);
             }
             SnapshotWrite::Chunk { index, next, bytes } => {
                 if let Some((_, chunks)) = &mut self.staged {

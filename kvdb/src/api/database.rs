@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::{
-    BlockHash, DatabaseId, DatabaseName, Digest, Dot, Durability, Key, Quarantined, ReplicaId,
-    Stamp, Store as _, View as _,
+    BlockHash, DatabaseId, DatabaseName, Dot, Durability, Key, Quarantined, ReplicaId, Store as _,
+    View as _,
 };
 use kvdb_proto::DatabaseStats;
 use kvdb_proto::engine::types::{WriteError, Written};

@@ -2,9 +2,8 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use crdt::{DatabaseId, DatabaseName, Digest, Durability, Store as _, VersionVector, View as _};
+use crdt::{DatabaseId, DatabaseName, Durability, Store as _, View as _};
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::ReadError;
 use kvdb_proto::limits::{
@@ -12,20 +11,19 @@ use kvdb_proto::limits::{
 };
 use kvdb_proto::replication::status::PeerStatus;
 use libp2p::{Multiaddr, PeerId};
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 
 use crate::api::database::Database;
-use crate::clock;
 use crate::error::{CloseError, DropError, OpenDatabaseError, OpenError};
 use crate::maintenance::cleanup::Cleanup;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::{peer_addresses, peer_progress};
-use crate::options::{HistoryOptions, NodeOptions};
+use crate::options::NodeOptions;
 use crate::shards::{
     DatabaseInfo, EngineBackend, MergedEvents, PlaceError, ShardStatus, Shards, Stores, identity,
 };
-use crate::store::{DiskUse, RocksStore, StoreId, allowed_files};
+use crate::store::{DiskUse, RocksStore, allowed_files};
 use crate::transport::{DialError, NetHandle};
 
 /// A cheaply cloneable handle to a running node. [`Node::close`] shuts it down cleanly. Dropping the last node or database
@@ -670,9 +668,9 @@ async fn drop_database(
     let shared = place.engine.shared(&record.id);
     if let Some(shared) = &shared {
         if dropped_for_all {
-            shared.set_dropped()
+            shared.set_dropped();
         } else {
-            shared.set_removed()
+            shared.set_removed();
         }
     }
     // Closed first: no turn may write what is nobody's.
@@ -724,7 +722,7 @@ pub(crate) fn remove_dropped(node: &Inner) {
         tokio::task::spawn_blocking(move || match shard.read(RocksStore::remove_dropped) {
             Ok(()) | Err(ReadError::Closed) => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot remove a dropped database's data; it will be removed at the next start")
+                tracing::warn!(%error, "cannot remove a dropped database's data; it will be removed at the next start");
             }
         });
     }

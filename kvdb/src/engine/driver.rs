@@ -19,7 +19,7 @@ use kvdb_proto::engine::queue::{WorkQueue, inbox_cost, inbox_room, is_received, 
 use kvdb_proto::engine::sync_schedule::SyncSchedule;
 use kvdb_proto::engine::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
 use kvdb_proto::limits::{INBOX_WAIT, SLOW_TURN};
-use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::events::{EventReceiver, EventSender};

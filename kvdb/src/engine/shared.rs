@@ -30,7 +30,7 @@ pub(crate) struct ReplicaStats {
 /// One open database as readers see it: written by the engine after each commit, before the replies go out.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    state: RwLock<State>,
+    current: RwLock<State>,
     closed: AtomicBool,
     dropped: AtomicBool,
     removed: AtomicBool,
@@ -82,14 +82,14 @@ impl Shared {
             synced: 0,
         };
         let sum = VvSum::of(&vv);
-        let state = RwLock::new(State {
+        let current = RwLock::new(State {
             vv,
             sum,
             recent: Recent::new(stats.meta.revision, sum),
             stats,
         });
         Self {
-            state,
+            current,
             closed: AtomicBool::new(false),
             dropped: AtomicBool::new(false),
             removed: AtomicBool::new(false),
@@ -106,28 +106,28 @@ impl Shared {
         stats: ReplicaStats,
         changes: Option<Changes>,
     ) {
-        let mut state = self.state.write();
+        let mut current = self.current.write();
         for (replica, seq) in vv {
-            let before = state.vv.get(replica);
-            state.sum = state.sum.raised(replica, before, before.max(*seq));
-            state.vv.raise(*replica, *seq);
+            let before = current.vv.get(replica);
+            current.sum = current.sum.raised(replica, before, before.max(*seq));
+            current.vv.raise(*replica, *seq);
         }
-        let sum = state.sum;
-        state.recent.advance(stats.meta.revision, sum, changes);
-        state.stats = stats;
-        drop(state);
+        let sum = current.sum;
+        current.recent.advance(stats.meta.revision, sum, changes);
+        current.stats = stats;
+        drop(current);
         self.signal();
     }
 
     /// The replica's state was replaced as a whole, and its log begins anew after this revision, which must be higher
     /// than any before: live watchers are told to list again.
     pub(crate) fn reset(&self, vv: VersionVector, stats: ReplicaStats) {
-        let mut state = self.state.write();
-        state.sum = VvSum::of(&vv);
-        let sum = state.sum;
-        state.recent.reset(stats.meta.revision, sum);
-        (state.vv, state.stats) = (vv, stats);
-        drop(state);
+        let mut current = self.current.write();
+        current.sum = VvSum::of(&vv);
+        let sum = current.sum;
+        current.recent.reset(stats.meta.revision, sum);
+        (current.vv, current.stats) = (vv, stats);
+        drop(current);
         self.signal();
     }
 
@@ -151,7 +151,7 @@ impl Shared {
     /// One watcher less; with the last one the memory of changes goes.
     pub(crate) fn unwatch(&self) {
         if self.watchers.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.state.write().recent.clear();
+            self.current.write().recent.clear();
         }
     }
 
@@ -160,7 +160,7 @@ impl Shared {
     }
 
     pub(crate) fn recent<T>(&self, look: impl FnOnce(&Recent) -> T) -> T {
-        self.read(|state| look(&state.recent))
+        self.read(|current| look(&current.recent))
     }
 
     /// Resolves on each change after the call, and on the close.
@@ -212,11 +212,11 @@ impl Shared {
     }
 
     pub(crate) fn stats(&self) -> ReplicaStats {
-        self.read(|state| state.stats)
+        self.read(|current| current.stats)
     }
 
     pub(crate) fn vv(&self) -> VersionVector {
-        self.read(|state| state.vv.clone())
+        self.read(|current| current.vv.clone())
     }
 
     /// Waits until the dot is merged here.
@@ -226,7 +226,7 @@ impl Shared {
             loop {
                 changed.mark_unchanged();
                 let closed = self.is_closed();
-                if self.read(|state| state.vv.covers(dot)) {
+                if self.read(|current| current.vv.covers(dot)) {
                     return Ok(());
                 }
                 // The sender lives as long as this database.
@@ -241,6 +241,6 @@ impl Shared {
     }
 
     fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.state.read())
+        look(&self.current.read())
     }
 }

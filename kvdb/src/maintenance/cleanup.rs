@@ -77,7 +77,7 @@ impl Cleanup {
                         | WriteError::HistoryFull { .. },
                     ) => {}
                     Err(error) => {
-                        tracing::warn!(%database, %error, "cannot delete expired values; will retry")
+                        tracing::warn!(%database, %error, "cannot delete expired values; will retry");
                     }
                 }
             }

@@ -318,7 +318,7 @@ async fn look_at_all(compactor: &Weak<Compactor>, urgent: bool) -> Option<()> {
                 CompactError::Write(WriteError::Closed) | CompactError::Read(ReadError::Closed),
             ) => {}
             Ok(done) => {
-                tracing::debug!(database = %id, blocks = done.blocks, bytes = done.bytes, "history compacted")
+                tracing::debug!(database = %id, blocks = done.blocks, bytes = done.bytes, "history compacted");
             }
             Err(error) => tracing::warn!(database = %id, %error, "history compaction failed"),
         }

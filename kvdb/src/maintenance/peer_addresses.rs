@@ -6,12 +6,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use crdt::Backoff;
-use kvdb_proto::format::peer_addresses::{PeerAddresses, without_peer};
-use kvdb_proto::limits::{
-    MAX_REMEMBERED_ADDRESSES, MAX_REMEMBERED_BYTES, MAX_REMEMBERED_DIALS, REMEMBER_INTERVAL,
-    REMEMBERED_REDIAL,
-};
-use kvdb_proto::replication::status::PeerStatus;
+use kvdb_proto::format::peer_addresses::PeerAddresses;
+use kvdb_proto::limits::{MAX_REMEMBERED_BYTES, REMEMBER_INTERVAL, REMEMBERED_REDIAL};
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
 

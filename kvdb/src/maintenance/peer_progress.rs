@@ -24,7 +24,7 @@ pub(crate) fn load(data_dir: &Path) -> Holders {
         Ok(_) => {}
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Holders::new(),
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "cannot read the peer progress file")
+            tracing::warn!(path = %path.display(), %error, "cannot read the peer progress file");
         }
     }
     decode(&String::from_utf8_lossy(&bytes)).unwrap_or_else(|| {

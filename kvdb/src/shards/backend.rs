@@ -1,7 +1,6 @@
 //! Connects replication to the engines and stores.
 
-use std::sync::{Arc, TryLockError};
-use std::time::Duration;
+use std::sync::Arc;
 
 use crdt::{Block, Cursor, DatabaseId, Dot, SnapshotId, SnapshotWrite, Source};
 use futures::future::select_all;
@@ -12,7 +11,6 @@ use kvdb_proto::replication::backend::{
 };
 use kvdb_proto::replication::ranges::{RangeRead, RangeTask, read_range};
 use kvdb_proto::replication::sync::{OpenedView, ReadChunk};
-use parking_lot::{RwLock, RwLockWriteGuard};
 
 use crate::engine::EventReceiver;
 use crate::shards::Shards;

@@ -1,7 +1,7 @@
 //! The node's identity: an ed25519 key in a file of its own.
 
-use std::fs::{File, OpenOptions};
-use std::io::{Read as _, Write as _};
+use std::fs::File;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use libp2p::identity::{KeyType, Keypair};

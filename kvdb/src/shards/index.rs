@@ -4,7 +4,6 @@
 //! empty in another store. The index is one file in the first data directory, rewritten at startup and appended to before
 //! each database is created.
 
-use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};

@@ -538,31 +538,13 @@ impl Shards {
     /// Writes the notes anew when they have become long, or when a line could not be added.
     fn renew(&self, notes: &mut IndexFile) -> Result<(), PlaceError> {
         if notes.is_long() {
-            let known = ShardIndex::gather(&self.open, &self.lost)?;
+            let known = index_of_shards(&self.open, &self.lost)?;
             *notes = IndexFile::write(&self.home, &known)
                 .map_err(|error| PlaceError::Notes(error.to_string()))?;
         }
         Ok(())
     }
 }
-
-/// Opening and dropping fail alike when a database's directory cannot be determined.
-macro_rules! from_place_error {
-    ($($error:ident),*) => {
-        $(impl From<PlaceError> for $error {
-            fn from(error: PlaceError) -> Self {
-                match error {
-                    PlaceError::Read(ReadError::Closed) => Self::Closed,
-                    PlaceError::Unavailable { directory, cause } => Self::Unavailable { directory, cause },
-                    PlaceError::Read(error) => Self::Store { cause: error.to_string() },
-                    PlaceError::Notes(cause) => Self::Store { cause },
-                }
-            }
-        })*
-    };
-}
-
-from_place_error!(OpenDatabaseError, DropError);
 
 impl Shard {
     /// One whose figures cannot be read says why, and hides no other.
@@ -645,70 +627,68 @@ fn unread(
     }
 }
 
-impl ShardIndex {
-    /// What the catalogues say, and of what cannot be opened what was noted before.
-    fn gather(open: &[Arc<Shard>], lost: &[Lost]) -> Result<Self, ReadError> {
-        let stores = open.iter().map(|shard| {
-            Ok((
-                shard.directory.as_path(),
-                shard.store.read(|store| Ok(store.clone()))?,
-            ))
-        });
-        let stores = stores.collect::<Result<Vec<_>, ReadError>>()?;
-        let all = Self::of_stores(stores.iter().map(|(directory, store)| (*directory, store)));
-        let mut known = all.map_err(|error| read_error(&error))?;
-        for lost in lost {
-            known.stores.push((lost.id, lost.directory.clone()));
-            for (name, place) in &lost.places {
-                let here = known.places.get(name);
-                // One that is served counts where it is; of one that was dropped here too the later generation does.
-                if here.is_none_or(|here| {
-                    !here.live && (place.live || place.generation > here.generation)
-                }) {
-                    known.places.insert(name.clone(), *place);
-                }
+/// What the catalogues say, and of what cannot be opened what was noted before.
+fn index_of_shards(open: &[Arc<Shard>], lost: &[Lost]) -> Result<ShardIndex, ReadError> {
+    let stores = open.iter().map(|shard| {
+        Ok((
+            shard.directory.as_path(),
+            shard.store.read(|store| Ok(store.clone()))?,
+        ))
+    });
+    let stores = stores.collect::<Result<Vec<_>, ReadError>>()?;
+    let all = index_of_stores(stores.iter().map(|(directory, store)| (*directory, store)));
+    let mut known = all.map_err(|error| read_error(&error))?;
+    for lost in lost {
+        known.stores.push((lost.id, lost.directory.clone()));
+        for (name, place) in &lost.places {
+            let here = known.places.get(name);
+            // One that is served counts where it is; of one that was dropped here too the later generation does.
+            if here
+                .is_none_or(|here| !here.live && (place.live || place.generation > here.generation))
+            {
+                known.places.insert(name.clone(), *place);
             }
         }
-        Ok(known)
     }
+    Ok(known)
+}
 
-    /// What the catalogues of stores say. Of a name in several the first one counts.
-    fn of_stores<'a>(
-        stores: impl DoubleEndedIterator<Item = (&'a Path, &'a RocksStore)>,
-    ) -> Result<Self, StoreError> {
-        let mut known = Self::default();
-        for (directory, opened) in stores.rev() {
-            let store = opened.id();
-            known.stores.push((store, directory.to_owned()));
-            for (name, generation) in opened.generations()? {
-                let is_known = known
-                    .places
-                    .get(&name)
-                    .is_some_and(|place| place.live || place.generation >= generation);
-                if !is_known {
-                    known.places.insert(
-                        name,
-                        Place {
-                            store,
-                            generation,
-                            live: false,
-                        },
-                    );
-                }
-            }
-            for record in opened.databases()? {
+/// What the catalogues of stores say. Of a name in several the first one counts.
+fn index_of_stores<'a>(
+    stores: impl DoubleEndedIterator<Item = (&'a Path, &'a RocksStore)>,
+) -> Result<ShardIndex, StoreError> {
+    let mut known = ShardIndex::default();
+    for (directory, opened) in stores.rev() {
+        let store = opened.id();
+        known.stores.push((store, directory.to_owned()));
+        for (name, generation) in opened.generations()? {
+            let is_known = known
+                .places
+                .get(&name)
+                .is_some_and(|place| place.live || place.generation >= generation);
+            if !is_known {
                 known.places.insert(
-                    record.name,
+                    name,
                     Place {
                         store,
-                        generation: record.generation,
-                        live: true,
+                        generation,
+                        live: false,
                     },
                 );
             }
         }
-        Ok(known)
+        for record in opened.databases()? {
+            known.places.insert(
+                record.name,
+                Place {
+                    store,
+                    generation: record.generation,
+                    live: true,
+                },
+            );
+        }
     }
+    Ok(known)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use crdt::DatabaseName;
-use kvdb_proto::format::shard_index::{Place, ShardIndex};
+use kvdb_proto::format::shard_index::Place;
 use thiserror::Error;
 
 use super::index::IndexFile;
@@ -24,7 +24,7 @@ pub enum MoveStep {
     /// In both directories; from now on it is served from the new one.
     Arrived,
     /// The data directory index records the new location.
-    ShardIndex,
+    Noted,
     /// In the new directory only.
     Left,
     /// The source data is removed.
@@ -152,7 +152,7 @@ pub fn move_database(
 
 /// The notes, written anew as the catalogues are.
 fn known_places(stores: &Stores) -> Result<Option<IndexFile>, MoveError> {
-    let known = ShardIndex::of_stores(
+    let known = super::index_of_stores(
         stores
             .open
             .iter()

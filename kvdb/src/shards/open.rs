@@ -158,7 +158,7 @@ impl Stores {
                 reason,
             };
             let known =
-                ShardIndex::gather(&shards, &lost).map_err(|error| failed(error.to_string()));
+                super::index_of_shards(&shards, &lost).map_err(|error| failed(error.to_string()));
             let written = known.and_then(|known| {
                 IndexFile::write(&home, &known).map_err(|error| failed(error.to_string()))
             });

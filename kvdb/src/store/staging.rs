@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 use crdt::{Dot, Expiry, Key, LogEntry, Row, SnapshotWrite};
 use kvdb_proto::format::layout::{self, Family, Malformed, Writer};
 use kvdb_proto::limits::{BUILD_BATCH_BYTES, BUILD_FILE_BYTES};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rocksdb::{IngestExternalFileOptions, SstFileWriter, WriteBatch, WriteOptions};
 
 use super::catalog::{self, Numbers, StoreId};
@@ -168,7 +168,7 @@ impl StagingArea {
                     self.forget(number, directory);
                 }
                 SnapshotWrite::Chunk { index, next, bytes } => {
-                    assembly.staging_chunk(number, *index, next, bytes)
+                    assembly.staging_chunk(number, *index, next, bytes);
                 }
                 SnapshotWrite::Build => {
                     self.forget(number, directory);
@@ -181,10 +181,10 @@ impl StagingArea {
                     self.built.lock().insert(number, built);
                 }
                 SnapshotWrite::Value { key, dot, value } => {
-                    apart.put(self.rows(number)?, key, dot, value)?
+                    apart.put(self.rows(number)?, key, dot, value)?;
                 }
                 SnapshotWrite::Copy { key, dot } => {
-                    apart.copy(numbers.rows, self.rows(number)?, key, dot)?
+                    apart.copy(numbers.rows, self.rows(number)?, key, dot)?;
                 }
                 SnapshotWrite::Append(rows) => self.append(number, rows, &mut apart)?,
                 SnapshotWrite::Seal => {

@@ -373,7 +373,7 @@ impl<B: Backend> Driver<B> {
                 }
             }
             Output::ReadLog { .. } | Output::Deliver(_) | Output::DeliverGossip { .. } => {
-                self.work(output)
+                self.work(output);
             }
             Output::PauseGossip(peer, pause) => self.network.pause_gossip(peer, pause),
             Output::Subscribe(topic) => {
@@ -565,11 +565,11 @@ impl<B: Backend> Driver<B> {
             Done::ViewRead(id, at, chunk) => self.input(Input::ViewRead(id, at, chunk)),
             Done::Staged(database, id, written) => self.input(Input::Staged(database, id, written)),
             Done::RangeRead(reader, database, read) => {
-                self.input(Input::RangeRead(reader, database, read))
+                self.input(Input::RangeRead(reader, database, read));
             }
             Done::LogRead(session, chunk) => self.input(Input::LogRead(session, chunk)),
             Done::Delivered(session, bytes, delivery) => {
-                self.input(Input::Delivered(session, bytes, delivery))
+                self.input(Input::Delivered(session, bytes, delivery));
             }
             Done::GossipDelivered {
                 database,
@@ -589,7 +589,7 @@ impl<B: Backend> Driver<B> {
                 self.input(Input::StreamOpened(peer, outcome));
             }
             Done::Incoming(peer, stream) if self.machine.is_connected(&peer) => {
-                self.accepted(peer, stream)
+                self.accepted(peer, stream);
             }
             Done::Incoming(peer, stream) => {
                 if self.early.len() < EVENT_QUEUE {

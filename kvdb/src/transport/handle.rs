@@ -12,7 +12,7 @@ use kvdb_proto::replication::limits::LISTEN_WAIT;
 use kvdb_proto::replication::status::PeerStatus;
 use kvdb_proto::replication::sync::{Comparison, Holders, RepairFailure};
 use libp2p::{Multiaddr, PeerId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{broadcast, mpsc, oneshot};
 

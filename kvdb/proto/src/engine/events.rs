@@ -127,7 +127,7 @@ impl EventBuffer {
         let at = self.last.get(&database).copied();
         match at.and_then(|at| self.news.get_mut(at)) {
             Some(Item::Opened(_, coalesced) | Item::Advanced(_, coalesced)) => {
-                coalesced.merge(progress)
+                coalesced.merge(progress);
             }
             _ => {
                 self.last.insert(database, self.news.len());

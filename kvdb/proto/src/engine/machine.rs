@@ -702,7 +702,7 @@ impl<S: Store> Engine<S> {
                 (Effect::Held { .. }, Some(delivery)) => delivery.held += 1,
                 (Effect::Dropped { .. }, Some(delivery)) => delivery.dropped += 1,
                 (Effect::Disagreement { dot, .. }, Some(delivery)) => {
-                    delivery.disagreements.push(dot)
+                    delivery.disagreements.push(dot);
                 }
                 // A local write can set waiting blocks free: nobody waits for an answer about those.
                 (Effect::Merged { .. }, None) => self.owes_sync = true,

@@ -138,7 +138,7 @@ fn range(options: &ListOptions) -> KeyRange {
     match (&options.after, options.order) {
         (None, _) => {}
         (Some(After::Key(key)), Order::Ascending) => {
-            range.start_from(Bound::Excluded(key.as_bytes()))
+            range.start_from(Bound::Excluded(key.as_bytes()));
         }
         (Some(After::Key(key)), Order::Descending) => range.end_before(key.as_bytes()),
         (Some(After::Below(prefix)), order) => pass(&mut range, order, prefix),

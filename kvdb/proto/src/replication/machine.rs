@@ -441,9 +441,9 @@ impl<R> NetMachine<R> {
             Input::StreamAccepted(peer) => {
                 // Only the smaller id opens: two streams would be one too many.
                 if peer < self.me {
-                    self.start_link(peer)
+                    self.start_link(peer);
                 } else {
-                    self.count("sync_streams_refused")
+                    self.count("sync_streams_refused");
                 }
             }
             Input::Stream(peer, epoch, event) => self.stream_event(peer, epoch, event),
@@ -459,10 +459,10 @@ impl<R> NetMachine<R> {
             Input::ViewOpened(id, opened) => self.sync(sync::Input::ViewOpened(id, opened)),
             Input::ViewRead(id, at, chunk) => self.sync(sync::Input::ViewRead(id, at, chunk)),
             Input::Staged(database, id, written) => {
-                self.sync(sync::Input::Staged(database, id, written))
+                self.sync(sync::Input::Staged(database, id, written));
             }
             Input::RangeRead(reader, database, read) => {
-                self.sync(sync::Input::RangeRead(reader, database, read))
+                self.sync(sync::Input::RangeRead(reader, database, read));
             }
             Input::Delivered(session, bytes, delivery) => {
                 self.count_dropped(delivery.as_ref());

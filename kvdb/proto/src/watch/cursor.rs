@@ -152,6 +152,9 @@ pub struct RecentWriters {
 
 impl RecentWriters {
     /// The cursor for a token of the viewed replica. Reads only the log entries since the previous call.
+    ///
+    /// # Errors
+    /// The store cannot be read.
     pub fn cursor<V: View>(
         &mut self,
         token: WatchToken,

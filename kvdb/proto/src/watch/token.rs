@@ -87,7 +87,8 @@ pub struct WatchToken {
     /// Without a block only at revision 0.
     pub(super) at: Position,
     /// A later place: values as of there may have been told.
-    pub(super) seen: Option<Seen>,
+    #[doc(hidden)]
+    pub seen: Option<Seen>,
 }
 
 /// A revision, and what is merged there.

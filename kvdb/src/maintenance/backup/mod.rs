@@ -9,8 +9,6 @@ mod target;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvdb_proto::limits::BACKUPS_KEPT;
 use libp2p::PeerId;

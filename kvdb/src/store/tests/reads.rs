@@ -456,7 +456,7 @@ fn t06_a_log_without_its_beginning_is_read_from_its_floor_and_a_hole_above_it_is
     assert_eq!(log.count(), 5);
 
     remove(&fixture.store, Family::Blocks, |key| {
-        _ = key.block_key(number, &dots[7])
+        _ = key.block_key(number, &dots[7]);
     });
     let error = fixture
         .store
@@ -468,7 +468,7 @@ fn t06_a_log_without_its_beginning_is_read_from_its_floor_and_a_hole_above_it_is
     );
     assert_eq!(fixture.store.revision_of(&id, &dots[7]).unwrap_err(), error);
     remove(&fixture.store, Family::Log, |key| {
-        _ = key.log_key(number, 8)
+        _ = key.log_key(number, 8);
     });
     let error = fixture
         .store
@@ -479,7 +479,7 @@ fn t06_a_log_without_its_beginning_is_read_from_its_floor_and_a_hole_above_it_is
         "{error}"
     );
     remove(&fixture.store, Family::Log, |key| {
-        _ = key.log_key(number, 10)
+        _ = key.log_key(number, 10);
     });
     let error = fixture
         .store

@@ -62,8 +62,8 @@ fn every_kind_of_damage_is_named() {
     let row = at(&|writer| _ = writer.row_key(1, &key("/a")));
     let found = damaged(|fixture, batch| {
         change(fixture, batch, Family::Rows, &row, |bytes| {
-            *bytes.last_mut().unwrap() ^= 1
-        })
+            *bytes.last_mut().unwrap() ^= 1;
+        });
     });
     assert!(
         matches!(found.as_slice(), [Damage::Value { key, .. }, Damage::Digest { .. }] if key.as_str() == "/a"),
@@ -73,7 +73,7 @@ fn every_kind_of_damage_is_named() {
         |fixture: &Fixture| at(&|writer| _ = writer.value_key(1, &key("/b"), &own(2, fixture)));
     let found = damaged(|fixture, batch| {
         change(fixture, batch, Family::Values, &value(fixture), |bytes| {
-            *bytes.last_mut().unwrap() ^= 1
+            *bytes.last_mut().unwrap() ^= 1;
         });
     });
     assert!(
@@ -81,7 +81,7 @@ fn every_kind_of_damage_is_named() {
         "{found:?}"
     );
     let found = damaged(|fixture, batch| {
-        batch.delete_cf(fixture.store.0.inner.family(Family::Values), value(fixture))
+        batch.delete_cf(fixture.store.0.inner.family(Family::Values), value(fixture));
     });
     assert!(
         matches!(
@@ -104,7 +104,7 @@ fn every_kind_of_damage_is_named() {
     let block = |fixture: &Fixture| at(&|writer| _ = writer.block_key(1, &own(3, fixture)));
     let found = damaged(|fixture, batch| {
         change(fixture, batch, Family::Blocks, &block(fixture), |bytes| {
-            *bytes.last_mut().unwrap() ^= 1
+            *bytes.last_mut().unwrap() ^= 1;
         });
     });
     assert!(
@@ -112,7 +112,7 @@ fn every_kind_of_damage_is_named() {
         "{found:?}"
     );
     let found = damaged(|fixture, batch| {
-        batch.delete_cf(fixture.store.0.inner.family(Family::Blocks), block(fixture))
+        batch.delete_cf(fixture.store.0.inner.family(Family::Blocks), block(fixture));
     });
     assert!(
         matches!(found.first(), Some(Damage::Block { dot, .. }) if dot.seq == 3),
@@ -129,8 +129,8 @@ fn every_kind_of_damage_is_named() {
     let heads = at(&|writer| _ = writer.heads_key(1));
     let found = damaged(|fixture, batch| {
         change(fixture, batch, Family::State, &heads, |bytes| {
-            bytes[30] ^= 1
-        })
+            bytes[30] ^= 1;
+        });
     });
     assert!(
         matches!(found.as_slice(), [Damage::Head { .. }]),

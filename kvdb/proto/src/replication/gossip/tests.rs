@@ -211,7 +211,7 @@ fn r29_malformed_forged_and_foreign_messages_are_rejected() {
         (
             "another's name",
             announce(db, |announce| {
-                announce.publisher = Ed25519Signer::from_seed([3; 32]).public_key()
+                announce.publisher = Ed25519Signer::from_seed([3; 32]).public_key();
             }),
         ),
     ] {

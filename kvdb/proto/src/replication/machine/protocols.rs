@@ -93,7 +93,7 @@ impl<R> NetMachine<R> {
                 self.out.extend(self.lanes.push(load).map(Output::Deliver));
             }
             sync::Output::OpenView { id, database } => {
-                self.out.push(Output::OpenView { id, database })
+                self.out.push(Output::OpenView { id, database });
             }
             sync::Output::ReadView { id, at } => self.out.push(Output::ReadView { id, at }),
             sync::Output::CloseView(id) => self.out.push(Output::CloseView(id)),
@@ -116,7 +116,7 @@ impl<R> NetMachine<R> {
                 task,
             }),
             sync::Output::Repaired(database, outcome) => {
-                self.out.push(Output::Repaired(database, outcome))
+                self.out.push(Output::Repaired(database, outcome));
             }
             sync::Output::Disconnect(peer, reason) => self.cut_off(peer, &reason),
             sync::Output::Report(report) => self.report(report),
@@ -208,10 +208,10 @@ impl<R> NetMachine<R> {
     fn gossip_output(&mut self, output: gossip::Output, message: Option<PeerId>) {
         match output {
             gossip::Output::Subscribe(database) => {
-                self.out.push(Output::Subscribe(gossip::topic(&database)))
+                self.out.push(Output::Subscribe(gossip::topic(&database)));
             }
             gossip::Output::Unsubscribe(database) => {
-                self.out.push(Output::Unsubscribe(gossip::topic(&database)))
+                self.out.push(Output::Unsubscribe(gossip::topic(&database)));
             }
             gossip::Output::Publish(database, data) => self
                 .out

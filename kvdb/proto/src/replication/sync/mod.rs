@@ -355,7 +355,7 @@ impl SyncMachine {
             Input::Staged(database, id, written) => self.staged(database, id, written),
             Input::RangeRead(reader, database, read) => self.range_read(reader, database, read),
             Input::StartSync(database, peer, announced) => {
-                self.start_sync(database, peer, announced)
+                self.start_sync(database, peer, announced);
             }
             Input::Tick => {
                 self.tick();
@@ -460,9 +460,9 @@ impl SyncMachine {
             .collect();
         for peer in peers {
             if was_dropped {
-                self.begin_anew(peer, database)
+                self.begin_anew(peer, database);
             } else {
-                self.offer_new(peer, database)
+                self.offer_new(peer, database);
             }
         }
     }

@@ -357,7 +357,7 @@ impl SyncMachine {
         };
         match frame {
             RangeFrame::Ask { number, span } => {
-                self.range_asked(session, from, database, number, span)
+                self.range_asked(session, from, database, number, span);
             }
             RangeFrame::Parts {
                 number,

@@ -786,7 +786,7 @@ impl SyncMachine {
         match outcome {
             SnapshotOutcome::Joined => _ = self.repaired(database, Ok(())),
             SnapshotOutcome::Lacking { dot } => {
-                _ = self.repaired(database, Err(RepairFailure::Lacking(*dot)))
+                _ = self.repaired(database, Err(RepairFailure::Lacking(*dot)));
             }
             SnapshotOutcome::Invalid { cause } => {
                 self.repaired(database, Err(RepairFailure::Invalid(cause.clone())));

@@ -172,7 +172,7 @@ impl World {
                         .push(Job::Read(session, database, from, max_bytes, skip));
                 }
                 Output::OpenView { id, database } => {
-                    self.nodes[n].jobs.push(Job::OpenView(id, database))
+                    self.nodes[n].jobs.push(Job::OpenView(id, database));
                 }
                 Output::ReadView { id, at } => self.nodes[n].jobs.push(Job::ReadView(id, at)),
                 Output::CloseView(id) => assert!(

@@ -104,7 +104,7 @@ impl SnapshotFrame {
                     .uint(HEAD)
                     .bytes(&database.0)
                     .uint(*index)
-                    .bytes(head)
+                    .bytes(head);
             }
             Self::Chunk { name, hash, bytes } => {
                 out.array(8).uint(CHUNK).bytes(&database.0);

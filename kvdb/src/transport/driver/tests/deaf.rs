@@ -149,7 +149,7 @@ async fn deaf_whoever_is_subscribed_and_says_nothing_is_connected_anew() {
                 Event::Connected { .. } => met += 1,
                 // It comes back, as whoever was configured does.
                 Event::Disconnected { left: 0, .. } if met < 2 => {
-                    drop(silent.dial(None, vec![node.address()]))
+                    drop(silent.dial(None, vec![node.address()]));
                 }
                 _ => {}
             }

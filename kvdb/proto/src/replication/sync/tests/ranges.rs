@@ -475,10 +475,10 @@ fn so_many_keys_are_read_for_one_answer_and_it_says_how_far_it_reaches() {
     engine
         .store
         .damage(&db, &Key::parse("/one").unwrap(), |one, _| {
-            row = std::mem::take(one)
+            row = std::mem::take(one);
         });
     let copy = |engine: &mut ToyEngine, i: usize| {
-        engine.store.damage(&db, &key(i), |at, _| *at = row.clone())
+        engine.store.damage(&db, &key(i), |at, _| *at = row.clone());
     };
     let read = |engine: &ToyEngine| {
         let read = read_range(

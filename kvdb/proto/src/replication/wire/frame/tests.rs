@@ -209,10 +209,10 @@ fn golden_announce_and_block() {
         "00".repeat(15),
         "09".repeat(64)
     );
-    assert_eq!(hex(&message.encode()), expected);
+    assert_eq!(hex(message.encode()), expected);
     assert_eq!(Message::decode(message.encode()), Ok(message));
     let block = Message::Block(Bytes::from_static(b"xy"));
-    assert_eq!(hex(&block.encode()), "8200427879");
+    assert_eq!(hex(block.encode()), "8200427879");
     assert_eq!(Message::decode(block.encode()), Ok(block));
     let large = Bytes::from(vec![0; MAX_GOSSIP_MESSAGE_BYTES + 1]);
     assert!(matches!(
