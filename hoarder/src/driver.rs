@@ -45,13 +45,13 @@ use records::{Record, Records};
 use rooms::Deferred;
 use state::State;
 
-/// How often the controller hears that time passes, and what is on disk is looked at although nothing was told of it.
+/// Interval of controller ticks and of polling durable state.
 const TICK: Duration = Duration::from_millis(500);
-/// Of commands, and of what tasks bring back, so many are handled before anything else is looked at.
+/// Maximum commands or events handled before the other sources are polled.
 const BURST: usize = 32;
-/// Databases looked at each time: idle ones must cost next to nothing, and whoever has more on disk tells.
+/// Databases polled per tick. Changes are also notified, so idle databases cost little.
 const SLICE: usize = 8;
-/// Pause before a call that may succeed later is tried again; also the time for the last beat.
+/// Delay before a call is retried; also the time allowed for the final heartbeat.
 pub(crate) const AGAIN: Duration = Duration::from_millis(100);
 
 /// What a handle asks for.
@@ -105,7 +105,7 @@ pub(crate) enum Command {
 
 pub(crate) type Looking = dyn FnOnce(&Controller, Moment) + Send;
 
-/// A look at the controller, between two of its inputs.
+/// A closure that inspects the controller between two inputs.
 pub(crate) struct Look(pub(crate) Box<Looking>);
 
 impl std::fmt::Debug for Look {
@@ -121,13 +121,13 @@ enum Event {
     /// What became of a group of writes.
     Committed(DatabaseId, Vec<Input>),
     Opened(DatabaseId, Database),
-    /// It will not be opened: it was dropped meanwhile, or the node is closed.
+    /// Opening failed because the database was dropped or the node is closed.
     NotOpened(DatabaseId),
-    /// An idle one is closed, with all that is on disk of it, if that is known.
+    /// An idle database was closed, with its durable state if known.
     Closed(DatabaseId, Option<VersionVector>),
 }
 
-/// How many databases are open, and how many idle ones were closed since the start.
+/// The numbers of open databases and of idle databases closed since startup.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
     open: AtomicUsize,
@@ -151,7 +151,7 @@ impl Room {
     }
 }
 
-/// Starts the driver of a node; what it is asked for goes through the channel. The future is ready once it has ended.
+/// Starts the driver. Returns its command queue and a future that resolves when it ends.
 pub(crate) async fn start(
     node: Node,
     directory: PathBuf,
@@ -207,7 +207,7 @@ fn wall_time() -> Duration {
         .unwrap_or_default()
 }
 
-/// The same in milliseconds, to be shown only.
+/// The wall clock in milliseconds, for display only.
 fn wall_ms() -> u64 {
     u64::try_from(wall_time().as_millis()).unwrap_or(0) & (u64::MAX >> 1)
 }
@@ -219,7 +219,8 @@ pub fn new_request() -> RequestId {
     RequestId((wall_time().as_micros() << 64 | u128::from(rand::random::<u64>())).to_be_bytes())
 }
 
-/// The next command, if it is there or about to come: whoever was answered just now may write again, and they go together.
+/// The next command, yielding once so that callers that were just answered can join the group
+/// commit.
 async fn at_once(commands: &mut mpsc::Receiver<Command>) -> Option<Command> {
     if let Ok(next) = commands.try_recv() {
         return Some(next);
@@ -240,17 +241,17 @@ struct Driver {
     opened: Opened<Database>,
     room: Arc<Room>,
     commits: Commits,
-    /// What waits for a database to be opened, and until when.
+    /// Work that waits for a database to open, with its deadline.
     waiting: BTreeMap<DatabaseId, Vec<(Moment, Deferred)>>,
-    /// Where the search for idle databases stands.
+    /// The position of the search for idle databases.
     searched: Option<(Moment, DatabaseId)>,
-    /// To be frozen as soon as it is open, or closed.
+    /// Freezes that wait for an open or close in progress.
     freezing: BTreeMap<DatabaseId, u64>,
-    /// To be frozen once nobody reads from them any more, but no later than then.
+    /// Freezes that wait for readers, with their deadlines.
     reading: BTreeMap<DatabaseId, (u64, Moment)>,
-    /// Open ones of which a live member lacks something.
+    /// Open databases in which a live member lags.
     behind: BTreeSet<DatabaseId>,
-    /// Closed ones of which a member that was away lacks something.
+    /// Closed databases in which an absent member lags.
     owed: BTreeSet<DatabaseId>,
     /// When a member was last asked to open a database.
     woken: BTreeMap<(DatabaseId, PeerId), Moment>,
@@ -265,7 +266,7 @@ struct Driver {
     readers: BTreeMap<u64, (DatabaseName, oneshot::Sender<Result<Serving, FleetError>>)>,
     changes: BTreeMap<u64, oneshot::Sender<Result<RecordDone, RegistryError>>>,
     token: u64,
-    /// Asks how much room there is. One that hangs with its disk is waited for.
+    /// The free-space measurement in progress. A hung disk blocks at most one.
     measuring: Option<JoinHandle<()>>,
 }
 
@@ -327,7 +328,7 @@ impl Driver {
         }
     }
 
-    /// Takes up what is on disk: the registry, and the databases that it knows.
+    /// Loads the registry and the fleet's local databases.
     async fn begin(&mut self) -> Result<(), String> {
         if self.state.draining {
             self.input(Input::Drain(true)).await;
@@ -341,8 +342,8 @@ impl Driver {
         for (key, value) in &records {
             registry.apply(key, value.as_ref());
         }
-        // Before the controller sees the registry: it must know what is here when it sees who claims what.
-        // One that was dropped while this node was away is not opened, and deleted as soon as the controller sees that.
+        // The controller must know the local databases before it sees the claims. A database that
+        // was dropped in the meantime is deleted without being opened.
         let mut stored = Vec::new();
         for info in self.node.databases().map_err(|error| error.to_string())? {
             let live = registry.live(&info.id).is_some();
@@ -364,7 +365,7 @@ impl Driver {
                     .map(|error| error.to_string())
             };
             if let Some(error) = unreadable {
-                // As if it were not here: it joins from nothing once it can be opened, and the others are served.
+                // Treat it as absent, so that the other databases are still served.
                 tracing::error!(name = %info.name, error, "cannot read a database");
                 continue;
             }
@@ -438,7 +439,7 @@ impl Driver {
 
     async fn close_down(mut self, reply: oneshot::Sender<()>) {
         self.input(Input::Leave).await;
-        // The last beat is on its way; a moment for it.
+        // Give the final heartbeat time to leave.
         tokio::time::sleep(AGAIN).await;
         let _ = reply.send(());
     }
@@ -447,14 +448,15 @@ impl Driver {
         match event {
             Event::Input(input) => {
                 match &*input {
-                    // Acknowledgements go out without passing here. An answer that said less than they did would be
-                    // taken for a store that lost what it had.
+                    // Acknowledgements bypass the controller. A report older than them would look
+                    // like a rollback.
                     Input::Frame(_, Frame::State { database, .. }) => {
                         self.look(vec![*database]).await;
-                        // Whoever asks may lack something, or have something.
+                        // Either side may have blocks that the other lacks.
                         self.wake(*database);
                     }
-                    // The controller sees what it wrote before it hears that it is written, or it would write it again.
+                    // The controller must see its write before the completion, or it would write
+                    // again.
                     Input::RegistryWritten(..) => self.read_registry().await,
                     _ => {}
                 }
@@ -637,7 +639,7 @@ impl Driver {
         }
     }
 
-    /// Hands in one input, and all that follows from it at once.
+    /// Processes an input and the inputs that immediately result from it.
     async fn input(&mut self, input: Input) {
         let mut inputs = std::collections::VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
@@ -648,7 +650,7 @@ impl Driver {
         }
     }
 
-    /// Has the room measured for what may not fit.
+    /// Measures free space for the databases that may not fit.
     fn measure(&mut self) {
         let cramped = self.controller.cramped();
         if cramped.is_empty()
@@ -673,7 +675,7 @@ impl Driver {
         *database == registry_id() || self.opened.get(database).is_some()
     }
 
-    /// The registry, those of which a member lacks something, and some of the others, to be looked at although nothing was told.
+    /// The databases to poll: the registry, those with lagging members, and the next few others.
     fn slice(&mut self) -> Vec<DatabaseId> {
         let mut slice: Vec<DatabaseId> = self.opened.after(self.cursor).take(SLICE).collect();
         self.cursor = if slice.len() < SLICE {
@@ -685,17 +687,17 @@ impl Driver {
         slice
     }
 
-    /// Looks at what is on disk of these databases, here and elsewhere, and tells the controller what is new.
+    /// Reports changes in the local and remote durable state of these databases to the controller.
     async fn look(&mut self, wanted: Vec<DatabaseId>) {
         for database in wanted {
             let told = self.node.durable(database).await;
-            // The registry is handed in before what covers it.
+            // Registry entries must precede the version vector that covers them.
             if database == registry_id() {
                 self.read_registry().await;
             }
             let connected: Vec<PeerId> = told.iter().map(|(peer, _)| *peer).collect();
             let me = self.node.peer_id();
-            // What one that has closed it acknowledged is void for the controller too, and may be told again.
+            // Forget members that closed the database, so that their state is reported again.
             if let Some(known) = self.durable.get_mut(&database) {
                 known.retain(|peer, _| *peer == me || connected.contains(peer));
             }
@@ -740,7 +742,7 @@ impl Driver {
         }
     }
 
-    /// All of this is on this node's disk of a database that is closed.
+    /// Reports the durable state of a closed database.
     async fn stored(&mut self, database: DatabaseId, vv: VersionVector) {
         let me = self.node.peer_id();
         self.durable
@@ -750,7 +752,7 @@ impl Driver {
         self.input(Input::Durable(database, me, vv)).await;
     }
 
-    /// Does what the controller wants; what can be answered at once comes back.
+    /// Performs an action, and returns its completions if they are immediate.
     async fn output(&mut self, output: Output) -> Vec<Input> {
         match output {
             Output::Publish(beat) => self.links.all(&Frame::Beat(beat)),
@@ -789,7 +791,7 @@ impl Driver {
             }
             Output::Reply(token, code, answer) => {
                 if let Some(caller) = self.callers.remove(&token) {
-                    // Whoever does not wait any more has given up.
+                    // The caller may have given up.
                     let _ = caller.send((code, answer));
                 } else {
                     self.checked(token, code);
@@ -804,7 +806,7 @@ impl Driver {
         Vec::new()
     }
 
-    /// Deletes what is here: the whole database if it was dropped, else this node's copy, which was handed over.
+    /// Deletes a dropped database, or the local copy after a hand-off.
     fn destroy(&mut self, database: DatabaseId) {
         self.opened.remove(&database);
         self.freezing.remove(&database);
@@ -825,7 +827,7 @@ impl Driver {
         );
     }
 
-    /// Freezes what nobody reads from any more, or was read from for too long.
+    /// Freezes the databases whose readers have finished or run out of time.
     async fn freeze_on(&mut self) {
         let now = self.now();
         let read =
@@ -847,7 +849,7 @@ impl Driver {
     /// A closed database merges and accepts nothing more.
     async fn freeze(&mut self, database: DatabaseId, number: u64) -> Vec<Input> {
         let Some(open) = self.opened.remove(&database) else {
-            // On its way: as soon as it has arrived. A closed one stands still already, and all of it was told.
+            // Wait for an open or close in progress. A closed database is already frozen.
             let under_way = self.opened.is_opening(&database) || self.opened.is_closing(&database);
             if under_way {
                 self.freezing.insert(database, number);
@@ -856,7 +858,7 @@ impl Driver {
             self.work_on(database);
             return vec![Input::Frozen(database, number)];
         };
-        // Closed first: of what came between the look and the closing nobody would be asked whether it is elsewhere.
+        // Read the version vector after closing, so that the hand-off covers every block.
         match open.close_and_tell().await {
             Ok(vv) => vec![
                 Input::Durable(database, self.node.peer_id(), vv),

@@ -413,7 +413,7 @@ impl Fleet {
             durability,
         } = settings;
         let durability = durability.unwrap_or(Durability::Require(holders));
-        // One that was made elsewhere a moment ago may not be known here yet, and would get other settings.
+        // Sync first, or this could overwrite the settings of a database just created elsewhere.
         if self
             .ask(|reply| Command::Placement(name.clone(), reply))
             .await?
@@ -465,7 +465,7 @@ impl Fleet {
         holders: u8,
         durability: Option<Durability>,
     ) -> Result<(), FleetError> {
-        // The settings are one record: an earlier change that this node has not heard of would be undone.
+        // The settings are one record, so a stale copy would undo an earlier change.
         self.compare(DEFAULT_DEADLINE).await?;
         self.ask_surely(|reply| Command::Holders(name.clone(), holders, durability, reply))
             .await?;
@@ -638,7 +638,7 @@ impl Fleet {
             deadline,
         } = options;
         let operation = |left: Duration| {
-            // Over well before the holder's own time, which is up to a quarter shorter: it is to say that it lacks the dot.
+            // End well before the holder's deadline, so that it can report the missing dot.
             let wait_ms = u64::try_from((left / 2).min(DOT_PATIENCE).as_millis()).unwrap_or(0);
             Operation::Read {
                 stale,
@@ -823,7 +823,8 @@ impl Fleet {
         let _ = self.ask(Command::Close).await;
     }
 
-    /// One call, tried again with the same request id while nobody is ready. What is asked for may depend on the time left.
+    /// Runs a call, retrying with the same request id while no holder is ready. `operation`
+    /// receives the remaining time.
     async fn call(
         &self,
         database: &DatabaseName,
@@ -870,7 +871,7 @@ impl Fleet {
             let retried = code == Code::Behind || (code.is_retried() && !self.is_deserted().await);
             if !retried || patience.saturating_sub(began.elapsed()) <= reserve {
                 let code = match code {
-                    // Of an earlier attempt nobody knows: a later one that was refused does not say that nothing was written.
+                    // An earlier attempt may have committed, even though this one did not.
                     code if unknown && code.is_unwritten() => Code::Broken,
                     // A holder was reached, and lacked the dot.
                     code if behind && code.is_retried() => Code::Behind,
@@ -882,7 +883,7 @@ impl Fleet {
         }
     }
 
-    /// Asks once more before a name is denied: it may have been made elsewhere a moment ago, or while this node was cut off.
+    /// Syncs the registry and retries before reporting a database as missing.
     async fn ask_surely<T, E: Into<FleetError>>(
         &self,
         command: impl Fn(oneshot::Sender<Result<T, E>>) -> Command,
@@ -896,7 +897,7 @@ impl Fleet {
         }
     }
 
-    /// Returns once this node knows of every database that was confirmed before.
+    /// Syncs the registry, so that this node has every confirmed change.
     async fn compare(&self, patience: Duration) -> Result<(), FleetError> {
         let asked = self.ask(|reply| Command::Compare(patience, reply));
         tokio::time::timeout(patience + ANSWER_GRACE, asked)
@@ -912,7 +913,7 @@ impl Fleet {
         self.ask_or(FleetError::Closed, command).await
     }
 
-    /// With another error if the command was taken and the fleet was closed before it was answered.
+    /// Sends a command. Fails with `lost` if the driver accepted it but stopped before responding.
     async fn ask_or<T>(
         &self,
         lost: FleetError,
@@ -927,7 +928,7 @@ impl Fleet {
     }
 }
 
-/// What a code says that is no answer; `None` if nothing is known.
+/// The error for a response code; `None` if the outcome is unknown.
 fn failure(code: Code, answer: Answer) -> Option<FleetError> {
     match code {
         Code::NoDatabase => Some(FleetError::NoDatabase),

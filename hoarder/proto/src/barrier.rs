@@ -124,8 +124,8 @@ pub struct Agreement {
     pub epoch: Epoch,
     /// The holder that evaluated the condition.
     pub decider: PeerId,
-    /// Who has answered, and whether it saw it the same way. The first answer of each counts: the next decider catches up with
-    /// whoever agreed, and whoever saw it otherwise may have confirmed what another decided.
+    /// Each holder's first response. The next decider catches up with those that agreed; a holder
+    /// that disagreed may have confirmed another decider's write.
     answers: BTreeMap<PeerId, bool>,
 }
 
@@ -145,7 +145,7 @@ impl Agreement {
         self.answers.get(peer) == Some(&false)
     }
 
-    /// Whether somebody saw it otherwise and k of the others are not there to agree.
+    /// Whether a holder disagreed and fewer than k others remain to agree.
     fn is_out_of_reach(&self, k: u8, holders: &BTreeSet<PeerId>, live: &BTreeSet<PeerId>) -> bool {
         let left = holders
             .intersection(live)
@@ -157,15 +157,14 @@ impl Agreement {
 
 #[derive(Debug)]
 struct Wait {
-    /// What is to be on disk if there was nothing to write.
+    /// For a no-op write, the observed state that must become durable.
     all: Option<VersionVector>,
     durability: Durability,
     deadline: Moment,
     agreement: Option<Agreement>,
 }
 
-/// A waiting write: its dot in the order of its writer, and the caller's number. Seq 0, which no write has, is that of those
-/// that had nothing to write.
+/// A waiting write's dot and call number. No-op writes use seq 0.
 type Place = (ReplicaId, u64, u64);
 
 fn dot_of(place: &Place) -> Option<Dot> {
@@ -300,7 +299,7 @@ impl Barrier {
         durability: Durability,
         deadline: Moment,
     ) {
-        // What all ready holders have need not be looked at again: mostly that is everything.
+        // Skip the entries that every ready holder already has, which is usually all of them.
         let has = |peer, (replica, seq): (ReplicaId, u64)| {
             self.acked(&database, peer)
                 .is_some_and(|vv| vv.get(&replica) >= seq)
@@ -368,10 +367,10 @@ impl Barrier {
         let mut released = Vec::new();
         let mut writer = acks.waits.keys().next().map(|place| place.0);
         while let Some(replica) = writer {
-            // What is not on disk here is not looked at; the waits are in the order of their writer.
+            // Waits are sorted by dot, so stop at the last locally durable one.
             let reach = (replica, mine.get(&replica), u64::MAX);
             for (place, wait) in acks.waits.range((replica, 0, 0)..=reach) {
-                // Where no ready holder is asked for, this node's disk counts in any case.
+                // The local disk always counts if the write does not require ready holders.
                 let counts = |peer: &PeerId| {
                     holders.contains(peer) || (*peer == me && wait.durability == Durability::Local)
                 };
@@ -389,7 +388,7 @@ impl Barrier {
                         .count(),
                 };
                 let enough = match wait.durability {
-                    // On disk here, and this node need not even be ready just now.
+                    // Needs only the local disk, even if this node is not ready.
                     Durability::Local => wait.is_covered(place, mine),
                     Durability::Require(k) | Durability::Prefer(k) => {
                         let k =
@@ -455,7 +454,7 @@ impl Barrier {
                 .iter()
                 .filter(|(peer, vv)| ready.contains(peer) && wait.is_covered(&place, vv));
             let have: Vec<PeerId> = have.map(|(peer, _)| *peer).collect();
-            // Whatever was asked for: what is not even on disk here is not done.
+            // At any durability, success requires the local disk.
             let done =
                 !matches!(wait.durability, Durability::Require(_)) && have.contains(&self.me);
             let split = wait

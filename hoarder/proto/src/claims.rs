@@ -146,11 +146,11 @@ enum Phase {
     Joining(Joining),
     /// Serving.
     Ready,
-    /// Letting go; with a claim or, if it was lost, without.
+    /// Handing off, with or without a claim.
     Leaving(Leaving),
     /// The claim is being removed, the data will follow.
     Unclaiming,
-    /// The claim is being removed; then what is here is handed over.
+    /// The claim is being removed; the data is then handed off.
     Withdrawing,
     /// The data are being deleted.
     Destroying,
@@ -177,16 +177,16 @@ pub struct Holding {
     /// The data are here.
     open: bool,
     undesired: Option<Moment>,
-    /// What others said that they have, since the last change of phase that asks for it.
+    /// The other members' reports since the phase that requested them began.
     reports: BTreeMap<PeerId, Option<Report>>,
     asked: Option<Moment>,
     generation: u64,
     gathering_since: Option<Moment>,
-    /// When the comparison of the registry began on which the present readiness rests.
+    /// The start of the registry sync on which the current readiness rests.
     caught_up: Option<Moment>,
-    /// This node's claim was ready on its store when last looked at.
+    /// At the last step, this node's claim was ready on its current store.
     was_ready: bool,
-    /// It lets go as soon as no call is being carried out here.
+    /// The hand-off starts once no call is executing here.
     going: bool,
 }
 
@@ -372,12 +372,12 @@ impl Holding {
             Phase::Joining(_) => self.join(context, own, wants),
             Phase::Ready => self.serve(context, own, wants),
             Phase::Leaving(_) => self.leave(context, own, wants),
-            // Again, should the registry have refused it; one that is under way is not written twice.
+            // Retry a failed registry write, but do not repeat one in progress.
             Phase::Unclaiming | Phase::Withdrawing if own.is_some() => {
                 wants.push(Want::Unclaim);
                 false
             }
-            // After a crash in between a claim would stand of which nothing is here.
+            // Deleting first would leave a claim without data after a crash.
             Phase::Unclaiming if context.writing => false,
             Phase::Unclaiming => {
                 self.phase = Phase::Destroying;
@@ -392,7 +392,7 @@ impl Holding {
         }
     }
 
-    /// Dropped everywhere: first the data cannot be read any more, then the claim goes.
+    /// The database was dropped: delete the data, then the claim.
     fn dropped(&mut self, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
         if own.is_some() {
             wants.push(Want::Unclaim);
@@ -407,7 +407,7 @@ impl Holding {
     }
 
     fn idle(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
-        // A claim that stands is taken up in any case: only a ready holder may let go of it.
+        // Always resume an existing claim, because only a ready holder may release it.
         if own.is_some() {
             self.begin_joining();
             return true;
@@ -431,7 +431,7 @@ impl Holding {
         self.open && served && taken_over && self.begin_leaving(context, wants)
     }
 
-    /// Whether it has begun to let go, for which there may be no room now.
+    /// Starts the hand-off; `false` if no slot is free.
     fn begin_leaving(&mut self, context: &Context<'_>, wants: &mut Vec<Want>) -> bool {
         if context.may_leave {
             wants.push(Want::Freeze);
@@ -459,7 +459,8 @@ impl Holding {
         let standing = own
             .is_some_and(|claim| claim.state == ClaimState::Ready && claim.store == context.store);
         if !standing || !context.healthy {
-            // Removed by others while this node was away, overwritten, or cut off: it is to catch up before it serves again.
+            // The claim was evicted or overwritten, or this node was isolated: catch up before
+            // serving.
             self.phase = Phase::Idle;
             if own.is_some() {
                 self.begin_joining();
@@ -475,8 +476,8 @@ impl Holding {
     }
 }
 
-/// Enough others serve, nobody else is letting go, and of those that want to this node is the last in rank. Views may
-/// differ, so this only makes it rare that two leave at once; that it does no harm is for the protocol to see to.
+/// Whether enough others serve, no other holder is leaving, and this node ranks last among those
+/// that want to. This only makes concurrent hand-offs rare; the protocol makes them safe.
 fn is_next_to_leave(context: &Context<'_>) -> bool {
     let leaving = context
         .claims
@@ -485,7 +486,7 @@ fn is_next_to_leave(context: &Context<'_>) -> bool {
     !leaving && !context.yields && ready_others(context).len() >= usize::from(context.holders)
 }
 
-/// The other members that are ready by their claims, and live.
+/// The other live members with ready claims.
 fn ready_others(context: &Context<'_>) -> Vec<PeerId> {
     let ready = |(peer, claim): (&PeerId, &Claim)| {
         let counts =

@@ -232,10 +232,10 @@ pub struct Controller {
     options: Options,
     store: StoreId,
     opening: u64,
-    /// The store was compared with what the registry says of it.
+    /// The store has been checked against its registry record.
     store_checked: bool,
     draining: bool,
-    /// Since when the store takes no writes, or none again and again, and when it last took none.
+    /// The first and the latest time in the current period of refused writes.
     refuses: Option<(Moment, Moment)>,
     leaving: bool,
     membership: Membership,
@@ -249,7 +249,7 @@ pub struct Controller {
     reconcile: Reconcile,
     comparisons: Comparisons,
     asks: BTreeMap<u64, Ask>,
-    /// What the store said of writes that wait for their confirmation.
+    /// The outcomes of writes that await confirmation.
     payloads: BTreeMap<u64, Bytes>,
     /// Conditional writes that wait for the others' agreement.
     agreeing: BTreeMap<u64, calls::Agreeing>,
@@ -311,7 +311,7 @@ impl Controller {
         }
         let membership = Membership::new(me, boot, &options.members, options.membership, now);
         let epoch = membership.epoch();
-        // No question or call has the number of one of an earlier start, whose answer may still come.
+        // Ids must not collide with those of an earlier run, whose responses may still arrive.
         let first = boot >> 1;
         Self {
             me,
@@ -368,7 +368,7 @@ impl Controller {
     /// Processes one input and returns the actions to perform.
     pub fn handle(&mut self, input: Input, now: Moment) -> Vec<Output> {
         self.notice_pause(now);
-        // Calls and acknowledgements come by thousands, and change nothing of who is there.
+        // Calls and acknowledgements are frequent and cannot change membership.
         let plain = matches!(
             input,
             Input::Call { .. }
@@ -578,7 +578,7 @@ impl Controller {
         self.out.push(Output::Publish(beat));
     }
 
-    /// Those that have waited for the comparison of the registry that is done now.
+    /// Schedules the joiners that waited for the completed registry sync.
     fn want_compared(&mut self) {
         let done = self.comparisons.done;
         let waits = |database: &&DatabaseId| {
@@ -591,8 +591,8 @@ impl Controller {
         }
     }
 
-    /// Those that have waited until more than half of the members know of their claim. The others are left alone: this is asked with
-    /// every change of the registry, and many may join at once.
+    /// Schedules only the joiners whose claims a majority has stored. This runs on every registry
+    /// change, and there may be many joiners.
     fn want_claimed(&mut self) {
         let known =
             |database: &DatabaseId| match self.databases.get(database).map(|state| &state.claim) {
@@ -644,7 +644,7 @@ impl Controller {
             .unwrap_or_default()
     }
 
-    /// Whether this is on disk with more than half of the members.
+    /// Whether a majority has this registry state on disk.
     fn is_durable(&self, mark: &VersionVector) -> bool {
         if active(Mutation::FleetClaimHere) {
             return self.has_registry(&self.me, mark);
@@ -659,7 +659,7 @@ impl Controller {
             .is_some_and(|vv| vv.dominates(mark))
     }
 
-    /// All that is merged of the registry here: what it says may not be on disk yet.
+    /// The merged registry state, which may not be durable yet.
     fn registry_mark(&self) -> VersionVector {
         let mut mark = self.own(&self.registry_id);
         self.registry_merged
@@ -668,7 +668,8 @@ impl Controller {
         mark
     }
 
-    /// The holders that count for the barrier: ready by their claims, this node only while it is sure of itself.
+    /// The holders that count toward the barrier: those with ready claims, and this node only while
+    /// it is ready.
     fn ready_holders(&self, database: &DatabaseId) -> BTreeSet<PeerId> {
         let claims = self.registry.claims(database).iter();
         let counts =
@@ -695,8 +696,8 @@ impl Controller {
         order
     }
 
-    /// Whom calls are passed on to: those of [`Self::serving`], the one that answered last first, and after them those that are
-    /// ready by their claims but not heard of: right after its start a node has heard of nobody.
+    /// The forwarding order: live holders, the latest responder first, then the other ready
+    /// claimants, since a node that just started has seen no heartbeats.
     pub(crate) fn asked(&self, database: &DatabaseId) -> Vec<PeerId> {
         let mut order = self
             .calls
@@ -795,13 +796,13 @@ impl Controller {
         self.membership.is_member(&self.me)
     }
 
-    /// Whether others are to hold what this node holds.
+    /// Whether this node's databases should move to other members.
     fn is_draining(&self) -> bool {
         self.draining || self.is_stuck()
     }
 
-    /// Whether the store has taken no writes for as long as it takes to call a silent member dead. Over once it has taken them for
-    /// a quiet time: a disk that is nearly full has room again and again.
+    /// Whether the store has refused writes for `dead_after`. Clears only after the quiet time,
+    /// because a nearly full disk fails intermittently.
     fn is_stuck(&self) -> bool {
         self.refuses
             .is_some_and(|(since, last)| last >= since + self.options.membership.dead_after)

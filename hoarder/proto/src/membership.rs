@@ -100,7 +100,7 @@ struct Boot {
     counter: u64,
     heard: Moment,
     confirmed: bool,
-    /// Since when its beats come without a silence for which it would be called dead, and when the last one came.
+    /// The start of the current unbroken run of heartbeats.
     since: Moment,
     last_beat: Moment,
     beat: Option<Beat>,
@@ -110,7 +110,7 @@ struct Boot {
 
 #[derive(Debug, Default)]
 struct Member {
-    /// In the order in which they were first heard of.
+    /// In order of first sighting.
     boots: Vec<Boot>,
     probed: Option<Moment>,
 }
@@ -121,8 +121,8 @@ pub struct Membership {
     me: PeerId,
     boot: u64,
     options: MembershipOptions,
-    /// When this node started, stood still, or last had fewer than half of the members in view.
-    /// `None` once every member has been seen since.
+    /// When this node started, was paused, or last saw fewer than half of the members. `None` once
+    /// it has seen them all since.
     partial: Option<Moment>,
     known: BTreeMap<[u8; 32], PeerId>,
     members: BTreeMap<PeerId, Member>,
@@ -137,7 +137,7 @@ pub struct Membership {
     leaving: bool,
     /// This node itself was declared gone.
     forgotten: bool,
-    /// When another start of this node's own identity was last heard.
+    /// When another process with this node's identity was last seen.
     twin: Option<Moment>,
     /// When any other member was last heard.
     heard_any: Moment,
@@ -280,7 +280,7 @@ impl Membership {
         {
             return Heard::Old;
         }
-        // After the look at the counter: a replay costs no signature.
+        // Verify after the counter check, so that replays are cheap.
         if !beat.verify(verifier) {
             return Heard::Forged;
         }
@@ -291,8 +291,8 @@ impl Membership {
         }
         boot.last_beat = now;
         boot.beat = Some(beat);
-        // What a cut has held up comes all at once, and says nothing of who is there now: who was taken for dead has to go on for a while,
-        // or to answer a probe.
+        // Heartbeats delayed by a partition arrive in a burst and prove nothing. A dead member must
+        // keep sending them or respond to a probe.
         let goes_on = now < boot.heard + self.options.dead_after
             || now >= boot.since + self.options.suspect_after / 2;
         if !boot.confirmed || !goes_on {
@@ -396,7 +396,7 @@ impl Membership {
         let mut actions = Vec::new();
         for (peer, member) in &mut self.members {
             let silence = member.silence(now).filter(|_| !member.is_disconnected());
-            // Of two that start at the same moment each has to answer, or only one of them would be seen.
+            // Probe each of two concurrent boots, or the duplicate would go unnoticed.
             let beats = |boot: &Boot| now < boot.last_beat + self.options.suspect_after;
             let unconfirmed = member
                 .boots
@@ -420,8 +420,8 @@ impl Membership {
             let others: Vec<&PeerId> = helpers.iter().filter(|helper| *helper != peer).collect();
             let late = silence.is_none_or(|silence| silence >= self.options.indirect_after);
             if late && !others.is_empty() {
-                // Through several: one may not reach it either, or may itself be heard through others only. There is time for
-                // one try, and whoever is taken for dead now and then has its databases moved each time.
+                // Use several relays: there is time for only one attempt, any relay may be cut off
+                // too, and a false verdict moves databases.
                 let first = usize::try_from(random % others.len() as u64).unwrap_or(0);
                 let helpers = others
                     .iter()
@@ -684,7 +684,7 @@ impl Member {
         })
     }
 
-    /// The one start that is there; `None` when there is none, or more than one.
+    /// The live boot; `None` if there are none or several.
     fn current(&self, dead_after: Duration, now: Moment) -> Option<&Boot> {
         let mut present = self.present(dead_after, now);
         present.next().filter(|_| present.next().is_none())

@@ -288,7 +288,7 @@ impl Registry {
         read.ok().flatten()
     }
 
-    /// Changes what concerns one name, by which one database more or less may be there.
+    /// Applies a change to one name and updates the database count.
     fn counted(&mut self, name: &DatabaseName, change: impl FnOnce(&mut Self)) {
         let before = usize::from(self.current(name).is_some());
         change(self);

@@ -52,9 +52,9 @@ pub struct Call {
     tried: BTreeSet<PeerId>,
     /// The last member that timed out with its connection still open, and may yet execute the call.
     silent: Option<PeerId>,
-    /// Whom it was passed on to, and when that is taken for lost.
+    /// The holder that the call was forwarded to, and the attempt's deadline.
     sent: Option<(PeerId, Moment)>,
-    /// One of the attempts may have been carried out.
+    /// An earlier attempt may have committed.
     unknown: bool,
     /// The call is routed to this node.
     pub here: bool,
@@ -127,12 +127,13 @@ impl Calls {
             .by_request
             .get(&(database, request))
             .and_then(|call| self.open.get_mut(call));
-        // Only the very same: a retry that asks for more must not be content with less. The store knows its request id.
+        // Join only an identical call, since a retry may ask for more. The store deduplicates by
+        // request id.
         if let Some(call) =
             running.filter(|call| call.operation == operation || active(Mutation::FleetWeakerRetry))
         {
             call.origins.push(origin);
-            // The first one's patience must not end the second one's call.
+            // The first caller's deadline must not end the second caller's wait.
             call.deadline = call.deadline.max(deadline);
             return Begun::Joined;
         }
@@ -516,8 +517,8 @@ impl Call {
     }
 }
 
-/// Whom calls are passed on to first. It sticks to the holder that answered last, so that a caller reads what it has just
-/// written there, and moves on when that one fails: a member that hangs costs one call its patience, not each.
+/// Sticky routing. Calls prefer the latest responder, so a caller reads its own writes and a hung
+/// member delays only one call.
 #[derive(Debug, Default)]
 struct Choice {
     last: BTreeMap<DatabaseId, PeerId>,

@@ -22,7 +22,7 @@ impl Commits {
         self.waiting.entry(database).or_default().push(commit);
     }
 
-    /// The next group of each database of which none is being committed; then `done` follows.
+    /// Takes the next group of each database with no commit in progress. Call `done` afterwards.
     pub(super) fn begin(&mut self) -> Vec<(DatabaseId, Vec<Commit>)> {
         let mut groups = Vec::new();
         self.waiting.retain(|database, waiting| {

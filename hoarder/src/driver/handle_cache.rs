@@ -7,7 +7,7 @@ use crdt::DatabaseId;
 
 use crate::Moment;
 
-/// The databases that are open or on their way, at most `limit`, each with its handle and when it was last used.
+/// An LRU cache of at most `limit` database handles, including those being opened or closed.
 #[derive(Debug)]
 pub(super) struct Opened<H> {
     limit: usize,
@@ -16,7 +16,7 @@ pub(super) struct Opened<H> {
     ages: BTreeSet<(Moment, DatabaseId)>,
     opening: BTreeSet<DatabaseId>,
     closing: BTreeSet<DatabaseId>,
-    /// To be opened once there is room, in the order in which they were asked for.
+    /// Databases that wait for a slot, in request order.
     wanted: VecDeque<DatabaseId>,
     queued: BTreeSet<DatabaseId>,
 }
@@ -64,7 +64,7 @@ impl<H> Opened<H> {
             .map(|(database, _)| *database)
     }
 
-    /// Asks for a database to be opened, unless it is open or asked for already.
+    /// Queues a database for opening, unless it is open or queued.
     pub(super) fn want(&mut self, database: DatabaseId) {
         if !self.open.contains_key(&database)
             && !self.opening.contains(&database)
@@ -74,12 +74,12 @@ impl<H> Opened<H> {
         }
     }
 
-    /// The next one to be opened, if there is room; then `opened` or `failed` follows.
+    /// The next database to open, if a slot is free. Call `opened` or `failed` afterwards.
     pub(super) fn begin(&mut self) -> Option<DatabaseId> {
         if self.room() == 0 {
             return None;
         }
-        // One that is being closed has to be closed first.
+        // A close in progress must finish first.
         let at = self
             .wanted
             .iter()
@@ -109,14 +109,14 @@ impl<H> Opened<H> {
         self.closing.contains(database)
     }
 
-    /// How many more are to be closed, so that those that are wanted find room.
+    /// The number of evictions that the queued databases still need.
     pub(super) fn missing(&self) -> usize {
         self.wanted
             .len()
             .saturating_sub(self.room() + self.closing.len())
     }
 
-    /// The open one, with the time of its last use, that was not used for longest; or the next one after that.
+    /// The least recently used database after the given position, with its last use.
     pub(super) fn oldest(
         &self,
         after: Option<(Moment, DatabaseId)>,
@@ -125,7 +125,7 @@ impl<H> Opened<H> {
         self.ages.range((start, Bound::Unbounded)).next().copied()
     }
 
-    /// Takes the handle of one that is to be closed; then `closed` follows.
+    /// Takes a handle for closing. Call `closed` afterwards.
     pub(super) fn close(&mut self, database: &DatabaseId) -> Option<H> {
         let handle = self.take(database)?;
         self.closing.insert(*database);
@@ -136,7 +136,7 @@ impl<H> Opened<H> {
         self.closing.remove(database);
     }
 
-    /// Takes one out that is to be no more; the handle, if it was open.
+    /// Removes a database, and returns its handle if it was open.
     pub(super) fn remove(&mut self, database: &DatabaseId) -> Option<H> {
         if self.queued.remove(database) {
             self.wanted.retain(|wanted| wanted != database);

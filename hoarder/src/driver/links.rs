@@ -21,12 +21,12 @@ use crate::wire::{Frame, frame_len, header};
 
 /// The protocol between members.
 const FLEET: &str = "/kvdb/fleet/1";
-/// A member that takes no frame for this long is connected to anew.
+/// A stream that accepts no frame for this long is reopened.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a stream could not be opened.
 const REOPEN: Duration = Duration::from_millis(250);
 
-/// Frames that did not get to their member. Whoever needs an answer asks again.
+/// Counts dropped outbound frames. Requesters retry.
 #[derive(Debug, Default)]
 pub(crate) struct Lost {
     full: AtomicU64,
@@ -34,7 +34,7 @@ pub(crate) struct Lost {
 }
 
 impl Lost {
-    /// Because too many waited; because the member was not reached.
+    /// Frames dropped because the queue was full, and because the member was unreachable.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (
             self.full.load(Ordering::Relaxed),
@@ -47,10 +47,10 @@ impl Lost {
     }
 }
 
-/// A frame that waits, since when, and the room that it takes until it is written.
+/// A queued frame, its enqueue time and its share of the byte budget.
 type Waiting = (Bytes, Instant, OwnedSemaphorePermit);
 
-/// What waits for one member, bounded in frames and in bytes.
+/// One member's outbound queue, bounded in frames and bytes.
 #[derive(Debug)]
 struct Outbox {
     queue: mpsc::Sender<Waiting>,
@@ -91,7 +91,7 @@ pub(super) struct Links {
 }
 
 impl Links {
-    /// Accepts streams from members, and opens one to each when there is something to say.
+    /// Accepts members' streams. Outbound streams open on demand.
     pub(super) fn start(
         mut streams: Streams,
         members: BTreeSet<PeerId>,
@@ -168,7 +168,7 @@ impl Links {
     }
 }
 
-/// The next frame's bytes; `None` at the end of the stream, or at what is no frame.
+/// Reads a frame; `None` at the end of the stream or on invalid framing.
 pub(crate) async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Option<Bytes> {
     let mut head = [0; 4];
     stream.read_exact(&mut head).await.ok()?;
@@ -214,8 +214,8 @@ async fn read(peer: PeerId, mut stream: Stream, events: mpsc::Sender<Event>) {
     let _ = events.send(Event::Input(Box::new(Input::Down(peer)))).await;
 }
 
-/// Whether a frame has waited for so long that it is better lost. A call among them would be carried out long after its caller was
-/// told that nothing is known of it, over what he has written since.
+/// Whether a queued frame has expired. A late call could overwrite what its caller wrote after
+/// timing out.
 fn is_old(waited: Duration) -> bool {
     waited > WRITE_TIMEOUT
 }

@@ -26,7 +26,7 @@ pub(super) enum Deferred {
 }
 
 impl Driver {
-    /// Does it with the open database; waits for it to be opened if it is here and closed.
+    /// Runs the work, first opening the database if it is stored here and closed.
     pub(super) fn use_open(&mut self, database: DatabaseId, work: Deferred) {
         let now = self.now();
         if self.opened.touch(&database, now).is_none() && self.may_open(&database) {
@@ -52,7 +52,7 @@ impl Driver {
         }
     }
 
-    /// Has what waits to be committed committed. Whatever is not open here another holder may be able to.
+    /// Starts the queued group commits. Writes to a database that is not open are rerouted.
     pub(super) async fn commit(&mut self) {
         for (database, group) in self.commits.begin() {
             if let Some(open) = self.opened.get(&database) {
@@ -73,7 +73,7 @@ impl Driver {
         }
     }
 
-    /// What has waited too long for a database to be opened goes on without it: somebody else may have it open.
+    /// Fails work that waited too long for a database to open, so that another holder is tried.
     pub(super) fn give_up(&mut self) {
         let (now, mut late) = (self.now(), Vec::new());
         self.waiting.retain(|database, works| {
@@ -89,14 +89,14 @@ impl Driver {
         }
     }
 
-    /// Whether it is here, and not being let go of.
+    /// Whether the database is stored here and is neither frozen nor being handed off.
     fn may_open(&self, database: &DatabaseId) -> bool {
         let still = self.controller.stands_still(database)
             || self.controller.readiness(database) == Readiness::Leaving;
         self.controller.has_data(database) && !still
     }
 
-    /// Another member asks for a database, or this node is to catch up in it.
+    /// Opens a database so that it can replicate.
     pub(super) fn wake(&mut self, database: DatabaseId) {
         if self.opened.get(&database).is_none() && self.may_open(&database) {
             self.opened.want(database);
@@ -104,7 +104,7 @@ impl Driver {
         }
     }
 
-    /// Opens what is wanted while there is room, and makes room.
+    /// Opens queued databases and evicts idle ones to free slots.
     pub(super) fn turn_over(&mut self) {
         while let Some(database) = self.opened.begin() {
             match self.controller.registry().live(&database) {
@@ -133,7 +133,7 @@ impl Driver {
         self.room.set_open(self.opened.len());
     }
 
-    /// Nobody at this node uses it, and no live member lacks something of it.
+    /// Whether the database is unused and no live member lags in it.
     fn is_idle(&self, database: &DatabaseId) -> bool {
         let held = self
             .opened
@@ -145,7 +145,7 @@ impl Driver {
     }
 
     fn close(&mut self, database: DatabaseId) {
-        // A member that is away is told once it is back.
+        // Reopen the database when the absent member returns.
         if self.controller.lacking(&database).next().is_some() {
             self.owed.insert(database);
         }
@@ -166,7 +166,7 @@ impl Driver {
         self.opened.closed(&database);
         self.room.count_closed();
         if let Some(vv) = vv {
-            // What came between the look and the closing is here too, and to be asked for.
+            // Blocks may have arrived between the idle check and the close.
             self.stored(database, vv).await;
         }
         if let Some(number) = self.freezing.remove(&database) {
@@ -198,7 +198,7 @@ impl Driver {
         self.turn_over();
     }
 
-    /// Members that lack something, and do not have the database open with this node, are asked to open it.
+    /// Asks lagging members that are not replicating the database to open it.
     pub(super) fn wake_others(&mut self, database: DatabaseId, connected: &[PeerId]) {
         let now = self.now();
         let lacking: Vec<PeerId> = self
@@ -211,7 +211,7 @@ impl Driver {
             self.behind.remove(&database);
             return;
         }
-        // Looked at again with the next tick, should this be lost.
+        // The next tick repeats the request if it is lost.
         self.behind.insert(database);
         for peer in lacking.into_iter().filter(|peer| !connected.contains(peer)) {
             let woken = self.woken.get(&(database, peer));
@@ -223,8 +223,7 @@ impl Driver {
         }
     }
 
-    /// What is to be open although nobody asks for it: what this node still has to catch up in, and what a member lacks that
-    /// is back.
+    /// Opens the databases in which this node or a returning member must catch up.
     pub(super) fn want_again(&mut self) {
         let back = self
             .owed

@@ -15,7 +15,7 @@ pub(super) type Record = (Key, Option<Bytes>);
 #[derive(Debug)]
 pub(super) struct Records {
     registry: Database,
-    /// None before the first look, and after a failure: then all is listed.
+    /// `None` at first and after a failure, which causes a full scan.
     follower: Option<Follower>,
     told: BTreeMap<Key, Bytes>,
 }
@@ -73,7 +73,7 @@ impl Records {
             .collect())
     }
 
-    /// Whether it is different from what was told.
+    /// Records a value; returns whether it changed.
     fn tell(&mut self, key: &Key, value: Option<&Bytes>) -> bool {
         if self.told.get(key) == value {
             return false;
@@ -93,7 +93,7 @@ fn look(registry: &Database, follower: Option<Follower>) -> Result<(Follower, Fo
             return Ok((follower, Found::Changes(changes)));
         }
     }
-    // Followed first, so that nothing is missed between the two.
+    // Follow before scanning, so that no change is missed.
     let follower = registry.follow(Prefix::root())?;
     Ok((follower, Found::All(list_all(registry)?)))
 }
@@ -101,7 +101,7 @@ fn look(registry: &Database, follower: Option<Follower>) -> Result<(Follower, Fo
 /// `None` if all is to be listed again.
 fn record(change: WatchChange) -> Option<Record> {
     match change {
-        // What is too long to be told is too long for a record: it is refused as any other rubbish.
+        // A value too large for an event is too large for a record, and is rejected as invalid.
         WatchChange::Put(put) => Some((put.key, Some(put.value.unwrap_or_default()))),
         WatchChange::Deleted(key) => Some((key, None)),
         WatchChange::Listed | WatchChange::Reset => None,

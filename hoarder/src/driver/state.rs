@@ -9,10 +9,10 @@ use crate::StoreId;
 const FILE: &str = "fleet.state";
 const MAX_BYTES: u64 = 256;
 
-/// Behind name and count while the node drains.
+/// Follows the id and count while the node drains.
 const DRAINING: &str = " draining";
 
-/// The store's name, how often it was opened, and whether the node drains.
+/// The store id, its open count and the drain flag.
 #[derive(Debug, Clone)]
 pub(super) struct State {
     path: PathBuf,
@@ -60,7 +60,8 @@ impl State {
     pub(super) async fn renew(&mut self, store: StoreId) {
         (self.store, self.opening) = (store, 1);
         if let Err(error) = self.keep().await {
-            // The next start finds the old name, which the registry does not know any more: it joins from nothing again.
+            // The next start finds an id that the registry no longer has, and catches up as if
+            // empty.
             tracing::error!(%error, "cannot persist the new store id");
         }
     }

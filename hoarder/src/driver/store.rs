@@ -23,7 +23,7 @@ use crate::wire::{Code, Get, Refusal, decode_ops, encode_entry, encode_outcomes}
 /// Pause after the store has failed.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The node's identity, as far as signing goes.
+/// Signs with the node's identity.
 pub(super) struct NodeSigner(pub(super) Arc<dyn Signer + Send + Sync>);
 
 impl Signer for NodeSigner {
@@ -57,12 +57,12 @@ pub(super) fn list_all(database: &Database) -> Result<BTreeMap<Key, Bytes>, Read
 fn tell(events: mpsc::Sender<Event>, answer: impl Future<Output = Input> + Send + 'static) {
     tokio::spawn(async move {
         let input = answer.await;
-        // The driver being gone is the end of everything.
+        // Fails only if the driver has stopped.
         let _ = events.send(Event::Input(Box::new(input))).await;
     });
 }
 
-/// Opens a database, making it if it is not there. An older generation that is here was dropped, or there were no newer one.
+/// Opens or creates a database. Any older local generation must have been dropped.
 pub(super) fn open(
     node: Node,
     place: (DatabaseId, DatabaseName, u64),
@@ -92,7 +92,7 @@ pub(super) fn open(
     });
 }
 
-/// Deletes what is here of one generation of a database, and says so when it is unlinked on disk.
+/// Deletes the local copy of one generation, and reports when the deletion is durable.
 pub(super) fn destroy(
     node: Node,
     place: (DatabaseName, u64, DatabaseId),
@@ -125,7 +125,7 @@ pub(super) fn destroy(
     });
 }
 
-/// Says how much room there is for each of these. Of what cannot be measured nothing is said.
+/// Reports the free space for each database whose disk can be measured.
 pub(super) fn measure(
     node: Node,
     databases: Vec<(DatabaseId, DatabaseName)>,
@@ -142,7 +142,7 @@ pub(super) fn measure(
                     continue;
                 }
             };
-            // The driver being gone is the end of everything.
+            // Fails only if the driver has stopped.
             if told.is_err() {
                 return;
             }
@@ -187,8 +187,7 @@ pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sende
                     let batch = ops
                         .into_iter()
                         .fold(Batch::new(), |batch, op| batch.op(op.into()));
-                    // The other holders receive it and bring it to their disks while this one does: a confirmation takes one
-                    // sync, not two.
+                    // The block replicates during the local fsync, so the holders' fsyncs overlap.
                     batches.push(
                         batch
                             .request(request)
@@ -218,7 +217,7 @@ pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sende
             };
             answers.push(objection.unwrap_or_else(|| answer(&database, call, written)));
         }
-        // The driver being gone is the end of everything.
+        // Fails only if the driver has stopped.
         let _ = events.send(Event::Committed(database.id(), answers)).await;
     });
 }

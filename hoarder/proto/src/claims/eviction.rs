@@ -21,7 +21,7 @@ pub struct Burial {
     change: u64,
     /// The members whose claims are to go.
     gone: BTreeSet<PeerId>,
-    /// What the claimants that can be reached have, and with how many holders they confirm.
+    /// Each reachable claimant's version vector and the number of holders it confirms with.
     reports: BTreeMap<PeerId, (VersionVector, u8)>,
     reachable: BTreeSet<PeerId>,
     asked: bool,
@@ -115,7 +115,7 @@ impl Burial {
             .iter()
             .filter(|peer| claims.contains_key(peer))
             .count();
-        // A claimant that has come since was not asked.
+        // A claimant that joined after the round began has not reported.
         let all_asked = claims
             .keys()
             .filter(|peer| live.contains(peer))

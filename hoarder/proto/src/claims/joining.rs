@@ -10,16 +10,16 @@ use super::{Context, Holding, Phase, Want};
 use crate::registry::{Claim, ClaimState};
 use crate::wire::Report;
 
-/// How far a joiner has come. The stages follow each other; each begins only when the one before is done.
+/// A joiner's progress. The stages run strictly in order.
 #[derive(Debug)]
 pub(super) enum Joining {
-    /// The claim is to be durable with more than half of the members.
+    /// Waiting for a majority to store the claim.
     Claiming,
-    /// The registry is to be compared with at least half of them; the number of the first comparison that counts.
+    /// Waiting for a registry sync with at least this round number.
     Comparing(u64),
     /// What enough others have is to be here.
     Gathering,
-    /// Ready for the first time on this store: that is to be durable with more than half.
+    /// Waiting for a majority to record this store's first readiness.
     Announcing,
 }
 
@@ -41,7 +41,7 @@ impl Holding {
         }
         let next = match joining {
             Joining::Claiming => self.claiming(context, own, wants),
-            // Removed meanwhile: whether there is to be one again is decided as at the beginning, on a whole view.
+            // The claim was removed; start over once the view has settled.
             _ if own.is_none() => Some(Phase::Idle),
             _ if own.is_some_and(|claim| claim.store != context.store) => {
                 Some(Phase::Joining(Joining::Claiming))
@@ -67,7 +67,7 @@ impl Holding {
         changed
     }
 
-    /// A joiner that nobody wants any more and that was never ready anywhere.
+    /// Whether placement no longer selects this joiner and it has never been ready.
     fn gives_up(&self, context: &Context<'_>, own: Option<&Claim>) -> bool {
         let creator = context
             .settings
@@ -91,15 +91,15 @@ impl Holding {
         own: Option<&Claim>,
         wants: &mut Vec<Want>,
     ) -> Option<Phase> {
-        // Ready by its claim, and nothing is here: the data were damaged. Nobody may count on what was here, this node neither.
+        // A ready claim without data means corruption, so no member may count this copy.
         let emptied = !self.open && own.is_some_and(|claim| claim.was_ready);
         let standing = own
             .filter(|claim| claim.store == context.store && claim.state != ClaimState::Leaving)
             .filter(|_| !emptied);
         match standing {
-            // A claim is marked ready only when more than half know that it was ready.
+            // A claim becomes ready only after a majority has recorded `was_ready`.
             Some(claim) if claim.state == ClaimState::Ready || context.claim_durable => {
-                // Not before: acknowledgements of a new store must not be taken for those of the old one.
+                // Opening earlier could attribute a new store's acknowledgements to the old store.
                 if !self.open {
                     self.open = true;
                     wants.push(Want::Open);
@@ -107,9 +107,9 @@ impl Holding {
                 Some(Phase::Joining(Joining::Comparing(context.next_comparison)))
             }
             Some(_) => None,
-            // What is known here may be old: this node may have let go of it since, or others may have removed its claim.
+            // The local registry may be stale: the claim may have been released or evicted.
             None if context.compared == 0 => None,
-            // Removed by others before this node knew: right after a start it knows too little to claim anew.
+            // The claim was evicted, and the view is too incomplete to claim again.
             None if own.is_none() && !context.may_move => Some(Phase::Idle),
             None => {
                 let was_ready = !emptied
@@ -135,8 +135,8 @@ impl Holding {
     ) -> Option<Phase> {
         let own = own?;
         let since = *self.gathering_since.get_or_insert(context.now);
-        // Whoever is there is waited for a while, also by one that has enough in itself: others may know that it should have more.
-        // Who is there is known once the view is whole: nobody waits for the dead then.
+        // Wait briefly for all live claimants even with a quorum, since they may reveal a rollback.
+        // Dead members are skipped once the view has settled.
         let patient = context.now < since + 2 * context.options.ask_again;
         let awaited = |(peer, claim): (&PeerId, &Claim)| {
             let there = context.live.contains(peer) || !context.may_move;
@@ -177,7 +177,7 @@ impl Holding {
         None
     }
 
-    /// Whether every confirmed write must be here.
+    /// Whether this replica is known to have every confirmed write.
     fn has_enough(&self, context: &Context<'_>, own: &Claim) -> bool {
         let Some(settings) = context.settings else {
             return false;
@@ -204,8 +204,9 @@ impl Holding {
         covers(&self.reports, peer, claim, durable)
     }
 
-    /// Of two that made one name at once, only the one whose settings stand may be the first; and only once each other that
-    /// may have taken itself for the first has said that it did not, and that it knows better now.
+    /// After concurrent creations of one name, only the creator whose settings won may be the first
+    /// holder, and only once every rival has confirmed that it was not first and has seen those
+    /// settings.
     fn others_yield(&self, context: &Context<'_>) -> bool {
         let yields = |report: &Report| !report.was_ready && report.creator == Some(context.me);
         context
@@ -243,7 +244,7 @@ pub(crate) fn read_quorum(claims: &BTreeMap<PeerId, Claim>, least: u8) -> usize 
     (ever + 1).saturating_sub(usize::from(least)).max(1)
 }
 
-/// Whether this member still has the store on which it was ready, and all that it has there is here.
+/// Whether the member still has the store it was ready on, and this replica covers it.
 fn covers(
     reports: &BTreeMap<PeerId, Option<Report>>,
     peer: &PeerId,
@@ -259,12 +260,11 @@ fn covers(
     })
 }
 
-/// First more than half are to know that it was ready, then it says that it is.
+/// Waits for a majority to record `was_ready`, then marks the claim ready.
 fn announcing(context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> Option<Phase> {
     let own = own?;
     if !own.was_ready {
-        // Nothing is being written, and the claim does not say it: the registry has refused it. Meanwhile the others may have
-        // confirmed more.
+        // The registry write failed, and other holders may have confirmed more writes since.
         return context
             .claim_durable
             .then_some(Phase::Joining(Joining::Comparing(context.next_comparison)));

@@ -16,7 +16,7 @@ use crate::wire::{Cover, CoverAnswer, Purpose, Verdict};
 pub(super) struct Leaving {
     /// When it began, or will be tried anew.
     started: Moment,
-    /// Drawn when the question is first asked; an answer to another one says nothing.
+    /// A random id that matches responses to this attempt.
     attempt: Option<u64>,
     asked: Moment,
     attempts: u32,
@@ -54,7 +54,7 @@ impl Leaving {
 }
 
 impl Holding {
-    /// One pass of one that lets go; whether the phase has changed.
+    /// One step of a hand-off; returns whether the phase changed.
     pub(super) fn leave(
         &mut self,
         context: &Context<'_>,
@@ -70,7 +70,7 @@ impl Holding {
             usize::from(context.holders)
         };
         let others = ready_others(context);
-        // Who has lost its claim meanwhile is no holder any more, whatever it said.
+        // Ignore confirmations from members that have since lost their claims.
         let yes = leaving
             .yes
             .iter()
@@ -83,7 +83,7 @@ impl Holding {
             self.phase = Phase::Unclaiming;
             return true;
         }
-        // Of two that leave at once the one of higher rank stays.
+        // If two holders leave at once, the higher-ranked one stays.
         let outranks = leaving.going_too.iter().any(|peer| context.me < *peer);
         let tired = context.now >= leaving.started + context.options.leave_attempt;
         if tired {
@@ -130,7 +130,7 @@ impl Holding {
         false
     }
 
-    /// It is wanted after all, or nobody takes over: it has missed what was confirmed meanwhile, so it joins again.
+    /// Abandons the hand-off. The holder missed writes while frozen, so it joins again.
     fn stay(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
         wants.push(Want::Thaw);
         // A new quiet time before the next try.

@@ -83,7 +83,7 @@ impl Controller {
                 .filter(|durability| *durability == Durability::Local);
         }
         if self.registry.live(&database).is_none() {
-            // Unknown here may only mean that the registry has not brought it yet; dropped is dropped.
+            // An unknown database may not have replicated here yet; only a drop is final.
             let code = if self.registry.is_dropped(&database) || self.store_checked {
                 Code::NoDatabase
             } else {
@@ -110,7 +110,7 @@ impl Controller {
 
     pub(super) fn route(&mut self, number: u64, now: Moment) {
         if !self.is_member() {
-            // The others would not take it, and what is here grows old.
+            // The members would reject this node's calls, and its copies are stale.
             return self.finish(number, Code::NotReady, Answer::plain(self.me, NOTHING));
         }
         let Some(call) = self.calls.get(number) else {
@@ -172,7 +172,7 @@ impl Controller {
         let frame = Frame::Call {
             call: number,
             epoch: self.epoch,
-            // Its answer is to be here before this node's own patience ends: it says more than that none came.
+            // Leave time for the holder's response, which is more informative than a timeout.
             deadline_ms: left(
                 call.deadline
                     .saturating_sub(WAY_BACK.min(call.deadline.saturating_sub(now) / 4)),
@@ -319,8 +319,7 @@ impl Controller {
         );
     }
 
-    /// Whether a member with a claim is gone: its claims stand for a while, and it confirms nothing. But who was there a moment ago
-    /// may be back in time.
+    /// Whether a claimant has been dead too long to be expected to confirm a write.
     fn is_gone(&self, peer: &PeerId, now: Moment) -> bool {
         let grace = self.options.membership.suspect_after + self.options.beat_interval;
         self.dead_since
@@ -346,7 +345,8 @@ impl Controller {
             .count()
     }
 
-    /// How many more will be able to unless something happens. While fewer than half of the members are there nobody becomes a holder.
+    /// The number of additional holders expected to become able to confirm. No member can join
+    /// while fewer than half are live.
     fn prospects(&self, database: &DatabaseId, now: Moment) -> usize {
         if self.membership.is_frozen() {
             return 0;
@@ -391,7 +391,7 @@ impl Controller {
         })
     }
 
-    /// The write is in the store; whether on disk, `Durable` says.
+    /// The write is committed; `Durable` reports when it is on disk.
     pub(super) fn committed(&mut self, number: u64, dot: Dot, payload: Bytes, now: Moment) {
         let Some(call) = self.calls.get(number) else {
             return;
@@ -422,7 +422,7 @@ impl Controller {
         self.calls.waits(number, now);
         self.barrier
             .wait(database, dot, number, durability, deadline, agreement);
-        // Else the acknowledgement that covers it lets it go, with all others.
+        // Otherwise a later acknowledgement releases the write.
         if self
             .barrier
             .acked(&database, &self.me)
@@ -456,8 +456,8 @@ impl Controller {
         self.settle(database);
     }
 
-    /// The store has answered a read, or refused a write. What was read where this node is no ready holder any more may lack what
-    /// was confirmed since: who did not allow that is served elsewhere.
+    /// Handles a read result or a refused write. If this node lost readiness during the read, the
+    /// call is rerouted unless it allows stale data.
     pub(super) fn answered(&mut self, number: u64, code: Code, payload: Bytes, now: Moment) {
         let Some(call) = self.calls.get(number) else {
             return;
@@ -518,8 +518,8 @@ impl Controller {
             .asked = now;
     }
 
-    /// Asks again whoever is to agree to conditional writes that still wait: a frame may be lost, and who was not ready may be
-    /// by now.
+    /// Repeats agreement requests for waiting conditional writes: a frame may be lost, or a holder
+    /// may have become ready.
     pub(super) fn ask_again_to_agree(&mut self, now: Moment) {
         // A write of a term that has ended cannot be retried until the remaining holders have responded.
         let current =
@@ -543,7 +543,7 @@ impl Controller {
         }
     }
 
-    /// Lets go what the acknowledgements cover by now.
+    /// Completes the writes that the acknowledgements now cover.
     pub(super) fn settle(&mut self, database: DatabaseId) {
         if self.barrier.waiting(&database) == 0 {
             return;
@@ -599,7 +599,7 @@ impl Controller {
         self.finish(number, code, answer);
     }
 
-    /// Ends what has come to its deadline, and passes on anew what was passed on in vain.
+    /// Fails calls at their deadline and reroutes forwarded calls that timed out.
     pub(super) fn expire(&mut self, now: Moment) {
         let (registry, this) = (&self.registry, &self.me);
         let ready = |database: &DatabaseId| {
@@ -637,7 +637,7 @@ impl Controller {
         self.changes_on(now);
     }
 
-    /// An answer of a member to which a call was passed on.
+    /// Handles the response to a forwarded call.
     pub(super) fn replied(
         &mut self,
         from: PeerId,
@@ -663,7 +663,7 @@ impl Controller {
         let Some(call) = self.calls.get(number) else {
             return;
         };
-        // An earlier attempt may have been carried out where nobody has answered: it is not said that nothing was written.
+        // An unanswered earlier attempt may have committed, so the outcome is unknown.
         let unknown = code.is_unwritten()
             && self.calls.was_broken(number)
             && matches!(call.operation, Operation::Write { .. });

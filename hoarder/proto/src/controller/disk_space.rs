@@ -18,7 +18,7 @@ use crate::registry::{declined_key, encode_number};
 pub(super) struct Declined {
     /// When the registry was last asked to change its record.
     written: Option<Moment>,
-    /// How much room there was when nothing of it was left, and when that was.
+    /// The free bytes after the copy was deleted, and when they were measured.
     left: Option<(u64, Moment)>,
 }
 
@@ -45,12 +45,12 @@ impl Controller {
             .is_some_and(|state| state.merging != Merging::Running)
     }
 
-    /// Whether this node has said that it has no room for a database.
+    /// Whether this node has declined the database for lack of space.
     pub(super) fn declines(&self, database: &DatabaseId) -> bool {
         self.registry.declined(database).contains(&self.me)
     }
 
-    /// Whether this node joins a database that it never held, and that another one serves.
+    /// Whether this node is joining a database that it never held and another member serves.
     fn is_newcomer(&self, database: &DatabaseId) -> bool {
         let claim = self.registry.claims(database).get(&self.me);
         let joins = self
@@ -62,7 +62,7 @@ impl Controller {
             && self.serving(database).iter().any(|peer| *peer != self.me)
     }
 
-    /// Whether it is joined, and stands still until there is room.
+    /// Whether the join is paused until space is free.
     pub(super) fn is_paused(&self, database: &DatabaseId) -> bool {
         self.stands_still(database)
             && self
@@ -71,7 +71,7 @@ impl Controller {
                 .is_some_and(Holding::is_joining)
     }
 
-    /// So many bytes are free on the disk on which a database is, or would be.
+    /// Handles a free-space measurement of the database's disk.
     pub(super) fn room(&mut self, database: DatabaseId, free: u64, now: Moment) {
         let (short, declines, joins) = (
             free < self.options.reserve,
@@ -87,7 +87,7 @@ impl Controller {
         if declines {
             return self.reconsider(database, free, now);
         }
-        // One at a time: once it is gone there may be room for the others.
+        // Decline one database at a time, since deleting it may free enough for the rest.
         let going = self
             .registry
             .declined_by(&self.me)
@@ -97,12 +97,13 @@ impl Controller {
         }
     }
 
-    /// Once there is clearly more room than it did not fit into, or after a long time, in which it may have become smaller; and once
-    /// after each start, before which the disk may have been exchanged.
+    /// Retries a declined database when there is clearly more space, after a long time (it may have
+    /// shrunk), and after each start (the disk may be new).
     fn reconsider(&mut self, database: DatabaseId, free: u64, now: Moment) {
         let dropped = self.registry.live(&database).is_none();
         if self.has_data(&database) && !dropped {
-            // It had said so just before it became a holder, and nobody could take over: now there is room for what it holds.
+            // This node declined just before becoming ready and no member took over; the database
+            // now fits.
             if free >= self.options.reserve && self.readiness(&database) == Readiness::Ready {
                 self.decline(database, false, now);
             }

@@ -129,7 +129,7 @@ impl Controller {
             .live(&database)
             .filter(|_| self.awaits_raise(&database));
         if let Some(live) = live.filter(|live| burial.may_raise(claims, live.settings)) {
-            // Not into the settings: an operator may be changing them at another member.
+            // A separate record cannot overwrite a concurrent settings change.
             changes.extend(
                 raised_key(&database).map(|key| (key, Some(encode_number(live.settings.change)))),
             );

@@ -42,7 +42,7 @@ impl Controller {
         }
         self.log_readiness(database, now);
         if before != self.readiness(&database) {
-            // Who waited for it to be ready, or must look for another now.
+            // Waiting calls can now proceed or must be rerouted.
             self.reconcile.want(database);
         }
         self.review_term(database);
@@ -68,7 +68,7 @@ impl Controller {
         let desired = self.desired(&database);
         let claims = self.registry.claims(&database);
         let durable = self.own(&database);
-        // One whose store takes no writes can neither take over nor let go.
+        // A member whose store refuses writes can neither join nor hand off.
         let able = |peer: &&PeerId| {
             !self
                 .membership
@@ -89,19 +89,20 @@ impl Controller {
         let declines = self.declines(&database);
         let mut options = self.options.claims;
         if self.draining || declines {
-            // An operator's word is no view that may change again in a moment, and a disk without room has no time.
+            // A drain is deliberate and a full disk is urgent, so skip the quiet time.
             options.quiet_time = Moment::ZERO;
         }
         let mut holders = self.holders_of(&database);
         if declines && claims.get(&self.me).is_none_or(|claim| !claim.ever_ready) {
-            // It never held it: what has come is to be with all who serve, and not to wait for another who has room.
+            // This node never held the database, so it hands off to the current holders without
+            // waiting for a replacement.
             let serves = |(peer, claim): &(&PeerId, &Claim)| {
                 **peer != self.me && claim.state == ClaimState::Ready && able.contains(peer)
             };
             let serving = claims.iter().filter(serves).count();
             holders = holders.min(u8::try_from(serving).unwrap_or(u8::MAX)).max(1);
         }
-        // What is merged here no more grows old. Alone it is still better than nothing.
+        // A replica that cannot merge goes stale, so it serves only if no other can.
         let relieved = self.is_stuck()
             && self
                 .serving(&database)
@@ -143,7 +144,8 @@ impl Controller {
             random,
         };
         if live.is_none() && !self.registry.is_dropped(&database) {
-            // Not of the fleet, or its record has not come yet, or this version cannot read it: what is here stays as it is.
+            // The database is private, or its record is missing or unreadable: leave the data
+            // alone.
             return Vec::new();
         }
         let state = self.databases.entry(database);
@@ -223,7 +225,7 @@ impl Controller {
         }
     }
 
-    /// Keeps the sets by which the work is bounded and timed.
+    /// Updates the indexes that bound and schedule work.
     fn index(&mut self, database: DatabaseId) {
         if self
             .databases
@@ -235,7 +237,7 @@ impl Controller {
         }
         let desired = self.desired(&database).contains(&self.me);
         self.databases.index(database, desired);
-        // One with each look: it takes the room, or the next one is looked at after it.
+        // Wake one waiter per step; if it does not take the slot, its step wakes the next.
         let to_join = if self.databases.joins() < self.options.max_joining {
             self.databases.to_join.pop_first()
         } else {
@@ -252,7 +254,7 @@ impl Controller {
             .for_each(|database| self.reconcile.want(database));
     }
 
-    /// Answers who asked whether this node covers something, as far as it can be answered now.
+    /// Responds to the deferred coverage requests that can now be decided.
     pub(super) fn answer_questions(&mut self, database: DatabaseId) {
         let waiting = std::mem::take(&mut self.databases.entry(database).questions);
         let durable = self.own(&database);
@@ -293,7 +295,7 @@ impl Controller {
         self.databases.entry(database).questions = left;
     }
 
-    /// A claim or the settings have changed: whoever counts what others have asks them once more.
+    /// Requests fresh reports after a claim or the settings changed.
     pub(super) fn ask_anew(&mut self, database: &DatabaseId) {
         let state = self.databases.entry(*database);
         state.holding.ask_anew();

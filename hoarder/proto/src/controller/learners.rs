@@ -18,12 +18,12 @@ use crate::limits::MAX_MEMBERS;
 use crate::membership::public_key;
 use crate::registry::{PROTOCOL_LEVEL, encode_number, majority, member_key};
 
-/// Members of which not everybody may know yet.
+/// Added members that some existing members may not know yet.
 #[derive(Debug, Default)]
 pub(super) struct Newcomers {
-    /// The registry as it was here when this node heard of each.
+    /// The registry state when this node learned of each member.
     marks: BTreeMap<PeerId, VersionVector>,
-    /// The write that says of some that everybody knows them.
+    /// The registry write that marks members as known to all.
     writing: Option<u64>,
 }
 
@@ -99,7 +99,7 @@ impl Controller {
         self.membership.set_learners(learners);
     }
 
-    /// Says of whom all the others know by now; the first live member does it.
+    /// Marks the added members that all others now know. Only the first live member does this.
     pub(super) fn settle_newcomers(&mut self) {
         if self.newcomers.marks.is_empty()
             || self.newcomers.writing.is_some()
@@ -122,7 +122,8 @@ impl Controller {
         }
     }
 
-    /// Whether more than half of those who were members before the newest know this: enough for whoever is to tell the newest to come.
+    /// Whether a majority of the earlier members has this registry state, so that the new member
+    /// may start.
     pub(super) fn is_known_to_old(&self, mark: &VersionVector) -> bool {
         self.has_with_old(majority, mark)
     }

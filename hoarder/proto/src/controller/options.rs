@@ -112,7 +112,7 @@ impl Options {
         }
         let (detector, claims, instant) =
             (&self.membership, &self.claims, Duration::from_millis(1));
-        // Each longer than the one before: at least one beat may be late before anybody is suspected.
+        // The timeouts must increase, and one late heartbeat must not cause suspicion.
         for (name, value, least) in [
             ("beat_interval", self.beat_interval, instant),
             (

@@ -108,7 +108,7 @@ pub enum RecordError {
     Unconfirmed,
 }
 
-/// A change on its way, or another answer that waits for the other members.
+/// A registry change or response that waits for other members.
 #[derive(Debug)]
 pub(super) struct Change {
     token: u64,
@@ -120,9 +120,9 @@ pub(super) struct Change {
 /// When it is told what a change has come to.
 #[derive(Debug)]
 enum Until {
-    /// It is written here; then it is to be durable.
+    /// The local write completes; replication follows.
     Written,
-    /// More than half of the members have this on disk.
+    /// A majority has this state on disk.
     Durable(VersionVector),
     /// This comparison of the registry is done.
     Compared(u64),
@@ -150,7 +150,7 @@ impl Controller {
         }
     }
 
-    /// A member that speaks of another store has lost what it acknowledged of the registry on the one before.
+    /// A new store id invalidates the member's registry acknowledgements.
     fn store_of(&mut self, peer: PeerId) {
         let store = self.registry.store(&peer).map(|record| record.store);
         let before = self.replicas.store(self.registry_id, peer);
@@ -173,7 +173,7 @@ impl Controller {
         self.ask_anew(&database);
         self.update_sizes(database);
         self.note_trusted_claim(database);
-        // A member that speaks of another store, or whose claim went, does not have what it acknowledged before.
+        // A new store id or a removed claim invalidates the member's acknowledgements.
         let claims = self.registry.claims(&database);
         let stands = |peer: &PeerId, store: &StoreId| {
             claims
@@ -386,8 +386,8 @@ impl Controller {
         self.out.push(Output::Record(token, Err(error)));
     }
 
-    /// Refuses what is so already, once more than half of the members know that it is so: this may be the retry of a change that
-    /// was not confirmed. Which block says so is not known here; all that is merged covers it.
+    /// Rejects a change that is already in effect, but only once a majority has the merged
+    /// registry: this may be the retry of an unconfirmed change.
     fn refuse_done(&mut self, token: u64, error: RecordError, deadline: Moment) {
         self.answer_known(token, Err(error), deadline);
     }
@@ -418,8 +418,8 @@ impl Controller {
         self.refuse(token, RecordError::NotThere);
     }
 
-    /// Compares the registry from now on. What was confirmed is with more than half of the members, and so with one of those that it
-    /// is compared with.
+    /// Starts a registry sync. Its members intersect every majority, so it finds all confirmed
+    /// changes.
     pub(super) fn compare(&mut self, token: u64, deadline: Moment) {
         let (number, comparison) = (self.id(), self.comparisons.next());
         let (outcome, until) = (Ok(RecordDone::Compared), Until::Compared(comparison));
@@ -529,15 +529,16 @@ impl Controller {
         let mut least = live.least;
         let mut removed = Vec::new();
         if holders < live.settings.holders {
-            // Of those that have a confirmed write each one that is gone for good may have been one. Its claim goes at once: that of
-            // any other is removed once enough hold the database, and there may not be so many members any more.
+            // Each forgotten holder may have had a copy of a confirmed write. Its claim is removed
+            // at once, because too few members may remain for a normal eviction.
             let lost = gone.iter().filter(|(_, claim)| claim.ever_ready).count();
             least = least.saturating_sub(u8::try_from(lost).unwrap_or(u8::MAX));
             removed = gone
                 .iter()
                 .filter_map(|(peer, _)| claim_key(&id, peer))
                 .collect();
-            // With fewer holders, what a member lost with its disk could be all there was: not while one recovers from that, or is away.
+            // Do not reduce the holders while one is offline or recovering: its lost disk could
+            // then count as a whole quorum.
             if least == 0
                 || members.iter().any(|(peer, claim)| {
                     !alive.contains(peer) || claim.ever_ready != claim.was_ready
@@ -546,7 +547,7 @@ impl Controller {
                 return self.refuse(token, RecordError::Away);
             }
         }
-        // Who asked for all holders goes on asking for all.
+        // A durability that required all holders continues to require all.
         let kept = match live.settings.durability {
             Durability::Require(k) if k == live.settings.holders => Durability::Require(holders),
             Durability::Prefer(k) if k == live.settings.holders => Durability::Prefer(holders),

@@ -13,7 +13,8 @@ use crate::limits::DEAD_AFTER;
 use crate::registry::{PROTOCOL_LEVEL, StoreRecord, encode_number, half, protocol_key, store_key};
 use crate::wire::{Frame, Report};
 
-/// Comparisons have numbers, so that whoever needs one can say from which on it counts.
+/// Registry sync rounds. They are numbered so that a waiter can require a round that starts after
+/// it.
 #[derive(Debug, Default)]
 pub(super) struct Comparisons {
     /// The last one that is finished.
@@ -30,7 +31,7 @@ struct Running {
     number: u64,
     started: Moment,
     asked: Option<Moment>,
-    /// What the others have on disk, and whether their store has been in the fleet before.
+    /// Each member's durable registry state, and whether its store is registered.
     answers: BTreeMap<PeerId, (VersionVector, bool)>,
 }
 
@@ -56,7 +57,7 @@ impl Comparisons {
 }
 
 impl Controller {
-    /// Begins or goes on with a comparison, if somebody needs one.
+    /// Starts or continues a round if one is needed.
     pub(super) fn compare_on(&mut self, now: Moment) {
         if !self.store_checked {
             self.comparisons.want(1);
@@ -118,9 +119,9 @@ impl Controller {
         self.compared(now);
     }
 
-    /// Whether the running comparison is finished: half of the members, counting only those whose store has been in the fleet
-    /// before, since an empty one knows nothing; or all of them, which is how a fleet begins. Everybody who is live is waited
-    /// for a while, so that one registry that is older than it should be is made good by the others.
+    /// Completes the round once half of the members with registered stores are covered, or all
+    /// members, which is how a fleet starts. It briefly waits for every live member, in case one
+    /// registry was rolled back.
     pub(super) fn compared(&mut self, now: Moment) {
         let Some(running) = &self.comparisons.running else {
             return;
@@ -148,11 +149,12 @@ impl Controller {
                 .filter(|peer| *peer != self.me)
         };
         let all = others().all(|peer| covered.contains_key(&peer));
-        // The first one after a start waits for everybody, whoever is live: others may know that this store is an old one.
+        // The first round waits for all members, since any may know that this store was rolled
+        // back.
         let first = !self.store_checked;
         let awaited = others().filter(|peer| first || self.is_reachable(peer));
         let live = awaited.into_iter().all(|peer| covered.contains_key(&peer));
-        // Whoever is silent is not waited for as long as a fleet may take to call a member dead.
+        // Cap the wait for silent members even if `dead_after` is long.
         let patience = self.options.membership.dead_after;
         let patient = now
             < running.started
@@ -174,14 +176,14 @@ impl Controller {
         self.compare_on(now);
     }
 
-    /// This store's registry has been compared before: it has this store's record.
+    /// Whether the registry has this store's record, and so has been synced before.
     pub(super) fn is_seasoned(&self) -> bool {
         self.registry
             .store(&self.me)
             .is_some_and(|record| record.store == self.store)
     }
 
-    /// After the first comparison: an older image of a store finds that it was opened more often than it knows.
+    /// Detects a restored disk image: the registry then records a higher open count than the store.
     fn check_store(&mut self) {
         if std::mem::replace(&mut self.store_checked, true) {
             return;
@@ -197,7 +199,7 @@ impl Controller {
         self.want_all();
     }
 
-    /// What is on disk cannot be relied on: the store gets another name, so that all holdings catch up from nothing.
+    /// Takes a new store id, which makes every replica catch up as if empty.
     pub(super) fn renew_store(&mut self) {
         tracing::warn!("this store was rolled back; every database must catch up before it serves");
         let (high, low) = ((self.random)(), (self.random)());

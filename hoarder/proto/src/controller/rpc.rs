@@ -12,10 +12,10 @@ use crate::wire::{
     Answer, Beat, Code, Cover, CoverAnswer, Frame, Operation, Purpose, Refusal, Report, Verdict,
 };
 
-/// Most questions of this node that wait for an answer; the oldest is given up, and asked again by whoever needs it.
+/// Maximum outstanding requests. The oldest is dropped, and its owner retries.
 const MAX_ASKS: usize = 16_384;
 
-/// What a question that is under way was asked for.
+/// The purpose of an outstanding request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ask {
     /// A comparison of the registry.
@@ -36,7 +36,7 @@ pub(super) enum Ask {
     ConfirmRollback,
     /// A probe, sent at this time.
     Probe(Moment),
-    /// A probe for another member: who asked, and under which number.
+    /// An indirect probe, with the requester and its request id.
     ProbeFor(PeerId, u64),
 }
 
@@ -77,7 +77,7 @@ impl Controller {
     }
 
     pub(super) fn frame(&mut self, from: PeerId, frame: Frame, now: Moment) {
-        // The transport lets members in only; a member that was forgotten may still be connected.
+        // A forgotten member may still be connected.
         if !self.membership.is_member(&from) || from == self.me {
             return;
         }
@@ -135,7 +135,7 @@ impl Controller {
             Frame::Cover(cover) => self.asked_to_cover(from, cover),
             Frame::Covered(answer) => self.covered(from, &answer),
             Frame::Fallen { database, store } => {
-                // Somebody remembers more than is here: whatever else is lost, nobody knows.
+                // This store has less than it acknowledged, so none of its data can be trusted.
                 if store == self.store
                     && (database == self.registry_id || self.databases.get(&database).is_some())
                 {
@@ -191,8 +191,8 @@ impl Controller {
         }
     }
 
-    /// Tells processes that run under one name of each other. With each tick and not in answer to a beat: two members that are both there
-    /// twice would answer each other for ever.
+    /// Notifies processes that share an identity. Runs on ticks, because responding to heartbeats
+    /// would loop between two duplicated members.
     pub(super) fn tell_rivals(&mut self, now: Moment) {
         let told = self.membership.others().flat_map(|peer| {
             let beats = self.membership.rivals(&peer, now).into_iter();
@@ -233,8 +233,8 @@ impl Controller {
                         boot,
                     },
                 );
-                // What it says of itself goes along, signed as it is: who hears of it through others only would else know that
-                // it is there, and give to others what it is to hold.
+                // Relay the signed heartbeat, so that an indirectly reachable member still takes
+                // part in placement.
                 if let Some(beat) = self.membership.last_beat(&member, now).map(Beat::encode) {
                     self.send(asker, Frame::Beat(beat));
                 }
@@ -243,7 +243,7 @@ impl Controller {
         }
     }
 
-    /// A member is there; in a new start it may have come back with less than it had.
+    /// Records that a member is alive. After a restart it may have less data than before.
     fn is_there(&mut self, member: PeerId, boot: u64, now: Moment) {
         if self.membership.alive(&member, boot, now) {
             self.replicas.restarted(member);
@@ -259,7 +259,7 @@ impl Controller {
         }
     }
 
-    /// What this node has of a database; of the registry, whether its store has been in the fleet before.
+    /// This node's report on a database. For the registry, it says whether the store is registered.
     fn report(&self, database: &DatabaseId) -> Option<Report> {
         let vv = self.own(database);
         if *database == self.registry_id {
@@ -277,7 +277,7 @@ impl Controller {
             .holding(database)
             .filter(|holding| holding.has_data())?;
         let claim = self.registry.claims(database).get(&self.me);
-        // Right after a start an older image of the store would still take itself for it.
+        // Until the store is checked, it may be a restored image.
         let same = self.store_checked;
         let was_ready =
             same && claim.is_some_and(|claim| claim.was_ready && claim.store == self.store);
@@ -369,7 +369,7 @@ impl Controller {
             return self.send(from, Frame::Covered(answer));
         }
         let waiting = &mut self.databases.entry(database).questions;
-        // A question that is asked again replaces the one before it.
+        // A repeated request replaces the earlier one.
         waiting.retain(|(peer, waiting)| {
             (*peer, waiting.purpose) != (from, cover.purpose) || cover.purpose == Purpose::Confirm
         });
@@ -441,14 +441,14 @@ impl Controller {
             if from == self.me {
                 self.advance_check(database, now);
             }
-            // With each write two come: only who waits for something is looked at.
+            // This runs twice per write, so reconcile only if something waits.
             if self.awaits_durable(&database) {
                 self.reconcile.want(database);
             }
         }
     }
 
-    /// Whether what is on somebody's disk may lead to more than confirmations.
+    /// Whether anything besides the barrier waits for acknowledgements.
     fn awaits_durable(&self, database: &DatabaseId) -> bool {
         let asked = self
             .databases

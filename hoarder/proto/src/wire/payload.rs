@@ -59,7 +59,7 @@ impl Refusal {
     pub fn of(error: &WriteError) -> Option<Self> {
         let cause = error.to_string();
         match error {
-            // Another holder has the answer, and so will this one; what this one cannot seal another may.
+            // Another holder may already have the outcome, or may be able to seal the block.
             WriteError::Refused(WriteRefusal::Arriving { .. } | WriteRefusal::Block(_)) => None,
             WriteError::Refused(refusal) => Some(Self::Write(refusal.clone())),
             WriteError::QueueFull { .. } => Some(Self::Busy { cause }),
