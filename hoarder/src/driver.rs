@@ -2,15 +2,16 @@
 //!
 //! Each pair of members uses one `/kvdb/fleet/1` stream per direction, which also carries heartbeats.
 
-mod arrival;
+mod commands;
 mod commits;
+mod handle_cache;
+mod import;
 mod links;
 mod migration;
-mod opened;
+mod on_demand;
 mod readers;
-mod records;
 mod recovery;
-mod rooms;
+mod registry_reader;
 mod state;
 mod store;
 
@@ -20,29 +21,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, RequestId, Signer, VersionVector, Zip215};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use hoarder_proto::Moment;
+use hoarder_proto::controller::{
+    Controller, Input, Options, Output, RecordDone, RegistryError, Start,
+};
+use hoarder_proto::registry::{Registry, registry_id};
+use hoarder_proto::wire::{Answer, Code, Frame};
 use kvdb::{Database, DurableChange, DurableChanges, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::Moment;
-use crate::barrier::Durability;
-use crate::controller::{Controller, Input, Options, Output, RecordDone, RegistryError, Start};
-use crate::fleet::{FleetError, Placement, ReadOptions, Serving};
+use crate::fleet::{FleetError, Serving};
 use crate::limits::READERS_PATIENCE;
-use crate::registry::{Registry, registry_id};
-use crate::wire::{Answer, Code, Frame, Operation};
 
-pub(crate) use arrival::Imports;
+pub(crate) use commands::{Command, Look};
 use commits::Commits;
+use handle_cache::HandleCache;
+pub(crate) use import::Imports;
 use links::Links;
-pub(crate) use links::{Lost, put, receive, send};
-use opened::Opened;
-use records::{Record, Records};
-use rooms::Deferred;
+pub(crate) use links::{DroppedFrames, put, receive, send};
+use on_demand::Deferred;
+use registry_reader::{Record, RegistryReader};
 use state::State;
 
 /// Interval of controller ticks and of polling durable state.
@@ -52,69 +54,9 @@ const BURST: usize = 32;
 /// Databases polled per tick. Changes are also notified, so idle databases cost little.
 const SLICE: usize = 8;
 /// Delay before a call is retried; also the time allowed for the final heartbeat.
-pub(crate) const AGAIN: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What a handle asks for.
-#[derive(Debug)]
-pub(crate) enum Command {
-    Call(
-        DatabaseName,
-        RequestId,
-        Operation,
-        Duration,
-        oneshot::Sender<(Code, Answer)>,
-    ),
-    Serving(DatabaseName, oneshot::Sender<Result<Serving, FleetError>>),
-    Readable(
-        DatabaseName,
-        ReadOptions,
-        oneshot::Sender<Result<Serving, FleetError>>,
-    ),
-    Monitor(PeerId, oneshot::Sender<bool>),
-    Create(
-        DatabaseName,
-        u8,
-        Durability,
-        oneshot::Sender<Result<RecordDone, RegistryError>>,
-    ),
-    Holders(
-        DatabaseName,
-        u8,
-        Option<Durability>,
-        oneshot::Sender<Result<RecordDone, RegistryError>>,
-    ),
-    Durability(
-        DatabaseName,
-        Durability,
-        oneshot::Sender<Result<RecordDone, RegistryError>>,
-    ),
-    Placement(DatabaseName, oneshot::Sender<Result<Placement, FleetError>>),
-    Drop(
-        DatabaseName,
-        oneshot::Sender<Result<RecordDone, RegistryError>>,
-    ),
-    Members(oneshot::Sender<Vec<PeerId>>),
-    Drain(bool, oneshot::Sender<std::io::Result<()>>),
-    Add(PeerId, oneshot::Sender<Result<RecordDone, RegistryError>>),
-    Forget(PeerId, oneshot::Sender<Result<RecordDone, RegistryError>>),
-    Compare(Duration, oneshot::Sender<Result<RecordDone, RegistryError>>),
-    Recover(Option<BTreeSet<PeerId>>, recovery::Reply),
-    Look(Look),
-    Close(oneshot::Sender<()>),
-}
-
-pub(crate) type Looking = dyn FnOnce(&Controller, Moment) + Send;
-
-/// A closure that inspects the controller between two inputs.
-pub(crate) struct Look(pub(crate) Box<Looking>);
-
-impl std::fmt::Debug for Look {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Look")
-    }
-}
-
-/// What tasks bring back.
+/// The results of background tasks.
 #[derive(Debug)]
 enum Event {
     Input(Box<Input>),
@@ -129,12 +71,12 @@ enum Event {
 
 /// The numbers of open databases and of idle databases closed since startup.
 #[derive(Debug, Default)]
-pub(crate) struct Room {
+pub(crate) struct CacheStats {
     open: AtomicUsize,
     closed: AtomicU64,
 }
 
-impl Room {
+impl CacheStats {
     pub(crate) fn counts(&self) -> (usize, u64) {
         (
             self.open.load(Ordering::Relaxed),
@@ -157,15 +99,15 @@ pub(crate) async fn start(
     directory: PathBuf,
     options: Options,
     imports: Imports,
-    lost: Arc<Lost>,
-    room: Arc<Room>,
+    lost: Arc<DroppedFrames>,
+    cache_stats: Arc<CacheStats>,
 ) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), String> {
     let home = directory.clone();
     let state = tokio::task::spawn_blocking(move || State::open(&home)).await;
     let state = state
         .map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())?;
-    let registry = arrival::open_registry(&node, &directory, state.store, imports.exclusive)
+    let registry = import::open_registry(&node, &directory, state.store, imports.exclusive)
         .await
         .map_err(|error| error.to_string())?;
     let (commands, asked) = mpsc::channel(256);
@@ -179,9 +121,16 @@ pub(crate) async fn start(
         .collect();
     let links = Links::start(streams, others, events.clone(), &lost)
         .ok_or("a fleet is already running on this node")?;
-    let told = node.durable_changes().ok_or("the node has no network")?;
+    let durable_changes = node.durable_changes().ok_or("the node has no network")?;
     let ended = events.clone();
-    let mut driver = Driver::new((node, registry, state), options, links, told, events, room);
+    let mut driver = Driver::new(
+        (node, registry, state),
+        options,
+        links,
+        durable_changes,
+        events,
+        cache_stats,
+    );
     driver.controller.import_with(imports.settings);
     driver.begin().await?;
     tokio::spawn(driver.run(asked, happened));
@@ -221,7 +170,7 @@ pub fn new_request() -> RequestId {
 
 /// The next command, yielding once so that callers that were just answered can join the group
 /// commit.
-async fn at_once(commands: &mut mpsc::Receiver<Command>) -> Option<Command> {
+async fn next_in_burst(commands: &mut mpsc::Receiver<Command>) -> Option<Command> {
     if let Ok(next) = commands.try_recv() {
         return Some(next);
     }
@@ -235,11 +184,11 @@ struct Driver {
     state: State,
     controller: Controller,
     links: Links,
-    told: DurableChanges,
+    durable_changes: DurableChanges,
     events: mpsc::Sender<Event>,
     started: std::time::Instant,
-    opened: Opened<Database>,
-    room: Arc<Room>,
+    handles: HandleCache<Database>,
+    cache_stats: Arc<CacheStats>,
     commits: Commits,
     /// Work that waits for a database to open, with its deadline.
     waiting: BTreeMap<DatabaseId, Vec<(Moment, Deferred)>>,
@@ -255,7 +204,7 @@ struct Driver {
     owed: BTreeSet<DatabaseId>,
     /// When a member was last asked to open a database.
     woken: BTreeMap<(DatabaseId, PeerId), Moment>,
-    records: Records,
+    records: RegistryReader,
     recovery: recovery::Tasks,
     /// What was last said to be on disk.
     durable: BTreeMap<DatabaseId, BTreeMap<PeerId, VersionVector>>,
@@ -275,9 +224,9 @@ impl Driver {
         (node, registry, state): (Node, Database, State),
         options: Options,
         links: Links,
-        told: DurableChanges,
+        durable_changes: DurableChanges,
         events: mpsc::Sender<Event>,
-        room: Arc<Room>,
+        cache_stats: Arc<CacheStats>,
     ) -> Self {
         let (me, limit) = (node.peer_id(), options.max_open_databases);
         let start = Start {
@@ -299,16 +248,16 @@ impl Driver {
         );
         Self {
             node,
-            records: Records::new(registry.clone()),
+            records: RegistryReader::new(registry.clone()),
             registry,
             state,
             controller,
             links,
-            told,
+            durable_changes,
             events,
             started: now(),
-            opened: Opened::new(limit),
-            room,
+            handles: HandleCache::new(limit),
+            cache_stats,
             commits: Commits::default(),
             waiting: BTreeMap::new(),
             searched: None,
@@ -352,9 +301,9 @@ impl Driver {
                 .contains_key(&self.node.peer_id());
             let unreadable = if !live && !offered {
                 None
-            } else if !offered && self.opened.room() > 0 {
+            } else if !offered && self.handles.free_slots() > 0 {
                 let open = self.node.database_at(&info.name, info.generation).await;
-                open.map(|open| self.opened.opened(info.id, open, Moment::ZERO))
+                open.map(|open| self.handles.opened(info.id, open, Moment::ZERO))
                     .err()
                     .map(|error| error.to_string())
             } else {
@@ -373,13 +322,13 @@ impl Driver {
                 self.controller.found(info.id);
             }
         }
-        self.hand_in(records).await;
+        self.apply_registry(records).await;
         for (database, vv) in stored {
             self.stored(database, vv).await;
         }
-        let all: Vec<DatabaseId> = self.opened.after(None).chain([registry_id()]).collect();
-        self.look(all).await;
-        self.room.set_open(self.opened.len());
+        let all: Vec<DatabaseId> = self.handles.after(None).chain([registry_id()]).collect();
+        self.poll_durable(all).await;
+        self.cache_stats.set_open(self.handles.len());
         Ok(())
     }
 
@@ -400,11 +349,11 @@ impl Driver {
                     }
                     while let Some(command) = next {
                         if let Command::Close(reply) = command {
-                            return self.close_down(reply).await;
+                            return self.shut_down(reply).await;
                         }
                         self.command(command).await;
                         left -= 1;
-                        next = if left > 0 { at_once(&mut commands).await } else { None };
+                        next = if left > 0 { next_in_burst(&mut commands).await } else { None };
                     }
                 }
                 Some(event) = events.recv() => {
@@ -414,19 +363,19 @@ impl Driver {
                         self.event(event).await;
                     }
                 }
-                Some(change) = self.told.next() => {
-                    let told = match change {
-                        DurableChange::Of(told) => told.into_iter().filter(|id| self.is_ours(id)).collect(),
-                        DurableChange::Missed => self.opened.after(None).chain([registry_id()]).collect(),
+                Some(change) = self.durable_changes.next() => {
+                    let changed = match change {
+                        DurableChange::Of(changed) => changed.into_iter().filter(|id| self.is_ours(id)).collect(),
+                        DurableChange::Missed => self.handles.after(None).chain([registry_id()]).collect(),
                     };
-                    self.look(told).await;
+                    self.poll_durable(changed).await;
                 }
                 () = tokio::time::sleep(deadline) => self.input(Input::Tick(wall_ms())).await,
                 _ = ticks.tick() => {
                     let wanted = self.slice();
-                    self.look(wanted).await;
-                    self.want_again();
-                    self.freeze_on().await;
+                    self.poll_durable(wanted).await;
+                    self.reopen_lagging();
+                    self.advance_freezes().await;
                     self.poll_recovery().await;
                     self.input(Input::Refuses(self.node.refuses_writes().is_some())).await;
                     self.measure();
@@ -437,10 +386,10 @@ impl Driver {
         }
     }
 
-    async fn close_down(mut self, reply: oneshot::Sender<()>) {
+    async fn shut_down(mut self, reply: oneshot::Sender<()>) {
         self.input(Input::Leave).await;
         // Give the final heartbeat time to leave.
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         let _ = reply.send(());
     }
 
@@ -451,7 +400,7 @@ impl Driver {
                     // Acknowledgements bypass the controller. A report older than them would look
                     // like a rollback.
                     Input::Frame(_, Frame::State { database, .. }) => {
-                        self.look(vec![*database]).await;
+                        self.poll_durable(vec![*database]).await;
                         // Either side may have blocks that the other lacks.
                         self.wake(*database);
                     }
@@ -472,12 +421,12 @@ impl Driver {
             Event::Opened(id, _) if self.controller.registry().is_dropped(&id) => {
                 self.not_opened(id);
                 self.destroy(id);
-                self.turn_over();
+                self.open_and_evict();
             }
             Event::Opened(id, database) => self.opened(id, database).await,
             Event::NotOpened(id) => {
                 self.not_opened(id);
-                self.turn_over();
+                self.open_and_evict();
             }
             Event::Closed(id, vv) => self.closed(id, vv).await,
         }
@@ -493,142 +442,6 @@ impl Driver {
             .map_or(Duration::MAX, |deadline| {
                 deadline.saturating_sub(self.now())
             })
-    }
-
-    async fn command(&mut self, command: Command) {
-        self.token += 1;
-        let token = self.token;
-        let patience = crate::limits::DEFAULT_DEADLINE;
-        match command {
-            Command::Call(name, .., reply) if self.controller.is_importing(&name) => {
-                let _ = reply.send((
-                    Code::NotReady,
-                    Answer::plain(self.node.peer_id(), Bytes::new()),
-                ));
-            }
-            Command::Serving(name, reply) | Command::Readable(name, _, reply)
-                if self.controller.is_importing(&name) =>
-            {
-                let _ = reply.send(Err(FleetError::NotReady));
-            }
-            Command::Call(name, request, operation, patience, reply) => {
-                let Some((database, _)) = self.controller.registry().current(&name) else {
-                    let _ = reply.send((
-                        Code::NoDatabase,
-                        Answer::plain(self.node.peer_id(), Bytes::new()),
-                    ));
-                    return;
-                };
-                self.callers.insert(token, reply);
-                self.input(Input::Call {
-                    token,
-                    request,
-                    database,
-                    operation,
-                    patience,
-                })
-                .await;
-            }
-            Command::Serving(name, reply) => self.locate(name, reply),
-            Command::Readable(name, options, reply) => {
-                self.readable(token, name, options, reply).await
-            }
-            Command::Monitor(peer, reply) => {
-                let (responds, outputs) = self.controller.monitor(peer, self.started.elapsed());
-                self.outputs(outputs).await;
-                let _ = reply.send(responds);
-            }
-            Command::Drop(name, reply) => {
-                self.changes.insert(token, reply);
-                self.input(Input::Drop {
-                    token,
-                    name,
-                    patience,
-                })
-                .await;
-            }
-            Command::Create(name, holders, durability, reply) => {
-                self.changes.insert(token, reply);
-                self.input(Input::Create {
-                    token,
-                    name,
-                    holders,
-                    durability,
-                    patience,
-                })
-                .await;
-            }
-            Command::Holders(name, holders, durability, reply) => {
-                self.changes.insert(token, reply);
-                let outputs = self.controller.reconfigure(
-                    token,
-                    &name,
-                    holders,
-                    durability,
-                    self.now() + patience,
-                );
-                self.outputs(outputs).await;
-            }
-            Command::Durability(name, durability, reply) => {
-                self.changes.insert(token, reply);
-                self.input(Input::SetDurability {
-                    token,
-                    name,
-                    durability,
-                    patience,
-                })
-                .await;
-            }
-            Command::Placement(name, reply) => {
-                let database = self.controller.registry().current(&name).map(|(id, _)| id);
-                let placement = database.map(|database| Placement {
-                    database,
-                    desired: self.controller.desired(&database),
-                    ready: self.controller.serving(&database),
-                });
-                let _ = reply.send(placement.ok_or(FleetError::NoDatabase));
-            }
-            Command::Members(reply) => {
-                let _ = reply.send(
-                    self.controller
-                        .membership()
-                        .live()
-                        .iter()
-                        .copied()
-                        .collect(),
-                );
-            }
-            Command::Drain(draining, reply) => {
-                let remembered = self.state.drain(draining).await;
-                self.input(Input::Drain(draining)).await;
-                let _ = reply.send(remembered);
-            }
-            Command::Add(peer, reply) => {
-                self.changes.insert(token, reply);
-                self.input(Input::AddMember {
-                    token,
-                    peer,
-                    patience,
-                })
-                .await;
-            }
-            Command::Forget(peer, reply) => {
-                self.changes.insert(token, reply);
-                self.input(Input::Forget {
-                    token,
-                    peer,
-                    patience,
-                })
-                .await;
-            }
-            Command::Compare(patience, reply) => {
-                self.changes.insert(token, reply);
-                self.input(Input::Compare { token, patience }).await;
-            }
-            Command::Recover(forget, reply) => self.begin_recovery(forget, reply),
-            Command::Look(Look(look)) => look(&self.controller, self.now()),
-            Command::Close(_) => {}
-        }
     }
 
     async fn outputs(&mut self, outputs: Vec<Output>) {
@@ -672,12 +485,12 @@ impl Driver {
     }
 
     fn is_ours(&self, database: &DatabaseId) -> bool {
-        *database == registry_id() || self.opened.get(database).is_some()
+        *database == registry_id() || self.handles.get(database).is_some()
     }
 
     /// The databases to poll: the registry, those with lagging members, and the next few others.
     fn slice(&mut self) -> Vec<DatabaseId> {
-        let mut slice: Vec<DatabaseId> = self.opened.after(self.cursor).take(SLICE).collect();
+        let mut slice: Vec<DatabaseId> = self.handles.after(self.cursor).take(SLICE).collect();
         self.cursor = if slice.len() < SLICE {
             None
         } else {
@@ -688,28 +501,28 @@ impl Driver {
     }
 
     /// Reports changes in the local and remote durable state of these databases to the controller.
-    async fn look(&mut self, wanted: Vec<DatabaseId>) {
+    async fn poll_durable(&mut self, wanted: Vec<DatabaseId>) {
         for database in wanted {
-            let told = self.node.durable(database).await;
+            let changed = self.node.durable(database).await;
             // Registry entries must precede the version vector that covers them.
             if database == registry_id() {
                 self.read_registry().await;
             }
-            let connected: Vec<PeerId> = told.iter().map(|(peer, _)| *peer).collect();
+            let connected: Vec<PeerId> = changed.iter().map(|(peer, _)| *peer).collect();
             let me = self.node.peer_id();
             // Forget members that closed the database, so that their state is reported again.
             if let Some(known) = self.durable.get_mut(&database) {
                 known.retain(|peer, _| *peer == me || connected.contains(peer));
             }
-            for (peer, vv) in told {
+            for (peer, vv) in changed {
                 let known = self.durable.entry(database).or_default();
                 if known.get(&peer) != Some(&vv) {
                     known.insert(peer, vv.clone());
-                    self.opened.touch(&database, self.started.elapsed());
+                    self.handles.touch(&database, self.started.elapsed());
                     Box::pin(self.input(Input::Durable(database, peer, vv))).await;
                 }
             }
-            if self.opened.get(&database).is_some() {
+            if self.handles.get(&database).is_some() {
                 self.wake_others(database, &connected);
             }
         }
@@ -718,12 +531,12 @@ impl Driver {
     /// Hands in what has changed in the registry.
     async fn read_registry(&mut self) {
         match self.records.changes().await {
-            Ok(changes) => self.hand_in(changes).await,
+            Ok(changes) => self.apply_registry(changes).await,
             Err(error) => tracing::warn!(%error, "cannot read the fleet's registry; retrying"),
         }
     }
 
-    async fn hand_in(&mut self, changes: Vec<Record>) {
+    async fn apply_registry(&mut self, changes: Vec<Record>) {
         if !changes.is_empty() {
             let (was_member, me) = (self.controller.is_member(), self.node.peer_id());
             let declined = self.controller.registry().declined_by(&me).count();
@@ -764,13 +577,13 @@ impl Driver {
             Output::Open(database) | Output::Thaw(database) => {
                 self.freezing.remove(&database);
                 self.reading.remove(&database);
-                self.opened.want(database);
-                self.turn_over();
+                self.handles.want(database);
+                self.open_and_evict();
                 // Before anything of a new one has come.
                 self.measure();
             }
             Output::Freeze(database, number)
-                if self.opened.get(&database).is_some_and(Database::is_shared) =>
+                if self.handles.get(&database).is_some_and(Database::is_shared) =>
             {
                 self.reading
                     .insert(database, (number, self.now() + READERS_PATIENCE));
@@ -808,13 +621,13 @@ impl Driver {
 
     /// Deletes a dropped database, or the local copy after a hand-off.
     fn destroy(&mut self, database: DatabaseId) {
-        self.opened.remove(&database);
+        self.handles.remove(&database);
         self.freezing.remove(&database);
         self.reading.remove(&database);
         self.behind.remove(&database);
         self.owed.remove(&database);
         self.durable.remove(&database);
-        self.work_on(database);
+        self.run_deferred(database);
         let Some((name, generation)) = self.controller.registry().name_of(&database) else {
             return;
         };
@@ -828,10 +641,10 @@ impl Driver {
     }
 
     /// Freezes the databases whose readers have finished or run out of time.
-    async fn freeze_on(&mut self) {
+    async fn advance_freezes(&mut self) {
         let now = self.now();
         let read =
-            |database: &DatabaseId| self.opened.get(database).is_some_and(Database::is_shared);
+            |database: &DatabaseId| self.handles.get(database).is_some_and(Database::is_shared);
         let due = self
             .reading
             .iter()
@@ -848,14 +661,15 @@ impl Driver {
 
     /// A closed database merges and accepts nothing more.
     async fn freeze(&mut self, database: DatabaseId, number: u64) -> Vec<Input> {
-        let Some(open) = self.opened.remove(&database) else {
+        let Some(open) = self.handles.remove(&database) else {
             // Wait for an open or close in progress. A closed database is already frozen.
-            let under_way = self.opened.is_opening(&database) || self.opened.is_closing(&database);
+            let under_way =
+                self.handles.is_opening(&database) || self.handles.is_closing(&database);
             if under_way {
                 self.freezing.insert(database, number);
                 return Vec::new();
             }
-            self.work_on(database);
+            self.run_deferred(database);
             return vec![Input::Frozen(database, number)];
         };
         // Read the version vector after closing, so that the hand-off covers every block.

@@ -5,38 +5,24 @@
 //! itself. The quorums intersect, so the call observes every write confirmed before it began, through any member. Stale reads and
 //! writes acknowledged by fewer than W holders are outside this guarantee.
 //!
-//! Applications use [`Fleet`]. It drives [`controller::Controller`], an I/O-free state machine that takes inputs, time and
-//! randomness as arguments.
+//! Start with [`Fleet`]. The protocol's state machines are in the `hoarder-proto` crate.
 
 #![deny(missing_docs)]
 
-pub mod barrier;
-pub mod claims;
-pub mod controller;
+mod compat;
 mod driver;
 pub mod fleet;
-mod ids;
-pub mod limits;
-mod links;
-pub mod membership;
-pub mod placement;
-pub mod reconcile;
-pub mod recovery;
-pub mod registry;
-pub mod replay;
-pub mod routing;
-pub mod wire;
 
-#[cfg(test)]
-mod testing;
-
-pub use barrier::{Durability, Outcome, UnconfirmedReason};
-pub use controller::{Controller, Input, Output};
+#[doc(hidden)]
+pub use compat::*;
 pub use driver::new_request;
 pub use fleet::{
     DatabaseSettings, Fleet, FleetError, Placement, ReadDone, ReadOptions, Reading, Serving,
     Unconfirmed, WriteDone, WriteOptions,
 };
-pub use ids::{Epoch, Moment, StoreId};
-pub use kvdb::PeerId;
-pub use wire::Refusal;
+pub use hoarder_proto::claims::ClaimOptions;
+pub use hoarder_proto::controller::{
+    DatabaseView, FleetStats, MemberView, Options, OptionsError, RegistryError,
+};
+pub use hoarder_proto::membership::{MemberState, MembershipOptions};
+pub use hoarder_proto::{Durability, PeerId, Refusal, UnconfirmedReason, limits, recovery};

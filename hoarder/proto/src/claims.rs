@@ -10,7 +10,7 @@
 //! first ready claim counts only once a majority has stored it, and every holder has seen it or the holders' registry leases have
 //! expired.
 
-mod burial;
+mod eviction;
 mod joining;
 mod leaving;
 
@@ -19,14 +19,14 @@ use std::time::Duration;
 
 use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use crate::limits::QUIET_TIME;
 use crate::registry::{Claim, ClaimState, Settings};
 use crate::wire::{Cover, CoverAnswer, Report, Verdict};
 use crate::{Moment, StoreId};
 
-pub use burial::Burial;
+pub use eviction::Eviction;
 use joining::Joining;
 pub use joining::is_enough;
 pub(crate) use joining::read_quorum;

@@ -2,22 +2,24 @@
 //! routing.
 
 mod calls;
-mod compare;
 mod database;
 mod decider;
 mod diagnosis;
+mod disk_space;
 mod eviction;
 mod failover;
 mod holdings;
+mod interface;
+mod learners;
 mod lease;
-mod newcomers;
 mod options;
 mod quorum;
-mod records;
 mod recovery;
+mod registry_changes;
+mod registry_sync;
 mod rollback;
-mod room;
-mod talk;
+mod rpc;
+mod settings;
 mod topology;
 mod view;
 
@@ -27,10 +29,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
-use crdt::{DatabaseId, DatabaseName, Dot, Key, RequestId, Signer, Verifier, VersionVector};
-use kvdb::PeerId;
+use crdt::{DatabaseId, Signer, Verifier, VersionVector};
+use kvdb_proto::PeerId;
 
-use crate::barrier::{Barrier, Durability, Refused};
+use crate::barrier::{Barrier, Refused};
 use crate::claims::{Holding, Readiness};
 use crate::limits::{FAILOVER_TICK, HOUSEKEEPING_INTERVAL, MIN_LINK_TIMEOUT};
 use crate::links::{Cuts, Links};
@@ -39,191 +41,25 @@ use crate::placement;
 use crate::reconcile::Reconcile;
 use crate::registry::{ClaimState, Registry, half, majority, registry_id};
 use crate::routing::Calls;
-use crate::wire::{Answer, Beat, Code, Frame, Operation};
+use crate::wire::{Code, Frame, Heartbeat};
 use crate::{Epoch, Moment, StoreId};
 
-use compare::Comparisons;
 use database::{ClaimWrite, Databases, Merging};
+use learners::Learners;
 use lease::Leases;
-use newcomers::Newcomers;
-use records::{Change, RecordError};
 use recovery::Recovery;
+use registry_changes::Change;
+use registry_sync::RegistrySync;
 use rollback::Replicas;
-use talk::Ask;
+use rpc::Rpc;
 use topology::Topology;
 
 pub use diagnosis::Waiting;
+pub use interface::{Input, Output, Start};
 pub use options::{Options, OptionsError};
-pub use records::{RecordDone, RecordError as RegistryError};
-pub use view::{DatabaseView, Figures, MemberView};
-
-/// A node's identity and stored state at startup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Start {
-    /// This node.
-    pub me: PeerId,
-    /// The boot id: random for each start, below 2^63.
-    pub boot: u64,
-    /// The store.
-    pub store: StoreId,
-    /// The store's open count, including this start. It must be persisted first.
-    pub opening: u64,
-    /// The stored databases, excluding the registry.
-    pub databases: Vec<DatabaseId>,
-}
-
-/// An event for the controller.
-#[derive(Debug, Clone, PartialEq)]
-pub enum Input {
-    /// An encoded heartbeat.
-    Beat(Bytes),
-    /// A frame from a member.
-    Frame(PeerId, Frame),
-    /// The connection to a member closed.
-    Down(PeerId),
-    /// The registry's merged version vector. It covers the entries that follow.
-    RegistryMerged(VersionVector),
-    /// Current registry entries; all of them at startup. Must precede the `Durable` that covers them.
-    Registry(Vec<(Key, Option<Bytes>)>),
-    /// A member, possibly this node, has this version vector of a database or the registry on disk.
-    Durable(DatabaseId, PeerId, VersionVector),
-    /// Completes the `Freeze` with this number: merging has stopped, and `Durable` has reported every merged block.
-    Frozen(DatabaseId, u64),
-    /// Completes `Destroy`.
-    Destroyed(DatabaseId),
-    /// Completes `WriteRegistry` with the dot of the synced block, or `None` on failure.
-    RegistryWritten(u64, Option<Dot>),
-    /// A read or write from a local caller.
-    Call {
-        /// Echoed in the response.
-        token: u64,
-        /// The request id, which retries reuse.
-        request: RequestId,
-        /// The database.
-        database: DatabaseId,
-        /// The requested operation.
-        operation: Operation,
-        /// How long the caller waits.
-        patience: Duration,
-    },
-    /// Completes `Commit`: the write was committed, now or earlier under the same request id.
-    Committed(u64, Dot, Bytes),
-    /// Completes `Commit`: the write was a no-op at this version vector.
-    Needless(u64, VersionVector, Bytes),
-    /// Completes `Read`, or a refused `Commit`.
-    Answered(u64, Code, Bytes),
-    /// Create a database.
-    Create {
-        /// Echoed in the response.
-        token: u64,
-        /// Its name.
-        name: DatabaseName,
-        /// The requested holder count N.
-        holders: u8,
-        /// The default durability of writes, which sets the write quorum.
-        durability: Durability,
-        /// How long the caller waits.
-        patience: Duration,
-    },
-    /// Drop a database.
-    Drop {
-        /// Echoed in the response.
-        token: u64,
-        /// Its name.
-        name: DatabaseName,
-        /// How long the caller waits.
-        patience: Duration,
-    },
-    /// Change a database's holder count.
-    SetHolders {
-        /// Echoed in the response.
-        token: u64,
-        /// Its name.
-        name: DatabaseName,
-        /// The requested holder count N.
-        holders: u8,
-        /// How long the caller waits.
-        patience: Duration,
-    },
-    /// Change a database's default durability and thereby its write quorum.
-    SetDurability {
-        /// Echoed in the response.
-        token: u64,
-        /// Its name.
-        name: DatabaseName,
-        /// The new default.
-        durability: Durability,
-        /// How long the caller waits.
-        patience: Duration,
-    },
-    /// Add a member.
-    AddMember {
-        /// Echoed in the response.
-        token: u64,
-        /// The member's peer id.
-        peer: PeerId,
-        /// How long the caller waits.
-        patience: Duration,
-    },
-    /// Remove a member permanently.
-    Forget {
-        /// Echoed in the response.
-        token: u64,
-        /// The member's peer id.
-        peer: PeerId,
-        /// How long the caller waits.
-        patience: Duration,
-    },
-    /// Sync the registry with enough members to learn every change confirmed so far.
-    Compare {
-        /// Echoed in the response.
-        token: u64,
-        /// How long the caller waits.
-        patience: Duration,
-    },
-    /// Start or stop draining this node.
-    Drain(bool),
-    /// Whether this node's store refuses writes because a disk is full or has failed.
-    Refuses(bool),
-    /// Free bytes on a database's disk. Sent periodically for the databases in [`Controller::cramped`].
-    Room(DatabaseId, u64),
-    /// This node is shutting down.
-    Leave,
-    /// A timer tick, with the wall clock in Unix milliseconds for display only.
-    Tick(u64),
-}
-
-/// An action for the driver.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
-    /// Send a heartbeat to the members.
-    Publish(Bytes),
-    /// Send to a member; lost frames do no harm.
-    Send(PeerId, Frame),
-    /// Allow connections from a member that is not in the startup options.
-    LetIn(PeerId),
-    /// Open the database, creating it if necessary.
-    Open(DatabaseId),
-    /// Stop accepting writes and merging blocks; respond with `Frozen` and this number.
-    Freeze(DatabaseId, u64),
-    /// Resume accepting writes and merging blocks.
-    Thaw(DatabaseId),
-    /// Delete the data; answer with `Destroyed`.
-    Destroy(DatabaseId),
-    /// Write to the registry, synced, in one block; answer with `RegistryWritten`.
-    WriteRegistry(u64, Vec<(Key, Option<Bytes>)>),
-    /// Persist a new store id with an open count of 1.
-    SetStore(StoreId),
-    /// Commit a write under this request id and start a background sync. Respond with `Committed`, `Needless` or `Answered` after
-    /// the commit, and with `Durable` after the sync.
-    Commit(u64, DatabaseId, RequestId, Bytes),
-    /// Read; answer with `Answered`.
-    Read(u64, DatabaseId, Bytes),
-    /// The response to a `Call`.
-    Reply(u64, Code, Answer),
-    /// The result of a registry operation.
-    Record(u64, Result<RecordDone, RecordError>),
-}
+pub use registry_changes::{RecordDone, RegistryError};
+pub use settings::DatabaseSettings;
+pub use view::{DatabaseView, FleetStats, MemberView};
 
 /// The state of one node.
 pub struct Controller {
@@ -239,7 +75,7 @@ pub struct Controller {
     refuses: Option<(Moment, Moment)>,
     leaving: bool,
     membership: Membership,
-    newcomers: Newcomers,
+    learners: Learners,
     recovery: Recovery,
     registry: Registry,
     registry_id: DatabaseId,
@@ -247,8 +83,8 @@ pub struct Controller {
     barrier: Barrier,
     calls: Calls,
     reconcile: Reconcile,
-    comparisons: Comparisons,
-    asks: BTreeMap<u64, Ask>,
+    registry_sync: RegistrySync,
+    rpcs: BTreeMap<u64, Rpc>,
     /// The outcomes of writes that await confirmation.
     payloads: BTreeMap<u64, Bytes>,
     /// Conditional writes that wait for the others' agreement.
@@ -264,7 +100,7 @@ pub struct Controller {
     changes: BTreeMap<u64, Change>,
     next: u64,
     last: Moment,
-    next_beat: Moment,
+    next_heartbeat: Moment,
     beats: u64,
     last_tick: Moment,
     next_housekeeping: Moment,
@@ -323,7 +159,7 @@ impl Controller {
             refuses: None,
             leaving: false,
             membership,
-            newcomers: Newcomers::default(),
+            learners: Learners::default(),
             recovery: Recovery::default(),
             registry: Registry::default(),
             registry_id: registry_id(),
@@ -331,8 +167,8 @@ impl Controller {
             barrier: Barrier::new(me),
             calls: Calls::after(first),
             reconcile: Reconcile::default(),
-            comparisons: Comparisons::default(),
-            asks: BTreeMap::new(),
+            registry_sync: RegistrySync::default(),
+            rpcs: BTreeMap::new(),
             payloads: BTreeMap::new(),
             agreeing: BTreeMap::new(),
             dead_since: BTreeMap::new(),
@@ -345,7 +181,7 @@ impl Controller {
             changes: BTreeMap::new(),
             next: first,
             last: now,
-            next_beat: now,
+            next_heartbeat: now,
             beats: 0,
             last_tick: now,
             next_housekeeping: now,
@@ -399,7 +235,7 @@ impl Controller {
             && !active(Mutation::FleetPauseUnnoticed)
         {
             tracing::warn!(pause = ?now.saturating_sub(self.last), "this node was paused; it must catch up before it serves");
-            self.lost();
+            self.invalidate_readiness();
             self.membership.unsettle(now);
             self.want_all();
         }
@@ -502,7 +338,7 @@ impl Controller {
             Input::Compare { token, patience } => self.compare(token, now + patience),
             Input::Drain(draining) => {
                 self.draining = draining;
-                self.next_beat = now;
+                self.next_heartbeat = now;
             }
             Input::Refuses(true) => {
                 self.refuses = Some((self.refuses.map_or(now, |(since, _)| since), now))
@@ -511,19 +347,19 @@ impl Controller {
                 self.refuses
                     .take_if(|(_, last)| now >= *last + self.options.claims.quiet_time),
             ),
-            Input::Room(database, free) => self.room(database, free, now),
+            Input::Room(database, free) => self.free_space_measured(database, free, now),
             Input::Leave => {
                 self.leaving = true;
                 self.membership.leave();
-                self.beat(0, now);
+                self.send_heartbeat(0, now);
             }
             Input::Tick(wall_ms) => self.tick(wall_ms, now),
         }
     }
 
     fn tick(&mut self, wall_ms: u64, now: Moment) {
-        if now >= self.next_beat && !self.leaving {
-            self.beat(wall_ms, now);
+        if now >= self.next_heartbeat && !self.leaving {
+            self.send_heartbeat(wall_ms, now);
             self.probe_unresponsive(now);
         }
         let random = (self.random)();
@@ -533,7 +369,7 @@ impl Controller {
         self.last_tick = now;
         self.update_topology(now);
         self.fail_over(now);
-        self.compare_on(now);
+        self.advance_registry_sync(now);
         self.expire(now);
         if now >= self.next_housekeeping {
             self.next_housekeeping = now + HOUSEKEEPING_INTERVAL;
@@ -542,11 +378,11 @@ impl Controller {
     }
 
     fn housekeeping(&mut self, now: Moment) {
-        self.settle_newcomers();
+        self.promote_learners();
         self.advance_recovery(now);
-        self.tell_rivals(now);
+        self.notify_duplicates(now);
         self.ask_restarted();
-        self.ask_again_to_agree(now);
+        self.retry_agreement(now);
         for database in &self.databases.unsettled {
             self.reconcile.want(*database);
         }
@@ -558,10 +394,10 @@ impl Controller {
         );
     }
 
-    fn beat(&mut self, wall_ms: u64, now: Moment) {
+    fn send_heartbeat(&mut self, wall_ms: u64, now: Moment) {
         self.beats += 1;
-        self.next_beat = now + self.options.beat_interval;
-        let beat = Beat {
+        self.next_heartbeat = now + self.options.beat_interval;
+        let beat = Heartbeat {
             member: [0; 32],
             boot: self.boot,
             counter: self.beats,
@@ -580,7 +416,7 @@ impl Controller {
 
     /// Schedules the joiners that waited for the completed registry sync.
     fn want_compared(&mut self) {
-        let done = self.comparisons.done;
+        let done = self.registry_sync.done;
         let waits = |database: &&DatabaseId| {
             self.databases
                 .holding(database)
@@ -617,8 +453,8 @@ impl Controller {
         }
     }
 
-    /// What this node was sure of is void.
-    fn lost(&mut self) {
+    /// Makes every replica catch up before it serves again.
+    fn invalidate_readiness(&mut self) {
         for state in self.databases.all.values_mut() {
             state.holding.lost();
             state.decider = None;
@@ -698,7 +534,7 @@ impl Controller {
 
     /// The forwarding order: live holders, the latest responder first, then the other ready
     /// claimants, since a node that just started has seen no heartbeats.
-    pub(crate) fn asked(&self, database: &DatabaseId) -> Vec<PeerId> {
+    pub fn forwarding_order(&self, database: &DatabaseId) -> Vec<PeerId> {
         let mut order = self
             .calls
             .order(database, self.serving(database), self.last);
@@ -756,7 +592,9 @@ impl Controller {
     /// When the next regular tick is due.
     #[must_use]
     pub fn wake(&self) -> Moment {
-        let next = self.next_beat.min(self.last + Duration::from_millis(500));
+        let next = self
+            .next_heartbeat
+            .min(self.last + Duration::from_millis(500));
         let next = self.deadline().map_or(next, |at| at.min(next));
         if self.reconcile.is_empty() {
             next

@@ -1,1 +1,29 @@
-//! The fleet state machines of kvdb, without I/O.
+//! The fleet protocol without I/O: state machines and wire formats that take inputs, time and
+//! randomness as arguments. The `hoarder` crate drives them on a node, and the simulator drives
+//! them under virtual time. Applications use `hoarder`.
+
+#![deny(missing_docs)]
+
+pub mod barrier;
+pub mod claims;
+pub mod controller;
+mod ids;
+pub mod limits;
+mod links;
+pub mod membership;
+pub mod placement;
+pub mod reconcile;
+pub mod recovery;
+pub mod registry;
+pub mod replay;
+pub mod routing;
+pub mod wire;
+
+#[cfg(test)]
+mod testing;
+
+pub use barrier::{Durability, Outcome, UnconfirmedReason};
+pub use controller::{Controller, DatabaseSettings, Input, Output};
+pub use ids::{Epoch, Moment, StoreId};
+pub use kvdb_proto::PeerId;
+pub use wire::Refusal;

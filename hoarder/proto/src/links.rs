@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crdt::mutation::Defect;
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use crate::Moment;
 use crate::limits::{FORWARD_PATIENCE, LINK_PROBE_INTERVAL, MIN_LINK_TIMEOUT, PROBE_INTERVAL};

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use crdt::DatabaseId;
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 use sha2::{Digest as _, Sha256};
 
 /// Fractional bits of the logarithm.

@@ -22,7 +22,7 @@ mod survey;
 mod trust;
 
 use crdt::{DatabaseId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use crate::membership::Membership;
 use crate::registry::Registry;

@@ -1,6 +1,6 @@
 //! Shared fixtures for the state machine tests.
 
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 /// A member's key from a number; its peer id follows from it.
 pub(crate) fn key(number: u8) -> [u8; 32] {
@@ -8,5 +8,5 @@ pub(crate) fn key(number: u8) -> [u8; 32] {
 }
 
 pub(crate) fn member(number: u8) -> PeerId {
-    kvdb::net::gossip::peer_of(&key(number)).unwrap()
+    kvdb_proto::identity::peer_of(&key(number)).unwrap()
 }

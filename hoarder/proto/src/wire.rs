@@ -1,8 +1,8 @@
 //! Wire formats in deterministic CBOR: heartbeats, `/kvdb/fleet/1` and `/kvdb/fleet-read/1`.
 
-mod beat;
 mod call;
 mod frame;
+mod heartbeat;
 mod payload;
 mod reading;
 #[cfg(test)]
@@ -11,17 +11,17 @@ mod tests;
 use bytes::Bytes;
 use crdt::codec::cbor::{CborError, Reader, Writer};
 use crdt::{DatabaseId, ReplicaId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 use thiserror::Error;
 
-pub use beat::Beat;
 pub use call::{Answer, Operation};
 pub use frame::{Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict, frame_len, header};
+pub use heartbeat::Heartbeat;
 pub use payload::Refusal;
-pub(crate) use payload::{
+pub use payload::{
     Get, decode_entry, decode_ops, decode_outcomes, encode_entry, encode_ops, encode_outcomes,
 };
-pub(crate) use reading::{Ask, Failure, Piece, Question, Reply};
+pub use reading::{Ask, Failure, Piece, Question, Reply};
 
 use crate::limits::{MAX_FRAME_BYTES, MAX_FRAME_ENTRIES, MAX_MEMBERS, MAX_PEER_BYTES};
 use crate::{Epoch, StoreId};

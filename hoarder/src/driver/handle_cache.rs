@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use crdt::DatabaseId;
-
-use crate::Moment;
+use hoarder_proto::Moment;
 
 /// An LRU cache of at most `limit` database handles, including those being opened or closed.
 #[derive(Debug)]
-pub(super) struct Opened<H> {
+pub(super) struct HandleCache<H> {
     limit: usize,
     open: BTreeMap<DatabaseId, (H, Moment)>,
     /// The open ones by their last use.
@@ -21,7 +20,7 @@ pub(super) struct Opened<H> {
     queued: BTreeSet<DatabaseId>,
 }
 
-impl<H> Opened<H> {
+impl<H> HandleCache<H> {
     pub(super) fn new(limit: usize) -> Self {
         Self {
             limit,
@@ -52,7 +51,7 @@ impl<H> Opened<H> {
     }
 
     /// How many more may be opened at once.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn free_slots(&self) -> usize {
         self.limit
             .saturating_sub(self.open.len() + self.opening.len() + self.closing.len())
     }
@@ -76,7 +75,7 @@ impl<H> Opened<H> {
 
     /// The next database to open, if a slot is free. Call `opened` or `failed` afterwards.
     pub(super) fn begin(&mut self) -> Option<DatabaseId> {
-        if self.room() == 0 {
+        if self.free_slots() == 0 {
             return None;
         }
         // A close in progress must finish first.
@@ -113,7 +112,7 @@ impl<H> Opened<H> {
     pub(super) fn missing(&self) -> usize {
         self.wanted
             .len()
-            .saturating_sub(self.room() + self.closing.len())
+            .saturating_sub(self.free_slots() + self.closing.len())
     }
 
     /// The least recently used database after the given position, with its last use.
@@ -164,7 +163,7 @@ mod tests {
     }
 
     /// Opens all that there is room for.
-    fn open(opened: &mut Opened<u8>, now: Moment) -> Vec<DatabaseId> {
+    fn open(opened: &mut HandleCache<u8>, now: Moment) -> Vec<DatabaseId> {
         let begun: Vec<DatabaseId> = std::iter::from_fn(|| opened.begin()).collect();
         for database in &begun {
             opened.opened(*database, 0, now);
@@ -174,7 +173,7 @@ mod tests {
 
     #[test]
     fn no_more_are_open_or_on_their_way_than_the_limit() {
-        let mut opened = Opened::new(4);
+        let mut opened = HandleCache::new(4);
         (0..5).for_each(|number| opened.want(id(number)));
         // Asked for twice is opened once.
         opened.want(id(0));
@@ -200,7 +199,7 @@ mod tests {
 
     #[test]
     fn one_that_is_wanted_while_it_is_closed_is_opened_again_after_that_and_before_nobody_else() {
-        let mut opened = Opened::new(2);
+        let mut opened = HandleCache::new(2);
         opened.want(id(1));
         open(&mut opened, at(1));
         opened.close(&id(1));
@@ -211,6 +210,6 @@ mod tests {
         opened.closed(&id(1));
         assert_eq!(opened.begin(), Some(id(1)));
         opened.failed(&id(1));
-        assert_eq!((opened.begin(), opened.room()), (None, 1));
+        assert_eq!((opened.begin(), opened.free_slots()), (None, 1));
     }
 }

@@ -4,12 +4,12 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use crdt::DatabaseName;
+use hoarder_proto::registry::{REGISTRY_NAME, Registry};
 use kvdb::{Batch, Database, DatabaseInfo, Node};
 
 use super::migration::{self, Failure};
 use super::store::list_all;
 use crate::recovery::{MAX_BLOCK_CHANGES, Offer, Origin, offer_key};
-use crate::registry::{REGISTRY_NAME, Registry};
 use crate::{DatabaseSettings, StoreId};
 
 /// Exists from before a standalone node creates its registry until its offers are in it, so that a crash loses no offer.

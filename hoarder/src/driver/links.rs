@@ -2,22 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use futures::stream::StreamExt as _;
+use hoarder_proto::controller::Input;
+use hoarder_proto::wire::{Frame, frame_len, header};
 use kvdb::PeerId;
 use kvdb::net::{Stream, Streams};
+use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
 use super::{Event, now};
-use crate::controller::Input;
 use crate::limits::{MAX_WAITING_FRAME_BYTES, MAX_WAITING_FRAMES};
-use crate::wire::{Frame, frame_len, header};
 
 /// The protocol between members.
 const FLEET: &str = "/kvdb/fleet/1";
@@ -28,12 +29,12 @@ const REOPEN: Duration = Duration::from_millis(250);
 
 /// Counts dropped outbound frames. Requesters retry.
 #[derive(Debug, Default)]
-pub(crate) struct Lost {
+pub(crate) struct DroppedFrames {
     full: AtomicU64,
     unreached: AtomicU64,
 }
 
-impl Lost {
+impl DroppedFrames {
     /// Frames dropped because the queue was full, and because the member was unreachable.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (
@@ -54,17 +55,17 @@ type Waiting = (Bytes, Instant, OwnedSemaphorePermit);
 #[derive(Debug)]
 struct Outbox {
     queue: mpsc::Sender<Waiting>,
-    room: Arc<Semaphore>,
-    lost: Arc<Lost>,
+    budget: Arc<Semaphore>,
+    lost: Arc<DroppedFrames>,
 }
 
 impl Outbox {
-    fn new(lost: Arc<Lost>) -> (Self, mpsc::Receiver<Waiting>) {
+    fn new(lost: Arc<DroppedFrames>) -> (Self, mpsc::Receiver<Waiting>) {
         let (queue, frames) = mpsc::channel(MAX_WAITING_FRAMES);
         (
             Self {
                 queue,
-                room: Arc::new(Semaphore::new(MAX_WAITING_FRAME_BYTES)),
+                budget: Arc::new(Semaphore::new(MAX_WAITING_FRAME_BYTES)),
                 lost,
             },
             frames,
@@ -73,8 +74,8 @@ impl Outbox {
 
     fn offer(&self, frame: Bytes) {
         let bytes = u32::try_from(frame.len()).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.room).try_acquire_many_owned(bytes);
-        if !room.is_ok_and(|room| self.queue.try_send((frame, now(), room)).is_ok()) {
+        let budget = Arc::clone(&self.budget).try_acquire_many_owned(bytes);
+        if !budget.is_ok_and(|budget| self.queue.try_send((frame, now(), budget)).is_ok()) {
             self.lost.full.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -85,7 +86,7 @@ impl Outbox {
 pub(super) struct Links {
     queues: BTreeMap<PeerId, Outbox>,
     streams: Streams,
-    lost: Arc<Lost>,
+    lost: Arc<DroppedFrames>,
     /// Whose streams are taken.
     members: Arc<RwLock<BTreeSet<PeerId>>>,
 }
@@ -96,7 +97,7 @@ impl Links {
         mut streams: Streams,
         members: BTreeSet<PeerId>,
         events: mpsc::Sender<Event>,
-        lost: &Arc<Lost>,
+        lost: &Arc<DroppedFrames>,
     ) -> Option<Self> {
         let ended = events.clone();
         let mut incoming = Box::pin(
@@ -109,11 +110,7 @@ impl Links {
         tokio::spawn(async move {
             let mut readers: BTreeMap<PeerId, tokio::task::AbortHandle> = BTreeMap::new();
             while let Some((peer, stream)) = incoming.next().await {
-                if !known
-                    .read()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .contains(&peer)
-                {
+                if !known.read().contains(&peer) {
                     tracing::warn!(%peer, "rejecting a stream from a non-member");
                     continue;
                 }
@@ -148,10 +145,7 @@ impl Links {
             ));
             outbox
         });
-        self.members
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(peer);
+        self.members.write().insert(peer);
     }
 
     pub(super) fn send(&self, peer: PeerId, frame: &Frame) {
@@ -224,10 +218,10 @@ async fn write(
     peer: PeerId,
     mut streams: Streams,
     mut frames: mpsc::Receiver<Waiting>,
-    lost: Arc<Lost>,
+    lost: Arc<DroppedFrames>,
 ) {
     let mut stream: Option<Stream> = None;
-    while let Some((frame, since, _room)) = frames.recv().await {
+    while let Some((frame, since, _budget)) = frames.recv().await {
         if is_old(since.elapsed()) {
             lost.unreached();
             continue;
@@ -258,7 +252,7 @@ mod tests {
     use crate::limits::MAX_FRAME_BYTES;
 
     fn lost_of(frames: usize, bytes: usize) -> u64 {
-        let lost = Arc::new(Lost::default());
+        let lost = Arc::new(DroppedFrames::default());
         let (outbox, _frames) = Outbox::new(Arc::clone(&lost));
         (0..frames).for_each(|_| outbox.offer(Bytes::from(vec![0; bytes])));
         lost.counts().0
@@ -285,7 +279,7 @@ mod tests {
 
     #[test]
     fn room_is_given_back_once_a_frame_is_written() {
-        let lost = Arc::new(Lost::default());
+        let lost = Arc::new(DroppedFrames::default());
         let (outbox, mut frames) = Outbox::new(Arc::clone(&lost));
         for _ in 0..3 {
             outbox.offer(Bytes::from(vec![0; MAX_WAITING_FRAME_BYTES]));

@@ -5,17 +5,17 @@
 //! until they have opened theirs and stored the writes.
 
 use crdt::{DatabaseId, DatabaseName, RequestId, VersionVector};
+use hoarder_proto::claims::Readiness;
+use hoarder_proto::controller::Input;
+use hoarder_proto::wire::{Code, Frame};
 use kvdb::PeerId;
 use tokio::sync::oneshot;
 
 use bytes::Bytes;
 
 use super::{Driver, Event, store};
-use crate::claims::Readiness;
-use crate::controller::Input;
 use crate::fleet::{FleetError, Serving};
 use crate::limits::{IDLE_LOOKS, OPEN_PATIENCE, ROTATE_AFTER, WAKE_AGAIN};
-use crate::wire::{Code, Frame};
 
 /// What waits until a database is open.
 #[derive(Debug)]
@@ -29,20 +29,20 @@ impl Driver {
     /// Runs the work, first opening the database if it is stored here and closed.
     pub(super) fn use_open(&mut self, database: DatabaseId, work: Deferred) {
         let now = self.now();
-        if self.opened.touch(&database, now).is_none() && self.may_open(&database) {
+        if self.handles.touch(&database, now).is_none() && self.may_open(&database) {
             self.waiting
                 .entry(database)
                 .or_default()
                 .push((now + OPEN_PATIENCE, work));
-            self.opened.want(database);
-            self.turn_over();
+            self.handles.want(database);
+            self.open_and_evict();
         } else {
             self.work(database, work);
         }
     }
 
     fn work(&mut self, database: DatabaseId, work: Deferred) {
-        let open = self.opened.get(&database).cloned();
+        let open = self.handles.get(&database).cloned();
         match work {
             Deferred::Commit(call, request, payload) => {
                 self.commits.add(database, (call, request, payload))
@@ -55,7 +55,7 @@ impl Driver {
     /// Starts the queued group commits. Writes to a database that is not open are rerouted.
     pub(super) async fn commit(&mut self) {
         for (database, group) in self.commits.begin() {
-            if let Some(open) = self.opened.get(&database) {
+            if let Some(open) = self.handles.get(&database) {
                 store::commit(open.clone(), group, self.events.clone());
                 continue;
             }
@@ -67,14 +67,14 @@ impl Driver {
         }
     }
 
-    pub(super) fn work_on(&mut self, database: DatabaseId) {
+    pub(super) fn run_deferred(&mut self, database: DatabaseId) {
         for (_, work) in self.waiting.remove(&database).unwrap_or_default() {
             self.work(database, work);
         }
     }
 
     /// Fails work that waited too long for a database to open, so that another holder is tried.
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn expire_deferred(&mut self) {
         let (now, mut late) = (self.now(), Vec::new());
         self.waiting.retain(|database, works| {
             late.extend(
@@ -98,15 +98,15 @@ impl Driver {
 
     /// Opens a database so that it can replicate.
     pub(super) fn wake(&mut self, database: DatabaseId) {
-        if self.opened.get(&database).is_none() && self.may_open(&database) {
-            self.opened.want(database);
-            self.turn_over();
+        if self.handles.get(&database).is_none() && self.may_open(&database) {
+            self.handles.want(database);
+            self.open_and_evict();
         }
     }
 
     /// Opens queued databases and evicts idle ones to free slots.
-    pub(super) fn turn_over(&mut self) {
-        while let Some(database) = self.opened.begin() {
+    pub(super) fn open_and_evict(&mut self) {
+        while let Some(database) = self.handles.begin() {
             match self.controller.registry().live(&database) {
                 Some(live) => store::open(
                     self.node.clone(),
@@ -117,9 +117,9 @@ impl Driver {
             }
         }
         let now = self.now();
-        let mut missing = self.opened.missing();
+        let mut missing = self.handles.missing();
         for _ in 0..IDLE_LOOKS {
-            self.searched = self.opened.oldest(self.searched).filter(|_| missing > 0);
+            self.searched = self.handles.oldest(self.searched).filter(|_| missing > 0);
             let Some((used, database)) = self.searched else {
                 break;
             };
@@ -130,13 +130,13 @@ impl Driver {
                 missing -= 1;
             }
         }
-        self.room.set_open(self.opened.len());
+        self.cache_stats.set_open(self.handles.len());
     }
 
     /// Whether the database is unused and no live member lags in it.
     fn is_idle(&self, database: &DatabaseId) -> bool {
         let held = self
-            .opened
+            .handles
             .get(database)
             .is_none_or(kvdb::Database::is_shared);
         !held
@@ -149,7 +149,7 @@ impl Driver {
         if self.controller.lacking(&database).next().is_some() {
             self.owed.insert(database);
         }
-        let Some(open) = self.opened.close(&database) else {
+        let Some(open) = self.handles.close(&database) else {
             return;
         };
         let events = self.events.clone();
@@ -163,39 +163,39 @@ impl Driver {
     }
 
     pub(super) async fn closed(&mut self, database: DatabaseId, vv: Option<VersionVector>) {
-        self.opened.closed(&database);
-        self.room.count_closed();
+        self.handles.closed(&database);
+        self.cache_stats.count_closed();
         if let Some(vv) = vv {
             // Blocks may have arrived between the idle check and the close.
             self.stored(database, vv).await;
         }
         if let Some(number) = self.freezing.remove(&database) {
-            self.work_on(database);
+            self.run_deferred(database);
             self.input(Input::Frozen(database, number)).await;
         } else if self.controller.lacking(&database).any(|(_, live)| live) {
             self.wake(database);
         }
-        self.turn_over();
+        self.open_and_evict();
     }
 
     pub(super) fn not_opened(&mut self, database: DatabaseId) {
-        self.opened.failed(&database);
-        self.work_on(database);
+        self.handles.failed(&database);
+        self.run_deferred(database);
     }
 
     pub(super) async fn opened(&mut self, database: DatabaseId, open: kvdb::Database) {
         let now = self.now();
-        self.opened.opened(database, open, now);
+        self.handles.opened(database, open, now);
         self.owed.remove(&database);
         if let Some(number) = self.freezing.remove(&database) {
             for input in self.freeze(database, number).await {
                 Box::pin(self.input(input)).await;
             }
         } else {
-            self.look(vec![database]).await;
+            self.poll_durable(vec![database]).await;
         }
-        self.work_on(database);
-        self.turn_over();
+        self.run_deferred(database);
+        self.open_and_evict();
     }
 
     /// Asks lagging members that are not replicating the database to open it.
@@ -224,20 +224,20 @@ impl Driver {
     }
 
     /// Opens the databases in which this node or a returning member must catch up.
-    pub(super) fn want_again(&mut self) {
+    pub(super) fn reopen_lagging(&mut self) {
         let back = self
             .owed
             .iter()
             .filter(|database| self.controller.lacking(database).any(|(_, live)| live));
         let wanted: Vec<DatabaseId> = back.copied().chain(self.controller.unready()).collect();
         for database in wanted {
-            if self.opened.get(&database).is_none() && self.may_open(&database) {
-                self.opened.want(database);
+            if self.handles.get(&database).is_none() && self.may_open(&database) {
+                self.handles.want(database);
             }
         }
-        self.give_up();
+        self.expire_deferred();
         let now = self.now();
         self.woken.retain(|_, woken| now < *woken + WAKE_AGAIN);
-        self.turn_over();
+        self.open_and_evict();
     }
 }

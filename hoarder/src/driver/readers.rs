@@ -1,13 +1,13 @@
 //! Locating a replica for callers that read it directly: listings, watches and the daemon's local reads.
 
 use crdt::{DatabaseId, DatabaseName};
+use hoarder_proto::claims::Readiness;
+use hoarder_proto::wire::Code;
 use kvdb::PeerId;
 use tokio::sync::oneshot;
 
 use super::{Deferred, Driver};
-use crate::claims::Readiness;
 use crate::fleet::{FleetError, ReadOptions, Serving};
-use crate::wire::Code;
 
 type Reply = oneshot::Sender<Result<Serving, FleetError>>;
 
@@ -71,7 +71,7 @@ impl Driver {
     pub(super) fn serving(&self, name: &DatabaseName) -> Result<Serving, FleetError> {
         let id = self.id_of(name)?;
         if let Some(open) = self
-            .opened
+            .handles
             .get(&id)
             .filter(|_| self.controller.readiness(&id) == Readiness::Ready)
         {
@@ -83,7 +83,7 @@ impl Driver {
     }
 
     fn stale_copy(&self, id: &DatabaseId) -> Option<Serving> {
-        let open = self.opened.get(id).filter(|_| {
+        let open = self.handles.get(id).filter(|_| {
             self.controller.readiness(id) == Readiness::Stale && self.controller.is_member()
         })?;
         Some(Serving::Stale(open.clone(), self.other_holders(id)))
@@ -100,7 +100,7 @@ impl Driver {
 
     fn other_holders(&self, id: &DatabaseId) -> Vec<PeerId> {
         self.controller
-            .asked(id)
+            .forwarding_order(id)
             .into_iter()
             .filter(|peer| *peer != self.node.peer_id())
             .collect()

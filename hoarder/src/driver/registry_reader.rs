@@ -13,7 +13,7 @@ pub(super) type Record = (Key, Option<Bytes>);
 
 /// Knows what of the registry was told last.
 #[derive(Debug)]
-pub(super) struct Records {
+pub(super) struct RegistryReader {
     registry: Database,
     /// `None` at first and after a failure, which causes a full scan.
     follower: Option<Follower>,
@@ -26,7 +26,7 @@ enum Found {
     Changes(Vec<Record>),
 }
 
-impl Records {
+impl RegistryReader {
     pub(super) fn new(registry: Database) -> Self {
         Self {
             registry,
@@ -73,7 +73,7 @@ impl Records {
             .collect())
     }
 
-    /// Records a value; returns whether it changed.
+    /// RegistryReader a value; returns whether it changed.
     fn tell(&mut self, key: &Key, value: Option<&Bytes>) -> bool {
         if self.told.get(key) == value {
             return false;
@@ -86,7 +86,10 @@ impl Records {
     }
 }
 
-fn look(registry: &Database, follower: Option<Follower>) -> Result<(Follower, Found), WatchError> {
+fn poll_durable(
+    registry: &Database,
+    follower: Option<Follower>,
+) -> Result<(Follower, Found), WatchError> {
     if let Some(mut follower) = follower {
         let changes: Option<Vec<Record>> = follower.changes()?.into_iter().map(record).collect();
         if let Some(changes) = changes {

@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use crate::StoreId;
+use hoarder_proto::StoreId;
 
 const FILE: &str = "fleet.state";
 const MAX_BYTES: u64 = 256;
@@ -107,12 +107,9 @@ fn parse(text: &str) -> Option<(StoreId, u64, bool)> {
     let (text, draining) = text
         .strip_suffix(DRAINING)
         .map_or((text, false), |text| (text, true));
-    let (hex, opening) = text.split_once(' ')?;
-    if hex.len() != 32 || !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return None;
-    }
+    let (id, opening) = text.split_once(' ')?;
     Some((
-        StoreId(u128::from_str_radix(hex, 16).ok()?.to_be_bytes()),
+        StoreId(hex::FromHex::from_hex(id).ok()?),
         opening.parse().ok()?,
         draining,
     ))

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Dot, Key, Signer};
+use hoarder_proto::controller::Input;
+use hoarder_proto::replay;
+use hoarder_proto::wire::{Code, Get, Refusal, decode_ops, encode_entry, encode_outcomes};
 use kvdb::{
     Batch, Database, DropError, ListItem, ListOptions, Node, OpenDatabaseError, Prefix, ReadError,
     WaitError, WriteError, Written,
@@ -15,10 +18,7 @@ use tokio::task::JoinHandle;
 
 use super::Event;
 use super::commits::Commit;
-use crate::controller::Input;
 use crate::limits::DOT_PATIENCE;
-use crate::replay;
-use crate::wire::{Code, Get, Refusal, decode_ops, encode_entry, encode_outcomes};
 
 /// Pause after the store has failed.
 const RETRY: Duration = Duration::from_secs(1);

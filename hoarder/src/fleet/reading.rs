@@ -16,6 +16,7 @@ use futures::io::{
 };
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, Stream};
+use hoarder_proto::wire::{Ask, Failure, Piece, Question, Refusal, Reply};
 use kvdb::net::Streams;
 use kvdb::{
     Database, Entry, ListItem, ListOptions, PeerId, WatchChange, WatchEvent, WatchOptions,
@@ -27,12 +28,11 @@ use tokio::time::timeout;
 use self::failover::Failover;
 use self::liveness::WeakFleet;
 use super::{Fleet, FleetError, ReadOptions, Serving};
-use crate::driver::{self, AGAIN, put, receive, send};
+use crate::driver::{self, RETRY_DELAY, put, receive, send};
 use crate::limits::{
     ANSWER_GRACE, DOT_PATIENCE, FORWARD_PATIENCE, LISTING_GRACE, MAX_DEADLINE, MAX_READERS,
     MAX_READINGS, READER_PAUSE, WATCH_GRACE,
 };
-use crate::wire::{Ask, Failure, Piece, Question, Refusal, Reply};
 
 /// The protocol: one stream for each reading.
 const READ: &str = "/kvdb/fleet-read/1";
@@ -310,14 +310,14 @@ impl Fleet {
             {
                 return Ok(begun);
             }
-            ask.patience = patience.saturating_sub(began.elapsed() + AGAIN);
+            ask.patience = patience.saturating_sub(began.elapsed() + RETRY_DELAY);
             if ask.patience.is_zero()
                 || !matches!(failed, FleetError::NotReady | FleetError::Behind { .. })
                 || self.is_deserted().await
             {
                 return Err(failed);
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -622,7 +622,6 @@ mod tests {
 
     use super::*;
     use crate::driver::Command;
-    use crate::testing::member;
 
     #[tokio::test]
     async fn so_many_readings_at_others_are_open_and_the_next_is_told_the_number() {
@@ -631,13 +630,13 @@ mod tests {
         let fleet = Fleet {
             commands,
             lost: Arc::default(),
-            room: Arc::default(),
-            me: member(0),
+            cache_stats: Arc::default(),
+            me: PeerId::random(),
             readings: Arc::clone(&readings),
         };
         let driver = tokio::spawn(async move {
             while let Some(Command::Readable(_, _, reply)) = asked.recv().await {
-                drop(reply.send(Ok(Serving::There(vec![member(1)]))));
+                drop(reply.send(Ok(Serving::There(vec![PeerId::random()]))));
             }
         });
         let list = async || {

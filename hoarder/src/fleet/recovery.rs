@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kvdb::{DatabaseName, PeerId};
 
 use super::{Fleet, FleetError};
-use crate::driver::{self, AGAIN, Command};
+use crate::driver::{self, Command, RETRY_DELAY};
 use crate::limits::DEFAULT_DEADLINE;
 use crate::recovery::{Plan, RecoveryError};
 
@@ -49,7 +49,7 @@ impl Fleet {
             {
                 return Ok(());
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use crate::Moment;
 use crate::registry::{Claim, Settings};
@@ -13,7 +13,7 @@ use crate::wire::{Cover, CoverAnswer, Purpose, Report, Verdict};
 
 /// One attempt to evict claims or raise `least`, run by the first ready holder.
 #[derive(Debug)]
-pub struct Burial {
+pub struct Eviction {
     me: PeerId,
     started: Moment,
     attempt: u64,
@@ -29,7 +29,7 @@ pub struct Burial {
     ended: bool,
 }
 
-impl Burial {
+impl Eviction {
     /// Starts an attempt. The caller requests reports from all reachable claimants.
     #[must_use]
     pub fn new(
@@ -176,9 +176,9 @@ mod tests {
     #[test]
     fn what_was_asked_for_one_change_of_the_settings_raises_nothing_for_the_next() {
         let me = PeerId::random();
-        let burial = Burial::new(me, BTreeSet::new(), BTreeSet::new(), 1, 7, Moment::ZERO);
-        assert!(burial.may_raise(&BTreeMap::new(), &settings(me)));
-        assert!(!burial.may_raise(
+        let eviction = Eviction::new(me, BTreeSet::new(), BTreeSet::new(), 1, 7, Moment::ZERO);
+        assert!(eviction.may_raise(&BTreeMap::new(), &settings(me)));
+        assert!(!eviction.may_raise(
             &BTreeMap::new(),
             &Settings {
                 change: 2,
@@ -191,7 +191,7 @@ mod tests {
     fn what_follows_from_one_attempt_is_written_once_even_if_that_fails() {
         let (me, gone, live) = (PeerId::random(), PeerId::random(), BTreeSet::new());
         let (database, claims) = (DatabaseId([1; 32]), BTreeMap::new());
-        let mut burial = Burial::new(
+        let mut eviction = Eviction::new(
             me,
             BTreeSet::from([gone]),
             BTreeSet::new(),
@@ -200,14 +200,14 @@ mod tests {
             Moment::ZERO,
         );
         assert!(
-            burial
+            eviction
                 .question(database, &VersionVector::default())
                 .is_some()
         );
-        assert!(burial.is_done(&claims, &live, 0) && burial.gone(&live) == [gone]);
-        burial.end();
+        assert!(eviction.is_done(&claims, &live, 0) && eviction.gone(&live) == [gone]);
+        eviction.end();
         assert!(
-            !burial.is_done(&claims, &live, 0),
+            !eviction.is_done(&claims, &live, 0),
             "the next attempt has its time"
         );
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crdt::VersionVector;
 use crdt::mutation::{Mutation, active};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::{Context, Holding, Phase, Want};
 use crate::registry::{Claim, ClaimState};

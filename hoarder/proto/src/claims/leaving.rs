@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crdt::mutation::{Mutation, active};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::{Context, Holding, Phase, Want, ready_others};
 use crate::Moment;

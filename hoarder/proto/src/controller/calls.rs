@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use crdt::mutation::{Defect, Mutation, active};
 use crdt::{DatabaseId, Dot, RequestId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::quorum::Need;
 use super::{Controller, Output};
@@ -40,7 +40,7 @@ impl Controller {
     }
 
     /// Runs the quorum check for a reader of the local replica. The reply is `Done` if the replica may be read.
-    pub(crate) fn check_read(
+    pub fn check_read(
         &mut self,
         token: u64,
         database: DatabaseId,
@@ -142,7 +142,7 @@ impl Controller {
         } else {
             // A write sent into silence could never be reported as not written.
             let holders = self
-                .asked(&database)
+                .forwarding_order(&database)
                 .into_iter()
                 .filter(|peer| self.is_reachable(peer))
                 .collect();
@@ -416,7 +416,7 @@ impl Controller {
                 purpose: Purpose::Confirm,
                 vv,
             };
-            self.ask_to_agree(number, cover, now);
+            self.request_agreement(number, cover, now);
         }
         self.payloads.insert(number, payload);
         self.calls.waits(number, now);
@@ -498,7 +498,7 @@ impl Controller {
         self.finish(number, code, Answer::plain(self.me, payload));
     }
 
-    fn ask_to_agree(&mut self, call: u64, cover: Cover, now: Moment) {
+    fn request_agreement(&mut self, call: u64, cover: Cover, now: Moment) {
         for peer in self
             .ready_holders(&cover.database)
             .into_iter()
@@ -520,7 +520,7 @@ impl Controller {
 
     /// Repeats agreement requests for waiting conditional writes: a frame may be lost, or a holder
     /// may have become ready.
-    pub(super) fn ask_again_to_agree(&mut self, now: Moment) {
+    pub(super) fn retry_agreement(&mut self, now: Moment) {
         // A write of a term that has ended cannot be retried until the remaining holders have responded.
         let current =
             |write: &Agreeing| write.epoch == self.epoch && self.decides(&write.cover.database);
@@ -539,7 +539,7 @@ impl Controller {
             .map(|(call, write)| (*call, write.cover.clone()))
             .collect::<Vec<_>>()
         {
-            self.ask_to_agree(call, cover, now);
+            self.request_agreement(call, cover, now);
         }
     }
 
@@ -634,7 +634,7 @@ impl Controller {
             };
             self.finish(call, code, Answer::plain(self.me, NOTHING));
         }
-        self.changes_on(now);
+        self.advance_changes(now);
     }
 
     /// Handles the response to a forwarded call.

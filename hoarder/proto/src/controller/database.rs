@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::decider::Decider;
+use super::disk_space::Declined;
 use super::lease::Fence;
 use super::quorum::Check;
-use super::room::Declined;
 use crate::Moment;
-use crate::claims::{Burial, Holding, Readiness};
+use crate::claims::{Eviction, Holding, Readiness};
 use crate::registry::{Claim, Settings};
 use crate::wire::Cover;
 
@@ -35,7 +35,7 @@ pub(super) struct Database {
     pub(super) held: Vec<u64>,
     pub(super) check: Option<Box<Check>>,
     pub(super) decider: Option<Box<Decider>>,
-    pub(super) eviction: Option<Box<Burial>>,
+    pub(super) eviction: Option<Box<Eviction>>,
     pub(super) declined: Option<Declined>,
     /// The readiness last logged.
     pub(super) logged: Readiness,

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
-use super::talk::Ask;
+use super::rpc::Rpc;
 use super::{Controller, Output};
 use crate::claims::is_enough;
 use crate::limits::CHECK_RETRY;
@@ -178,7 +178,7 @@ impl Controller {
             return;
         };
         if endorses {
-            let id = self.ask(Ask::Deciding(answer.database, answer.attempt));
+            let id = self.begin_rpc(Rpc::Deciding(answer.database, answer.attempt));
             self.out.push(Output::Send(
                 from,
                 Frame::State {

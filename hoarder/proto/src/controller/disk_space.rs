@@ -31,7 +31,7 @@ impl Controller {
             .joining
             .iter()
             .copied()
-            .filter(|database| self.is_newcomer(database) || self.is_paused(database));
+            .filter(|database| self.is_first_join(database) || self.is_paused(database));
         newcomers
             .chain(self.registry.declined_by(&self.me))
             .collect()
@@ -51,7 +51,7 @@ impl Controller {
     }
 
     /// Whether this node is joining a database that it never held and another member serves.
-    fn is_newcomer(&self, database: &DatabaseId) -> bool {
+    fn is_first_join(&self, database: &DatabaseId) -> bool {
         let claim = self.registry.claims(database).get(&self.me);
         let joins = self
             .databases
@@ -72,17 +72,17 @@ impl Controller {
     }
 
     /// Handles a free-space measurement of the database's disk.
-    pub(super) fn room(&mut self, database: DatabaseId, free: u64, now: Moment) {
+    pub(super) fn free_space_measured(&mut self, database: DatabaseId, free: u64, now: Moment) {
         let (short, declines, joins) = (
             free < self.options.reserve,
             self.declines(&database),
-            self.is_newcomer(&database),
+            self.is_first_join(&database),
         );
         if short && (joins || declines) && self.has_data(&database) && !self.stands_still(&database)
         {
-            self.carry_out(database, Want::Freeze, now);
+            self.perform(database, Want::Freeze, now);
         } else if !short && self.is_paused(&database) {
-            self.carry_out(database, Want::Thaw, now);
+            self.perform(database, Want::Thaw, now);
         }
         if declines {
             return self.reconsider(database, free, now);

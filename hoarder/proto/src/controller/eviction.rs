@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use crdt::DatabaseId;
 use crdt::mutation::{Mutation, active};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::database::Sizes;
-use super::talk::Ask;
+use super::rpc::Rpc;
 use super::{Controller, Output};
 use crate::Moment;
-use crate::claims::Burial;
+use crate::claims::Eviction;
 use crate::registry::{claim_key, encode_number, raised_key};
 use crate::wire::Frame;
 
@@ -66,7 +66,8 @@ impl Controller {
             .copied()
             .filter(|peer| *peer != self.me && live.contains(peer))
             .collect();
-        let stale = |burial: &Burial| now >= burial.started() + self.options.claims.leave_attempt;
+        let stale =
+            |eviction: &Eviction| now >= eviction.started() + self.options.claims.leave_attempt;
         if self
             .databases
             .get(&database)
@@ -75,11 +76,11 @@ impl Controller {
         {
             let attempt = (self.random)() >> 1;
             for peer in &reachable {
-                let id = self.ask(Ask::Burial(database, attempt));
+                let id = self.begin_rpc(Rpc::Eviction(database, attempt));
                 self.out
                     .push(Output::Send(*peer, Frame::State { id, database }));
             }
-            self.databases.entry(database).eviction = Some(Box::new(Burial::new(
+            self.databases.entry(database).eviction = Some(Box::new(Eviction::new(
                 self.me, gone, reachable, change, attempt, now,
             )));
         }
@@ -88,14 +89,14 @@ impl Controller {
 
     fn advance_eviction(&mut self, database: DatabaseId, holders: u8, serving: &[PeerId]) {
         let own = self.own(&database);
-        let Some(burial) = self
+        let Some(eviction) = self
             .databases
             .get_mut(&database)
             .and_then(|state| state.eviction.as_mut())
         else {
             return;
         };
-        if let Some(cover) = burial.question(database, &own) {
+        if let Some(cover) = eviction.question(database, &own) {
             for peer in serving.iter().filter(|peer| **peer != self.me) {
                 self.out
                     .push(Output::Send(*peer, Frame::Cover(cover.clone())));
@@ -107,15 +108,15 @@ impl Controller {
             self.reconcile.want(database);
         }
         let claims = self.registry.claims(&database);
-        let Some(burial) = self
+        let Some(eviction) = self
             .databases
             .get(&database)
             .and_then(|state| state.eviction.as_deref())
-            .filter(|burial| burial.is_done(claims, self.membership.live(), holders))
+            .filter(|eviction| eviction.is_done(claims, self.membership.live(), holders))
         else {
             return;
         };
-        let gone = burial.gone(self.membership.live());
+        let gone = eviction.gone(self.membership.live());
         for peer in &gone {
             tracing::info!(database = self.name(&database), %peer, reason = "the member is gone and was replaced", "evicting claim");
         }
@@ -128,18 +129,18 @@ impl Controller {
             .registry
             .live(&database)
             .filter(|_| self.awaits_raise(&database));
-        if let Some(live) = live.filter(|live| burial.may_raise(claims, live.settings)) {
+        if let Some(live) = live.filter(|live| eviction.may_raise(claims, live.settings)) {
             // A separate record cannot overwrite a concurrent settings change.
             changes.extend(
                 raised_key(&database).map(|key| (key, Some(encode_number(live.settings.change)))),
             );
         }
-        if let Some(burial) = self
+        if let Some(eviction) = self
             .databases
             .get_mut(&database)
             .and_then(|state| state.eviction.as_mut())
         {
-            burial.end();
+            eviction.end();
         }
         if !changes.is_empty() {
             let token = self.id();

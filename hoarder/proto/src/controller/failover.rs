@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::{Controller, Output};
 use crate::Moment;
@@ -19,7 +19,7 @@ impl Controller {
     }
 
     /// Probes a member on behalf of a request outside the controller; whether it still responds.
-    pub(crate) fn monitor(&mut self, peer: PeerId, now: Moment) -> (bool, Vec<Output>) {
+    pub fn monitor(&mut self, peer: PeerId, now: Moment) -> (bool, Vec<Output>) {
         self.notice_pause(now);
         self.probe_link(peer, now);
         (

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use crdt::DatabaseId;
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::database::{ClaimWrite, Merging};
 use super::lease::Fence;
-use super::talk::Ask;
+use super::rpc::Rpc;
 use super::{Controller, Output};
 use crate::Moment;
 use crate::claims::{Context, Holding, Want};
@@ -18,11 +18,11 @@ impl Controller {
     /// Works off what waits, a batch at a time.
     pub(super) fn reconcile(&mut self, now: Moment) {
         for database in self.reconcile.take() {
-            self.look_at(database, now);
+            self.reconcile_database(database, now);
         }
     }
 
-    fn look_at(&mut self, database: DatabaseId, now: Moment) {
+    fn reconcile_database(&mut self, database: DatabaseId, now: Moment) {
         if database == self.registry_id {
             return;
         }
@@ -38,7 +38,7 @@ impl Controller {
             self.step(database, now)
         };
         for want in wants {
-            self.carry_out(database, want, now);
+            self.perform(database, want, now);
         }
         self.log_readiness(database, now);
         if before != self.readiness(&database) {
@@ -46,7 +46,7 @@ impl Controller {
             self.reconcile.want(database);
         }
         self.review_term(database);
-        self.answer_questions(database);
+        self.respond_to_deferred(database);
         for call in std::mem::take(&mut self.databases.entry(database).held) {
             self.route(call, now);
         }
@@ -129,9 +129,9 @@ impl Controller {
                 && self.store_checked
                 && !relieved
                 && !self.is_paused(&database),
-            compared: self.comparisons.done,
-            compared_at: self.comparisons.done_at,
-            next_comparison: self.comparisons.next(),
+            compared: self.registry_sync.done,
+            compared_at: self.registry_sync.done_at,
+            next_comparison: self.registry_sync.next(),
             claim_durable,
             writing,
             yields,
@@ -176,23 +176,23 @@ impl Controller {
         open
     }
 
-    pub(super) fn carry_out(&mut self, database: DatabaseId, want: Want, now: Moment) {
+    pub(super) fn perform(&mut self, database: DatabaseId, want: Want, now: Moment) {
         match want {
             Want::Open => self.out.push(Output::Open(database)),
             Want::Claim(_) if !self.is_member() => {}
             Want::Claim(claim) => self.write_claim(database, Some(claim)),
             Want::Unclaim => self.write_claim(database, None),
             Want::Compare(number) => {
-                self.comparisons.want(number);
-                self.compare_on(now);
+                self.registry_sync.want(number);
+                self.advance_registry_sync(now);
             }
-            Want::Ask(peers) => {
+            Want::Rpc(peers) => {
                 let generation = self
                     .databases
                     .holding(&database)
                     .map_or(0, Holding::generation);
                 for peer in peers {
-                    let id = self.ask(Ask::Holding(database, generation));
+                    let id = self.begin_rpc(Rpc::Holding(database, generation));
                     self.out
                         .push(Output::Send(peer, Frame::State { id, database }));
                 }
@@ -255,7 +255,7 @@ impl Controller {
     }
 
     /// Responds to the deferred coverage requests that can now be decided.
-    pub(super) fn answer_questions(&mut self, database: DatabaseId) {
+    pub(super) fn respond_to_deferred(&mut self, database: DatabaseId) {
         let waiting = std::mem::take(&mut self.databases.entry(database).questions);
         let durable = self.own(&database);
         let mut left = Vec::new();
@@ -278,12 +278,12 @@ impl Controller {
                         decider,
                     };
                     if peer == self.me {
-                        if let Some(burial) = self
+                        if let Some(eviction) = self
                             .databases
                             .get_mut(&database)
                             .and_then(|state| state.eviction.as_mut())
                         {
-                            burial.covered(peer, &answer);
+                            eviction.covered(peer, &answer);
                         }
                         self.reconcile.want(database);
                     } else {
@@ -296,7 +296,7 @@ impl Controller {
     }
 
     /// Requests fresh reports after a claim or the settings changed.
-    pub(super) fn ask_anew(&mut self, database: &DatabaseId) {
+    pub(super) fn refresh_reports(&mut self, database: &DatabaseId) {
         let state = self.databases.entry(*database);
         state.holding.ask_anew();
         state.decider.take_if(|decider| decider.is_taking_over());

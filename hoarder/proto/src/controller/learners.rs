@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::VersionVector;
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
-use super::records::{RecordDone, RecordError};
+use super::registry_changes::{RecordDone, RegistryError};
 use super::{Controller, Output};
 use crate::Moment;
 use crate::limits::MAX_MEMBERS;
@@ -20,14 +20,14 @@ use crate::registry::{PROTOCOL_LEVEL, encode_number, majority, member_key};
 
 /// Added members that some existing members may not know yet.
 #[derive(Debug, Default)]
-pub(super) struct Newcomers {
+pub(super) struct Learners {
     /// The registry state when this node learned of each member.
     marks: BTreeMap<PeerId, VersionVector>,
     /// The registry write that marks members as known to all.
     writing: Option<u64>,
 }
 
-impl Newcomers {
+impl Learners {
     pub(super) fn written(&mut self, token: u64) {
         self.writing.take_if(|writing| *writing == token);
     }
@@ -36,13 +36,13 @@ impl Newcomers {
 impl Controller {
     pub(super) fn add_member(&mut self, token: u64, peer: PeerId, deadline: Moment) {
         if self.registry.forgotten().contains(&peer) {
-            return self.refuse(token, RecordError::Gone);
+            return self.refuse(token, RegistryError::Gone);
         }
         if public_key(&peer).is_none() {
-            return self.refuse(token, RecordError::Identity);
+            return self.refuse(token, RegistryError::Identity);
         }
         if self.membership.known() >= MAX_MEMBERS && !self.membership.is_member(&peer) {
-            return self.refuse(token, RecordError::TooManyMembers);
+            return self.refuse(token, RegistryError::TooManyMembers);
         }
         if self.registry.added().contains_key(&peer) {
             return self.answer_known(token, Ok(RecordDone::Added), deadline);
@@ -89,26 +89,24 @@ impl Controller {
         let (learners, started): (BTreeSet<PeerId>, BTreeSet<PeerId>) = new
             .map(|(peer, _)| *peer)
             .partition(|peer| upgraded && self.registry.store(peer).is_none());
-        self.newcomers
-            .marks
-            .retain(|peer, _| started.contains(peer));
+        self.learners.marks.retain(|peer, _| started.contains(peer));
         for peer in started {
             let mark = self.registry_mark();
-            self.newcomers.marks.entry(peer).or_insert(mark);
+            self.learners.marks.entry(peer).or_insert(mark);
         }
         self.membership.set_learners(learners);
     }
 
     /// Marks the added members that all others now know. Only the first live member does this.
-    pub(super) fn settle_newcomers(&mut self) {
-        if self.newcomers.marks.is_empty()
-            || self.newcomers.writing.is_some()
+    pub(super) fn promote_learners(&mut self) {
+        if self.learners.marks.is_empty()
+            || self.learners.writing.is_some()
             || self.membership.live().first() != Some(&self.me)
         {
             return;
         }
         let known = self
-            .newcomers
+            .learners
             .marks
             .iter()
             .filter(|(_, mark)| self.has_with_old(|old| old, mark));
@@ -117,7 +115,7 @@ impl Controller {
             .collect();
         if !changes.is_empty() {
             let token = self.id();
-            self.newcomers.writing = Some(token);
+            self.learners.writing = Some(token);
             self.out.push(Output::WriteRegistry(token, changes));
         }
     }

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
-use super::talk::Ask;
+use super::rpc::Rpc;
 use super::{Controller, Output};
 use crate::Moment;
 use crate::limits::{LEASE_EXPIRY, REGISTRY_LEASE};
@@ -144,7 +144,7 @@ impl Controller {
 
     fn request_lease(&mut self, peer: PeerId, now: Moment) {
         self.leases.0.entry(peer).or_default().asked = Some(now);
-        let id = self.ask(Ask::Lease(now));
+        let id = self.begin_rpc(Rpc::Lease(now));
         self.out.push(Output::Send(
             peer,
             Frame::State {

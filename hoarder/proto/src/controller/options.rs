@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kvdb::PeerId;
-use kvdb::limits::MAX_OPEN_DATABASES;
+use kvdb_proto::PeerId;
+use kvdb_proto::limits::MAX_OPEN_DATABASES;
 use thiserror::Error;
 
 use crate::claims::ClaimOptions;

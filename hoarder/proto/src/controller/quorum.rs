@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crdt::DatabaseId;
 use crdt::mutation::Defect;
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::{Controller, Output};
 use crate::Moment;

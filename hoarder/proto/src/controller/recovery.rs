@@ -3,10 +3,10 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crdt::{DatabaseId, DatabaseName, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::database::ClaimWrite;
-use super::talk::Ask;
+use super::rpc::Rpc;
 use super::{Controller, Output};
 use crate::claims::Readiness;
 use crate::membership::Membership;
@@ -124,16 +124,16 @@ impl Controller {
             .map(|(name, _)| name)
     }
 
-    pub(crate) fn import_with(&mut self, settings: Option<DatabaseSettings>) {
+    pub fn import_with(&mut self, settings: Option<DatabaseSettings>) {
         self.recovery.import_settings = settings;
     }
 
     /// A local database whose keys the driver must copy into the given generation, and then call [`Self::migrated`].
-    pub(crate) fn migration(&self) -> Option<(DatabaseName, u64)> {
+    pub fn migration(&self) -> Option<(DatabaseName, u64)> {
         self.recovery.adoption.migration()
     }
 
-    pub(crate) fn migrated(&mut self, name: DatabaseName, generation: u64) {
+    pub fn migrated(&mut self, name: DatabaseName, generation: u64) {
         if let Some(offer) = self.registry.offers(&name).get(&self.me) {
             self.destroyed(DatabaseId::of(&name, offer.generation));
         }
@@ -234,7 +234,7 @@ impl Controller {
             } => match (survey.step(self, now, timed_out), approved) {
                 (None, approved) => {
                     for (peer, database) in survey.requests(now, self.options.claims.ask_again) {
-                        let id = self.ask(Ask::Survey);
+                        let id = self.begin_rpc(Rpc::Survey);
                         self.out
                             .push(Output::Send(peer, Frame::State { id, database }));
                     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, DatabaseName, Dot, Key, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 use thiserror::Error;
 
 use super::database::{ClaimWrite, Merging, Sizes};
@@ -35,7 +35,7 @@ pub enum RecordDone {
 /// Why a registry operation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[non_exhaustive]
-pub enum RecordError {
+pub enum RegistryError {
     /// The name is taken; nothing was written.
     #[error("the database already exists; nothing was written")]
     Exists,
@@ -112,7 +112,7 @@ pub enum RecordError {
 #[derive(Debug)]
 pub(super) struct Change {
     token: u64,
-    outcome: Result<RecordDone, RecordError>,
+    outcome: Result<RecordDone, RegistryError>,
     deadline: Moment,
     until: Until,
 }
@@ -170,7 +170,7 @@ impl Controller {
 
     fn touched(&mut self, database: DatabaseId) {
         self.reconcile.want(database);
-        self.ask_anew(&database);
+        self.refresh_reports(&database);
         self.update_sizes(database);
         self.note_trusted_claim(database);
         // A new store id or a removed claim invalidates the member's acknowledgements.
@@ -274,7 +274,7 @@ impl Controller {
     pub(super) fn written(&mut self, token: u64, dot: Option<Dot>, now: Moment) {
         let mark: Option<VersionVector> =
             dot.map(|dot| [(dot.replica, dot.seq)].into_iter().collect());
-        self.newcomers.written(token);
+        self.learners.written(token);
         self.recovery_written(token, dot.is_some(), now);
         if let Some(database) = self.claim_writes.remove(&token)
             && let Some(state) = self.databases.get_mut(&database)
@@ -289,14 +289,14 @@ impl Controller {
         }
         match (self.changes.get_mut(&token), mark) {
             (Some(change), Some(mark)) => change.until = Until::Durable(mark),
-            (Some(_), None) => self.end_change(token, Err(RecordError::Unknown)),
+            (Some(_), None) => self.end_change(token, Err(RegistryError::Unknown)),
             (None, _) => {}
         }
-        self.changes_on(now);
+        self.advance_changes(now);
     }
 
     /// Ends changes that are durable or late.
-    pub(super) fn changes_on(&mut self, now: Moment) {
+    pub(super) fn advance_changes(&mut self, now: Moment) {
         let outcome = |change: &Change| match &change.until {
             Until::Durable(mark) if self.is_durable(mark) => Some(change.outcome),
             // The new one is to come only now.
@@ -305,10 +305,10 @@ impl Controller {
             {
                 Some(change.outcome)
             }
-            Until::Compared(number) if self.comparisons.done >= *number => Some(change.outcome),
+            Until::Compared(number) if self.registry_sync.done >= *number => Some(change.outcome),
             _ if now < change.deadline => None,
-            Until::Compared(_) => Some(Err(RecordError::NotReady)),
-            Until::Written | Until::Durable(_) => Some(Err(RecordError::Unconfirmed)),
+            Until::Compared(_) => Some(Err(RegistryError::NotReady)),
+            Until::Written | Until::Durable(_) => Some(Err(RegistryError::Unconfirmed)),
         };
         let ended: Vec<_> = self
             .changes
@@ -320,7 +320,7 @@ impl Controller {
         }
     }
 
-    fn end_change(&mut self, number: u64, outcome: Result<RecordDone, RecordError>) {
+    fn end_change(&mut self, number: u64, outcome: Result<RecordDone, RegistryError>) {
         if let Some(change) = self.changes.remove(&number) {
             self.out.push(Output::Record(change.token, outcome));
         }
@@ -348,10 +348,10 @@ impl Controller {
         let Some((key, value)) = entry else {
             return self
                 .out
-                .push(Output::Record(token, Err(RecordError::NotThere)));
+                .push(Output::Record(token, Err(RegistryError::NotThere)));
         };
         if !self.is_member() {
-            return self.refuse(token, RecordError::NotReady);
+            return self.refuse(token, RegistryError::NotReady);
         }
         let number = self.id();
         self.changes.insert(
@@ -370,32 +370,32 @@ impl Controller {
         ));
     }
 
-    fn check_holders(&self, holders: u8) -> Result<(), RecordError> {
+    fn check_holders(&self, holders: u8) -> Result<(), RegistryError> {
         if !(1..=MAX_HOLDERS).contains(&holders) {
-            return Err(RecordError::Holders { holders });
+            return Err(RegistryError::Holders { holders });
         }
         let members = self.membership.known();
         if usize::from(holders) > members {
-            Err(RecordError::Members { holders, members })
+            Err(RegistryError::Members { holders, members })
         } else {
             Ok(())
         }
     }
 
-    pub(super) fn refuse(&mut self, token: u64, error: RecordError) {
+    pub(super) fn refuse(&mut self, token: u64, error: RegistryError) {
         self.out.push(Output::Record(token, Err(error)));
     }
 
     /// Rejects a change that is already in effect, but only once a majority has the merged
     /// registry: this may be the retry of an unconfirmed change.
-    fn refuse_done(&mut self, token: u64, error: RecordError, deadline: Moment) {
+    fn refuse_done(&mut self, token: u64, error: RegistryError, deadline: Moment) {
         self.answer_known(token, Err(error), deadline);
     }
 
     pub(super) fn answer_known(
         &mut self,
         token: u64,
-        outcome: Result<RecordDone, RecordError>,
+        outcome: Result<RecordDone, RegistryError>,
         deadline: Moment,
     ) {
         let (number, until) = (self.id(), Until::Durable(self.registry_merged.clone()));
@@ -408,20 +408,20 @@ impl Controller {
                 until,
             },
         );
-        self.changes_on(self.last);
+        self.advance_changes(self.last);
     }
 
     fn refuse_absent(&mut self, token: u64, name: &DatabaseName, deadline: Moment) {
         if self.registry.dropped_below(name) > 0 {
-            return self.refuse_done(token, RecordError::NotThere, deadline);
+            return self.refuse_done(token, RegistryError::NotThere, deadline);
         }
-        self.refuse(token, RecordError::NotThere);
+        self.refuse(token, RegistryError::NotThere);
     }
 
     /// Starts a registry sync. Its members intersect every majority, so it finds all confirmed
     /// changes.
     pub(super) fn compare(&mut self, token: u64, deadline: Moment) {
-        let (number, comparison) = (self.id(), self.comparisons.next());
+        let (number, comparison) = (self.id(), self.registry_sync.next());
         let (outcome, until) = (Ok(RecordDone::Compared), Until::Compared(comparison));
         self.changes.insert(
             number,
@@ -432,8 +432,8 @@ impl Controller {
                 until,
             },
         );
-        self.comparisons.want(comparison);
-        self.compare_on(self.last);
+        self.registry_sync.want(comparison);
+        self.advance_registry_sync(self.last);
     }
 
     pub(super) fn create(
@@ -449,19 +449,19 @@ impl Controller {
         }
         let needed = durability.needed();
         if !(1..=holders).contains(&needed) {
-            return self.refuse(token, RecordError::Durability { needed, holders });
+            return self.refuse(token, RegistryError::Durability { needed, holders });
         }
         if !self.store_checked {
-            return self.refuse(token, RecordError::NotReady);
+            return self.refuse(token, RegistryError::NotReady);
         }
         if self.registry.current(name).is_some() {
-            return self.refuse_done(token, RecordError::Exists, deadline);
+            return self.refuse_done(token, RegistryError::Exists, deadline);
         }
         if self.is_importing(name) {
-            return self.refuse(token, RecordError::NotReady);
+            return self.refuse(token, RegistryError::NotReady);
         }
         if self.registry.count() >= MAX_DATABASES {
-            return self.refuse(token, RecordError::TooMany);
+            return self.refuse(token, RegistryError::TooMany);
         }
         let generation = self.registry.dropped_below(name);
         let change = (self.random)() >> 1;
@@ -495,7 +495,7 @@ impl Controller {
     }
 
     /// Changes N and the durability in one record; the outcome is an [`Output::Record`].
-    pub(crate) fn reconfigure(
+    pub fn reconfigure(
         &mut self,
         token: u64,
         name: &DatabaseName,
@@ -544,7 +544,7 @@ impl Controller {
                     !alive.contains(peer) || claim.ever_ready != claim.was_ready
                 })
             {
-                return self.refuse(token, RecordError::Away);
+                return self.refuse(token, RegistryError::Away);
             }
         }
         // A durability that required all holders continues to require all.
@@ -598,10 +598,10 @@ impl Controller {
         id: &DatabaseId,
         settings: &mut Settings,
         durability: Durability,
-    ) -> Result<(), RecordError> {
+    ) -> Result<(), RegistryError> {
         let needed = durability.needed();
         if !(1..=settings.holders).contains(&needed) {
-            return Err(RecordError::Durability {
+            return Err(RegistryError::Durability {
                 needed,
                 holders: settings.holders,
             });
@@ -614,7 +614,7 @@ impl Controller {
             if claims.values().any(|claim| claim.ever_ready)
                 && self.copies(id) < read_quorum(claims, settings.least)
             {
-                return Err(RecordError::Away);
+                return Err(RegistryError::Away);
             }
         }
         Ok(())
@@ -622,10 +622,10 @@ impl Controller {
 
     pub(super) fn forget(&mut self, token: u64, peer: PeerId, deadline: Moment) {
         if self.registry.forgotten().contains(&peer) {
-            return self.refuse_done(token, RecordError::NotThere, deadline);
+            return self.refuse_done(token, RegistryError::NotThere, deadline);
         }
         if !self.membership.is_member(&peer) || peer == self.me {
-            return self.refuse(token, RecordError::NotThere);
+            return self.refuse(token, RegistryError::NotThere);
         }
         let entry = forgotten_key(&peer).map(|key| (key, encode_number(0)));
         self.change(token, RecordDone::Changed, deadline, entry);

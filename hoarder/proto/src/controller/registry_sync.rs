@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use crdt::VersionVector;
 use crdt::mutation::{Mutation, active};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
-use super::talk::Ask;
+use super::rpc::Rpc;
 use super::{Controller, Output};
 use crate::Moment;
 use crate::limits::DEAD_AFTER;
@@ -16,7 +16,7 @@ use crate::wire::{Frame, Report};
 /// Registry sync rounds. They are numbered so that a waiter can require a round that starts after
 /// it.
 #[derive(Debug, Default)]
-pub(super) struct Comparisons {
+pub(super) struct RegistrySync {
     /// The last one that is finished.
     pub(super) done: u64,
     /// When it began.
@@ -35,7 +35,7 @@ struct Running {
     answers: BTreeMap<PeerId, (VersionVector, bool)>,
 }
 
-impl Comparisons {
+impl RegistrySync {
     /// The number of the next one that begins.
     pub(super) fn next(&self) -> u64 {
         self.running
@@ -58,13 +58,15 @@ impl Comparisons {
 
 impl Controller {
     /// Starts or continues a round if one is needed.
-    pub(super) fn compare_on(&mut self, now: Moment) {
+    pub(super) fn advance_registry_sync(&mut self, now: Moment) {
         if !self.store_checked {
-            self.comparisons.want(1);
+            self.registry_sync.want(1);
         }
-        if self.comparisons.running.is_none() && self.comparisons.wanted > self.comparisons.done {
-            let number = self.comparisons.next();
-            self.comparisons.running = Some(Running {
+        if self.registry_sync.running.is_none()
+            && self.registry_sync.wanted > self.registry_sync.done
+        {
+            let number = self.registry_sync.next();
+            self.registry_sync.running = Some(Running {
                 number,
                 started: now,
                 asked: None,
@@ -72,7 +74,7 @@ impl Controller {
             });
         }
         let again = self.options.claims.ask_again;
-        let Some(running) = &mut self.comparisons.running else {
+        let Some(running) = &mut self.registry_sync.running else {
             return;
         };
         if running.asked.is_none_or(|at| now >= at + again) {
@@ -85,7 +87,7 @@ impl Controller {
                 .collect();
             for peer in missing {
                 self.probe_link(peer, now);
-                let id = self.ask(Ask::Comparison(number));
+                let id = self.begin_rpc(Rpc::Comparison(number));
                 self.out.push(Output::Send(
                     peer,
                     Frame::State {
@@ -95,10 +97,10 @@ impl Controller {
                 ));
             }
         }
-        self.compared(now);
+        self.finish_registry_sync(now);
     }
 
-    pub(super) fn comparison_answer(
+    pub(super) fn registry_sync_report(
         &mut self,
         number: u64,
         from: PeerId,
@@ -106,7 +108,7 @@ impl Controller {
         now: Moment,
     ) {
         let Some(running) = self
-            .comparisons
+            .registry_sync
             .running
             .as_mut()
             .filter(|running| running.number == number)
@@ -116,14 +118,14 @@ impl Controller {
         if let Some(report) = report {
             running.answers.insert(from, (report.vv, report.was_ready));
         }
-        self.compared(now);
+        self.finish_registry_sync(now);
     }
 
     /// Completes the round once half of the members with registered stores are covered, or all
     /// members, which is how a fleet starts. It briefly waits for every live member, in case one
     /// registry was rolled back.
-    pub(super) fn compared(&mut self, now: Moment) {
-        let Some(running) = &self.comparisons.running else {
+    pub(super) fn finish_registry_sync(&mut self, now: Moment) {
+        let Some(running) = &self.registry_sync.running else {
             return;
         };
         let mine = self.own(&self.registry_id);
@@ -136,7 +138,7 @@ impl Controller {
         let counts = |peer: &PeerId| {
             let seasoned = |seasoned: &bool| *seasoned || active(Mutation::FleetUnseasonedCounts);
             if *peer == self.me {
-                self.is_seasoned()
+                self.is_store_registered()
             } else {
                 covered.get(peer).is_some_and(seasoned)
             }
@@ -167,17 +169,17 @@ impl Controller {
         if !enough && !active(Mutation::FleetComparesNothing) {
             return;
         }
-        self.comparisons.done = running.number;
-        self.comparisons.done_at = running.started;
-        self.comparisons.running = None;
+        self.registry_sync.done = running.number;
+        self.registry_sync.done_at = running.started;
+        self.registry_sync.running = None;
         self.check_store();
         self.want_compared();
-        self.changes_on(now);
-        self.compare_on(now);
+        self.advance_changes(now);
+        self.advance_registry_sync(now);
     }
 
     /// Whether the registry has this store's record, and so has been synced before.
-    pub(super) fn is_seasoned(&self) -> bool {
+    pub(super) fn is_store_registered(&self) -> bool {
         self.registry
             .store(&self.me)
             .is_some_and(|record| record.store == self.store)
@@ -209,7 +211,7 @@ impl Controller {
         self.store = crate::StoreId(id);
         self.opening = 1;
         self.out.push(Output::SetStore(self.store));
-        self.lost();
+        self.invalidate_readiness();
         self.record_store();
         self.want_all();
     }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
-use super::talk::Ask;
+use super::rpc::Rpc;
 use super::{Controller, Output};
 use crate::StoreId;
 use crate::limits::RECONCILE_BATCH;
@@ -66,7 +66,7 @@ impl Controller {
             let Some((database, peer)) = self.replicas.restarted.pop_first() else {
                 return;
             };
-            let id = self.ask(Ask::Rollback);
+            let id = self.begin_rpc(Rpc::Rollback);
             self.out
                 .push(Output::Send(peer, Frame::State { id, database }));
         }
@@ -79,7 +79,7 @@ impl Controller {
         from: PeerId,
         id: u64,
         database: DatabaseId,
-        ask: Ask,
+        ask: Rpc,
         report: &Report,
     ) {
         let key = (database, from);
@@ -91,7 +91,7 @@ impl Controller {
         else {
             return;
         };
-        if ask == Ask::ConfirmRollback {
+        if ask == Rpc::ConfirmRollback {
             if replica
                 .suspected
                 .take_if(|(last, _)| *last == id)
@@ -113,7 +113,7 @@ impl Controller {
             .filter(|acked| !report.vv.dominates(acked))
             .cloned()
         {
-            let id = self.ask(Ask::ConfirmRollback);
+            let id = self.begin_rpc(Rpc::ConfirmRollback);
             self.replicas.all.insert(
                 key,
                 Replica {

@@ -1,7 +1,7 @@
 //! Handles the frames that members exchange.
 
 use crdt::{DatabaseId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::{Controller, Output};
 use crate::Moment;
@@ -9,15 +9,16 @@ use crate::limits::MAX_WAITING_QUESTIONS;
 use crate::membership::Action;
 use crate::routing::Origin;
 use crate::wire::{
-    Answer, Beat, Code, Cover, CoverAnswer, Frame, Operation, Purpose, Refusal, Report, Verdict,
+    Answer, Code, Cover, CoverAnswer, Frame, Heartbeat, Operation, Purpose, Refusal, Report,
+    Verdict,
 };
 
 /// Maximum outstanding requests. The oldest is dropped, and its owner retries.
-const MAX_ASKS: usize = 16_384;
+const MAX_RPCS: usize = 16_384;
 
 /// The purpose of an outstanding request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum Rpc {
     /// A comparison of the registry.
     Comparison(u64),
     /// The survey of an operator's recovery.
@@ -25,7 +26,7 @@ pub(super) enum Ask {
     /// A joiner, at this generation of its catch-up.
     Holding(DatabaseId, u64),
     /// The removal of dead claims.
-    Burial(DatabaseId, u64),
+    Eviction(DatabaseId, u64),
     /// The one that begins to decide.
     Deciding(DatabaseId, u64),
     /// A registry lease, requested at this time.
@@ -41,12 +42,12 @@ pub(super) enum Ask {
 }
 
 impl Controller {
-    pub(super) fn ask(&mut self, ask: Ask) -> u64 {
+    pub(super) fn begin_rpc(&mut self, ask: Rpc) -> u64 {
         let id = self.id();
-        if self.asks.len() >= MAX_ASKS {
-            self.asks.pop_first();
+        if self.rpcs.len() >= MAX_RPCS {
+            self.rpcs.pop_first();
         }
-        self.asks.insert(id, ask);
+        self.rpcs.insert(id, ask);
         id
     }
 
@@ -58,13 +59,13 @@ impl Controller {
             Action::Probe(peer) => (
                 peer,
                 Frame::Probe {
-                    id: self.ask(Ask::Probe(now)),
+                    id: self.begin_rpc(Rpc::Probe(now)),
                 },
             ),
             Action::ProbeFor { via, target } => (
                 via,
                 Frame::ProbeFor {
-                    id: self.ask(Ask::Probe(now)),
+                    id: self.begin_rpc(Rpc::Probe(now)),
                     target,
                 },
             ),
@@ -107,7 +108,7 @@ impl Controller {
             ),
             Frame::Alive { id, member, boot } => self.alive(from, id, member, boot, now),
             Frame::ProbeFor { id, target } => {
-                let id = self.ask(Ask::ProbeFor(from, id));
+                let id = self.begin_rpc(Rpc::ProbeFor(from, id));
                 self.send(target, Frame::Probe { id });
             }
             Frame::Lookup { id, epoch } => {
@@ -193,7 +194,7 @@ impl Controller {
 
     /// Notifies processes that share an identity. Runs on ticks, because responding to heartbeats
     /// would loop between two duplicated members.
-    pub(super) fn tell_rivals(&mut self, now: Moment) {
+    pub(super) fn notify_duplicates(&mut self, now: Moment) {
         let told = self.membership.others().flat_map(|peer| {
             let beats = self.membership.rivals(&peer, now).into_iter();
             beats.map(move |beat| Output::Send(peer, Frame::Beat(beat.encode())))
@@ -215,14 +216,14 @@ impl Controller {
     }
 
     fn alive(&mut self, from: PeerId, id: u64, member: PeerId, boot: u64, now: Moment) {
-        match self.asks.remove(&id) {
-            Some(Ask::Probe(sent)) => {
+        match self.rpcs.remove(&id) {
+            Some(Rpc::Probe(sent)) => {
                 if member == from {
                     self.links.measured(from, now.saturating_sub(sent));
                 }
                 self.is_there(member, boot, now);
             }
-            Some(Ask::ProbeFor(asker, theirs)) if member == from => {
+            Some(Rpc::ProbeFor(asker, theirs)) if member == from => {
                 self.is_there(member, boot, now);
                 self.cuts.relayed(asker, member, now);
                 self.send(
@@ -235,7 +236,11 @@ impl Controller {
                 );
                 // Relay the signed heartbeat, so that an indirectly reachable member still takes
                 // part in placement.
-                if let Some(beat) = self.membership.last_beat(&member, now).map(Beat::encode) {
+                if let Some(beat) = self
+                    .membership
+                    .last_beat(&member, now)
+                    .map(Heartbeat::encode)
+                {
                     self.send(asker, Frame::Beat(beat));
                 }
             }
@@ -254,8 +259,8 @@ impl Controller {
                     .clone()
                     .map(|beat| Output::Send(member, Frame::Beat(beat))),
             );
-            self.comparisons.retry();
-            self.compare_on(now);
+            self.registry_sync.retry();
+            self.advance_registry_sync(now);
         }
     }
 
@@ -265,7 +270,7 @@ impl Controller {
         if *database == self.registry_id {
             return Some(Report {
                 store: self.store,
-                was_ready: self.is_seasoned(),
+                was_ready: self.is_store_registered(),
                 ready: false,
                 holders: 0,
                 creator: None,
@@ -311,24 +316,24 @@ impl Controller {
         if check.is_some_and(|check| check.report(id, from, report.as_ref())) {
             return self.advance_check(database, now);
         }
-        let Some(ask) = self.asks.remove(&id) else {
+        let Some(ask) = self.rpcs.remove(&id) else {
             return;
         };
         if let Some(report) = &report {
             self.detect_rollback(from, id, database, ask, report);
         }
         match ask {
-            Ask::Lease(asked) if database == self.registry_id => {
+            Rpc::Lease(asked) if database == self.registry_id => {
                 if let Some(report) = report {
                     self.leases.report(from, asked, report);
                     self.advance_leases(now);
                 }
             }
-            Ask::Survey => self.survey_report(from, database, report, now),
-            Ask::Comparison(number) if database == self.registry_id => {
-                self.comparison_answer(number, from, report, now)
+            Rpc::Survey => self.survey_report(from, database, report, now),
+            Rpc::Comparison(number) if database == self.registry_id => {
+                self.registry_sync_report(number, from, report, now)
             }
-            Ask::Holding(asked, generation) if asked == database => {
+            Rpc::Holding(asked, generation) if asked == database => {
                 let holding = self
                     .databases
                     .get_mut(&database)
@@ -339,17 +344,17 @@ impl Controller {
                 }
                 self.reconcile.want(database);
             }
-            Ask::Burial(asked, _) if asked == database => {
-                if let Some(burial) = self
+            Rpc::Eviction(asked, _) if asked == database => {
+                if let Some(eviction) = self
                     .databases
                     .get_mut(&database)
                     .and_then(|state| state.eviction.as_mut())
                 {
-                    burial.report(from, report.as_ref());
+                    eviction.report(from, report.as_ref());
                 }
                 self.reconcile.want(database);
             }
-            Ask::Deciding(asked, attempt) if asked == database => {
+            Rpc::Deciding(asked, attempt) if asked == database => {
                 self.decider_report(database, attempt, from, report)
             }
             _ => {}
@@ -376,7 +381,7 @@ impl Controller {
         if waiting.iter().filter(|(peer, _)| *peer == from).count() < MAX_WAITING_QUESTIONS {
             waiting.push((from, cover));
         }
-        self.answer_questions(database);
+        self.respond_to_deferred(database);
     }
 
     fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
@@ -388,12 +393,12 @@ impl Controller {
         {
             holding.covered(from, answer);
         }
-        if let Some(burial) = self
+        if let Some(eviction) = self
             .databases
             .get_mut(&database)
             .and_then(|state| state.eviction.as_mut())
         {
-            burial.covered(from, answer);
+            eviction.covered(from, answer);
         }
         self.endorsement(from, answer);
         if answer.verdict == Verdict::Yes {
@@ -432,8 +437,8 @@ impl Controller {
         self.replicas.acknowledged(database, from, store);
         self.barrier.ack(database, from, vv);
         if database == self.registry_id {
-            self.compared(now);
-            self.changes_on(now);
+            self.finish_registry_sync(now);
+            self.advance_changes(now);
             self.advance_leases(now);
             self.want_claimed();
         } else {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::DatabaseId;
 use crdt::mutation::Defect;
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::Controller;
 use crate::limits::SUSPECT_AFTER;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, DatabaseName};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::Controller;
 use super::database::Database;
 use crate::barrier::Durability;
 use crate::claims::{Holding, Readiness};
-use crate::membership::{Heard, Standing};
+use crate::membership::{Heard, MemberState};
 use crate::registry::{Claim, ClaimState};
 use crate::{Epoch, Moment};
 
@@ -19,7 +19,7 @@ pub struct MemberView {
     /// The member's peer id.
     pub peer: PeerId,
     /// The member's liveness.
-    pub standing: Standing,
+    pub standing: MemberState,
     /// The member is draining, or its store refuses writes.
     pub draining: bool,
     /// The member's placement weight, if a heartbeat has arrived.
@@ -52,7 +52,7 @@ pub struct DatabaseView {
 /// A member's metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is shown by itself")]
-pub struct Figures {
+pub struct FleetStats {
     /// Members of the fleet, dead ones included.
     pub known: usize,
     /// Live members, this one included.
@@ -101,7 +101,7 @@ impl Controller {
                 standing: self
                     .membership
                     .standing(&peer, now)
-                    .unwrap_or(Standing::Dead),
+                    .unwrap_or(MemberState::Dead),
                 draining: if mine {
                     self.is_draining()
                 } else {
@@ -206,7 +206,7 @@ impl Controller {
 
     /// This node's metrics.
     #[must_use]
-    pub fn figures(&self, now: Moment) -> Figures {
+    pub fn figures(&self, now: Moment) -> FleetStats {
         let mut claims = BTreeMap::new();
         for claim in self
             .databases
@@ -217,7 +217,7 @@ impl Controller {
             *claims.entry(claim.state).or_insert(0) += 1;
         }
         let ready = |database: &&DatabaseId| self.readiness(database) == Readiness::Ready;
-        Figures {
+        FleetStats {
             known: self.membership.known(),
             live: self.membership.live().len(),
             epoch: self.epoch,

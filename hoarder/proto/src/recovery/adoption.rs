@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, DatabaseName, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::trust::{Trust, fit};
 use super::{Changes, FleetView, MAX_BLOCK_CHANGES, Offer, Origin, offer_key};

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use crdt::codec::cbor::Writer;
 use crdt::{DatabaseName, Key};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use crate::StoreId;
 use crate::registry::{VERSION, open};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crdt::{DatabaseId, DatabaseName};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 use thiserror::Error;
 
 use super::trust::{Trust, fit};

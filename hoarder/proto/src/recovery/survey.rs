@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crdt::{DatabaseId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::plan::Findings;
 use super::{FleetView, MAX_SURVEY_REQUESTS, Plan, RecoveryError};

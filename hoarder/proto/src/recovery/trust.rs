@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, DatabaseName};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::Changes;
 use crate::registry::{Claim, ClaimState, Registry, Settings, claim_key, database_key};

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use crdt::Dot;
 use crdt::codec::cbor::Writer;
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::payload::{optional_dot, write_optional_dot};
 use super::{WireError, fields, flag, open, peer, peers};

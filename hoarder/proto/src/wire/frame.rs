@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use crdt::codec::cbor::Writer;
 use crdt::{DatabaseId, VersionVector};
-use kvdb::PeerId;
+use kvdb_proto::PeerId;
 
 use super::{
     WireError, database, epoch, fields, flag, open, optional_peer, peer, peers, store, vv,

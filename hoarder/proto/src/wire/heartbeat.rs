@@ -13,7 +13,7 @@ const CONTEXT: &[u8] = b"kvdb/beat/1";
 
 /// A member's signed heartbeat, sent every second by default.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Beat {
+pub struct Heartbeat {
     /// The member's ed25519 public key, from which its peer id follows.
     pub member: [u8; 32],
     /// The boot id: random for each start, below 2^63.
@@ -36,7 +36,7 @@ pub struct Beat {
     pub signature: [u8; 64],
 }
 
-impl Beat {
+impl Heartbeat {
     /// Signs the heartbeat as `signer`.
     #[must_use]
     pub fn signed(mut self, signer: &dyn Signer) -> Self {

@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
 use crdt::limits::{MAX_BLOCK_OPS, MAX_KEY_BYTES, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES};
-use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, OpOutcome, ReplicaId, Stamp, Terms};
-use kvdb::{Entry, WriteError, WriteRefusal};
+use crdt::{
+    Change, Condition, Dot, Expiry, Key, LocalOp, OpOutcome, ReplicaId, Stamp, Terms, WriteRefusal,
+};
+use kvdb_proto::{Entry, WriteError};
 use thiserror::Error;
 
 use super::{WireError, fields, flag, open};
@@ -261,7 +263,7 @@ pub(super) fn expiry(reader: &mut Reader) -> Result<Option<Expiry>, WireError> {
 }
 
 /// A write: `[op, …]`, an op being `[key, value or null, expiry or 0, condition, dot, seen or not, [replica, seq, …]]`.
-pub(crate) fn encode_ops(ops: &[LocalOp]) -> Bytes {
+pub fn encode_ops(ops: &[LocalOp]) -> Bytes {
     let mut writer = Writer::default();
     writer.array(ops.len());
     for op in ops {
@@ -291,7 +293,7 @@ pub(crate) fn encode_ops(ops: &[LocalOp]) -> Bytes {
     writer.into_bytes()
 }
 
-pub(crate) fn decode_ops(bytes: Bytes) -> Result<Vec<LocalOp>, WireError> {
+pub fn decode_ops(bytes: Bytes) -> Result<Vec<LocalOp>, WireError> {
     let mut reader = Reader::new(bytes);
     let count = reader.array("ops", MAX_BLOCK_OPS)?;
     let ops = (0..count)
@@ -363,7 +365,7 @@ const OUTCOMES: [OpOutcome; 6] = [
 ];
 
 /// What became of each op.
-pub(crate) fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
+pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
     let mut writer = Writer::default();
     writer.array(outcomes.len());
     for outcome in outcomes {
@@ -377,7 +379,7 @@ pub(crate) fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
     writer.into_bytes()
 }
 
-pub(crate) fn decode_outcomes(bytes: Bytes) -> Result<Vec<OpOutcome>, WireError> {
+pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<OpOutcome>, WireError> {
     let mut reader = Reader::new(bytes);
     let count = reader.array("outcomes", MAX_BLOCK_OPS)?;
     let mut outcome = || {
@@ -396,16 +398,16 @@ pub(crate) fn decode_outcomes(bytes: Bytes) -> Result<Vec<OpOutcome>, WireError>
 
 /// What to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Get {
-    pub(crate) key: Key,
+pub struct Get {
+    pub key: Key,
     /// Once the holder has merged this.
-    pub(crate) at: Option<Dot>,
+    pub at: Option<Dot>,
     /// How long the holder waits for it, in milliseconds.
-    pub(crate) wait_ms: u64,
+    pub wait_ms: u64,
 }
 
 impl Get {
-    pub(crate) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
         writer.array(4).text(self.key.as_str());
         write_optional_dot(&mut writer, self.at);
@@ -413,7 +415,7 @@ impl Get {
         writer.into_bytes()
     }
 
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
+    pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(bytes);
         reader.array_of("a read", 4)?;
         let get = Self {
@@ -427,7 +429,7 @@ impl Get {
 }
 
 /// What was read: `[replica, seq, stamp, expiry or 0, siblings, value]`.
-pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
+pub fn encode_entry(entry: &Entry) -> Bytes {
     let mut writer = Writer::with_capacity(entry.value.len() + 64);
     writer.array(6);
     write_optional_dot(&mut writer, Some(entry.dot));
@@ -439,7 +441,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
     writer.into_bytes()
 }
 
-pub(crate) fn decode_entry(key: &Key, bytes: Bytes) -> Result<Entry, WireError> {
+pub fn decode_entry(key: &Key, bytes: Bytes) -> Result<Entry, WireError> {
     let mut reader = Reader::new(bytes);
     reader.array_of("an entry", 6)?;
     let (dot, stamp) = (dot(&mut reader)?, Stamp(reader.uint("a stamp")?));

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
 use crdt::limits::{MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_UINT, MAX_VALUE_BYTES};
 use crdt::{DatabaseName, Dot, Expiry, Key, Order, Prefix, Stamp};
-use kvdb::limits::{MAX_CURSOR_WRITERS, MAX_PATTERN_BYTES, MAX_PATTERNS};
-use kvdb::{
+use kvdb_proto::limits::{MAX_CURSOR_WRITERS, MAX_PATTERN_BYTES, MAX_PATTERNS};
+use kvdb_proto::{
     Entry, ListItem, ListOptions, Patterns, WatchChange, WatchCursor, WatchEvent, WatchFrom,
     WatchOptions, WatchPut, WatchToken,
 };
@@ -23,7 +23,7 @@ const MAX_CURSOR_BYTES: usize = MAX_TOKEN_BYTES + 2 * MAX_CURSOR_WRITERS * 64;
 
 /// What is to be read.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Question {
+pub enum Question {
     List(ListOptions),
     Siblings(Key),
     Watch(WatchOptions),
@@ -33,20 +33,20 @@ pub(crate) enum Question {
 
 /// What the one who reads asks a holder.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Ask {
-    pub(crate) database: DatabaseName,
-    pub(crate) stale: bool,
-    pub(crate) confirmed: bool,
+pub struct Ask {
+    pub database: DatabaseName,
+    pub stale: bool,
+    pub confirmed: bool,
     /// Once the holder has merged this.
-    pub(crate) at: Option<Dot>,
+    pub at: Option<Dot>,
     /// How long the one who asks waits for the beginning.
-    pub(crate) patience: Duration,
-    pub(crate) question: Question,
+    pub patience: Duration,
+    pub question: Question,
 }
 
 /// A part of what was found.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Piece {
+pub enum Piece {
     Item(ListItem),
     Event(WatchEvent),
     /// How far a watch has come while there was nothing to tell.
@@ -57,7 +57,7 @@ pub(crate) enum Piece {
 
 /// Why a reading did not begin, or ended early.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// No ready holder.
     NotReady,
     /// It lacks the dot that was to be read at.
@@ -73,7 +73,7 @@ pub(crate) enum Failure {
 
 /// What a holder says, in this order: that it has begun, pieces, and the end; or a failure at any time instead.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Reply {
+pub enum Reply {
     /// Whether it is one that was ready before and is not just now.
     Begun(bool),
     Piece(Piece),
@@ -113,7 +113,7 @@ fn shown(value: Option<&impl ToString>) -> String {
 
 impl Ask {
     /// `[kind, database, stale, confirmed, replica, seq, patience in ms, …]`
-    pub(crate) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         let (kind, more) = match self.question {
             Question::List(_) => (0, 8),
             Question::Siblings(_) => (1, 1),
@@ -176,7 +176,7 @@ impl Ask {
         writer.into_bytes()
     }
 
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
+    pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let (mut reader, count, kind) = open(bytes)?;
         let name = text(&mut reader, "a database", MAX_DATABASE_NAME_BYTES)?;
         let database =
@@ -258,7 +258,7 @@ fn list(reader: &mut Reader) -> Result<ListOptions, WireError> {
 }
 
 impl Reply {
-    pub(crate) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
         match self {
             Self::Begun(stale) => drop(writer.array(2).uint(0).uint(u64::from(*stale))),
@@ -322,7 +322,7 @@ impl Reply {
         writer.into_bytes()
     }
 
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
+    pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let (mut reader, count, kind) = open(bytes)?;
         fields(
             count,

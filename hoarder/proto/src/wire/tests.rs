@@ -6,11 +6,7 @@ use crate::limits::{MAX_BEAT_BYTES, MAX_CALL_BYTES};
 use crate::testing::{key, member};
 
 fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").unwrap();
-        text
-    })
+    hex::encode(bytes)
 }
 
 fn frames() -> Vec<Frame> {
@@ -125,7 +121,7 @@ fn golden_frames() {
 
 #[test]
 fn golden_beat_and_its_signature() {
-    let beat = Beat {
+    let beat = Heartbeat {
         member: [0; 32],
         boot: 5,
         counter: 6,
@@ -146,26 +142,26 @@ fn golden_beat_and_its_signature() {
     )
     .replace(' ', "");
     assert_eq!(hex(&beat.encode()), text);
-    assert_eq!(Beat::decode(beat.encode()), Ok(beat.clone()));
+    assert_eq!(Heartbeat::decode(beat.encode()), Ok(beat.clone()));
     assert!(beat.verify(&mut FakeVerifier));
     for forged in [
-        Beat {
+        Heartbeat {
             counter: 7,
             ..beat.clone()
         },
-        Beat {
+        Heartbeat {
             boot: 6,
             ..beat.clone()
         },
-        Beat {
+        Heartbeat {
             leaving: true,
             ..beat.clone()
         },
-        Beat {
+        Heartbeat {
             stuck: true,
             ..beat.clone()
         },
-        Beat {
+        Heartbeat {
             member: key(2),
             ..beat.clone()
         },
@@ -261,7 +257,7 @@ fn what_members_send_each_other_is_read_at_its_limit_and_refused_above() {
     };
     assert_eq!(peer(MAX_PEER_BYTES), WireError::Value { what: "a peer id" });
     assert!(is_too_long(&peer(MAX_PEER_BYTES + 1)));
-    let beat = |len: usize| Beat::decode(of(len)).unwrap_err();
+    let beat = |len: usize| Heartbeat::decode(of(len)).unwrap_err();
     assert!(!matches!(
         beat(MAX_BEAT_BYTES),
         WireError::FrameLength { .. }
@@ -366,14 +362,16 @@ fn inputs_that_are_kept_have_one_encoding() {
     let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
     let mut read = 0;
     for file in
-        std::fs::read_dir(std::path::Path::new(&package).join("../fuzz/corpus/fleet")).unwrap()
+        std::fs::read_dir(std::path::Path::new(&package).join("../../fuzz/corpus/fleet")).unwrap()
     {
         let bytes: Bytes = std::fs::read(file.unwrap().path()).unwrap().into();
         for again in [
             Frame::decode(bytes.clone())
                 .ok()
                 .map(|frame| frame.encode()),
-            Beat::decode(bytes.clone()).ok().map(|beat| beat.encode()),
+            Heartbeat::decode(bytes.clone())
+                .ok()
+                .map(|beat| beat.encode()),
             Operation::decode(bytes.clone())
                 .ok()
                 .map(|operation| operation.encode()),

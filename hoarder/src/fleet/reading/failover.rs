@@ -2,14 +2,14 @@
 
 use crdt::DatabaseName;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use hoarder_proto::wire::{Piece, Question};
 use kvdb::{WatchChange, WatchCursor, WatchEvent, WatchFrom, WatchOptions, WatchToken};
 
 use super::liveness::WeakFleet;
 use super::{Begun, Source};
-use crate::driver::{self, AGAIN};
+use crate::driver::{self, RETRY_DELAY};
 use crate::fleet::{Fleet, FleetError, ReadOptions};
 use crate::limits::{MAX_FORWARDS, WATCH_CHECK_INTERVAL};
-use crate::wire::{Piece, Question};
 
 pub(super) struct Failover {
     fleet: WeakFleet,
@@ -129,7 +129,7 @@ impl Failover {
     async fn reopen(&mut self) -> Result<Option<WatchEvent>, FleetError> {
         // Frees the stream's slot, and a local replica that is being handed off.
         self.current.found = stream::empty().boxed();
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         let fleet = self.fleet.upgrade().ok_or(FleetError::Closed)?;
         if let Some(cursor) = &self.position {
             let question = Question::PortableWatch(

@@ -9,7 +9,7 @@ use tokio::sync::mpsc::WeakSender;
 use tokio::time::sleep;
 
 use super::Readings;
-use crate::driver::{Command, Lost, Room};
+use crate::driver::{CacheStats, Command, DroppedFrames};
 use crate::fleet::{Fleet, ReadOptions, Serving};
 use crate::limits::{
     LINK_PROBE_INTERVAL, STREAM_PROBE_INTERVAL, WATCH_CHECK_FAILURES, WATCH_CHECK_INTERVAL,
@@ -20,8 +20,8 @@ use crate::limits::{
 pub(super) struct WeakFleet {
     commands: WeakSender<Command>,
     readings: Weak<Readings>,
-    lost: Arc<Lost>,
-    room: Arc<Room>,
+    lost: Arc<DroppedFrames>,
+    cache_stats: Arc<CacheStats>,
     me: PeerId,
 }
 
@@ -30,7 +30,7 @@ impl WeakFleet {
         let Fleet {
             commands,
             lost,
-            room,
+            cache_stats,
             me,
             readings,
         } = fleet.clone();
@@ -38,7 +38,7 @@ impl WeakFleet {
             commands: commands.downgrade(),
             readings: Arc::downgrade(&readings),
             lost,
-            room,
+            cache_stats,
             me,
         }
     }
@@ -48,14 +48,14 @@ impl WeakFleet {
             commands,
             readings,
             lost,
-            room,
+            cache_stats,
             me,
         } = self.clone();
         Some(Fleet {
             commands: commands.upgrade()?,
             readings: readings.upgrade()?,
             lost,
-            room,
+            cache_stats,
             me,
         })
     }

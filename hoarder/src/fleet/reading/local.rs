@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
+use hoarder_proto::wire::{Ask, Piece, Question, Refusal};
 use kvdb::{
     Database, ListItem, ReadError, WatchCursor, WatchCursors, WatchError, WatchEvent, WatchFrom,
     WatchOptions, WatchStream,
@@ -12,7 +13,6 @@ use tokio::time::timeout;
 use super::Found;
 use crate::fleet::{Fleet, FleetError};
 use crate::limits::{WATCH_CATCH_UP, WATCH_REPLICATION_TIMEOUT};
-use crate::wire::{Ask, Piece, Question, Refusal};
 
 /// How often an idle watch reports its position, which would otherwise fall out of the history.
 const TOKEN_INTERVAL: Duration = Duration::from_secs(15);

@@ -1,0 +1,68 @@
+//! The keys of registry records.
+
+use crdt::{DatabaseId, DatabaseName, Key};
+use kvdb_proto::PeerId;
+
+pub(super) fn parse_id(text: &str) -> Option<DatabaseId> {
+    let id = DatabaseId(hex::FromHex::from_hex(text).ok()?);
+    // Each record has exactly one key.
+    (!text.contains(char::is_uppercase)).then_some(id)
+}
+
+fn key(text: &str) -> Option<Key> {
+    Key::parse(text).ok()
+}
+
+/// The key of a database's settings.
+#[must_use]
+pub fn database_key(name: &DatabaseName, generation: u64) -> Option<Key> {
+    key(&format!("/database/{name}/{generation}"))
+}
+
+/// The key that records the settings version for which `least` was raised to the write quorum.
+#[must_use]
+pub fn raised_key(database: &DatabaseId) -> Option<Key> {
+    key(&format!("/raised/{database}"))
+}
+
+/// The key of a member's record of dropped generations.
+#[must_use]
+pub fn dropped_key(name: &DatabaseName, peer: &PeerId) -> Option<Key> {
+    key(&format!("/dropped/{name}/{peer}"))
+}
+
+/// The key of a claim.
+#[must_use]
+pub fn claim_key(database: &DatabaseId, peer: &PeerId) -> Option<Key> {
+    key(&format!("/claim/{database}/{peer}"))
+}
+
+/// The key that records that a member declined a database.
+#[must_use]
+pub fn declined_key(database: &DatabaseId, peer: &PeerId) -> Option<Key> {
+    key(&format!("/declined/{database}/{peer}"))
+}
+
+/// The key of a member's store.
+#[must_use]
+pub fn store_key(peer: &PeerId) -> Option<Key> {
+    key(&format!("/store/{peer}"))
+}
+
+/// The key of a member's protocol level.
+#[must_use]
+pub fn protocol_key(peer: &PeerId) -> Option<Key> {
+    key(&format!("/protocol/{peer}"))
+}
+
+/// The key under which a member is added.
+#[must_use]
+pub fn member_key(peer: &PeerId) -> Option<Key> {
+    key(&format!("/member/{peer}"))
+}
+
+/// The key that marks a member as forgotten.
+#[must_use]
+pub fn forgotten_key(peer: &PeerId) -> Option<Key> {
+    key(&format!("/forgotten/{peer}"))
+}

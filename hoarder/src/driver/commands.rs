@@ -1,0 +1,185 @@
+//! The commands that [`crate::Fleet`] handles send to the driver.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::{DatabaseName, RequestId};
+use hoarder_proto::controller::{RecordDone, RegistryError};
+use hoarder_proto::wire::{Answer, Code, Operation};
+use hoarder_proto::{Controller, Durability, Input, Moment};
+use kvdb::PeerId;
+use tokio::sync::oneshot;
+
+use super::{Driver, recovery};
+use crate::fleet::{FleetError, Placement, ReadOptions, Serving};
+
+type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
+
+/// A request, with the channel for its result.
+#[derive(Debug)]
+pub(crate) enum Command {
+    Call(
+        DatabaseName,
+        RequestId,
+        Operation,
+        Duration,
+        oneshot::Sender<(Code, Answer)>,
+    ),
+    Serving(DatabaseName, oneshot::Sender<Result<Serving, FleetError>>),
+    Readable(
+        DatabaseName,
+        ReadOptions,
+        oneshot::Sender<Result<Serving, FleetError>>,
+    ),
+    Monitor(PeerId, oneshot::Sender<bool>),
+    Create(DatabaseName, u8, Durability, RegistryReply),
+    Holders(DatabaseName, u8, Option<Durability>, RegistryReply),
+    Durability(DatabaseName, Durability, RegistryReply),
+    Placement(DatabaseName, oneshot::Sender<Result<Placement, FleetError>>),
+    Drop(DatabaseName, RegistryReply),
+    Drain(bool, oneshot::Sender<std::io::Result<()>>),
+    Add(PeerId, RegistryReply),
+    Forget(PeerId, RegistryReply),
+    Compare(Duration, RegistryReply),
+    Recover(Option<BTreeSet<PeerId>>, recovery::Reply),
+    Look(Look),
+    Close(oneshot::Sender<()>),
+}
+
+pub(crate) type Looking = dyn FnOnce(&Controller, Moment) + Send;
+
+/// A closure that inspects the controller between two inputs.
+pub(crate) struct Look(pub(crate) Box<Looking>);
+
+impl std::fmt::Debug for Look {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Look")
+    }
+}
+
+impl Driver {
+    pub(super) async fn command(&mut self, command: Command) {
+        self.token += 1;
+        let token = self.token;
+        let patience = crate::limits::DEFAULT_DEADLINE;
+        match command {
+            Command::Serving(name, reply) | Command::Readable(name, _, reply)
+                if self.controller.is_importing(&name) =>
+            {
+                let _ = reply.send(Err(FleetError::NotReady));
+            }
+            Command::Call(name, request, operation, patience, reply) => {
+                let importing = self.controller.is_importing(&name);
+                let current = self.controller.registry().current(&name);
+                let Some((database, _)) = current.filter(|_| !importing) else {
+                    let code = if importing {
+                        Code::NotReady
+                    } else {
+                        Code::NoDatabase
+                    };
+                    let answer = Answer::plain(self.node.peer_id(), Bytes::new());
+                    return drop(reply.send((code, answer)));
+                };
+                self.callers.insert(token, reply);
+                self.input(Input::Call {
+                    token,
+                    request,
+                    database,
+                    operation,
+                    patience,
+                })
+                .await;
+            }
+            Command::Serving(name, reply) => self.locate(name, reply),
+            Command::Readable(name, options, reply) => {
+                self.readable(token, name, options, reply).await
+            }
+            Command::Monitor(peer, reply) => {
+                let (responds, outputs) = self.controller.monitor(peer, self.started.elapsed());
+                self.outputs(outputs).await;
+                let _ = reply.send(responds);
+            }
+            Command::Drop(name, reply) => {
+                let input = Input::Drop {
+                    token,
+                    name,
+                    patience,
+                };
+                self.change(reply, input).await;
+            }
+            Command::Create(name, holders, durability, reply) => {
+                let input = Input::Create {
+                    token,
+                    name,
+                    holders,
+                    durability,
+                    patience,
+                };
+                self.change(reply, input).await;
+            }
+            Command::Holders(name, holders, durability, reply) => {
+                self.changes.insert(token, reply);
+                let outputs = self.controller.reconfigure(
+                    token,
+                    &name,
+                    holders,
+                    durability,
+                    self.now() + patience,
+                );
+                self.outputs(outputs).await;
+            }
+            Command::Durability(name, durability, reply) => {
+                let input = Input::SetDurability {
+                    token,
+                    name,
+                    durability,
+                    patience,
+                };
+                self.change(reply, input).await;
+            }
+            Command::Placement(name, reply) => {
+                let database = self.controller.registry().current(&name).map(|(id, _)| id);
+                let placement = database.map(|database| Placement {
+                    database,
+                    desired: self.controller.desired(&database),
+                    ready: self.controller.serving(&database),
+                });
+                let _ = reply.send(placement.ok_or(FleetError::NoDatabase));
+            }
+            Command::Drain(draining, reply) => {
+                let remembered = self.state.drain(draining).await;
+                self.input(Input::Drain(draining)).await;
+                let _ = reply.send(remembered);
+            }
+            Command::Add(peer, reply) => {
+                let input = Input::AddMember {
+                    token,
+                    peer,
+                    patience,
+                };
+                self.change(reply, input).await;
+            }
+            Command::Forget(peer, reply) => {
+                let input = Input::Forget {
+                    token,
+                    peer,
+                    patience,
+                };
+                self.change(reply, input).await;
+            }
+            Command::Compare(patience, reply) => {
+                let input = Input::Compare { token, patience };
+                self.change(reply, input).await;
+            }
+            Command::Recover(forget, reply) => self.begin_recovery(forget, reply),
+            Command::Look(Look(look)) => look(&self.controller, self.now()),
+            Command::Close(_) => {}
+        }
+    }
+
+    async fn change(&mut self, reply: RegistryReply, input: Input) {
+        self.changes.insert(self.token, reply);
+        self.input(input).await;
+    }
+}

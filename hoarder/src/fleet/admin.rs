@@ -1,0 +1,145 @@
+//! Administration: creating, changing and dropping databases, and adding and removing members.
+
+use crdt::{DatabaseId, DatabaseName};
+use hoarder_proto::controller::RecordDone;
+use kvdb::PeerId;
+
+use super::{DatabaseSettings, Fleet, FleetError};
+use crate::driver::Command;
+use crate::limits::DEFAULT_DEADLINE;
+use crate::{Durability, RegistryError};
+
+impl Fleet {
+    /// The settings for a database whose creator has no preference: three holders and `require(2)`, which keeps serving when one
+    /// fails. A smaller fleet, or one with members that predate quorum checks, gets up to two holders that must all acknowledge.
+    ///
+    /// # Errors
+    /// [`RegistryError::NotReady`] if this node cannot sync with the fleet.
+    pub async fn default_settings(&self) -> Result<DatabaseSettings, FleetError> {
+        self.sync_registry(DEFAULT_DEADLINE).await?;
+        self.look(|fleet, _| DatabaseSettings::suited_to(fleet))
+            .await
+    }
+
+    /// Creates a database. Returns once a majority of the members has stored the change.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    pub async fn create(
+        &self,
+        name: &DatabaseName,
+        settings: DatabaseSettings,
+    ) -> Result<DatabaseId, FleetError> {
+        let DatabaseSettings {
+            holders,
+            durability,
+        } = settings;
+        let durability = durability.unwrap_or(Durability::Require(holders));
+        // Sync first, or this could overwrite the settings of a database just created elsewhere.
+        if self
+            .ask(|reply| Command::Placement(name.clone(), reply))
+            .await?
+            .is_err()
+        {
+            self.sync_registry(DEFAULT_DEADLINE).await?;
+        }
+        let create = || self.ask(|reply| Command::Create(name.clone(), holders, durability, reply));
+        let mut created = create().await?;
+        if created == Err(RegistryError::NotReady) {
+            self.await_import(name).await?;
+            created = create().await?;
+        }
+        match created? {
+            RecordDone::Created(id) | RecordDone::Dropped(id) => Ok(id),
+            RecordDone::Added | RecordDone::Changed | RecordDone::Compared => {
+                Err(RegistryError::Unknown.into())
+            }
+        }
+    }
+
+    /// Drops a database on all its holders. Returns once a majority of the members has stored the change. The data then never
+    /// reappears, even from offline holders, and the name can be reused.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    pub async fn drop_database(&self, name: &DatabaseName) -> Result<(), FleetError> {
+        self.ask_synced(|reply| Command::Drop(name.clone(), reply))
+            .await?;
+        Ok(())
+    }
+
+    /// Changes a database's holder count online. A durability that asked for all holders continues to ask for all.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    pub async fn set_holders(&self, name: &DatabaseName, holders: u8) -> Result<(), FleetError> {
+        self.reconfigure(name, holders, None).await
+    }
+
+    /// As [`Fleet::set_holders`], and changes the durability in the same step if one is given. Going from two holders to three
+    /// with `require(2)` this way never makes writes wait for the new copy.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    pub async fn reconfigure(
+        &self,
+        name: &DatabaseName,
+        holders: u8,
+        durability: Option<Durability>,
+    ) -> Result<(), FleetError> {
+        // The settings are one record, so a stale copy would undo an earlier change.
+        self.sync_registry(DEFAULT_DEADLINE).await?;
+        self.ask_synced(|reply| Command::Holders(name.clone(), holders, durability, reply))
+            .await?;
+        Ok(())
+    }
+
+    /// Changes a database's default durability and thereby its write quorum. A lower write quorum needs a larger read quorum:
+    /// with `require(1)`, default calls need every holder.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    pub async fn set_durability(
+        &self,
+        name: &DatabaseName,
+        durability: Durability,
+    ) -> Result<(), FleetError> {
+        // As above.
+        self.sync_registry(DEFAULT_DEADLINE).await?;
+        self.ask_synced(|reply| Command::Durability(name.clone(), durability, reply))
+            .await?;
+        Ok(())
+    }
+
+    /// Starts or stops moving all databases off this node. The setting survives restarts.
+    ///
+    /// # Errors
+    /// [`FleetError::Forgetful`] if the setting could not be persisted; [`FleetError::Closed`].
+    pub async fn drain(&self, draining: bool) -> Result<(), FleetError> {
+        let remembered = self.ask(|reply| Command::Drain(draining, reply)).await?;
+        remembered.map_err(|error| FleetError::Forgetful {
+            cause: error.to_string(),
+        })
+    }
+
+    /// Adds a member to the running fleet. The call is idempotent, and additions may be concurrent. Returns once a majority of
+    /// the existing members has stored the change. Then start the new member with the existing members and itself in
+    /// [`Options::members`]; it counts in majorities only from its first start.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    pub async fn add_member(&self, peer: PeerId) -> Result<(), FleetError> {
+        self.ask(|reply| Command::Add(peer, reply)).await??;
+        Ok(())
+    }
+
+    /// Removes a member permanently. Returns once a majority has stored the change. The member no longer counts in majorities,
+    /// stops serving when it learns of the removal, and can rejoin only with a new identity.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    pub async fn forget(&self, peer: PeerId) -> Result<(), FleetError> {
+        self.ask(|reply| Command::Forget(peer, reply)).await??;
+        Ok(())
+    }
+}
