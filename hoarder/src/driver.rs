@@ -35,9 +35,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::fleet::{FleetError, Serving};
-use crate::limits::READERS_PATIENCE;
+use crate::limits::{READERS_PATIENCE, RETRY_DELAY};
 
-pub(crate) use commands::{Command, Look};
+pub(crate) use commands::Command;
 use commits::Commits;
 use handle_cache::HandleCache;
 pub(crate) use import::Imports;
@@ -53,8 +53,6 @@ const TICK: Duration = Duration::from_millis(500);
 const BURST: usize = 32;
 /// Databases polled per tick. Changes are also notified, so idle databases cost little.
 const SLICE: usize = 8;
-/// Delay before a call is retried; also the time allowed for the final heartbeat.
-pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The results of background tasks.
 #[derive(Debug)]

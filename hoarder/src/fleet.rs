@@ -8,22 +8,20 @@ mod recovery;
 mod types;
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crdt::DatabaseName;
 use hoarder_proto::controller::RecordDone;
 use hoarder_proto::wire::{Answer, Code, Get, Operation};
-use hoarder_proto::{Controller, Moment};
+use hoarder_proto::{Controller, Moment, Output};
 use kvdb::{Database, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::driver::{self, CacheStats, Command, DroppedFrames, Imports, Look, RETRY_DELAY};
-use crate::limits::{
-    ANSWER_GRACE, DEFAULT_DEADLINE, LINK_PROBE_INTERVAL, MAX_DEADLINE, MAX_HOLDERS,
-};
+use crate::driver::{self, CacheStats, Command, DroppedFrames, Imports};
+use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_DEADLINE, MAX_HOLDERS, RETRY_DELAY};
+use crate::read::Reads;
 use crate::{Durability, Options, RegistryError};
-use reading::Readings;
 
 pub use error::{FleetError, Unconfirmed};
 pub use hoarder_proto::DatabaseSettings;
@@ -40,8 +38,8 @@ pub struct Fleet {
     commands: mpsc::Sender<Command>,
     lost: Arc<DroppedFrames>,
     cache_stats: Arc<CacheStats>,
-    me: PeerId,
-    readings: Arc<Readings>,
+    pub(crate) me: PeerId,
+    pub(crate) reads: Arc<Reads>,
 }
 
 impl Fleet {
@@ -130,9 +128,9 @@ impl Fleet {
             lost,
             cache_stats,
             me,
-            readings: Arc::new(Readings::new(streams)),
+            reads: Arc::new(Reads::new(streams)),
         };
-        fleet.answer_readers(ended)?;
+        fleet.serve_reads(ended)?;
         Ok(fleet)
     }
 
@@ -172,13 +170,6 @@ impl Fleet {
     /// Whether this member has been cut off from all others for so long that retrying a call here is pointless.
     pub async fn is_deserted(&self) -> bool {
         tokio::time::timeout(RETRY_DELAY, self.look(Controller::is_deserted)).await == Ok(Ok(true))
-    }
-
-    /// Probes a member while polled, and resolves once it stops responding or the fleet is closed.
-    pub async fn unresponsive(&self, peer: PeerId) {
-        while self.ask(|reply| Command::Monitor(peer, reply)).await == Ok(true) {
-            tokio::time::sleep(LINK_PROBE_INTERVAL).await;
-        }
     }
 
     /// The local replica, if this node is a ready holder. There is no quorum check; see [`Fleet::readable`].
@@ -233,9 +224,21 @@ impl Fleet {
         &self,
         look: impl FnOnce(&Controller, Moment) -> T + Send + 'static,
     ) -> Result<T, FleetError> {
+        self.run(|controller, now| (look(controller, now), Vec::new()))
+            .await
+    }
+
+    /// As [`Fleet::look`], for a step whose actions the driver must perform.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(&mut Controller, Moment) -> (T, Vec<Output>) + Send + 'static,
+    ) -> Result<T, FleetError> {
         self.ask(|reply| {
-            let look = |controller: &Controller, now| drop(reply.send(look(controller, now)));
-            Command::Look(Look(Box::new(look)))
+            Command::Run(Box::new(|controller, now| {
+                let (result, outputs) = step(controller, now);
+                drop(reply.send(result));
+                outputs
+            }))
         })
         .await
     }
@@ -296,6 +299,52 @@ impl Fleet {
     }
 }
 
+/// A handle that does not keep the node in the fleet, for streams that may outlive the user's handles.
+#[derive(Clone)]
+pub(crate) struct WeakFleet {
+    commands: mpsc::WeakSender<Command>,
+    reads: Weak<Reads>,
+    lost: Arc<DroppedFrames>,
+    cache_stats: Arc<CacheStats>,
+    me: PeerId,
+}
+
+impl WeakFleet {
+    pub(crate) fn new(fleet: &Fleet) -> Self {
+        let Fleet {
+            commands,
+            lost,
+            cache_stats,
+            me,
+            reads,
+        } = fleet.clone();
+        Self {
+            commands: commands.downgrade(),
+            reads: Arc::downgrade(&reads),
+            lost,
+            cache_stats,
+            me,
+        }
+    }
+
+    pub(crate) fn upgrade(&self) -> Option<Fleet> {
+        let Self {
+            commands,
+            reads,
+            lost,
+            cache_stats,
+            me,
+        } = self.clone();
+        Some(Fleet {
+            commands: commands.upgrade()?,
+            reads: reads.upgrade()?,
+            lost,
+            cache_stats,
+            me,
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -303,16 +352,24 @@ mod tests {
 
     use super::*;
 
+    impl Fleet {
+        /// A handle whose commands the test receives in place of a driver.
+        pub(crate) fn detached() -> (Self, mpsc::Receiver<Command>) {
+            let (commands, received) = mpsc::channel(1);
+            let fleet = Self {
+                commands,
+                lost: Arc::default(),
+                cache_stats: Arc::default(),
+                me: PeerId::random(),
+                reads: Arc::new(Reads::new(None)),
+            };
+            (fleet, received)
+        }
+    }
+
     #[tokio::test]
-    async fn a_database_is_made_only_once_this_node_knows_of_every_other() {
-        let (commands, mut asked) = mpsc::channel(1);
-        let fleet = Fleet {
-            commands,
-            lost: Arc::default(),
-            cache_stats: Arc::default(),
-            me: PeerId::random(),
-            readings: Arc::new(Readings::new(None)),
-        };
+    async fn create_syncs_the_registry_first() {
+        let (fleet, mut asked) = Fleet::detached();
         let driver = tokio::spawn(async move {
             for outcome in [Err(RegistryError::NotReady), Ok(RecordDone::Compared)] {
                 let Some(Command::Placement(_, reply)) = asked.recv().await else {
@@ -340,15 +397,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_at_a_dot_hears_that_a_holder_lacked_it_though_none_was_reached_after_that() {
-        let (commands, mut asked) = mpsc::channel(1);
-        let fleet = Fleet {
-            commands,
-            lost: Arc::default(),
-            cache_stats: Arc::default(),
-            me: PeerId::random(),
-            readings: Arc::new(Readings::new(None)),
-        };
+    async fn get_reports_a_missing_dot_even_if_later_attempts_reach_no_holder() {
+        let (fleet, mut asked) = Fleet::detached();
         let holders = tokio::spawn(async move {
             let mut code = Code::Behind;
             while let Some(command) = asked.recv().await {

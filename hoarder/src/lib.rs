@@ -12,6 +12,7 @@
 mod compat;
 mod driver;
 pub mod fleet;
+pub mod read;
 
 #[doc(hidden)]
 pub use compat::*;

@@ -14,6 +14,7 @@ mod learners;
 mod lease;
 mod options;
 mod quorum;
+mod reads;
 mod recovery;
 mod registry_changes;
 mod registry_sync;
@@ -534,7 +535,7 @@ impl Controller {
 
     /// The forwarding order: live holders, the latest responder first, then the other ready
     /// claimants, since a node that just started has seen no heartbeats.
-    pub fn forwarding_order(&self, database: &DatabaseId) -> Vec<PeerId> {
+    fn forwarding_order(&self, database: &DatabaseId) -> Vec<PeerId> {
         let mut order = self
             .calls
             .order(database, self.serving(database), self.last);

@@ -12,6 +12,7 @@ pub mod limits;
 mod links;
 pub mod membership;
 pub mod placement;
+pub mod read;
 pub mod reconcile;
 pub mod recovery;
 pub mod registry;

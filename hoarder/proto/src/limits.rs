@@ -107,13 +107,29 @@ pub const MAX_WAITING_QUESTIONS: usize = 1_024;
 pub const MAX_GROUP_WRITES: usize = 32;
 /// Size at which a group commit accepts no more writes.
 pub const MAX_GROUP_BYTES: usize = 1 << 20;
-/// Maximum number of listings and watches that a member opens on others. They share connections with all other traffic, and a
+/// Maximum number of reads that `Fleet::{list, siblings, watch}` open on others. They share connections with all other traffic, and a
 /// connection with more than 512 streams is closed.
 pub const MAX_READINGS: usize = 128;
 /// Maximum number of listings and watches served to other members. The store's own limits also apply.
 pub const MAX_READERS: usize = 1_024;
+/// Maximum number of reads that a member has open on others, including those of `Fleet::reader`.
+pub const MAX_FORWARDED_READS: usize = 512;
 /// How long a remote reader may stall before it is disconnected to release its snapshot.
-pub const READER_PAUSE: Duration = Duration::from_secs(3_600);
+pub const READER_PAUSE: Duration = Duration::from_secs(24 * 3_600);
+/// How long a remote listing may stall before a new listing can take its slot.
+pub const CONTENDED_LISTING_STALL: Duration = Duration::from_secs(600);
+/// How long a remote watch may stall before a new watch can take its slot.
+pub const CONTENDED_WATCH_STALL: Duration = Duration::from_secs(10);
+/// How long a new listing or watch waits for a free slot.
+pub const STREAM_SLOT_WAIT: Duration = Duration::from_secs(2);
+/// A holder that takes this long to open a read confirms that it is still ready.
+pub const READ_RECHECK_AFTER: Duration = Duration::from_millis(50);
+/// Delay before a call or read looks for a holder again.
+pub const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How often an idle watch reports its position, which would otherwise fall out of the history.
+pub const WATCH_POSITION_INTERVAL: Duration = Duration::from_secs(15);
+/// How long the watch of a `Reader` looks for another holder before it fails.
+pub const WATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between probes of a holder whose listing or watch is silent.
 pub const STREAM_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a holder may be unresponsive before its listing fails. Long, because no other holder has the same snapshot.

@@ -43,17 +43,17 @@ pub const REGISTRY_NAME: &str = "_fleet";
 pub const PROTOCOL_LEVEL: u64 = 2;
 pub(crate) const VERSION: u64 = 1;
 
-/// The registry's id as a database.
-///
-/// # Panics
-/// Never: the name is a valid one.
+/// [`REGISTRY_NAME`], parsed.
 #[must_use]
-#[expect(clippy::expect_used, reason = "a constant, tried by a test")]
+#[expect(clippy::expect_used, reason = "the constant is a valid name")]
+pub fn registry_name() -> DatabaseName {
+    DatabaseName::parse(REGISTRY_NAME).expect("the name is valid")
+}
+
+/// The registry's id as a database.
+#[must_use]
 pub fn registry_id() -> DatabaseId {
-    DatabaseId::of(
-        &DatabaseName::parse(REGISTRY_NAME).expect("the name is valid"),
-        0,
-    )
+    DatabaseId::of(&registry_name(), 0)
 }
 
 /// More than half.
@@ -448,7 +448,7 @@ fn set_below<A: Ord, K: Ord, V>(
 
 /// Fuzzing entry point: applies entries parsed from arbitrary bytes and returns the number of valid ones. An entry is a key
 /// length, a value length (255 for a delete), the key and the value. The result must depend only on each key's last value.
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(mut data: &[u8]) -> u64 {
     let (mut registry, mut last, mut taken) = (Registry::default(), BTreeMap::new(), 0);
     while let Some(([key, value], rest)) = data.split_first_chunk() {

@@ -4,7 +4,7 @@ mod call;
 mod frame;
 mod heartbeat;
 mod payload;
-mod reading;
+mod read;
 #[cfg(test)]
 mod tests;
 
@@ -21,7 +21,6 @@ pub use payload::Refusal;
 pub use payload::{
     Get, decode_entry, decode_ops, decode_outcomes, encode_entry, encode_ops, encode_outcomes,
 };
-pub use reading::{Ask, Failure, Piece, Question, Reply};
 
 use crate::limits::{MAX_FRAME_BYTES, MAX_FRAME_ENTRIES, MAX_MEMBERS, MAX_PEER_BYTES};
 use crate::{Epoch, StoreId};

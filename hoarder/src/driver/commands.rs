@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crdt::{DatabaseName, RequestId};
 use hoarder_proto::controller::{RecordDone, RegistryError};
 use hoarder_proto::wire::{Answer, Code, Operation};
-use hoarder_proto::{Controller, Durability, Input, Moment};
+use hoarder_proto::{Controller, Durability, Input, Moment, Output};
 use kvdb::PeerId;
 use tokio::sync::oneshot;
 
@@ -17,7 +17,6 @@ use crate::fleet::{FleetError, Placement, ReadOptions, Serving};
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 
 /// A request, with the channel for its result.
-#[derive(Debug)]
 pub(crate) enum Command {
     Call(
         DatabaseName,
@@ -32,7 +31,6 @@ pub(crate) enum Command {
         ReadOptions,
         oneshot::Sender<Result<Serving, FleetError>>,
     ),
-    Monitor(PeerId, oneshot::Sender<bool>),
     Create(DatabaseName, u8, Durability, RegistryReply),
     Holders(DatabaseName, u8, Option<Durability>, RegistryReply),
     Durability(DatabaseName, Durability, RegistryReply),
@@ -43,20 +41,12 @@ pub(crate) enum Command {
     Forget(PeerId, RegistryReply),
     Compare(Duration, RegistryReply),
     Recover(Option<BTreeSet<PeerId>>, recovery::Reply),
-    Look(Look),
+    Run(Task),
     Close(oneshot::Sender<()>),
 }
 
-pub(crate) type Looking = dyn FnOnce(&Controller, Moment) + Send;
-
-/// A closure that inspects the controller between two inputs.
-pub(crate) struct Look(pub(crate) Box<Looking>);
-
-impl std::fmt::Debug for Look {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Look")
-    }
-}
+/// A closure that runs on the controller between two inputs.
+type Task = Box<dyn FnOnce(&mut Controller, Moment) -> Vec<Output> + Send>;
 
 impl Driver {
     pub(super) async fn command(&mut self, command: Command) {
@@ -94,11 +84,6 @@ impl Driver {
             Command::Serving(name, reply) => self.locate(name, reply),
             Command::Readable(name, options, reply) => {
                 self.readable(token, name, options, reply).await
-            }
-            Command::Monitor(peer, reply) => {
-                let (responds, outputs) = self.controller.monitor(peer, self.started.elapsed());
-                self.outputs(outputs).await;
-                let _ = reply.send(responds);
             }
             Command::Drop(name, reply) => {
                 let input = Input::Drop {
@@ -173,7 +158,10 @@ impl Driver {
                 self.change(reply, input).await;
             }
             Command::Recover(forget, reply) => self.begin_recovery(forget, reply),
-            Command::Look(Look(look)) => look(&self.controller, self.now()),
+            Command::Run(task) => {
+                let outputs = task(&mut self.controller, self.started.elapsed());
+                self.outputs(outputs).await;
+            }
             Command::Close(_) => {}
         }
     }

@@ -1,7 +1,7 @@
 //! Locating a replica for callers that read it directly: listings, watches and the daemon's local reads.
 
 use crdt::{DatabaseId, DatabaseName};
-use hoarder_proto::claims::Readiness;
+use hoarder_proto::read::Location;
 use hoarder_proto::wire::Code;
 use kvdb::PeerId;
 use tokio::sync::oneshot;
@@ -24,7 +24,7 @@ impl Driver {
     pub(super) fn locate(&mut self, name: DatabaseName, reply: Reply) {
         self.controller.notice_pause(self.started.elapsed());
         match self.id_of(&name) {
-            Ok(id) if self.controller.readiness(&id) == Readiness::Ready => {
+            Ok(id) if self.controller.locate_read(&id, false) == Location::Ready => {
                 self.use_open(id, Deferred::Serving(name, reply))
             }
             _ => drop(reply.send(self.serving(&name))),
@@ -73,7 +73,7 @@ impl Driver {
         if let Some(open) = self
             .handles
             .get(&id)
-            .filter(|_| self.controller.readiness(&id) == Readiness::Ready)
+            .filter(|_| self.controller.locate_read(&id, false) == Location::Ready)
         {
             return Ok(Serving::Here(open.clone()));
         }
@@ -83,26 +83,22 @@ impl Driver {
     }
 
     fn stale_copy(&self, id: &DatabaseId) -> Option<Serving> {
-        let open = self.handles.get(id).filter(|_| {
-            self.controller.readiness(id) == Readiness::Stale && self.controller.is_member()
-        })?;
-        Some(Serving::Stale(open.clone(), self.other_holders(id)))
+        let open = self
+            .handles
+            .get(id)
+            .filter(|_| self.controller.locate_read(id, true) == Location::Stale)?;
+        Some(Serving::Stale(
+            open.clone(),
+            self.controller.other_holders(id),
+        ))
     }
 
     fn elsewhere(&self, id: &DatabaseId) -> Result<Serving, FleetError> {
-        let holders = self.other_holders(id);
+        let holders = self.controller.other_holders(id);
         if holders.is_empty() {
             Err(FleetError::NotReady)
         } else {
             Ok(Serving::There(holders))
         }
-    }
-
-    fn other_holders(&self, id: &DatabaseId) -> Vec<PeerId> {
-        self.controller
-            .forwarding_order(id)
-            .into_iter()
-            .filter(|peer| *peer != self.node.peer_id())
-            .collect()
     }
 }

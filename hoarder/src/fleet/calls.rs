@@ -10,9 +10,9 @@ use hoarder_proto::wire::{
 use kvdb::{Batch, Op, WriteRefusal};
 
 use super::{Fleet, FleetError, ReadDone, ReadOptions, Unconfirmed, WriteDone, WriteOptions};
-use crate::driver::{self, Command, RETRY_DELAY, new_request};
+use crate::driver::{self, Command, new_request};
 use crate::limits::{
-    ANSWER_GRACE, DOT_PATIENCE, MAX_CALL_BYTES, MAX_DEADLINE, MAX_HOLDERS, WAY_BACK,
+    ANSWER_GRACE, DOT_PATIENCE, MAX_CALL_BYTES, MAX_DEADLINE, MAX_HOLDERS, RETRY_DELAY, WAY_BACK,
 };
 use crate::{Durability, Refusal, UnconfirmedReason};
 

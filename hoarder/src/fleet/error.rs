@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crdt::{Dot, RequestId};
+use hoarder_proto::read::{FailureKind, ReadFailure};
 use kvdb::PeerId;
 use thiserror::Error;
 
@@ -101,4 +102,42 @@ pub struct Unconfirmed {
     pub request: RequestId,
     /// How long the call took.
     pub took: Duration,
+}
+
+impl From<FleetError> for ReadFailure {
+    fn from(error: FleetError) -> Self {
+        let kind = match error {
+            FleetError::NoDatabase => FailureKind::NoDatabase,
+            FleetError::NotReady => FailureKind::NotReady,
+            FleetError::Registry(_) => FailureKind::RegistryNotReady,
+            FleetError::Refused(Refusal::Busy { .. }) => FailureKind::QueueFull,
+            FleetError::Behind { .. } => FailureKind::NotCovered,
+            FleetError::TooOld => FailureKind::TooOld,
+            FleetError::CutShort { .. } => FailureKind::Interrupted,
+            FleetError::Closed => FailureKind::Closed,
+            FleetError::NoTime => FailureKind::NoTime,
+            _ => FailureKind::Internal,
+        };
+        kind.because(error)
+    }
+}
+
+impl FleetError {
+    /// The error for a read that did not open. `at` is the write that it waited for.
+    pub(super) fn of_read(failure: ReadFailure, at: Option<Dot>) -> Self {
+        let cause = failure.message;
+        match failure.kind {
+            FailureKind::NoDatabase => Self::NoDatabase,
+            FailureKind::NotReady => Self::NotReady,
+            FailureKind::RegistryNotReady => RegistryError::NotReady.into(),
+            FailureKind::NotCovered => at.map_or(Self::NotReady, |dot| Self::Behind { dot }),
+            FailureKind::TooOld => Self::TooOld,
+            FailureKind::Closed => Self::Closed,
+            FailureKind::NoTime => Self::NoTime,
+            FailureKind::TooManyStreams(_) | FailureKind::TooManyWatchers(_) => {
+                Self::Refused(Refusal::Busy { cause })
+            }
+            _ => Self::CutShort { cause },
+        }
+    }
 }

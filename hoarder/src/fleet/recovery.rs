@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use kvdb::{DatabaseName, PeerId};
 
 use super::{Fleet, FleetError};
-use crate::driver::{self, Command, RETRY_DELAY};
-use crate::limits::DEFAULT_DEADLINE;
+use crate::driver::{self, Command};
+use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
 use crate::recovery::{Plan, RecoveryError};
 
 impl Fleet {

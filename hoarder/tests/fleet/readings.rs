@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use hoarder::read::{FailureKind, Reader, StreamDemand, StreamKind};
 use hoarder::{Durability, FleetError, ReadOptions, Reading};
 use kvdb::{
     Batch, DatabaseName, Dot, Key, ListItem, ListOptions, Op, Prefix, ReplicaId, WatchChange,
@@ -242,4 +243,101 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
         matches!(end.last(), Some(Err(FleetError::CutShort { .. }))),
         "{end:?}"
     );
+}
+
+/// Checks every query against a database whose only key is `/k`, with two siblings by `author`.
+async fn check_queries(reader: &Reader, dot: Dot, author: kvdb::PeerId) {
+    let (k, long) = (key("/k"), Duration::from_secs(30));
+    let entry = reader.get(&k).await.unwrap().value.unwrap();
+    assert_eq!((entry.dot, entry.siblings), (dot, 2));
+    let at = reader.clone().at(dot, long);
+    assert_eq!(at.get(&k).await.unwrap().value.as_ref(), Some(&entry));
+    assert_eq!(at.get(&key("/none")).await.unwrap().value, None);
+    let siblings = reader.siblings(&k).await.unwrap().value;
+    assert_eq!((siblings.len(), siblings[0].author), (2, Some(author)));
+    assert_eq!(reader.stats().await.unwrap().value.stats.keys, 1);
+    assert_eq!(
+        reader.wait(dot, Some(2), long).await.unwrap().value.len(),
+        2
+    );
+    let too_many = reader.wait(dot, Some(9), Duration::ZERO).await;
+    assert_eq!(too_many.unwrap_err().kind, FailureKind::NotHeld);
+    let missing = reader.clone().at(Dot { seq: 99, ..dot }, Duration::ZERO);
+    assert_eq!(
+        missing.get(&k).await.unwrap_err().kind,
+        FailureKind::NotCovered
+    );
+
+    let conflicts = reader.list(ListOptions::new(Prefix::root()).conflicts());
+    let conflicts: Vec<_> = conflicts.await.unwrap().value.collect().await;
+    assert_eq!(conflicts, [Ok(ListItem::Entry(entry.clone()))]);
+
+    let options = WatchOptions::new(Prefix::root()).from(WatchFrom::List);
+    let watch = reader.watch(options.clone(), None).await.unwrap().value;
+    let updates: Vec<_> = watch
+        .take(3)
+        .map(|item| item.unwrap().value)
+        .collect()
+        .await;
+    assert_eq!(updates[0].change, None);
+    assert_eq!(updates[1].expiry, Some(entry.expiry.unwrap()));
+    assert_eq!(updates[2].change, Some(WatchChange::Listed));
+    let resumed = reader.watch(options, updates[2].cursor.clone()).await;
+    let first = resumed.unwrap().value.next().await.unwrap().unwrap();
+    assert!(first.value.cursor.is_some(), "resumed without a listing");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reader_gives_the_same_results_locally_and_through_any_member() {
+    let members = three().await;
+    let name: DatabaseName = "a".parse().unwrap();
+    create(&members[0], &name, 2).await;
+    settled(&members, &name).await;
+    let put = Op::put_for(key("/k"), "v", Duration::from_secs(3_600)).seen([]);
+    write(&members[0], &name, put.clone(), BOTH).await.unwrap();
+    let done = write(&members[0], &name, put, BOTH).await.unwrap();
+    for member in &members {
+        let reader = fleet(member).reader(&name, ReadOptions::default());
+        check_queries(&reader, done.dot.unwrap(), done.served_by).await;
+        if let Some(database) = fleet(member).served(&name).await.unwrap() {
+            assert_eq!(fleet(member).forwarding_stats().answered, 0);
+            let reader =
+                Reader::standalone(member.node.peer_id(), database, StreamDemand::default());
+            check_queries(&reader, done.dot.unwrap(), done.served_by).await;
+        } else {
+            assert!(fleet(member).forwarding_stats().answered > 0);
+            let refused = reader.without_forwarding().stats().await.unwrap_err();
+            assert!(matches!(refused.kind, FailureKind::NotHolder(holders) if holders.len() == 2));
+        }
+    }
+
+    let (first, peer) = (fleet(&members[0]), members[1].node.peer_id());
+    let unknown = first.drain_member(kvdb::PeerId::random(), true).await;
+    assert_eq!(unknown.unwrap_err().kind, FailureKind::NoMember);
+    first.drain_member(peer, true).await.unwrap();
+    let views = fleet(&members[1])
+        .look(hoarder::Controller::members_view)
+        .await
+        .unwrap();
+    assert!(views.iter().any(|view| view.peer == peer && view.draining));
+    close(&members).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_watch_takes_the_slot_that_a_server_frees_on_demand() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = crate::sockets::open(&directory, Vec::new()).await;
+    let database = node.database(&"a".parse().unwrap()).await.unwrap();
+    let options = WatchOptions::new(Prefix::root());
+    let mut stalled: Vec<_> = std::iter::from_fn(|| database.watch(options.clone()).ok()).collect();
+    let demand = StreamDemand::default();
+    let reader = Reader::standalone(node.peer_id(), database, demand.clone());
+    let refused = reader.watch(options.clone(), None).await.err().unwrap();
+    assert_eq!(refused.kind, FailureKind::TooManyWatchers(stalled.len()));
+    tokio::spawn(async move {
+        demand.wanted(StreamKind::Watch).await;
+        stalled.clear();
+    });
+    assert!(reader.watch(options, None).await.is_ok());
+    node.close().await.unwrap();
 }

@@ -18,16 +18,6 @@ impl Controller {
         self.membership.live().contains(peer) && self.links.is_responsive(peer)
     }
 
-    /// Probes a member on behalf of a request outside the controller; whether it still responds.
-    pub fn monitor(&mut self, peer: PeerId, now: Moment) -> (bool, Vec<Output>) {
-        self.notice_pause(now);
-        self.probe_link(peer, now);
-        (
-            self.membership.is_member(&peer) && self.links.is_responsive(&peer),
-            std::mem::take(&mut self.out),
-        )
-    }
-
     pub(super) fn probe_link(&mut self, peer: PeerId, now: Moment) {
         if peer != self.me
             && self.membership.is_member(&peer)

@@ -124,6 +124,7 @@ impl Controller {
             .map(|(name, _)| name)
     }
 
+    /// Sets the settings of imported databases; `None` uses the defaults.
     pub fn import_with(&mut self, settings: Option<DatabaseSettings>) {
         self.recovery.import_settings = settings;
     }
@@ -133,6 +134,7 @@ impl Controller {
         self.recovery.adoption.migration()
     }
 
+    /// Completes a [`Self::migration`].
     pub fn migrated(&mut self, name: DatabaseName, generation: u64) {
         if let Some(offer) = self.registry.offers(&name).get(&self.me) {
             self.destroyed(DatabaseId::of(&name, offer.generation));

@@ -1,4 +1,3 @@
-
 use super::*;
 use crate::testing::member;
 use crate::{Durability, StoreId};

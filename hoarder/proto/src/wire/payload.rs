@@ -293,6 +293,10 @@ pub fn encode_ops(ops: &[LocalOp]) -> Bytes {
     writer.into_bytes()
 }
 
+/// Reverses [`encode_ops`].
+///
+/// # Errors
+/// If the bytes are malformed.
 pub fn decode_ops(bytes: Bytes) -> Result<Vec<LocalOp>, WireError> {
     let mut reader = Reader::new(bytes);
     let count = reader.array("ops", MAX_BLOCK_OPS)?;
@@ -379,6 +383,10 @@ pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
     writer.into_bytes()
 }
 
+/// Reverses [`encode_outcomes`].
+///
+/// # Errors
+/// If the bytes are malformed.
 pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<OpOutcome>, WireError> {
     let mut reader = Reader::new(bytes);
     let count = reader.array("outcomes", MAX_BLOCK_OPS)?;
@@ -399,6 +407,7 @@ pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<OpOutcome>, WireError> {
 /// What to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Get {
+    /// The key.
     pub key: Key,
     /// Once the holder has merged this.
     pub at: Option<Dot>,
@@ -407,6 +416,7 @@ pub struct Get {
 }
 
 impl Get {
+    /// The payload's bytes.
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
         writer.array(4).text(self.key.as_str());
@@ -415,6 +425,10 @@ impl Get {
         writer.into_bytes()
     }
 
+    /// Reverses [`Self::encode`].
+    ///
+    /// # Errors
+    /// If the bytes are malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(bytes);
         reader.array_of("a read", 4)?;
@@ -441,6 +455,10 @@ pub fn encode_entry(entry: &Entry) -> Bytes {
     writer.into_bytes()
 }
 
+/// Reverses [`encode_entry`].
+///
+/// # Errors
+/// If the bytes are malformed.
 pub fn decode_entry(key: &Key, bytes: Bytes) -> Result<Entry, WireError> {
     let mut reader = Reader::new(bytes);
     reader.array_of("an entry", 6)?;

@@ -3,6 +3,7 @@ use crdt::testing::{FakeSigner, FakeVerifier};
 
 use super::*;
 use crate::limits::{MAX_BEAT_BYTES, MAX_CALL_BYTES};
+use crate::read::{Request, Response, Version};
 use crate::testing::{key, member};
 
 fn hex(bytes: &[u8]) -> String {
@@ -379,10 +380,12 @@ fn inputs_that_are_kept_have_one_encoding() {
                 .ok()
                 .map(|answer| answer.encode()),
             Get::decode(bytes.clone()).ok().map(|get| get.encode()),
-            Ask::decode(bytes.clone()).ok().map(|ask| ask.encode()),
-            Reply::decode(bytes.clone())
+            Request::decode(bytes.clone())
                 .ok()
-                .map(|reply| reply.encode()),
+                .map(|request| request.encode()),
+            Response::decode(bytes.clone())
+                .ok()
+                .map(|response| response.encode(Version::V1)),
         ] {
             assert!(
                 again.as_ref().is_none_or(|again| *again == bytes),

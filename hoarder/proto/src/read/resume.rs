@@ -1,0 +1,82 @@
+//! Tracks a watch's position, so that it can continue on another holder.
+
+use std::time::Duration;
+
+use kvdb_proto::{WatchChange, WatchCursor, WatchFrom, WatchOptions};
+
+use super::{FailureKind, Query, ReadFailure, WatchUpdate};
+use crate::limits::{MAX_FORWARDS, WATCH_CHECK_INTERVAL};
+
+/// The requester's state of one watch.
+#[derive(Debug)]
+pub struct WatchResume {
+    /// The watch to open when there is no position.
+    restart: WatchOptions,
+    relist: bool,
+    /// The position after the last delivered update.
+    position: Option<WatchCursor>,
+    /// Immediate failures since the position last advanced.
+    failures: u32,
+}
+
+impl WatchResume {
+    /// `resume` overrides `options.from`. A watch that loses its position repeats an unfinished
+    /// initial listing, and with `relist` also a finished one.
+    pub fn new(options: WatchOptions, resume: Option<WatchCursor>, relist: bool) -> Self {
+        let (token, restart) = match options.from {
+            WatchFrom::Token(token) => (Some(token.into()), options.from(WatchFrom::Now)),
+            WatchFrom::Now | WatchFrom::List => (None, options),
+        };
+        Self {
+            restart,
+            relist,
+            position: resume.or(token),
+            failures: 0,
+        }
+    }
+
+    /// The query that opens the watch at its current position.
+    pub fn query(&self) -> Query {
+        let mut options = self.restart.clone();
+        if let Some(cursor) = &self.position {
+            options.from = WatchFrom::Token(cursor.token());
+        }
+        Query::Watch(options, self.position.clone())
+    }
+
+    /// Whether reopening misses no change. Otherwise the consumer must first receive a reset.
+    pub fn is_resumable(&self) -> bool {
+        self.position.is_some()
+    }
+
+    /// Discards a position from which no holder can resume.
+    pub fn restart(&mut self) {
+        self.position = None;
+    }
+
+    /// Records an update that the consumer has received.
+    pub fn delivered(&mut self, update: &WatchUpdate) {
+        match update.change {
+            Some(WatchChange::Listed) if !self.relist => self.restart.from = WatchFrom::Now,
+            Some(WatchChange::Reset) => self.position = None,
+            _ => {}
+        }
+        if let Some(cursor) = &update.cursor
+            && let Some(previous) = self.position.replace(cursor.clone())
+            && previous.token().revision() < cursor.token().revision()
+        {
+            self.failures = 0;
+        }
+    }
+
+    /// Whether to reopen a watch that failed after waiting this long for an update. An error that
+    /// keeps recurring at once, such as a corrupt block, must reach the consumer.
+    pub fn interrupted(&mut self, failure: &ReadFailure, waited: Duration) -> bool {
+        self.failures = if waited < WATCH_CHECK_INTERVAL {
+            self.failures + 1
+        } else {
+            0
+        };
+        failure.kind != FailureKind::Dropped && self.failures <= MAX_FORWARDS
+    }
+}

@@ -1,0 +1,362 @@
+//! Reads through any member: gets, listings, siblings, watches, waits and statistics.
+//!
+//! A [`Reader`] uses the local replica if this member is a ready holder. Otherwise it opens a
+//! stream to a holder, which runs the same code on its replica.
+
+mod demand;
+mod holder;
+mod liveness;
+mod remote;
+mod replica;
+mod server;
+mod watch;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crdt::{DatabaseName, Dot, Key};
+use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use hoarder_proto::read::{Query, Record, Request, WatchResume};
+use kvdb::net::Streams;
+use kvdb::{Database, Entry, ListItem, ListOptions, PeerId, WatchCursor, WatchOptions};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::limits::{MAX_FORWARDED_READS, WATCH_FAILOVER_TIMEOUT};
+use crate::{Fleet, ReadOptions, driver};
+
+pub use demand::{StreamDemand, StreamKind};
+pub use hoarder_proto::read::{FailureKind, ReadFailure, ReplicaStats, Sibling, WatchUpdate};
+pub(crate) use watch::Failover;
+
+/// A listing or watch. An error is the last item, and means that the stream is incomplete.
+pub type ReadStream<T> = BoxStream<'static, Result<T, ReadFailure>>;
+
+/// The result of opening a read.
+type Opened = Result<Served<ReadStream<Record>>, ReadFailure>;
+
+/// A result and the node that produced it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Served<T> {
+    /// The result.
+    pub value: T,
+    /// The node whose replica was read.
+    pub served_by: PeerId,
+    /// That node was not a ready holder, so confirmed writes may be missing.
+    pub stale: bool,
+}
+
+impl<T> Served<T> {
+    /// Converts the result.
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Served<U> {
+        Served {
+            value: convert(self.value),
+            served_by: self.served_by,
+            stale: self.stale,
+        }
+    }
+
+    /// Another result from the same node.
+    pub(crate) fn with<U>(&self, value: U) -> Served<U> {
+        Served {
+            value,
+            served_by: self.served_by,
+            stale: self.stale,
+        }
+    }
+}
+
+impl Served<ReadStream<Record>> {
+    /// Keeps the records that `select` accepts.
+    fn select<T: Send + 'static>(self, select: fn(Record) -> Option<T>) -> Served<ReadStream<T>> {
+        self.map(|records| {
+            records
+                .try_filter_map(move |record| std::future::ready(Ok(select(record))))
+                .boxed()
+        })
+    }
+
+    /// Reads to the end, keeping the records that `select` accepts.
+    async fn collect<T>(
+        mut self,
+        select: fn(Record) -> Option<T>,
+    ) -> Result<Served<Vec<T>>, ReadFailure> {
+        let mut values = Vec::new();
+        while let Some(record) = self.value.try_next().await? {
+            values.extend(select(record));
+        }
+        Ok(self.with(values))
+    }
+
+    pub(crate) fn items(self) -> Served<ReadStream<ListItem>> {
+        self.select(|record| match record {
+            Record::Item(item) => Some(item),
+            _ => None,
+        })
+    }
+
+    pub(crate) async fn entries(self) -> Result<Served<Vec<Entry>>, ReadFailure> {
+        let entry = |record| match record {
+            Record::Item(ListItem::Entry(entry)) => Some(entry),
+            _ => None,
+        };
+        self.collect(entry).await
+    }
+
+    fn updates(self) -> Served<ReadStream<WatchUpdate>> {
+        self.select(|record| match record {
+            Record::Update(update) => Some(update),
+            _ => None,
+        })
+    }
+}
+
+/// Counts of the read requests exchanged with other members since startup.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ForwardingStats {
+    /// Sent and answered.
+    pub answered: u64,
+    /// Sent to a member that does not serve the database.
+    pub stale_view: u64,
+    /// Sent without a timely response.
+    pub missed: u64,
+    /// Received from members.
+    pub accepted: u64,
+    /// Rejected because too many were in progress.
+    pub overloaded: u64,
+    /// Rejected because the sender is not a member.
+    pub non_member: u64,
+}
+
+/// The state that a member's reads share.
+#[derive(Debug)]
+pub(crate) struct Reads {
+    /// `None` without a network.
+    streams: Option<Streams>,
+    forwarded: Arc<Semaphore>,
+    demand: StreamDemand,
+    stats: Mutex<ForwardingStats>,
+}
+
+impl Reads {
+    pub(crate) fn new(streams: Option<Streams>) -> Self {
+        Self {
+            streams,
+            forwarded: Arc::new(Semaphore::new(MAX_FORWARDED_READS)),
+            demand: StreamDemand::default(),
+            stats: Mutex::default(),
+        }
+    }
+}
+
+impl Fleet {
+    /// A reader of one database. The deadline applies to opening each read.
+    pub fn reader(&self, database: &DatabaseName, options: ReadOptions) -> Reader {
+        Reader {
+            source: Source::AnyHolder(self.clone()),
+            database: database.clone(),
+            options,
+            wait: options.deadline,
+        }
+    }
+
+    /// Signals when a read on this member finds no free listing or watch slot.
+    pub fn stream_demand(&self) -> StreamDemand {
+        self.reads.demand.clone()
+    }
+
+    /// Counts of forwarded reads.
+    pub fn forwarding_stats(&self) -> ForwardingStats {
+        *self.reads.stats.lock()
+    }
+}
+
+/// Reads one database, in a fleet ([`Fleet::reader`]) or on a standalone node.
+///
+/// Every read fails with a [`ReadFailure`]. Siblings, statistics and waits need an upgraded holder,
+/// and otherwise fail with [`FailureKind::Legacy`].
+#[derive(Debug, Clone)]
+pub struct Reader {
+    source: Source,
+    database: DatabaseName,
+    options: ReadOptions,
+    /// The longest wait for `options.at`.
+    wait: Duration,
+}
+
+#[derive(Debug, Clone)]
+enum Source {
+    Standalone(PeerId, Database, StreamDemand),
+    ThisMember(Fleet),
+    AnyHolder(Fleet),
+}
+
+#[expect(clippy::missing_errors_doc, reason = "documented on the type")]
+impl Reader {
+    /// A reader of a database outside any fleet. Its watch cursors are plain tokens.
+    pub fn standalone(node: PeerId, database: Database, demand: StreamDemand) -> Self {
+        Self {
+            database: database.name().clone(),
+            source: Source::Standalone(node, database, demand),
+            options: ReadOptions::default(),
+            wait: Duration::ZERO,
+        }
+    }
+
+    /// Makes each read first wait for a write, for up to `wait` regardless of the deadline.
+    pub fn at(mut self, dot: Dot, wait: Duration) -> Self {
+        self.options.at = Some(dot);
+        self.wait = wait;
+        self
+    }
+
+    /// Makes reads fail with [`FailureKind::NotHolder`] instead of using another member.
+    pub fn without_forwarding(mut self) -> Self {
+        if let Source::AnyHolder(fleet) = self.source {
+            self.source = Source::ThisMember(fleet);
+        }
+        self
+    }
+
+    /// The winning value at a key.
+    pub async fn get(&self, key: &Key) -> Result<Served<Option<Entry>>, ReadFailure> {
+        let query = Query::Get(key.clone());
+        let opened = match &self.source {
+            // A forwarded call shares the member's link, which is cheaper than a stream per get.
+            Source::AnyHolder(fleet) if self.options.at.is_none() => {
+                let started = driver::now();
+                let request = self.request(query);
+                match fleet.open_here(&request).await {
+                    Err(ReadFailure {
+                        kind: FailureKind::NotHolder(_),
+                        ..
+                    }) => {
+                        let deadline = request.timeout.saturating_sub(started.elapsed());
+                        if deadline.is_zero() {
+                            return Err(request.timed_out());
+                        }
+                        let options = ReadOptions {
+                            deadline,
+                            ..self.options
+                        };
+                        let done = fleet.get(&self.database, key, options).await?;
+                        return Ok(Served {
+                            value: done.entry,
+                            served_by: done.served_by,
+                            stale: done.stale,
+                        });
+                    }
+                    opened => opened,
+                }
+            }
+            _ => self.open(query).await,
+        };
+        Ok(opened?
+            .entries()
+            .await?
+            .map(|entries| entries.into_iter().next()))
+    }
+
+    /// Every live value at a key with its author, winner first.
+    pub async fn siblings(&self, key: &Key) -> Result<Served<Vec<Sibling>>, ReadFailure> {
+        let query = Query::Siblings {
+            key: key.clone(),
+            authors: true,
+        };
+        let sibling = |record| match record {
+            Record::Sibling(sibling) => Some(sibling),
+            _ => None,
+        };
+        self.open(query).await?.collect(sibling).await
+    }
+
+    /// The statistics of the serving replica.
+    pub async fn stats(&self) -> Result<Served<ReplicaStats>, ReadFailure> {
+        let mut records = self.open(Query::Stats).await?;
+        match records.value.try_next().await? {
+            Some(Record::Stats(stats)) => Ok(records.with(*stats)),
+            _ => Err(FailureKind::Internal.because("the holder sent no statistics")),
+        }
+    }
+
+    /// Waits until the serving replica has merged a write. With `holders`, also waits until that
+    /// many nodes have it on disk, and returns them. The timeout is at most
+    /// [`crate::limits::MAX_DEADLINE`].
+    pub async fn wait(
+        &self,
+        dot: Dot,
+        holders: Option<usize>,
+        timeout: Duration,
+    ) -> Result<Served<Vec<PeerId>>, ReadFailure> {
+        let query = Query::Wait {
+            dot,
+            holders,
+            timeout,
+        };
+        let holder = |record| match record {
+            Record::Holder(peer) => Some(peer),
+            _ => None,
+        };
+        self.open(query).await?.collect(holder).await
+    }
+
+    /// Lists one snapshot. No other holder has that snapshot, so an open listing cannot fail over.
+    pub async fn list(
+        &self,
+        options: ListOptions,
+    ) -> Result<Served<ReadStream<ListItem>>, ReadFailure> {
+        Ok(self.open(Query::List(options)).await?.items())
+    }
+
+    /// Watches from `resume`, which may come from any replica, or else from `options.from`. The
+    /// first update reports only the position, as do periodic updates while the watch is idle.
+    ///
+    /// When its holder fails, the watch moves to another and may repeat changes. If it cannot
+    /// resume there, it reports a reset and starts over from `options.from`.
+    pub async fn watch(
+        &self,
+        options: WatchOptions,
+        resume: Option<WatchCursor>,
+    ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
+        if let Source::AnyHolder(fleet) = &self.source {
+            let resume = WatchResume::new(options, resume, true);
+            let request = self.request(resume.query());
+            return Failover::open(
+                fleet,
+                request,
+                resume,
+                WATCH_FAILOVER_TIMEOUT,
+                MAX_FORWARDED_READS,
+            )
+            .await;
+        }
+        let updates = self.open(Query::Watch(options, resume)).await?.updates();
+        let source = updates.with(());
+        Ok(updates.map(|updates| updates.map_ok(move |update| source.with(update)).boxed()))
+    }
+
+    pub(crate) fn request(&self, query: Query) -> Request {
+        Request {
+            stale: self.options.stale,
+            confirmed: self.options.confirmed,
+            at: self.options.at,
+            wait: self.wait,
+            timeout: self.options.deadline,
+            ..Request::new(self.database.clone(), query)
+        }
+    }
+
+    async fn open(&self, query: Query) -> Opened {
+        let request = self.request(query);
+        match &self.source {
+            Source::AnyHolder(fleet) => fleet.open_read(request, MAX_FORWARDED_READS).await,
+            Source::ThisMember(fleet) => fleet.open_here(&request).await,
+            Source::Standalone(node, database, demand) => Ok(Served {
+                value: replica::open(database.clone(), &request, demand, None).await?,
+                served_by: *node,
+                stale: false,
+            }),
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! The requester's driver: runs a [`HolderSearch`] and reads responses from other members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::io::BufReader;
+use futures::stream::{self, StreamExt as _};
+use hoarder_proto::read::{HolderSearch, Query, Record, Request, Response, Step, Version};
+use hoarder_proto::registry::registry_name;
+use kvdb::limits::MAX_WATCHERS;
+use kvdb::net::Stream;
+use kvdb::{PeerId, WatchFrom};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time;
+
+use super::server::{BUFFER_BYTES, PROTOCOL};
+use super::{FailureKind, Opened, ReadFailure, Served, WatchUpdate};
+use crate::Fleet;
+use crate::driver::{self, receive, send};
+use crate::fleet::WeakFleet;
+use crate::limits::{FORWARD_PATIENCE, LISTING_GRACE, MAX_FORWARDED_READS, WATCH_GRACE};
+
+/// Attempts to send a request whose stream is reset. libp2p-stream queues one inbound stream and
+/// drops the next, so even a healthy member loses part of a burst.
+const MAX_SENDS: usize = 3;
+
+impl Fleet {
+    /// As [`Fleet::drain`], for any member.
+    ///
+    /// # Errors
+    /// If the peer is not a member, is unreachable or not upgraded, or cannot persist the setting.
+    pub async fn drain_member(&self, peer: PeerId, draining: bool) -> Result<(), ReadFailure> {
+        if peer == self.me {
+            return Ok(self.drain(draining).await?);
+        }
+        if !self.has_member(peer).await? {
+            return Err(FailureKind::NoMember
+                .because(format!("{peer} is not a fleet member; see `kvdb members`")));
+        }
+        let request = Request::new(registry_name(), Query::Drain(draining));
+        let abandon = time::sleep(FORWARD_PATIENCE);
+        match self
+            .open_at(peer, request, MAX_FORWARDED_READS, abandon)
+            .await
+        {
+            Err(failure) if failure.kind == FailureKind::NotReady => {
+                Err(failure.kind.because(format!(
+                    "member {peer} is unreachable; it must be online to change its drain state"
+                )))
+            }
+            opened => opened.map(drop),
+        }
+    }
+
+    /// Opens a read on any holder. It is forwarded only while fewer than `limit` others are.
+    pub(crate) async fn open_read(&self, request: Request, limit: usize) -> Opened {
+        let started = driver::now();
+        let mut search = HolderSearch::new(self.me, request, Duration::ZERO);
+        loop {
+            let step = search.next(started.elapsed());
+            if matches!(step, Step::Remote { .. } | Step::Sleep(_)) && self.is_deserted().await {
+                search.isolated();
+                continue;
+            }
+            let attempt = match step {
+                Step::Local { request, timeout } => {
+                    time::timeout(timeout, Box::pin(self.open_here(&request)))
+                        .await
+                        .ok()
+                }
+                Step::Remote {
+                    holder,
+                    request,
+                    timeout,
+                } => {
+                    let abandon =
+                        time::timeout(timeout, self.failover_due(holder, search.holders()));
+                    Some(Box::pin(self.open_at(holder, request, limit, abandon)).await)
+                }
+                Step::Sleep(delay) => {
+                    time::sleep(delay).await;
+                    None
+                }
+                Step::Fail(failure) => return Err(failure),
+            };
+            match attempt {
+                Some(Ok(opened)) => return Ok(opened),
+                Some(Err(failure)) => search.failed(failure),
+                None => {}
+            }
+        }
+    }
+
+    /// Opens a read on another member, unless `abandon` resolves first.
+    async fn open_at(
+        &self,
+        holder: PeerId,
+        request: Request,
+        limit: usize,
+        abandon: impl Future,
+    ) -> Opened {
+        let slot = self.forwarding_slot(limit)?;
+        let opened = tokio::select! {
+            biased;
+            opened = self.exchange(holder, request, slot) => opened,
+            _ = abandon => None,
+        };
+        let mut stats = self.reads.stats.lock();
+        let Some(opened) = opened else {
+            stats.missed += 1;
+            return Err(FailureKind::NotReady.because(format!("member {holder} did not respond")));
+        };
+        match opened.as_ref().map_err(|failure| &failure.kind) {
+            Err(FailureKind::Legacy(_)) => {}
+            Err(FailureKind::NotHolder(_) | FailureKind::NotReady) => stats.stale_view += 1,
+            _ => stats.answered += 1,
+        }
+        opened
+    }
+
+    fn forwarding_slot(&self, limit: usize) -> Result<OwnedSemaphorePermit, ReadFailure> {
+        let slots = &self.reads.forwarded;
+        match Arc::clone(slots).try_acquire_owned() {
+            Ok(slot) if MAX_FORWARDED_READS - slots.available_permits() <= limit => Ok(slot),
+            _ => Err(FailureKind::TooManyStreams(limit).because(format!(
+                "reached the limit of {limit} concurrent forwarded requests; retry later"
+            ))),
+        }
+    }
+
+    /// Sends the request in the member's version; `None` if there is no valid response.
+    async fn exchange(
+        &self,
+        holder: PeerId,
+        request: Request,
+        slot: OwnedSemaphorePermit,
+    ) -> Option<Opened> {
+        let member =
+            self.look(move |fleet, _| (fleet.read_version(&holder), fleet.is_reachable(&holder)));
+        let (version, reachable) = member.await.ok()?;
+        let Some(request) = request.for_version(version) else {
+            return reachable.then(|| Err(ReadFailure::legacy(holder)));
+        };
+        // A version 1 watch has no failure code for its limit, and no position before a listing.
+        let v1_watch = match &request.query {
+            Query::Watch(options, _) if version == Version::V1 => Some(options.from),
+            _ => None,
+        };
+        let (stream, stale) = match self.send_request(holder, &request).await? {
+            (stream, Response::Started { stale }) => (stream, stale),
+            (_, Response::Failed(mut failure)) => {
+                if v1_watch.is_some() && matches!(failure.kind, FailureKind::TooManyStreams(_)) {
+                    failure.kind = FailureKind::TooManyWatchers(MAX_WATCHERS);
+                }
+                return Some(Err(failure));
+            }
+            _ => return None,
+        };
+        let first =
+            (v1_watch == Some(WatchFrom::List)).then(|| Ok(Record::Update(WatchUpdate::default())));
+        let remote = RemoteRead {
+            stream,
+            fleet: WeakFleet::new(self),
+            holder,
+            grace: LISTING_GRACE,
+            _slot: slot,
+        };
+        let records = stream::try_unfold(remote, |mut remote| async {
+            Ok(remote.next().await?.map(|record| (record, remote)))
+        });
+        Some(Ok(Served {
+            value: stream::iter(first).chain(records).boxed(),
+            served_by: holder,
+            stale,
+        }))
+    }
+
+    async fn send_request(
+        &self,
+        holder: PeerId,
+        request: &Request,
+    ) -> Option<(BufReader<Stream>, Response)> {
+        let mut streams = self.reads.streams.clone()?;
+        for _ in 0..MAX_SENDS {
+            let Ok(stream) = streams.open(holder, PROTOCOL).await else {
+                continue;
+            };
+            let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
+            if send(&mut stream, &request.encode()).await.is_ok()
+                && let Some(frame) = receive(&mut stream).await
+            {
+                return Some((stream, Response::decode(frame).ok()?));
+            }
+        }
+        None
+    }
+}
+
+/// A read in progress on another member.
+struct RemoteRead {
+    stream: BufReader<Stream>,
+    fleet: WeakFleet,
+    holder: PeerId,
+    /// How long the holder may be unresponsive; short once the read can resume elsewhere.
+    grace: Duration,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl RemoteRead {
+    async fn next(&mut self) -> Result<Option<Record>, ReadFailure> {
+        let frame = tokio::select! {
+            biased;
+            frame = receive(&mut self.stream) => frame,
+            () = self.fleet.unresponsive_for(self.holder, self.grace) => None,
+        };
+        let cause = match frame.map(Response::decode) {
+            Some(Ok(Response::Record(record))) => {
+                if matches!(&record, Record::Update(update) if update.cursor.is_some()) {
+                    self.grace = WATCH_GRACE;
+                }
+                return Ok(Some(record));
+            }
+            Some(Ok(Response::End)) => return Ok(None),
+            Some(Ok(Response::Failed(failure))) => return Err(failure),
+            Some(_) => "sent an invalid response",
+            None => "stopped responding",
+        };
+        Err(FailureKind::Interrupted.because(format!("holder {} {cause}", self.holder)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::MAX_READINGS;
+
+    #[test]
+    fn forwarded_reads_are_refused_at_the_limit_until_one_ends() {
+        let (fleet, _commands) = Fleet::detached();
+        for limit in [MAX_READINGS, MAX_FORWARDED_READS] {
+            let take = || fleet.forwarding_slot(limit);
+            let mut slots: Vec<_> = (0..limit).map(|_| take().unwrap()).collect();
+            assert_eq!(take().unwrap_err().kind, FailureKind::TooManyStreams(limit));
+            slots.pop();
+            assert!(take().is_ok());
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Executes a query on a local replica.
+
+use std::time::Duration;
+
+use crdt::{Dot, Key};
+use futures::stream::{self, StreamExt as _};
+use hoarder_proto::read::{Query, Record, Request};
+use kvdb::{
+    Database, HoldersError, ListItem, WaitError, WatchCursors, WatchFrom, WatchStream, WriteError,
+};
+use tokio::time::timeout;
+
+use super::demand::blocking;
+use super::{
+    FailureKind, ReadFailure, ReadStream, ReplicaStats, Sibling, StreamDemand, WatchUpdate,
+};
+use crate::limits::{MAX_DEADLINE, WATCH_CATCH_UP, WATCH_POSITION_INTERVAL};
+
+/// Waits for `request.at` and runs the query. With `cursors`, a watch accepts any replica's token
+/// and reports portable positions.
+pub(super) async fn open(
+    database: Database,
+    request: &Request,
+    demand: &StreamDemand,
+    cursors: Option<WatchCursors>,
+) -> Result<ReadStream<Record>, ReadFailure> {
+    if let Some(dot) = request.at {
+        wait(&database, dot, None, request.wait).await?;
+    }
+    let records = match request.query.clone() {
+        Query::List(options) => {
+            let open = move || Ok(database.list_stream(options)?);
+            let items = demand.open(request.timeout, open).await?;
+            return Ok(items.map(|item| Ok(Record::Item(item?))).boxed());
+        }
+        Query::Watch(mut options, mut resume) => {
+            if let (WatchFrom::Token(token), Some(_)) = (options.from, &cursors) {
+                resume.get_or_insert(token.into());
+            }
+            if let Some(cursor) = resume {
+                let catch_up = WATCH_CATCH_UP.min(request.timeout);
+                options.from = WatchFrom::Token(database.translate(&cursor, catch_up).await?);
+            }
+            let open = move || Ok(database.watch(options)?);
+            return Ok(updates(demand.open(request.timeout, open).await?, cursors));
+        }
+        Query::Get(key) => {
+            let entry = blocking(move || Ok(database.get(&key)?)).await?;
+            Vec::from_iter(entry.map(ListItem::Entry).map(Record::Item))
+        }
+        Query::Siblings { key, authors } => {
+            blocking(move || siblings(&database, &key, authors)).await?
+        }
+        Query::Stats => vec![blocking(move || stats(&database)).await?],
+        Query::Wait {
+            dot,
+            holders,
+            timeout,
+        } => wait(&database, dot, holders, timeout).await?,
+        Query::Drain(_) => {
+            return Err(FailureKind::Internal.because("a drain is not a database query"));
+        }
+    };
+    Ok(stream::iter(records).map(Ok).boxed())
+}
+
+fn siblings(database: &Database, key: &Key, authors: bool) -> Result<Vec<Record>, ReadFailure> {
+    let records = database.siblings(key)?.into_iter().map(|entry| {
+        if !authors {
+            return Ok(Record::Item(ListItem::Entry(entry)));
+        }
+        let author = database.author(&entry.dot.replica)?;
+        Ok(Record::Sibling(Sibling { entry, author }))
+    });
+    records.collect()
+}
+
+fn stats(database: &Database) -> Result<Record, ReadFailure> {
+    let stats = database.stats()?;
+    let author = stats.ahead_writer.map(|writer| database.author(&writer));
+    Ok(Record::Stats(Box::new(ReplicaStats {
+        id: database.id(),
+        stats,
+        ahead_author: author.transpose()?.flatten(),
+    })))
+}
+
+async fn wait(
+    database: &Database,
+    dot: Dot,
+    holders: Option<usize>,
+    timeout: Duration,
+) -> Result<Vec<Record>, ReadFailure> {
+    let timeout = timeout.min(MAX_DEADLINE);
+    let Some(count) = holders else {
+        return match database.wait_for(dot, timeout).await {
+            Ok(()) => Ok(Vec::new()),
+            Err(error @ WaitError::NotCovered { .. }) => {
+                Err(FailureKind::NotCovered.because(error))
+            }
+            Err(error) => Err(FailureKind::Closed.because(error)),
+        };
+    };
+    match database.wait_for_holders(dot, count, timeout).await {
+        Ok(holders) => Ok(holders.into_iter().map(Record::Holder).collect()),
+        Err(error @ HoldersError::Closed) => Err(FailureKind::Closed.because(error)),
+        Err(error @ HoldersError::NoNetwork) => Err(FailureKind::NoNetwork.because(error)),
+        Err(HoldersError::Sync(error)) => Err(match error {
+            WriteError::Poisoned { .. } => FailureKind::Poisoned.because(error),
+            WriteError::Dropped => FailureKind::Dropped.because(error),
+            WriteError::QueueFull { .. } => FailureKind::QueueFull.because(error),
+            _ => FailureKind::CommitFailed.because(error),
+        }),
+        Err(error) => Err(FailureKind::NotHeld.because(error)),
+    }
+}
+
+/// The watch's events, with position updates at the start and while it is idle.
+fn updates(events: WatchStream, cursors: Option<WatchCursors>) -> ReadStream<Record> {
+    let updates = stream::try_unfold((events, cursors, false), |state| async move {
+        let (mut events, mut cursors, started) = state;
+        let mut update = WatchUpdate::default();
+        let token =
+            if started && let Ok(event) = timeout(WATCH_POSITION_INTERVAL, events.next()).await {
+                let Some(event) = event.transpose()? else {
+                    return Ok(None);
+                };
+                update.change = Some(event.change);
+                update.expiry = events.expiry();
+                event.token
+            } else {
+                events.token()
+            };
+        update.cursor = match (token, &mut cursors) {
+            (Some(token), Some(cursors)) => Some(cursors.of(token).await),
+            _ => token.map(Into::into),
+        };
+        Ok(Some((Record::Update(update), (events, cursors, true))))
+    });
+    updates.fuse().boxed()
+}

@@ -1,0 +1,152 @@
+//! Accepts read requests from other members and streams the responses.
+
+use std::io;
+use std::sync::Arc;
+
+use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufWriter};
+use futures::{FutureExt as _, StreamExt as _};
+use hoarder_proto::read::{Query, Record, Request, Response, Version};
+use kvdb::PeerId;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+use super::{FailureKind, StreamDemand, StreamKind, WatchUpdate};
+use crate::driver::{put, receive, send};
+use crate::fleet::WeakFleet;
+use crate::limits::{
+    CONTENDED_LISTING_STALL, CONTENDED_WATCH_STALL, FORWARD_PATIENCE, MAX_READERS, READER_PAUSE,
+};
+use crate::{Fleet, FleetError};
+
+pub(super) const PROTOCOL: &str = "/kvdb/fleet-read/1";
+/// Records are sent when this buffer fills or no further record is ready.
+pub(super) const BUFFER_BYTES: usize = 64 << 10;
+
+impl Fleet {
+    /// Serves the other members until `ended` resolves.
+    pub(crate) fn serve_reads(
+        &self,
+        ended: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<(), FleetError> {
+        let streams = self.reads.streams.clone();
+        let incoming = streams.and_then(|mut streams| streams.accept(PROTOCOL));
+        let incoming = incoming.ok_or_else(|| FleetError::Start {
+            cause: "a fleet is already running on this node".to_owned(),
+        })?;
+        let fleet = WeakFleet::new(self);
+        let slots = Arc::new(Semaphore::new(MAX_READERS));
+        tokio::spawn(async move {
+            let mut incoming = Box::pin(incoming.take_until(ended));
+            // Await nothing else here: libp2p-stream drops inbound streams while one is queued.
+            while let Some((peer, stream)) = incoming.next().await {
+                let Some(fleet) = fleet.upgrade() else { return };
+                let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
+                    fleet.reads.stats.lock().overloaded += 1;
+                    tracing::warn!(%peer, limit = MAX_READERS, "rejecting a read: too many are in progress");
+                    continue;
+                };
+                tokio::spawn(async move {
+                    if let Err(error) = serve(fleet, peer, stream).await {
+                        tracing::debug!(%peer, %error, "a member's read was interrupted");
+                    }
+                    drop(slot);
+                });
+            }
+        });
+        Ok(())
+    }
+
+    pub(super) async fn has_member(&self, peer: PeerId) -> Result<bool, FleetError> {
+        self.look(move |fleet, _| fleet.membership().is_member(&peer))
+            .await
+    }
+}
+
+async fn serve(fleet: Fleet, peer: PeerId, stream: impl AsyncRead + AsyncWrite) -> io::Result<()> {
+    if !fleet.has_member(peer).await.map_err(io::Error::other)? {
+        fleet.reads.stats.lock().non_member += 1;
+        tracing::warn!(%peer, "rejecting a read from a non-member");
+        return Ok(());
+    }
+    fleet.reads.stats.lock().accepted += 1;
+    let (mut reader, writer) = stream.split();
+    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
+    let frame = timeout(FORWARD_PATIENCE, receive(&mut reader)).await?;
+    let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
+    let request = Request::decode(frame).map_err(io::Error::other)?;
+    // The requester sends nothing more, so a completed read means that it has gone.
+    let mut byte = [0];
+    tokio::select! {
+        sent = respond(fleet, &request, &mut writer) => sent?,
+        _ = reader.read(&mut byte) => return Ok(()),
+    }
+    writer.close().await
+}
+
+async fn respond(
+    fleet: Fleet,
+    request: &Request,
+    writer: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
+    let version = request.version;
+    let demand = fleet.stream_demand();
+    let opened = fleet.open_here(request).await;
+    // A long read must not keep the member running after its last handle is dropped.
+    drop(fleet);
+    let (mut response, mut records) = match opened {
+        Ok(opened) => (
+            Response::Started {
+                stale: opened.stale,
+            },
+            opened.value,
+        ),
+        Err(mut failure) => {
+            // Only this member has stopped, so the requester should keep trying.
+            if failure.kind == FailureKind::Closed {
+                failure.kind = FailureKind::NotReady;
+            }
+            return send(writer, &Response::Failed(failure).encode(version)).await;
+        }
+    };
+    // Version 1 cannot express an update with neither a change nor a position.
+    let keep_alive = Response::Record(Record::Update(WatchUpdate::default()));
+    loop {
+        if version != Version::V1 || response != keep_alive {
+            unless_stalled(put(writer, &response.encode(version)), request, &demand).await?;
+        }
+        if matches!(response, Response::End | Response::Failed(_)) {
+            return unless_stalled(writer.flush(), request, &demand).await;
+        }
+        let next = match records.next().now_or_never() {
+            Some(next) => next,
+            None => {
+                unless_stalled(writer.flush(), request, &demand).await?;
+                records.next().await
+            }
+        };
+        response = next.map_or(Response::End, |next| {
+            next.map_or_else(Response::Failed, Response::Record)
+        });
+    }
+}
+
+/// Fails a write that the requester blocks for too long, or while another read needs its slot.
+async fn unless_stalled(
+    write: impl Future<Output = io::Result<()>>,
+    request: &Request,
+    demand: &StreamDemand,
+) -> io::Result<()> {
+    let (kind, grace) = match request.query {
+        Query::Watch(..) => (StreamKind::Watch, CONTENDED_WATCH_STALL),
+        _ => (StreamKind::Listing, CONTENDED_LISTING_STALL),
+    };
+    let stalled = async {
+        sleep(grace).await;
+        timeout(READER_PAUSE.saturating_sub(grace), demand.wanted(kind)).await
+    };
+    tokio::select! {
+        biased;
+        written = write => written,
+        _ = stalled => Err(io::ErrorKind::TimedOut.into()),
+    }
+}

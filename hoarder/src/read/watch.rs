@@ -1,0 +1,93 @@
+//! Drives a [`WatchResume`]: reopens a watch on another holder when its holder fails.
+
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt as _};
+use hoarder_proto::read::{Request, WatchResume};
+use kvdb::WatchChange;
+
+use super::{FailureKind, ReadFailure, ReadStream, Served, WatchUpdate};
+use crate::fleet::WeakFleet;
+use crate::limits::RETRY_DELAY;
+use crate::{Fleet, FleetError, driver};
+
+pub(crate) struct Failover {
+    fleet: WeakFleet,
+    request: Request,
+    limit: usize,
+    resume: WatchResume,
+    current: Served<ReadStream<WatchUpdate>>,
+}
+
+impl Failover {
+    /// Opens a watch as [`Fleet::open_read`] does. `timeout` applies to each later failover.
+    pub(crate) async fn open(
+        fleet: &Fleet,
+        request: Request,
+        resume: WatchResume,
+        timeout: Duration,
+        limit: usize,
+    ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
+        let current = fleet.open_read(request.clone(), limit).await?.updates();
+        let source = current.with(());
+        let watch = Self {
+            fleet: WeakFleet::new(fleet),
+            request: Request { timeout, ..request },
+            limit,
+            resume,
+            current,
+        };
+        let updates = stream::try_unfold(watch, |mut watch| async {
+            let update = watch.next().await?;
+            watch.resume.delivered(&update);
+            Ok(Some((watch.current.with(update), watch)))
+        });
+        Ok(source.with(updates.boxed()))
+    }
+
+    async fn next(&mut self) -> Result<WatchUpdate, ReadFailure> {
+        loop {
+            let waiting = driver::now();
+            let failure = match self.current.value.next().await {
+                Some(Ok(update)) => return Ok(update),
+                Some(Err(failure)) => failure,
+                None => FailureKind::Interrupted.because("the holder ended the watch"),
+            };
+            if !self.resume.interrupted(&failure, waiting.elapsed()) {
+                return Err(failure);
+            }
+            if let Err(mut next) = Box::pin(self.reopen()).await {
+                next.message = format!("{failure}; no holder took over: {next}");
+                return Err(next);
+            }
+            tracing::debug!(database = %self.request.database, holder = %self.current.served_by, "watch reopened");
+            if !self.resume.is_resumable() {
+                return Ok(WatchUpdate {
+                    change: Some(WatchChange::Reset),
+                    ..WatchUpdate::default()
+                });
+            }
+        }
+    }
+
+    async fn reopen(&mut self) -> Result<(), ReadFailure> {
+        // Frees the stream's slot, and a local replica that is being handed off.
+        self.current.value = stream::empty().boxed();
+        tokio::time::sleep(RETRY_DELAY).await;
+        let fleet = self.fleet.upgrade().ok_or(FleetError::Closed)?;
+        loop {
+            self.request.query = self.resume.query();
+            match fleet.open_read(self.request.clone(), self.limit).await {
+                Err(failure)
+                    if failure.kind == FailureKind::TooOld && self.resume.is_resumable() =>
+                {
+                    self.resume.restart()
+                }
+                opened => {
+                    self.current = opened?.updates();
+                    return Ok(());
+                }
+            }
+        }
+    }
+}
