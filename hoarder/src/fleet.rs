@@ -12,8 +12,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crdt::DatabaseName;
-use hoarder_proto::controller::RecordDone;
-use hoarder_proto::wire::{Answer, Code, Get, Operation};
 use hoarder_proto::{Controller, Moment, Output};
 use kvdb::{Database, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
@@ -349,6 +347,8 @@ impl WeakFleet {
 mod tests {
     use bytes::Bytes;
     use crdt::{Dot, Key};
+    use hoarder_proto::controller::RecordDone;
+    use hoarder_proto::wire::{Answer, Code, Get, Operation};
 
     use super::*;
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use crdt::{DatabaseName, Dot, Key};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, WatchResume};
-use kvdb::net::Streams;
+use kvdb::Streams;
 use kvdb::{Database, Entry, ListItem, ListOptions, PeerId, WatchCursor, WatchOptions};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;

@@ -342,7 +342,7 @@ impl Controller {
                 self.next_heartbeat = now;
             }
             Input::Refuses(true) => {
-                self.refuses = Some((self.refuses.map_or(now, |(since, _)| since), now))
+                self.refuses = Some((self.refuses.map_or(now, |(since, _)| since), now));
             }
             Input::Refuses(false) => drop(
                 self.refuses

@@ -150,7 +150,7 @@ impl Registry {
                     settings.is_some().then(|| (name.clone(), generation)),
                 );
                 self.counted(&name, |this| {
-                    set_below(&mut this.databases, name.clone(), generation, settings)
+                    set_below(&mut this.databases, name.clone(), generation, settings);
                 });
                 Some(Touched::Databases(vec![id]))
             }
@@ -158,7 +158,7 @@ impl Registry {
                 let (name, peer) = (DatabaseName::parse(first).ok()?, peer.parse().ok()?);
                 let below = self.read(value, decode_number);
                 self.counted(&name, |this| {
-                    set_below(&mut this.dropped, name.clone(), peer, below)
+                    set_below(&mut this.dropped, name.clone(), peer, below);
                 });
                 Some(self.all_generations(&name))
             }

@@ -60,30 +60,11 @@ impl Driver {
                 let _ = reply.send(Err(FleetError::NotReady));
             }
             Command::Call(name, request, operation, patience, reply) => {
-                let importing = self.controller.is_importing(&name);
-                let current = self.controller.registry().current(&name);
-                let Some((database, _)) = current.filter(|_| !importing) else {
-                    let code = if importing {
-                        Code::NotReady
-                    } else {
-                        Code::NoDatabase
-                    };
-                    let answer = Answer::plain(self.node.peer_id(), Bytes::new());
-                    return drop(reply.send((code, answer)));
-                };
-                self.callers.insert(token, reply);
-                self.input(Input::Call {
-                    token,
-                    request,
-                    database,
-                    operation,
-                    patience,
-                })
-                .await;
+                self.call(&name, request, operation, patience, reply).await;
             }
             Command::Serving(name, reply) => self.locate(name, reply),
             Command::Readable(name, options, reply) => {
-                self.readable(token, name, options, reply).await
+                self.readable(token, name, options, reply).await;
             }
             Command::Drop(name, reply) => {
                 let input = Input::Drop {
@@ -164,6 +145,37 @@ impl Driver {
             }
             Command::Close(_) => {}
         }
+    }
+
+    async fn call(
+        &mut self,
+        name: &DatabaseName,
+        request: RequestId,
+        operation: Operation,
+        patience: Duration,
+        reply: oneshot::Sender<(Code, Answer)>,
+    ) {
+        let token = self.token;
+        let importing = self.controller.is_importing(name);
+        let current = self.controller.registry().current(name);
+        let Some((database, _)) = current.filter(|_| !importing) else {
+            let code = if importing {
+                Code::NotReady
+            } else {
+                Code::NoDatabase
+            };
+            let answer = Answer::plain(self.node.peer_id(), Bytes::new());
+            return drop(reply.send((code, answer)));
+        };
+        self.callers.insert(token, reply);
+        self.input(Input::Call {
+            token,
+            request,
+            database,
+            operation,
+            patience,
+        })
+        .await;
     }
 
     async fn change(&mut self, reply: RegistryReply, input: Input) {

@@ -45,7 +45,7 @@ impl Driver {
         let open = self.handles.get(&database).cloned();
         match work {
             Deferred::Commit(call, request, payload) => {
-                self.commits.add(database, (call, request, payload))
+                self.commits.add(database, (call, request, payload));
             }
             Deferred::Read(call, payload) => store::read(open, call, payload, self.events.clone()),
             Deferred::Serving(name, reply) => drop(reply.send(self.serving(&name))),

@@ -3,7 +3,6 @@
 use crdt::{DatabaseId, DatabaseName};
 use hoarder_proto::read::Location;
 use hoarder_proto::wire::Code;
-use kvdb::PeerId;
 use tokio::sync::oneshot;
 
 use super::{Deferred, Driver};
@@ -25,7 +24,7 @@ impl Driver {
         self.controller.notice_pause(self.started.elapsed());
         match self.id_of(&name) {
             Ok(id) if self.controller.locate_read(&id, false) == Location::Ready => {
-                self.use_open(id, Deferred::Serving(name, reply))
+                self.use_open(id, Deferred::Serving(name, reply));
             }
             _ => drop(reply.send(self.serving(&name))),
         }

@@ -48,7 +48,7 @@ impl RegistryReader {
             return Ok(Vec::new());
         }
         let (registry, follower) = (self.registry.clone(), self.follower.take());
-        let look = tokio::task::spawn_blocking(move || look(&registry, follower)).await;
+        let look = tokio::task::spawn_blocking(move || read_changes(&registry, follower)).await;
         let (follower, found) = look.map_err(|error| ReadError::Store {
             cause: error.to_string(),
         })??;
@@ -86,7 +86,7 @@ impl RegistryReader {
     }
 }
 
-fn poll_durable(
+fn read_changes(
     registry: &Database,
     follower: Option<Follower>,
 ) -> Result<(Follower, Found), WatchError> {

@@ -126,7 +126,6 @@ fn updates(events: WatchStream, cursors: Option<WatchCursors>) -> ReadStream<Rec
                     return Ok(None);
                 };
                 update.change = Some(event.change);
-                update.expiry = events.expiry();
                 event.token
             } else {
                 events.token()

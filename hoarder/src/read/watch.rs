@@ -81,7 +81,7 @@ impl Failover {
                 Err(failure)
                     if failure.kind == FailureKind::TooOld && self.resume.is_resumable() =>
                 {
-                    self.resume.restart()
+                    self.resume.restart();
                 }
                 opened => {
                     self.current = opened?.updates();

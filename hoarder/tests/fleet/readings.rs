@@ -13,6 +13,10 @@ use kvdb::{
 
 use crate::sockets::{Member, close, create, fleet, read, settled, three, until, write};
 
+const UNKNOWN: Dot = Dot {
+    replica: ReplicaId([9; 16]),
+    seq: 1,
+};
 const BOTH: Durability = Durability::Require(2);
 /// More than one page, and more than any buffer on the way takes.
 const KEYS: usize = 20_000;
@@ -130,15 +134,25 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
     assert_eq!(deleted.change, WatchChange::Deleted(key("/w/1")));
     assert_eq!(all(slow).await, wanted);
 
-    // Siblings, and a dot that is waited for.
-    let first = read(&members[1], &name, &key("/k/00000"), ReadOptions::default())
+    check_siblings_and_waits(&members, outside, &name, dot).await;
+    check_watch_resumption(&members, outside, &name, deleted.token.unwrap()).await;
+}
+
+async fn check_siblings_and_waits(
+    members: &[Member],
+    outside: usize,
+    name: &DatabaseName,
+    dot: Dot,
+) {
+    let (reader, me) = (fleet(&members[outside]), members[outside].node.peer_id());
+    let first = read(&members[1], name, &key("/k/00000"), ReadOptions::default())
         .await
         .unwrap()
         .entry
         .unwrap()
         .dot;
     let sibling = Op::put(key("/k/00000"), "other").seen([]).if_match(first);
-    let written = write(&members[1], &name, sibling, BOTH)
+    let written = write(&members[1], name, sibling, BOTH)
         .await
         .unwrap()
         .dot
@@ -148,29 +162,25 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
         ..ReadOptions::default()
     };
     let siblings = until("siblings", async || {
-        reader.siblings(&name, &key("/k/00000"), at).await
+        reader.siblings(name, &key("/k/00000"), at).await
     })
     .await;
     let mut values: Vec<&[u8]> = siblings.iter().map(|entry| entry.value.as_ref()).collect();
     values.sort_unstable();
     assert_eq!(values, [&b"0"[..], b"other"]);
     let holder = until("a dot", async || {
-        reader.wait_for(&name, dot, Duration::from_secs(10)).await
+        reader.wait_for(name, dot, Duration::from_secs(10)).await
     })
     .await;
     assert_ne!(holder, me);
-    let nowhere = Dot {
-        replica: ReplicaId([9; 16]),
-        seq: 1,
-    };
     let at = ReadOptions {
-        at: Some(nowhere),
+        at: Some(UNKNOWN),
         deadline: Duration::from_secs(5),
         ..ReadOptions::default()
     };
     let behind = until("an answer", async || {
         match reader
-            .list(&name, ListOptions::new(Prefix::root()), at)
+            .list(name, ListOptions::new(Prefix::root()), at)
             .await
         {
             // Nobody could say so in time, as after a pause of the machine.
@@ -180,7 +190,7 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
     });
     assert_eq!(
         behind.await.unwrap_err(),
-        FleetError::Behind { dot: nowhere }
+        FleetError::Behind { dot: UNKNOWN }
     );
     let missing = reader
         .list(
@@ -190,27 +200,34 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
         )
         .await;
     assert_eq!(missing.unwrap_err(), FleetError::NoDatabase);
+}
 
-    // A watch goes on from its token, and from no other; it moves on when its holder goes.
+/// A watch resumes only from a valid token, and moves when its holder stops.
+async fn check_watch_resumption(
+    members: &[Member],
+    outside: usize,
+    name: &DatabaseName,
+    token: WatchToken,
+) {
+    let reader = fleet(&members[outside]);
     let from = async |token: WatchToken| {
         let watch = WatchOptions::new(Prefix::parse("/w").unwrap()).from(WatchFrom::Token(token));
-        match reader.watch(&name, watch, ReadOptions::default()).await {
+        match reader.watch(name, watch, ReadOptions::default()).await {
             Err(late @ FleetError::NotReady) => Err(late),
             outcome => Ok(outcome),
         }
     };
-    let strange: WatchToken = format!("5-{nowhere}-00000000000000ff").parse().unwrap();
+    let strange: WatchToken = format!("5-{UNKNOWN}-00000000000000ff").parse().unwrap();
     assert_eq!(
         until("an answer", async || from(strange).await)
             .await
             .unwrap_err(),
         FleetError::TooOld
     );
-    let token = deleted.token.unwrap();
     let mut watch = until("a watch", async || from(token).await).await.unwrap();
     write(
         &members[0],
-        &name,
+        name,
         Op::put(key("/w/2"), "two").if_absent(),
         BOTH,
     )
@@ -225,7 +242,7 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
     server.node.close().await.unwrap();
     write(
         &members[outside],
-        &name,
+        name,
         Op::put(key("/w/3"), "three"),
         Durability::Local,
     )
@@ -235,7 +252,7 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
     assert_ne!(watch.served_by(), server.node.peer_id());
     let mut resumed = until("a watch", async || from(token).await).await.unwrap();
     assert_eq!(put(&mut resumed).await.0, key("/w/2"));
-    close(&members).await;
+    close(members).await;
     let end = tokio::time::timeout(Duration::from_secs(120), watch.collect::<Vec<_>>())
         .await
         .unwrap();
@@ -280,7 +297,6 @@ async fn check_queries(reader: &Reader, dot: Dot, author: kvdb::PeerId) {
         .collect()
         .await;
     assert_eq!(updates[0].change, None);
-    assert_eq!(updates[1].expiry, Some(entry.expiry.unwrap()));
     assert_eq!(updates[2].change, Some(WatchChange::Listed));
     let resumed = reader.watch(options, updates[2].cursor.clone()).await;
     let first = resumed.unwrap().value.next().await.unwrap().unwrap();

@@ -186,7 +186,7 @@ impl Controller {
                 self.registry_sync.want(number);
                 self.advance_registry_sync(now);
             }
-            Want::Rpc(peers) => {
+            Want::Ask(peers) => {
                 let generation = self
                     .databases
                     .holding(&database)

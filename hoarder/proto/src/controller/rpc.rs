@@ -82,18 +82,7 @@ impl Controller {
         if !self.membership.is_member(&from) || from == self.me {
             return;
         }
-        if matches!(
-            frame,
-            Frame::Alive { .. } | Frame::StateIs { .. } | Frame::Covered(_) | Frame::Reply { .. }
-        ) {
-            if self.links.responded(from) {
-                tracing::info!(peer = %from, "member responds");
-                // This response was delayed, and says nothing about the round-trip time.
-                self.probe(Action::Probe(from), now);
-            }
-        } else if !self.is_reachable(&from) {
-            self.probe_link(from, now);
-        }
+        self.observe_link(from, &frame, now);
         match frame {
             Frame::Beat(beat) => {
                 self.membership.beat(beat, self.verifier.as_mut(), now);
@@ -189,6 +178,22 @@ impl Controller {
                 }
             }
             Frame::Reply { call, code, body } => self.replied(from, call, code, body, now),
+        }
+    }
+
+    /// Only a response proves that the link works in both directions.
+    fn observe_link(&mut self, from: PeerId, frame: &Frame, now: Moment) {
+        if matches!(
+            frame,
+            Frame::Alive { .. } | Frame::StateIs { .. } | Frame::Covered(_) | Frame::Reply { .. }
+        ) {
+            if self.links.responded(from) {
+                tracing::info!(peer = %from, "member responds");
+                // This response was delayed, and says nothing about the round-trip time.
+                self.probe(Action::Probe(from), now);
+            }
+        } else if !self.is_reachable(&from) {
+            self.probe_link(from, now);
         }
     }
 
@@ -331,7 +336,7 @@ impl Controller {
             }
             Rpc::Survey => self.survey_report(from, database, report, now),
             Rpc::Comparison(number) if database == self.registry_id => {
-                self.registry_sync_report(number, from, report, now)
+                self.registry_sync_report(number, from, report, now);
             }
             Rpc::Holding(asked, generation) if asked == database => {
                 let holding = self
@@ -355,7 +360,7 @@ impl Controller {
                 self.reconcile.want(database);
             }
             Rpc::Deciding(asked, attempt) if asked == database => {
-                self.decider_report(database, attempt, from, report)
+                self.decider_report(database, attempt, from, report);
             }
             _ => {}
         }

@@ -1,4 +1,5 @@
 use super::*;
+use crate::limits::MAX_RECORD_BYTES;
 use crate::testing::member;
 use crate::{Durability, StoreId};
 
