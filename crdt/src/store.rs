@@ -101,6 +101,17 @@ pub trait View {
     /// The distinct (expiry, key) pairs of siblings that expire at or before `until`, ascending. Ends after the first error.
     fn expired(&self, until: WallTime) -> impl Iterator<Item = Result<(Expiry, Key), Self::Error>>;
 
+    /// The pairs of [`View::expired`] at or after `(time, key)`, without an upper bound. Stores override this with a seek.
+    fn expiring_from(
+        &self,
+        time: WallTime,
+        key: Option<Key>,
+    ) -> impl Iterator<Item = Result<(Expiry, Key), Self::Error>> {
+        self.expired(WallTime(u64::MAX)).skip_while(move |entry| {
+            matches!(entry, Ok((expiry, at)) if (expiry.unix_ms(), Some(at)) < (time.0, key.as_ref()))
+        })
+    }
+
     /// The address of a block that is still kept.
     ///
     /// # Errors

@@ -438,3 +438,33 @@ async fn r08_zero_and_absurd_values_of_reads_and_waits_have_a_meaning() {
     ));
     node.close().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_report_expiry_without_a_tombstone() {
+    let dir = TempDir::new().unwrap();
+    let options = NodeOptions::new(dir.path()).expiry_grace(100 * BOUND);
+    let node = Node::open(options).await.unwrap();
+    let db = node.database(&"demo".parse().unwrap()).await.unwrap();
+    let put_for = |at, ttl| db.batch(kvdb::Op::put_for(key(at), "v", ttl));
+    let expiry = |at| db.get(&key(at)).unwrap().unwrap().expiry.unwrap();
+    put_for("/long", 100 * BOUND).await.unwrap();
+    let mut watch = db.watch(all().from(WatchFrom::List)).unwrap();
+    assert_eq!(put(&next(&mut watch).await).0, "/long");
+    assert_eq!(watch.expiry(), Some(expiry("/long")));
+    assert_eq!(next(&mut watch).await.change, WatchChange::Listed);
+    assert_eq!(watch.expiry(), None);
+
+    put_for("/short", Duration::from_secs(2)).await.unwrap();
+    let event = next(&mut watch).await;
+    assert_eq!(watch.expiry(), Some(expiry("/short")));
+    let mut follower = db.follow(Prefix::root()).unwrap();
+    assert!(!follower.has_changes());
+    let deleted = WatchChange::Deleted(key("/short"));
+    assert_eq!(next(&mut watch).await.change, deleted);
+    assert_eq!(db.get(&key("/short")).unwrap(), None);
+
+    let from = WatchFrom::Token(event.token.unwrap());
+    let mut resumed = db.watch(all().from(from)).unwrap();
+    assert_eq!(next(&mut resumed).await.change, deleted);
+    assert_eq!(follower.changes().unwrap(), [deleted]);
+}

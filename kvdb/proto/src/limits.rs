@@ -70,6 +70,12 @@ pub const MAX_WATCH_LOG_BYTES: usize = 4 << 20;
 pub const MAX_WATCH_BATCH_EVENTS: usize = 256;
 /// Bytes of values that a watcher makes ready for its reader, about.
 pub const MAX_WATCH_BATCH_BYTES: usize = 64 << 10;
+/// Minimum milliseconds between a watcher's scans for expired values.
+pub const WATCH_EXPIRY_INTERVAL_MS: u64 = 200;
+/// Longest sleep of a watcher that awaits an expiry, so that it notices steps of the wall clock.
+pub const MAX_WATCH_SLEEP: Duration = Duration::from_secs(1);
+/// Bytes of expired keys that a watcher remembers. Beyond this, a key's tombstone repeats its event.
+pub const MAX_WATCH_EXPIRED_BYTES: usize = 128 << 10;
 /// Most writers that a watch cursor names for one position.
 pub const MAX_CURSOR_WRITERS: usize = 6;
 /// Log entries before a position whose writers a watch cursor names.

@@ -261,6 +261,23 @@ impl View for RocksView<'_> {
         )
     }
 
+    fn expiring_from(
+        &self,
+        time: WallTime,
+        key: Option<Key>,
+    ) -> impl Iterator<Item = Result<(Expiry, Key), StoreError>> {
+        let mut range = layout::number_range(self.numbers.rows);
+        range.start.extend(time.0.to_be_bytes());
+        range.start.extend(key.iter().flat_map(Key::as_bytes));
+        self.inner.scan_at(
+            self.snapshot.as_ref(),
+            Family::Expiries,
+            range,
+            Order::Ascending,
+            layout::read_expiry,
+        )
+    }
+
     fn block_hash(&self, dot: &Dot) -> Result<Option<BlockHash>, StoreError> {
         let key = |key: &mut Writer| _ = key.block_key(self.numbers.number, dot);
         self.get(Family::Blocks, key, |bytes| {

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use crdt::mutation::{Mutation, active};
-use crdt::{Block, Key, LogEntry, Prefix, View, WallTime};
+use crdt::{Block, Expiry, Key, LogEntry, Prefix, Row, View, WallTime};
 
+use super::expirations::Expirations;
 use super::token::Seen;
 use super::{Position, Recent, VvSum, WatchChange, WatchEvent, WatchPut, WatchToken};
 use crate::error::{ReadError, read_error};
@@ -22,21 +23,24 @@ use crate::list;
 pub struct Watcher {
     prefix: Prefix,
     keys_only: bool,
-    /// Everything up to here has been told.
+    /// All changes up to here have been reported.
     at: Position,
-    /// Keys to tell of, with what is there then.
+    /// Keys whose current state is still to be reported.
     keys: BTreeSet<Key>,
-    /// Everything up to here has been told once `keys` are.
+    /// The position once `keys` are reported.
     to: Position,
     /// The log is to be read up to here: the engine's memory does not reach back so far.
     behind: Option<Position>,
     /// Where the log ended at the last look.
     latest: Position,
-    /// The latest place as of which values were told.
+    /// The latest position whose values were reported.
     seen: Option<Seen>,
-    /// Resets of the log that were told.
+    /// Log resets that were reported.
     resets: u64,
     reset: bool,
+    /// Some of `keys` have been reported. No more are added until all are, so that the position advances.
+    in_round: bool,
+    expirations: Option<Expirations>,
 }
 
 impl Watcher {
@@ -56,7 +60,28 @@ impl Watcher {
             seen: None,
             resets,
             reset: false,
+            in_round: false,
+            expirations: None,
         }
+    }
+
+    /// Also reports values that expire after `time`. The driver must call [`Watcher::read`] at [`Watcher::deadline`].
+    #[must_use]
+    pub fn expiring_after(mut self, time: WallTime) -> Self {
+        self.expirations = Some(Expirations::after(time));
+        self
+    }
+
+    /// When a value may have expired, so that [`Watcher::read`] has events even without a write.
+    #[must_use]
+    pub fn deadline(&self) -> Option<WallTime> {
+        self.expirations.as_ref()?.due()
+    }
+
+    /// Whether the deadline has passed.
+    #[must_use]
+    pub fn is_due(&self, now: WallTime) -> bool {
+        self.deadline().is_some_and(|deadline| deadline <= now)
     }
 
     /// Whether the token is valid: the log has its block at the same revision with the same predecessors, and all delivered
@@ -142,6 +167,10 @@ impl Watcher {
     /// Goes on from here: everything before was told by a listing.
     pub fn restart(&mut self, at: Position) {
         self.keys.clear();
+        self.in_round = false;
+        if let Some(expirations) = &mut self.expirations {
+            expirations.restart();
+        }
         (self.behind, self.seen) = (None, None);
         (self.at, self.to) = (at, at);
     }
@@ -179,6 +208,19 @@ impl Watcher {
     /// # Errors
     /// When the view cannot read. The watcher is of no use then; a new one can resume from the last event's token.
     pub fn read<V: View>(&mut self, view: &V, now: WallTime) -> Result<Vec<WatchEvent>, ReadError> {
+        let events = self.read_with_expiry(view, now)?;
+        Ok(events.into_iter().map(|(event, _)| event).collect())
+    }
+
+    /// As [`Watcher::read`], with the expiry of each put.
+    ///
+    /// # Errors
+    /// As [`Watcher::read`].
+    pub fn read_with_expiry<V: View>(
+        &mut self,
+        view: &V,
+        now: WallTime,
+    ) -> Result<Vec<(WatchEvent, Option<Expiry>)>, ReadError> {
         if self.keys.is_empty()
             && let Some(latest) = self.behind
             && !self.gather(view, latest)?
@@ -186,10 +228,18 @@ impl Watcher {
             self.start_over(latest);
         }
         if std::mem::take(&mut self.reset) {
-            return Ok(vec![WatchEvent {
+            let event = WatchEvent {
                 change: WatchChange::Reset,
                 token: self.at.token(),
-            }]);
+            };
+            return Ok(vec![(event, None)]);
+        }
+        if !self.in_round
+            && let Some(expirations) = &mut self.expirations
+        {
+            let expired = expirations.scan(view, &self.prefix, now);
+            self.keys
+                .extend(expired.map_err(|error| read_error(&error))?);
         }
         if !self.keys.is_empty() {
             self.seen = Some(end_of(view, self.latest)?);
@@ -200,21 +250,27 @@ impl Watcher {
             let Some(key) = self.keys.pop_first() else {
                 break;
             };
-            let change = self.tell(view, key, now)?;
+            let row = view.row(&key).map_err(|error| read_error(&error))?;
+            if let Some(expirations) = &mut self.expirations
+                && !expirations.report(&key, &row, now)
+            {
+                continue;
+            }
+            let change = self.change(view, key, &row, now)?;
             if let WatchChange::Put(WatchPut {
                 value: Some(value), ..
             }) = &change
             {
                 bytes += value.len();
             }
-            events.push(WatchEvent {
-                change,
-                token: self.token(),
-            });
+            let token = self.token();
+            let expiry = row.winner(now).and_then(|winner| winner.expiry);
+            events.push((WatchEvent { change, token }, expiry));
         }
+        self.in_round = !self.keys.is_empty();
         if self.keys.is_empty() {
             self.at = self.to;
-            if let Some(last) = events.last_mut() {
+            if let Some((last, _)) = events.last_mut() {
                 last.token = self.token();
             }
         }
@@ -277,8 +333,13 @@ impl Watcher {
         Ok(self.to.revision >= latest.revision)
     }
 
-    fn tell<V: View>(&self, view: &V, key: Key, now: WallTime) -> Result<WatchChange, ReadError> {
-        let row = view.row(&key).map_err(|error| read_error(&error))?;
+    fn change<V: View>(
+        &self,
+        view: &V,
+        key: Key,
+        row: &Row,
+        now: WallTime,
+    ) -> Result<WatchChange, ReadError> {
         let Some(winner) = row.winner(now) else {
             return Ok(WatchChange::Deleted(key));
         };

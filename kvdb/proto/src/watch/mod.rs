@@ -6,6 +6,7 @@
 
 mod cursor;
 mod event;
+mod expirations;
 mod machine;
 mod recent;
 #[cfg(test)]

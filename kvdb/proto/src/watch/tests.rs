@@ -13,6 +13,8 @@ use super::*;
 use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use crate::limits::{MAX_RECENT_BYTES, MAX_WATCH_BATCH_EVENTS};
 
+mod expiry;
+
 const NOW: WallTime = WallTime(1_000_000);
 
 /// One node: the engine, what it remembers for watchers, and its clock.
@@ -140,7 +142,7 @@ impl Node {
     /// Everything that the watcher has to tell now.
     fn events(&self, watcher: &mut Watcher) -> Vec<WatchEvent> {
         let mut all = Vec::new();
-        while watcher.look(&self.recent) {
+        while watcher.look(&self.recent) || watcher.is_due(self.now) {
             all.extend(
                 watcher
                     .read(&self.engine.store().view(&id()).unwrap(), self.now)
@@ -541,7 +543,7 @@ fn what_the_log_no_longer_has_is_told_by_a_reset_or_refused() {
 }
 
 #[test]
-fn expiry_alone_is_no_event_and_its_tombstone_is_one() {
+fn watcher_without_expiry_tracking_reports_only_writes() {
     let mut node = Node::new(1);
     let mut watcher = node.watcher("/");
     let expiry = Expiry::at_unix_ms(NOW.0 + 1_000);

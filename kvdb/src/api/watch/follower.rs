@@ -25,9 +25,13 @@ impl Database {
     /// As [`Database::watch`].
     pub fn follow(&self, prefix: Prefix) -> Result<Follower, WatchError> {
         let (watching, place) = self.begin_watching()?;
-        let watcher = self
+        let now = wall_time();
+        let mut watcher = self
             .shared()
-            .recent(|recent| Watcher::new(prefix, false, recent.latest(), recent));
+            .recent(|recent| Watcher::new(prefix, false, recent.latest(), recent))
+            .expiring_after(now);
+        // Finds the first deadline. Nothing has changed or expired yet, so there are no events.
+        self.with_view(|view| watcher.read(view, now))?;
         Ok(Follower {
             database: self.clone(),
             watcher,
@@ -38,10 +42,10 @@ impl Database {
 }
 
 impl Follower {
-    /// Whether changes are pending. Performs no I/O.
+    /// Whether changes or expirations may be pending. Performs no I/O.
     pub fn has_changes(&mut self) -> bool {
         let watcher = &mut self.watcher;
-        self.database.shared().recent(|recent| watcher.look(recent))
+        self.database.shared().recent(|recent| watcher.look(recent)) || watcher.is_due(wall_time())
     }
 
     /// Returns the current state of each key changed before the call, or [`WatchChange::Reset`] if the caller must list

@@ -5,11 +5,12 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use crdt::View as _;
+use crdt::{Expiry, View as _, WallTime};
 use futures::Stream;
 use kvdb_proto::error::{ReadError, read_error};
-use kvdb_proto::limits::{MAX_WATCH_VALUE_BYTES, MAX_WATCHERS};
+use kvdb_proto::limits::{MAX_WATCH_SLEEP, MAX_WATCH_VALUE_BYTES, MAX_WATCHERS};
 use kvdb_proto::list::{Entry, ListItem, ListOptions};
 use kvdb_proto::watch::{
     Position, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken,
@@ -28,8 +29,8 @@ use crate::store::RocksStore;
 /// A stream of watch events that runs until the database is closed.
 ///
 /// Events are not queued, so a slow reader does not affect others. Each key's events are ordered, but changes may be
-/// coalesced, and may repeat after a resume. An expired value disappears from `get` immediately, but produces an event only
-/// when the key changes or a tombstone removes it.
+/// coalesced, and may repeat after a resume. A value that expires produces an event within about a second; when
+/// many expire, their tombstones may repeat it later.
 ///
 /// An event may report a write that is not yet durable. A power failure can lose that write while an earlier token remains
 /// valid, so consumers that cache events should list again after one.
@@ -55,12 +56,16 @@ use crate::store::RocksStore;
 pub struct WatchStream {
     database: Database,
     watcher: Option<Watcher>,
-    ready: VecDeque<WatchEvent>,
+    ready: VecDeque<Pending>,
+    expiry: Option<Expiry>,
     phase: Phase,
     token: Option<WatchToken>,
     _watching: Watching,
     _place: OwnedSemaphorePermit,
 }
+
+/// An event, and its expiry if it is a put.
+type Pending = (WatchEvent, Option<Expiry>);
 
 enum Phase {
     /// The listing's snapshot is being opened.
@@ -68,7 +73,7 @@ enum Phase {
     Listing(Position, ListStream),
     /// To look whether there is something to tell.
     Look,
-    Reading(JoinHandle<(Watcher, Result<Vec<WatchEvent>, ReadError>)>),
+    Reading(JoinHandle<(Watcher, Result<Vec<Pending>, ReadError>)>),
     Waiting(Pin<Box<dyn Future<Output = ()> + Send + Sync>>),
     Ended,
 }
@@ -123,6 +128,11 @@ impl Database {
             self.shared()
                 .recent(|recent| Watcher::new(prefix.clone(), keys_only, at, recent))
         };
+        let since = match from {
+            // A token has no time, so every expired value without a tombstone may have been missed.
+            WatchFrom::Token(_) => WallTime(0),
+            WatchFrom::Now | WatchFrom::List => wall_time(),
+        };
         let (watcher, phase) = match from {
             WatchFrom::Now => (new(self.named(latest)?), Phase::Look),
             WatchFrom::Token(token) => {
@@ -148,11 +158,11 @@ impl Database {
         } else {
             watcher.token()
         };
-        let (watcher, ready) = (Some(watcher), VecDeque::new());
         Ok(WatchStream {
             database: self.clone(),
-            watcher,
-            ready,
+            watcher: Some(watcher.expiring_after(since)),
+            ready: VecDeque::new(),
+            expiry: None,
             phase,
             token,
             _watching: watching,
@@ -207,6 +217,11 @@ impl WatchStream {
         here.or(self.token)
     }
 
+    /// When the value of the last event expires. `None` unless that event was a put with a time to live.
+    pub fn expiry(&self) -> Option<Expiry> {
+        self.expiry
+    }
+
     fn fail(
         &mut self,
         error: impl Into<WatchError>,
@@ -223,7 +238,7 @@ impl WatchStream {
             stamp,
             siblings,
             len,
-            ..
+            expiry,
         } = entry;
         let short = usize::try_from(len).is_ok_and(|len| len <= MAX_WATCH_VALUE_BYTES);
         let wanted = self
@@ -239,10 +254,11 @@ impl WatchStream {
             len,
             value,
         });
-        self.ready.push_back(WatchEvent {
+        let event = WatchEvent {
             change,
             token: None,
-        });
+        };
+        self.ready.push_back((event, expiry));
     }
 
     fn look(&mut self) {
@@ -250,14 +266,23 @@ impl WatchStream {
             return self.phase = Phase::Ended;
         };
         let mut changed: watch::Receiver<u64> = self.database.shared().changes();
-        if !self.database.shared().recent(|recent| watcher.look(recent)) {
+        let now = wall_time();
+        if !self.database.shared().recent(|recent| watcher.look(recent)) && !watcher.is_due(now) {
+            let sleep = watcher
+                .deadline()
+                .map(|deadline| Duration::from_millis(deadline.0 - now.0).min(MAX_WATCH_SLEEP));
             self.watcher = Some(watcher);
-            self.phase = Phase::Waiting(Box::pin(async move { drop(changed.changed().await) }));
+            self.phase = Phase::Waiting(Box::pin(async move {
+                match sleep {
+                    Some(sleep) => _ = tokio::time::timeout(sleep, changed.changed()).await,
+                    None => _ = changed.changed().await,
+                }
+            }));
             return;
         }
         let database = self.database.clone();
         self.phase = Phase::Reading(tokio::task::spawn_blocking(move || {
-            let events = database.with_view(|view| watcher.read(view, wall_time()));
+            let events = database.with_view(|view| watcher.read_with_expiry(view, wall_time()));
             (watcher, events)
         }));
     }
@@ -269,7 +294,8 @@ impl Stream for WatchStream {
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         loop {
-            if let Some(event) = this.ready.pop_front() {
+            if let Some((event, expiry)) = this.ready.pop_front() {
+                this.expiry = expiry;
                 this.token = event.token.or(this.token);
                 if event.change == WatchChange::Reset {
                     this.token = event.token;
@@ -319,10 +345,11 @@ impl Stream for WatchStream {
                             if let Some(watcher) = &mut this.watcher {
                                 watcher.restart(at);
                             }
-                            this.ready.push_back(WatchEvent {
+                            let event = WatchEvent {
                                 change: WatchChange::Listed,
                                 token: at.token(),
-                            });
+                            };
+                            this.ready.push_back((event, None));
                             this.phase = Phase::Look;
                         }
                     }

@@ -1,0 +1,110 @@
+//! A watcher's cursor in the expiry index.
+//!
+//! Values expire by the reader's clock, without a write, so the log cannot announce them. Each watcher scans the index when its
+//! next entry is due. Unwatched databases cost nothing.
+
+use std::collections::BTreeMap;
+
+use crdt::{Dot, Expiry, Key, Prefix, Row, View, WallTime};
+
+use crate::limits::{MAX_WATCH_EXPIRED_BYTES, MAX_WATCH_KEYS, WATCH_EXPIRY_INTERVAL_MS};
+
+#[derive(Debug)]
+pub(super) struct Expirations {
+    /// The first index position that has not been scanned.
+    cursor: (WallTime, Option<Key>),
+    /// When to scan next; `None` while nothing is known to expire.
+    due: Option<WallTime>,
+    /// The winner last reported for each key that awaits its tombstone, which must not repeat the event.
+    reported: BTreeMap<Key, Option<Dot>>,
+    reported_bytes: usize,
+}
+
+impl Expirations {
+    /// Tracks the values that expire after `time`.
+    pub(super) fn after(time: WallTime) -> Self {
+        Self {
+            cursor: (WallTime(time.0.saturating_add(1)), None),
+            due: Some(WallTime(0)),
+            reported: BTreeMap::new(),
+            reported_bytes: 0,
+        }
+    }
+
+    pub(super) fn due(&self) -> Option<WallTime> {
+        self.due
+    }
+
+    /// Forgets what was reported, because the reader starts from a listing.
+    pub(super) fn restart(&mut self) {
+        self.due = Some(WallTime(0));
+        self.reported.clear();
+        self.reported_bytes = 0;
+    }
+
+    /// Scans a bounded part of the index, if due, and returns the keys whose winner has expired.
+    pub(super) fn scan<V: View>(
+        &mut self,
+        view: &V,
+        prefix: &Prefix,
+        now: WallTime,
+    ) -> Result<Vec<Key>, V::Error> {
+        let mut keys = Vec::new();
+        if self.due.take_if(|due| *due <= now).is_none() {
+            return Ok(keys);
+        }
+        let end = (WallTime(now.0.saturating_add(1)), None);
+        let (time, key) = std::mem::replace(&mut self.cursor, end);
+        for (scanned, entry) in view.expiring_from(time, key).enumerate() {
+            let (expiry, key) = entry?;
+            let time = WallTime(expiry.unix_ms());
+            if time > now {
+                self.schedule(expiry, now);
+                break;
+            }
+            if scanned == MAX_WATCH_KEYS {
+                self.cursor = (time, Some(key));
+                self.due = Some(time);
+                break;
+            }
+            if prefix.covers(&key) {
+                let row = view.row(&key)?;
+                let winner = row.winner(WallTime(time.0.saturating_sub(1)));
+                if winner.is_some_and(|winner| winner.expiry == Some(expiry)) {
+                    keys.push(key);
+                }
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Records that a row is being reported. Returns `false` if the reader already has this winner.
+    pub(super) fn report(&mut self, key: &Key, row: &Row, now: WallTime) -> bool {
+        let winner = row.winner(now);
+        if let Some(expiry) = winner.and_then(|winner| winner.expiry) {
+            self.schedule(expiry, now);
+        }
+        let winner = winner.map(|winner| winner.dot);
+        let cost = key.as_bytes().len() + size_of::<(Key, Option<Dot>)>();
+        let previous = self.reported.remove(key);
+        if previous.is_some() {
+            self.reported_bytes -= cost;
+        }
+        // Deleting the first sibling always counts as a change, which removes the entry again.
+        if row.dots().next() != winner && self.reported_bytes + cost <= MAX_WATCH_EXPIRED_BYTES {
+            self.reported.insert(key.clone(), winner);
+            self.reported_bytes += cost;
+        }
+        previous != Some(winner)
+    }
+
+    fn schedule(&mut self, expiry: Expiry, now: WallTime) {
+        let time = WallTime(expiry.unix_ms());
+        if time <= self.cursor.0 {
+            // The clock was set back.
+            self.cursor = (time, None);
+        }
+        let due = time.max(WallTime(now.0.saturating_add(WATCH_EXPIRY_INTERVAL_MS)));
+        self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));
+    }
+}
