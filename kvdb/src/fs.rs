@@ -17,3 +17,13 @@ pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Re
     std::fs::rename(&scratch, path)?;
     File::open(dir)?.sync_all()
 }
+
+/// Creates a directory that only its owner can enter, unless it exists. Missing parents follow the umask.
+pub(crate) fn create_private_dir(path: &Path) -> std::io::Result<()> {
+    use std::os::unix::fs::DirBuilderExt as _;
+    path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+}

@@ -137,6 +137,16 @@ pub const MAX_AGE_MARKS: usize = 64;
 pub const DROP_PIECE_RECORDS: usize = 1_024;
 /// Their bytes, beyond which they are removed by their range as well, and the files that held them are rewritten.
 pub const DROP_PIECE_BYTES: usize = 1 << 20;
+/// Interval between checks for rows that a snapshot has replaced.
+pub const REMOVAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Blob files are rewritten after a removal if their garbage exceeds this percentage of their live bytes.
+pub const MAX_BLOB_GARBAGE_PERCENT: u64 = 20;
+/// Checks for whether readers have released data that is being erased.
+pub const ERASE_TRIES: u32 = 250;
+/// Pause between these checks.
+pub const ERASE_PAUSE: Duration = Duration::from_millis(20);
+/// Flushes to attempt until RocksDB releases the write-ahead log.
+pub const FLUSH_TRIES: u32 = 4;
 /// Most recent dropped generations per name that are reported to peers.
 pub const MAX_DROPPED_GENERATIONS: u64 = 16;
 

@@ -116,17 +116,7 @@ impl Node {
             history,
             expiry_grace: grace,
         } = options;
-        let (allowed, wanted) = (
-            allowed_files(),
-            2 * u64::from(MAX_STORE_OPEN_FILES.unsigned_abs()),
-        );
-        if let Some(allowed) = allowed.filter(|allowed| *allowed < wanted) {
-            tracing::warn!(
-                allowed,
-                wanted,
-                "open file limit is low, so the store keeps fewer files open; raise it with `ulimit -n`"
-            );
-        }
+        warn_of_low_file_limit();
         // First what may be wrong or taken, so that nothing is made in vain.
         if let Some(network) = &network {
             network.check()?;
@@ -182,7 +172,9 @@ impl Node {
         let (gone, is_gone) = watch::channel(None);
         let store_options = store_options.share(stores);
         let heal = crate::maintenance::reopen::run(Arc::clone(&shards), store_options, gone);
-        let upkeep = tokio::spawn(async { tokio::join!(upkeep.run(), heal) }).abort_handle();
+        let removal = crate::maintenance::removal::run(Arc::clone(&shards));
+        let upkeep =
+            tokio::spawn(async { tokio::join!(upkeep.run(), heal, removal) }).abort_handle();
         let compactor = Compactor::start(Arc::clone(&shards), net.clone(), history);
         let node = Arc::new(Inner {
             peer_id,
@@ -624,7 +616,9 @@ impl Node {
             net.close().await;
         }
         let closed = self.0.shards.close().await.map_err(CloseError::Sync);
-        self.0.shards.release();
+        let shards = Arc::clone(&self.0.shards);
+        // Flushes the stores. If the task cannot run, dropping the node does the same.
+        drop(tokio::task::spawn_blocking(move || shards.release()).await);
         closed
     }
 }
@@ -725,5 +719,16 @@ pub(crate) fn remove_dropped(node: &Inner) {
                 tracing::warn!(%error, "cannot remove a dropped database's data; it will be removed at the next start");
             }
         });
+    }
+}
+
+fn warn_of_low_file_limit() {
+    let wanted = 2 * u64::from(MAX_STORE_OPEN_FILES.unsigned_abs());
+    if let Some(allowed) = allowed_files().filter(|allowed| *allowed < wanted) {
+        tracing::warn!(
+            allowed,
+            wanted,
+            "open file limit is low, so the store keeps fewer files open; raise it with `ulimit -n`"
+        );
     }
 }

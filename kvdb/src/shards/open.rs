@@ -88,6 +88,10 @@ impl Stores {
             Some(error) if stores.open.is_empty() => return Err(error),
             _ => stores.compare(&before)?,
         }
+        let identity = super::identity::path(home);
+        if !identity.exists() && stores.open.iter().any(|(_, store)| store.count() > 0) {
+            tracing::warn!(file = %identity.display(), "the node has data but no identity, and takes a new peer id; this is expected only after a restore");
+        }
         finish(&stores.open).map_err(|(at, error)| damaged(&at, error))?;
         Ok(stores)
     }

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use super::error::StoreOpenError;
@@ -21,7 +22,7 @@ pub(super) enum Stage {
     Creating,
     /// Its files are all there; when they are gone, that is an error.
     Ready,
-    /// As `Ready`, from a backup: another copy, which needs an id of its own before it is used.
+    /// As `Ready`, but from a backup or after an accepted loss, so it needs a new id before it is used.
     Restored,
 }
 
@@ -39,14 +40,15 @@ impl Stage {
 #[derive(Debug)]
 pub(super) struct Directory {
     path: PathBuf,
-    lock: File,
+    /// `None` in a read-only copy that has no lock file.
+    lock: Option<File>,
 }
 
 impl Drop for Directory {
     fn drop(&mut self) {
         // Closing the file is not enough: a child process that is being started has it open until it runs its program,
         // and would hold the lock meanwhile. The lock ends with the last of them anyhow.
-        let _ = self.lock.unlock();
+        let _ = self.lock.as_ref().map(File::unlock);
     }
 }
 
@@ -57,7 +59,7 @@ impl Directory {
             path: path.to_owned(),
             source,
         };
-        fs::create_dir_all(path).map_err(unusable)?;
+        crate::fs::create_private_dir(path).map_err(unusable)?;
         // Before the lock file is made: a directory that is not ours must not be touched.
         check(path)?;
         let lock = OpenOptions::new()
@@ -66,27 +68,50 @@ impl Directory {
             .write(true)
             .open(path.join(LOCK_FILE))
             .map_err(unusable)?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                return Err(StoreOpenError::Locked {
-                    path: path.to_owned(),
-                });
-            }
-            Err(TryLockError::Error(source)) => return Err(unusable(source)),
-        }
+        lock.try_lock().map_err(|error| lock_error(path, error))?;
         let directory = Self {
             path: path.to_owned(),
-            lock,
+            lock: Some(lock),
         };
         let (format, stage) = match check(path)? {
             Some(found) => found,
             None => {
+                // The directory may have existed. A volume that another user owns is still usable.
+                if let Err(error) = fs::set_permissions(path, fs::Permissions::from_mode(0o700)) {
+                    tracing::warn!(store = %path.display(), %error, "cannot make the store private to its user");
+                }
                 directory.set_stage(Stage::Creating)?;
                 (STORE_FORMAT, Stage::Creating)
             }
         };
         Ok((directory, stage, format))
+    }
+
+    /// As [`Directory::lock`] for an existing store, without creating or changing any file.
+    pub(super) fn lock_shared(path: &Path) -> Result<(Self, Stage, u32), StoreOpenError> {
+        let unusable = |source| StoreOpenError::Directory {
+            path: path.to_owned(),
+            source,
+        };
+        let lock = match File::open(path.join(LOCK_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            lock => Some(lock.map_err(unusable)?),
+        };
+        if let Some(lock) = &lock {
+            lock.try_lock_shared()
+                .map_err(|error| lock_error(path, error))?;
+        }
+        let found = check(path)?.filter(|(_, stage)| *stage != Stage::Creating);
+        let (format, stage) =
+            found.ok_or_else(|| unusable(io::Error::other("it holds no store")))?;
+        Ok((
+            Self {
+                path: path.to_owned(),
+                lock,
+            },
+            stage,
+            format,
+        ))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -101,6 +126,14 @@ impl Directory {
     /// Writes the format file whole or not at all.
     pub(super) fn set_format(&self, format: u32, stage: Stage) -> Result<(), StoreOpenError> {
         write_format(&self.path, format, stage)
+    }
+}
+
+fn lock_error(path: &Path, error: TryLockError) -> StoreOpenError {
+    let path = path.to_owned();
+    match error {
+        TryLockError::WouldBlock => StoreOpenError::Locked { path },
+        TryLockError::Error(source) => StoreOpenError::Directory { path, source },
     }
 }
 
@@ -147,7 +180,7 @@ fn check(path: &Path) -> Result<Option<(u32, Stage)>, StoreOpenError> {
     let mut empty = true;
     for entry in fs::read_dir(path).map_err(unusable)? {
         let name = entry.map_err(unusable)?.file_name();
-        empty &= name == LOCK_FILE || name == FORMAT_DRAFT;
+        empty &= name == LOCK_FILE || name == FORMAT_DRAFT || name == "lost+found";
     }
     let text = match fs::read(path.join(FORMAT_FILE)) {
         Ok(bytes) => String::from_utf8(bytes).map_err(|_| foreign())?,

@@ -52,7 +52,9 @@ pub enum StoreOpenError {
         source: StoreError,
     },
     /// The directory has files in it, but no store.
-    #[error("the directory {path:?} is not empty and holds no store; choose another one")]
+    #[error(
+        "the directory {path:?} is not empty and holds no store, or its kvdb.format file is missing or corrupt; choose another directory, or put that file back"
+    )]
     NotAStore {
         /// The directory.
         path: PathBuf,
@@ -65,10 +67,10 @@ pub enum StoreOpenError {
         /// The I/O error.
         source: io::Error,
     },
-    /// The write-ahead log is corrupt before its end, so opening it would lose committed writes.
+    /// Committed writes are lost: the write-ahead log is corrupt, or a file is missing or truncated.
     #[error(
-        "the write-ahead log of the store at {path:?} is corrupt: {cause}; to open it and lose this node's committed writes \
-         after that point, set store.accept_loss = {number}"
+        "the store at {path:?} has lost committed writes: {cause}; put its files back or restore a backup, or to open it without \
+         those writes, set store.accept_loss = {number}"
     )]
     DamagedLog {
         /// The store's directory.
@@ -134,6 +136,9 @@ pub enum StoreError {
     /// A snapshot switch was requested before any rows were built.
     #[error("no rows are being built")]
     NothingBuilt,
+    /// The thread that writes a snapshot's rows could not start, or panicked.
+    #[error("the snapshot writer thread failed: {0}; check the process's thread and memory limits")]
+    Thread(String),
     /// All numbers for rows have been used.
     #[error("row numbers are exhausted: all {limit} have been used", limit = u32::MAX)]
     RowNumbersExhausted,
@@ -142,10 +147,16 @@ pub enum StoreError {
     NumbersExhausted(DatabaseName),
 }
 
+impl StoreError {
+    pub(super) fn directory(error: impl fmt::Display) -> Self {
+        Self::Directory(error.to_string())
+    }
+}
+
 /// The category of a RocksDB failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureKind {
-    /// The disk is full.
+    /// The disk is full, or a quota is exceeded.
     NoSpace,
     /// A sync failed, so data in the page cache may not be on disk.
     Sync,
@@ -166,8 +177,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// RocksDB's interface tells that the system refused something, but not what: that stands in the words alone. This is
-    /// the one place that reads them.
+    /// The C API exposes no error number, so this classifies the message.
     pub(super) fn of(error: rocksdb::Error) -> Self {
         let refused = error.kind() == rocksdb::ErrorKind::IOError;
         let cause = error.into_string();
@@ -183,8 +193,16 @@ impl FailureKind {
         let cause = cause.to_lowercase();
         let says = |words: &[&str]| words.iter().any(|words| cause.contains(words));
         match () {
-            () if says(&["while fsync", "while fdatasync", "while sync"]) => Self::Sync,
-            () if says(&["no space"]) => Self::NoSpace,
+            () if says(&[
+                "while fsync",
+                "while fdatasync",
+                "while sync",
+                "f_fullfsync",
+            ]) =>
+            {
+                Self::Sync
+            }
+            () if says(&["no space", "quota exceeded"]) => Self::NoSpace,
             () if refused => Self::Io,
             () => Self::Other,
         }
@@ -253,6 +271,16 @@ mod tests {
             (
                 true,
                 "IO error: While fdatasync: /d/000012.log: Input/output error",
+                FailureKind::Sync,
+            ),
+            (
+                true,
+                "IO error: While appending to file: /d/000012.log: Disk quota exceeded",
+                FailureKind::NoSpace,
+            ),
+            (
+                true,
+                "IO error: while fcntl(F_FULLFSYNC): /d/000012.log: Input/output error",
                 FailureKind::Sync,
             ),
             (

@@ -7,12 +7,16 @@ mod catalog;
 mod checkpoint;
 mod commit;
 mod directory;
+mod erase;
 mod error;
 mod export;
+mod files;
+mod lifecycle;
 mod migrate;
 mod moving;
 mod options;
 mod reclaim;
+mod recovery;
 mod removal;
 mod rocks;
 mod salvage;
@@ -20,7 +24,7 @@ mod slot;
 mod staging;
 mod verify;
 mod view;
-mod wal;
+mod watermark;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,7 +33,7 @@ use std::sync::atomic::AtomicBool;
 
 use crdt::{Author, DatabaseId, DatabaseName, Dot, Durability, Meta, ReplicaId, Store, WriteSet};
 use parking_lot::{Mutex, RwLock};
-use rocksdb::{DBRecoveryMode, ErrorKind, Range, WriteOptions};
+use rocksdb::Range;
 use tokio::sync::watch;
 
 pub use crate::compat::store_aliases::*;
@@ -50,15 +54,11 @@ pub use view::RocksView;
 
 use kvdb_proto::engine::types::LogChunk;
 use kvdb_proto::format::layout;
-use kvdb_proto::format::wal::LogCondition;
 
 use catalog::Numbers;
 use commit::Assembly;
-use directory::{Directory, Stage};
-use error::Locate as _;
-use migrate::{MIGRATIONS, Migration};
-use options::{Files, Logs};
-use rocks::{Inner, Rocks};
+use directory::Directory;
+use rocks::Inner;
 use staging::Switches;
 
 /// Databases on disk. Cloning is cheap; the files are closed with the last clone.
@@ -71,15 +71,15 @@ pub struct RocksStore(Arc<Shared>);
 struct Shared {
     // Dropped in this order: RocksDB is closed before the lock is given up.
     inner: Inner,
-    /// Whoever reads rows holds the numbers, so that no row number is emptied that somebody reads.
+    /// Readers hold the `Arc`, which keeps replaced rows from being removed.
     numbers: RwLock<BTreeMap<DatabaseId, Arc<Numbers>>>,
     /// Held while a database is created, so that no number is given twice.
     creating: Mutex<()>,
     /// Held while files are rewritten.
     reclaiming: Mutex<()>,
-    /// No file is rewritten any more.
+    /// Set at shutdown to cancel manual compactions.
     stopping: AtomicBool,
-    /// Rung when whoever reads for long is to let go, so that the store can be closed.
+    /// Tells long-running readers to release the store, so that it can be reopened.
     recall: watch::Sender<()>,
     id: StoreId,
     lost: Option<String>,
@@ -99,72 +99,6 @@ pub struct StoreStats {
 }
 
 impl RocksStore {
-    /// Opens or creates a store in a dedicated directory.
-    ///
-    /// # Errors
-    /// The store is locked, corrupt or in a newer format, or the directory is unusable or holds unrelated files.
-    ///
-    /// # Durability
-    /// A torn final write is discarded, since it was never acknowledged as synced. Earlier log corruption is an error unless
-    /// [`StoreOptions::accept_loss`] names it; [`RocksStore::accepted_loss`] then reports it.
-    pub fn open(path: &Path, options: &StoreOptions) -> Result<Self, StoreOpenError> {
-        Self::open_with(path, options, MIGRATIONS)
-    }
-
-    fn open_with(
-        path: &Path,
-        options: &StoreOptions,
-        migrations: &'static [Migration],
-    ) -> Result<Self, StoreOpenError> {
-        let (directory, stage, format) = Directory::lock(path)?;
-        let steps = migrate::steps(path, format, migrations)?;
-        // Before RocksDB writes anything: they may be what has filled the disk.
-        staging::remove_files(path, "");
-        let (rocks, lost) = open_rocks(path, options, stage)?;
-        let inner = Inner::new(rocks);
-        migrate::migrate(&inner, &directory, &steps, stage)?;
-        let damaged = |source| StoreOpenError::Damaged {
-            path: directory.path().to_owned(),
-            source,
-        };
-        let known = catalog::store_id(&inner).map_err(damaged)?;
-        let id = match known {
-            Some(id) if lost.is_none() && stage != Stage::Restored => id,
-            None if lost.is_none() && stage != Stage::Creating => {
-                return Err(damaged(
-                    layout::Malformed("the store's own record is missing").at(Family::Catalog, &[]),
-                ));
-            }
-            // A store that lost writes, or comes from a backup, is another one from now on: nobody may rely on what it once confirmed.
-            _ => {
-                let id = StoreId(rand::random());
-                catalog::write_store(&inner, id).map_err(damaged)?;
-                id
-            }
-        };
-        staging::clean(&inner).map_err(damaged)?;
-        moving::clean(&inner).map_err(damaged)?;
-        if stage != Stage::Ready {
-            directory.set_stage(Stage::Ready)?;
-        }
-        let numbers = catalog::all(&inner)
-            .map(|record| record.map(|record| (record.id, Arc::new(record.numbers()))))
-            .collect::<Result<_, _>>()
-            .map_err(damaged)?;
-        let shared = Shared {
-            inner,
-            numbers: RwLock::new(numbers),
-            creating: Mutex::new(()),
-            reclaiming: Mutex::new(()),
-            stopping: AtomicBool::new(false),
-            recall: watch::Sender::new(()),
-            id,
-            lost,
-            directory,
-        };
-        Ok(Self(Arc::new(shared)))
-    }
-
     /// The id drawn when this store was created, or last opened in spite of lost writes.
     pub fn id(&self) -> StoreId {
         self.0.id
@@ -439,14 +373,12 @@ impl Store for RocksStore {
             }
             assembly.set(set, **numbers);
         }
-        let mut options = WriteOptions::default();
-        options.set_sync(durability == Durability::Sync);
         if switches.is_empty() {
-            inner.write(assembly.batch, &options)?;
+            inner.write(assembly.batch, durability)?;
         } else {
             // Whoever begins to read sees all of the old state or all of the new one.
             let mut current = self.0.numbers.write();
-            inner.write(assembly.batch, &options)?;
+            inner.write(assembly.batch, durability)?;
             for (set, old) in writes.iter().zip(numbers) {
                 if let Some(new) = switches.of(old.number) {
                     current.insert(set.database, Arc::new(new));
@@ -454,74 +386,12 @@ impl Store for RocksStore {
                 }
             }
         }
-        if let Err(error) = inner.staging_area().collect(inner) {
-            // What was to be written is.
-            tracing::warn!(%error, "cannot remove unreferenced rows; they will be removed at the next start");
-        }
         Ok(())
     }
 
     fn goes_on(&self) -> bool {
         self.failure().is_none()
     }
-}
-
-/// Opens RocksDB, and says what was lost if that was accepted.
-fn open_rocks(
-    path: &Path,
-    options: &StoreOptions,
-    stage: Stage,
-) -> Result<(Rocks, Option<String>), StoreOpenError> {
-    let files = match stage {
-        Stage::Creating => Files::Create,
-        Stage::Ready | Stage::Restored => Files::Expect,
-    };
-    let open = |mode, logs| {
-        let mut database = options.database(files, logs);
-        database.set_wal_recovery_mode(mode);
-        Rocks::open_cf_descriptors(&database, path, options.families())
-    };
-    let condition = wal::condition(path).map_err(|source| StoreOpenError::Directory {
-        path: path.to_owned(),
-        source,
-    })?;
-    let failed = |error: rocksdb::Error| StoreOpenError::RocksDb {
-        path: path.to_owned(),
-        cause: error.into_string(),
-    };
-    let opened = match condition {
-        LogCondition::Whole => Ok(open(
-            DBRecoveryMode::TolerateCorruptedTailRecords,
-            Logs::Tracked,
-        )),
-        LogCondition::Torn => Ok(open(DBRecoveryMode::PointInTime, Logs::Tracked)),
-        LogCondition::Damaged(cause) => Err(cause),
-    };
-    let cause = match opened {
-        Ok(Ok(rocks)) => return Ok((rocks, None)),
-        // A log is missing, or shorter than it was when it was synced.
-        Ok(Err(error))
-            if error.kind() == ErrorKind::Corruption && error.as_ref().contains("WAL") =>
-        {
-            error.into_string()
-        }
-        Ok(Err(error)) => return Err(failed(error)),
-        Err(cause) => cause,
-    };
-    // Logs have numbers that are never used again, so that a later damage has another cause, and another number.
-    let number = crc32c::crc32c(cause.as_bytes());
-    if options.accept_loss != Some(number) {
-        return Err(StoreOpenError::DamagedLog {
-            path: path.to_owned(),
-            cause,
-            number,
-        });
-    }
-    // Up to the damage and no further: that is a state which once was. Reading on behind it would leave version vectors
-    // that claim lost blocks, which no peer would ever send again.
-    let rocks = open(DBRecoveryMode::PointInTime, Logs::AsTheyAre).map_err(failed)?;
-    tracing::error!(store = %path.display(), damage = cause, "discarded committed writes after a corrupt log record, as store.accept_loss permits");
-    Ok((rocks, Some(cause)))
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crdt::DatabaseName;
+use crdt::{DatabaseName, Durability};
 use kvdb_proto::format::layout::{self, Family};
 use kvdb_proto::limits::BUILD_BATCH_BYTES;
-use rocksdb::{WriteBatch, WriteOptions};
+use rocksdb::WriteBatch;
 
 use super::catalog::{self, Arrival, Numbers};
 use super::error::{Locate as _, StoreError};
@@ -66,13 +66,13 @@ impl RocksStore {
                 let key = [&number_of(family, new).to_be_bytes()[..], &key].concat();
                 batch.put_cf(here.family(family), key, value);
                 if batch.size_in_bytes() > BUILD_BATCH_BYTES {
-                    here.write(std::mem::take(&mut batch), &WriteOptions::default())?;
+                    here.write(std::mem::take(&mut batch), Durability::Buffered)?;
                     if on_bytes(copied).is_break() {
                         return Ok(None);
                     }
                 }
             }
-            here.write(batch, &WriteOptions::default())?;
+            here.write(batch, Durability::Buffered)?;
         }
         here.sync()?;
         if on_bytes(copied).is_break() {

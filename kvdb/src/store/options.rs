@@ -22,9 +22,9 @@ pub struct StoreOptions {
     pub max_wal_bytes: u64,
     /// Maximum open files per store. Default: the lower of 512 and half the process limit.
     pub max_open_files: i32,
-    /// Opens the store despite the log corruption with this number, from
-    /// [`StoreOpenError::DamagedLog`](super::StoreOpenError::DamagedLog). Committed writes after it are lost unless peers
-    /// have them. Any other corruption is still an error.
+    /// Opens the store despite the loss with this number, from
+    /// [`StoreOpenError::DamagedLog`](super::StoreOpenError::DamagedLog). The missing writes return only if peers
+    /// have them. Any other loss is still an error.
     pub accept_loss: Option<u32>,
 }
 
@@ -36,16 +36,9 @@ fn open_files(allowed: Option<u64>) -> i32 {
     half.clamp(MIN_STORE_OPEN_FILES, MAX_STORE_OPEN_FILES)
 }
 
-/// How many files the system lets this process have open, where it says so.
+/// The process's limit on open files, if it has one.
 pub(crate) fn allowed_files() -> Option<u64> {
-    let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
-    limits
-        .lines()
-        .find_map(|line| line.strip_prefix("Max open files"))?
-        .split_whitespace()
-        .next()?
-        .parse()
-        .ok()
+    rustix::process::getrlimit(rustix::process::Resource::Nofile).current
 }
 
 impl StoreOptions {

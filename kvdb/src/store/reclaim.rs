@@ -1,14 +1,16 @@
 //! Disk usage and space reclamation.
 
-use std::sync::atomic::Ordering;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
 
 use crdt::DatabaseId;
 use kvdb_proto::format::layout::{self, Family};
-use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
+use kvdb_proto::limits::{DROP_PIECE_BYTES, MAX_BLOB_GARBAGE_PERCENT};
+use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 use super::RocksStore;
-use super::catalog::{self, Numbers};
-use super::error::StoreError;
+use super::error::{Failure, FailureKind, StoreError};
+use super::removal::{FAMILIES, number_of};
 
 /// Disk usage in bytes by category, across all databases in a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -30,9 +32,20 @@ pub enum Reclaim {
     Everything,
 }
 
-/// Share of the oldest files of large values that RocksDB looks at for what nothing refers to any more.
-const BLOB_GC_CUTOFF: (&str, &str) = ("blob_garbage_collection_age_cutoff", "0.25");
-const BLOB_GC_ALL: (&str, &str) = ("blob_garbage_collection_age_cutoff", "1.0");
+/// How much a manual compaction rewrites.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rewrite {
+    /// Tables only. Blob files without live values are deleted.
+    Tables,
+    /// Also tables written meanwhile by a background compaction, which may have kept data for an older reader.
+    EveryTable,
+    /// Tables and the blobs they refer to.
+    Blobs,
+}
+
+/// The fraction of the oldest blob files from which a compaction moves live values.
+const BLOB_CUTOFF: &str = "blob_garbage_collection_age_cutoff";
+const DEFAULT_BLOB_CUTOFF: &str = "0.25";
 
 impl RocksStore {
     /// Rewrites a database's files to remove deleted and superseded data, in time proportional to the remaining data. Blocks
@@ -44,54 +57,92 @@ impl RocksStore {
         let numbers = self.numbers(database)?;
         // One at a time: they share the disk, and an option.
         let _one = self.0.reclaiming.lock();
-        for family in [Family::Blocks, Family::Log] {
-            self.rewrite(family, *numbers);
+        let families: &[Family] = match what {
+            Reclaim::History => &[Family::Blocks, Family::Log],
+            Reclaim::Everything => &FAMILIES,
+        };
+        for &family in families {
+            self.rewrite(
+                family,
+                layout::number_range(number_of(family, *numbers)),
+                Rewrite::Blobs,
+            )?;
         }
-        if what == Reclaim::Everything {
-            self.rewrite(Family::Rows, *numbers);
-            let (rocks, values) = (self.0.inner.rocks(), self.0.inner.family(Family::Values));
-            rocks.set_options_cf(values, &[BLOB_GC_ALL])?;
-            self.rewrite(Family::Values, *numbers);
-            rocks.set_options_cf(values, &[BLOB_GC_CUTOFF])?;
-            // The write-ahead log goes once all that is in it is in files. An old one stays while the newest is empty, so
-            // something is written first.
-            catalog::write_store(&self.0.inner, self.0.id)?;
-            let families = Family::ALL.map(|family| self.0.inner.family(family));
-            rocks
-                .flush_cfs_opt(&families, &FlushOptions::default())
-                .map_err(|error| self.0.inner.fail(error))?;
+        if what == Reclaim::Everything && !self.is_stopping() {
+            self.0.flush()?;
+            self.collect_blobs()?;
         }
         Ok(())
     }
 
-    /// Ends rewriting under way, and all to come: the store is about to be closed.
-    pub(crate) fn stop_reclaiming(&self) {
-        if !self.0.stopping.swap(true, Ordering::AcqRel) && self.0.reclaiming.is_locked() {
-            self.0.inner.rocks().cancel_all_background_work(false);
+    /// Compacts a range. The caller holds the `reclaiming` lock. The C API does not report whether the compaction succeeded.
+    pub(super) fn rewrite(
+        &self,
+        family: Family,
+        range: Range<Vec<u8>>,
+        what: Rewrite,
+    ) -> Result<(), StoreError> {
+        if self.is_stopping() {
+            return Ok(());
         }
+        let rocks = self.0.inner.rocks();
+        let handle = self.0.inner.family(family);
+        let mut options = CompactOptions::default();
+        // Automatic compactions continue, so that writers do not stall.
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(match what {
+            Rewrite::EveryTable => BottommostLevelCompaction::Force,
+            Rewrite::Tables | Rewrite::Blobs => BottommostLevelCompaction::ForceOptimized,
+        });
+        // Setting an option writes a file, so it is skipped where no blob could move.
+        let has_blobs =
+            family == Family::Values && (what == Rewrite::Blobs || self.blob_bytes()?.0 > 0);
+        if has_blobs {
+            let cutoff = if what == Rewrite::Blobs { "1" } else { "0" };
+            rocks.set_options_cf(handle, &[(BLOB_CUTOFF, cutoff)])?;
+        }
+        rocks.compact_range_cf_opt(handle, Some(range.start), Some(range.end), &options);
+        if has_blobs {
+            rocks.set_options_cf(handle, &[(BLOB_CUTOFF, DEFAULT_BLOB_CUTOFF)])?;
+        }
+        Ok(())
     }
 
-    fn rewrite(&self, family: Family, numbers: Numbers) {
-        if self.0.stopping.load(Ordering::Acquire) {
-            return;
+    /// Rewrites the blob files if much of them is garbage. Databases share these files, and RocksDB collects only the oldest.
+    pub(super) fn collect_blobs(&self) -> Result<(), StoreError> {
+        let (live, garbage) = self.blob_bytes()?;
+        if garbage > (live / 100 * MAX_BLOB_GARBAGE_PERCENT).max(DROP_PIECE_BYTES as u64) {
+            match self.rewrite_blobs() {
+                Err(StoreError::RocksDb(error)) if error.kind == FailureKind::NoSpace => {
+                    tracing::warn!(%error, garbage, "cannot reclaim deleted values");
+                }
+                rewritten => rewritten?,
+            }
         }
-        let number = if family.is_of_rows() {
-            numbers.rows
-        } else {
-            numbers.number
-        };
-        let range = layout::number_range(number);
-        let mut options = CompactOptions::default();
-        // Automatic compactions go on beside it, so that writers are not held up.
-        options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let handle = self.0.inner.family(family);
-        self.0.inner.rocks().compact_range_cf_opt(
-            handle,
-            Some(range.start),
-            Some(range.end),
-            &options,
-        );
+        Ok(())
+    }
+
+    /// Moves every live blob of the store into new files, unless that could fill the disk.
+    pub(super) fn rewrite_blobs(&self) -> Result<(), StoreError> {
+        let (live, _) = self.blob_bytes()?;
+        let disk = rustix::fs::statvfs(self.path()).map_err(StoreError::directory)?;
+        if disk.f_bavail.saturating_mul(disk.f_frsize) < live {
+            return Err(StoreError::RocksDb(Failure {
+                kind: FailureKind::NoSpace,
+                cause: format!("no space to rewrite the blob files; {live} bytes must be free"),
+            }));
+        }
+        self.rewrite(Family::Values, key_range(0..u32::MAX), Rewrite::Blobs)
+    }
+
+    /// The live and the garbage bytes in blob files.
+    fn blob_bytes(&self) -> Result<(u64, u64), StoreError> {
+        let property = |name| self.0.inner.property(Family::Values, name);
+        let garbage = property("rocksdb.live-blob-file-garbage-size")?;
+        Ok((
+            property("rocksdb.live-blob-file-size")?.saturating_sub(garbage),
+            garbage,
+        ))
     }
 
     /// Disk usage by category.
@@ -102,18 +153,18 @@ impl RocksStore {
         let live = self.live_bytes(&[Family::Rows, Family::Values])?;
         let history = self.live_bytes(&[Family::Blocks, Family::Log])?;
         let mut total = 0;
-        let failed = |error: std::io::Error| StoreError::Directory(error.to_string());
-        for file in std::fs::read_dir(self.path()).map_err(failed)? {
-            // A file that goes meanwhile uses nothing.
-            total += file
-                .map_err(failed)?
-                .metadata()
-                .map_or(0, |data| if data.is_file() { data.len() } else { 0 });
+        for file in std::fs::read_dir(self.path()).map_err(StoreError::directory)? {
+            // Allocated blocks, as `du` counts them: RocksDB preallocates its logs. A file may be deleted meanwhile.
+            let metadata = file.map_err(StoreError::directory)?.metadata();
+            total += metadata.map_or(0, |metadata| metadata.blocks() * 512);
         }
+        // A compressing file system stores less than RocksDB wrote.
+        let live = live.min(total);
+        let history = history.min(total - live);
         Ok(DiskUse {
             live,
             history,
-            engine: total.saturating_sub(live + history),
+            engine: total - live - history,
         })
     }
 
@@ -142,22 +193,20 @@ impl RocksStore {
         Ok(stalls)
     }
 
+    /// RocksDB's estimate, which includes live blobs.
     fn live_bytes(&self, families: &[Family]) -> Result<u64, StoreError> {
-        let mut bytes = 0;
-        for family in families {
-            let property = |name: &str| -> Result<u64, StoreError> {
-                let handle = self.0.inner.family(*family);
-                Ok(self
-                    .0
+        families
+            .iter()
+            .map(|family| {
+                self.0
                     .inner
-                    .rocks()
-                    .property_int_value_cf(handle, name)?
-                    .unwrap_or(0))
-            };
-            bytes += property("rocksdb.estimate-live-data-size")?;
-            let blobs = property("rocksdb.live-blob-file-size")?;
-            bytes += blobs.saturating_sub(property("rocksdb.live-blob-file-garbage-size")?);
-        }
-        Ok(bytes)
+                    .property(*family, "rocksdb.estimate-live-data-size")
+            })
+            .sum()
     }
+}
+
+/// The keys of a range of database or row numbers.
+pub(super) fn key_range(numbers: Range<u32>) -> Range<Vec<u8>> {
+    numbers.start.to_be_bytes().to_vec()..numbers.end.to_be_bytes().to_vec()
 }

@@ -1,15 +1,15 @@
 //! Dropping databases: unlinked first, removed afterwards.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use crdt::{DatabaseId, DatabaseName};
+use crdt::{DatabaseId, DatabaseName, Durability};
 use kvdb_proto::format::layout::{self, Family};
 use kvdb_proto::limits::{DROP_PIECE_BYTES, DROP_PIECE_RECORDS, MAX_DROPPED_GENERATIONS};
-use rocksdb::{CompactOptions, WriteBatch};
+use rocksdb::{Range, WriteBatch};
 
 use super::catalog::{self, Numbers};
 use super::error::StoreError;
+use super::reclaim::Rewrite;
 use super::rocks::Inner;
 use super::{DatabaseRecord, RocksStore};
 
@@ -93,74 +93,116 @@ impl RocksStore {
         Ok(())
     }
 
-    /// Removes what is left of dropped databases, also of those dropped before a crash. Blocks the thread.
+    /// Frees the space of dropped databases and of rows that snapshots replaced, also from before a crash. Blocks the thread.
     ///
     /// # Errors
-    /// When the store cannot read or write; what is left is removed another time.
+    /// The store cannot be read or written. The next call removes the rest.
     pub fn remove_dropped(&self) -> Result<(), StoreError> {
-        // One at a time, so that nothing is removed twice.
         let _one = self.0.reclaiming.lock();
-        self.0.inner.staging_area().collect(&self.0.inner)?;
-        for numbers in catalog::remainders(&self.0.inner)? {
-            let mut large = Vec::new();
-            for family in FAMILIES {
-                if self.0.stopping.load(Ordering::Acquire) {
-                    return Ok(());
-                }
-                if self.remove(family, numbers)? {
-                    large.push(family);
-                }
-            }
-            for family in large {
-                if self.0.stopping.load(Ordering::Acquire) {
-                    return Ok(());
-                }
-                let range = layout::number_range(number_of(family, numbers));
-                let mut options = CompactOptions::default();
-                options.set_exclusive_manual_compaction(false);
-                let handle = self.0.inner.family(family);
-                self.0.inner.rocks().compact_range_cf_opt(
-                    handle,
-                    Some(range.start),
-                    Some(range.end),
-                    &options,
-                );
-            }
-            catalog::forget_remainder(&self.0.inner, numbers)?;
+        let inner = &self.0.inner;
+        let replaced = inner.staging_area().removable();
+        let dropped = catalog::remainders(inner)?;
+        if replaced.is_empty() && dropped.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        // Deleting files cannot be undone, so the writes that unlinked them must be durable.
+        inner.sync()?;
+        if !replaced.is_empty() {
+            // Only the manifest knows of the tables that the snapshot brought.
+            inner
+                .watermark()
+                .cover_manifest(self.path())
+                .map_err(StoreError::directory)?;
+        }
+        let mut large = false;
+        for rows in replaced {
+            for family in FAMILIES.into_iter().filter(|family| family.is_of_rows()) {
+                large |= self.remove(family, rows)?;
+            }
+            if self.is_stopping() {
+                return Ok(());
+            }
+            let mut batch = WriteBatch::default();
+            catalog::forget_row_number(inner, &mut batch, rows);
+            inner.write(batch, Durability::Buffered)?;
+            inner.staging_area().removed(rows);
+        }
+        for numbers in dropped {
+            for family in FAMILIES {
+                large |= self.remove(family, number_of(family, numbers))?;
+            }
+            if self.is_stopping() {
+                return Ok(());
+            }
+            catalog::forget_remainder(inner, numbers)?;
+        }
+        if large {
+            self.0.flush()?;
+        }
+        self.collect_blobs()
     }
 
-    /// Removes the records of a family: few small ones one by one, others by their range, whose files go first, and so those that
-    /// cannot be read. Tells whether they took so much that the files that held them are to be rewritten.
-    fn remove(&self, family: Family, numbers: Numbers) -> Result<bool, StoreError> {
-        let (handle, range) = (
-            self.0.inner.family(family),
-            layout::number_range(number_of(family, numbers)),
-        );
-        let (mut few, mut much, mut records, mut bytes) = (WriteBatch::default(), false, 0, 0);
-        let mut found = self.0.inner.scan(family, range.clone(), |key, value| {
-            Ok((key.to_vec(), value.len()))
-        });
-        let read = found.try_for_each(|record| {
-            let (key, value) = record.map_err(|_| ())?;
-            few.delete_cf(handle, &key);
-            (records, bytes) = (records + 1, bytes + key.len() + value);
-            much = records > DROP_PIECE_RECORDS || bytes > DROP_PIECE_BYTES;
-            if much { Err(()) } else { Ok(()) }
-        });
-        let mut batch = few;
-        if read.is_err() {
-            batch = WriteBatch::default();
-            // Nothing below these numbers is ever read again, so it does not matter what older files still hold.
-            self.0
-                .inner
+    /// Whether replaced rows are waiting for [`RocksStore::remove_dropped`]. Performs no I/O.
+    pub(crate) fn has_replaced_rows(&self) -> bool {
+        !self.0.inner.staging_area().removable().is_empty()
+    }
+
+    /// Removes a number's records from a family, and returns whether they were large.
+    fn remove(&self, family: Family, number: u32) -> Result<bool, StoreError> {
+        if self.is_stopping() {
+            return Ok(false);
+        }
+        let inner = &self.0.inner;
+        let handle = inner.family(family);
+        let range = layout::number_range(number);
+        let stored = inner
+            .rocks()
+            .get_approximate_sizes_cf(handle, &[Range::new(&range.start, &range.end)]);
+        let mut large = stored.iter().sum::<u64>() > DROP_PIECE_BYTES as u64;
+        let delete_tables = || {
+            inner
                 .rocks()
-                .delete_file_in_range_cf(handle, &range.start, &range.end)?;
+                .delete_file_in_range_cf(handle, &range.start, &range.end)
+        };
+        // Only a compaction counts blobs as garbage. Deleting the tables that refer to them would leak them.
+        if large && family != Family::Values {
+            delete_tables()?;
+        }
+        let mut batch = WriteBatch::default();
+        let mut bytes = 0;
+        let mut readable = true;
+        // Reads to the end, because a compaction that meets corruption stops all writes to the store.
+        for record in inner.scan(family, range.clone(), |key, value| {
+            Ok((key.to_vec(), value.len()))
+        }) {
+            if self.is_stopping() {
+                return Ok(false);
+            }
+            match record {
+                Ok(_) if large => {}
+                Ok((key, len)) => {
+                    bytes += key.len() + len;
+                    batch.delete_cf(handle, key);
+                    large = batch.len() > DROP_PIECE_RECORDS || bytes > DROP_PIECE_BYTES;
+                }
+                Err(_) => readable = false,
+            }
+        }
+        // Small ranges keep their point deletes, since every range tombstone slows later reads.
+        if large || !readable {
+            batch.clear();
             batch.delete_range_cf(handle, &range.start, &range.end);
         }
-        self.0.inner.write_synced(batch)?;
-        Ok(much)
+        if !batch.is_empty() {
+            inner.write(batch, Durability::Buffered)?;
+        }
+        if !readable {
+            delete_tables()?;
+        } else if large || family == Family::Values {
+            // A small table of deleted values can refer to large blobs.
+            self.rewrite(family, range, Rewrite::Tables)?;
+        }
+        Ok(large)
     }
 
     /// The generation that a name has next in this store; 0 if it was never dropped here.

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::OnceLock;
 
-use crdt::Order;
+use crdt::{Durability, Order};
 use kvdb_proto::format::layout::{Family, Malformed};
 use rocksdb::{
     ColumnFamily, DBRawIteratorWithThreadMode, DBWithThreadMode, ReadOptions, SingleThreaded,
@@ -12,6 +12,7 @@ use rocksdb::{
 
 use super::error::{Failure, FailureKind, Locate as _, StoreError};
 use super::staging::StagingArea;
+use super::watermark::WatermarkFile;
 
 /// All column families are opened at the start, so handles need no lock.
 pub(super) type Rocks = DBWithThreadMode<SingleThreaded>;
@@ -24,12 +25,17 @@ pub(super) struct Inner {
     read: ReadOptions,
     poison: OnceLock<Failure>,
     staging_area: StagingArea,
+    watermark: WatermarkFile,
+    /// The sequence number after recovery.
+    opened_at: u64,
 }
 
 impl Inner {
     pub(super) fn new(rocks: Rocks) -> Self {
         Self {
+            opened_at: rocks.latest_sequence_number(),
             rocks,
+            watermark: WatermarkFile::default(),
             read: ReadOptions::default(),
             poison: OnceLock::new(),
             staging_area: StagingArea::default(),
@@ -39,6 +45,23 @@ impl Inner {
     /// Rows that are being built.
     pub(super) fn staging_area(&self) -> &StagingArea {
         &self.staging_area
+    }
+
+    pub(super) fn watermark(&self) -> &WatermarkFile {
+        &self.watermark
+    }
+
+    /// Whether anything was written since the store was opened.
+    pub(super) fn was_written(&self) -> bool {
+        self.rocks.latest_sequence_number() != self.opened_at
+    }
+
+    /// An integer property of RocksDB.
+    pub(super) fn property(&self, family: Family, name: &str) -> Result<u64, StoreError> {
+        Ok(self
+            .rocks
+            .property_int_value_cf(self.family(family), name)?
+            .unwrap_or(0))
     }
 
     pub(super) fn rocks(&self) -> &Rocks {
@@ -151,18 +174,24 @@ impl Inner {
     pub(super) fn write(
         &self,
         batch: WriteBatch,
-        options: &WriteOptions,
+        durability: Durability,
     ) -> Result<(), StoreError> {
         self.check_poison()?;
+        let mut options = WriteOptions::default();
+        options.set_sync(durability == Durability::Sync);
+        // A lower bound for the batch's last sequence number. Reading it afterwards could include another thread's unsynced write.
+        let sequence = self.rocks.latest_sequence_number() + batch.len() as u64;
         self.rocks
-            .write_opt(batch, options)
-            .map_err(|error| self.fail(error))
+            .write_opt(batch, &options)
+            .map_err(|error| self.fail(error))?;
+        if durability == Durability::Sync {
+            self.watermark.advance(sequence);
+        }
+        Ok(())
     }
 
     pub(super) fn write_synced(&self, batch: WriteBatch) -> Result<(), StoreError> {
-        let mut options = WriteOptions::default();
-        options.set_sync(true);
-        self.write(batch, &options)
+        self.write(batch, Durability::Sync)
     }
 
     /// Brings all earlier writes to the disk.
@@ -174,7 +203,10 @@ impl Inner {
                 ..Failure::of(error)
             })
         };
-        self.rocks.flush_wal(true).map_err(failed)
+        let sequence = self.rocks.latest_sequence_number();
+        self.rocks.flush_wal(true).map_err(failed)?;
+        self.watermark.advance(sequence);
+        Ok(())
     }
 
     pub(super) fn poison(&self) -> Option<&Failure> {

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, Dot, Expiry, Key, Order, Projection, Row, Stamp, View as _};
+use crdt::{DatabaseId, Dot, Durability, Expiry, Key, Order, Projection, Row, Stamp, View as _};
 use kvdb_proto::format::layout::{self, Family};
-use rocksdb::{IteratorMode, WriteBatch, WriteOptions};
+use rocksdb::{IteratorMode, WriteBatch};
 
 use super::RocksStore;
 use super::error::StoreError;
@@ -145,7 +145,7 @@ impl RocksStore {
             Some(record) => batch.put_cf(self.0.inner.family(family), key, record),
             None => batch.delete_cf(self.0.inner.family(family), key),
         }
-        self.0.inner.write(batch, &WriteOptions::default())
+        self.0.inner.write(batch, Durability::Buffered)
     }
 }
 

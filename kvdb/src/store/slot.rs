@@ -59,7 +59,7 @@ impl StoreSlot {
     /// Lets go of the store once nobody reads.
     pub(crate) fn release(&self) {
         if let Some(store) = self.0.read().as_ref() {
-            store.stop_reclaiming();
+            store.shut_down();
         }
         drop(self.0.write().take());
     }

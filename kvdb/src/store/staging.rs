@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-use crdt::{Dot, Expiry, Key, LogEntry, Row, SnapshotWrite};
+use crdt::{Dot, Durability, Expiry, Key, LogEntry, Row, SnapshotWrite};
 use kvdb_proto::format::layout::{self, Family, Malformed, Writer};
 use kvdb_proto::limits::{BUILD_BATCH_BYTES, BUILD_FILE_BYTES};
 use parking_lot::Mutex;
-use rocksdb::{IngestExternalFileOptions, SstFileWriter, WriteBatch, WriteOptions};
+use rocksdb::{IngestExternalFileOptions, SstFileWriter, WriteBatch};
 
 use super::catalog::{self, Numbers, StoreId};
 use super::commit::Assembly;
@@ -65,7 +65,7 @@ impl Files {
         let writer = std::thread::Builder::new().name("kvdb-build".to_owned());
         let writer = writer
             .spawn(move || write_files(&directory, rows, &received))
-            .map_err(|_| StoreError::NothingBuilt)?;
+            .map_err(|error| StoreError::Thread(error.to_string()))?;
         Ok(Self {
             records: Some(records),
             writer: Some(writer),
@@ -89,7 +89,9 @@ impl Files {
     fn end(&mut self) -> Result<Vec<PathBuf>, StoreError> {
         drop(self.records.take());
         self.writer.take().map_or(Ok(Vec::new()), |writer| {
-            writer.join().unwrap_or(Err(NOTHING_BUILT))
+            writer
+                .join()
+                .unwrap_or_else(|_| Err(StoreError::Thread("it panicked".to_owned())))
         })
     }
 }
@@ -301,19 +303,34 @@ impl StagingArea {
         self.garbage.lock().push(numbers);
     }
 
-    /// Empties row numbers that nobody reads any more. Whoever reads one holds its `Arc`.
-    pub(super) fn collect(&self, inner: &Inner) -> Result<(), StoreError> {
-        let mut garbage = self.garbage.lock();
-        if garbage.is_empty() {
-            return Ok(());
+    /// Queues the rows that an earlier run was building or had replaced.
+    pub(super) fn recover(&self, inner: &Inner) -> Result<(), StoreError> {
+        for rows in catalog::unused_rows(inner) {
+            self.discard(Arc::new(Numbers {
+                number: 0,
+                rows: rows?,
+            }));
         }
-        let unread: Vec<Arc<Numbers>> = garbage
-            .extract_if(.., |numbers| Arc::strong_count(numbers) == 1)
-            .collect();
-        drop(garbage);
-        unread
-            .into_iter()
-            .try_for_each(|numbers| empty(inner, numbers.rows))
+        Ok(())
+    }
+
+    /// The discarded row numbers without readers. Every reader holds its `Arc`.
+    pub(super) fn removable(&self) -> Vec<u32> {
+        let garbage = self.garbage.lock();
+        let unread = garbage
+            .iter()
+            .filter(|numbers| Arc::strong_count(numbers) == 1);
+        unread.map(|numbers| numbers.rows).collect()
+    }
+
+    pub(super) fn removed(&self, rows: u32) {
+        self.garbage.lock().retain(|numbers| numbers.rows != rows);
+    }
+
+    /// Whether discarded rows remain, or rows are being built for the database with this number.
+    pub(super) fn has_copies(&self, number: Option<u32>) -> bool {
+        number.is_some_and(|number| self.built.lock().contains_key(&number))
+            || !self.garbage.lock().is_empty()
     }
 }
 
@@ -331,28 +348,6 @@ pub(super) fn remove_files(directory: &Path, start: &str) {
             let _ = std::fs::remove_file(path);
         }
     }
-}
-
-/// Start-up: no join is under way, so whatever was being built or left is removed.
-pub(super) fn clean(inner: &Inner) -> Result<(), StoreError> {
-    let numbers: Vec<u32> = catalog::unused_rows(inner).collect::<Result<_, _>>()?;
-    numbers.into_iter().try_for_each(|rows| empty(inner, rows))
-}
-
-/// Removes all rows of a number, and then the number from the catalogue.
-fn empty(inner: &Inner, rows: u32) -> Result<(), StoreError> {
-    let range = layout::number_range(rows);
-    let mut batch = WriteBatch::default();
-    for family in [Family::Rows, Family::Values, Family::Expiries] {
-        let family = inner.family(family);
-        // Whole files go at once; nobody reads these rows, by a snapshot neither.
-        inner
-            .rocks()
-            .delete_file_in_range_cf(family, &range.start, &range.end)?;
-        batch.delete_range_cf(family, &range.start, &range.end);
-    }
-    catalog::forget_row_number(inner, &mut batch, rows);
-    inner.write(batch, &WriteOptions::default())
 }
 
 /// Values on their way to rows that are being built, in batches of bounded size.
@@ -415,7 +410,7 @@ impl Apart<'_> {
         if batch.is_empty() {
             Ok(())
         } else {
-            self.inner.write(batch, &WriteOptions::default())
+            self.inner.write(batch, Durability::Buffered)
         }
     }
 }

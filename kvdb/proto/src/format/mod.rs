@@ -13,3 +13,4 @@ pub mod peer_addresses;
 pub mod peer_progress;
 pub mod shard_index;
 pub mod wal;
+pub mod watermark;

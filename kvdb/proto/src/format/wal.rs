@@ -1,15 +1,13 @@
-//! Checks the write-ahead log before RocksDB opens it.
+//! Scans RocksDB's write-ahead logs and manifest to find out which writes can be recovered.
 //!
 //! No RocksDB recovery mode separates torn writes from lost commits. The tolerant mode treats a corrupt length in the last
-//! 32 KiB as the end of the log, silently drops the intact records after it and continues with the next log; yet it rejects
-//! an unacknowledged final record torn by a power failure. This module treats corruption as a torn write only if no intact
-//! record follows it. Intact records after corruption were committed.
+//! 32 KiB as the end of a log and continues with the next log; yet it rejects a final record torn by a power failure.
 //!
-//! A log consists of 32 KiB blocks of records: masked CRC-32C (u32 le) of the rest, length (u16 le), kind, data. Long data
-//! spans records in several blocks.
+//! Both files consist of 32 KiB blocks of fragments: masked CRC-32C (u32 le) of the rest, length (u16 le), kind, data. A long
+//! record spans several fragments. A log record is a write batch, which starts with its sequence number (u64 le) and its
+//! number of writes (u32 le). A manifest record is a list of tagged fields.
 
 use std::io::{self, Read};
-use std::path::Path;
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
@@ -19,100 +17,186 @@ const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 /// Kinds that say how the log is written and hold no data.
 const META_KINDS: [u8; 3] = [9, 10, 130];
-/// A batch without any write; RocksDB begins a log with one.
-const EMPTY_BATCH_BYTES: usize = 12;
+/// The leading bytes of a record that are decoded.
+const HEAD_BYTES: usize = 256;
 
-/// The condition of all logs together.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LogCondition {
-    /// Every record is whole.
-    Whole,
-    /// The last write is there in part only.
-    Torn,
-    /// There are whole writes after damaged ones.
-    Damaged(String),
+/// What RocksDB's manifest says about the writes that are in tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Flushed {
+    /// The highest sequence number in any table.
+    pub sequence: u64,
+    /// Logs below this number are obsolete.
+    pub first_log: u64,
+    /// Logs below this number were synced for a flush.
+    pub first_unsynced_log: u64,
+    /// The length of the manifest's intact records.
+    pub manifest_bytes: u64,
 }
 
-/// Checks a store's logs, given oldest first as path and contents.
-pub fn condition<P: AsRef<Path>, R: Read>(
-    logs: impl Iterator<Item = io::Result<(P, R)>>,
-) -> io::Result<LogCondition> {
-    let mut check = Check::default();
-    for log in logs {
-        let (path, contents) = log?;
-        if let Some(damage) = check.log(path.as_ref(), contents)? {
-            return Ok(LogCondition::Damaged(damage));
-        }
+impl Flushed {
+    pub fn read(manifest: impl Read) -> io::Result<Self> {
+        let mut flushed = Self::default();
+        let mut intact = true;
+        scan(manifest, |item| match item {
+            Item::Record { head, end } if intact => {
+                flushed.manifest_bytes = end;
+                flushed.apply(head);
+            }
+            _ => intact = false,
+        })?;
+        Ok(flushed)
     }
-    Ok(if check.damage.is_some() {
-        LogCondition::Torn
-    } else {
-        LogCondition::Whole
-    })
-}
 
-/// Where the first damage was found; kept from log to log.
-#[derive(Debug, Default)]
-struct Check {
-    damage: Option<String>,
-}
-
-impl Check {
-    /// Reads one log; tells of the damage once something whole comes after it.
-    fn log(&mut self, path: &Path, mut log: impl Read) -> io::Result<Option<String>> {
-        let mut block = Vec::with_capacity(BLOCK_BYTES);
-        let mut read = 0;
-        // Whether a long write has begun and not ended.
-        let mut open = false;
+    /// Reads the fields that `VersionEdit::EncodeTo` writes before the lists of files.
+    fn apply(&mut self, mut edit: &[u8]) -> Option<()> {
         loop {
-            block.clear();
-            log.by_ref()
-                .take(BLOCK_BYTES as u64)
-                .read_to_end(&mut block)?;
-            let mut rest = block.as_slice();
-            while rest.len() >= HEADER_BYTES {
-                let at = read + block.len() - rest.len();
-                if let Some((kind, len)) = record(rest) {
-                    if open != matches!(kind, MIDDLE | LAST) && !META_KINDS.contains(&kind) {
-                        self.found(path, at);
-                    }
-                    let data = (FULL..=LAST).contains(&kind) && len > EMPTY_BATCH_BYTES;
-                    if let Some(damage) = self.damage.take_if(|_| data) {
-                        return Ok(Some(damage));
-                    }
-                    open = matches!(kind, FIRST | MIDDLE);
-                    rest = rest.get(HEADER_BYTES + len..).unwrap_or_default();
-                } else {
-                    self.found(path, at);
-                    open = false;
-                    // A damaged length leads nowhere: look for the next record at every byte.
-                    rest = rest.get(1..).unwrap_or_default();
-                }
-            }
-            read += block.len();
-            if block.len() < BLOCK_BYTES {
-                // What is left of a full block is padding; here it is the beginning of a header.
-                if open || !rest.is_empty() {
-                    self.found(path, read);
-                }
-                return Ok(None);
+            match (varint(&mut edit)?, varint(&mut edit)?) {
+                (2, log) => self.first_unsynced_log = self.first_unsynced_log.max(log),
+                (4, sequence) => self.sequence = self.sequence.max(sequence),
+                (10, log) => self.first_log = self.first_log.max(log),
+                // The comparator and the database id.
+                (1 | 8193, len) => edit = edit.get(usize::try_from(len).ok()?..)?,
+                // The next file, previous log and highest column family.
+                (3 | 9 | 203, _) => {}
+                _ => return None,
             }
         }
     }
+}
 
-    fn found(&mut self, path: &Path, at: usize) {
-        self.damage.get_or_insert_with(|| {
-            let name = path.file_name().unwrap_or_default();
-            format!(
-                "in {} at byte {at} a damaged record stands before whole ones",
-                name.display()
-            )
-        });
+fn varint(bytes: &mut &[u8]) -> Option<u64> {
+    let mut value = 0;
+    for shift in (0..64).step_by(7) {
+        let byte = *bytes.split_off_first()?;
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+/// The first corrupt or missing record in the logs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Gap {
+    pub log: u64,
+    /// The end of the last intact record before it.
+    pub offset: u64,
+    /// Intact writes follow, which must not be replayed.
+    pub followed: bool,
+    /// The sequence numbers skip, although no record is corrupt.
+    pub missing: bool,
+}
+
+/// The outcome of replaying the logs up to their first gap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Replay {
+    /// The highest sequence number recovered. Starts at [`Flushed::sequence`].
+    pub sequence: u64,
+    pub gap: Option<Gap>,
+}
+
+impl Replay {
+    /// Continues with the next log.
+    pub fn read(&mut self, log: u64, contents: impl Read) -> io::Result<()> {
+        let mut here = Gap {
+            log,
+            offset: 0,
+            followed: false,
+            missing: false,
+        };
+        scan(contents, |item| {
+            let Item::Record { head, end } = item else {
+                self.gap.get_or_insert(here);
+                return;
+            };
+            match (batch(head), &mut self.gap) {
+                // RocksDB starts a log with an empty batch after a recovery.
+                (None | Some((_, 0)), _) => {}
+                (_, Some(gap)) => gap.followed = true,
+                // Ingested tables also take sequence numbers, but the manifest has those.
+                (Some((first, _)), None) if first.saturating_sub(1) > self.sequence => {
+                    self.gap = Some(Gap {
+                        followed: true,
+                        missing: true,
+                        ..here
+                    });
+                }
+                (Some((first, count)), None) => {
+                    self.sequence = self.sequence.max(first.saturating_add(count - 1));
+                }
+            }
+            here.offset = end;
+        })
     }
 }
 
-/// The kind and length of the whole record at the front of the bytes.
-fn record(bytes: &[u8]) -> Option<(u8, usize)> {
+/// A batch's first sequence number and its number of writes.
+fn batch(head: &[u8]) -> Option<(u64, u64)> {
+    let (first, rest) = head.split_first_chunk()?;
+    Some((
+        u64::from_le_bytes(*first),
+        u32::from_le_bytes(*rest.first_chunk()?).into(),
+    ))
+}
+
+enum Item<'a> {
+    Record { head: &'a [u8], end: u64 },
+    Corrupt,
+}
+
+/// Reports each complete record, and the corruption between them.
+fn scan(mut file: impl Read, mut report: impl FnMut(Item<'_>)) -> io::Result<()> {
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    let mut head = Vec::with_capacity(HEAD_BYTES);
+    let mut read = 0;
+    let mut in_record = false;
+    loop {
+        block.clear();
+        read += file
+            .by_ref()
+            .take(BLOCK_BYTES as u64)
+            .read_to_end(&mut block)? as u64;
+        let mut rest = block.as_slice();
+        while rest.len() >= HEADER_BYTES {
+            let Some((kind, data)) = fragment(rest) else {
+                report(Item::Corrupt);
+                in_record = false;
+                // The length may be corrupt, so the next fragment could start at any byte.
+                rest = rest.get(1..).unwrap_or_default();
+                continue;
+            };
+            rest = rest.get(HEADER_BYTES + data.len()..).unwrap_or_default();
+            if META_KINDS.contains(&kind) {
+                continue;
+            }
+            if in_record != matches!(kind, MIDDLE | LAST) {
+                report(Item::Corrupt);
+            }
+            if matches!(kind, FULL | FIRST) {
+                head.clear();
+                in_record = true;
+            }
+            head.extend_from_slice(data.get(..HEAD_BYTES - head.len()).unwrap_or(data));
+            if matches!(kind, FULL | LAST) && std::mem::take(&mut in_record) {
+                report(Item::Record {
+                    head: &head,
+                    end: read - rest.len() as u64,
+                });
+            }
+        }
+        if block.len() < BLOCK_BYTES {
+            // The rest of a full block is padding; here it is the start of a header.
+            if in_record || !rest.is_empty() {
+                report(Item::Corrupt);
+            }
+            return Ok(());
+        }
+    }
+}
+
+/// The kind and data of the intact fragment at the start of the bytes.
+fn fragment(bytes: &[u8]) -> Option<(u8, &[u8])> {
     let (crc, rest) = bytes.split_first_chunk::<4>()?;
     let (&[low, high], [kind, ..]) = rest.split_first_chunk::<2>()? else {
         return None;
@@ -122,80 +206,92 @@ fn record(bytes: &[u8]) -> Option<(u8, usize)> {
         return None;
     }
     let summed = bytes.get(6..HEADER_BYTES + len)?;
-    (unmask(u32::from_le_bytes(*crc)) == crc32c::crc32c(summed)).then_some((*kind, len))
+    (unmask(u32::from_le_bytes(*crc)) == crc32c::crc32c(summed))
+        .then_some((*kind, summed.get(1..)?))
 }
 
-/// Stored sums are rotated and shifted, so that a sum over data with sums in them stays good.
 fn unmask(masked: u32) -> u32 {
     masked.wrapping_sub(0xa282_ead8).rotate_left(15)
 }
 
-/// Any bytes are judged. Of a log with writes of such lengths every beginning was written by somebody who was stopped, and a
-/// damaged write before the last one is told of.
+/// Scans arbitrary bytes. Short inputs also describe a valid log, in which truncation must read as a torn write and earlier
+/// corruption must not.
 #[cfg(any(test, feature = "fuzzing"))]
-#[expect(clippy::indexing_slicing, reason = "of tests")]
+#[expect(clippy::indexing_slicing, reason = "test support")]
 pub fn judge_any(data: &[u8]) {
-    let judge = |log: &[u8]| {
-        let mut check = Check::default();
-        let damaged = check
-            .log(Path::new("8.log"), log)
-            .is_ok_and(|damage| damage.is_some());
-        (damaged, check.damage.is_some())
-    };
-    judge(data);
-    // Longer data are something else, and this takes a while.
+    let followed = |log: &[u8]| replay(0, &[log]).gap.map(|gap| gap.followed);
+    followed(data);
+    assert!(Flushed::read(data).is_ok());
+    Flushed::default().apply(data);
     let Some((&[at, high, low, xor], lens)) =
         data.split_first_chunk().filter(|(_, lens)| lens.len() <= 8)
     else {
         return;
     };
-    let (mut log, mut starts) = (Vec::new(), Vec::new());
-    for len in lens.chunks_exact(2) {
-        // A write of one op has so many bytes at least.
-        let mut left = 25
-            + len
-                .iter()
-                .fold(0, |len, byte| (len << 8) + usize::from(*byte));
-        // Of a part that ends the write, and of one that does not.
-        let mut kinds = [FULL, FIRST];
-        while left > 0 {
-            let room = BLOCK_BYTES - log.len() % BLOCK_BYTES;
-            if room < HEADER_BYTES {
-                log.resize(log.len() + room, 0);
-                continue;
-            }
-            if kinds == [FULL, FIRST] {
-                starts.push(log.len());
-            }
-            let part = left.min(room - HEADER_BYTES);
-            left -= part;
-            log.extend(written(kinds[usize::from(left > 0)], &vec![0; part]));
-            kinds = [LAST, MIDDLE];
-        }
-    }
-    assert_eq!(judge(&log), (false, false), "a whole log");
+    let lens = lens
+        .as_chunks()
+        .0
+        .iter()
+        .map(|len| usize::from(u16::from_be_bytes(*len)));
+    let (mut log, starts) = write_log(1, lens);
+    assert_eq!(followed(&log), None);
     let cut = (usize::from(u16::from_be_bytes([high, low])) * log.len()) >> 16;
-    assert!(!judge(&log[..cut]).0, "cut at {cut}");
+    assert_ne!(followed(&log[..cut]), Some(true), "cut at {cut}");
     if let Some((_, before @ [_, ..])) = starts.split_last() {
         let at = before[usize::from(at) / 7 % before.len()] + usize::from(at) % 7;
         log[at] ^= xor.max(1);
-        assert!(judge(&log).0, "damaged at {at}");
+        assert_eq!(followed(&log), Some(true), "corrupt at {at}");
     }
 }
 
-/// A record as RocksDB writes it.
 #[cfg(any(test, feature = "fuzzing"))]
-#[expect(clippy::unwrap_used, reason = "of tests")]
-fn written(kind: u8, data: &[u8]) -> Vec<u8> {
-    let summed = [&[kind], data].concat();
-    let mask = |crc: u32| crc.rotate_right(15).wrapping_add(0xa282_ead8);
-    let len = u16::try_from(data.len()).unwrap().to_le_bytes();
-    [
-        &mask(crc32c::crc32c(&summed)).to_le_bytes()[..],
-        &len,
-        &summed,
-    ]
-    .concat()
+fn replay(sequence: u64, logs: &[&[u8]]) -> Replay {
+    let mut replay = Replay {
+        sequence,
+        gap: None,
+    };
+    for (number, log) in (0..).zip(logs) {
+        assert!(replay.read(number, *log).is_ok());
+    }
+    replay
+}
+
+/// A log of one-write batches with these payload lengths, and the offset of each.
+#[cfg(any(test, feature = "fuzzing"))]
+fn write_log(first: u64, lens: impl IntoIterator<Item = usize>) -> (Vec<u8>, Vec<usize>) {
+    let mut log = Vec::new();
+    let mut starts = Vec::new();
+    for (sequence, len) in (first..).zip(lens) {
+        let batch = [&sequence.to_le_bytes()[..], &[1, 0, 0, 0], &vec![7; len]].concat();
+        let mut rest = batch.as_slice();
+        while !rest.is_empty() {
+            let free = BLOCK_BYTES - log.len() % BLOCK_BYTES;
+            if free < HEADER_BYTES {
+                log.resize(log.len() + free, 0);
+                continue;
+            }
+            let is_first = starts.len() as u64 == sequence - first;
+            starts.extend(is_first.then_some(log.len()));
+            let data;
+            (data, rest) = rest.split_at(rest.len().min(free - HEADER_BYTES));
+            let kind = match (is_first, rest.is_empty()) {
+                (true, true) => FULL,
+                (true, false) => FIRST,
+                (false, false) => MIDDLE,
+                (false, true) => LAST,
+            };
+            let summed = [&[kind], data].concat();
+            log.extend(
+                crc32c::crc32c(&summed)
+                    .rotate_right(15)
+                    .wrapping_add(0xa282_ead8)
+                    .to_le_bytes(),
+            );
+            log.extend(data.len().to_le_bytes().iter().take(2));
+            log.extend(summed);
+        }
+    }
+    (log, starts)
 }
 
 #[cfg(test)]
@@ -203,103 +299,82 @@ mod tests {
     use super::*;
     use crate::corpus::corpus;
 
-    fn judge(logs: &[Vec<u8>]) -> LogCondition {
-        condition(
-            logs.iter()
-                .zip(8..)
-                .map(|(log, number)| Ok((format!("{number}.log"), log.as_slice()))),
-        )
-        .unwrap()
-    }
-
-    fn damaged(condition: &LogCondition) -> bool {
-        matches!(condition, LogCondition::Damaged(_))
+    fn outcome(logs: &[&[u8]]) -> (u64, Option<bool>) {
+        let replay = replay(0, logs);
+        (replay.sequence, replay.gap.map(|gap| gap.followed))
     }
 
     #[test]
-    fn logs_from_fuzzing_are_judged() {
+    fn fuzz_corpus_passes() {
         for data in corpus("file") {
             judge_any(&data);
         }
     }
 
     #[test]
-    fn whole_logs_are_whole() {
-        let full = written(FULL, &[1; 100]);
-        assert_eq!(judge(&[]), LogCondition::Whole);
-        assert_eq!(
-            judge(&[vec![], full.repeat(3), written(9, &[0; 4])]),
-            LogCondition::Whole
-        );
-        let rest = BLOCK_BYTES - HEADER_BYTES - 3;
-        let long = [
-            written(FIRST, &vec![2; rest]),
-            vec![0; 3],
-            written(LAST, &[2; 50]),
-            full,
-        ]
-        .concat();
-        assert_eq!(judge(&[long]), LogCondition::Whole);
+    fn batch_header_may_span_blocks() {
+        for len in BLOCK_BYTES - 45..BLOCK_BYTES {
+            assert_eq!(
+                outcome(&[&[], &write_log(1, [len, 70_000, 9]).0]),
+                (3, None)
+            );
+        }
     }
 
     #[test]
-    fn a_write_that_never_ended_is_torn() {
-        let full = written(FULL, &[1; 100]);
-        let two = full.repeat(2);
-        for len in full.len() + 1..two.len() {
-            assert_eq!(judge(&[two[..len].to_vec()]), LogCondition::Torn, "{len}");
-        }
-        for at in full.len()..two.len() {
-            let mut wrong = two.clone();
-            wrong[at] ^= 0x11;
-            assert_eq!(judge(&[wrong]), LogCondition::Torn, "{at}");
-        }
-        assert_eq!(
-            judge(&[[full.clone(), vec![0; 70_000]].concat()]),
-            LogCondition::Torn
-        );
-        assert_eq!(
-            judge(&[[full.clone(), written(FIRST, &[1; 100])].concat()]),
-            LogCondition::Torn
-        );
-        // What RocksDB writes into a new log before anybody else does.
-        let fresh = written(FULL, &[0; EMPTY_BATCH_BYTES]);
-        assert_eq!(
-            judge(&[two[..two.len() - 1].to_vec(), fresh]),
-            LogCondition::Torn
-        );
-    }
-
-    #[test]
-    fn whole_data_after_damage_were_committed() {
-        let full = written(FULL, &[1; 100]);
-        let two = full.repeat(2);
-        for at in 0..full.len() {
+    fn only_corruption_before_the_last_write_is_followed() {
+        let (log, starts) = write_log(1, [100, 100]);
+        for at in 0..log.len() {
+            let expected = if at < starts[1] {
+                (0, Some(true))
+            } else {
+                (1, Some(false))
+            };
             for bit in 0..8 {
-                let mut wrong = two.clone();
-                wrong[at] ^= 1 << bit;
-                let condition = judge(&[wrong]);
-                assert!(damaged(&condition), "{at} {condition:?}");
+                let mut corrupt = log.clone();
+                corrupt[at] ^= 1 << bit;
+                assert_eq!(outcome(&[&corrupt]), expected, "{at}");
             }
         }
-        assert!(damaged(&judge(&[full[..50].to_vec(), full.clone()])));
-        assert!(damaged(&judge(&[written(FIRST, &[1; 100]), full.clone()])));
-        assert!(damaged(&judge(&[[
-            written(FIRST, &[1; 100]),
-            full.clone()
-        ]
-        .concat()])));
-        let far = [
-            full.clone(),
-            vec![0xff; 2 * BLOCK_BYTES - full.len()],
-            full.clone(),
-        ]
-        .concat();
+        for len in starts[1] + 1..log.len() {
+            assert_eq!(outcome(&[&log[..len]]), (1, Some(false)));
+            assert_eq!(
+                outcome(&[&log[..len], &write_log(3, [9]).0]),
+                (1, Some(true))
+            );
+        }
         assert_eq!(
-            judge(&[far]),
-            LogCondition::Damaged(
-                "in 8.log at byte 107 a damaged record stands before whole ones".to_owned()
-            )
+            outcome(&[&[log, vec![0; 70_000]].concat()]),
+            (2, Some(false))
+        );
+    }
+
+    #[test]
+    fn fragments_of_a_torn_write_are_not_later_writes() {
+        let (log, _) = write_log(1, [100, 100_000]);
+        for page in 1..log.len() / 4096 {
+            let mut torn = log.clone();
+            torn[page * 4096..][..4096].fill(0);
+            assert_eq!(outcome(&[&torn]), (1, Some(false)), "{page}");
+        }
+    }
+
+    #[test]
+    fn skipped_sequence_numbers_must_be_in_tables() {
+        let logs: [&[u8]; 2] = [&write_log(1, [9, 9]).0, &write_log(5, [9]).0];
+        let gap = Gap {
+            log: 1,
+            offset: 0,
+            followed: true,
+            missing: true,
+        };
+        assert_eq!(replay(3, &logs).gap, Some(gap));
+        assert_eq!(
+            replay(4, &logs),
+            Replay {
+                sequence: 5,
+                gap: None
+            }
         );
     }
 }

@@ -249,6 +249,9 @@ impl View {
     fn open(shard: &Shard) -> Result<Self, BackupError> {
         let path = shard.directory.join(CHECKPOINT);
         remove_checkpoint(&path).map_err(failed(&path))?;
+        // The links would otherwise expose the files of a private store.
+        crate::fs::create_private_dir(&path).map_err(failed(&path))?;
+        let path = path.join("store");
         let mut view = Self {
             path: path.clone(),
             files: Vec::new(),
@@ -280,7 +283,7 @@ impl View {
 impl Drop for View {
     fn drop(&mut self) {
         // The next backup, or the next start, removes it if this does not.
-        let _ = remove_checkpoint(&self.path);
+        let _ = self.path.parent().map(remove_checkpoint);
     }
 }
 

@@ -85,7 +85,7 @@ pub fn restore(
     let mut bytes = 0;
     for (shard, directory) in manifest.shards.iter().zip(directories) {
         let store = store_path(directory);
-        fs::create_dir_all(&store).map_err(failed(&store))?;
+        crate::fs::create_private_dir(&store).map_err(failed(&store))?;
         for file in &shard.files {
             let mut each = |piece| {
                 bytes += piece;

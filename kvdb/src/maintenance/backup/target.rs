@@ -10,7 +10,7 @@ use kvdb_proto::limits::{BACKUP_PIECE_BYTES, BACKUP_TAIL_BYTES};
 use sha2::{Digest as _, Sha256};
 
 use super::BackupError;
-use crate::fs::write_synced;
+use crate::fs::{create_private_dir, write_synced};
 
 const FORMAT_FILE: &str = "kvdb-backup";
 const LOCK_FILE: &str = "lock";
@@ -55,7 +55,7 @@ pub(super) fn is_empty(directory: &Path, ignored: &[&str]) -> io::Result<bool> {
 impl Target {
     /// Opens a directory to be written to; one that is empty, or not there, becomes one of backups.
     pub(super) fn create(path: &Path) -> Result<Self, BackupError> {
-        make_private(path).map_err(failed(path))?;
+        create_private_dir(path).map_err(failed(path))?;
         let format = path.join(FORMAT_FILE);
         if !format.exists() {
             // A draft of the format file is what a kill at the first moment leaves.
@@ -90,7 +90,7 @@ impl Target {
         }
         for part in [OBJECTS, BACKUPS] {
             let part = path.join(part);
-            make_private(&part).map_err(failed(&part))?;
+            create_private_dir(&part).map_err(failed(&part))?;
         }
         sync_directory(path)?;
         Ok(target)
@@ -279,12 +279,4 @@ fn sync_directory(path: &Path) -> Result<(), BackupError> {
     File::open(path)
         .and_then(|directory| directory.sync_all())
         .map_err(failed(path))
-}
-
-fn make_private(path: &Path) -> io::Result<()> {
-    let mut builder = fs::DirBuilder::new();
-    builder.recursive(true);
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.create(path)
 }

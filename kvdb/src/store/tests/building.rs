@@ -26,6 +26,24 @@ impl Fixture {
         )
     }
 
+    /// Replaces all rows by one of them, as a snapshot would.
+    pub(super) fn replace_rows(&mut self, kept: &str) {
+        let revision = self
+            .store
+            .meta(&self.writer.replica.database())
+            .unwrap()
+            .revision
+            + 1;
+        let rows = vec![self.row(kept)];
+        self.build(vec![
+            SnapshotWrite::Build,
+            SnapshotWrite::Append(rows),
+            SnapshotWrite::Seal,
+            SnapshotWrite::Switch { revision },
+        ])
+        .unwrap();
+    }
+
     fn files_being_built(&self) -> usize {
         let files = fs::read_dir(self.dir.path())
             .unwrap()

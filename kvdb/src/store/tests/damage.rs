@@ -4,52 +4,30 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crdt::{DatabaseId, Store as _, View as _};
-use kvdb_proto::format::wal::LogCondition;
 use tempfile::TempDir;
 
-use super::{Fixture, Writer, key, open};
-use crate::store::wal::condition;
+use super::{Fixture, Writer, copy, key, open};
 use crate::store::{RocksStore, StoreOpenError, StoreOptions};
 
-/// A closed store whose last log holds `puts` puts.
+/// A killed store whose log holds `puts` puts, all but the last one synced.
 fn crashed(puts: u32) -> (TempDir, DatabaseId) {
     let mut fixture = Fixture::new();
     for n in 0..puts {
+        if n + 1 == puts {
+            fixture.sync();
+        }
         fixture.put(&format!("/{n:04}"), b"value");
     }
-    fixture.close()
+    (fixture.killed(), fixture.writer.replica.database())
 }
 
-fn last_log(path: &Path) -> PathBuf {
+pub(super) fn last_log(path: &Path) -> PathBuf {
     let logs = fs::read_dir(path)
         .unwrap()
         .map(|entry| entry.unwrap().path());
     logs.filter(|path| path.extension().is_some_and(|ending| ending == "log"))
         .max()
         .unwrap()
-}
-
-fn copy(from: &Path) -> TempDir {
-    let to = TempDir::new().unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        fs::copy(entry.path(), to.path().join(entry.file_name())).unwrap();
-    }
-    to
-}
-
-#[test]
-fn real_logs_are_whole() {
-    let mut fixture = Fixture::new();
-    assert_eq!(condition(fixture.dir.path()).unwrap(), LogCondition::Whole);
-    for len in (0..100_000).step_by(7_777) {
-        fixture.put("/v", &vec![3; len]);
-    }
-    assert_eq!(condition(fixture.dir.path()).unwrap(), LogCondition::Whole);
-    let (dir, _) = fixture.close();
-    for _ in 0..2 {
-        let _store = open(dir.path());
-        assert_eq!(condition(dir.path()).unwrap(), LogCondition::Whole);
-    }
 }
 
 #[test]
@@ -66,7 +44,7 @@ fn a_log_cut_short_loses_its_last_write_only() {
             .set_len(len - cut)
             .unwrap();
         lacks_the_last(&dir, id);
-        assert_eq!(condition(dir.path()).unwrap(), LogCondition::Whole);
+        lacks_the_last(&dir, id);
     }
 }
 
@@ -85,7 +63,7 @@ fn a_last_write_with_wrong_bytes_is_dropped() {
 }
 
 /// Opens a store that is refused, by the number that the refusal names.
-fn accept(path: &Path) -> (RocksStore, StoreOptions) {
+pub(super) fn accept(path: &Path) -> (RocksStore, StoreOptions) {
     let error = RocksStore::open(path, &StoreOptions::default()).unwrap_err();
     let StoreOpenError::DamagedLog { number, .. } = error else {
         panic!("{error}")
@@ -169,24 +147,61 @@ fn what_comes_after_accepted_damage_is_not_read() {
 #[test]
 fn s07_a_loss_is_accepted_once_and_a_later_damage_is_refused_again() {
     let (dir, _) = crashed(40);
-    let damage = || {
+    let damage = |dir: &TempDir| {
         let log = last_log(dir.path());
         let mut bytes = fs::read(&log).unwrap();
         let at = bytes.len() / 2;
         bytes[at] ^= 1;
         fs::write(&log, bytes).unwrap();
     };
-    damage();
+    damage(&dir);
     let (mut store, options) = accept(dir.path());
     let mut writer = Writer::new(&store, "demo");
     for n in 0..40 {
         writer.put(&mut store, &format!("/later/{n}"), b"value");
     }
-    drop(store);
-    damage();
+    store.0.inner.sync().unwrap();
+    store.0.inner.rocks().cancel_all_background_work(true);
+    let dir = copy(dir.path());
+    damage(&dir);
     let refused = RocksStore::open(dir.path(), &options).unwrap_err();
     assert!(
         matches!(refused, StoreOpenError::DamagedLog { .. }),
         "{refused}"
     );
+}
+
+#[test]
+fn unsynced_pages_may_reach_the_disk_in_any_order() {
+    let mut fixture = Fixture::new();
+    fixture.put("/synced", b"1");
+    fixture.sync();
+    fixture.put("/torn", &vec![1; 60_000]);
+    let without_watermark = fixture.killed();
+    fs::remove_file(without_watermark.path().join("kvdb.synced")).unwrap();
+    fixture.put("/buffered", b"1");
+    for image in [without_watermark, fixture.killed()] {
+        for page in [1, 8, 20] {
+            let dir = copy(image.path());
+            let log = last_log(dir.path());
+            let mut bytes = fs::read(&log).unwrap();
+            bytes[page * 4096..][..4096].fill(0);
+            fs::write(log, bytes).unwrap();
+            let store = open(dir.path());
+            let verified = store.verify(&fixture.writer.replica.database()).unwrap();
+            assert!(verified.is_sound() && verified.keys == 1, "{verified:?}");
+            assert_eq!(store.id(), fixture.store.id());
+        }
+    }
+}
+
+#[test]
+fn corruption_before_intact_writes_is_refused_without_a_watermark() {
+    let (dir, _) = crashed(20);
+    fs::remove_file(dir.path().join("kvdb.synced")).unwrap();
+    let log = last_log(dir.path());
+    let mut bytes = fs::read(&log).unwrap();
+    bytes[2_000] ^= 1;
+    fs::write(log, bytes).unwrap();
+    assert!(accept(dir.path()).0.accepted_loss().is_some());
 }

@@ -3,12 +3,16 @@
 mod building;
 mod contract;
 mod damage;
+mod lost_files;
 mod migrate;
 mod open;
 mod reads;
 mod removal;
+mod space;
 mod verify;
 
+use std::collections::BTreeMap;
+use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -30,6 +34,36 @@ pub(super) fn name(text: &str) -> DatabaseName {
 
 pub(super) fn open(path: &Path) -> RocksStore {
     RocksStore::open(path, &StoreOptions::default()).unwrap()
+}
+
+/// Every file with its bytes.
+pub(super) fn files(path: &Path) -> BTreeMap<String, Vec<u8>> {
+    let entries = fs::read_dir(path).unwrap().map(Result::unwrap);
+    // RocksDB may be deleting an obsolete file.
+    entries
+        .filter_map(|entry| {
+            Some((
+                entry.file_name().into_string().unwrap(),
+                fs::read(entry.path()).ok()?,
+            ))
+        })
+        .collect()
+}
+
+pub(super) fn copy(from: &Path) -> TempDir {
+    let to = TempDir::new().unwrap();
+    for (name, bytes) in files(from) {
+        fs::write(to.path().join(name), bytes).unwrap();
+    }
+    to
+}
+
+/// Incompressible bytes.
+pub(super) fn noise(seed: u64, len: usize) -> Vec<u8> {
+    use rand::{Rng as _, SeedableRng as _};
+    let mut bytes = vec![0; len];
+    rand::rngs::SmallRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    bytes
 }
 
 /// A directory with a store and one replica that writes to it.
@@ -55,6 +89,19 @@ impl Fixture {
         self.writer
             .write(&mut self.store, at, Change::Tombstone, None)
             .unwrap();
+    }
+
+    pub(super) fn sync(&self) {
+        self.store.0.inner.sync().unwrap();
+    }
+
+    /// The files that killing the process would leave.
+    pub(super) fn killed(&self) -> TempDir {
+        let rocks = self.store.0.inner.rocks();
+        rocks
+            .wait_for_compact(&rocksdb::WaitForCompactOptions::default())
+            .unwrap();
+        copy(self.dir.path())
     }
 
     /// Closes the store and gives its directory back.

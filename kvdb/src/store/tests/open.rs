@@ -1,30 +1,16 @@
 //! Opening, locks, formats, the catalogue.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use crdt::{DatabaseId, Store as _, View as _};
 use tempfile::TempDir;
 
-use super::{Fixture, key, name, open};
+use super::{Fixture, files, key, name, open};
 use crate::store::{RocksStore, StoreError, StoreOpenError, StoreOptions};
 
 fn refused(path: &Path) -> StoreOpenError {
     RocksStore::open(path, &StoreOptions::default()).unwrap_err()
-}
-
-/// Every file with its bytes.
-fn files(path: &Path) -> BTreeMap<String, Vec<u8>> {
-    let entries = fs::read_dir(path).unwrap().map(|entry| entry.unwrap());
-    entries
-        .map(|entry| {
-            (
-                entry.file_name().into_string().unwrap(),
-                fs::read(entry.path()).unwrap(),
-            )
-        })
-        .collect()
 }
 
 #[test]
@@ -197,4 +183,49 @@ fn a_database_that_was_never_opened_is_unknown() {
     // Nothing was written, so nothing is in doubt.
     assert_eq!(fixture.store.poison(), None);
     fixture.put("/a", b"1");
+}
+
+#[test]
+fn new_store_is_private_and_an_existing_one_keeps_its_mode() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let dir = TempDir::new().unwrap();
+    fs::create_dir_all(dir.path().join("volume/lost+found")).unwrap();
+    for name in ["volume", "new"] {
+        let path = dir.path().join(name);
+        let mode = || open(&path).path().metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!(mode(), 0o700);
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o750)).unwrap();
+        assert_eq!(mode(), 0o750);
+    }
+}
+
+#[test]
+fn read_only_store_changes_no_file() {
+    let read_only = |path: &Path| RocksStore::open_read_only(path, &StoreOptions::default());
+    let mut fixture = Fixture::new();
+    fixture.put("/a", &[1; 1_000]);
+    assert!(matches!(
+        read_only(fixture.dir.path()),
+        Err(StoreOpenError::Locked { .. })
+    ));
+    let killed = fixture.killed();
+    fs::remove_file(killed.path().join("kvdb.lock")).unwrap();
+    let (closed, id) = fixture.close();
+    for dir in [&killed, &closed] {
+        let before = files(dir.path());
+        let store = read_only(dir.path()).unwrap();
+        let verified = store.verify(&id).unwrap();
+        assert!(verified.is_sound() && verified.keys == 1, "{verified:?}");
+        drop(store);
+        read_only(dir.path())
+            .unwrap()
+            .open_database(&name("new"))
+            .unwrap_err();
+        assert!(files(dir.path()) == before);
+    }
+    let _reader = read_only(closed.path()).unwrap();
+    assert!(matches!(
+        refused(closed.path()),
+        StoreOpenError::Locked { .. }
+    ));
 }

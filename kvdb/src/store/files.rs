@@ -1,0 +1,58 @@
+//! Lists RocksDB's numbered files.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use kvdb_proto::format::layout::Family;
+
+use super::StoreError;
+use super::rocks::Inner;
+
+/// The header and footer of a blob file.
+const BLOB_FRAME_BYTES: u64 = 30 + 32;
+
+/// The files with this extension, by number.
+pub(super) fn on_disk(directory: &Path, extension: &str) -> io::Result<BTreeMap<u64, PathBuf>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|found| found == extension)
+            && let Some(number) = path
+                .file_stem()
+                .and_then(|stem| stem.to_str()?.parse().ok())
+        {
+            files.insert(number, path);
+        }
+    }
+    Ok(files)
+}
+
+/// The tables and blob files that RocksDB refers to, with their lengths.
+pub(super) fn live(inner: &Inner) -> Result<BTreeMap<PathBuf, u64>, StoreError> {
+    let rocks = inner.rocks();
+    let tables = rocks
+        .live_files()?
+        .into_iter()
+        .map(|file| (file.name, file.size as u64));
+    // The C API lists blob files only in this description.
+    let description = rocks
+        .property_value_cf(inner.family(Family::Values), "rocksdb.sstables")?
+        .unwrap_or_default();
+    let blobs = description.lines().filter_map(|line| {
+        let field = |name: &str| {
+            line.split_once(name)?
+                .1
+                .split(' ')
+                .next()?
+                .parse::<u64>()
+                .ok()
+        };
+        let name = format!("{:06}.blob", field("blob_file_number: ")?);
+        Some((name, field("total_blob_bytes: ")? + BLOB_FRAME_BYTES))
+    });
+    Ok(tables
+        .chain(blobs)
+        .map(|(name, len)| (rocks.path().join(name.trim_start_matches('/')), len))
+        .collect())
+}

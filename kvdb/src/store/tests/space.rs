@@ -1,0 +1,162 @@
+//! Freeing, erasing and counting disk space.
+
+use std::process::Command;
+
+use crdt::{Store as _, View as _};
+
+use super::{Fixture, Writer, files, name, noise, open};
+use crate::store::{Family, Reclaim, RocksStore, files::on_disk};
+
+const VALUE_BYTES: usize = 100_000;
+
+fn blob_bytes(store: &RocksStore) -> u64 {
+    store
+        .0
+        .inner
+        .rocks()
+        .wait_for_compact(&rocksdb::WaitForCompactOptions::default())
+        .unwrap();
+    let blobs = on_disk(store.path(), "blob").unwrap().into_values();
+    blobs
+        .map(|path| path.metadata().map_or(0, |file| file.len()))
+        .sum()
+}
+
+/// 3 MB of values in `demo`, after a value of another database. If `shared`, that one has a value in the same blob file too.
+fn large(shared: bool) -> Fixture {
+    let mut fixture = Fixture::new();
+    let mut other = Writer::new(&fixture.store, "other");
+    other.put(&mut fixture.store, "/old", &noise(100, 2_000));
+    fixture
+        .store
+        .reclaim(&other.replica.database(), Reclaim::Everything)
+        .unwrap();
+    for n in 0..30 {
+        fixture.put(&format!("/{n}"), &noise(n, VALUE_BYTES));
+    }
+    if shared {
+        other.put(&mut fixture.store, "/new", &noise(101, 2_000));
+    }
+    fixture
+        .store
+        .reclaim(&fixture.writer.replica.database(), Reclaim::Everything)
+        .unwrap();
+    assert!(blob_bytes(&fixture.store) > 3_000_000);
+    fixture
+}
+
+fn assert_freed(store: &RocksStore) {
+    store.remove_dropped().unwrap();
+    assert!(blob_bytes(store) < 10_000, "{}", blob_bytes(store));
+    let other = store.find_database(&name("other")).unwrap().unwrap();
+    assert!(store.verify(&other.id).unwrap().is_sound());
+}
+
+#[test]
+fn dropped_database_frees_its_blobs() {
+    for shared in [false, true] {
+        let fixture = large(shared);
+        fixture.store.drop_database(&name("demo")).unwrap();
+        assert_freed(&fixture.store);
+    }
+}
+
+#[test]
+fn replaced_rows_free_their_blobs_after_the_last_reader_or_a_crash() {
+    let mut fixture = large(false);
+    let store = fixture.store.clone();
+    let reader = store.snapshot(&fixture.writer.replica.database()).unwrap();
+    fixture.put("/kept", b"1");
+    fixture.replace_rows("/kept");
+    store.remove_dropped().unwrap();
+    assert!(!store.has_replaced_rows() && blob_bytes(&store) > 3_000_000);
+    assert_freed(&open(fixture.killed().path()));
+    drop(reader);
+    assert!(store.has_replaced_rows());
+    assert_freed(&store);
+}
+
+#[test]
+fn reported_use_matches_du() {
+    let mut fixture = large(false);
+    fixture.put("/preallocates-the-log", b"1");
+    let blobs = blob_bytes(&fixture.store);
+    let used = fixture.store.disk_use().unwrap();
+    let du = Command::new("du")
+        .arg("-sk")
+        .arg(fixture.dir.path())
+        .output()
+        .unwrap();
+    let du = String::from_utf8(du.stdout).unwrap();
+    let du = du
+        .split_whitespace()
+        .next()
+        .unwrap()
+        .parse::<u64>()
+        .unwrap()
+        * 1024;
+    assert!(
+        (used.live + used.history + used.engine).abs_diff(du) < du / 10,
+        "{used:?}, {du}"
+    );
+    assert!(used.live.abs_diff(blobs) < blobs / 10, "{used:?}");
+}
+
+fn contains(store: &RocksStore, seed: u64) -> bool {
+    let marker = &noise(seed, 64)[16..48];
+    files(store.path())
+        .values()
+        .any(|bytes| bytes.windows(marker.len()).any(|window| window == marker))
+}
+
+#[test]
+fn erase_removes_deleted_values_from_every_file() {
+    for (len, flushed) in [(100, false), (100, true), (2_000, false), (2_000, true)] {
+        let mut fixture = Fixture::new();
+        let mut store = fixture.store.clone();
+        fixture.put("/secret", &noise(1, len));
+        Writer::new(&store, "other").put(&mut store, "/stays", &noise(2, len));
+        Writer::new(&store, "dropped").put(&mut store, "/secret", &noise(3, len));
+        if flushed {
+            store.0.flush().unwrap();
+        }
+        assert_eq!([1, 2, 3].map(|seed| contains(&store, seed)), [true; 3]);
+        fixture.delete("/secret");
+        let (put_block, _) = store.raw_records(Family::Blocks).unwrap().remove(0);
+        store.put_raw(Family::Blocks, &put_block, None).unwrap();
+        store.drop_database(&name("dropped")).unwrap();
+        assert!(
+            store
+                .erase_deleted(&fixture.writer.replica.database())
+                .unwrap()
+        );
+        assert_eq!(
+            [1, 2, 3].map(|seed| contains(&store, seed)),
+            [false, true, false]
+        );
+    }
+}
+
+#[test]
+fn erase_is_pending_while_a_snapshot_or_iterator_pins_the_values() {
+    let run = |snapshot: bool| {
+        let mut fixture = Fixture::new();
+        fixture.put("/secret", &noise(1, 2_000));
+        let store = &fixture.store;
+        store.0.flush().unwrap();
+        let other = store.open_database(&name("other")).unwrap().id;
+        let view = store.view(&other).unwrap();
+        let reader = (
+            snapshot.then(|| store.snapshot(&other)),
+            (!snapshot).then(|| view.log(0)),
+        );
+        store.drop_database(&name("demo")).unwrap();
+        assert!(!store.erase_dropped().unwrap());
+        drop(reader);
+        assert!(store.erase_dropped().unwrap() && !contains(store, 1));
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| run(true));
+        run(false);
+    });
+}
