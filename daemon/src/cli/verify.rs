@@ -204,14 +204,14 @@ impl From<Verified> for Report {
 /// Without a node: the directory must not be in use.
 fn offline(dir: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
     let path = dir.join("store");
-    // Opening would make one.
     if !path.join("kvdb.format").exists() {
         return Err(Failure::bad_input(format!(
             "no store at {}; check --data-dir",
             path.display()
         )));
     }
-    let store = RocksStore::open(&path, &StoreOptions::default()).map_err(Failure::bad_input)?;
+    let store =
+        RocksStore::open_read_only(&path, &StoreOptions::default()).map_err(Failure::bad_input)?;
     let wanted = |record: &DatabaseRecord| args.db.as_ref().is_none_or(|name| *name == record.name);
     let records: Vec<DatabaseRecord> = store
         .databases()

@@ -402,7 +402,7 @@ fn s07_a_damaged_log_is_refused_with_a_number_and_what_is_lost_by_it_is_shown() 
     assert!(status.contains("LOST WRITES: in "), "{status}");
     let log = node.stop();
     assert!(
-        log.contains("ERROR") && log.contains("a damaged record stands before whole ones"),
+        log.contains("ERROR") && log.contains("a corrupt record precedes intact ones"),
         "{log}"
     );
 }
