@@ -10,7 +10,7 @@ use kvdb_client::{Client, Condition, Database, Durability, ReadOptions, WriteOpt
 
 use super::failure::Failure;
 use super::help;
-use crate::config::RunFlags;
+use crate::config::Settings;
 use crate::limits::WORK_TIMEOUT;
 
 /// kvdb: a replicated key-value store for path-shaped keys
@@ -115,7 +115,7 @@ pub(super) struct RunArgs {
     #[arg(long, env = "KVDB_CONFIG")]
     pub(super) config: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) flags: RunFlags,
+    pub(super) flags: Settings,
 }
 
 /// Where the node is.

@@ -12,7 +12,7 @@ use super::serve::configuration;
 
 /// `kvdb db move`
 pub(super) fn move_database(args: &MoveArgs) -> Result<(), Failure> {
-    let config = configuration(args.run.clone())?;
+    let config = configuration(args.run.clone())?.base;
     let shown = std::io::stderr().is_terminal();
     let mut step = |at: MoveStep| {
         if shown {

@@ -12,11 +12,10 @@ use tracing_subscriber::EnvFilter;
 
 use super::args::{Cli, InitArgs, RunArgs};
 use super::failure::{Exit, Failure};
-use crate::config::{Config, DatabaseDefaults, Raw, default_file};
+use crate::config::{DaemonConfig, Settings, default_file};
 use crate::run::{self, Daemon, StartError};
 
-/// How much nicer the threads are that work for peers; more would make no difference. What it is for is measured by the row
-/// `attack-p99` of the benchmark.
+/// Niceness added to the threads that serve peers. The benchmark's `attack-p99` row measures the effect.
 #[cfg(target_os = "linux")]
 const PEERS_NICE: i32 = 15;
 
@@ -35,30 +34,26 @@ pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
 
 /// `kvdb run`
 pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
-    let raw = layers(args)?;
-    let defaults = if raw.fleet.holders.is_some() {
-        DatabaseDefaults::Configured
-    } else {
-        DatabaseDefaults::Automatic
-    };
-    let mut config = resolve(raw)?;
-    start_log(&config.log);
+    let mut config = configuration(args)?;
+    start_log(&config.base.log);
+    for warning in &config.warnings {
+        tracing::warn!("{warning}");
+    }
     for name in unknown_variables() {
         tracing::warn!(name, "ignoring unknown environment variable");
     }
     let (runtime, for_peers) = (runtime()?, runtime_for_peers()?);
-    if let Some(network) = &mut config.node.network {
+    if let Some(network) = &mut config.base.node.network {
         network.runtime = Some(for_peers.handle().clone());
     }
-    let served = runtime.block_on(serve(config, defaults));
+    let served = runtime.block_on(serve(config));
     // What still runs after a graceful stop was given its time already.
     runtime.shutdown_timeout(Duration::from_secs(1));
     for_peers.shutdown_timeout(Duration::from_secs(1));
     served
 }
 
-/// Variables that look like ours and are not, so that a mistyped name is seen. Only a warning, since container systems
-/// set such names on their own.
+/// `KVDB_` variables that no command reads. Not an error, because Kubernetes sets such names for a service called kvdb.
 fn unknown_variables() -> Vec<String> {
     fn collect(command: &clap::Command, names: &mut BTreeSet<OsString>) {
         names.extend(
@@ -81,25 +76,20 @@ fn unknown_variables() -> Vec<String> {
         .collect()
 }
 
-pub(super) fn configuration(args: RunArgs) -> Result<Config, Failure> {
-    resolve(layers(args)?)
-}
-
-fn layers(args: RunArgs) -> Result<Raw, Failure> {
+pub(super) fn configuration(args: RunArgs) -> Result<DaemonConfig, Failure> {
     let beside: Option<PathBuf> = args
         .flags
         .data_dir()
         .map(default_file)
         .filter(|file| file.exists());
     let file = match args.config.or(beside) {
-        Some(path) => Raw::read(&path).map_err(Failure::bad_input)?,
-        None => Raw::default(),
+        Some(path) => Settings::read(&path).map_err(Failure::bad_input)?,
+        None => Settings::default(),
     };
-    Ok(args.flags.into_raw().over(file))
-}
-
-fn resolve(raw: Raw) -> Result<Config, Failure> {
-    Config::resolve(raw).map_err(|error| Failure::bad_input(format!("configuration: {error}")))
+    args.flags
+        .over(file)
+        .resolve()
+        .map_err(|error| Failure::bad_input(format!("configuration: {error}")))
 }
 
 fn start_log(filter: &str) {
@@ -121,9 +111,9 @@ fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
         .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))
 }
 
-/// Threads with less of a claim to the processors: whatever peers want, this node's own clients come first.
+/// Lower-priority threads, so that peers cannot starve this node's clients.
 fn runtime_for_peers() -> Result<tokio::runtime::Runtime, Failure> {
-    // Set and not added to, because a thread begins with the value of the one that starts it, which may be one of these.
+    // An absolute value, because a thread inherits the niceness of the one that spawns it.
     #[cfg(target_os = "linux")]
     let nice = rustix::process::getpriority_process(None)
         .unwrap_or(0)
@@ -133,7 +123,7 @@ fn runtime_for_peers() -> Result<tokio::runtime::Runtime, Failure> {
         .enable_all()
         .thread_name("kvdb-peers")
         .on_thread_start(move || {
-            // On Linux this is a thread's own. Not being allowed to is no reason to stop.
+            // Niceness is per thread on Linux. Failure is harmless.
             #[cfg(target_os = "linux")]
             let _ = rustix::process::setpriority_process(None, nice);
         })
@@ -141,12 +131,12 @@ fn runtime_for_peers() -> Result<tokio::runtime::Runtime, Failure> {
         .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))
 }
 
-async fn serve(config: Config, defaults: DatabaseDefaults) -> Result<(), Failure> {
-    // Before anything is open, so that no signal meets the default action half way.
+async fn serve(config: DaemonConfig) -> Result<(), Failure> {
+    // Installed first, so that a signal during startup also stops the node cleanly.
     let no_signals = |error| Failure::retry(format!("cannot wait for signals: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(no_signals)?;
-    let daemon = Daemon::start_with(config, defaults)
+    let daemon = Daemon::start_with(config.base, config.database_defaults)
         .await
         .map_err(|error| not_started(&error))?;
     let (url, peer) = (daemon.url(), daemon.node().peer_id());

@@ -1,17 +1,29 @@
-//! Configuration: [`Raw`] layers from the file, environment and flags resolve to a validated [`Config`].
+//! Configuration: [`Settings`] from the file, environment and flags resolve to a validated [`DaemonConfig`].
 
+mod compat;
+mod faults;
 mod fleet;
-mod raw;
+mod log;
 mod resolve;
+mod schema;
+mod setting;
+mod sources;
+mod template;
+#[cfg(test)]
+mod tests;
+mod validated;
 
-pub(crate) use fleet::DatabaseDefaults;
-pub use fleet::FleetConfig;
-pub use raw::{Raw, RawFleet, RawHistory, RawHttp, RawP2p, RawStore, RawToken, RunFlags};
-pub(crate) use resolve::default_file;
-pub use resolve::{Config, ConfigError, Fault, HttpConfig, Scope, Token};
+use std::path::{Path, PathBuf};
 
-/// The configuration file that `kvdb init` writes, with each key's meaning, range and default.
-pub fn template(data_dir: &std::path::Path) -> String {
-    let data_dir = toml::Value::String(data_dir.to_string_lossy().into_owned());
-    include_str!("template.toml").replace("{data_dir}", &data_dir.to_string())
+pub use compat::{Raw, RawFleet, RawHistory, RawHttp, RawP2p, RawStore, RunFlags};
+pub use faults::{ConfigError, Fault};
+pub use schema::Settings;
+pub use setting::RawToken;
+pub use template::template;
+pub(crate) use validated::DatabaseDefaults;
+pub use validated::{Config, DaemonConfig, FleetConfig, HttpConfig, Scope, Token};
+
+/// The configuration file that `kvdb init` writes into a data directory.
+pub(crate) fn default_file(data_dir: &Path) -> PathBuf {
+    data_dir.join("kvdb.toml")
 }

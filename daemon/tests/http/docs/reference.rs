@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use daemon::config::{Config, Raw};
+use daemon::config::Settings;
 use daemon::problem::Code;
 
 use super::page::{Page, code_spans};
@@ -106,11 +106,9 @@ fn configuration_reference_has_every_setting() {
 #[test]
 fn setting_a_documented_default_changes_nothing() {
     let resolve = |setting: &str| {
-        let raw: Raw = toml::from_str(&format!(
-            "data_dir = 'data'\nfleet.single = true\n{setting}"
-        ))
-        .unwrap();
-        format!("{:?}", Config::resolve(raw).unwrap())
+        let text = format!("data_dir = 'data'\nfleet.single = true\n{setting}");
+        let settings = Settings::parse(&text, "".as_ref()).unwrap();
+        format!("{:?}", settings.resolve().unwrap())
     };
     let defaults = resolve("");
     let page = Page::read("docs/reference/configuration.md");

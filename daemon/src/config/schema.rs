@@ -1,0 +1,173 @@
+//! Declares every setting. To add one, declare it here and read it in `resolve` (or `fleet`).
+//!
+//! The key `http.listen` gets the flag `--http-listen` and the variable `KVDB_HTTP_LISTEN`. The first line of a comment
+//! is the flag's help, and the whole comment goes into the template. The options are methods of [`Setting`].
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use hoarder::limits as fleet;
+use kvdb::HistoryOptions;
+use kvdb::limits::{EXPIRY_GRACE, MAX_OPEN_DATABASES};
+
+use super::setting::{AnySetting, LossId, RawToken, Setting, settings};
+use crate::limits::{
+    BEAT_MS, DEADLINE_MS, MAX_DEAD_CLAIM_SECONDS, MAX_FLEET_WAIT_MS, MAX_HISTORY_HOLDERS,
+    MAX_HISTORY_SECONDS, MAX_MOVING, MAX_QUIET_MS, MAX_RESERVE_MIB, MAX_SIZE_MIB,
+    MIN_LEAVE_ATTEMPT_MS, REBROADCAST_SECONDS,
+};
+
+settings! {
+    node: Node = "" {
+        /// Directory for the node's data and identity.
+        /// Created if missing. Relative paths are resolved against this file.
+        data_dir: PathBuf;
+        /// Databases to create at startup if missing.
+        /// Existing databases are always opened.
+        databases: Vec<String>, default(vec!["default".into()]), value_name("NAME,...");
+        /// Default write durability: sync or buffered.
+        /// "sync" acknowledges a write once it is on disk. "buffered" acknowledges it earlier: the
+        /// write survives a crash of kvdb, but a power failure can lose it.
+        durability: String, default("sync".into());
+        /// Delay between hiding and deleting an expired value.
+        /// Keeps nodes with slow clocks from losing it early.
+        expiry_grace_seconds: u64, default(EXPIRY_GRACE.as_secs()), range(0, MAX_HISTORY_SECONDS);
+        /// Log filter: error, warn, info, debug, trace, or per module, as in info,kvdb=debug.
+        /// Values are never logged.
+        log: String, default("info".into()), value_name("FILTER");
+    }
+
+    http: Http = "http." {
+        /// Address of the HTTP API.
+        /// A non-loopback address requires tokens.
+        listen: String, default("127.0.0.1:7070".into()), value_name("IP:PORT");
+        /// Bearer tokens; avoid the flag, which other local users can see.
+        /// Each has at least 16 bytes and any of the scopes "read", "write" and "admin". Without
+        /// tokens, every client that can reach the address has full access.
+        tokens: Vec<RawToken>, secret(), value_name("read+write=SECRET,..."),
+            example(r#"[{ token = "...", scopes = ["read", "write"] }]"#);
+    }
+
+    p2p: P2p = "p2p." {
+        /// Enable replication.
+        enabled: bool, default(true);
+        /// Multiaddrs to listen on for peers.
+        /// [] allows outgoing connections only. A network key disables QUIC.
+        listen: Vec<String>, value_name("MULTIADDR,..."),
+            default(vec!["/ip4/0.0.0.0/tcp/7071".into(), "/ip4/0.0.0.0/udp/7071/quic-v1".into()]);
+        /// Multiaddrs of peers to stay connected to.
+        /// The node redials them indefinitely.
+        bootstrap: Vec<String>, default(Vec::new()), value_name("MULTIADDR,...");
+        /// Pre-shared key of 64 hex digits; prefer a key file that only kvdb can read.
+        /// Only nodes with the same key can connect.
+        network_key: String, secret(), value_name("HEX"), example(r#""...""#);
+        /// A file that contains the network key.
+        network_key_file: PathBuf, example(r#""network.key""#);
+        /// Peer ids allowed to connect.
+        /// If unset: any peer with the network key, or in a fleet only its members.
+        allow: Vec<String>, value_name("PEER_ID,..."), example("[]");
+        /// Seconds between announcements.
+        rebroadcast_seconds: u64, default(10), range(REBROADCAST_SECONDS.0, REBROADCAST_SECONDS.1);
+        /// Discover peers and advertise this node with mDNS.
+        /// Any host on the local network can then make this node dial.
+        mdns: bool, default(false);
+    }
+
+    store: Store = "store." {
+        /// Additional data directories on other disks.
+        /// Each has its own store, and a new database goes to the least loaded one. Add directories
+        /// at any time; before removing one, move its databases with `kvdb db move`.
+        directories: Vec<PathBuf>, default(Vec::new()), value_name("DIR,...");
+        /// Read cache size.
+        block_cache_mib: u64, default(64), range(1, MAX_SIZE_MIB);
+        /// Memtable budget, shared by all databases and directories.
+        write_buffer_mib: u64, default(128), range(1, MAX_SIZE_MIB);
+        /// Write-ahead log size that triggers a flush.
+        /// A larger log slows crash recovery.
+        max_wal_mib: u64, default(64), range(1, MAX_SIZE_MIB);
+        /// Open a corrupt write-ahead log and lose the later writes; takes the number in the startup error.
+        /// The number applies to that one corruption only.
+        accept_loss: LossId, value_name("NUMBER"), example("1234567890");
+    }
+
+    history: History = "history." {
+        /// Number of other nodes that must have a block before it is compacted; 0 for a lone node.
+        /// History lets lagging peers catch up. Without it they need a snapshot.
+        holders: u64, default(HistoryOptions::default().holders as u64), range(0, MAX_HISTORY_HOLDERS);
+        /// History retention time.
+        min_age_seconds: u64, range(0, MAX_HISTORY_SECONDS),
+            default(HistoryOptions::default().min_age.as_secs());
+        /// History size per database that overrides the retention time.
+        /// 0 to hard_mib. Defaults to 256 or the size of the live data, whichever is larger.
+        max_mib: u64, example("256");
+        /// Size of under-replicated history at which writes to a database fail.
+        hard_mib: u64, default(HistoryOptions::default().hard_bytes >> 20), range(1, MAX_SIZE_MIB);
+        /// Compaction interval; 0 disables periodic compaction.
+        /// Compaction then runs only on `kvdb compact` or above hard_mib.
+        interval_seconds: u64, range(0, MAX_HISTORY_SECONDS),
+            default(HistoryOptions::default().interval.unwrap_or_default().as_secs());
+    }
+
+    fleet: Fleet = "fleet." {
+        /// Peer ids of all members, including this node.
+        /// A fleet places each database on some of its members and confirms a write once enough
+        /// holders have it on disk. To enable it, uncomment the section header, use the same list on
+        /// all members, and put the others in p2p.bootstrap.
+        members: Vec<String>, value_name("PEER_ID,..."), example("[]");
+        /// Run a single-node fleet, with no redundancy.
+        single: bool, default(false), switch("single");
+        /// Default number of holders for a new database, all of which must acknowledge a write.
+        /// 1 to 5, and at most the number of members. Leave it unset to get 3 holders and require(2)
+        /// in a fleet of three or more, which keeps serving when one holder fails.
+        holders: u64, example("2");
+        /// This node's weight in placement.
+        /// A member with twice the weight holds twice as many databases.
+        capacity: u64, range(1, fleet::MAX_CAPACITY), value_name("WEIGHT"),
+            default(hoarder::controller::Options::default().capacity);
+        /// Default request deadline.
+        deadline_ms: u64, default(millis(fleet::DEFAULT_DEADLINE)), range(DEADLINE_MS.0, DEADLINE_MS.1);
+        /// Heartbeat interval.
+        /// Lower values here and in the next two settings detect failures sooner, but can mistake a
+        /// slow member for a dead one. Use the same values on all members.
+        heartbeat_ms: u64, alias("fleet.beat_ms"), default(millis(fleet::BEAT_INTERVAL)),
+            range(BEAT_MS.0, BEAT_MS.1);
+        /// Silence after which a member is probed.
+        /// Must exceed heartbeat_ms.
+        suspect_ms: u64, default(millis(fleet::SUSPECT_AFTER)), range(1, MAX_FLEET_WAIT_MS);
+        /// Silence after which a member is declared dead.
+        /// Must exceed suspect_ms.
+        dead_ms: u64, default(millis(fleet::DEAD_AFTER)), range(1, MAX_FLEET_WAIT_MS);
+        /// Silence after which a member is probed through other members.
+        /// suspect_ms to dead_ms; defaults to the midpoint.
+        indirect_ms: u64, example("4500");
+        /// Retry interval for requests between members.
+        /// The default is capped at half of dead_ms.
+        retry_ms: u64, alias("fleet.ask_again_ms"), default(millis(fleet::ASK_AGAIN)),
+            range(BEAT_MS.0, MAX_FLEET_WAIT_MS);
+        /// Longest wait for all members at startup before databases move.
+        settle_ms: u64, default(millis(fleet::SETTLE_WINDOW)), range(0, MAX_FLEET_WAIT_MS);
+        /// Delay before a surplus holder hands off an idle database.
+        quiet_ms: u64, default(millis(fleet::QUIET_TIME)), range(0, MAX_QUIET_MS);
+        /// Timeout of one handoff or eviction attempt.
+        /// After three failed attempts the holder keeps the database.
+        leave_attempt_ms: u64, default(millis(fleet::LEAVE_ATTEMPT)),
+            range(MIN_LEAVE_ATTEMPT_MS, MAX_FLEET_WAIT_MS);
+        /// Absence after which a holder is replaced and its claim evicted.
+        /// A database that has no write quorum without it gets a replacement within seconds.
+        dead_claim_seconds: u64, default(fleet::DEAD_CLAIM_GRACE.as_secs()),
+            range(1, MAX_DEAD_CLAIM_SECONDS);
+        /// Maximum number of open databases.
+        /// Beyond it, idle ones are closed until their next use.
+        max_open_databases: u64, range(1, MAX_OPEN_DATABASES as u64 - 1),
+            default(hoarder::controller::Options::default().max_open_databases as u64);
+        /// Maximum concurrent joins, and maximum concurrent handoffs.
+        /// Higher values rebalance faster but add load.
+        max_moving: u64, default(fleet::MAX_JOINING as u64), range(1, MAX_MOVING), value_name("DATABASES");
+        /// Free disk space below which this node declines databases that it has never held.
+        reserve_mib: u64, default(fleet::RESERVE_BYTES >> 20), range(0, MAX_RESERVE_MIB);
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

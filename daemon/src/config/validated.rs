@@ -1,0 +1,100 @@
+//! The validated configuration that a daemon starts with.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use hoarder::controller::Options;
+use kvdb::{DatabaseName, NodeOptions};
+
+/// A daemon's complete configuration. New options go here, because applications construct [`Config`] field by field.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct DaemonConfig {
+    /// The node, its HTTP API and its fleet.
+    pub base: Config,
+    /// Doubtful settings, to be logged at startup.
+    pub warnings: Vec<String>,
+    pub(crate) database_defaults: DatabaseDefaults,
+}
+
+impl From<Config> for DaemonConfig {
+    fn from(base: Config) -> Self {
+        Self {
+            base,
+            warnings: Vec::new(),
+            database_defaults: DatabaseDefaults::Configured,
+        }
+    }
+}
+
+/// A node's validated configuration.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The node.
+    pub node: NodeOptions,
+    /// Databases to open at the start.
+    pub databases: Vec<DatabaseName>,
+    /// The log filter.
+    pub log: String,
+    /// The HTTP interface.
+    pub http: HttpConfig,
+    /// The fleet that the node is a member of.
+    pub fleet: Option<FleetConfig>,
+}
+
+/// The HTTP interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpConfig {
+    /// Its address.
+    pub listen: SocketAddr,
+    /// Bearer tokens. If empty, the API is unauthenticated and restricted to loopback.
+    pub tokens: Vec<Token>,
+}
+
+/// A bearer token.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token {
+    /// The secret.
+    pub secret: String,
+    /// The scopes that the token grants.
+    pub scopes: BTreeSet<Scope>,
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Token(.., {:?})", self.scopes)
+    }
+}
+
+/// A permission granted by a token. No scope implies another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// Read keys, listings and metrics.
+    Read,
+    /// Put, delete, batch.
+    Write,
+    /// Administer the node, for example create databases and dial peers.
+    Admin,
+}
+
+/// Validated fleet settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FleetConfig {
+    /// Options for the fleet library. An empty member list means a single-node fleet.
+    pub options: Options,
+    /// Default number of holders for a new database.
+    pub holders: u8,
+    /// Default request deadline.
+    pub deadline: Duration,
+}
+
+/// Where a database that is created without any settings gets them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DatabaseDefaults {
+    /// [`FleetConfig::holders`], all of which must acknowledge a write.
+    Configured,
+    /// The size of the fleet at that time.
+    Automatic,
+}
