@@ -12,7 +12,7 @@ use ureq::{Agent, Body, Error};
 use crate::database::Database;
 use crate::error::ClientError;
 use crate::limits::{
-    ANSWER_SILENCE, ANSWER_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT,
+    IDLE_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, RESPONSE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT,
 };
 use crate::problem::{Outcome, Problem};
 use crate::transport::{Timeouts, agent, unsent_cause};
@@ -23,13 +23,13 @@ pub struct Client {
     agent: Agent,
     timeouts: Timeouts,
     servers: Arc<[String]>,
-    /// The one that is asked; another one once that fails.
+    /// Index of the current server.
     at: Arc<AtomicUsize>,
     token: Option<Arc<str>>,
 }
 
-/// One request, as it is sent to whoever takes it.
-struct Ask<'a> {
+/// A request that can be sent to any server.
+struct Call<'a> {
     method: Method,
     path: &'a str,
     kind: &'a str,
@@ -63,8 +63,8 @@ impl Client {
             SOLE_SERVER_PROBE_TIMEOUT
         });
         let timeouts = Timeouts {
-            response: ANSWER_TIMEOUT,
-            silence: ANSWER_SILENCE,
+            response: RESPONSE_TIMEOUT,
+            idle: IDLE_TIMEOUT,
             probe,
         };
         Ok(Self {
@@ -88,10 +88,10 @@ impl Client {
     /// Sets the timeouts for the start of a response and for a pause within it. A frozen server is detected sooner: see
     /// [`Self::with_probe_timeout`].
     #[must_use]
-    pub fn with_patience(self, answer: Duration, silence: Duration) -> Self {
+    pub fn with_timeouts(self, response: Duration, idle: Duration) -> Self {
         let timeouts = Timeouts {
-            response: answer,
-            silence,
+            response,
+            idle,
             ..self.timeouts
         };
         Self {
@@ -166,7 +166,7 @@ impl Client {
         body: &[u8],
     ) -> Result<Response<Body>, ClientError> {
         let repeatable = method == Method::GET || path.contains("request=");
-        let ask = Ask {
+        let call = Call {
             method,
             path,
             kind,
@@ -177,10 +177,10 @@ impl Client {
         let mut unknown = false;
         loop {
             let at = self.current_server();
-            match self.ask(at, &ask) {
+            match self.attempt(at, &call) {
                 Err(error)
                     if others > 0
-                        && error.is_of_this_node()
+                        && error.is_server_specific()
                         && (repeatable || error.outcome == Outcome::NotWritten) =>
                 {
                     unknown |= error.outcome != Outcome::NotWritten;
@@ -193,20 +193,20 @@ impl Client {
         }
     }
 
-    fn ask(&self, at: usize, ask: &Ask<'_>) -> Result<Response<Body>, ClientError> {
+    fn attempt(&self, at: usize, call: &Call<'_>) -> Result<Response<Body>, ClientError> {
         let server = self.servers.get(at).map_or("", String::as_str);
-        let reads = ask.method == Method::GET;
+        let reads = call.method == Method::GET;
         let mut request = Request::builder()
-            .method(ask.method.clone())
-            .uri(format!("{server}{}", ask.path));
-        if let Some((name, value)) = ask.header {
+            .method(call.method.clone())
+            .uri(format!("{server}{}", call.path));
+        if let Some((name, value)) = call.header {
             request = request.header(name, value);
         }
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
-        if !ask.kind.is_empty() {
-            request = request.header("content-type", ask.kind);
+        if !call.kind.is_empty() {
+            request = request.header("content-type", call.kind);
         }
         let bad = |error| {
             ClientError::bad_input(format!(
@@ -216,7 +216,7 @@ impl Client {
         let sent = if reads {
             self.agent.run(request.body(()).map_err(bad)?)
         } else {
-            self.agent.run(request.body(ask.body).map_err(bad)?)
+            self.agent.run(request.body(call.body).map_err(bad)?)
         };
         let response = sent.map_err(|error| unreached(server, &error, reads))?;
         if response.status().is_success() {
@@ -282,7 +282,7 @@ fn refused(response: Response<Body>, reads: bool) -> ClientError {
     let body = response.into_body().read_to_vec().unwrap_or_default();
     match serde_json::from_slice::<Problem>(&body) {
         Ok(problem) => problem.into(),
-        // A proxy, which may have passed it on.
+        // A proxy may have forwarded the request.
         Err(_) if status.is_server_error() && !reads => ClientError::unanswered(
             false,
             format!("a proxy returned {status}, so the write may or may not have happened"),

@@ -97,7 +97,7 @@ impl WriteOptions {
     pub fn query(&self) -> String {
         let request = self.request.clone().unwrap_or_else(new_request);
         let seen: Vec<String> = self.seen.iter().map(ToString::to_string).collect();
-        let said = [
+        let pairs = [
             (
                 "durability",
                 self.durability.map(|durability| durability.to_string()),
@@ -110,10 +110,10 @@ impl WriteOptions {
             ("seen", (!seen.is_empty()).then(|| seen.join(","))),
             ("ttl_ms", self.ttl.map(|time| time.as_millis().to_string())),
         ];
-        let said = said
+        let pairs = pairs
             .into_iter()
             .filter_map(|(name, value)| Some(format!("&{name}={}", value?)));
-        format!("request={request}{}", said.collect::<String>())
+        format!("request={request}{}", pairs.collect::<String>())
     }
 
     /// The header of a condition.
@@ -144,7 +144,7 @@ impl ReadOptions {
     /// Encodes the options as query parameters, each preceded by `&`.
     #[must_use]
     pub fn query(&self) -> String {
-        let said = [
+        let pairs = [
             ("at", self.at.map(|dot| dot.to_string())),
             ("wait", self.wait.map(|wait| wait.as_millis().to_string())),
             (
@@ -154,7 +154,8 @@ impl ReadOptions {
             ("confirmed", self.confirmed.then(|| "true".to_owned())),
             ("stale", self.stale.then(|| "true".to_owned())),
         ];
-        said.into_iter()
+        pairs
+            .into_iter()
             .filter_map(|(name, value)| Some(format!("&{name}={}", value?)))
             .collect()
     }
@@ -297,7 +298,7 @@ impl Database {
     /// # Errors
     /// As [`Self::put`], or if a single-key option is set: `condition`, `seen` or `ttl`.
     pub fn batch(&self, ops: &[Op], options: &WriteOptions) -> Result<Written, ClientError> {
-        // The node would not look at it. What else is about one key it refuses.
+        // Older servers ignore it. They reject the other single-key options.
         if options.condition.is_some() {
             return Err(ClientError::bad_input(
                 "a condition applies to one key and cannot be set on a batch",
@@ -404,10 +405,9 @@ impl Database {
         &self.client
     }
 
-    /// The same database, asked with another patience.
-    pub(crate) fn with_patience(self, answer: Duration, silence: Duration) -> Self {
+    pub(crate) fn with_timeouts(self, response: Duration, idle: Duration) -> Self {
         Self {
-            client: self.client.with_patience(answer, silence),
+            client: self.client.with_timeouts(response, idle),
             ..self
         }
     }

@@ -29,17 +29,17 @@ impl ClientError {
         }
     }
 
-    /// What is asked for, or of whom, is malformed: the same again fails again.
+    /// The request or address is invalid, so a retry would fail too.
     pub(crate) fn bad_input(message: impl Display) -> Self {
         Self::new(message, Outcome::NotWritten, false)
     }
 
-    /// Nothing came of it, and it may succeed later.
+    /// Nothing was written, and the request may succeed later.
     pub(crate) fn retry(message: impl Display) -> Self {
         Self::new(message, Outcome::NotWritten, true)
     }
 
-    /// The same if the request only reads; else the write may exist.
+    /// No complete response arrived, so a write may exist.
     pub(crate) fn unanswered(reads: bool, message: impl Display) -> Self {
         Self::new(
             message,
@@ -57,8 +57,8 @@ impl ClientError {
         self.problem.as_ref().map(|problem| problem.code)
     }
 
-    /// Whether another node may do what this one did not: it was not reached, did not answer, or reaches nobody itself.
-    pub(crate) fn is_of_this_node(&self) -> bool {
+    /// Whether failing over can help: this server is unreachable, stopping or cut off from its fleet.
+    pub(crate) fn is_server_specific(&self) -> bool {
         self.code().map_or(self.retry, |code| {
             matches!(code, Code::NotReady | Code::Closed)
         })
@@ -78,12 +78,12 @@ impl ClientError {
 
 impl From<Problem> for ClientError {
     fn from(problem: Problem) -> Self {
-        // What has failed in the node may be mended.
+        // A server-side failure may be temporary.
         let retry = problem.retry || (problem.status >= 500 && problem.status != 501);
-        let said = Self::new(&problem.detail, problem.outcome, retry);
+        let error = Self::new(&problem.detail, problem.outcome, retry);
         Self {
             problem: Some(Box::new(problem)),
-            ..said
+            ..error
         }
     }
 }

@@ -22,6 +22,7 @@
 
 pub mod api;
 mod client;
+mod compat;
 mod database;
 pub mod encoding;
 mod error;
@@ -32,6 +33,8 @@ mod transport;
 mod watch;
 
 pub use client::{Client, read_body, read_json};
+#[doc(hidden)]
+pub use compat::Told;
 pub use crdt::{DatabaseName, Dot, Key};
 pub use database::{
     Condition, Database, Durability, Op, ReadOptions, Value, WriteOptions, Written, encode,
@@ -41,4 +44,4 @@ pub use error::ClientError;
 pub use records::{End, Entry, Lines, Listing, Next, Record, Records};
 pub use ureq::Body;
 pub use ureq::http::{Method, Response};
-pub use watch::{Told, Watch};
+pub use watch::{Watch, WatchEvent};

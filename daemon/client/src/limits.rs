@@ -4,6 +4,9 @@ use std::time::Duration;
 
 pub use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
+#[doc(hidden)]
+pub use crate::compat::{ANSWER_SILENCE, ANSWER_TIMEOUT, WATCH_SILENCE};
+
 /// Longest query string that a node takes, in bytes: two keys and a few regular expressions, percent-encoded, and the rest.
 pub const MAX_QUERY_BYTES: usize = 8 << 10;
 /// Maximum bytes in a response line, an import line or a buffered response. Fits ten siblings of the maximum size, in base64 or
@@ -12,11 +15,11 @@ pub const MAX_LINE_BYTES: usize = 10 * (6 * (MAX_VALUE_BYTES + MAX_KEY_BYTES) + 
 /// Timeout for establishing a connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the start of a response.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(75);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(75);
 /// Idle timeout within a response. Long, because a filtered listing can scan many keys without a match.
-pub const ANSWER_SILENCE: Duration = Duration::from_secs(3_600);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Idle timeout of a watch, on which the server sends regular keep-alives.
-pub const WATCH_SILENCE: Duration = Duration::from_secs(50);
+pub const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 /// Delay before a watch reconnects.
 pub const WATCH_PAUSE: Duration = Duration::from_secs(1);
 /// How long a connection may make no progress before the client probes the server's health.

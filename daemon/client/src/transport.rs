@@ -25,7 +25,7 @@ pub(crate) struct Timeouts {
     /// Until the response begins, and for each write of the request.
     pub(crate) response: Duration,
     /// Between two reads of the response.
-    pub(crate) silence: Duration,
+    pub(crate) idle: Duration,
     /// For a health probe; `None` disables probing.
     pub(crate) probe: Option<Duration>,
 }
@@ -39,7 +39,7 @@ pub(crate) fn agent(timeouts: Timeouts) -> Agent {
         .timeout_resolve(Some(CONNECT_TIMEOUT))
         .timeout_per_write(Some(timeouts.response))
         .timeout_recv_response(Some(timeouts.response))
-        .timeout_per_read(Some(timeouts.silence));
+        .timeout_per_read(Some(timeouts.idle));
     Agent::with_parts(
         config.build(),
         Dialer {
@@ -336,7 +336,7 @@ mod tests {
         let (_never_accepting, client) = server();
         let client = client
             .with_probe_timeout(None)
-            .with_patience(Duration::from_millis(50), Duration::from_secs(60));
+            .with_timeouts(Duration::from_millis(50), Duration::from_secs(60));
         let error = client.get_json::<u8>("/v1/status").unwrap_err();
         assert!(error.to_string().contains("timeout"), "{error}");
     }

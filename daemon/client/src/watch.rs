@@ -9,7 +9,7 @@ use ureq::http::Method;
 
 use crate::database::{Database, ReadOptions, encode};
 use crate::error::ClientError;
-use crate::limits::{ANSWER_TIMEOUT, WATCH_PAUSE, WATCH_SILENCE};
+use crate::limits::{RESPONSE_TIMEOUT, WATCH_IDLE_TIMEOUT, WATCH_PAUSE};
 use crate::problem::{Code, Problem};
 use crate::records::{Lines, Record};
 
@@ -68,7 +68,7 @@ impl<R: Read> Events<R> {
 
 /// A notification from a [`Watch`].
 #[derive(Debug, Clone, PartialEq)]
-pub enum Told {
+pub enum WatchEvent {
     /// An event from the server.
     Event {
         /// `put` or `delete` for a key, or `listed` at the end of the initial listing.
@@ -92,7 +92,7 @@ pub enum Told {
     },
 }
 
-impl Told {
+impl WatchEvent {
     /// Parses the payload of a key event.
     pub fn record(&self) -> Option<Record> {
         match self {
@@ -113,9 +113,9 @@ pub struct Watch {
     /// Index of the server that sends `events`.
     server: usize,
     connected: bool,
-    /// The last connection has broken: a pause, before a node that is gone is asked without end.
+    /// Whether to wait before reconnecting.
     pause: bool,
-    /// To be told next: a listing that broke off begins anew.
+    /// The cause of a reset that is still to be reported.
     reset: Option<String>,
 }
 
@@ -129,7 +129,7 @@ impl Watch {
     ) -> Self {
         let values = if keys_only { "&keys_only=true" } else { "" };
         let query = format!("watch?prefix={}{values}{}", encode(prefix), options.query());
-        let database = database.with_patience(ANSWER_TIMEOUT, WATCH_SILENCE);
+        let database = database.with_timeouts(RESPONSE_TIMEOUT, WATCH_IDLE_TIMEOUT);
         let from = from.to_owned();
         Self {
             database,
@@ -148,9 +148,9 @@ impl Watch {
     /// # Errors
     /// If no server was ever reached, or a server rejects the watch permanently.
     #[expect(clippy::should_implement_trait, reason = "it has no end but errors")]
-    pub fn next(&mut self) -> Result<Told, ClientError> {
+    pub fn next(&mut self) -> Result<WatchEvent, ClientError> {
         if let Some(cause) = self.reset.take() {
-            return Ok(Told::Reset { cause });
+            return Ok(WatchEvent::Reset { cause });
         }
         if std::mem::take(&mut self.pause) {
             std::thread::sleep(WATCH_PAUSE);
@@ -188,7 +188,7 @@ impl Watch {
                 }
                 Ok(self.broke_off(problem.map_or(event.data, |problem| problem.detail)))
             }
-            _ => Ok(Told::Event {
+            _ => Ok(WatchEvent::Event {
                 kind: event.kind,
                 token,
                 data,
@@ -196,7 +196,7 @@ impl Watch {
         }
     }
 
-    fn connect(&mut self) -> Result<Told, ClientError> {
+    fn connect(&mut self) -> Result<WatchEvent, ClientError> {
         let query = format!("{}&from={}", self.query, encode(&self.from));
         match self.database.send(Method::GET, &query, "", &[]) {
             Ok(response) => {
@@ -208,11 +208,11 @@ impl Watch {
             Err(error) if error.code() == Some(Code::TooOld) => {
                 Ok(self.list_again(error.to_string()))
             }
-            // Whoever has never reached the node had better be told.
+            // A server that was never reached is probably misconfigured.
             Err(error) if !self.connected || !error.retry => Err(error),
             Err(error) => {
                 self.pause = true;
-                Ok(Told::BrokeOff {
+                Ok(WatchEvent::BrokeOff {
                     cause: error.to_string(),
                     from: self.from.clone(),
                 })
@@ -220,7 +220,7 @@ impl Watch {
         }
     }
 
-    fn broke_off(&mut self, cause: String) -> Told {
+    fn broke_off(&mut self, cause: String) -> WatchEvent {
         let id = self
             .events
             .take()
@@ -234,16 +234,16 @@ impl Watch {
             "list".clone_into(&mut self.from);
             self.reset = Some("no token to resume from".to_owned());
         }
-        Told::BrokeOff {
+        WatchEvent::BrokeOff {
             cause,
             from: self.from.clone(),
         }
     }
 
-    fn list_again(&mut self, cause: String) -> Told {
+    fn list_again(&mut self, cause: String) -> WatchEvent {
         self.events = None;
         "list".clone_into(&mut self.from);
-        Told::Reset { cause }
+        WatchEvent::Reset { cause }
     }
 }
 
@@ -269,14 +269,13 @@ mod tests {
             }
         });
         let database = client.database(&"d".parse().unwrap());
-        let broke_off =
-            |told: Told, at: &str| matches!(told, Told::BrokeOff { from, .. } if from == at);
+        let broke_off = |event: WatchEvent, at: &str| matches!(event, WatchEvent::BrokeOff { from, .. } if from == at);
         let mut watch = database.watch("", "3-x", true);
         assert!(broke_off(watch.next().unwrap(), "3-x") && broke_off(watch.next().unwrap(), "3-x"));
         let mut watch = database.watch("", "now", true);
         assert!(
             broke_off(watch.next().unwrap(), "list")
-                && matches!(watch.next().unwrap(), Told::Reset { .. })
+                && matches!(watch.next().unwrap(), WatchEvent::Reset { .. })
         );
         serving.join().unwrap();
     }

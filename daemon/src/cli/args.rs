@@ -159,7 +159,7 @@ impl ServerArgs {
         Ok(self
             .one()?
             .client()?
-            .with_patience(WORK_TIMEOUT, WORK_TIMEOUT))
+            .with_timeouts(WORK_TIMEOUT, WORK_TIMEOUT))
     }
 }
 

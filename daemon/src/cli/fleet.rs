@@ -134,8 +134,8 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
     }
     let client = args.server.client()?;
     let answer: Value = client.post_json("/v1/fleet/drain", &document)?;
-    if let Some(patience) = args.wait {
-        return wait_until_empty(&client, &word(&answer, "peer_id"), patience);
+    if let Some(timeout) = args.wait {
+        return wait_until_empty(&client, &word(&answer, "peer_id"), timeout);
     }
     let what = if args.undo {
         "may hold databases again"
@@ -146,8 +146,8 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
 }
 
 /// Waits until a member claims nothing any more: a claim goes only once others have everything.
-fn wait_until_empty(client: &Client, peer: &str, patience: Duration) -> Result<(), Failure> {
-    let end = Instant::now() + patience;
+fn wait_until_empty(client: &Client, peer: &str, timeout: Duration) -> Result<(), Failure> {
+    let end = Instant::now() + timeout;
     loop {
         let claims = pages(client, "/v1/fleet/claims", "claims")?;
         let left = claims
@@ -161,7 +161,7 @@ fn wait_until_empty(client: &Client, peer: &str, patience: Duration) -> Result<(
             let detail =
                 "each is released once enough other members have a full copy; see `kvdb claims`";
             return Err(Failure::retry(format!(
-                "member {peer} still holds {left} databases after {patience:?}; {detail}"
+                "member {peer} still holds {left} databases after {timeout:?}; {detail}"
             )));
         }
         std::thread::sleep(LOOK_AGAIN);

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal as _, Write as _};
 
 use kvdb::Prefix;
-use kvdb_client::Told;
+use kvdb_client::WatchEvent;
 use serde_json::Value;
 
 use super::args::WatchArgs;
@@ -26,12 +26,12 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
     };
     while output.left > 0 {
         match watch.next()? {
-            Told::Event { kind, token, data } => output.line(&kind, &token, &data)?,
-            Told::BrokeOff { cause, from } => drop(writeln!(
+            WatchEvent::Event { kind, token, data } => output.line(&kind, &token, &data)?,
+            WatchEvent::BrokeOff { cause, from } => drop(writeln!(
                 std::io::stderr(),
                 "kvdb: {cause}; resuming from {from}"
             )),
-            Told::Reset { cause } => {
+            WatchEvent::Reset { cause } => {
                 drop(writeln!(std::io::stderr(), "kvdb: {cause}; listing again"));
                 output.line("reset", "", &Value::Null)?;
             }
