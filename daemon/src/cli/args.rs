@@ -286,31 +286,25 @@ impl RequestArgs {
 }
 
 fn request_id(text: &str) -> Result<String, String> {
-    let is_id = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_id
-        .then(|| text.to_ascii_lowercase())
-        .ok_or_else(|| "expected 32 hex digits".to_owned())
+    <[u8; 16] as hex::FromHex>::from_hex(text)
+        .map(hex::encode)
+        .map_err(|_| "expected 32 hex digits".to_owned())
 }
 
-/// A whole number with a unit.
+/// Parses a duration such as `90s` or `1h30m`. The API counts whole milliseconds.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let unit = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err("expected a whole number with a unit: ms, s, m, h or d".to_owned()),
-    };
-    let number: u64 = number
-        .parse()
-        .map_err(|_| "expected a whole number before the unit".to_owned())?;
-    number
-        .checked_mul(unit)
+    // humantime reads `5M` as five months.
+    if text.contains('M') {
+        return Err("M is ambiguous; write m for minutes, or months".to_owned());
+    }
+    let time = humantime::parse_duration(text)
+        .map_err(|error| format!("{error}; expected a duration such as 250ms, 90s or 1h30m"))?;
+    if time.subsec_nanos() % 1_000_000 != 0 {
+        return Err("expected a whole number of milliseconds".to_owned());
+    }
+    u64::try_from(time.as_millis())
         .map(Duration::from_millis)
-        .ok_or_else(|| "the duration is too long".to_owned())
+        .map_err(|_| "the duration is too long".to_owned())
 }
 
 #[derive(Args)]
@@ -322,7 +316,7 @@ pub(super) struct PutArgs {
     /// Read the value from this file; `-` is standard input
     #[arg(long, conflicts_with = "value")]
     pub(super) file: Option<PathBuf>,
-    /// Time to live, such as 250ms, 90s, 15m, 12h or 7d
+    /// Time to live, such as 250ms, 90s, 1h30m or 7d
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(super) ttl: Option<Duration>,
     /// Print the response as JSON, including the dot
@@ -820,4 +814,28 @@ pub(super) struct ExportArgs {
     pub(super) read: ReadArgs,
     #[command(flatten)]
     pub(super) client: ClientArgs,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_take_single_and_combined_units() {
+        for (text, ms) in [
+            ("0s", 0),
+            ("1000ms", 1_000),
+            ("007s", 7_000),
+            ("15m", 900_000),
+            ("12h", 43_200_000),
+            ("7d", 604_800_000),
+            ("1h30m", 5_400_000),
+            ("1.5s", 1_500),
+        ] {
+            assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
+        }
+        for text in ["", "5", "-5s", "5M", "10us", "18446744073709551615s"] {
+            assert!(duration(text).is_err(), "{text}");
+        }
+    }
 }
