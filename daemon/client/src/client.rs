@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crdt::DatabaseName;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::http::{Method, Request, Response};
 use ureq::{Agent, Body, Error};
@@ -243,15 +244,36 @@ impl Client {
         path: &str,
         document: &serde_json::Value,
     ) -> Result<T, ClientError> {
-        read_json(
-            self.send(
-                Method::POST,
-                path,
-                "application/json",
-                document.to_string().as_bytes(),
-            )?,
-            false,
-        )
+        self.call_with(Method::POST, path, document)
+    }
+
+    /// Sends a write without a body and parses the response.
+    pub(crate) fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+    ) -> Result<T, ClientError> {
+        read_json(self.send(method, path, "", &[])?, false)
+    }
+
+    /// Sends a write with a JSON body and parses the response.
+    pub(crate) fn call_with<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, ClientError> {
+        read_json(self.send_json(method, path, body)?, false)
+    }
+
+    pub(crate) fn send_json(
+        &self,
+        method: Method,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<Response<Body>, ClientError> {
+        let body = serde_json::to_vec(body).map_err(ClientError::bad_input)?;
+        self.send(method, path, "application/json", &body)
     }
 }
 

@@ -9,11 +9,14 @@ use serde::{Deserialize, Serialize};
 use ureq::Body;
 use ureq::http::{Method, Response};
 
+use crate::admin::Document;
+use crate::api::{BatchOp, BatchRequest, Siblings, Waited};
 use crate::client::{Client, read_body, read_json};
 use crate::encoding::Encoding;
 use crate::error::ClientError;
 use crate::problem::Code;
 use crate::records::{Listing, Records};
+use crate::url::Url;
 use crate::watch::Watch;
 
 /// Everything but what RFC 3986 calls unreserved.
@@ -161,6 +164,31 @@ impl ReadOptions {
     }
 }
 
+/// Selects the records of [`Database::scan`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
+pub struct ListOptions {
+    /// Only keys below this prefix.
+    pub prefix: String,
+    /// Resume after this key or common prefix.
+    pub after: Option<String>,
+    /// The maximum number of records.
+    pub limit: Option<u32>,
+    /// Only keys that match one of these regular expressions, if any are given.
+    pub regex: Vec<String>,
+    /// Only keys with several siblings.
+    pub conflicts: bool,
+    /// Collapse nested keys into their common prefixes.
+    pub delimiter: bool,
+    /// List in descending order.
+    pub reverse: bool,
+    /// Omit the values.
+    pub keys_only: bool,
+    /// Consistency and deadline.
+    pub read: ReadOptions,
+}
+
 /// A key's value and its metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
@@ -184,13 +212,21 @@ pub enum Op {
 }
 
 impl Op {
-    fn document(&self) -> serde_json::Value {
+    fn document(&self) -> BatchOp {
         match self {
             Self::Put(key, value) => {
                 let (encoding, value) = Encoding::encode(value);
-                serde_json::json!({ "put": key.as_str(), "encoding": encoding, "value": value })
+                BatchOp {
+                    put: Some(key.to_string()),
+                    encoding: Some(encoding),
+                    value: Some(value),
+                    ..BatchOp::default()
+                }
             }
-            Self::Delete(key) => serde_json::json!({ "delete": key.as_str() }),
+            Self::Delete(key) => BatchOp {
+                delete: Some(key.to_string()),
+                ..BatchOp::default()
+            },
         }
     }
 }
@@ -298,19 +334,90 @@ impl Database {
     /// # Errors
     /// As [`Self::put`], or if a single-key option is set: `condition`, `seen` or `ttl`.
     pub fn batch(&self, ops: &[Op], options: &WriteOptions) -> Result<Written, ClientError> {
+        let ops = ops.iter().map(Op::document).collect();
+        self.apply(
+            &BatchRequest {
+                ops,
+                durability: None,
+            },
+            options,
+        )
+    }
+
+    /// As [`Self::batch`], for ops with their own conditions or TTLs.
+    ///
+    /// # Errors
+    /// As [`Self::batch`].
+    pub fn apply(
+        &self,
+        batch: &BatchRequest,
+        options: &WriteOptions,
+    ) -> Result<Written, ClientError> {
+        self.client
+            .call_with(Method::POST, &self.batch_url(options)?, batch)
+    }
+
+    /// As [`Self::apply`], for NDJSON with one [`BatchOp`] per line.
+    ///
+    /// # Errors
+    /// As [`Self::batch`].
+    pub fn apply_lines(
+        &self,
+        lines: &[u8],
+        options: &WriteOptions,
+    ) -> Result<Document<Written>, ClientError> {
+        let url = self.batch_url(options)?;
+        let response = self
+            .client
+            .send(Method::POST, &url, "application/x-ndjson", lines)?;
+        read_json(response, false)
+    }
+
+    fn batch_url(&self, options: &WriteOptions) -> Result<Url, ClientError> {
         // Older servers ignore it. They reject the other single-key options.
         if options.condition.is_some() {
             return Err(ClientError::bad_input(
                 "a condition applies to one key and cannot be set on a batch",
             ));
         }
-        let body = serde_json::json!({ "ops": ops.iter().map(Op::document).collect::<Vec<_>>() })
-            .to_string();
-        let below = format!("batch?{}", options.query());
-        read_json(
-            self.send(Method::POST, &below, "application/json", body.as_bytes())?,
-            false,
-        )
+        Ok(self.url("/batch").query(&options.query()))
+    }
+
+    /// Returns all live values of a key, winner first.
+    ///
+    /// # Errors
+    /// If no server completes the read.
+    pub fn siblings(
+        &self,
+        key: &Key,
+        options: &ReadOptions,
+    ) -> Result<Document<Siblings>, ClientError> {
+        let url = self.url("/siblings").with("key", key);
+        self.client.get_json(&url.query(&options.query()))
+    }
+
+    /// Waits until the node has a write, or until `holders` nodes have it on disk.
+    ///
+    /// # Errors
+    /// On timeout, or as [`Client::send`].
+    pub fn wait_for(
+        &self,
+        dot: Dot,
+        holders: Option<u32>,
+        timeout: Duration,
+    ) -> Result<Waited, ClientError> {
+        let url = self.url("/wait").with("timeout_ms", timeout.as_millis());
+        self.client
+            .get_json(&url.with("dot", dot).optional("holders", holders))
+    }
+
+    /// Waits until a peer has all of the node's current writes on disk.
+    ///
+    /// # Errors
+    /// As [`Self::wait_for`].
+    pub fn wait_for_peer(&self, peer: &str, timeout: Duration) -> Result<Waited, ClientError> {
+        let url = self.url("/wait").with("timeout_ms", timeout.as_millis());
+        self.client.get_json(&url.with("peer", peer))
     }
 
     fn write(
@@ -347,12 +454,33 @@ impl Database {
         prefix: &str,
         options: &ReadOptions,
     ) -> Result<Listing<impl Read + use<>>, ClientError> {
-        self.records(&format!(
-            "list?prefix={}{}",
-            encode(prefix),
-            options.query()
-        ))
-        .map(Listing::new)
+        let options = ListOptions {
+            prefix: prefix.to_owned(),
+            read: options.clone(),
+            ..ListOptions::default()
+        };
+        self.scan(&options).map(Listing::new)
+    }
+
+    /// Streams a filtered or paged listing.
+    ///
+    /// # Errors
+    /// If no server starts the listing.
+    pub fn scan(&self, options: &ListOptions) -> Result<Records<impl Read + use<>>, ClientError> {
+        let route = if options.conflicts {
+            "conflicts"
+        } else {
+            "list"
+        };
+        let url = Url::new(route)
+            .with("prefix", &options.prefix)
+            .optional("after", &options.after)
+            .optional("limit", options.limit)
+            .optional("regex", &options.regex)
+            .optional("delimiter", options.delimiter.then_some('/'))
+            .optional("reverse", options.reverse.then_some(true))
+            .optional("keys_only", options.keys_only.then_some(true));
+        self.records(&url.query(&options.read.query()))
     }
 
     /// Streams a listing from a route relative to the database, such as `list?prefix=%2Frack&keys_only=true`.
@@ -399,6 +527,10 @@ impl Database {
     ) -> Result<Response<Body>, ClientError> {
         self.client
             .send(method, &format!("{}/{below}", self.path), kind, body)
+    }
+
+    pub(crate) fn url(&self, below: &str) -> Url {
+        Url::new(format!("{}{below}", self.path))
     }
 
     pub(crate) fn client(&self) -> &Client {

@@ -20,6 +20,7 @@
 //! In an async program, run calls on a blocking thread, for example with `spawn_blocking`. The types in
 //! [`api`], [`problem`] and [`encoding`] are shared with the daemon.
 
+mod admin;
 pub mod api;
 mod client;
 mod compat;
@@ -30,15 +31,17 @@ pub mod limits;
 pub mod problem;
 mod records;
 mod transport;
+mod url;
 mod watch;
 
+pub use admin::{CompactOptions, Document};
 pub use client::{Client, read_body, read_json};
 #[doc(hidden)]
 pub use compat::Told;
 pub use crdt::{DatabaseName, Dot, Key};
 pub use database::{
-    Condition, Database, Durability, Op, ReadOptions, Value, WriteOptions, Written, encode,
-    new_request,
+    Condition, Database, Durability, ListOptions, Op, ReadOptions, Value, WriteOptions, Written,
+    encode, new_request,
 };
 pub use error::ClientError;
 pub use records::{End, Entry, Lines, Listing, Next, Record, Records};

@@ -135,7 +135,7 @@ pub(super) struct ServerArgs {
 }
 
 impl ServerArgs {
-    /// For what is done on one node and changes it: another one must not take its place.
+    /// Rejects several servers, for commands that must not fail over.
     pub(super) fn one(&self) -> Result<&Self, Failure> {
         let several =
             || Failure::bad_input("this command acts on one node; pass a single URL to --server");
@@ -154,7 +154,7 @@ impl ServerArgs {
             .fold(client, |client, token| client.with_token(token)))
     }
 
-    /// A client for what is answered only once a long work is done, by the one node that is to do it.
+    /// A single-server client for long-running operations.
     pub(super) fn work_client(&self) -> Result<Client, Failure> {
         Ok(self
             .one()?
@@ -190,7 +190,7 @@ pub(super) struct WriteArgs {
 }
 
 impl WriteArgs {
-    /// A write that bears this name.
+    /// The options of a write with this request id.
     pub(super) fn options(&self, request: Option<String>) -> WriteOptions {
         let FleetWriteArgs {
             require,
@@ -238,7 +238,7 @@ pub(super) struct FleetWriteArgs {
 
 /// What must hold for a write, and what it replaces.
 #[derive(Args)]
-pub(super) struct TermsArgs {
+pub(super) struct ConditionArgs {
     /// Write only if the key is absent
     #[arg(long, conflicts_with = "if_match")]
     pub(super) if_absent: bool,
@@ -252,8 +252,8 @@ pub(super) struct TermsArgs {
     pub(super) request: RequestArgs,
 }
 
-impl TermsArgs {
-    /// The same terms for a write.
+impl ConditionArgs {
+    /// Adds these preconditions to a write.
     pub(super) fn apply(&self, options: WriteOptions) -> WriteOptions {
         let condition = self
             .if_match
@@ -276,8 +276,7 @@ pub(super) struct RequestArgs {
 }
 
 impl RequestArgs {
-    /// The id that was given, or a fresh one: a write is named even if nobody asked for it, so that it can be sent again when its
-    /// answer was lost.
+    /// The given id or a new one, so that every write can be retried safely.
     pub(super) fn id(&self) -> String {
         self.request
             .clone()
@@ -323,7 +322,7 @@ pub(super) struct PutArgs {
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) terms: TermsArgs,
+    pub(super) conditions: ConditionArgs,
     #[command(flatten)]
     pub(super) write: WriteArgs,
     #[command(flatten)]
@@ -447,7 +446,7 @@ pub(super) struct RmArgs {
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) terms: TermsArgs,
+    pub(super) conditions: ConditionArgs,
     #[command(flatten)]
     pub(super) write: WriteArgs,
     #[command(flatten)]

@@ -1,12 +1,11 @@
 //! The `batch` command.
 
 use std::fs::File;
-use std::io::{Read, Write as _};
-
-use kvdb_client::{Method, read_body};
+use std::io::Read;
 
 use super::args::BatchArgs;
 use super::failure::Failure;
+use super::output::print_json;
 use crate::limits::MAX_BATCH_BODY_BYTES;
 
 /// `kvdb batch`
@@ -30,22 +29,7 @@ pub(super) fn batch(args: &BatchArgs) -> Result<(), Failure> {
         )));
     }
     let id = args.request.id();
-    let query = args.write.options(Some(id.clone())).query();
-    let client = args.client.database()?;
-    let answer = client
-        .send(
-            Method::POST,
-            &format!("batch?{query}"),
-            "application/x-ndjson",
-            &ops,
-        )
-        .and_then(|response| read_body(response, false))
-        .map_err(|error| Failure::from(error).of_request(&id))?;
-    let mut stdout = std::io::stdout().lock();
-    let written = stdout
-        .write_all(&answer)
-        .and_then(|()| stdout.write_all(b"\n"));
-    written
-        .and_then(|()| stdout.flush())
-        .map_err(|error| Failure::output(&error))
+    let options = args.write.options(Some(id.clone()));
+    let written = args.client.database()?.apply_lines(&ops, &options);
+    print_json(&written.map_err(|error| Failure::from(error).of_request(&id))?)
 }

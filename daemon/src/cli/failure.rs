@@ -10,11 +10,11 @@ use kvdb_client::problem::{Code, Outcome, Problem};
 /// Exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Exit {
-    /// Not a failure: whoever reads the output has seen enough.
+    /// The reader closed the pipe, which is not a failure.
     Done = 0,
     /// The key is not there, or a condition does not hold.
     Absent = 1,
-    /// What was asked is wrong; the same again fails again.
+    /// Invalid input; a retry would fail too.
     BadInput = 2,
     /// Not reached, or refused for now; nothing was written. Retry.
     Retry = 3,
@@ -28,24 +28,18 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a command ends without what was asked.
+/// A failed command.
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) exit: Exit,
     pub(super) message: String,
-    /// What the node called it, if it was the node.
-    pub(super) code: Option<Code>,
 }
 
 impl Failure {
     pub(super) fn new(exit: Exit, message: impl Display) -> Self {
         // One line, whatever a server or a file name puts into it.
         let message = message.to_string().replace(|c: char| c.is_control(), " ");
-        Self {
-            exit,
-            message,
-            code: None,
-        }
+        Self { exit, message }
     }
 
     pub(super) fn bad_input(message: impl Display) -> Self {
@@ -56,7 +50,7 @@ impl Failure {
         Self::new(Exit::Retry, message)
     }
 
-    /// The output cannot be written. A reader that has gone, as `head` does, has had what it wanted.
+    /// A failed write to standard output. A closed pipe, as after `head`, counts as success.
     pub(super) fn output(error: &io::Error) -> Self {
         let exit = if error.kind() == io::ErrorKind::BrokenPipe {
             Exit::Done
@@ -66,7 +60,7 @@ impl Failure {
         Self::new(exit, format!("cannot write the output: {error}"))
     }
 
-    /// The same failure of a write that has a name; says by which one it is known again.
+    /// Adds the request id to retry with, if the write may exist.
     pub(super) fn of_request(self, id: &str) -> Self {
         match self.exit {
             Exit::Unknown => self.and(&format!(
@@ -76,7 +70,7 @@ impl Failure {
         }
     }
 
-    /// The same failure with more to say.
+    /// Appends to the message.
     pub(super) fn and(mut self, more: &str) -> Self {
         self.message.push_str(more);
         self
@@ -91,10 +85,7 @@ impl From<ClientError> for Failure {
             _ if error.retry => Exit::Retry,
             _ => Exit::BadInput,
         };
-        Self {
-            code: error.code(),
-            ..Self::new(exit, error)
-        }
+        Self::new(exit, error)
     }
 }
 

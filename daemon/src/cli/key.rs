@@ -1,14 +1,16 @@
 //! `put`, `get`, `rm`, `siblings`.
 
 use std::fs::File;
-use std::io::{IsTerminal as _, Read, Write as _};
+use std::io::{IsTerminal as _, Read};
 
 use kvdb::Key;
-use kvdb_client::{Method, WriteOptions, Written, encode, read_json};
-use serde_json::{Value, json};
+use kvdb_client::api::Sibling;
+use kvdb_client::{WriteOptions, Written};
+use serde::Serialize;
 
 use super::args::{GetArgs, PutArgs, RmArgs, SiblingsArgs};
 use super::failure::{Exit, Failure};
+use super::output::{or, print, print_bytes, print_json, print_lines};
 use crate::encoding::Encoding;
 use crate::limits::MAX_VALUE_BYTES;
 
@@ -21,8 +23,8 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
             "the value exceeds the limit of {MAX_VALUE_BYTES} bytes"
         )));
     }
-    let id = args.terms.request.id();
-    let options = args.terms.apply(args.write.options(Some(id.clone())));
+    let id = args.conditions.request.id();
+    let options = args.conditions.apply(args.write.options(Some(id.clone())));
     let written = args.client.database()?.put(
         &key,
         &value,
@@ -37,24 +39,30 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
     )
 }
 
-/// What a write came to: all of it with `--json`, else in a fleet the dot and who has it on disk.
+/// Prints the result of a write. Without `--json`, only a fleet has anything to report.
 fn show(written: &Written, json: bool) -> Result<(), Failure> {
-    let text = match &written.holders {
-        _ if json => format!("{}\n", json!(written)),
-        None => return Ok(()),
-        Some(holders) => {
-            let (dot, ms) = (
-                written.dot.as_deref().unwrap_or("-"),
-                written.took_ms.unwrap_or_default(),
-            );
-            format!("{dot} on disk at {} in {ms} ms\n", holders.join(","))
-        }
-    };
-    let mut stdout = std::io::stdout().lock();
-    stdout
-        .write_all(text.as_bytes())
-        .and_then(|()| stdout.flush())
-        .map_err(|error| Failure::output(&error))
+    match &written.holders {
+        _ if json => print_json(written),
+        None => Ok(()),
+        Some(holders) => print(format!(
+            "{} on disk at {} in {} ms",
+            or(written.dot.as_ref(), "-"),
+            holders.join(","),
+            written.took_ms.unwrap_or_default()
+        )),
+    }
+}
+
+/// The output of `get --json`.
+#[derive(Serialize)]
+struct Found<'a> {
+    key: &'a str,
+    dot: String,
+    stamp: String,
+    encoding: Encoding,
+    value: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    served_by: Option<String>,
 }
 
 /// `kvdb get`
@@ -62,39 +70,30 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
     let options = args.at.apply(&args.read);
     let found = args.client.database()?.get(&key, &options)?;
-    let absent = || Failure::new(Exit::Absent, format!("key {key} not found"));
-    let kvdb_client::Value {
-        bytes: value,
-        dot,
-        stamp,
-        served_by,
-    } = found.ok_or_else(absent)?;
-    let output = if args.json {
-        let (encoding, value) = Encoding::encode(&value);
-        let mut record = json!({ "key": key.as_str(), "dot": dot, "stamp": stamp, "encoding": encoding, "value": value });
-        if let (Some(fields), Some(served_by)) = (record.as_object_mut(), served_by) {
-            fields.insert("served_by".into(), json!(served_by));
-        }
-        format!("{record}\n").into_bytes()
-    } else {
-        value
-    };
-    let mut stdout = std::io::stdout().lock();
-    stdout
-        .write_all(&output)
-        .and_then(|()| stdout.flush())
-        .map_err(|error| Failure::output(&error))
+    let found = found.ok_or_else(|| not_found(&key))?;
+    if !args.json {
+        return print_bytes(&found.bytes);
+    }
+    let (encoding, value) = Encoding::encode(&found.bytes);
+    print_json(&Found {
+        key: key.as_str(),
+        dot: found.dot,
+        stamp: found.stamp,
+        encoding,
+        value,
+        served_by: found.served_by,
+    })
 }
 
 /// `kvdb rm`
 pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
-    let id = args.terms.request.id();
-    let options = args.terms.apply(args.write.options(Some(id.clone())));
+    let id = args.conditions.request.id();
+    let options = args.conditions.apply(args.write.options(Some(id.clone())));
     let written = args.client.database()?.delete(&key, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     if written.dot.is_none() {
-        return Err(Failure::new(Exit::Absent, format!("key {key} not found")));
+        return Err(not_found(&key));
     }
     show(&written, args.json)
 }
@@ -102,62 +101,36 @@ pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
 /// `kvdb siblings`
 pub(super) fn siblings(args: &SiblingsArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
-    let below = format!(
-        "siblings?key={}{}",
-        encode(key.as_str()),
-        args.at.apply(&args.read).query()
-    );
-    let answer: Value = read_json(
-        args.client.database()?.send(Method::GET, &below, "", &[])?,
-        true,
-    )?;
-    let siblings = answer
-        .get("siblings")
-        .and_then(Value::as_array)
-        .cloned()
-        .unwrap_or_default();
-    if siblings.is_empty() {
-        return Err(Failure::new(Exit::Absent, format!("key {key} not found")));
+    let options = args.at.apply(&args.read);
+    let found = args.client.database()?.siblings(&key, &options)?;
+    if found.siblings.is_empty() {
+        return Err(not_found(&key));
     }
-    let text = if args.json {
-        format!("{answer}\n")
-    } else {
-        siblings.iter().map(line).collect()
-    };
-    let mut stdout = std::io::stdout().lock();
-    stdout
-        .write_all(text.as_bytes())
-        .and_then(|()| stdout.flush())
-        .map_err(|error| Failure::output(&error))
+    if args.json {
+        return print_json(&found);
+    }
+    print_lines(found.siblings.iter().map(sibling_line))
 }
 
-/// One sibling without its value.
-fn line(sibling: &Value) -> String {
-    let word = |field: &str| {
-        sibling
-            .get(field)
-            .and_then(Value::as_str)
-            .unwrap_or("-")
-            .to_owned()
-    };
-    let expires = sibling
-        .get("expires_ms")
-        .and_then(Value::as_u64)
-        .map(|ms| format!(" expires_ms={ms}"))
-        .unwrap_or_default();
+fn sibling_line(sibling: &Sibling) -> String {
     format!(
-        "{} stamp={} author={}{expires}\n",
-        word("dot"),
-        word("stamp"),
-        word("author")
+        "{} stamp={} author={}{}",
+        sibling.dot,
+        sibling.stamp,
+        or(sibling.author.as_ref(), "-"),
+        or(sibling.expires_ms.map(|ms| format!(" expires_ms={ms}")), "")
     )
+}
+
+fn not_found(key: &Key) -> Failure {
+    Failure::new(Exit::Absent, format!("key {key} not found"))
 }
 
 fn parse(text: &str) -> Result<Key, Failure> {
     Key::parse(text).map_err(Failure::bad_input)
 }
 
-/// The value, or one byte more than a value may have.
+/// Reads the value, stopping one byte past the limit.
 fn value(args: &PutArgs) -> Result<Vec<u8>, Failure> {
     let stdin = || {
         if std::io::stdin().is_terminal() {

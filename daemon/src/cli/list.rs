@@ -3,43 +3,36 @@
 use std::io::{BufWriter, IsTerminal as _, Write as _};
 
 use kvdb::{After, Prefix};
-use kvdb_client::{Database, Next, encode};
+use kvdb_client::api::KeyRecord;
+use kvdb_client::{Database, ListOptions, Next};
 
-use super::args::{ConflictsArgs, LsArgs};
+use super::args::{ConflictsArgs, LsArgs, ReadArgs};
 use super::failure::Failure;
+use super::output::note;
 
 /// `kvdb ls`
 pub(super) fn ls(args: &LsArgs) -> Result<(), Failure> {
-    let query = query(args)?;
-    show(
-        &args.client.database()?,
-        &format!("list?{query}{}", args.read.options().query()),
-        args.json,
-        args.null,
-    )
+    let mut options = options(&args.prefix, args.after.as_deref(), &args.read)?;
+    options.limit = args.limit;
+    options.regex.clone_from(&args.regex);
+    options.delimiter = args.delimiter;
+    options.reverse = args.reverse;
+    options.keys_only = args.keys_only || !args.json;
+    show(&args.client.database()?, &options, args.json, args.null)
 }
 
 /// `kvdb conflicts`
 pub(super) fn conflicts(args: &ConflictsArgs) -> Result<(), Failure> {
-    let mut query = place(&args.prefix, args.after.as_deref(), args.limit)?;
-    if !args.json {
-        query.push("keys_only=true".to_owned());
-    }
-    show(
-        &args.client.database()?,
-        &format!(
-            "conflicts?{}{}",
-            query.join("&"),
-            args.read.options().query()
-        ),
-        args.json,
-        false,
-    )
+    let mut options = options(&args.prefix, args.after.as_deref(), &args.read)?;
+    options.limit = args.limit;
+    options.conflicts = true;
+    options.keys_only = !args.json;
+    show(&args.client.database()?, &options, args.json, false)
 }
 
 /// Writes a listing to standard output.
-fn show(client: &Database, below: &str, json: bool, null: bool) -> Result<(), Failure> {
-    let mut records = client.records(below)?;
+fn show(database: &Database, options: &ListOptions, json: bool, null: bool) -> Result<(), Failure> {
+    let mut records = database.scan(options)?;
     let stdout = std::io::stdout();
     // A terminal must not be driven by what is in a key; a pipe gets the key byte by byte.
     let escape = stdout.is_terminal() && !null;
@@ -75,43 +68,28 @@ fn show(client: &Database, below: &str, json: bool, null: bool) -> Result<(), Fa
     };
     output.flush().map_err(|error| Failure::output(&error))?;
     if let Some(next) = end.next {
-        drop(writeln!(
-            std::io::stderr(),
-            "kvdb: more results; continue with --after {next:?}"
-        ));
+        note(format!("more results; continue with --after {next:?}"));
     }
     Ok(())
 }
 
-/// Where a listing begins and how long it is.
-fn place(prefix: &str, after: Option<&str>, limit: Option<u32>) -> Result<Vec<String>, Failure> {
+pub(super) fn options(
+    prefix: &str,
+    after: Option<&str>,
+    read: &ReadArgs,
+) -> Result<ListOptions, Failure> {
     let prefix = Prefix::parse(prefix).map_err(Failure::bad_input)?;
-    let mut query = vec![format!("prefix={}", encode(prefix.as_str()))];
-    if let Some(after) = after {
-        let after: After = after
-            .parse()
-            .map_err(|error| Failure::bad_input(format!("--after: {error}")))?;
-        query.push(format!("after={}", encode(&after.to_string())));
-    }
-    query.extend(limit.map(|limit| format!("limit={limit}")));
-    Ok(query)
+    let after = after.map(str::parse::<After>).transpose();
+    let after = after.map_err(|error| Failure::bad_input(format!("--after: {error}")))?;
+    let mut options = ListOptions::default();
+    options.prefix = prefix.to_string();
+    options.after = after.map(|after| after.to_string());
+    options.read = read.options();
+    Ok(options)
 }
 
-fn query(args: &LsArgs) -> Result<String, Failure> {
-    let mut query = place(&args.prefix, args.after.as_deref(), args.limit)?;
-    if args.delimiter {
-        query.push("delimiter=%2F".to_owned());
-    }
-    query.extend(
-        args.regex
-            .iter()
-            .map(|pattern| format!("regex={}", encode(pattern))),
-    );
-    if args.reverse {
-        query.push("reverse=true".to_owned());
-    }
-    if args.keys_only || !args.json {
-        query.push("keys_only=true".to_owned());
-    }
-    Ok(query.join("&"))
+/// Parses all fields of a key's record.
+pub(super) fn details(line: &[u8]) -> Result<KeyRecord, Failure> {
+    serde_json::from_slice(line)
+        .map_err(|error| Failure::retry(format!("the listing contains an invalid record: {error}")))
 }

@@ -7,6 +7,8 @@ mod args;
 mod backup;
 mod batch;
 mod compact;
+mod database;
+mod export;
 mod failure;
 mod fleet;
 mod help;
@@ -14,6 +16,8 @@ mod key;
 mod list;
 mod node;
 mod offline;
+mod output;
+mod progress;
 mod quarantine;
 mod recover;
 mod serve;
@@ -66,9 +70,9 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Quarantine(args) => quarantine::quarantine(&args),
         Command::KnownPeers(args) => quarantine::known_peers(&args),
         Command::Verify(args) => verify::verify(&args),
-        Command::Drop(args) => node::drop_database(&args),
-        Command::Db(args) => node::db(&args),
-        Command::Databases(args) => node::databases(&args),
+        Command::Drop(args) => database::drop_database(&args),
+        Command::Db(args) => database::db(args),
+        Command::Databases(args) => database::databases(&args),
         Command::Members(args) => fleet::members(&args),
         Command::Placement(args) => fleet::placement(&args),
         Command::Claims(args) => fleet::claims(&args),
@@ -76,17 +80,18 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Fleet(recover::FleetCommand::Recover(args)) => recover::recover(&args),
         Command::Wait(args) => node::wait(&args),
         Command::Import(args) => transfer::import(&args),
-        Command::Export(args) => transfer::export(&args),
+        Command::Export(args) => export::export(&args),
     }
+}
+
+fn unix_ms() -> u64 {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn report(failure: &Failure) -> ExitCode {
     if failure.exit != Exit::Done {
-        // Standard error may be closed; the exit code says it all the same.
-        drop(std::io::Write::write_fmt(
-            &mut std::io::stderr(),
-            format_args!("kvdb: {}\n", failure.message),
-        ));
+        output::note(&failure.message);
     }
     failure.exit.into()
 }

@@ -1,129 +1,82 @@
-//! `status`, `peers`, `db`, `databases`, `wait`.
+//! The `status`, `peers` and `wait` commands.
 
-use std::io::Write as _;
+use kvdb_client::api::{Directory, OpenDatabase, Peer, PeerDatabase, Status};
 
-use kvdb_client::{Client, Method, encode, read_json};
-use serde_json::{Value, json};
-
-use super::args::{DbArgs, DbCommand, DropArgs, PeersArgs, ShowArgs, WaitArgs};
+use super::args::{PeersArgs, ShowArgs, WaitArgs};
 use super::failure::Failure;
-use super::fleet;
+use super::output::{fields, or, print_json, print_lines};
 
 /// `kvdb status`
 pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {
-    let status: Value = args.server.client()?.get_json("/v1/status")?;
+    let status = args.server.client()?.status()?;
     if args.json {
-        return print(&status.to_string());
+        return print_json(&status);
     }
+    print_lines(status_lines(&status))
+}
+
+fn status_lines(status: &Status) -> Vec<String> {
     let mut lines = vec![
-        format!("peer {}", word(&status, "peer_id")),
-        format!("version {}", word(&status, "version")),
-        format!("uptime {} s", word(&status, "uptime_seconds")),
+        format!("peer {}", status.peer_id),
+        format!("version {}", status.version),
+        format!("uptime {} s", status.uptime_seconds),
     ];
-    lines.extend(items(&status, "listen").map(|address| format!("listens on {}", plain(address))));
-    lines.extend(
-        status
-            .get("poisoned")
-            .and_then(Value::as_str)
-            .map(|cause| format!("REFUSES WRITES: {cause}")),
-    );
-    let directories: Vec<&Value> = items(&status, "directories").collect();
-    let shown = directories.iter().filter(|directory| {
-        directories.len() > 1
-            || FAILURES
-                .iter()
-                .any(|(field, _)| directory.get(field).is_some_and(Value::is_string))
-    });
-    lines.extend(shown.map(|directory| directory_line(directory)));
-    if let Some(disk) = status.get("disk") {
-        let kinds = ["live_bytes", "history_bytes", "engine_bytes"]
-            .map(|kind| format!("{kind}={}", word(disk, kind)));
-        lines.push(format!("disk {}", kinds.join(" ")));
+    lines.extend(status.listen.iter().map(|at| format!("listens on {at}")));
+    if let Some(cause) = &status.poisoned {
+        lines.push(format!("REFUSES WRITES: {cause}"));
     }
-    if let Some(fleet) = status.get("fleet") {
-        let fields = [
-            "members",
-            "live",
-            "databases",
-            "serving",
-            "waiting_writes",
-            "frozen",
-            "draining",
-        ];
-        lines.push(format!(
-            "fleet {}",
-            fields
-                .map(|field| format!("{field}={}", word(fleet, field)))
-                .join(" ")
-        ));
-        lines.extend(
-            fleet
-                .get("not_ready")
-                .and_then(Value::as_str)
-                .map(|cause| format!("NOT READY: {cause}")),
-        );
-        lines.extend(items(fleet, "waiting").map(|waiting| {
-            format!(
-                "waiting {} for {}",
-                word(waiting, "name"),
-                word(waiting, "cause")
-            )
-        }));
+    for directory in &status.directories {
+        let faults = directory_faults(directory);
+        if status.directories.len() > 1 || !faults.is_empty() {
+            let open = fields!(directory => open_databases);
+            lines.push(format!("directory {} {open}{faults}", directory.directory));
+        }
     }
-    lines.extend(items(&status, "databases").map(database_line));
-    lines.extend(items(&status, "peers").map(peer_line));
-    print(&lines.join("\n"))
+    let disk = fields!(status.disk => live_bytes, history_bytes, engine_bytes);
+    lines.push(format!("disk {disk}"));
+    if let Some(fleet) = &status.fleet {
+        let counts =
+            fields!(fleet => members, live, databases, serving, waiting_writes, frozen, draining);
+        lines.push(format!("fleet {counts}"));
+        if let Some(Some(cause)) = &fleet.not_ready {
+            lines.push(format!("NOT READY: {cause}"));
+        }
+        for waiting in fleet.waiting.iter().flatten() {
+            lines.push(format!("waiting {} for {}", waiting.name, waiting.cause));
+        }
+    }
+    lines.extend(status.databases.iter().map(database_line));
+    lines.extend(status.peers.iter().map(peer_line));
+    lines
 }
 
-/// What may be wrong with a data directory, and how it is said.
-const FAILURES: [(&str, &str); 4] = [
-    ("unavailable", "NOT OPENED"),
-    ("poisoned", "REFUSES WRITES"),
-    ("failing", "CANNOT READ"),
-    ("lost_writes", "LOST WRITES"),
-];
-
-fn directory_line(directory: &Value) -> String {
-    let failures = FAILURES.iter().filter_map(|(field, what)| {
-        let cause = directory.get(field)?.as_str()?;
-        Some(format!(" {what}: {cause}"))
-    });
-    let (path, open) = (
-        word(directory, "directory"),
-        word(directory, "open_databases"),
-    );
-    format!(
-        "directory {path} open_databases={open}{}",
-        failures.collect::<String>()
-    )
+fn directory_faults(directory: &Directory) -> String {
+    [
+        ("NOT OPENED", &directory.unavailable),
+        ("REFUSES WRITES", &directory.poisoned),
+        ("CANNOT READ", &directory.failing),
+        ("LOST WRITES", &directory.lost_writes),
+    ]
+    .iter()
+    .filter_map(|(fault, cause)| Some(format!(" {fault}: {}", cause.as_ref()?)))
+    .collect()
 }
 
-fn database_line(database: &Value) -> String {
-    let fields = [
-        "keys",
-        "digest",
-        "heads",
-        "replicas",
-        "revision",
-        "pending_blocks",
-        "disk_bytes",
-        "history_bytes",
-        "unsafe_bytes",
-    ];
-    let fields = fields.map(|field| format!("{field}={}", word(database, field)));
-    let ahead = database.get("ahead_author").and_then(Value::as_str);
-    let ahead = ahead.map(|author| {
-        format!(
-            " STAMPED_AHEAD={} by {author}",
-            word(database, "ahead_blocks")
-        )
-    });
-    format!(
-        "database {} {}{}",
-        word(database, "name"),
-        fields.join(" "),
-        ahead.unwrap_or_default()
-    )
+fn database_line(database: &OpenDatabase) -> String {
+    match database {
+        OpenDatabase::Stats(stats) => {
+            let ahead = stats
+                .ahead_author
+                .as_ref()
+                .map(|author| format!(" STAMPED_AHEAD={} by {author}", stats.ahead_blocks));
+            let counts = fields!(stats => keys, digest, heads, replicas, revision, pending_blocks);
+            let sizes = fields!(stats => disk_bytes, history_bytes, unsafe_bytes);
+            format!("database {} {counts} {sizes}{}", stats.name, or(ahead, ""))
+        }
+        OpenDatabase::Failing { name, .. } => format!(
+            "database {name} keys= digest= heads= replicas= revision= pending_blocks= disk_bytes= history_bytes= unsafe_bytes="
+        ),
+    }
 }
 
 /// `kvdb peers`
@@ -131,225 +84,52 @@ pub(super) fn peers(args: &PeersArgs) -> Result<(), Failure> {
     let client = args.show.server.client()?;
     if let Some(address) = &args.dial {
         args.show.server.one()?;
-        let _: Value = client.post_json("/v1/peers", &json!({ "address": address }))?;
+        client.dial(address)?;
     }
-    let peers: Value = client.get_json("/v1/peers")?;
-    let lines = || {
-        items(&peers, "peers")
-            .map(peer_line)
-            .collect::<Vec<_>>()
-            .join("\n")
+    let peers = client.peers()?;
+    if args.show.json {
+        return print_json(&peers);
+    }
+    print_lines(peers.peers.iter().map(peer_line))
+}
+
+fn peer_line(peer: &Peer) -> String {
+    format!(
+        "peer {} {} {} round_trip_ms={} misbehaviour={} synced={}",
+        peer.peer_id,
+        or(peer.addresses.first(), ""),
+        fields!(peer => connected_seconds, outgoing, syncing),
+        or(peer.round_trip_ms.map(|ms| format!("{ms:?}")), "null"),
+        peer.misbehaviour,
+        sync_state(peer)
+    )
+}
+
+/// The synced and total databases, followed by any faults.
+fn sync_state(peer: &Peer) -> String {
+    let count = |test: fn(&&PeerDatabase) -> bool| peer.databases.iter().filter(test).count();
+    let disagreeing = match count(|db| db.disagrees) {
+        0 => String::new(),
+        some => format!(" DISAGREES={some}"),
     };
-    print(&if args.show.json {
-        peers.to_string()
-    } else {
-        lines()
-    })
-}
-
-/// `kvdb db`
-pub(super) fn db(args: &DbArgs) -> Result<(), Failure> {
-    match &args.command {
-        DbCommand::Create {
-            name,
-            holders,
-            durability,
-            server,
-        } => fleet::create(name, *holders, durability.as_deref(), server),
-        DbCommand::Holders {
-            name,
-            holders,
-            durability,
-            server,
-        } => fleet::change(
-            name,
-            &json!({ "holders": holders, "durability": durability }),
-            server,
-        ),
-        DbCommand::Durability {
-            name,
-            durability,
-            server,
-        } => fleet::change(name, &json!({ "durability": durability }), server),
-        DbCommand::Drop(args) => drop_database(args),
-        DbCommand::List(args) => {
-            let all = catalogue(&args.server.client()?)?;
-            let names = || {
-                all.iter()
-                    .map(|database| word(database, "name") + "\n")
-                    .collect::<String>()
-            };
-            print(&if args.json {
-                json!({ "databases": all }).to_string()
-            } else {
-                names()
-            })
-        }
-        DbCommand::Move(args) => super::offline::move_database(args),
-    }
-}
-
-/// `kvdb drop`
-pub(super) fn drop_database(args: &DropArgs) -> Result<(), Failure> {
-    let name = &args.name;
-    if !args.yes {
-        return Err(Failure::bad_input(format!(
-            "this deletes database {name} and its data from the node, or from its whole fleet; confirm with --yes"
-        )));
-    }
-    let client = args.server.client()?;
-    if let Err(several) = args.server.one()
-        && client
-            .get_json::<Value>("/v1/status")?
-            .get("fleet")
-            .is_none()
-    {
-        // Each of them has a database of this name of its own.
-        return Err(several);
-    }
-    client.send(Method::DELETE, &format!("/v1/databases/{name}"), "", &[])?;
-    print(&format!("database {name} dropped"))
-}
-
-/// `kvdb databases`
-pub(super) fn databases(args: &ShowArgs) -> Result<(), Failure> {
-    let all = catalogue(&args.server.client()?)?;
-    let line = |database: &Value| {
-        let is = |field: &str| {
-            database
-                .get(field)
-                .is_some_and(|value| value.is_string() || value.as_bool() == Some(true))
-        };
-        let state = if is("unavailable") {
-            "UNAVAILABLE"
-        } else if is("open") {
-            "open"
-        } else {
-            "closed"
-        };
-        let fields = ["keys", "digest", "revision", "id"]
-            .map(|field| format!("{field}={}", word(database, field)));
-        format!(
-            "database {} {state} {}\n",
-            word(database, "name"),
-            fields.join(" ")
-        )
+    let below = match (count(|db| db.below_floor), count(|db| db.needs_snapshot)) {
+        (0, 0) => String::new(),
+        (here, there) => format!(" BELOW_FLOOR={here} NEEDS_SNAPSHOT={there}"),
     };
-    print(&if args.json {
-        json!({ "databases": all }).to_string()
-    } else {
-        all.iter().map(line).collect()
-    })
-}
-
-/// All databases of a node, page by page.
-pub(super) fn catalogue(client: &Client) -> Result<Vec<Value>, Failure> {
-    pages(client, "/v1/databases", "databases")
-}
-
-/// All items of a list that comes in pages.
-pub(super) fn pages(client: &Client, path: &str, field: &str) -> Result<Vec<Value>, Failure> {
-    let mut all = Vec::new();
-    let mut at = path.to_owned();
-    loop {
-        let page: Value = client.get_json(&at)?;
-        all.extend(items(&page, field).cloned());
-        let Some(next) = page.get("next").and_then(Value::as_str) else {
-            return Ok(all);
-        };
-        at = format!("{path}?after={}", encode(next));
-    }
+    let synced = count(|db| db.synced);
+    format!("{synced}/{}{disagreeing}{below}", peer.databases.len())
 }
 
 /// `kvdb wait`
 pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {
-    let mut path = format!("wait?timeout_ms={}", args.wait.as_millis());
-    path.extend(args.dot.map(|dot| format!("&dot={dot}")));
-    path.extend(args.holders.map(|count| format!("&holders={count}")));
-    path.extend(
-        args.peer
-            .as_ref()
-            .map(|peer| format!("&peer={}", encode(peer))),
-    );
-    if args.peer.is_some() {
-        // Another node has something else.
-        args.client.server.one()?;
-    }
-    let answer: Value = read_json(
-        args.client.database()?.send(Method::GET, &path, "", &[])?,
-        true,
-    )?;
-    print(
-        &items(&answer, "holders")
-            .map(|peer| plain(peer) + "\n")
-            .collect::<String>(),
-    )
-}
-
-fn peer_line(peer: &Value) -> String {
-    let is =
-        |database: &&Value, field: &str| database.get(field).and_then(Value::as_bool) == Some(true);
-    let count = |field: &str| {
-        items(peer, "databases")
-            .filter(|database| is(database, field))
-            .count()
+    let database = args.client.database()?;
+    let waited = match (&args.peer, args.dot) {
+        (Some(peer), _) => {
+            args.client.server.one()?;
+            database.wait_for_peer(peer, args.wait)?
+        }
+        (None, Some(dot)) => database.wait_for(dot, args.holders, args.wait)?,
+        (None, None) => return Err(Failure::bad_input("give a dot or --peer")),
     };
-    let fields = [
-        "connected_seconds",
-        "outgoing",
-        "syncing",
-        "round_trip_ms",
-        "misbehaviour",
-    ];
-    let fields = fields
-        .map(|field| format!("{field}={}", word(peer, field)))
-        .join(" ");
-    let all = items(peer, "databases").count();
-    let disagreeing = match count("disagrees") {
-        0 => String::new(),
-        some => format!(" DISAGREES={some}"),
-    };
-    let below = match (count("below_floor"), count("needs_snapshot")) {
-        (0, 0) => String::new(),
-        (here, there) => format!(" BELOW_FLOOR={here} NEEDS_SNAPSHOT={there}"),
-    };
-    let address = items(peer, "addresses")
-        .next()
-        .map(plain)
-        .unwrap_or_default();
-    format!(
-        "peer {} {address} {fields} synced={}/{all}{disagreeing}{below}",
-        word(peer, "peer_id"),
-        count("synced")
-    )
-}
-
-pub(super) fn items<'a>(document: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> {
-    document
-        .get(field)
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten()
-}
-
-pub(super) fn word(document: &Value, field: &str) -> String {
-    document.get(field).map(plain).unwrap_or_default()
-}
-
-pub(super) fn plain(value: &Value) -> String {
-    value
-        .as_str()
-        .map_or_else(|| value.to_string(), str::to_owned)
-}
-
-pub(super) fn print(text: &str) -> Result<(), Failure> {
-    let end = if text.is_empty() || text.ends_with('\n') {
-        ""
-    } else {
-        "\n"
-    };
-    let mut stdout = std::io::stdout().lock();
-    write!(stdout, "{text}{end}")
-        .and_then(|()| stdout.flush())
-        .map_err(|error| Failure::output(&error))
+    print_lines(waited.holders.unwrap_or_default())
 }

@@ -1,14 +1,11 @@
 //! `fleet recover`.
 
 use clap::{Args, Subcommand};
-use kvdb_client::{Method, read_json};
+use kvdb_client::api::{DatabaseRecovery, RecoveryPlan, RecoveryState, Risk};
 
 use super::args::ShowArgs;
 use super::failure::{Exit, Failure};
-use super::node::print;
-use crate::recovery::{Database, Plan, Request, Risk, State};
-
-const ROUTE: &str = "/v1/fleet/recovery";
+use super::output::{print, print_lines};
 
 const HELP: &str = "\
 Start every member that still has data, then run this on one of them. Without --yes it only shows the plan: the members it will
@@ -34,22 +31,15 @@ pub(super) struct RecoverArgs {
 /// `kvdb fleet recover`
 pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
     let client = args.show.server.work_client()?;
-    let mut plan: Plan = client.get_json(ROUTE)?;
-    if args.yes && plan.state == State::Planned {
-        let request = serde_json::to_vec(&Request {
-            forget: plan.forget,
-        })
-        .map_err(Failure::bad_input)?;
-        plan = read_json(
-            client.send(Method::POST, ROUTE, "application/json", &request)?,
-            false,
-        )?;
+    let mut plan = client.recovery_plan()?;
+    if args.yes && plan.state == RecoveryState::Planned {
+        plan = client.recover(plan)?;
     }
-    print(&if args.show.json {
-        serde_json::to_string(&plan).map_err(Failure::bad_input)?
+    if args.show.json {
+        print(serde_json::to_string(&plan).map_err(Failure::bad_input)?)?;
     } else {
-        describe(&plan)
-    })?;
+        print_lines(describe(&plan))?;
+    }
     match plan
         .databases
         .iter()
@@ -64,7 +54,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
     }
 }
 
-fn describe(plan: &Plan) -> String {
+fn describe(plan: &RecoveryPlan) -> Vec<String> {
     let mut lines: Vec<String> = plan
         .present
         .iter()
@@ -83,23 +73,23 @@ fn describe(plan: &Plan) -> String {
     }
     lines.extend(plan.databases.iter().flat_map(describe_database));
     let summary = match plan.state {
-        State::NoChanges => "nothing to change",
-        State::Planned if plan.forget.is_empty() => {
+        RecoveryState::NoChanges => "nothing to change",
+        RecoveryState::Planned if plan.forget.is_empty() => {
             "nothing was changed; repeat with --yes to apply this plan"
         }
-        State::Planned => {
+        RecoveryState::Planned => {
             "nothing was changed; make sure that the unreachable members are stopped, then repeat with --yes"
         }
-        State::Applied => {
+        RecoveryState::Applied => {
             "recovery applied; each database serves once its trusted copies are merged (see kvdb status)"
         }
     };
     lines.push(summary.to_owned());
-    lines.join("\n")
+    lines
 }
 
-fn describe_database(database: &Database) -> Vec<String> {
-    let Database {
+fn describe_database(database: &DatabaseRecovery) -> Vec<String> {
+    let DatabaseRecovery {
         name,
         holders,
         durability,

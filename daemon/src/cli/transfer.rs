@@ -1,15 +1,15 @@
 //! The `import` and `export` commands: lossless NDJSON transfer.
 
 use std::fs::File;
-use std::io::{BufWriter, IsTerminal as _, Read, Write as _};
+use std::io::{IsTerminal as _, Read, Write as _};
 use std::time::{Duration, Instant, SystemTime};
 
-use kvdb::{Key, Prefix};
-use kvdb_client::{Database, Lines, Method, Next, WriteOptions, encode, read_body, read_json};
+use kvdb::Key;
+use kvdb_client::{Database, Lines, Method, WriteOptions, read_body};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::args::{ExportArgs, ImportArgs};
+use super::args::ImportArgs;
 use super::failure::Failure;
 use crate::encoding::Encoding;
 use crate::limits::{
@@ -85,90 +85,6 @@ impl SiblingsLine {
             }
         })
     }
-}
-
-/// `kvdb export`
-pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
-    let prefix = Prefix::parse(&args.prefix).map_err(Failure::bad_input)?;
-    let client = args.client.database()?;
-    let options = args.read.options().query();
-    let mut records =
-        client.records(&format!("list?prefix={}{options}", encode(prefix.as_str())))?;
-    let mut output = BufWriter::new(std::io::stdout().lock());
-    let mut count = 0;
-    loop {
-        let line = match records.next() {
-            Ok(Next::Record(record, line)) => match (record.key, record.encoding, record.value) {
-                (Some(key), ..) if args.siblings => {
-                    siblings(&client, &options, &key, record.siblings, line)?
-                }
-                (Some(key), Some(encoding), Some(value)) => {
-                    json!(ValueLine {
-                        key,
-                        encoding,
-                        value,
-                        expires_ms: record.expires_ms
-                    })
-                }
-                _ => {
-                    return Err(Failure::retry(
-                        "the listing contains a record without a key or value",
-                    ));
-                }
-            },
-            Ok(Next::End(_)) => break,
-            Err(error) => {
-                drop(output.flush());
-                return Err(error.into());
-            }
-        };
-        count += 1;
-        writeln!(output, "{line}").map_err(|error| Failure::output(&error))?;
-    }
-    let end = json!(EndLine {
-        end: Count { count }
-    });
-    writeln!(output, "{end}")
-        .and_then(|()| output.flush())
-        .map_err(|error| Failure::output(&error))
-}
-
-/// All that is alive at a key, as a line: from the listing's record, unless there is more than that tells.
-fn siblings(
-    client: &Database,
-    options: &str,
-    key: &str,
-    count: Option<usize>,
-    line: &[u8],
-) -> Result<serde_json::Value, Failure> {
-    let malformed =
-        |error| Failure::retry(format!("the listing contains an invalid record: {error}"));
-    let mut winner: serde_json::Value = serde_json::from_slice(line).map_err(malformed)?;
-    if let Some(fields) = winner.as_object_mut() {
-        fields.retain(|field, _| {
-            ["dot", "stamp", "expires_ms", "encoding", "value"].contains(&field.as_str())
-        });
-    }
-    let mut all = json!([winner]);
-    if count != Some(1) {
-        let answer: serde_json::Value = read_json(
-            client.send(
-                Method::GET,
-                &format!("siblings?key={}{options}", encode(key)),
-                "",
-                &[],
-            )?,
-            true,
-        )?;
-        // Deleted since the listing was begun: then its winner stands.
-        if let Some(found) = answer
-            .get("siblings")
-            .filter(|found| found.as_array().is_some_and(|found| !found.is_empty()))
-        {
-            all = found.clone();
-        }
-    }
-    Ok(json!({ "key": key, "siblings": all }))
 }
 
 /// `kvdb import`

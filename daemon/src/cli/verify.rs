@@ -1,16 +1,15 @@
-//! `verify`.
+//! The `verify` command.
 
-use std::io::Write as _;
 use std::path::Path;
 
+use kvdb::StoreOptions;
 use kvdb::store::{DatabaseRecord, RocksStore};
-use kvdb::{StoreOptions, Verified};
-use kvdb_client::encode;
-use serde_json::Value;
+use kvdb_client::api::{Comparison, Verified};
 
 use super::args::VerifyArgs;
 use super::failure::{Exit, Failure};
-use super::node::{catalogue, word};
+use super::output::{fields, print, print_lines};
+use super::progress::Progress;
 use crate::problem::Code;
 
 /// `kvdb verify`
@@ -22,127 +21,72 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         Some(dir) => offline(dir, args)?,
         None => online(args)?,
     };
-    let mut stdout = std::io::stdout().lock();
-    for (name, failure) in reports
-        .iter()
-        .filter_map(|(name, report)| Some((name, report.as_ref().err()?)))
-    {
-        writeln!(stdout, "database {name} NOT VERIFIED: {}", failure.message)
-            .map_err(|error| Failure::output(&error))?;
-    }
-    let (reports, failed): (Reports, Vec<_>) =
-        reports.into_iter().partition(|(_, report)| report.is_ok());
-    let failed = failed.into_iter().find_map(|(_, report)| report.err());
-    let reports: Vec<(String, Report)> = reports
-        .into_iter()
-        .filter_map(|(name, report)| Some((name, report.ok()?)))
-        .collect();
-    for (name, report) in &reports {
-        let sound = report.damages.is_empty();
-        let verdict = if sound { "sound" } else { "DAMAGED" };
-        let Report {
-            keys,
-            siblings,
-            blocks,
-            ..
-        } = report;
-        let line = writeln!(
-            stdout,
-            "database {name} keys={keys} values={siblings} blocks={blocks} {verdict}"
-        );
-        line.map_err(|error| Failure::output(&error))?;
-        for damage in &report.damages {
-            writeln!(stdout, "  {damage}").map_err(|error| Failure::output(&error))?;
-        }
-        if report.more > 0 {
-            writeln!(stdout, "  and {} more", report.more)
-                .map_err(|error| Failure::output(&error))?;
-        }
-        for line in report.compared.iter().flat_map(differences) {
-            writeln!(stdout, "  {line}").map_err(|error| Failure::output(&error))?;
+    let mut failed = None;
+    let mut verified = Vec::new();
+    for (name, report) in reports {
+        match report {
+            Ok(report) => verified.push((name, report)),
+            Err(failure) => {
+                print(format!("database {name} NOT VERIFIED: {}", failure.message))?;
+                failed.get_or_insert(failure);
+            }
         }
     }
-    if let Some((name, _)) = reports.iter().find(|(_, report)| {
-        report
-            .compared
-            .as_ref()
-            .is_some_and(|found| !is_equal(found))
-    }) {
-        return Err(Failure::new(
-            Exit::Absent,
-            format!("database {name} does not match the peer's replica"),
-        ));
+    for (name, report) in &verified {
+        let verdict = if report.damages.is_empty() {
+            "sound"
+        } else {
+            "DAMAGED"
+        };
+        let counts = fields!(report => keys, values, blocks);
+        print(format!("database {name} {counts} {verdict}"))?;
+        print_lines(findings(report).iter().map(|line| format!("  {line}")))?;
     }
-    match reports
+    let differs = |report: &Verified| report.compared.as_ref().is_some_and(|peer| !peer.equal);
+    if let Some((name, _)) = verified.iter().find(|(_, report)| differs(report)) {
+        let message = format!("database {name} does not match the peer's replica");
+        return Err(Failure::new(Exit::Absent, message));
+    }
+    match verified
         .iter()
         .filter(|(_, report)| !report.damages.is_empty())
         .count()
     {
         0 => failed.map_or(Ok(()), Err),
-        damaged => Err(Failure::new(
+        corrupt => Err(Failure::new(
             Exit::Absent,
-            format!("{damaged} of {} databases are corrupt", reports.len()),
+            format!("{corrupt} of {} databases are corrupt", verified.len()),
         )),
     }
 }
 
-/// What was found in each database, or why nobody knows.
-type Reports = Vec<(String, Result<Report, Failure>)>;
+/// The result for each database, by name.
+type Reports = Vec<(String, Result<Verified, Failure>)>;
 
-struct Report {
-    keys: u64,
-    siblings: u64,
-    blocks: u64,
-    damages: Vec<String>,
-    more: u64,
-    /// What a comparison with a peer has found.
-    compared: Option<Value>,
+fn findings(report: &Verified) -> Vec<String> {
+    let mut lines = report.damages.clone();
+    if report.more > 0 {
+        lines.push(format!("and {} more", report.more));
+    }
+    lines.extend(report.compared.iter().flat_map(differences));
+    lines
 }
 
-fn is_equal(compared: &Value) -> bool {
-    compared
-        .get("equal")
-        .and_then(Value::as_bool)
-        .unwrap_or(false)
-}
-
-/// What a comparison has found, a line for each key.
-fn differences(compared: &Value) -> Vec<String> {
-    let text = |value: &Value, field: &str| {
-        value
-            .get(field)
-            .and_then(Value::as_str)
-            .unwrap_or_default()
-            .to_owned()
-    };
-    let list = |field: &str| {
-        compared
-            .get(field)
-            .and_then(Value::as_array)
-            .cloned()
-            .unwrap_or_default()
-    };
-    let (peer, state) = (text(compared, "peer_id"), text(compared, "state"));
-    let verdict = if is_equal(compared) {
+fn differences(compared: &Comparison) -> Vec<String> {
+    let verdict = if compared.equal {
         "equal".to_owned()
     } else {
-        format!("NOT EQUAL, {state}")
+        format!("NOT EQUAL, {}", compared.state)
     };
-    let mut lines = vec![format!("compared with {peer}: {verdict}")];
-    lines.extend(
-        list("keys")
-            .iter()
-            .map(|key| format!("{} differs, at {}", text(key, "key"), text(key, "at"))),
-    );
-    lines.extend(
-        list("two_blocks")
-            .iter()
-            .filter_map(Value::as_str)
-            .map(|dot| format!("two blocks bear the name {dot}")),
-    );
-    match compared.get("more").and_then(Value::as_u64).unwrap_or(0) {
-        0 => {}
-        more => lines.push(format!("and {more} more keys")),
+    let mut lines = vec![format!("compared with {}: {verdict}", compared.peer_id)];
+    for key in &compared.keys {
+        lines.push(format!("{} differs, at {}", key.key, key.at));
+    }
+    for dot in &compared.two_blocks {
+        lines.push(format!("two blocks bear the name {dot}"));
+    }
+    if compared.more > 0 {
+        lines.push(format!("and {} more keys", compared.more));
     }
     lines
 }
@@ -153,51 +97,27 @@ fn repair(args: &VerifyArgs) -> Result<(), Failure> {
     let (Some(name), Some(from)) = (&args.db, &args.from) else {
         return Err(Failure::bad_input("--repair requires --db and --from"));
     };
-    let path = format!(
-        "/v1/databases/{name}/repair?from={}&lose={}",
-        encode(from),
-        args.lose
-    );
-    let done: Value = args.server.work_client()?.post_json(&path, &Value::Null)?;
-    let word = |field: &str| {
-        done.get(field).map(|value| {
-            value
-                .as_str()
-                .map_or_else(|| value.to_string(), str::to_owned)
-        })
+    let database = args.server.work_client()?.database(name);
+    let done = database.repair(from, args.lose)?;
+    let state = match done.begun_anew {
+        Some(_) => "begun anew, and is coming",
+        None => "repaired",
     };
-    let (keys, path) = (
-        word("saved_keys").unwrap_or_default(),
-        word("saved_to").unwrap_or_default(),
-    );
-    let done = if done.get("begun_anew").is_some() {
-        "begun anew, and is coming"
-    } else {
-        "repaired"
-    };
-    let line = format!(
-        "database {name} {done} from {from}; values of {keys} keys that went were saved to {path}"
-    );
-    writeln!(std::io::stdout(), "{line}").map_err(|error| Failure::output(&error))
+    print(format!(
+        "database {name} {state} from {from}; values of {} keys that went were saved to {}",
+        done.saved_keys, done.saved_to
+    ))
 }
 
-impl From<Verified> for Report {
-    fn from(verified: Verified) -> Self {
-        let Verified {
-            keys,
-            siblings,
-            blocks,
-            damages,
-            more,
-        } = verified;
-        Self {
-            keys,
-            siblings,
-            blocks,
-            damages: damages.iter().map(ToString::to_string).collect(),
-            more,
-            compared: None,
-        }
+fn report(verified: &kvdb::Verified) -> Verified {
+    Verified {
+        keys: verified.keys,
+        values: verified.siblings,
+        blocks: verified.blocks,
+        sound: verified.damages.is_empty(),
+        damages: verified.damages.iter().map(ToString::to_string).collect(),
+        more: verified.more,
+        compared: None,
     }
 }
 
@@ -225,69 +145,39 @@ fn offline(dir: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
             format!("there is no database {name}"),
         ));
     }
-    let verify = |record: DatabaseRecord| {
-        (
+    let progress = Progress::items("verifying", "databases");
+    let mut reports = Reports::new();
+    for (done, record) in (0..).zip(&records) {
+        progress.set(done, records.len() as u64);
+        let verified = store.verify(&record.id).map_err(Failure::bad_input);
+        reports.push((
             record.name.to_string(),
-            store
-                .verify(&record.id)
-                .map(Report::from)
-                .map_err(Failure::bad_input),
-        )
-    };
-    Ok(records.into_iter().map(verify).collect())
+            verified.map(|found| report(&found)),
+        ));
+    }
+    Ok(reports)
 }
 
 fn online(args: &VerifyArgs) -> Result<Reports, Failure> {
     let client = args.server.work_client()?;
     let names: Vec<String> = match &args.db {
         Some(name) => vec![name.to_string()],
-        None => catalogue(&client)?
+        None => client
+            .databases()?
             .iter()
-            .map(|database| word(database, "name"))
+            .map(|db| db.name.clone())
             .collect(),
     };
-    let verify = |name: &str| {
-        let from = args
-            .from
-            .as_ref()
-            .map(|from| format!("?from={}", encode(from)))
-            .unwrap_or_default();
-        let report: Value = client.get_json(&format!("/v1/databases/{name}/verify{from}"))?;
-        let number = |field: &str| report.get(field).and_then(Value::as_u64).unwrap_or(0);
-        let damages = report
-            .get("damages")
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten();
-        let damages = damages
-            .filter_map(|damage| damage.as_str().map(str::to_owned))
-            .collect();
-        let (keys, siblings, blocks, more) = (
-            number("keys"),
-            number("values"),
-            number("blocks"),
-            number("more"),
-        );
-        let compared = report.get("compared").cloned();
-        Ok(Report {
-            keys,
-            siblings,
-            blocks,
-            damages,
-            more,
-            compared,
-        })
-    };
-    let reports = names
-        .into_iter()
-        .map(|name| (verify(&name), name))
-        .map(|(report, name)| (name, report));
-    // Of a fleet's databases each member holds some.
-    let elsewhere = |report: &Result<Report, Failure>| {
-        args.db.is_none()
-            && report
-                .as_ref()
-                .is_err_and(|failure| failure.code == Some(Code::NotHeldHere))
-    };
-    Ok(reports.filter(|(_, report)| !elsewhere(report)).collect())
+    let progress = Progress::items("verifying", "databases");
+    let mut reports = Reports::new();
+    for (done, name) in (0..).zip(&names) {
+        progress.set(done, names.len() as u64);
+        let database = client.database(&name.parse().map_err(Failure::bad_input)?);
+        match database.verify(args.from.as_deref()) {
+            // A fleet member holds only some of the databases.
+            Err(error) if args.db.is_none() && error.code() == Some(Code::NotHeldHere) => {}
+            report => reports.push((name.clone(), report.map_err(Failure::from))),
+        }
+    }
+    Ok(reports)
 }

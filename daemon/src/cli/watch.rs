@@ -1,13 +1,12 @@
 //! The `watch` command: prints one line per event and reconnects as needed.
 
-use std::io::{IsTerminal as _, Write as _};
-
 use kvdb::Prefix;
 use kvdb_client::WatchEvent;
-use serde_json::Value;
+use serde::Serialize;
 
 use super::args::WatchArgs;
 use super::failure::Failure;
+use super::output::{note, print, print_json};
 
 /// `kvdb watch`
 pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
@@ -20,60 +19,38 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
         args.client
             .database()?
             .watch_with(prefix.as_str(), from, !args.json, &args.read.options());
-    let mut output = Output {
-        json: args.json,
-        left: args.limit.unwrap_or(u64::MAX),
-    };
-    while output.left > 0 {
-        match watch.next()? {
-            WatchEvent::Event { kind, token, data } => output.line(&kind, &token, &data)?,
-            WatchEvent::BrokeOff { cause, from } => drop(writeln!(
-                std::io::stderr(),
-                "kvdb: {cause}; resuming from {from}"
-            )),
-            WatchEvent::Reset { cause } => {
-                drop(writeln!(std::io::stderr(), "kvdb: {cause}; listing again"));
-                output.line("reset", "", &Value::Null)?;
+    let mut left = args.limit.unwrap_or(u64::MAX);
+    while left > 0 {
+        let next = watch.next()?;
+        let (event, token, data) = match &next {
+            WatchEvent::Event { kind, token, data } => (kind.as_str(), token.as_str(), Some(data)),
+            WatchEvent::BrokeOff { cause, from } => {
+                note(format!("{cause}; resuming from {from}"));
+                continue;
             }
+            WatchEvent::Reset { cause } => {
+                note(format!("{cause}; listing again"));
+                ("reset", "", None)
+            }
+        };
+        if args.json {
+            let token = Some(token).filter(|token| !token.is_empty());
+            print_json(&Line { event, token, data })?;
+        } else {
+            let record = next.record().unwrap_or_default();
+            let words = [Some(event), record.key.as_deref(), record.dot.as_deref()];
+            print(words.into_iter().flatten().collect::<Vec<_>>().join(" "))?;
         }
+        left -= 1;
     }
     Ok(())
 }
 
-struct Output {
-    json: bool,
-    /// Lines that are still wanted.
-    left: u64,
-}
-
-impl Output {
-    fn line(&mut self, kind: &str, token: &str, data: &Value) -> Result<(), Failure> {
-        self.left -= 1;
-        let mut stdout = std::io::stdout().lock();
-        let text = if self.json {
-            let mut record =
-                serde_json::json!({ "event": kind, "token": (!token.is_empty()).then_some(token) });
-            if let (Some(record), Some(data)) = (record.as_object_mut(), data.as_object()) {
-                record.extend(data.clone());
-            }
-            record.to_string()
-        } else {
-            let field = |name: &str| {
-                data.get(name)
-                    .and_then(Value::as_str)
-                    .map(|text| format!(" {text}"))
-                    .unwrap_or_default()
-            };
-            let line = format!("{kind}{}{}", field("key"), field("dot"));
-            // A terminal must not be driven by what is in a key.
-            if stdout.is_terminal() {
-                line.replace(|c: char| c.is_control(), "\u{fffd}")
-            } else {
-                line
-            }
-        };
-        writeln!(stdout, "{text}")
-            .and_then(|()| stdout.flush())
-            .map_err(|error| Failure::output(&error))
-    }
+/// A line of `watch --json`.
+#[derive(Serialize)]
+struct Line<'a, T> {
+    event: &'a str,
+    token: Option<&'a str>,
+    #[serde(flatten)]
+    data: T,
 }

@@ -1,0 +1,116 @@
+//! The `db`, `databases` and `drop` commands.
+
+use kvdb::DatabaseName;
+use kvdb_client::api::{DatabaseSettings, DatabaseSummary};
+
+use super::args::{DbArgs, DbCommand, DropArgs, ServerArgs, ShowArgs};
+use super::failure::Failure;
+use super::output::{or, print, print_json_list, print_lines};
+
+/// `kvdb db`
+pub(super) fn db(args: DbArgs) -> Result<(), Failure> {
+    let settings = |holders, durability| DatabaseSettings {
+        durability,
+        holders,
+    };
+    match args.command {
+        DbCommand::Create {
+            name,
+            holders,
+            durability,
+            server,
+        } => create(&name, &settings(holders, durability), &server),
+        DbCommand::Holders {
+            name,
+            holders,
+            durability,
+            server,
+        } => configure(&name, &settings(Some(holders), durability), &server),
+        DbCommand::Durability {
+            name,
+            durability,
+            server,
+        } => configure(&name, &settings(None, Some(durability)), &server),
+        DbCommand::Drop(args) => drop_database(&args),
+        DbCommand::List(args) if args.json => databases(&args),
+        DbCommand::List(args) => {
+            print_lines(args.server.client()?.databases()?.iter().map(|db| &db.name))
+        }
+        DbCommand::Move(args) => super::offline::move_database(&args),
+    }
+}
+
+fn create(
+    name: &DatabaseName,
+    settings: &DatabaseSettings,
+    server: &ServerArgs,
+) -> Result<(), Failure> {
+    let (database, created) = server.client()?.database(name).create(settings)?;
+    let state = if created { "made" } else { "there already" };
+    let holders = or(database.holders.map(|n| format!(", holders {n}")), "");
+    print(format!(
+        "database {name} {state}, id {}{holders}",
+        database.id
+    ))
+}
+
+fn configure(
+    name: &DatabaseName,
+    settings: &DatabaseSettings,
+    server: &ServerArgs,
+) -> Result<(), Failure> {
+    let changed = server.client()?.database(name).configure(settings)?;
+    print(match changed.holders {
+        Some(holders) => format!("database {name} is to have {holders} holders"),
+        None => format!(
+            "database {name} has durability {}",
+            or(changed.durability, "")
+        ),
+    })
+}
+
+/// `kvdb drop`
+pub(super) fn drop_database(args: &DropArgs) -> Result<(), Failure> {
+    let name = &args.name;
+    if !args.yes {
+        return Err(Failure::bad_input(format!(
+            "this deletes database {name} and its data from the node, or from its whole fleet; confirm with --yes"
+        )));
+    }
+    let client = args.server.client()?;
+    // Standalone nodes each drop their own replica, so they are not interchangeable.
+    if let Err(several) = args.server.one()
+        && client.status()?.fleet.is_none()
+    {
+        return Err(several);
+    }
+    client.database(name).drop_database()?;
+    print(format!("database {name} dropped"))
+}
+
+/// `kvdb databases`
+pub(super) fn databases(args: &ShowArgs) -> Result<(), Failure> {
+    let all = args.server.client()?.databases()?;
+    if args.json {
+        return print_json_list("databases", &all);
+    }
+    print_lines(all.iter().map(|db| {
+        format!(
+            "database {} {} keys={} digest={} revision={} id={}",
+            db.name,
+            state(db),
+            or(db.keys, "null"),
+            or(db.digest.as_ref(), "null"),
+            or(db.revision, "null"),
+            db.id
+        )
+    }))
+}
+
+fn state(database: &DatabaseSummary) -> &'static str {
+    match database.unavailable {
+        Some(Some(_)) => "UNAVAILABLE",
+        _ if database.open => "open",
+        _ => "closed",
+    }
+}

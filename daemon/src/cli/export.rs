@@ -1,0 +1,110 @@
+//! The `export` command. Fields are declared in the order in which they are printed.
+
+use std::io::{BufWriter, Write};
+
+use kvdb_client::api::KeyRecord;
+use kvdb_client::{Database, Key, Next, ReadOptions};
+use serde::Serialize;
+
+use super::args::ExportArgs;
+use super::failure::Failure;
+use super::list;
+use crate::encoding::Encoding;
+
+#[derive(Serialize)]
+struct ValueLine {
+    encoding: Encoding,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_ms: Option<u64>,
+    key: String,
+    value: String,
+}
+
+#[derive(Serialize)]
+struct SiblingsLine<'a, T> {
+    key: &'a str,
+    siblings: &'a [T],
+}
+
+/// A sibling taken from the listing, which has no authors.
+#[derive(Serialize)]
+struct Winner {
+    dot: String,
+    encoding: Option<Encoding>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_ms: Option<u64>,
+    stamp: String,
+    value: Option<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Trailer {
+    End { count: usize },
+}
+
+/// `kvdb export`
+pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
+    let options = list::options(&args.prefix, None, &args.read)?;
+    let database = args.client.database()?;
+    let mut records = database.scan(&options)?;
+    let mut output = BufWriter::new(std::io::stdout().lock());
+    let count = loop {
+        match records.next()? {
+            Next::End(end) => break end.count,
+            Next::Record(_, line) if args.siblings => {
+                write_siblings(&mut output, &database, &options.read, list::details(line)?)?;
+            }
+            Next::Record(record, _) => {
+                let (Some(key), Some(encoding), Some(value)) =
+                    (record.key, record.encoding, record.value)
+                else {
+                    return Err(Failure::retry(
+                        "the listing contains a record without a key or value",
+                    ));
+                };
+                let line = ValueLine {
+                    encoding,
+                    expires_ms: record.expires_ms,
+                    key,
+                    value,
+                };
+                write_line(&mut output, &line)?;
+            }
+        }
+    };
+    write_line(&mut output, &Trailer::End { count })?;
+    output.flush().map_err(|error| Failure::output(&error))
+}
+
+fn write_siblings(
+    output: &mut impl Write,
+    database: &Database,
+    read: &ReadOptions,
+    record: KeyRecord,
+) -> Result<(), Failure> {
+    let key = &record.key;
+    if record.siblings != 1 {
+        let found = database.siblings(&Key::parse(key).map_err(Failure::retry)?, read)?;
+        let siblings = &found.siblings;
+        // A key that was deleted since the listing began keeps its listed value.
+        if !siblings.is_empty() {
+            return write_line(output, &SiblingsLine { key, siblings });
+        }
+    }
+    let siblings = &[Winner {
+        dot: record.dot,
+        encoding: record.encoding,
+        expires_ms: record.expires_ms,
+        stamp: record.stamp,
+        value: record.value,
+    }];
+    write_line(output, &SiblingsLine { key, siblings })
+}
+
+fn write_line(output: &mut impl Write, line: &impl Serialize) -> Result<(), Failure> {
+    serde_json::to_writer(&mut *output, line)
+        .map_err(std::io::Error::from)
+        .and_then(|()| output.write_all(b"\n"))
+        .map_err(|error| Failure::output(&error))
+}

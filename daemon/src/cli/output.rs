@@ -1,0 +1,80 @@
+//! Writes results to standard output and notes to standard error.
+
+use std::fmt::Display;
+use std::io::{IsTerminal as _, Write as _};
+use std::sync::LazyLock;
+
+use serde::Serialize;
+
+use super::failure::Failure;
+
+/// Formats struct fields as `name=value`, separated by spaces.
+macro_rules! fields {
+    ($from:expr => $($name:ident),+) => {
+        [$(format!("{}={}", stringify!($name), $from.$name)),+].join(" ")
+    };
+}
+pub(super) use fields;
+
+pub(super) fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
+    let mut stdout = std::io::stdout().lock();
+    stdout
+        .write_all(bytes)
+        .and_then(|()| stdout.flush())
+        .map_err(|error| Failure::output(&error))
+}
+
+/// Whether standard output is read by a person. Piped output is a stable interface.
+pub(super) fn is_terminal() -> bool {
+    static TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
+    *TERMINAL
+}
+
+/// Escapes the characters that would control a terminal or reorder its text.
+pub(super) fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+            escaped.extend(c.escape_default());
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+/// Escapes text for a terminal and leaves it unchanged for a pipe.
+pub(super) fn printable(text: String) -> String {
+    if is_terminal() { escape(&text) } else { text }
+}
+
+/// Prints one line.
+pub(super) fn print(line: impl Display) -> Result<(), Failure> {
+    print_bytes((printable(line.to_string()) + "\n").as_bytes())
+}
+
+pub(super) fn print_lines(lines: impl IntoIterator<Item: Display>) -> Result<(), Failure> {
+    lines.into_iter().try_for_each(print)
+}
+
+/// Prints one line of JSON with sorted fields.
+pub(super) fn print_json(document: &impl Serialize) -> Result<(), Failure> {
+    let sorted = serde_json::to_value(document).map_err(Failure::bad_input)?;
+    print_bytes(format!("{sorted}\n").as_bytes())
+}
+
+/// Prints `{"name": items}`.
+pub(super) fn print_json_list(name: &str, items: &[impl Serialize]) -> Result<(), Failure> {
+    print_json(&std::collections::BTreeMap::from([(name, items)]))
+}
+
+/// Writes to standard error, which may be closed.
+pub(super) fn note(message: impl Display) {
+    let message = escape(&message.to_string());
+    drop(writeln!(std::io::stderr(), "kvdb: {message}"));
+}
+
+/// Formats an optional value.
+pub(super) fn or(value: Option<impl Display>, absent: &str) -> String {
+    value.map_or_else(|| absent.to_owned(), |value| value.to_string())
+}

@@ -1,0 +1,60 @@
+//! Progress bars, shown while standard error is a terminal and erased when dropped.
+
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
+
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A spinner that becomes a bar once the total is known.
+pub(super) struct Progress {
+    bar: ProgressBar,
+    bounded: ProgressStyle,
+}
+
+impl Progress {
+    pub(super) fn bytes(action: &str) -> Self {
+        Self::new(action, "{binary_bytes}", "/{binary_total_bytes}", "")
+    }
+
+    pub(super) fn items(action: &str, unit: &str) -> Self {
+        Self::new(action, "{human_pos}", "/{human_len}", &format!(" {unit}"))
+    }
+
+    fn new(action: &str, done: &str, total: &str, unit: &str) -> Self {
+        let style = |counts: String| {
+            ProgressStyle::with_template(&format!(
+                "{{spinner}} {action} {counts}{unit} ({{elapsed}})"
+            ))
+            .unwrap_or_else(|_| ProgressStyle::default_bar())
+        };
+        let bar = ProgressBar::no_length().with_style(style(done.to_owned()));
+        if !bar.is_hidden() {
+            bar.enable_steady_tick(REDRAW_INTERVAL);
+        }
+        Self {
+            bar,
+            bounded: style(format!("{{wide_bar}} {done}{total}")),
+        }
+    }
+
+    pub(super) fn set(&self, done: u64, total: u64) {
+        let was_spinner = self.bar.length().is_none();
+        self.bar.set_length(total);
+        self.bar.set_position(done);
+        if was_spinner {
+            self.bar.set_style(self.bounded.clone());
+        }
+    }
+
+    /// A callback for [`Self::set`] that owns the bar, so that the bar is erased when the operation returns.
+    pub(super) fn callback(self) -> impl Fn(u64, u64) {
+        move |done, total| self.set(done, total)
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.bar.finish_and_clear();
+    }
+}
