@@ -72,7 +72,7 @@ pub const REBROADCAST_SECONDS: (u64, u64) = (1, 3_600);
 
 /// Client side: ops in one batch of an import.
 pub const IMPORT_BATCH_OPS: usize = 500;
-/// Client side: bytes of keys and values in one batch of an import.
+/// Client side: body size of an import batch with several keys, which is nginx's default limit.
 pub const IMPORT_BATCH_BYTES: usize = 1 << 20;
 /// Client side: how often an import sends a batch that finds the node's queue full.
 pub const IMPORT_ATTEMPTS: u32 = 20;

@@ -309,6 +309,9 @@ fn refused(response: Response<Body>, reads: bool) -> ClientError {
             false,
             format!("a proxy returned {status}, so the write may or may not have happened"),
         ),
+        Err(_) if matches!(status.as_u16(), 413 | 414 | 431) => ClientError::bad_input(format!(
+            "the request was rejected with {status}; raise the proxy's size limit or connect to the node directly"
+        )),
         Err(_) => ClientError::retry(format!(
             "unexpected HTTP status {status}; check that the server is a kvdb node"
         )),

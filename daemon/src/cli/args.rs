@@ -91,11 +91,11 @@ pub(super) enum Command {
     /// Wait for a write to replicate or a peer to catch up
     #[command(after_help = help::WAIT)]
     Wait(WaitArgs),
-    /// Load NDJSON records written by `kvdb export`
-    #[command(after_help = help::TRANSFER)]
-    Import(ImportArgs),
+    /// Load JSON, CSV, a directory, or an export from kvdb, Consul or etcd
+    #[command(after_help = help::IMPORT)]
+    Import(super::import::ImportArgs),
     /// Print the keys and values below a prefix as NDJSON
-    #[command(after_help = help::TRANSFER)]
+    #[command(after_help = help::EXPORT)]
     Export(ExportArgs),
 }
 
@@ -785,20 +785,6 @@ pub(super) struct MoveArgs {
     pub(super) to: PathBuf,
     #[command(flatten)]
     pub(super) run: RunArgs,
-}
-
-#[derive(Args)]
-pub(super) struct ImportArgs {
-    /// The file; `-` is standard input
-    #[arg(default_value = "-")]
-    pub(super) file: PathBuf,
-    /// Show progress even if standard error is not a terminal
-    #[arg(long)]
-    pub(super) progress: bool,
-    #[command(flatten)]
-    pub(super) write: WriteArgs,
-    #[command(flatten)]
-    pub(super) client: ClientArgs,
 }
 
 #[derive(Args)]

@@ -166,9 +166,17 @@ Examples:
   kvdb restore /backups restored
   kvdb run --data-dir restored --p2p-bootstrap /ip4/10.0.0.2/tcp/7071";
 
-pub(super) const TRANSFER: &str = r#"Each line is {"key": "/a", "encoding": "utf8" or "base64", "value": "..."}.
+pub(super) const IMPORT: &str = r#"JSON records look like {"key": "/a", "value": "x"}. A table needs the columns key and value.
+An import overwrites existing keys, reports what it skips, and is safe to repeat.
+
+Examples:
+  kvdb import settings.csv --dry-run
+  kvdb import ./config --prefix /config
+  consul kv export | kvdb import
+  etcdctl get '' --prefix -w json | kvdb import"#;
+
+pub(super) const EXPORT: &str = r#"Each line is {"key": "/a", "encoding": "utf8" or "base64", "value": "..."}.
 A value with a TTL also has "expires_ms". An export ends with {"end": {"count": n}}.
-An import overwrites existing keys, skips expired values, and is safe to repeat.
 
 Examples:
   kvdb export /rack > rack.ndjson

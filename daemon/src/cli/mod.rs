@@ -12,6 +12,7 @@ mod export;
 mod failure;
 mod fleet;
 mod help;
+mod import;
 mod key;
 mod list;
 mod node;
@@ -21,7 +22,6 @@ mod progress;
 mod quarantine;
 mod recover;
 mod serve;
-mod transfer;
 mod verify;
 mod watch;
 
@@ -79,7 +79,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Drain(args) => fleet::drain(&args),
         Command::Fleet(recover::FleetCommand::Recover(args)) => recover::recover(&args),
         Command::Wait(args) => node::wait(&args),
-        Command::Import(args) => transfer::import(&args),
+        Command::Import(args) => import::import(&args),
         Command::Export(args) => export::export(&args),
     }
 }

@@ -1,5 +1,6 @@
 //! Progress bars, shown while standard error is a terminal and erased when dropped.
 
+use std::io::Read;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
@@ -45,6 +46,15 @@ impl Progress {
         if was_spinner {
             self.bar.set_style(self.bounded.clone());
         }
+    }
+
+    pub(super) fn advance(&self) {
+        self.bar.inc(1);
+    }
+
+    /// Counts the bytes that are read from `input`.
+    pub(super) fn reader(&self, input: impl Read) -> impl Read {
+        self.bar.wrap_read(input)
     }
 
     /// A callback for [`Self::set`] that owns the bar, so that the bar is erased when the operation returns.

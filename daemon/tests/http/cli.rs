@@ -44,12 +44,12 @@ fn exit_codes_tell_absent_from_bad_from_unreachable() {
         );
     }
     for bad in [
-        "{\"key\":\"/a\",\"value\":\"no encoding\"}",
+        "{\"key\":\"/a\",\"encoding\":\"hex\",\"value\":\"00\"}",
         "{\"key\":\"..\",\"encoding\":\"utf8\",\"value\":\"\"}",
         "nothing",
         "{}",
         "{\"key\":\"/a\",\"encoding\":\"base64\",\"value\":\"?\"}",
-        "{\"key\":\"/a\",\"encoding\":\"utf8\",\"value\":\"\",\"more\":1}",
+        "{\"key\":\"/a\",\"encoding\":\"utf8\",\"value\":\"\",\"expires_ms\":99999999999999999}",
     ] {
         let good = "{\"key\":\"/good\",\"encoding\":\"utf8\",\"value\":\"\"}";
         let (code, line) = failed(&node.kvdb(&["import"], format!("{good}\n\n{bad}\n").as_bytes()));
@@ -451,4 +451,55 @@ fn an_import_asks_a_full_node_twenty_times_by_one_name_and_no_more() {
         "{code} {line}"
     );
     assert_eq!(requests.len(), 20);
+}
+
+#[test]
+fn dry_run_lists_every_error_and_writes_nothing() {
+    let node = TestNode::start();
+    let valid = b"key,value\napp,real\n";
+    assert!(node.kvdb(&["import", "--dry-run"], valid).status.success());
+    let output = node.kvdb(
+        &["import", "--dry-run"],
+        b"key,value\napp,real\napp/,\n..,x\n",
+    );
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(2));
+    assert!(
+        text.contains("collides with line 2") && text.contains("line 4: key"),
+        "{text}"
+    );
+    assert_eq!(node.list("").0.len(), 0);
+    node.kvdb(&["import", "--prefix", "old"], valid);
+    assert_eq!(node.kvdb(&["get", "/old/app"], b"").stdout, b"real");
+}
+
+#[test]
+fn repeated_key_in_an_import_replaces_earlier_siblings() {
+    let node = TestNode::start();
+    let input = br#"{"key":"a","siblings":[{"value":1},{"value":2}]} {"key":"a","value":3}"#;
+    assert!(node.kvdb(&["import"], input).status.success());
+    assert_eq!(node.kvdb(&["get", "/a"], b"").stdout, b"3");
+}
+
+#[test]
+fn import_fits_a_proxy_limit_of_one_mebibyte_unless_a_value_does_not() {
+    let url = serve(Router::new().fallback(|body: String| async move {
+        if body.len() < 1 << 20 {
+            (StatusCode::OK, "{}")
+        } else {
+            (StatusCode::PAYLOAD_TOO_LARGE, "<html>")
+        }
+    }));
+    let import = |count: usize, value: String| {
+        let records: Vec<_> = (0..count)
+            .map(|n| json!({"key": n.to_string(), "value": value}))
+            .collect();
+        kvdb(&url, &["import"], json!(records).to_string().as_bytes())
+    };
+    for (count, value) in [(300, "abc\"".repeat(1_000)), (2, "\u{1}".repeat(400_000))] {
+        let output = import(count, value);
+        assert!(output.status.success(), "{output:?}");
+    }
+    let (code, line) = failed(&import(1, "x".repeat(1 << 20)));
+    assert!(code == 2 && line.contains("size limit"), "{line}");
 }

@@ -1,0 +1,128 @@
+//! Finds the records in JSON input: in sequence, in arrays, or in etcd's range responses.
+
+use std::io::Read;
+
+use crate::collector::{Collector, Stop};
+use crate::record::Fields;
+use crate::report::quote;
+use crate::scanner::Scanner;
+use crate::{Format, ImportError, Position};
+
+pub(crate) fn read(
+    input: &mut dyn Read,
+    sample: &[u8],
+    out: &mut Collector<'_>,
+) -> Result<(), Stop> {
+    let responses = matches!(out.options.format, None | Some(Format::Etcd)) && is_etcd(sample);
+    out.report.format = out.options.format.or(responses.then_some(Format::Etcd));
+    let mut scanner = Scanner::new(input);
+    let mut reader = Reader {
+        out,
+        records: 0,
+        ended: false,
+        is_export: true,
+    };
+    while let Some(byte) = scanner.peek()? {
+        if responses {
+            reader.etcd_response(&mut scanner)?;
+        } else if byte == b'[' {
+            reader.array(&mut scanner)?;
+        } else {
+            let position = scanner.position();
+            reader.record(scanner.value(&position)?, &position)?;
+            scanner.accept(b',')?;
+        }
+    }
+    if reader.is_export && !reader.ended && !responses {
+        out.report.incomplete = Some("the input has no end record and may be incomplete".into());
+    }
+    Ok(())
+}
+
+/// Whether the input starts with a range response. An empty response has only a header.
+fn is_etcd(mut sample: &[u8]) -> bool {
+    let mut names = Vec::new();
+    // The sample may end anywhere.
+    let _: Result<(), ImportError> = Scanner::new(&mut sample).each(*b"{}", |scanner| {
+        names.push(scanner.name()?.to_ascii_lowercase());
+        scanner.value(&scanner.position()).map(drop)
+    });
+    let has = |wanted| names.iter().any(|name| name == wanted);
+    (has("kvs") || has("header")) && !has("key") && !has("value")
+}
+
+struct Reader<'a, 'b> {
+    out: &'a mut Collector<'b>,
+    records: u64,
+    ended: bool,
+    /// Whether everything so far looks like `kvdb export`, which finishes with an end record.
+    is_export: bool,
+}
+
+impl Reader<'_, '_> {
+    fn array(&mut self, scanner: &mut Scanner<'_>) -> Result<(), Stop> {
+        self.is_export = false;
+        scanner.each(*b"[]", |scanner| {
+            let position = Position::Element {
+                line: scanner.line(),
+                number: self.records + 1,
+            };
+            self.record(scanner.value(&position)?, &position)
+        })
+    }
+
+    fn etcd_response(&mut self, scanner: &mut Scanner<'_>) -> Result<(), Stop> {
+        let before = self.records;
+        let mut count = 0;
+        scanner.each(*b"{}", |scanner| {
+            let position = scanner.position();
+            let name = scanner.name()?;
+            if name == "kvs" && scanner.peek()? != Some(b'n') {
+                return self.array(scanner);
+            }
+            let value = scanner.value(&position)?;
+            match name.as_str() {
+                "count" => count = value.trim_matches('"').parse().unwrap_or(0),
+                "header" | "kvs" | "more" => {}
+                _ => {
+                    let cause = format!("field {}: not part of an etcd response", quote(&name));
+                    return Err(position.error(cause).into());
+                }
+            }
+            Ok(())
+        })?;
+        let found = self.records - before;
+        if found < count {
+            self.out.report.incomplete = Some(format!(
+                "the input has only {found} of etcd's {count} keys; export without --limit"
+            ));
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, json: &str, position: &Position) -> Result<(), Stop> {
+        if self.ended {
+            return Err(position
+                .error("unexpected data after the end record")
+                .into());
+        }
+        let records = self.records;
+        self.records += 1;
+        let parsed = Fields::parse(json).and_then(|fields| {
+            if let Some(count) = fields.end_count()? {
+                self.ended = true;
+                if count != records {
+                    return Err(format!(
+                        "the end record counts {count} records, the input has {records}"
+                    ));
+                }
+                return Ok(None);
+            }
+            self.is_export &= fields.has("encoding") || fields.has("siblings");
+            let report = &mut self.out.report;
+            let format = *report.format.get_or_insert_with(|| fields.format());
+            fields.decode(format, &mut |message| report.note(position, message))
+        });
+        self.out.push(position, parsed)
+    }
+}

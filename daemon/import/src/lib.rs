@@ -1,0 +1,128 @@
+//! Streaming readers for `kvdb import`: JSON, Consul and etcd exports, CSV, TSV and directory trees.
+//!
+//! A reader passes each entry or error to a callback, and continues after an error that affects only one record.
+//! Memory use depends on the largest record, not on the size of the input. Messages never quote values.
+
+mod collector;
+mod directory;
+mod index;
+mod json;
+mod record;
+mod report;
+mod rows;
+mod scanner;
+mod table;
+#[cfg(test)]
+mod tests;
+mod text;
+
+use std::io::Read;
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crdt::{Key, Prefix};
+
+use collector::{Collector, Stop};
+pub use report::{ImportError, Note, Position, Report};
+pub use text::Charset;
+
+/// The longest JSON record. Fits ten values of the maximum size with every byte escaped.
+pub const MAX_RECORD_BYTES: usize = 10 * (6 * (MAX_VALUE_BYTES + MAX_KEY_BYTES) + 4_096);
+/// How much of the input is used to detect its format.
+const SAMPLE_BYTES: u64 = 64 << 10;
+
+/// The format of a file or stream.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumString, strum::VariantNames,
+)]
+#[strum(serialize_all = "lowercase")]
+#[non_exhaustive]
+pub enum Format {
+    /// Objects with `key` and `value`, in an array or one after another.
+    Json,
+    /// The same as [`Self::Json`].
+    Ndjson,
+    /// The output of `consul kv export`.
+    Consul,
+    /// The output of `etcdctl get -w json`.
+    Etcd,
+    /// A table separated by commas, semicolons or vertical bars.
+    Csv,
+    /// A table separated by tabs.
+    Tsv,
+}
+
+/// How to read the input.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// Overrides format detection.
+    pub format: Option<Format>,
+    /// The character set of input without a byte-order mark. Defaults to UTF-8.
+    pub charset: Option<Charset>,
+    /// Prepended to every key.
+    pub prefix: Prefix,
+    /// The name of a table's key column. Defaults to `key`.
+    pub key_column: Option<String>,
+    /// The name of a table's value column. Defaults to `value`.
+    pub value_column: Option<String>,
+    /// Keep the later value when two spellings normalize to one key, instead of failing.
+    pub allow_collisions: bool,
+}
+
+/// A validated key with its values.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// Where the entry was read.
+    pub position: Position,
+    /// The normalized key, including the prefix.
+    pub key: Key,
+    /// One value, or siblings with the winner first.
+    pub values: Vec<Value>,
+    /// Whether an earlier entry had the same key.
+    pub repeated: bool,
+}
+
+/// One value of an [`Entry`].
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Value {
+    /// The decoded bytes.
+    pub bytes: Vec<u8>,
+    /// The expiry in Unix milliseconds.
+    pub expires_ms: Option<u64>,
+}
+
+/// Receives entries and errors in input order, and can stop the reader.
+pub type Sink<'a> = &'a mut dyn FnMut(Result<Entry, ImportError>) -> ControlFlow<()>;
+
+/// Reads a file or stream.
+pub fn read(input: &mut dyn Read, options: &Options, sink: Sink<'_>) -> Report {
+    Collector::run(options, sink, |out| detect_and_read(input, out))
+}
+
+/// Reads each regular file below `root` as one value, with its relative path as the key.
+pub fn read_directory(root: &Path, options: &Options, sink: Sink<'_>) -> Report {
+    Collector::run(options, sink, |out| directory::read(root, out))
+}
+
+fn detect_and_read(input: &mut dyn Read, out: &mut Collector<'_>) -> Result<(), Stop> {
+    let start = Position::Line(1);
+    let mut input = text::decode(input, out.options.charset).map_err(|error| start.error(error))?;
+    let mut sample = Vec::new();
+    if let Err(error) = (&mut input).take(SAMPLE_BYTES).read_to_end(&mut sample) {
+        let mut lines = text::LineCounter::default();
+        lines.advance(&sample);
+        return Err(Position::Line(lines.line()).error(error).into());
+    }
+    let input = &mut sample.as_slice().chain(input);
+    match (out.options.format, sample.trim_ascii_start()) {
+        (Some(Format::Csv | Format::Tsv), _) => table::read(input, &sample, out),
+        (Some(_), _) | (None, [] | [b'{' | b'[', ..]) => json::read(input, &sample, out),
+        (None, [b'`', b'`', b'`', ..]) => Err(start.error("remove the Markdown code fence").into()),
+        (None, [b'/', b'/' | b'*', b' ', ..]) => Err(start
+            .error("comments are not supported; remove this one")
+            .into()),
+        (None, _) => table::read(input, &sample, out),
+    }
+}

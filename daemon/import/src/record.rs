@@ -1,0 +1,245 @@
+//! Decodes one JSON record of kvdb, Consul or etcd.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use crdt::limits::MAX_WRITER_SIBLINGS;
+use serde::Deserializer as _;
+use serde::de::{Deserialize, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+use crate::collector::{Parsed, Record};
+use crate::report::quote;
+use crate::scanner::compact;
+use crate::{Format, Value};
+
+const MAX_FIELDS: usize = 256;
+const EXPECTED: &str = r#"expected records such as {"key": "/a", "value": "x"}"#;
+
+type Notes<'a> = &'a mut dyn FnMut(&str);
+
+/// The fields of an object that have not been used yet. Names match in any letter case.
+pub(crate) struct Fields<'a>(Vec<(String, &'a str)>);
+
+impl<'a> Visitor<'a> for &mut Fields<'a> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<(), A::Error> {
+        while self.0.len() <= MAX_FIELDS
+            && let Some((name, value)) = map.next_entry::<String, &RawValue>()?
+        {
+            self.0.push((name, value.get()));
+        }
+        Ok(())
+    }
+}
+
+impl<'a> Fields<'a> {
+    pub(crate) fn parse(json: &'a str) -> Result<Self, String> {
+        let mut fields = Self(Vec::new());
+        match serde_json::Deserializer::from_str(json).deserialize_map(&mut fields) {
+            _ if fields.0.len() > MAX_FIELDS => Err(format!(
+                "the record has more than {MAX_FIELDS} fields; {EXPECTED}"
+            )),
+            Ok(()) => Ok(fields),
+            Err(_) => Err(format!("not an object; {EXPECTED}")),
+        }
+    }
+
+    fn find(&self, name: &str) -> Option<usize> {
+        self.0
+            .iter()
+            .position(|(field, _)| field.eq_ignore_ascii_case(name))
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.find(name).is_some()
+    }
+
+    fn take(&mut self, name: &str) -> Result<Option<&'a str>, String> {
+        let json = self.find(name).map(|at| self.0.remove(at).1);
+        if self.has(name) {
+            return Err(format!("field {name:?}: given twice"));
+        }
+        Ok(json)
+    }
+
+    /// Takes a field that may be absent or null.
+    fn optional<T: Deserialize<'a>>(
+        &mut self,
+        name: &str,
+        wanted: &str,
+    ) -> Result<Option<T>, String> {
+        serde_json::from_str(self.take(name)?.unwrap_or("null"))
+            .map_err(|_| format!("field {name:?}: expected {wanted}"))
+    }
+
+    fn text(&mut self, name: &str) -> Result<Option<String>, String> {
+        self.optional(name, "a string")
+    }
+
+    /// Takes a number and returns whether it is set.
+    fn nonzero(&mut self, name: &str) -> Result<bool, String> {
+        Ok(!matches!(
+            self.take(name)?,
+            None | Some("0" | "\"0\"" | "null")
+        ))
+    }
+
+    /// The count of an export's end record, if this is one.
+    pub(crate) fn end_count(&self) -> Result<Option<u64>, String> {
+        match self.0.as_slice() {
+            [(name, json)] if name == "end" => {
+                Self::parse(json)?.optional("count", "a whole number")
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Detects the format from the first record.
+    pub(crate) fn format(&self) -> Format {
+        let is_flags = |(name, json): &(String, &str)| {
+            name.eq_ignore_ascii_case("flags") && json.parse::<u64>().is_ok()
+        };
+        if self.has("mod_revision") {
+            Format::Etcd
+        } else if self.0.iter().any(is_flags) && !self.has("encoding") {
+            Format::Consul
+        } else {
+            Format::Json
+        }
+    }
+
+    pub(crate) fn decode(mut self, format: Format, note: Notes<'_>) -> Parsed {
+        let key = self.text("key")?.ok_or_else(|| missing("key"))?;
+        let hint = |cause| format!("{cause}; if this is not from {format}, pass --format json");
+        let record = match format {
+            Format::Consul => self.consul(key, note).map_err(hint)?,
+            Format::Etcd => Some(self.etcd(&key, note).map_err(hint)?),
+            _ => Some(self.native(key, note)?),
+        };
+        self.report_unused(note);
+        Ok(record)
+    }
+
+    fn report_unused(self, note: Notes<'_>) {
+        for (name, _) in self.0 {
+            note(&format!("field {} not imported", quote(&name)));
+        }
+    }
+
+    fn consul(&mut self, key: String, note: Notes<'_>) -> Parsed {
+        if !self.has("value") {
+            return Err(missing("value"));
+        }
+        let bytes = base64("value", &self.text("value")?.unwrap_or_default())?;
+        if self.nonzero("flags")? {
+            note("Consul flags not imported");
+        }
+        if key.ends_with('/') && bytes.is_empty() {
+            note("empty folder marker skipped");
+            return Ok(None);
+        }
+        Ok(Some(Record::new(key, bytes)))
+    }
+
+    fn etcd(&mut self, key: &str, note: Notes<'_>) -> Result<Record, String> {
+        let key = String::from_utf8(base64("key", key)?)
+            .map_err(|_| "field \"key\": kvdb keys must be UTF-8")?;
+        let value = self.text("value")?.unwrap_or_else(|| {
+            note("empty value; check that the export did not use --keys-only");
+            String::new()
+        });
+        if self.nonzero("lease")? {
+            note("etcd lease not imported, so the key will not expire");
+        }
+        let revisions = [
+            self.nonzero("create_revision")?,
+            self.nonzero("mod_revision")?,
+            self.nonzero("version")?,
+        ];
+        if revisions.contains(&true) {
+            note("etcd revisions and version not imported");
+        }
+        Ok(Record::new(key, base64("value", &value)?))
+    }
+
+    fn native(&mut self, key: String, note: Notes<'_>) -> Result<Record, String> {
+        // `ls --json` prints a value together with the number of its siblings.
+        if self.has("value") || !self.has("siblings") {
+            return Ok(Record {
+                key,
+                values: vec![self.value()?],
+            });
+        }
+        let siblings: Vec<&RawValue> = self
+            .optional("siblings", "an array of values")?
+            .unwrap_or_default();
+        match siblings.len() {
+            0 => note("key without values skipped"),
+            1..=MAX_WRITER_SIBLINGS => {}
+            count => {
+                return Err(format!(
+                    "{key:.100} has {count} values; the limit is {MAX_WRITER_SIBLINGS} siblings per writer"
+                ));
+            }
+        }
+        let values = siblings.iter().zip(1..).map(|(json, number)| {
+            Self::sibling(json.get(), note).map_err(|cause| format!("sibling {number}: {cause}"))
+        });
+        Ok(Record {
+            key,
+            values: values.collect::<Result<_, _>>()?,
+        })
+    }
+
+    fn sibling(json: &'a str, note: Notes<'_>) -> Result<Value, String> {
+        let mut fields = Self::parse(json)?;
+        let value = fields.value()?;
+        // An import is a new write, with its own identity.
+        for name in ["dot", "stamp", "author"] {
+            fields.take(name)?;
+        }
+        fields.report_unused(note);
+        Ok(value)
+    }
+
+    fn value(&mut self) -> Result<Value, String> {
+        let json = self.take("value")?.ok_or_else(|| missing("value"))?;
+        let encoded = is_base64(&self.text("encoding")?.unwrap_or_default())?;
+        let bytes = match serde_json::from_str::<String>(json) {
+            Ok(text) if encoded => base64("value", &text)?,
+            Ok(text) => text.into_bytes(),
+            Err(_) if json.starts_with('"') => {
+                return Err("field \"value\": unpaired surrogate in a \\u escape".into());
+            }
+            Err(_) if encoded => return Err("field \"value\": expected a base64 string".into()),
+            Err(_) => compact(json),
+        };
+        let expires_ms = self.optional("expires_ms", "a time in Unix milliseconds")?;
+        Ok(Value { bytes, expires_ms })
+    }
+}
+
+fn missing(name: &str) -> String {
+    format!("field {name:?}: missing; {EXPECTED}")
+}
+
+pub(crate) fn is_base64(encoding: &str) -> Result<bool, String> {
+    match encoding.trim().to_ascii_lowercase().as_str() {
+        "" | "utf8" | "utf-8" => Ok(false),
+        "base64" => Ok(true),
+        _ => Err("field \"encoding\": expected utf8 or base64".into()),
+    }
+}
+
+pub(crate) fn base64(name: &str, text: &str) -> Result<Vec<u8>, String> {
+    STANDARD
+        .decode(text)
+        .map_err(|_| format!("field {name:?}: not base64 (standard alphabet, with padding)"))
+}

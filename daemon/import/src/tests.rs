@@ -1,0 +1,257 @@
+use std::io;
+
+use super::*;
+
+/// Entries as `key=value`, errors as `error: ...`, then warnings.
+fn transcript(reader: impl FnOnce(Sink<'_>) -> Report) -> Vec<String> {
+    let mut lines = Vec::new();
+    let report =
+        reader(&mut |item| {
+            match item {
+                Ok(entry) => lines.extend(entry.values.iter().map(|value| {
+                    format!("{}={}", entry.key, String::from_utf8_lossy(&value.bytes))
+                })),
+                Err(error) => lines.push(format!("error: {error}")),
+            }
+            ControlFlow::Continue(())
+        });
+    lines.extend(report.notes.iter().map(ToString::to_string));
+    lines.extend(report.incomplete);
+    lines
+}
+
+fn import_with(input: impl AsRef<[u8]>, change: impl FnOnce(&mut Options)) -> Vec<String> {
+    let mut options = Options::default();
+    change(&mut options);
+    transcript(|sink| read(&mut input.as_ref(), &options, sink))
+}
+
+fn import(input: impl AsRef<[u8]>) -> Vec<String> {
+    import_with(input, |_| {})
+}
+
+#[test]
+fn formats_are_detected_in_utf8_and_utf16_with_any_line_end() {
+    for text in [
+        "{\"key\":\"/a\",\"value\":\"é, x\"}\n\n{\"Value\":\"007\",\"Key\":\"b\"}",
+        r#"[{"key":"a","value":"é, x"},{"key":"b","encoding":"base64","value":"MDA3"},]"#,
+        r#"[{"key":"a","flags":0,"value":"w6ksIHg="},{"key":"b","flags":0,"value":"MDA3"}]"#,
+        r#"{"count":2,"header":{},"kvs":[{"key":"YQ==","value":"w6ksIHg="},{"key":"Yg==","value":"MDA3"}]}"#,
+        "key,value\na,\"é, x\"\n  \nb,007",
+        "sep=;\nVALUE ;Key;\né, x;a;\n;;\n007;b;\n",
+        "key; value\na; é, x\nb; 007\n",
+        "key\tvalue\tencoding\na\té, x\t\nb\tMDA3\tbase64\n",
+        "/a,\"é, x\"\n/b,007\n",
+    ] {
+        for (mark, end) in [("", "\n"), ("\u{feff}", "\r\n"), ("", "\r")] {
+            let text = format!("{mark}{}", text.replace('\n', end));
+            let utf16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
+            for bytes in [
+                text.clone().into_bytes(),
+                utf16(u16::to_le_bytes),
+                utf16(u16::to_be_bytes),
+            ] {
+                assert_eq!(import(bytes), ["/a=é, x", "/b=007"], "{text}");
+            }
+        }
+    }
+}
+
+#[test]
+fn other_json_values_keep_their_digits_and_field_order() {
+    assert_eq!(
+        import(
+            r#"{"key":"a","value":{ "z": [1.10, 123456789012345678901], "a": "\" } " }} {"key":"b","value":null}"#
+        ),
+        [
+            r#"/a={"z":[1.10,123456789012345678901],"a":"\" } "}"#,
+            "/b=null"
+        ]
+    );
+}
+
+#[test]
+fn everything_left_out_is_reported() {
+    assert_eq!(
+        import(
+            r#"[{"key":"a","flags":7,"value":"","namespace":"n"},{"key":"a/","flags":0,"value":null}]"#
+        ),
+        [
+            "/a=",
+            "line 1, record 1: Consul flags not imported",
+            "line 1, record 1: field \"namespace\" not imported",
+            "line 1, record 2: empty folder marker skipped"
+        ]
+    );
+    assert_eq!(
+        import(
+            r#"{"header":{},"kvs":[{"key":"YQ==","value":"eA==","lease":5}],"more":true,"count":9}"#
+        ),
+        [
+            "/a=x",
+            "line 1, record 1: etcd lease not imported, so the key will not expire",
+            "the input has only 1 of etcd's 9 keys; export without --limit"
+        ]
+    );
+    assert_eq!(
+        import("Title\n\nkey,value,owner\na, 1 ,me\nb,2,you\n"),
+        [
+            "/a= 1 ",
+            "/b=2",
+            "line 1: row above the header skipped",
+            "line 4: column 3 (\"owner\") not imported (and 1 more)"
+        ]
+    );
+}
+
+#[test]
+fn collisions_name_both_positions() {
+    let input = "key,value\napp,1\napp/,2\n";
+    let lines = import(input);
+    assert_eq!(lines.len(), 2);
+    assert!(lines[1].starts_with("error: line 3: key \"app/\" collides with line 2"));
+    let replaced = [
+        "/app=1",
+        "/app=2",
+        "line 3: /app replaces the value from line 2",
+    ];
+    assert_eq!(
+        import_with(input, |options| options.allow_collisions = true),
+        replaced
+    );
+    assert_eq!(import(input.replace('/', "")), replaced);
+}
+
+#[test]
+fn errors_name_the_position_field_and_cause_but_not_the_value() {
+    let cases: &[(&[u8], &str)] = &[
+        (br#"{"value":"secret"}"#, "line 1: field \"key\": missing"),
+        (b"\n[\n\"secret\"]", "line 3, record 1: not an object"),
+        (
+            br#"{"key":"a","value":"secret","value":1}"#,
+            "field \"value\": given twice",
+        ),
+        (
+            br#"{"key":"a","value":"secret","flags":0}"#,
+            "field \"value\": not base64",
+        ),
+        (
+            br#"{"key":"a","value":"","expires_ms":"secret"}"#,
+            "field \"expires_ms\": expected a time",
+        ),
+        (
+            br#"{"key":"a","value":"secret\ud800"}"#,
+            "unpaired surrogate",
+        ),
+        (
+            br#"{"key":"a","siblings":[{}]}"#,
+            "sibling 1: field \"value\": missing",
+        ),
+        (br#"[{"key":"a","value":1}"#, "truncated"),
+        (b"{\"key\":\"a\",\"value\":\"\xe9\"}", "--charset"),
+        (
+            b"key,value\r\na,\"1\r\n2\"\r\n\r\n..,secret\r\n",
+            "line 5: key \"..\"",
+        ),
+        (
+            b"key,value\na,\"secret\nb,2\n",
+            "line 2: column 2: unclosed",
+        ),
+        (
+            b"key,value\na,\"secret\nb,\"2\"\n",
+            "line 2: column 2: unclosed",
+        ),
+        (
+            b"key,value,\na,1,secret\n",
+            "line 2: column 3: the table has only 2",
+        ),
+        (b"key,value\na\n", "line 2: column \"value\": missing"),
+        (
+            b"key,value\na,\xe9\n",
+            "line 2: column \"value\": the text is not UTF-8",
+        ),
+        (b"key,value,Value\n", "several columns"),
+        (b"name,secret\n", "add a header row"),
+        (b"/a;secret,2\n", "add a header row"),
+        (
+            b"\xff\xfe\n\0\0\xd8",
+            "line 2: the text is not valid UTF-16LE",
+        ),
+        (b"PK\x03\x04", "save the sheet as CSV"),
+    ];
+    for (input, expected) in cases {
+        let lines = import(input);
+        let found = lines
+            .iter()
+            .any(|line| line.starts_with("error: ") && line.contains(expected));
+        assert!(
+            found && !lines.concat().contains("secret"),
+            "{expected}: {lines:?}"
+        );
+    }
+}
+
+#[test]
+fn options_override_detection() {
+    let lines = import_with(b"Name,City\na,Z\xfcrich", |options| {
+        options.charset = "windows-1252".parse().ok();
+        options.key_column = Some("name".into());
+        options.value_column = Some("city".into());
+        options.prefix = Prefix::parse("old/").unwrap();
+    });
+    assert_eq!(lines, ["/old/a=Zürich"]);
+    let input = r#"[{"key":"a","flags":0,"value":"text"}]"#;
+    assert_eq!(
+        import_with(input, |options| options.format = Some(Format::Json))[0],
+        "/a=text"
+    );
+}
+
+#[test]
+fn endless_record_stops_at_the_limit() {
+    for start in ["key,value\na,\"", "[{\"key\":\""] {
+        let mut input = start.as_bytes().chain(io::repeat(b'x'));
+        let lines = transcript(|sink| read(&mut input, &Options::default(), sink));
+        assert!(lines[0].contains("exceeds the limit"), "{lines:?}");
+    }
+}
+
+#[test]
+fn directory_import_reads_files_and_reports_the_rest() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path();
+    std::fs::create_dir_all(root.join("a/empty")).unwrap();
+    std::fs::write(root.join("a/.b c"), "x\n").unwrap();
+    std::fs::write(root.join("big"), vec![0; MAX_VALUE_BYTES + 1]).unwrap();
+    std::os::unix::fs::symlink(root, root.join("loop")).unwrap();
+    let lines = transcript(|sink| read_directory(root, &Options::default(), sink));
+    let mut lines: Vec<_> = lines
+        .iter()
+        .map(|line| line.replace(root.to_str().unwrap(), ""))
+        .collect();
+    lines.sort();
+    assert_eq!(
+        lines,
+        [
+            "/a/.b c=x\n",
+            "/a/empty: empty directory skipped",
+            "/loop: symbolic link skipped",
+            "error: /big: the value has 1048577 bytes, the limit is 1048576"
+        ]
+    );
+}
+
+#[test]
+fn truncated_json_is_never_taken_for_complete() {
+    let corpus =
+        Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("../../fuzz/corpus/import");
+    for name in ["consul", "etcd", "export"] {
+        let input = std::fs::read(corpus.join(name)).unwrap();
+        let input = input.trim_ascii_end();
+        for length in 0..=input.len() {
+            let text = import(&input[..length]).concat();
+            let flagged = text.contains("error: ") || text.contains("incomplete");
+            assert_eq!(flagged, length < input.len(), "{name} at {length}: {text}");
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! The `import` command: connects a reader from `kvdb-import` to the batch writer and reports the result.
+
+mod writer;
+
+use std::fs::File;
+use std::io::IsTerminal as _;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use kvdb::Prefix;
+use kvdb_import::{Charset, Entry, Format, ImportError, Options, Report, Sink};
+use strum::VariantNames as _;
+
+use super::args::{ClientArgs, WriteArgs};
+use super::failure::Failure;
+use super::output::note;
+use super::progress::Progress;
+use crate::limits::MAX_TTL_MS;
+use writer::Writer;
+
+/// Errors after which a dry run stops.
+const MAX_DRY_RUN_ERRORS: usize = 100;
+
+#[derive(Args)]
+pub(super) struct ImportArgs {
+    /// A file or directory; `-` is standard input
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    /// The format of the file [default: detected from its content]
+    #[arg(long, value_parser = PossibleValuesParser::new(Format::VARIANTS).try_map(|name| name.parse::<Format>()))]
+    format: Option<Format>,
+    /// Put all keys below this prefix
+    #[arg(long, default_value = "/", value_parser = Prefix::parse)]
+    prefix: Prefix,
+    /// Check the input and list its errors without contacting a server
+    #[arg(long)]
+    dry_run: bool,
+    /// Keep the later value when keys such as `app` and `app/` normalize to the same key
+    #[arg(long)]
+    allow_collisions: bool,
+    /// The character set, such as windows-1252 [default: UTF-8 or UTF-16]
+    #[arg(long, value_name = "NAME")]
+    charset: Option<Charset>,
+    /// In CSV and TSV: the column with the keys [default: key]
+    #[arg(long, value_name = "NAME")]
+    key_column: Option<String>,
+    /// In CSV and TSV: the column with the values [default: value]
+    #[arg(long, value_name = "NAME")]
+    value_column: Option<String>,
+    /// Show progress even if standard error is not a terminal
+    #[arg(long)]
+    progress: bool,
+    #[command(flatten)]
+    write: WriteArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// `kvdb import`
+pub(super) fn import(args: &ImportArgs) -> Result<(), Failure> {
+    if args.dry_run {
+        return dry_run(args);
+    }
+    let log_progress = args.progress && !std::io::stderr().is_terminal();
+    let mut writer = Writer::new(
+        args.client.database()?,
+        args.write.options(None),
+        log_progress,
+    );
+    let mut result = Ok(());
+    let report = read(args, &mut |entry| {
+        result = entry
+            .map_err(Failure::bad_input)
+            .and_then(|entry| writer.add(&entry));
+        continue_if(result.is_ok())
+    })?;
+    result.and_then(|()| writer.flush()).map_err(|failure| {
+        failure.and(&format!(
+            "; {} keys were imported before the error",
+            writer.imported()
+        ))
+    })?;
+    show(&report, args);
+    note(format!("imported {} keys", writer.imported()));
+    Ok(())
+}
+
+fn dry_run(args: &ImportArgs) -> Result<(), Failure> {
+    let mut keys = 0;
+    let mut errors = Vec::new();
+    let report = read(args, &mut |entry| {
+        match entry {
+            Ok(_) => keys += 1_u64,
+            Err(error) => errors.push(error),
+        }
+        continue_if(errors.len() < MAX_DRY_RUN_ERRORS)
+    })?;
+    show(&report, args);
+    for error in &errors {
+        note(format!("error: {error}"));
+    }
+    let summary = match errors.len() {
+        0 => {
+            note(format!("dry run: would import {keys} keys"));
+            return Ok(());
+        }
+        MAX_DRY_RUN_ERRORS => format!("stopped after {MAX_DRY_RUN_ERRORS} errors"),
+        count => format!("{count} invalid and {keys} valid records"),
+    };
+    Err(Failure::bad_input(format!("dry run: {summary}")))
+}
+
+fn continue_if(condition: bool) -> ControlFlow<()> {
+    if condition {
+        ControlFlow::Continue(())
+    } else {
+        ControlFlow::Break(())
+    }
+}
+
+/// Passes errors and unexpired entries to `sink`.
+fn read(args: &ImportArgs, sink: Sink<'_>) -> Result<Report, Failure> {
+    let mut options = Options::default();
+    options.format = args.format;
+    options.charset = args.charset;
+    options.prefix = args.prefix.clone();
+    options.key_column.clone_from(&args.key_column);
+    options.value_column.clone_from(&args.value_column);
+    options.allow_collisions = args.allow_collisions;
+    let mut expired = Report::default();
+    let mut sink =
+        |entry: Result<Entry, _>| match entry.and_then(|entry| unexpired(entry, &mut expired)) {
+            Ok(entry) if entry.values.is_empty() => ControlFlow::Continue(()),
+            entry => sink(entry),
+        };
+    let action = if args.dry_run {
+        "checking"
+    } else {
+        "importing"
+    };
+    let path = &args.file;
+    let mut report = if path.as_os_str() == "-" {
+        let mut input = std::io::stdin().lock();
+        // A progress bar would overwrite what the user types.
+        if input.is_terminal() {
+            note("reading records from the terminal; press Ctrl-D to finish");
+            kvdb_import::read(&mut input, &options, &mut sink)
+        } else {
+            kvdb_import::read(
+                &mut Progress::bytes(action).reader(input),
+                &options,
+                &mut sink,
+            )
+        }
+    } else if path.is_dir() {
+        if args.format.is_some()
+            || args.charset.is_some()
+            || args.key_column.is_some()
+            || args.value_column.is_some()
+        {
+            return Err(Failure::bad_input(
+                "files in a directory are stored unparsed; omit the format options, or import one file",
+            ));
+        }
+        let progress = Progress::items(action, "files");
+        kvdb_import::read_directory(path, &options, &mut |entry| {
+            progress.advance();
+            sink(entry)
+        })
+    } else {
+        let file = File::open(path).map_err(|error| {
+            Failure::bad_input(format!("cannot read {}: {error}", path.display()))
+        })?;
+        let progress = Progress::bytes(action);
+        if let Ok(metadata) = file.metadata()
+            && metadata.is_file()
+        {
+            progress.set(0, metadata.len());
+        }
+        kvdb_import::read(&mut progress.reader(file), &options, &mut sink)
+    };
+    report.notes.extend(expired.notes);
+    Ok(report)
+}
+
+fn unexpired(mut entry: Entry, report: &mut Report) -> Result<Entry, ImportError> {
+    let now = super::unix_ms();
+    if entry
+        .values
+        .iter()
+        .any(|value| value.expires_ms > Some(now + MAX_TTL_MS))
+    {
+        let cause = "field \"expires_ms\": over 100 years from now; expected Unix milliseconds";
+        return Err(entry.position.error(cause));
+    }
+    for _ in entry
+        .values
+        .extract_if(.., |value| value.expires_ms.is_some_and(|at| at <= now))
+    {
+        report.note(&entry.position, "expired value skipped");
+    }
+    Ok(entry)
+}
+
+fn show(report: &Report, args: &ImportArgs) {
+    if let (None, Some(format)) = (args.format, report.format)
+        && (args.dry_run || format != Format::Json)
+    {
+        note(format!("detected format: {format}"));
+    }
+    report.notes.iter().for_each(note);
+    report.incomplete.iter().for_each(note);
+}
