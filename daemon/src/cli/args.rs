@@ -31,14 +31,19 @@ pub(super) enum Command {
     /// Write a value from an argument, a file or standard input
     #[command(after_help = help::PUT)]
     Put(PutArgs),
-    /// Print the exact bytes of a key's value
+    /// Print a key's value; a pipe or file gets its exact bytes
     #[command(after_help = help::GET)]
     Get(GetArgs),
     /// Delete a key
+    #[command(visible_alias = "del")]
     Rm(RmArgs),
     /// List keys below a prefix
     #[command(after_help = help::LS)]
     Ls(LsArgs),
+    /// Show the keys below a prefix as a tree
+    Tree(super::tree::TreeArgs),
+    /// Count the keys below a prefix
+    Count(CountArgs),
     /// Stream changes below a prefix, one per line
     #[command(after_help = help::WATCH)]
     Watch(WatchArgs),
@@ -49,6 +54,8 @@ pub(super) enum Command {
     Siblings(SiblingsArgs),
     /// List keys with unresolved concurrent writes
     Conflicts(ConflictsArgs),
+    /// Replace a key's concurrent values with one
+    Resolve(super::siblings::ResolveArgs),
     /// Show the node's addresses, databases and peers
     Status(ShowArgs),
     /// List peers or connect to one
@@ -121,7 +128,7 @@ pub(super) struct RunArgs {
 /// Where the node is.
 #[derive(Args)]
 pub(super) struct ServerArgs {
-    /// The node's URL, or several separated by commas for failover
+    /// The node's URL or HOST:PORT, or several separated by commas for failover
     #[arg(
         long,
         env = "KVDB_SERVER",
@@ -147,7 +154,15 @@ impl ServerArgs {
     }
 
     pub(super) fn client(&self) -> Result<Client, Failure> {
-        let client = Client::new(self.server.split(','))?;
+        let client = Client::new(self.server.split(',').map(|server| {
+            let has_scheme = server.contains(":/");
+            let scheme = if server.contains(':') && !has_scheme {
+                "http://"
+            } else {
+                ""
+            };
+            format!("{scheme}{}", server.trim())
+        }))?;
         Ok(self
             .token
             .iter()
@@ -471,6 +486,9 @@ pub(super) struct LsArgs {
     /// Resume after this line of an earlier listing
     #[arg(long, value_name = "LINE")]
     pub(super) after: Option<String>,
+    /// Also show each value's size, sibling count, write time and expiry
+    #[arg(short, long, conflicts_with_all = ["json", "null"])]
+    pub(super) long: bool,
     /// In descending order
     #[arg(long)]
     pub(super) reverse: bool,
@@ -483,6 +501,20 @@ pub(super) struct LsArgs {
     /// End each key with a NUL byte instead of a new line
     #[arg(short = '0', long, conflicts_with = "json")]
     pub(super) null: bool,
+    #[command(flatten)]
+    pub(super) read: ReadArgs,
+    #[command(flatten)]
+    pub(super) client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(super) struct CountArgs {
+    /// Only keys below this prefix
+    #[arg(default_value = "/")]
+    pub(super) prefix: String,
+    /// Only keys matching this unanchored regular expression; repeat to match any of several
+    #[arg(long, value_name = "PATTERN")]
+    pub(super) regex: Vec<String>,
     #[command(flatten)]
     pub(super) read: ReadArgs,
     #[command(flatten)]

@@ -7,8 +7,9 @@ use kvdb::backup::{RestoreOptions, restore as restore_it, verify as verify_it};
 
 use super::args::{BackupArgs, BackupCommand, RestoreArgs};
 use super::failure::{Exit, Failure};
-use super::output::{fields, print};
+use super::output::{fields, is_terminal, print};
 use super::progress::Progress;
+use super::table::{Size, Table, date};
 
 /// `kvdb backup`
 pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
@@ -25,7 +26,23 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
         .ok_or_else(|| Failure::bad_input("the directory's name is not UTF-8"))?;
     let client = args.server.one()?.client()?;
     let done = client.backup(to, args.keep, Progress::bytes("copying").callback())?;
+    if is_terminal() {
+        return print(format!(
+            "backup {}: {}, {} copied",
+            done.backup,
+            amount(done.files, done.bytes),
+            Size(done.copied_bytes)
+        ));
+    }
     print(fields!(done => backup, files, bytes, copied_bytes))
+}
+
+fn amount(files: impl std::fmt::Display, bytes: u64) -> String {
+    if is_terminal() {
+        format!("{} in {files} files", Size(bytes))
+    } else {
+        format!("files={files} bytes={bytes}")
+    }
 }
 
 fn progress(action: &str) -> impl FnMut(kvdb::BackupProgress) + use<> {
@@ -35,22 +52,26 @@ fn progress(action: &str) -> impl FnMut(kvdb::BackupProgress) + use<> {
 
 fn verify(dir: &Path) -> Result<(), Failure> {
     let verified = verify_it(dir, &mut progress("verifying")).map_err(failure)?;
+    let mut table =
+        is_terminal().then(|| Table::new([">BACKUP", "TAKEN", "NODE", ">DIRECTORIES", "SIZE"]));
     for backup in &verified.backups {
         let (number, taken, peer) = (backup.number, backup.taken_ms, &backup.peer_id);
-        let (directories, files, bytes) = (backup.directories.len(), backup.files, backup.bytes);
-        print(format!(
-            "backup {number} taken_ms={taken} peer={peer} directories={directories} files={files} bytes={bytes}"
-        ))?;
+        let directories = backup.directories.len();
+        let size = amount(backup.files, backup.bytes);
+        match &mut table {
+            Some(table) => table.row([&number, &date(Some(taken)), peer, &directories, &size])?,
+            None => print(format!(
+                "backup {number} taken_ms={taken} peer={peer} directories={directories} {size}"
+            ))?,
+        }
     }
+    table.iter_mut().try_for_each(Table::flush)?;
     verified
         .damages
         .iter()
         .try_for_each(|damage| print(format!("  {damage}")))?;
     match verified.damages.len() {
-        0 => print(format!(
-            "sound: files={} bytes={}",
-            verified.files, verified.bytes
-        )),
+        0 => print(format!("sound: {}", amount(verified.files, verified.bytes))),
         some => Err(Failure::new(
             Exit::Absent,
             format!("{some} of {} files are corrupt", verified.files),
@@ -76,9 +97,10 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     } else {
         "a new one at the first start"
     };
-    let (number, files, bytes) = (restored.number, restored.files, restored.bytes);
+    let size = amount(restored.files, restored.bytes);
     print(format!(
-        "backup {number} restored files={files} bytes={bytes} identity: {identity}"
+        "backup {} restored {size} identity: {identity}",
+        restored.number
     ))
 }
 

@@ -4,8 +4,9 @@ use kvdb_client::CompactOptions;
 
 use super::args::CompactArgs;
 use super::failure::Failure;
-use super::output::{fields, print};
+use super::output::{fields, is_terminal, print};
 use super::progress::Progress;
+use super::table::{Count, Size};
 
 /// `kvdb compact`
 pub(super) fn compact(args: &CompactArgs) -> Result<(), Failure> {
@@ -19,5 +20,14 @@ pub(super) fn compact(args: &CompactArgs) -> Result<(), Failure> {
         .client
         .database()?
         .compact(&options, progress.callback())?;
+    if is_terminal() {
+        return print(format!(
+            "discarded {} blocks ({}); {} of history remains, {} of it under-replicated",
+            Count(done.blocks),
+            Size(done.bytes),
+            Size(done.history_bytes),
+            Size(done.unsafe_bytes)
+        ));
+    }
     print(fields!(done => blocks, bytes, history_bytes, unsafe_bytes, log_floor))
 }

@@ -5,7 +5,8 @@ use kvdb_client::api::{DatabaseSettings, DatabaseSummary};
 
 use super::args::{DbArgs, DbCommand, DropArgs, ServerArgs, ShowArgs};
 use super::failure::Failure;
-use super::output::{or, print, print_json_list, print_lines};
+use super::output::{is_terminal, or, print, print_json_list, print_lines};
+use super::table::{Count, Table};
 
 /// `kvdb db`
 pub(super) fn db(args: DbArgs) -> Result<(), Failure> {
@@ -93,6 +94,20 @@ pub(super) fn databases(args: &ShowArgs) -> Result<(), Failure> {
     let all = args.server.client()?.databases()?;
     if args.json {
         return print_json_list("databases", &all);
+    }
+    if is_terminal() {
+        let mut table = Table::new(["DATABASE", "STATE", ">KEYS", ">REVISION", "DIGEST", "ID"]);
+        for db in &all {
+            table.row([
+                &db.name,
+                &state(db),
+                &or(db.keys.map(Count), "-"),
+                &or(db.revision, "-"),
+                &format!("{:.16}", or(db.digest.as_ref(), "-")),
+                &db.id,
+            ])?;
+        }
+        return table.flush();
     }
     print_lines(all.iter().map(|db| {
         format!(

@@ -3,12 +3,14 @@
 use std::io::{BufWriter, Write};
 
 use kvdb_client::api::KeyRecord;
-use kvdb_client::{Database, Key, Next, ReadOptions};
+use kvdb_client::{Database, Key, ReadOptions};
 use serde::Serialize;
 
 use super::args::ExportArgs;
 use super::failure::Failure;
 use super::list;
+use super::output::is_file;
+use super::progress::Progress;
 use crate::encoding::Encoding;
 
 #[derive(Serialize)]
@@ -47,33 +49,29 @@ enum Trailer {
 pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
     let options = list::options(&args.prefix, None, &args.read)?;
     let database = args.client.database()?;
-    let mut records = database.scan(&options)?;
     let mut output = BufWriter::new(std::io::stdout().lock());
-    let count = loop {
-        match records.next()? {
-            Next::End(end) => break end.count,
-            Next::Record(_, line) if args.siblings => {
-                write_siblings(&mut output, &database, &options.read, list::details(line)?)?;
-            }
-            Next::Record(record, _) => {
-                let (Some(key), Some(encoding), Some(value)) =
-                    (record.key, record.encoding, record.value)
-                else {
-                    return Err(Failure::retry(
-                        "the listing contains a record without a key or value",
-                    ));
-                };
-                let line = ValueLine {
-                    encoding,
-                    expires_ms: record.expires_ms,
-                    key,
-                    value,
-                };
-                write_line(&mut output, &line)?;
-            }
+    // On a terminal, or with a reader such as `jq`, a bar would garble the records.
+    let progress = is_file().then(|| Progress::items("exporting", "keys"));
+    let end = list::for_each(&database, &options, |record, line| {
+        progress.iter().for_each(Progress::advance);
+        if args.siblings {
+            return write_siblings(&mut output, &database, &options.read, list::details(line)?);
         }
-    };
-    write_line(&mut output, &Trailer::End { count })?;
+        let (Some(key), Some(encoding), Some(value)) = (record.key, record.encoding, record.value)
+        else {
+            return Err(Failure::retry(
+                "the listing contains a record without a key or value",
+            ));
+        };
+        let line = ValueLine {
+            encoding,
+            expires_ms: record.expires_ms,
+            key,
+            value,
+        };
+        write_line(&mut output, &line)
+    })?;
+    write_line(&mut output, &Trailer::End { count: end.count })?;
     output.flush().map_err(|error| Failure::output(&error))
 }
 

@@ -1,13 +1,16 @@
 //! The `members`, `placement`, `claims` and `drain` commands.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use kvdb_client::Client;
 use kvdb_client::api::{Claim, DrainRequest, Member, Placement};
+use kvdb_client::{Client, Document};
 
 use super::args::{ClaimsArgs, DrainArgs, MembersArgs, MembersCommand, PlacementArgs, ShowArgs};
 use super::failure::Failure;
-use super::output::{fields, or, print, print_json, print_json_list, print_lines};
+use super::output::{fields, is_terminal, or, print, print_json, print_json_list, print_lines};
+use super::progress::Progress;
+use super::table::Table;
 
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -36,6 +39,18 @@ fn list_members(args: &ShowArgs) -> Result<(), Failure> {
     if args.json {
         return print_json(&members);
     }
+    if is_terminal() {
+        let mut table = Table::new(["MEMBER", "STATE", ">CAPACITY", "NOTES"]);
+        for member in &members.members {
+            table.row([
+                &member.peer_id,
+                &member.standing,
+                &or(member.capacity, "-"),
+                &marks(member).trim(),
+            ])?;
+        }
+        return table.flush();
+    }
     print_lines(members.members.iter().map(|member| {
         format!(
             "member {} {} capacity={}{}",
@@ -63,7 +78,44 @@ pub(super) fn placement(args: &PlacementArgs) -> Result<(), Failure> {
     if args.show.json {
         return print_json_list("databases", &databases);
     }
+    if is_terminal() {
+        return placement_table(&databases);
+    }
     print_lines(databases.iter().flat_map(|db| placement_lines(db)))
+}
+
+/// One row for each member that holds, should hold or has declined a database.
+fn placement_table(databases: &[Document<Placement>]) -> Result<(), Failure> {
+    let mut table = Table::new([
+        "DATABASE",
+        "READY",
+        "DURABILITY",
+        "MEMBER",
+        "STATE",
+        "WANTED",
+    ]);
+    for db in databases {
+        let ready = format!("{}/{}", db.ready.len(), db.holders);
+        let mut members: BTreeSet<_> = db.desired.iter().chain(&db.declined).collect();
+        members.extend(db.claims.iter().map(|claim| &claim.peer_id));
+        if members.is_empty() {
+            table.row([&db.name, &ready, &db.durability, &"-", &"-", &"-"])?;
+        }
+        for member in members {
+            let state = match db.claims.iter().find(|claim| claim.peer_id == *member) {
+                Some(claim) => &claim.state,
+                None if db.declined.contains(member) => "low on disk",
+                None => "no claim",
+            };
+            let wanted = yes_no(db.desired.contains(member));
+            table.row([&db.name, &ready, &db.durability, member, &state, &wanted])?;
+        }
+    }
+    table.flush()
+}
+
+fn yes_no(flag: bool) -> &'static str {
+    if flag { "yes" } else { "no" }
 }
 
 fn placement_lines(database: &Placement) -> Vec<String> {
@@ -87,6 +139,14 @@ pub(super) fn claims(args: &ClaimsArgs) -> Result<(), Failure> {
     let claims = args.show.server.client()?.claims()?;
     if args.show.json {
         return print_json_list("claims", &claims);
+    }
+    if is_terminal() {
+        let mut table = Table::new(["DATABASE", "MEMBER", "STATE", "WANTED"]);
+        for claim in &claims {
+            let wanted = yes_no(claim.wanted);
+            table.row([&claim.name, &claim.peer_id, &claim.state, &wanted])?;
+        }
+        return table.flush();
     }
     print_lines(claims.iter().map(|claim| claim_line(claim)))
 }
@@ -124,9 +184,13 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
 /// Waits until a member has no claims. It releases a claim only after the other holders have all its data.
 fn wait_until_empty(client: &Client, peer: &str, timeout: Duration) -> Result<(), Failure> {
     let start = Instant::now();
+    let progress = Progress::items("draining", "databases");
+    let mut total = 0;
     loop {
         let claims = client.claims()?;
-        let left = claims.iter().filter(|claim| claim.peer_id == peer).count();
+        let left = claims.iter().filter(|claim| claim.peer_id == peer).count() as u64;
+        total = left.max(total);
+        progress.set(total - left, total);
         if left == 0 {
             return Ok(());
         }

@@ -1,16 +1,15 @@
-//! `put`, `get`, `rm`, `siblings`.
+//! The `put`, `get` and `rm` commands.
 
 use std::fs::File;
 use std::io::{IsTerminal as _, Read};
 
 use kvdb::Key;
-use kvdb_client::api::Sibling;
 use kvdb_client::{WriteOptions, Written};
 use serde::Serialize;
 
-use super::args::{GetArgs, PutArgs, RmArgs, SiblingsArgs};
+use super::args::{GetArgs, PutArgs, RmArgs};
 use super::failure::{Exit, Failure};
-use super::output::{or, print, print_bytes, print_json, print_lines};
+use super::output::{or, print, print_json, print_value};
 use crate::encoding::Encoding;
 use crate::limits::MAX_VALUE_BYTES;
 
@@ -40,7 +39,7 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
 }
 
 /// Prints the result of a write. Without `--json`, only a fleet has anything to report.
-fn show(written: &Written, json: bool) -> Result<(), Failure> {
+pub(super) fn show(written: &Written, json: bool) -> Result<(), Failure> {
     match &written.holders {
         _ if json => print_json(written),
         None => Ok(()),
@@ -72,7 +71,7 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let found = args.client.database()?.get(&key, &options)?;
     let found = found.ok_or_else(|| not_found(&key))?;
     if !args.json {
-        return print_bytes(&found.bytes);
+        return print_value(&found.bytes);
     }
     let (encoding, value) = Encoding::encode(&found.bytes);
     print_json(&Found {
@@ -98,35 +97,11 @@ pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
     show(&written, args.json)
 }
 
-/// `kvdb siblings`
-pub(super) fn siblings(args: &SiblingsArgs) -> Result<(), Failure> {
-    let key = parse(&args.key)?;
-    let options = args.at.apply(&args.read);
-    let found = args.client.database()?.siblings(&key, &options)?;
-    if found.siblings.is_empty() {
-        return Err(not_found(&key));
-    }
-    if args.json {
-        return print_json(&found);
-    }
-    print_lines(found.siblings.iter().map(sibling_line))
-}
-
-fn sibling_line(sibling: &Sibling) -> String {
-    format!(
-        "{} stamp={} author={}{}",
-        sibling.dot,
-        sibling.stamp,
-        or(sibling.author.as_ref(), "-"),
-        or(sibling.expires_ms.map(|ms| format!(" expires_ms={ms}")), "")
-    )
-}
-
-fn not_found(key: &Key) -> Failure {
+pub(super) fn not_found(key: &Key) -> Failure {
     Failure::new(Exit::Absent, format!("key {key} not found"))
 }
 
-fn parse(text: &str) -> Result<Key, Failure> {
+pub(super) fn parse(text: &str) -> Result<Key, Failure> {
     Key::parse(text).map_err(Failure::bad_input)
 }
 

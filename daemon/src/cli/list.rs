@@ -1,14 +1,15 @@
-//! The `ls` and `conflicts` commands.
+//! The `ls`, `count` and `conflicts` commands.
 
-use std::io::{BufWriter, IsTerminal as _, Write as _};
+use std::io::{BufWriter, Write as _};
 
 use kvdb::{After, Prefix};
 use kvdb_client::api::KeyRecord;
-use kvdb_client::{Database, ListOptions, Next};
+use kvdb_client::{Database, End, ListOptions, Next, Record};
 
-use super::args::{ConflictsArgs, LsArgs, ReadArgs};
+use super::args::{ConflictsArgs, CountArgs, LsArgs, ReadArgs};
 use super::failure::Failure;
-use super::output::note;
+use super::output::{is_terminal, note, or, print, printable};
+use super::table::{Size, Table, date, stamp_date};
 
 /// `kvdb ls`
 pub(super) fn ls(args: &LsArgs) -> Result<(), Failure> {
@@ -18,7 +19,22 @@ pub(super) fn ls(args: &LsArgs) -> Result<(), Failure> {
     options.delimiter = args.delimiter;
     options.reverse = args.reverse;
     options.keys_only = args.keys_only || !args.json;
-    show(&args.client.database()?, &options, args.json, args.null)
+    let database = args.client.database()?;
+    let end = if args.long {
+        show_long(&database, &options)?
+    } else {
+        show(&database, &options, args.json, args.null)?
+    };
+    suggest_next_page(end);
+    Ok(())
+}
+
+/// `kvdb count`
+pub(super) fn count(args: &CountArgs) -> Result<(), Failure> {
+    let mut options = options(&args.prefix, None, &args.read)?;
+    options.regex.clone_from(&args.regex);
+    options.keys_only = true;
+    print(for_each(&args.client.database()?, &options, |_, _| Ok(()))?.count)
 }
 
 /// `kvdb conflicts`
@@ -27,50 +43,75 @@ pub(super) fn conflicts(args: &ConflictsArgs) -> Result<(), Failure> {
     options.limit = args.limit;
     options.conflicts = true;
     options.keys_only = !args.json;
-    show(&args.client.database()?, &options, args.json, false)
+    show(&args.client.database()?, &options, args.json, false).map(suggest_next_page)
 }
 
-/// Writes a listing to standard output.
-fn show(database: &Database, options: &ListOptions, json: bool, null: bool) -> Result<(), Failure> {
+/// Visits each record, parsed and as it was sent.
+pub(super) fn for_each(
+    database: &Database,
+    options: &ListOptions,
+    mut visit: impl FnMut(Record, &[u8]) -> Result<(), Failure>,
+) -> Result<End, Failure> {
     let mut records = database.scan(options)?;
-    let stdout = std::io::stdout();
-    // A terminal must not be driven by what is in a key; a pipe gets the key byte by byte.
-    let escape = stdout.is_terminal() && !null;
-    let mut output = BufWriter::new(stdout.lock());
-    let end = loop {
-        let (record, line) = match records.next() {
-            Ok(Next::Record(record, line)) => (record, line),
-            Ok(Next::End(end)) => break end,
-            Err(error) => {
-                drop(output.flush());
-                return Err(error.into());
-            }
-        };
+    loop {
+        match records.next()? {
+            Next::Record(record, line) => visit(record, line)?,
+            Next::End(end) => return Ok(end),
+        }
+    }
+}
+
+fn show(
+    database: &Database,
+    options: &ListOptions,
+    json: bool,
+    null: bool,
+) -> Result<End, Failure> {
+    let mut output = BufWriter::new(std::io::stdout().lock());
+    let end = for_each(database, options, |record, line| {
         let written = if json {
-            output
-                .write_all(line)
-                .and_then(|()| output.write_all(b"\n"))
+            output.write_all(line).and_then(|()| writeln!(output))
+        } else if null {
+            write!(output, "{}\0", name(record))
         } else {
-            let name = record
-                .key
-                .or(record.prefix.map(|prefix| prefix + "/"))
-                .unwrap_or_default();
-            let name = if escape {
-                name.replace(|c: char| c.is_control(), "\u{fffd}")
-            } else {
-                name
-            };
-            output
-                .write_all(name.as_bytes())
-                .and_then(|()| output.write_all(if null { b"\0" } else { b"\n" }))
+            writeln!(output, "{}", printable(name(record)))
         };
-        written.map_err(|error| Failure::output(&error))?;
-    };
+        written.map_err(|error| Failure::output(&error))
+    })?;
     output.flush().map_err(|error| Failure::output(&error))?;
+    Ok(end)
+}
+
+fn show_long(database: &Database, options: &ListOptions) -> Result<End, Failure> {
+    let mut table =
+        is_terminal().then(|| Table::new([">SIZE", ">VALUES", "WRITTEN", "EXPIRES", "KEY"]));
+    let end = for_each(database, options, |record, line| {
+        let details = record.key.as_ref().map(|_| details(line)).transpose()?;
+        let size = details.as_ref().map(|key| u64::from(key.length));
+        let values = or(record.siblings, "-");
+        let written = or(details.map(|key| stamp_date(&key.stamp)), "-");
+        let expires = date(record.expires_ms);
+        let name = name(record);
+        match &mut table {
+            Some(table) => {
+                table.row([&or(size.map(Size), "-"), &values, &written, &expires, &name])
+            }
+            None => print([or(size, "-"), values, written, expires, name].join("\t")),
+        }
+    })?;
+    table.iter_mut().try_for_each(Table::flush)?;
+    Ok(end)
+}
+
+fn name(record: Record) -> String {
+    let prefix = record.prefix.map(|prefix| prefix + "/");
+    record.key.or(prefix).unwrap_or_default()
+}
+
+fn suggest_next_page(end: End) {
     if let Some(next) = end.next {
         note(format!("more results; continue with --after {next:?}"));
     }
-    Ok(())
 }
 
 pub(super) fn options(

@@ -22,12 +22,16 @@ mod progress;
 mod quarantine;
 mod recover;
 mod serve;
+mod siblings;
+mod table;
+mod tree;
 mod verify;
 mod watch;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
 use clap::{CommandFactory as _, FromArgMatches as _};
 
 use args::{Cli, Command};
@@ -42,7 +46,14 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             drop(error.print());
             return ExitCode::SUCCESS;
         }
-        Err(error) => return report(&Failure::bad_input(first_paragraph(&error.to_string()))),
+        Err(error)
+            if error.kind() == DisplayHelpOnMissingArgumentOrSubcommand
+                && output::is_terminal() =>
+        {
+            drop(error.print());
+            return Exit::BadInput.into();
+        }
+        Err(error) => return report(&Failure::bad_input(one_line(&error.to_string()))),
     };
     match execute(cli.command) {
         Ok(()) => ExitCode::SUCCESS,
@@ -58,9 +69,12 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Get(args) => key::get(&args),
         Command::Rm(args) => key::rm(&args),
         Command::Ls(args) => list::ls(&args),
+        Command::Tree(args) => tree::tree(&args),
+        Command::Count(args) => list::count(&args),
         Command::Watch(args) => watch::watch(&args),
         Command::Batch(args) => batch::batch(&args),
-        Command::Siblings(args) => key::siblings(&args),
+        Command::Siblings(args) => siblings::siblings(&args),
+        Command::Resolve(args) => siblings::resolve(&args),
         Command::Conflicts(args) => list::conflicts(&args),
         Command::Status(args) => node::status(&args),
         Command::Peers(args) => node::peers(&args),
@@ -96,16 +110,19 @@ fn report(failure: &Failure) -> ExitCode {
     failure.exit.into()
 }
 
-/// What clap says before its hints, on one line.
-fn first_paragraph(text: &str) -> String {
+/// Joins clap's error and its suggestions, without the usage.
+fn one_line(text: &str) -> String {
     let lines = text
         .lines()
         .map(str::trim)
         .take_while(|line| !line.is_empty());
-    let text = lines.collect::<Vec<_>>().join(" ");
-    text.strip_prefix("error: ")
-        .map(str::to_owned)
-        .unwrap_or(text)
+    let error = lines.collect::<Vec<_>>().join(" ");
+    let mut parts = vec![error.trim_start_matches("error: ")];
+    parts.extend(
+        text.lines()
+            .filter_map(|line| line.trim().strip_prefix("tip: ")),
+    );
+    parts.join("; ")
 }
 
 #[cfg(test)]

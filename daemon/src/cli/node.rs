@@ -4,7 +4,8 @@ use kvdb_client::api::{Directory, OpenDatabase, Peer, PeerDatabase, Status};
 
 use super::args::{PeersArgs, ShowArgs, WaitArgs};
 use super::failure::Failure;
-use super::output::{fields, or, print_json, print_lines};
+use super::output::{fields, is_terminal, or, print, print_json, print_lines};
+use super::table::{Count, Size, Table, age};
 
 /// `kvdb status`
 pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {
@@ -12,14 +13,41 @@ pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {
     if args.json {
         return print_json(&status);
     }
-    print_lines(status_lines(&status))
+    print_lines(summary(&status))?;
+    if !is_terminal() {
+        print_lines(status.databases.iter().map(database_line))?;
+        return print_peers(&status.peers);
+    }
+    if !status.databases.is_empty() {
+        print("")?;
+        database_table(&status.databases)?;
+    }
+    if !status.peers.is_empty() {
+        print("")?;
+        print_peers(&status.peers)?;
+    }
+    Ok(())
 }
 
-fn status_lines(status: &Status) -> Vec<String> {
+fn summary(status: &Status) -> Vec<String> {
+    let disk = &status.disk;
+    let (uptime, disk) = if is_terminal() {
+        let [live, history, engine] =
+            [disk.live_bytes, disk.history_bytes, disk.engine_bytes].map(Size);
+        (
+            age(status.uptime_seconds),
+            format!("{live} live, {history} history, {engine} overhead"),
+        )
+    } else {
+        (
+            format!("{} s", status.uptime_seconds),
+            fields!(disk => live_bytes, history_bytes, engine_bytes),
+        )
+    };
     let mut lines = vec![
         format!("peer {}", status.peer_id),
         format!("version {}", status.version),
-        format!("uptime {} s", status.uptime_seconds),
+        format!("uptime {uptime}"),
     ];
     lines.extend(status.listen.iter().map(|at| format!("listens on {at}")));
     if let Some(cause) = &status.poisoned {
@@ -32,7 +60,6 @@ fn status_lines(status: &Status) -> Vec<String> {
             lines.push(format!("directory {} {open}{faults}", directory.directory));
         }
     }
-    let disk = fields!(status.disk => live_bytes, history_bytes, engine_bytes);
     lines.push(format!("disk {disk}"));
     if let Some(fleet) = &status.fleet {
         let counts =
@@ -45,8 +72,6 @@ fn status_lines(status: &Status) -> Vec<String> {
             lines.push(format!("waiting {} for {}", waiting.name, waiting.cause));
         }
     }
-    lines.extend(status.databases.iter().map(database_line));
-    lines.extend(status.peers.iter().map(peer_line));
     lines
 }
 
@@ -60,6 +85,45 @@ fn directory_faults(directory: &Directory) -> String {
     .iter()
     .filter_map(|(fault, cause)| Some(format!(" {fault}: {}", cause.as_ref()?)))
     .collect()
+}
+
+fn database_table(databases: &[OpenDatabase]) -> Result<(), Failure> {
+    let mut table = Table::new([
+        "DATABASE",
+        ">KEYS",
+        ">DISK",
+        ">HISTORY",
+        ">UNREPLICATED",
+        ">PENDING",
+        "DIGEST",
+    ]);
+    let mut warnings = Vec::new();
+    for database in databases {
+        match database {
+            OpenDatabase::Stats(db) => {
+                table.row([
+                    &db.name,
+                    &Count(db.keys),
+                    &Size(db.disk_bytes),
+                    &Size(db.history_bytes),
+                    &Size(db.unsafe_bytes),
+                    &db.pending_blocks,
+                    &format!("{:.16}", db.digest),
+                ])?;
+                if let Some(author) = &db.ahead_author {
+                    warnings.push(format!(
+                        "{}: STAMPED_AHEAD={} by {author}",
+                        db.name, db.ahead_blocks
+                    ));
+                }
+            }
+            OpenDatabase::Failing { name, failing } => {
+                warnings.push(format!("{name}: CANNOT READ: {failing}"));
+            }
+        }
+    }
+    table.flush()?;
+    print_lines(warnings)
 }
 
 fn database_line(database: &OpenDatabase) -> String {
@@ -90,7 +154,36 @@ pub(super) fn peers(args: &PeersArgs) -> Result<(), Failure> {
     if args.show.json {
         return print_json(&peers);
     }
-    print_lines(peers.peers.iter().map(peer_line))
+    print_peers(&peers.peers)
+}
+
+fn print_peers(peers: &[Peer]) -> Result<(), Failure> {
+    if !is_terminal() {
+        return print_lines(peers.iter().map(peer_line));
+    }
+    let mut table = Table::new([
+        "PEER",
+        "ADDRESS",
+        ">CONNECTED",
+        ">RTT",
+        ">PENALTY",
+        "SYNCED",
+    ]);
+    for peer in peers {
+        let address = peer
+            .addresses
+            .first()
+            .and_then(|address| address.split("/p2p/").next());
+        table.row([
+            &peer.peer_id,
+            &or(address, "-"),
+            &age(peer.connected_seconds),
+            &or(peer.round_trip_ms.map(|ms| format!("{ms:.1} ms")), "-"),
+            &peer.misbehaviour,
+            &sync_state(peer),
+        ])?;
+    }
+    table.flush()
 }
 
 fn peer_line(peer: &Peer) -> String {

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io::{IsTerminal as _, Write as _};
 use std::sync::LazyLock;
 
+use rustix::fs::{FileType, fstat};
 use serde::Serialize;
 
 use super::failure::Failure;
@@ -30,11 +31,21 @@ pub(super) fn is_terminal() -> bool {
     *TERMINAL
 }
 
+/// Whether standard output is redirected to a regular file.
+pub(super) fn is_file() -> bool {
+    fstat(std::io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_file())
+}
+
 /// Escapes the characters that would control a terminal or reorder its text.
 pub(super) fn escape(text: &str) -> String {
+    escape_except(text, "")
+}
+
+fn escape_except(text: &str, kept: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+        let reorders = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if (c.is_control() || reorders) && !kept.contains(c) {
             escaped.extend(c.escape_default());
         } else {
             escaped.push(c);
@@ -51,6 +62,19 @@ pub(super) fn printable(text: String) -> String {
 /// Prints one line.
 pub(super) fn print(line: impl Display) -> Result<(), Failure> {
     print_bytes((printable(line.to_string()) + "\n").as_bytes())
+}
+
+/// Prints a value's exact bytes, or on a terminal its escaped text with line breaks and tabs intact.
+pub(super) fn print_value(value: &[u8]) -> Result<(), Failure> {
+    if !is_terminal() {
+        return print_bytes(value);
+    }
+    let mut text = String::new();
+    for chunk in value.strip_suffix(b"\n").unwrap_or(value).utf8_chunks() {
+        text += &escape_except(chunk.valid(), "\n\t");
+        text += &chunk.invalid().escape_ascii().to_string();
+    }
+    print_bytes((text + "\n").as_bytes())
 }
 
 pub(super) fn print_lines(lines: impl IntoIterator<Item: Display>) -> Result<(), Failure> {

@@ -6,7 +6,8 @@ use kvdb_client::api::QuarantinedBlock;
 
 use super::args::{KnownPeersArgs, QuarantineArgs};
 use super::failure::{Exit, Failure};
-use super::output::{or, print, print_json, print_lines};
+use super::output::{is_terminal, or, print, print_json, print_lines};
+use super::table::{Count, Table, date};
 
 /// `kvdb quarantine`
 pub(super) fn quarantine(args: &QuarantineArgs) -> Result<(), Failure> {
@@ -22,6 +23,14 @@ pub(super) fn quarantine(args: &QuarantineArgs) -> Result<(), Failure> {
     let quarantine = database.quarantine()?;
     if args.json {
         return print_json(&quarantine);
+    }
+    if is_terminal() {
+        let mut table = Table::new(["CID", "DOT", "SINCE", "REASON"]);
+        for block in &quarantine.blocks {
+            let since = date(Some(block.since_unix_ms));
+            table.row([&block.cid, &block.dot, &since, &reason(block)])?;
+        }
+        return table.flush();
     }
     let age =
         |block: &QuarantinedBlock| super::unix_ms().saturating_sub(block.since_unix_ms) / 1_000;
@@ -57,6 +66,13 @@ pub(super) fn known_peers(args: &KnownPeersArgs) -> Result<(), Failure> {
     let known = database.known_peers()?;
     if args.json {
         return print_json(&known);
+    }
+    if is_terminal() {
+        let mut table = Table::new(["PEER", ">MISSING BLOCKS"]);
+        for peer in &known.peers {
+            table.row([&peer.peer_id, &Count(peer.lacks_blocks)])?;
+        }
+        return table.flush();
     }
     print_lines(
         known

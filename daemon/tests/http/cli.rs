@@ -503,3 +503,69 @@ fn import_fits_a_proxy_limit_of_one_mebibyte_unless_a_value_does_not() {
     let (code, line) = failed(&import(1, "x".repeat(1 << 20)));
     assert!(code == 2 && line.contains("size limit"), "{line}");
 }
+
+fn stdout(node: &TestNode, line: &str) -> String {
+    let output = node.kvdb(&line.split(' ').collect::<Vec<_>>(), b"");
+    assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn tree_count_and_long_listing_describe_a_prefix() {
+    let node = TestNode::start();
+    for key in ["a", "a-1", "a/b/c", "a/d", "z/y"] {
+        stdout(&node, &format!("put {key} value"));
+    }
+    assert_eq!(stdout(&node, "tree /a"), "/a\n├── b/\n│   └── c\n└── d\n");
+    assert_eq!(
+        stdout(&node, "tree -L 1"),
+        "/\n├── a\n├── a-1\n├── a/ (2 keys)\n└── z/ (1 key)\n"
+    );
+    assert_eq!(stdout(&node, "tree --limit 1"), "/\n├── a\n");
+    assert_eq!(stdout(&node, "count /a"), "2\n");
+    assert_eq!(stdout(&node, "count --regex y$"), "1\n");
+    let long = stdout(&node, "ls -l /a --delimiter");
+    assert!(
+        long.starts_with("-\t-\t-\t-\t/a/b/\n5\t1\t2") && long.ends_with("Z\t-\t/a/d\n"),
+        "{long}"
+    );
+}
+
+#[test]
+fn resolve_keeps_the_chosen_value_and_its_expiry() {
+    let node = TestNode::start();
+    let siblings = || node.db("GET", "siblings?key=/k", b"").json()["siblings"].take();
+    for (choice, value) in [
+        ("--keep LOSER", "old"),
+        ("--keep winner", "new"),
+        ("--value both", "both"),
+    ] {
+        stdout(&node, "put /k old --ttl 1h30m");
+        node.kvdb(&["batch"], br#"{"put":"/k","value":"new","seen":[]}"#);
+        assert_eq!(failed(&node.kvdb(&["resolve", "/k"], b"")).0, 2);
+        assert_eq!(failed(&node.kvdb(&["resolve", "/k", "--keep=x"], b"")).0, 1);
+        let choice = choice.replace("LOSER", siblings()[1]["dot"].as_str().unwrap());
+        stdout(&node, &format!("resolve /k {choice}"));
+        let left = siblings();
+        assert!(left[0]["value"] == value && left[1].is_null(), "{left}");
+        assert_eq!(left[0]["expires_ms"].is_u64(), value == "old");
+    }
+    let (code, line) = failed(&node.kvdb(&["resolve", "/k", "--value=x"], b""));
+    assert!(code == 1 && line.contains("no conflict"), "{line}");
+}
+
+#[test]
+fn shorthands_work_and_typos_get_suggestions() {
+    let node = TestNode::start();
+    let address = node.url().replace("http://", "");
+    stdout(&node, &format!("put /a 1 --server {address}"));
+    stdout(&node, "del /a");
+    assert_eq!(node.list("").0.len(), 0);
+    for (args, suggestion) in [
+        (&["stauts"][..], "'status'"),
+        (&["ls", "--jsno"], "'--json'"),
+    ] {
+        let (code, line) = failed(&node.kvdb(args, b""));
+        assert!(code == 2 && line.contains(suggestion), "{line}");
+    }
+}

@@ -1,0 +1,164 @@
+//! The `siblings` and `resolve` commands.
+
+use std::io::IsTerminal as _;
+
+use clap::Args;
+use kvdb_client::ReadOptions;
+use kvdb_client::api::{BatchOp, BatchRequest, Sibling};
+
+use super::args::{ClientArgs, SiblingsArgs, WriteArgs};
+use super::failure::{Exit, Failure};
+use super::key::{not_found, parse, show};
+use super::output::{is_terminal, or, print_bytes, print_json, print_lines};
+use super::table::{Size, Table, date, stamp_date};
+use crate::encoding::Encoding;
+
+/// Characters of a value that a table shows.
+const PREVIEW_CHARS: usize = 40;
+
+#[derive(Args)]
+pub(super) struct ResolveArgs {
+    /// The key, a path such as /rack/7
+    key: String,
+    /// Keep the sibling with this dot, or the current winner [default: ask on a terminal]
+    #[arg(long, value_name = "DOT|winner", conflicts_with = "value")]
+    keep: Option<String>,
+    /// Replace the siblings with this merged value
+    #[arg(long)]
+    value: Option<String>,
+    /// Print the response as JSON, including the dot
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    write: WriteArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// `kvdb siblings`
+pub(super) fn siblings(args: &SiblingsArgs) -> Result<(), Failure> {
+    let key = parse(&args.key)?;
+    let options = args.at.apply(&args.read);
+    let found = args.client.database()?.siblings(&key, &options)?;
+    if found.siblings.is_empty() {
+        return Err(not_found(&key));
+    }
+    if args.json {
+        return print_json(&found);
+    }
+    if is_terminal() {
+        return table(&found.siblings);
+    }
+    print_lines(found.siblings.iter().map(|sibling| {
+        format!(
+            "{} stamp={} author={}{}",
+            sibling.dot,
+            sibling.stamp,
+            or(sibling.author.as_ref(), "-"),
+            or(sibling.expires_ms.map(|ms| format!(" expires_ms={ms}")), "")
+        )
+    }))
+}
+
+fn table(siblings: &[Sibling]) -> Result<(), Failure> {
+    let mut table = Table::new([
+        ">#", "DOT", "WRITTEN", "AUTHOR", "EXPIRES", ">SIZE", "VALUE",
+    ]);
+    for (sibling, number) in siblings.iter().zip(1..) {
+        let bytes = sibling.encoding.decode(sibling.value.clone());
+        let preview = match sibling.encoding {
+            Encoding::Base64 => "(binary)",
+            Encoding::Utf8 if sibling.value.chars().count() <= PREVIEW_CHARS => &sibling.value,
+            Encoding::Utf8 => &format!("{:.PREVIEW_CHARS$}…", sibling.value),
+        };
+        table.row([
+            &number,
+            &sibling.dot,
+            &stamp_date(&sibling.stamp),
+            &or(sibling.author.as_deref().map(short_id), "-"),
+            &date(sibling.expires_ms),
+            &Size(bytes.map_err(Failure::retry)?.len() as u64),
+            &preview,
+        ])?;
+    }
+    table.flush()
+}
+
+/// The end of a peer id. All ids start alike.
+fn short_id(peer: &str) -> String {
+    format!(
+        "…{}",
+        peer.get(peer.len().saturating_sub(8)..).unwrap_or(peer)
+    )
+}
+
+/// `kvdb resolve`
+pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
+    let key = parse(&args.key)?;
+    let database = args.client.database()?;
+    let options = args.write.options(None);
+    let read = ReadOptions {
+        deadline: options.deadline,
+        ..ReadOptions::default()
+    };
+    let siblings = &database.siblings(&key, &read)?.siblings;
+    match siblings.len() {
+        0 => return Err(not_found(&key)),
+        1 => {
+            return Err(Failure::new(
+                Exit::Absent,
+                format!("key {key} has no conflict; nothing was written"),
+            ));
+        }
+        _ => {}
+    }
+    let mut op = BatchOp {
+        put: Some(key.to_string()),
+        value: args.value.clone(),
+        // A value that arrives in the meantime stays as a sibling.
+        seen: Some(siblings.iter().map(|sibling| sibling.dot.clone()).collect()),
+        ..BatchOp::default()
+    };
+    if op.value.is_none() {
+        let kept = choose(siblings, args.keep.as_deref())?;
+        op.encoding = Some(kept.encoding);
+        op.value = Some(kept.value.clone());
+        op.ttl_ms = kept
+            .expires_ms
+            .map(|at| at.saturating_sub(super::unix_ms()).max(1));
+    }
+    let batch = BatchRequest {
+        ops: vec![op],
+        durability: None,
+    };
+    show(&database.apply(&batch, &options)?, args.json)
+}
+
+fn choose<'a>(siblings: &'a [Sibling], keep: Option<&str>) -> Result<&'a Sibling, Failure> {
+    let count = siblings.len();
+    let chosen = match keep {
+        Some("winner") => siblings.first(),
+        Some(dot) => siblings.iter().find(|sibling| sibling.dot == dot),
+        None if is_terminal() && std::io::stdin().is_terminal() => {
+            table(siblings)?;
+            print_bytes(format!("Keep which value (1-{count})? ").as_bytes())?;
+            let mut reply = String::new();
+            std::io::stdin()
+                .read_line(&mut reply)
+                .map_err(Failure::bad_input)?;
+            let number = reply.trim().parse::<usize>().ok();
+            number.and_then(|number| siblings.get(number.checked_sub(1)?))
+        }
+        None => {
+            return Err(Failure::bad_input(format!(
+                "the key has {count} values; see `kvdb siblings`, then pass --keep DOT, --keep winner or --value"
+            )));
+        }
+    };
+    chosen.ok_or_else(|| {
+        Failure::new(
+            Exit::Absent,
+            "no such sibling, so nothing was written; see `kvdb siblings`",
+        )
+    })
+}
