@@ -73,7 +73,7 @@ impl RegistryReader {
             .collect())
     }
 
-    /// RegistryReader a value; returns whether it changed.
+    /// Records a value; returns whether it changed.
     fn tell(&mut self, key: &Key, value: Option<&Bytes>) -> bool {
         if self.told.get(key) == value {
             return false;

@@ -126,6 +126,7 @@ fn updates(events: WatchStream, cursors: Option<WatchCursors>) -> ReadStream<Rec
                     return Ok(None);
                 };
                 update.change = Some(event.change);
+                update.expiry = events.expiry();
                 event.token
             } else {
                 events.token()

@@ -297,6 +297,7 @@ async fn check_queries(reader: &Reader, dot: Dot, author: kvdb::PeerId) {
         .collect()
         .await;
     assert_eq!(updates[0].change, None);
+    assert_eq!(updates[1].expiry, Some(entry.expiry.unwrap()));
     assert_eq!(updates[2].change, Some(WatchChange::Listed));
     let resumed = reader.watch(options, updates[2].cursor.clone()).await;
     let first = resumed.unwrap().value.next().await.unwrap().unwrap();
