@@ -1,15 +1,8 @@
-//! Any entries of a fleet's registry, in any order, say the same to every member.
+//! Checks that the registry's state does not depend on the order of its entries.
 #![no_main]
-#![allow(dead_code, unused_imports, reason = "a part of hoarder")]
-
-extern crate self as kvdb;
-
-mod members;
 
 use libfuzzer_sys::fuzz_target;
 
-pub use members::*;
-
 fuzz_target!(|data: &[u8]| {
-    registry::read_any(data);
+    hoarder_proto::registry::read_any(data);
 });

@@ -2,6 +2,8 @@
 
 mod call;
 mod frame;
+#[cfg(any(test, feature = "fuzzing"))]
+mod fuzzing;
 mod heartbeat;
 mod payload;
 mod read;
@@ -16,6 +18,8 @@ use thiserror::Error;
 
 pub use call::{Answer, Operation};
 pub use frame::{Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict, frame_len, header};
+#[cfg(any(test, feature = "fuzzing"))]
+pub use fuzzing::read_any;
 pub use heartbeat::Heartbeat;
 pub use payload::Refusal;
 pub use payload::{

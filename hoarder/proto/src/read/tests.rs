@@ -182,10 +182,16 @@ fn watch_ends_on_a_drop_or_a_recurring_error() {
     assert!(!watch.interrupted(&FailureKind::Dropped.because(""), SECOND));
 }
 
-/// Decodes a frame, after checking that shorter and longer ones are rejected.
+/// Decodes a frame, after checking that shorter and longer ones are rejected and that corrupt ones
+/// pass the fuzzer's checks.
 fn exact<T>(bytes: Bytes, decode: fn(Bytes) -> Result<T, WireError>) -> T {
     assert!((0..bytes.len()).all(|end| decode(bytes.slice(..end)).is_err()));
     assert!(decode([bytes.as_ref(), &[0]].concat().into()).is_err());
+    for bit in 0..bytes.len() * 8 {
+        let mut flipped = bytes.to_vec();
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        crate::wire::read_any(&flipped);
+    }
     decode(bytes).unwrap()
 }
 

@@ -3,7 +3,6 @@ use crdt::testing::{FakeSigner, FakeVerifier};
 
 use super::*;
 use crate::limits::{MAX_BEAT_BYTES, MAX_CALL_BYTES};
-use crate::read::{Request, Response, Version};
 use crate::testing::{key, member};
 
 fn hex(bytes: &[u8]) -> String {
@@ -357,42 +356,14 @@ fn operations_and_answers_have_golden_bytes() {
     }
 }
 
-/// Odd and good inputs that are kept, tried again by every run.
 #[test]
-fn inputs_that_are_kept_have_one_encoding() {
+fn fuzz_corpus_round_trips() {
     let package = std::env::var("CARGO_MANIFEST_DIR").unwrap();
     let mut read = 0;
     for file in
         std::fs::read_dir(std::path::Path::new(&package).join("../../fuzz/corpus/fleet")).unwrap()
     {
-        let bytes: Bytes = std::fs::read(file.unwrap().path()).unwrap().into();
-        for again in [
-            Frame::decode(bytes.clone())
-                .ok()
-                .map(|frame| frame.encode()),
-            Heartbeat::decode(bytes.clone())
-                .ok()
-                .map(|beat| beat.encode()),
-            Operation::decode(bytes.clone())
-                .ok()
-                .map(|operation| operation.encode()),
-            Answer::decode(bytes.clone())
-                .ok()
-                .map(|answer| answer.encode()),
-            Get::decode(bytes.clone()).ok().map(|get| get.encode()),
-            Request::decode(bytes.clone())
-                .ok()
-                .map(|request| request.encode()),
-            Response::decode(bytes.clone())
-                .ok()
-                .map(|response| response.encode(Version::V1)),
-        ] {
-            assert!(
-                again.as_ref().is_none_or(|again| *again == bytes),
-                "{bytes:?}"
-            );
-            read += usize::from(again.is_some());
-        }
+        read += read_any(&std::fs::read(file.unwrap().path()).unwrap());
     }
     assert!(read > 9, "nothing of it can be read");
 }

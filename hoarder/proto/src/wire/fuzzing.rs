@@ -1,0 +1,50 @@
+//! The decoder checks that the fuzz target and the corpus test share.
+
+use bytes::Bytes;
+use crdt::Key;
+
+use super::{
+    Answer, Frame, Get, Heartbeat, Operation, Refusal, decode_entry, decode_ops, decode_outcomes,
+    encode_entry, encode_ops, encode_outcomes, frame_len, header,
+};
+use crate::read::{Request, Response, Version};
+
+/// Runs every decoder on arbitrary bytes, and returns how many accepted them.
+pub fn read_any(data: &[u8]) -> usize {
+    let bytes = || Bytes::copy_from_slice(data);
+    let canonical = [
+        Frame::decode(bytes()).map(|frame| frame.encode()),
+        Heartbeat::decode(bytes()).map(|heartbeat| heartbeat.encode()),
+        Operation::decode(bytes()).map(|operation| operation.encode()),
+        Answer::decode(bytes()).map(|answer| answer.encode()),
+        Get::decode(bytes()).map(|get| get.encode()),
+        decode_outcomes(bytes()).map(|outcomes| encode_outcomes(&outcomes)),
+    ];
+    let entry =
+        Key::parse("/k").map(|key| decode_entry(&key, bytes()).map(|entry| encode_entry(&entry)));
+    let mut accepted = 0;
+    for encoded in canonical.into_iter().chain(entry).flatten() {
+        assert_eq!(encoded, data, "one value has two encodings");
+        assert_eq!(header(&encoded).and_then(frame_len), Ok(data.len()));
+        accepted += 1;
+    }
+    // These have several encodings, and error messages may be truncated.
+    let lenient = [
+        decode_ops(bytes()).map(|ops| assert_eq!(decode_ops(encode_ops(&ops)), Ok(ops))),
+        Refusal::decode(bytes()).map(|refusal| assert!(Refusal::decode(refusal.encode()).is_ok())),
+        Request::decode(bytes())
+            .map(|request| assert_eq!(Request::decode(request.encode()), Ok(request))),
+        Response::decode(bytes()).map(check_response),
+    ];
+    accepted + lenient.into_iter().flatten().count()
+}
+
+fn check_response(response: Response) {
+    assert!(Response::decode(response.encode(Version::V1)).is_ok());
+    match (Response::decode(response.encode(Version::V2)), response) {
+        (Ok(Response::Failed(again)), Response::Failed(first)) => {
+            assert_eq!(again.kind, first.kind);
+        }
+        (again, first) => assert_eq!(again, Ok(first)),
+    }
+}
