@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crdt::Backoff;
 use libp2p_identity::PeerId;
 use libp2p_swarm::ConnectionId;
 use multiaddr::{Multiaddr, Protocol};
@@ -13,6 +14,10 @@ use super::limits::{
     MAX_REMEMBERED_PEERS, MIN_PENALTY, MIN_REDIAL, STABLE_CONNECTION,
 };
 use super::machine::Ticket;
+
+const REDIAL: Backoff = Backoff::new(MIN_REDIAL, MAX_REDIAL);
+const REOPEN: Backoff = Backoff::new(Duration::from_millis(100), MAX_REDIAL);
+const PENALTY: Backoff = Backoff::new(MIN_PENALTY, MAX_PENALTY);
 
 /// Why an address is dialled. Of several reasons the one by which it is dialled longest counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +41,7 @@ struct Target {
     peer: Option<PeerId>,
     dialing: Option<ConnectionId>,
     next: Moment,
-    wait: Duration,
+    backoff: Backoff,
     connected_at: Option<Moment>,
     /// The address is this node's own.
     ourself: bool,
@@ -70,7 +75,8 @@ pub(super) struct PeerRecord {
     /// When a stream is to be opened.
     pub(super) open_at: Option<Moment>,
     pub(super) opening: bool,
-    open_wait: Duration,
+    /// `None` until the first attempt, which is immediate.
+    reopen: Option<Backoff>,
 }
 
 /// The peer book.
@@ -123,7 +129,7 @@ impl PeerBook {
             address,
             dialing: None,
             next: now,
-            wait: MIN_REDIAL,
+            backoff: REDIAL,
             connected_at: None,
             ourself: false,
             waiting,
@@ -174,7 +180,7 @@ impl PeerBook {
         // Whoever remembers a peer has it dialled from time to time; here it would take the room of others.
         self.targets.retain(|target| {
             let lost = target.why == DialReason::Remembered
-                && target.wait >= MAX_REDIAL
+                && target.backoff.delay() >= MAX_REDIAL
                 && target.next <= now;
             !lost
                 || target.waiting.is_some()
@@ -256,8 +262,7 @@ impl PeerBook {
             tracing::warn!(address = %target.address, cause, "cannot connect; retrying indefinitely");
         }
         target.last_cause = Some(cause);
-        target.next = now + jittered(target.wait, jitter);
-        target.wait = (target.wait * 2).min(MAX_REDIAL);
+        target.next = now + jittered(target.backoff.next_delay(), jitter);
     }
 
     pub(super) fn connected(
@@ -311,10 +316,9 @@ impl PeerBook {
                 .connected_at
                 .is_some_and(|at| at + STABLE_CONNECTION <= now);
             if stable {
-                target.wait = MIN_REDIAL;
+                target.backoff.reset();
             }
-            target.next = now + jittered(target.wait, jitter);
-            target.wait = (target.wait * 2).min(MAX_REDIAL);
+            target.next = now + jittered(target.backoff.next_delay(), jitter);
         }
         self.forget();
     }
@@ -354,7 +358,7 @@ impl PeerBook {
             known.cut_off = 0;
         }
         known.misbehaviour += u64::from(misbehaved);
-        known.refused_until = now + (MIN_PENALTY * (1 << known.cut_off.min(10))).min(MAX_PENALTY);
+        known.refused_until = now + PENALTY.after(known.cut_off);
         known.cut_off = known.cut_off.saturating_add(1);
         if misbehaved {
             known.banned_until = known.refused_until;
@@ -387,10 +391,11 @@ impl PeerBook {
             return;
         }
         if lasted.is_some_and(|lasted| lasted >= STABLE_CONNECTION) {
-            known.open_wait = Duration::ZERO;
+            known.reopen = None;
         }
-        known.open_at = Some(known.refused_until.max(now + known.open_wait));
-        known.open_wait = (known.open_wait * 2).clamp(Duration::from_millis(100), MAX_REDIAL);
+        let delay = known.reopen.as_mut().map(Backoff::next_delay);
+        known.reopen.get_or_insert(REOPEN);
+        known.open_at = Some(known.refused_until.max(now + delay.unwrap_or_default()));
     }
 
     /// Peers to open a stream to now.

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crdt::DatabaseId;
+use crdt::{Backoff, DatabaseId};
 use libp2p_identity::PeerId;
 
 use crate::replication::Moment;
 use crate::replication::limits::{DEAF_AFTER_INTERVALS, REBROADCAST_INTERVAL};
 
 /// Longest patience, in doublings: a peer that stays silent after new connections is asked less and less.
-const MAX_DOUBLINGS: u32 = 6;
+const MAX_TIMEOUT_FACTOR: u32 = 64;
 
 /// The co-subscribers among the connected peers.
 #[derive(Debug)]
@@ -140,13 +140,9 @@ impl Liveness {
     }
 
     fn set(&mut self, peer: PeerId, database: DatabaseId, interval: Duration, now: Moment) {
-        let doublings = self
-            .silent
-            .get(&peer)
-            .copied()
-            .unwrap_or(0)
-            .min(MAX_DOUBLINGS);
-        let until = now + interval * DEAF_AFTER_INTERVALS * (1 << doublings);
+        let timeouts = self.silent.get(&peer).copied().unwrap_or(0);
+        let timeout = interval * DEAF_AFTER_INTERVALS;
+        let until = now + Backoff::new(timeout, timeout * MAX_TIMEOUT_FACTOR).after(timeouts);
         if let Some((before, _)) = self
             .until
             .entry(peer)

@@ -130,11 +130,11 @@ impl SyncMachine {
         let Some(session) = self
             .sessions
             .get_mut(&id)
-            .filter(|session| session.late.is_none())
+            .filter(|session| session.receiver.withheld_until.is_none())
         else {
             return;
         };
-        session.late = Some(self.now + wait);
+        session.receiver.withheld_until = Some(self.now + wait);
         self.admission.late.insert((self.now + wait, id));
     }
 
@@ -149,7 +149,7 @@ impl SyncMachine {
         {
             self.admission.late.remove(&(at, id));
             if let Some(session) = self.sessions.get_mut(&id) {
-                session.late = None;
+                session.receiver.withheld_until = None;
                 self.give_credit(id);
             }
         }

@@ -1,9 +1,10 @@
 //! Anti-entropy rounds: summary requests and responses, version vector exchange and retry scheduling.
 
-use super::session::{Cursor, Session};
+use super::round::Request;
+use super::session::Lag;
 use super::{
     Block, DatabaseId, Frame, Misbehaviour, Moment, PeerId, ReplicaId, Report, SessionId,
-    SyncMachine, VersionVector,
+    SyncMachine,
 };
 use crate::replication::limits::{
     MAX_FRAME_ENTRIES, MAX_QUESTIONS_PER_SECOND, MAX_SYNC_DELAY, MAX_SYNC_GAP, MIN_SYNC_GAP,
@@ -21,13 +22,12 @@ impl SyncMachine {
         let Some(local) = self.locals.get(&session.database) else {
             return;
         };
-        session.due = None;
-        session.announced = None;
-        if std::mem::replace(&mut session.asked, true) {
-            session.ask_again = true;
-        } else {
-            session.asked_at = Some(self.now);
-            session.list_sent = false;
+        session.round.due = None;
+        session.round.announced = None;
+        if session.round.request == Request::Idle {
+            session.round.request = Request::Sent;
+            session.round.requested_at = Some(self.now);
+            session.round.list_sent = false;
             let (peer, database, summary) = (session.peer, session.database, local.summary());
             self.send(
                 peer,
@@ -37,6 +37,8 @@ impl SyncMachine {
                     summary,
                 },
             );
+        } else {
+            session.round.request = Request::Outdated;
         }
         self.set_timer(id, self.now + MAX_SYNC_GAP);
     }
@@ -47,12 +49,13 @@ impl SyncMachine {
             return;
         };
         let allowed = session
-            .asked_at
-            .map_or(at, |asked| at.max(asked + session.gap));
-        if session.due.is_some_and(|due| due <= allowed) {
+            .round
+            .requested_at
+            .map_or(at, |asked| at.max(asked + session.round.backoff.delay()));
+        if session.round.due.is_some_and(|due| due <= allowed) {
             return;
         }
-        session.due = Some(allowed);
+        session.round.due = Some(allowed);
         self.set_timer(id, allowed);
     }
 
@@ -65,13 +68,14 @@ impl SyncMachine {
             return;
         };
         let ours = local.summary();
+        let repeat = kind == HaveKind::Answer && session.round.request == Request::Outdated;
         match kind {
             HaveKind::Question => {
                 if !self.count_question(id) {
                     return;
                 }
                 if let Some(session) = self.sessions.get_mut(&id) {
-                    session.list_sent = false;
+                    session.round.list_sent = false;
                 }
                 self.send(
                     peer,
@@ -82,18 +86,14 @@ impl SyncMachine {
                     },
                 );
             }
-            HaveKind::Answer if !std::mem::take(&mut session.asked) => {
+            HaveKind::Answer if session.round.request == Request::Idle => {
                 self.misbehaved(peer, Misbehaviour::Unasked);
                 return;
             }
-            HaveKind::Answer => {}
+            HaveKind::Answer => session.round.request = Request::Idle,
         }
         self.compared(id, &ours, theirs);
-        // What was the reason to ask may have happened after the peer answered.
-        if let Some(session) = self.sessions.get_mut(&id)
-            && !session.asked
-            && std::mem::take(&mut session.ask_again)
-        {
+        if repeat {
             self.ask_later(id, self.now);
         }
     }
@@ -128,31 +128,25 @@ impl SyncMachine {
         };
         let (peer, database) = (session.peer, session.database);
         let pair = (ours.vv_hash, theirs.vv_hash);
-        let fruitless = session.compared == Some(pair);
-        session.compared = Some(pair);
-        session.gap = if fruitless {
-            (session.gap * 2).min(MAX_SYNC_GAP)
+        if session.round.compared.replace(pair) == Some(pair) {
+            session.round.backoff.increase();
         } else {
-            MIN_SYNC_GAP
-        };
+            session.round.backoff.reset();
+        }
         if ours.vv_hash != theirs.vv_hash {
-            session.equal = false;
+            session.round.equal = false;
+            let gap = session.round.backoff.delay();
             self.send_list(id);
-            let gap = self
-                .sessions
-                .get(&id)
-                .map_or(MIN_SYNC_GAP, |session| session.gap);
             self.ask_later(id, self.now + gap);
             return;
         }
-        let before = std::mem::replace(&mut session.equal, true);
-        session.settled = true;
-        session.awaited = VersionVector::default();
-        session.round = false;
-        session.due = None;
-        session.learn(local.vv().clone(), local, self.now);
-        session.below = false;
-        if session.durable_more {
+        let before = std::mem::replace(&mut session.round.equal, true);
+        session.lag = Lag::Synced;
+        session.sender.catching_up = false;
+        session.round.due = None;
+        session.sender.restart(local.vv().clone(), local, self.now);
+        session.below_floor = false;
+        if session.durable.truncated {
             // All its writers are known now: it says at the beginning what it has on disk of each.
             self.begin_anew(peer, database);
             return;
@@ -177,7 +171,7 @@ impl SyncMachine {
         let Some(local) = self.locals.get(&session.database) else {
             return;
         };
-        if std::mem::replace(&mut session.list_sent, true) {
+        if std::mem::replace(&mut session.round.list_sent, true) {
             return;
         }
         let (peer, database) = (session.peer, session.database);
@@ -206,7 +200,7 @@ impl SyncMachine {
         }
     }
 
-    pub(super) fn have_list(&mut self, id: SessionId, entries: Vec<HaveEntry>, last: bool) {
+    pub(super) fn have_list(&mut self, id: SessionId, entries: &[HaveEntry], last: bool) {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
@@ -214,52 +208,38 @@ impl SyncMachine {
             return;
         };
         let peer = session.peer;
-        for HaveEntry {
-            replica,
-            seq,
-            floor,
-        } in entries
+        if !entries
+            .iter()
+            .all(|entry| session.round.incoming.push(entry, local))
         {
-            if session
-                .incoming_last
-                .is_some_and(|before| before >= replica)
-            {
-                self.misbehaved(peer, Misbehaviour::Order);
-                return;
-            }
-            session.incoming_last = Some(replica);
-            session.incoming_below |= local.vv().get(&replica) < floor;
-            if Session::keeps(&session.incoming, local, &replica) {
-                session.incoming.raise(replica, seq);
-            } else {
-                session.incoming_more = true;
-            }
+            return self.misbehaved(peer, Misbehaviour::Order);
         }
         if !last {
             return;
         }
-        session.incoming_last = None;
-        let theirs = std::mem::take(&mut session.incoming);
-        let more = std::mem::take(&mut session.incoming_more);
-        let lacking = |(replica, seq): &(ReplicaId, u64)| !more && local.vv().get(replica) < *seq;
-        session.awaited = theirs.iter().filter(lacking).collect();
-        session.settled = !more && session.awaited.is_empty();
-        let (peer_below, below) = (session.peer_below, session.below);
-        session.learn(theirs, local, self.now);
-        session.below = std::mem::take(&mut session.incoming_below);
-        session.round |= !session.caught_up;
+        let theirs = std::mem::take(&mut session.round.incoming);
+        let before = session.status();
+        session.lag = Lag::between(local, &theirs.vector);
+        session.below_floor = theirs.below_floor;
+        session
+            .sender
+            .restart(theirs.vector.entries, local, self.now);
+        session.sender.catching_up |= !session.sender.at_end();
         let database = session.database;
-        let (peer_below, below) = (session.peer_below && !peer_below, session.below && !below);
-        if peer_below {
+        if session.sender.needs_snapshot() && !before.needs_snapshot {
             self.report(Report::NeedsSnapshot(peer, database));
         }
-        if below {
+        if theirs.below_floor && !before.below_floor {
             self.report(Report::BelowFloor(peer, database));
         }
         // The peer asked with a replica that equalled ours then and differs from it now: it needs our list as well.
         self.send_list(id);
         self.make_ready(id);
-        if self.sessions.get(&id).is_some_and(|session| session.below) {
+        if self
+            .sessions
+            .get(&id)
+            .is_some_and(|session| session.below_floor)
+        {
             self.below_floor(id);
         }
     }
@@ -269,9 +249,9 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        if session.round && session.drained() {
-            session.round = false;
-            session.due = None;
+        if session.sender.catching_up && session.sender.is_drained() {
+            session.sender.catching_up = false;
+            session.round.due = None;
             self.ask_later(id, self.now);
             self.tick();
         }
@@ -280,7 +260,9 @@ impl SyncMachine {
     /// Blocks that came could not be merged: ask again once the stream is quiet.
     pub(super) fn unsettled(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.get_mut(&id) {
-            session.settled = false;
+            if session.is_synced() {
+                session.lag = Lag::Unknown;
+            }
             self.ask_later(id, self.now + SYNC_QUIET);
         }
     }
@@ -291,24 +273,19 @@ impl SyncMachine {
         with: PeerId,
         announced: Option<[u8; 32]>,
     ) {
-        let Some(id) = self
-            .peers
-            .get(&with)
-            .and_then(|peer| peer.sessions.get(&database))
-            .copied()
-        else {
+        let Some(id) = self.session_id(&with, &database) else {
             return;
         };
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        if announced.is_none() || announced != session.compared.map(|(_, theirs)| theirs) {
-            session.gap = MIN_SYNC_GAP;
+        if announced.is_none() || announced != session.round.compared.map(|(_, theirs)| theirs) {
+            session.round.backoff.reset();
         }
-        if session.due.is_none() {
-            session.announced = announced;
-        } else if session.announced != announced {
-            session.announced = None;
+        if session.round.due.is_none() {
+            session.round.announced = announced;
+        } else if session.round.announced != announced {
+            session.round.announced = None;
         }
         // What was announced is usually on its way already.
         self.ask_later(id, self.now + SYNC_QUIET);
@@ -325,22 +302,24 @@ impl SyncMachine {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
-            session.timer = None;
-            let due = *session.due.get_or_insert(at);
+            session.round.timer = None;
+            let due = *session.round.due.get_or_insert(at);
             let local = self.locals.get(&session.database);
             if session
+                .round
                 .announced
                 .is_some_and(|hash| local.is_some_and(|local| local.vv().hash() == hash))
             {
-                session.announced = None;
-                session.due = None;
+                session.round.announced = None;
+                session.round.due = None;
                 self.set_timer(id, self.now + MAX_SYNC_GAP);
                 continue;
             }
             let quiet = session
+                .receiver
                 .received_at
                 .is_none_or(|at| at + SYNC_QUIET <= self.now)
-                && session.drained();
+                && session.sender.is_drained();
             if quiet || due + MAX_SYNC_DELAY <= self.now {
                 self.ask(id);
             } else {
@@ -354,21 +333,19 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        if session.settled {
+        if session.is_synced() {
             return;
         }
-        // Where the peer's writers never pause, every comparison finds something that is still on its way.
-        let came = self
-            .locals
-            .get(&session.database)
-            .is_some_and(|local| local.vv().dominates(&session.awaited));
-        if came && !session.awaited.is_empty() {
-            session.settled = true;
-            session.awaited = VersionVector::default();
+        // Under continuous writes no round finds equal replicas, so reaching the last round's state counts as synced.
+        if let Lag::Behind(missing) = &session.lag
+            && let Some(local) = self.locals.get(&session.database)
+            && local.vv().dominates(missing)
+        {
+            session.lag = Lag::Synced;
         }
-        if session.gap > MIN_SYNC_GAP {
-            session.gap = MIN_SYNC_GAP;
-            session.due = None;
+        if session.round.backoff.delay() > MIN_SYNC_GAP {
+            session.round.backoff.reset();
+            session.round.due = None;
             self.ask_later(id, self.now + MIN_SYNC_GAP);
         }
     }
@@ -381,8 +358,7 @@ impl SyncMachine {
         let Some(local) = self.locals.get(&session.database) else {
             return;
         };
-        if session.known && !session.peer_below && !session.assumed.dominates(local.floors()) {
-            session.peer_below = true;
+        if session.sender.check_floor(local) {
             let (peer, database) = (session.peer, session.database);
             self.report(Report::NeedsSnapshot(peer, database));
             self.ask_later(id, self.now);
@@ -406,28 +382,8 @@ impl SyncMachine {
         let Some(local) = self.locals.get(&session.database) else {
             return;
         };
-        session.equal = false;
-        if session.caught_up
-            && session.live
-            && session.stash.is_empty()
-            && session.cursor == Cursor::At(next)
-            && !sealed.is_empty()
-        {
-            // At hand: reading them from the log would take longer than all the rest of the way.
-            session.stash.extend(
-                sealed
-                    .iter()
-                    .map(|block| (block.dot(), block.bytes().clone())),
-            );
-            session.cursor = Cursor::At(local.revision() + 1);
-        } else if session.caught_up {
-            session.caught_up = entries
-                .iter()
-                .all(|(replica, seq)| session.assumed.get(replica) >= *seq);
-            if session.caught_up {
-                session.cursor = Cursor::At(local.revision() + 1);
-            }
-        }
+        session.round.equal = false;
+        session.sender.advance(local, entries, next, sealed);
         self.make_ready(id);
     }
 }

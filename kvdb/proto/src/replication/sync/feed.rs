@@ -1,10 +1,8 @@
 //! Streaming blocks both ways: reading the log, credit, round robin, acknowledgements.
 
-use super::session::Cursor;
+use super::round::raise_bounded;
 use super::*;
-use crate::replication::limits::{
-    BLOCKS_FRAME_BYTES, MAX_CREDIT_DELAY, MAX_FRAME_BLOCKS, MAX_START_LOOKUPS, PEER_QUEUE_BYTES,
-};
+use crate::replication::limits::{MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, PEER_QUEUE_BYTES};
 
 impl SyncMachine {
     /// The session may have something to do: let its peer's round robin look at it.
@@ -50,24 +48,7 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return false;
         };
-        let mut blocks = Vec::new();
-        let mut frame_bytes = 0;
-        while let Some((dot, bytes)) = session.stash.front() {
-            let (dot, len) = (*dot, bytes.len());
-            if session.assumed.covers(&dot) || !session.may_merge(&dot, bytes) {
-                session.stash.pop_front();
-                continue;
-            }
-            let full = blocks.len() >= MAX_FRAME_BLOCKS || frame_bytes + len > BLOCKS_FRAME_BYTES;
-            if (full && !blocks.is_empty()) || !session.may_send(len as u64) {
-                break;
-            }
-            session.assumed.raise(dot.replica, dot.seq);
-            session.in_flight.push_back((dot, len as u64));
-            session.in_flight_bytes += len as u64;
-            frame_bytes += len;
-            blocks.extend(session.stash.pop_front().map(|(_, bytes)| bytes));
-        }
+        let blocks = session.sender.next_frame();
         let (peer, database) = (session.peer, session.database);
         if !blocks.is_empty() {
             let frame = Frame::Blocks { database, blocks };
@@ -78,22 +59,16 @@ impl SyncMachine {
             return true;
         }
         // A read for an earlier session of the same pair goes on: its end looks here again.
-        if session.wants_read() && !self.reads.values().any(|key| *key == (peer, database)) {
+        if let Some(bytes) = session.sender.wanted_bytes()
+            && !self.reads.values().any(|key| *key == (peer, database))
+        {
             self.reads.insert(id, (peer, database));
-            session.reading = true;
-            let from = match session.cursor {
-                Cursor::At(revision) => ReadFrom::Revision(revision),
-                Cursor::FirstMissing => read_from(self.locals.get(&database), &session.assumed),
-            };
-            let max_bytes =
-                usize::try_from(session.credit - session.in_flight_bytes).unwrap_or(usize::MAX);
-            let skip = session.assumed.clone();
             self.out.push(Output::ReadLog {
                 session: id,
                 database,
-                from,
-                max_bytes,
-                skip,
+                from: session.sender.start_read(self.locals.get(&database)),
+                max_bytes: usize::try_from(bytes).unwrap_or(usize::MAX),
+                skip: session.sender.assumed.clone(),
             });
         }
         false
@@ -103,12 +78,7 @@ impl SyncMachine {
         if let Some((peer, database)) = self.reads.remove(&id)
             && !self.sessions.contains_key(&id)
         {
-            if let Some(next) = self
-                .peers
-                .get(&peer)
-                .and_then(|peer| peer.sessions.get(&database))
-                .copied()
-            {
+            if let Some(next) = self.session_id(&peer, &database) {
                 self.make_ready(next);
             }
             return;
@@ -116,28 +86,14 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        session.reading = false;
-        let stale = std::mem::replace(&mut session.discard, false);
+        let Some(chunk) = chunk else {
+            return session.sender.fail_read();
+        };
         let revision = self
             .locals
             .get(&session.database)
             .map_or(0, Local::revision);
-        match chunk {
-            // A store that cannot read has poisoned the node; the next comparison tries again.
-            None => {
-                session.round = false;
-                session.cursor = Cursor::FirstMissing;
-                return;
-            }
-            Some(_) if stale => {}
-            Some(chunk) => {
-                session
-                    .stash
-                    .extend(chunk.blocks.into_iter().map(|(_, dot, bytes)| (dot, bytes)));
-                session.cursor = Cursor::At(chunk.next);
-                session.caught_up = chunk.end && revision < chunk.next;
-            }
-        }
+        session.sender.finish_read(chunk, revision);
         self.make_ready(id);
     }
 
@@ -155,31 +111,17 @@ impl SyncMachine {
         let peer = session.peer;
         let falls = durable
             .iter()
-            .any(|(replica, seq)| session.durable.get(replica) > *seq);
-        if falls || consumed < session.taken || consumed > session.taken + session.in_flight_bytes {
+            .any(|(replica, seq)| session.durable.entries.get(replica) > *seq);
+        if falls || !session.sender.window.acknowledge(consumed) {
             self.misbehaved(peer, Misbehaviour::Ack);
             return;
-        }
-        let mut bytes = consumed - session.taken;
-        session.taken = consumed;
-        session.in_flight_bytes -= bytes;
-        while let Some((_, left)) = session.in_flight.front_mut().filter(|_| bytes > 0) {
-            let part = bytes.min(*left);
-            bytes -= part;
-            *left -= part;
-            if *left == 0 {
-                session.in_flight.pop_front();
-            }
         }
         let Some(local) = self.locals.get(&session.database) else {
             return;
         };
         for (replica, seq) in durable {
-            if Session::keeps(&session.durable, local, replica) {
-                session.durable.raise(*replica, *seq);
-                session.assumed.raise(*replica, *seq);
-            } else {
-                session.durable_more = true;
+            if session.durable.raise(*replica, *seq, local) {
+                session.sender.assumed.raise(*replica, *seq);
             }
         }
         self.make_ready(id);
@@ -197,22 +139,18 @@ impl SyncMachine {
         let mut wrong = None;
         for block in &blocks {
             let len = block.bytes().len() as u64;
-            // What the peer was not told of yet it must not send on.
-            let waiting = session.received - session.told;
+            let within_credit = session.receiver.receive(len);
             if block.database() != database && !active(Mutation::ForeignBlockTaken) {
                 wrong = Some(Misbehaviour::ForeignBlock);
-            } else if waiting != 0 && waiting + len > SYNC_CREDIT_BYTES {
+            } else if !within_credit {
                 wrong = Some(Misbehaviour::Credit);
             }
             bytes += len;
-            session.received += len;
             // A peer sends what it has merged, and so has everything of that writer before.
             let Dot { replica, seq } = block.dot();
-            if Session::keeps(&session.assumed, local, &replica) {
-                session.assumed.raise(replica, seq);
-            }
+            raise_bounded(&mut session.sender.assumed, replica, seq, local);
         }
-        session.received_at = Some(self.now);
+        session.receiver.received_at = Some(self.now);
         if let Some(how) = wrong {
             self.misbehaved(from, how);
             return;
@@ -222,7 +160,7 @@ impl SyncMachine {
             self.admission
                 .lets_in(&self.locals, from, database, &block.dot(), self.now)
         });
-        session.put_off += came - blocks.len();
+        session.receiver.deferred_blocks += came - blocks.len();
         self.out.push(Output::Deliver {
             session: id,
             database,
@@ -236,7 +174,7 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        session.consumed += if active(Mutation::CreditKept) {
+        session.receiver.consumed += if active(Mutation::CreditKept) {
             0
         } else {
             bytes
@@ -248,11 +186,8 @@ impl SyncMachine {
             self.unsettled(id);
             return;
         };
-        let (peer, database, put_off) = (
-            session.peer,
-            session.database,
-            std::mem::take(&mut session.put_off),
-        );
+        let (peer, database) = (session.peer, session.database);
+        let put_off = std::mem::take(&mut session.receiver.deferred_blocks);
         let unready = (put_off + delivery.held + delivery.dropped) as u64;
         let all = unready + (delivery.merged + delivery.duplicates) as u64;
         if unready > 0 {
@@ -271,62 +206,30 @@ impl SyncMachine {
         }
     }
 
-    /// Tells the peer what was taken: in quarters, so that a stream of small blocks is not answered by one frame each; at
-    /// once when nothing waits.
+    /// Returns credit to the peer if an acknowledgement is due.
     pub(super) fn give_credit(&mut self, id: SessionId) {
-        let Some(session) = self
-            .sessions
-            .get_mut(&id)
-            .filter(|session| session.late.is_none())
-        else {
-            return;
-        };
-        let (peer, database, consumed) = (session.peer, session.database, session.consumed);
-        if consumed == session.received || consumed - session.told >= SYNC_CREDIT_BYTES / 4 {
-            session.told = consumed;
-            self.send(
-                peer,
-                Frame::Ack {
-                    database,
-                    consumed,
-                    durable: Vec::new(),
-                },
-            );
+        if let Some(session) = self.sessions.get(&id)
+            && session.receiver.is_ack_due()
+        {
+            self.send_ack(id, Vec::new());
         }
     }
-}
 
-/// The first block that is missing of each writer, but for those whose next block is not kept any more.
-pub(super) fn first_missing<'a>(
-    local: &'a Local,
-    theirs: &'a VersionVector,
-) -> impl Iterator<Item = Dot> + 'a {
-    let next = if active(Mutation::MissingSkipped) {
-        2
-    } else {
-        1
-    };
-    let has = local
-        .vv()
-        .iter()
-        .map(|(replica, seq)| (replica, seq, theirs.get(&replica)));
-    let behind =
-        has.filter(|(replica, seq, theirs)| theirs < seq && local.floors().get(replica) <= *theirs);
-    behind.map(move |(replica, _, theirs)| Dot {
-        replica,
-        seq: theirs + next,
-    })
-}
+    /// Reports newly durable entries to the peer.
+    pub(super) fn send_durable(&mut self, id: SessionId, durable: &[(ReplicaId, u64)]) {
+        for part in durable.chunks(MAX_FRAME_ENTRIES) {
+            self.send_ack(id, part.to_vec());
+        }
+    }
 
-/// The lowest revision of what is missing is where to begin.
-fn read_from(local: Option<&Local>, theirs: &VersionVector) -> ReadFrom {
-    let missing = local
-        .into_iter()
-        .flat_map(|local| first_missing(local, theirs));
-    let dots: Vec<Dot> = missing.take(MAX_START_LOOKUPS + 1).collect();
-    if theirs.is_empty() || dots.len() > MAX_START_LOOKUPS {
-        ReadFrom::Revision(1)
-    } else {
-        ReadFrom::Lowest(dots)
+    fn send_ack(&mut self, id: SessionId, durable: Vec<(ReplicaId, u64)>) {
+        if let Some(session) = self.sessions.get_mut(&id) {
+            let ack = Frame::Ack {
+                database: session.database,
+                consumed: session.receiver.acknowledge(),
+                durable,
+            };
+            self.out.push(Output::Send(session.peer, ack));
+        }
     }
 }

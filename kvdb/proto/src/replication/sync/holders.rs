@@ -125,17 +125,12 @@ impl SyncMachine {
             .flatten()
             .map(|(peer, (_, durable))| (*peer, durable.clone()))
             .collect();
-        for id in self
-            .ranks
-            .get(database)
-            .into_iter()
-            .flat_map(BTreeMap::values)
-        {
+        for id in &self.ranked_sessions(database) {
             let Some(session) = self.sessions.get(id) else {
                 continue;
             };
-            if session.known || !holders.contains_key(&session.peer) {
-                holders.insert(session.peer, session.durable.clone());
+            if session.sender.knows_peer() || !holders.contains_key(&session.peer) {
+                holders.insert(session.peer, session.durable.entries.clone());
             }
         }
         holders

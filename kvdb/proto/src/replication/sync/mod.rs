@@ -8,11 +8,14 @@
 //! anti-entropy rounds resend whatever the receiver reports as missing.
 
 mod admission;
+mod credit;
 mod exchange;
 mod feed;
 mod holders;
 mod peer;
 mod ranges;
+mod round;
+mod sender;
 mod session;
 mod snapshot;
 #[cfg(test)]
@@ -393,7 +396,7 @@ impl SyncMachine {
     #[must_use]
     pub fn durable(&self, peer: &PeerId, database: &DatabaseId) -> Option<&VersionVector> {
         self.session_of(peer, database)
-            .map(|session| &session.durable)
+            .map(|session| &session.durable.entries)
     }
 
     /// Whether a peer has a database open: with this node, if it is open here too.
@@ -430,12 +433,21 @@ impl SyncMachine {
     #[must_use]
     pub fn feeds(&self, peer: &PeerId, database: &DatabaseId) -> bool {
         self.session_of(peer, database)
-            .is_some_and(|session| session.live && session.known)
+            .is_some_and(|session| session.sender.is_live())
+    }
+
+    fn session_id(&self, peer: &PeerId, database: &DatabaseId) -> Option<SessionId> {
+        self.peers.get(peer)?.sessions.get(database).copied()
     }
 
     fn session_of(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Session> {
-        self.sessions
-            .get(self.peers.get(peer)?.sessions.get(database)?)
+        self.sessions.get(&self.session_id(peer, database)?)
+    }
+
+    /// A database's sessions, nearest peer first.
+    fn ranked_sessions(&self, database: &DatabaseId) -> Vec<SessionId> {
+        let ranks = self.ranks.get(database).into_iter();
+        ranks.flat_map(BTreeMap::values).copied().collect()
     }
 
     fn news(&mut self, news: &EngineEvent) {
@@ -486,14 +498,7 @@ impl SyncMachine {
         let sealed = &progress.sealed;
         let all = !progress.sealed_overflow && next + sealed.len() as u64 == progress.revision + 1;
         let fresh = (next, if all { sealed.as_slice() } else { &[] });
-        let sessions: Vec<SessionId> = self
-            .ranks
-            .get(&database)
-            .into_iter()
-            .flatten()
-            .map(|(_, id)| *id)
-            .collect();
-        for id in sessions {
+        for id in self.ranked_sessions(&database) {
             if !progress.floors.is_empty() {
                 self.floors_rose(id);
             }
@@ -508,10 +513,15 @@ impl SyncMachine {
             for session in self
                 .sessions
                 .values()
-                .filter(|session| session.database == database && session.known)
+                .filter(|session| session.database == database && session.sender.knows_peer())
             {
-                self.gone
-                    .remember(database, session.peer, &session.durable, &local, self.now);
+                self.gone.remember(
+                    database,
+                    session.peer,
+                    &session.durable.entries,
+                    &local,
+                    self.now,
+                );
             }
         }
         let peers: Vec<PeerId> = self.peers.keys().copied().collect();
@@ -552,7 +562,7 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        if let Some(before) = session.timer.replace(at) {
+        if let Some(before) = session.round.timer.replace(at) {
             self.timers.remove(&(before, id));
         }
         self.timers.insert((at, id));

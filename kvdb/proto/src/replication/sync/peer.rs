@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::replication::limits::{
-    FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_FRAME_ENTRIES,
-    MAX_SESSIONS_PER_SECOND, MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES,
+    FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_SESSIONS_PER_SECOND,
+    MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES,
 };
 use crate::replication::wire::Hello;
 
@@ -148,7 +148,7 @@ impl SyncMachine {
                 true,
             ) => {
                 if let Some(id) = self.target(from, database) {
-                    self.have_list(id, entries, last);
+                    self.have_list(id, &entries, last);
                 }
             }
             (
@@ -400,14 +400,18 @@ impl SyncMachine {
         self.snapshot_session_ended(id, with, database);
         self.comparison_cut(database, with);
         if let Some(session) = self.sessions.remove(&id) {
-            if let Some(timer) = session.timer {
+            if let Some(timer) = session.round.timer {
                 self.timers.remove(&(timer, id));
             }
-            self.admission.ended(id, session.late);
+            self.admission.ended(id, session.receiver.withheld_until);
             // One that has said nothing yet is no better known than before.
-            if let Some(local) = self.locals.get(&database).filter(|_| session.known) {
+            if let Some(local) = self
+                .locals
+                .get(&database)
+                .filter(|_| session.sender.knows_peer())
+            {
                 self.gone
-                    .remember(database, with, &session.durable, local, self.now);
+                    .remember(database, with, &session.durable.entries, local, self.now);
             }
         }
         if let Some(ranks) = self.ranks.get_mut(&database) {
@@ -421,42 +425,14 @@ impl SyncMachine {
 
     /// Chooses the live feeds: the peers nearest to this one.
     fn rank(&mut self, database: DatabaseId) {
-        let sessions: Vec<SessionId> = self
-            .ranks
-            .get(&database)
-            .into_iter()
-            .flatten()
-            .map(|(_, id)| *id)
-            .collect();
-        for (place, id) in sessions.into_iter().enumerate() {
+        for (place, id) in self.ranked_sessions(&database).into_iter().enumerate() {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
             let live = place < MAX_FEEDS_PER_DATABASE;
-            if std::mem::replace(&mut session.live, live) != live {
+            if std::mem::replace(&mut session.sender.live, live) != live {
                 self.make_ready(id);
             }
-        }
-    }
-
-    /// Tells the peer what became durable here, in parts.
-    pub(super) fn send_durable(&mut self, id: SessionId, durable: &[(ReplicaId, u64)]) {
-        for part in durable.chunks(MAX_FRAME_ENTRIES) {
-            let Some(session) = self.sessions.get_mut(&id) else {
-                return;
-            };
-            if session.late.is_none() {
-                session.told = session.consumed;
-            }
-            let (peer, database, consumed) = (session.peer, session.database, session.told);
-            self.send(
-                peer,
-                Frame::Ack {
-                    database,
-                    consumed,
-                    durable: part.to_vec(),
-                },
-            );
         }
     }
 }

@@ -5,7 +5,7 @@
 //! traffic. Each side reads from a snapshot, and a response counts only if both snapshots have the same version vector.
 //! Reconciliation resumes after a disconnect.
 
-use crdt::Digest;
+use crdt::{Backoff, Digest};
 
 use super::*;
 use crate::replication::limits::{
@@ -507,7 +507,7 @@ impl SyncMachine {
             return;
         };
         if vv_hash != theirs {
-            let wait = RANGE_RETRY * (1 << own.tries.min(3));
+            let wait = Backoff::new(RANGE_RETRY, RANGE_RETRY * 8).after(own.tries);
             own.tries += 1;
             own.still = if own.last == Some((vv_hash, theirs)) {
                 own.still + 1

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Chunk, Purpose, SnapshotHead};
-use crdt::{Cursor, SnapshotId, SnapshotWrite, Staged};
+use crdt::{Backoff, Cursor, SnapshotId, SnapshotWrite, Staged};
 
 use super::*;
 use crate::engine::types::SnapshotOutcome;
@@ -298,14 +298,7 @@ impl SyncMachine {
             .count()
             >= MAX_SNAPSHOTS_SERVED
         {
-            self.send_snapshot(
-                peer,
-                database,
-                SnapshotFrame::End {
-                    id,
-                    reason: EndReason::Busy,
-                },
-            );
+            self.send_end(peer, database, id, EndReason::Busy);
             self.report(Report::Busy(peer, database));
             return;
         }
@@ -450,14 +443,7 @@ impl SyncMachine {
         let (peer, database, away) = (serving.peer, serving.database, serving.away);
         self.stop_serving(id);
         if !away {
-            self.send_snapshot(
-                peer,
-                database,
-                SnapshotFrame::End {
-                    id,
-                    reason: EndReason::Unable,
-                },
-            );
+            self.send_end(peer, database, id, EndReason::Unable);
         }
     }
 
@@ -475,11 +461,7 @@ impl SyncMachine {
     /// Requests a snapshot from a connected peer to replace this replica. Exactly one [`Output::Repaired`] reports the
     /// outcome.
     pub fn repair(&mut self, database: DatabaseId, peer: PeerId, purpose: Purpose) -> Vec<Output> {
-        let session = self
-            .peers
-            .get(&peer)
-            .and_then(|peer| peer.sessions.get(&database))
-            .copied();
+        let session = self.session_id(&peer, &database);
         let busy = self.takes_snapshot(&database) || self.snapshots.writing.contains_key(&database);
         match session {
             _ if busy => self
@@ -579,14 +561,7 @@ impl SyncMachine {
         let Some(receiving) = receiving.filter(|one| one.session == session && !one.ended) else {
             // Given up meanwhile: its sender need not keep it.
             if let Ok(head) = head {
-                self.send_snapshot(
-                    peer,
-                    database,
-                    SnapshotFrame::End {
-                        id: head.id,
-                        reason: EndReason::Unwanted,
-                    },
-                );
+                self.send_end(peer, database, head.id, EndReason::Unwanted);
             }
             return;
         };
@@ -719,14 +694,7 @@ impl SyncMachine {
             self.snapshots.staged.remove(&database);
             self.repaired(database, Err(RepairFailure::Unable));
             if let Some(peer) = peer {
-                self.send_snapshot(
-                    peer,
-                    database,
-                    SnapshotFrame::End {
-                        id,
-                        reason: EndReason::Unwanted,
-                    },
-                );
+                self.send_end(peer, database, id, EndReason::Unwanted);
             }
             return;
         };
@@ -770,8 +738,7 @@ impl SyncMachine {
             self.snapshots.writing.remove(&database);
         }
         let from = self.snapshots.joining_from.remove(&database);
-        let session =
-            from.and_then(|(peer, _)| self.peers.get(&peer)?.sessions.get(&database).copied());
+        let session = from.and_then(|(peer, _)| self.session_id(&peer, &database));
         if *outcome != SnapshotOutcome::Failed {
             self.snapshots.failed.remove(&database);
         }
@@ -781,7 +748,7 @@ impl SyncMachine {
             } else {
                 EndReason::Unwanted
             };
-            self.send_snapshot(peer, database, SnapshotFrame::End { id, reason });
+            self.send_end(peer, database, id, reason);
         }
         match outcome {
             SnapshotOutcome::Joined => _ = self.repaired(database, Ok(())),
@@ -801,9 +768,7 @@ impl SyncMachine {
                     .failed
                     .get(&database)
                     .map_or(0, |(failures, _)| *failures);
-                let pause = SNAPSHOT_PATIENCE
-                    .saturating_mul(1 << failures.min(16))
-                    .min(MAX_SYNC_GAP);
+                let pause = Backoff::new(SNAPSHOT_PATIENCE, MAX_SYNC_GAP).after(failures);
                 self.snapshots
                     .failed
                     .insert(database, (failures + 1, self.now + pause));
@@ -811,14 +776,7 @@ impl SyncMachine {
             }
         }
         // Whatever is lacking now is found by comparing; what was not joined is asked of whoever comes next.
-        let sessions: Vec<SessionId> = self
-            .ranks
-            .get(&database)
-            .into_iter()
-            .flatten()
-            .map(|(_, id)| *id)
-            .collect();
-        for id in sessions {
+        for id in self.ranked_sessions(&database) {
             self.ask(id);
         }
     }
@@ -959,14 +917,7 @@ impl SyncMachine {
                 self.snapshots.due.insert(database, now);
             }
             if let Some(id) = id {
-                self.send_snapshot(
-                    peer,
-                    database,
-                    SnapshotFrame::End {
-                        id,
-                        reason: EndReason::Unwanted,
-                    },
-                );
+                self.send_end(peer, database, id, EndReason::Unwanted);
             }
         }
         let due: Vec<DatabaseId> = self
@@ -994,15 +945,8 @@ impl SyncMachine {
                 continue;
             }
             // The nearest peer that has one; if there is none now, the next comparison finds one.
-            let sessions = self
-                .ranks
-                .get(&database)
-                .into_iter()
-                .flatten()
-                .map(|(_, id)| *id);
-            let below: Vec<SessionId> = sessions
-                .filter(|id| self.sessions.get(id).is_some_and(|session| session.below))
-                .collect();
+            let mut below = self.ranked_sessions(&database);
+            below.retain(|id| self.sessions.get(id).is_some_and(|of| of.below_floor));
             let last = self
                 .snapshots
                 .joining_from
@@ -1022,6 +966,10 @@ impl SyncMachine {
         self.repaired(database, Err(RepairFailure::Invalid(cause.clone())));
         self.snapshots.receiving.remove(&database);
         self.misbehaved(peer, Misbehaviour::Snapshot(cause));
+    }
+
+    fn send_end(&mut self, peer: PeerId, database: DatabaseId, id: SnapshotId, reason: EndReason) {
+        self.send_snapshot(peer, database, SnapshotFrame::End { id, reason });
     }
 
     fn send_snapshot(&mut self, peer: PeerId, database: DatabaseId, frame: SnapshotFrame) {

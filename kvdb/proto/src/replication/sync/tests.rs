@@ -708,6 +708,7 @@ fn d18_blocks_that_cannot_merge_are_asked_for_without_any_write() {
             .sessions
             .get_mut(&id)
             .unwrap()
+            .sender
             .assumed
             .raise(block.dot().replica, block.dot().seq);
         world.news(0, news);
@@ -735,6 +736,7 @@ fn r20_an_announcement_of_what_was_never_seen_brings_everything() {
             .sessions
             .get_mut(&id)
             .unwrap()
+            .sender
             .assumed
             .raise(block.dot().replica, block.dot().seq);
         world.news(0, news);

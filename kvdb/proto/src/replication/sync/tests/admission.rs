@@ -109,16 +109,19 @@ fn so_many_new_writers_at_once_and_the_others_later() {
     assert_eq!((talk.writers() - own, talk.put_off()), (all, true));
     let (session, now) = (talk.session(), talk.world.now);
     assert!(
-        !session.settled && session.due.is_some(),
+        !session.is_synced() && session.round.due.is_some(),
         "what was put off is asked for again"
     );
     assert_eq!(
-        session.consumed, session.received,
+        session.receiver.consumed, session.receiver.received,
         "and the credit for it comes back"
     );
     // A writer that is known already writes on.
     talk.blocks(&[block(3, 2, 1)]);
-    assert_eq!(talk.session().consumed, talk.session().received);
+    assert_eq!(
+        talk.session().receiver.consumed,
+        talk.session().receiver.received
+    );
     assert!(talk.world.nodes[0].machine.locals()[&database("d")].covers(&block(3, 2, 1).dot()));
     // With time some of the others come in, as often as they are sent.
     talk.world.now = now + Duration::from_secs(5);
@@ -167,7 +170,7 @@ fn a_later_block_of_an_unknown_writer_does_not_fill_the_pool() {
         talk.world.nodes[0].engine.replica(&database("d")).pending(),
         (0, 0)
     );
-    assert!(!talk.session().settled);
+    assert!(!talk.session().is_synced());
     // In order it is merged, in one frame or in several.
     talk.blocks(&[block(1, 1, 10), block(1, 2, 10)]);
     talk.blocks(&[block(1, 3, 10)]);
@@ -192,16 +195,19 @@ fn what_a_peer_had_when_compared_is_enough_to_be_synced_however_much_it_writes_o
         talk.world.receive(0, talk.peer, &list(first + 9));
         for seq in first..first + 9 {
             talk.blocks(&[block(1, seq, 10)]);
-            assert!(!talk.session().settled, "{seq}");
+            assert!(!talk.session().is_synced(), "{seq}");
         }
         talk.blocks(&[block(1, first + 9, 10)]);
-        assert!(talk.session().settled);
+        assert!(talk.session().is_synced());
     }
     // What is known not to be whole is never taken for all.
     talk.blocks(&[block(1, 32, 10)]);
-    assert!(!talk.session().settled);
+    assert!(!talk.session().is_synced());
     talk.blocks(&[block(1, 31, 10)]);
-    assert!(!talk.session().settled, "before they are compared again");
+    assert!(
+        !talk.session().is_synced(),
+        "before they are compared again"
+    );
 }
 
 #[test]
@@ -247,12 +253,12 @@ fn lists_and_acknowledgements_without_end_are_not_kept_and_do_not_end_the_sync()
     let most = 1 + MAX_STRANGE_ENTRIES;
     // What it acknowledges it has.
     assert!(
-        session.assumed.len() <= 2 * most && session.durable.len() <= most,
+        session.sender.assumed.len() <= 2 * most && session.durable.entries.len() <= most,
         "{}",
-        session.assumed.len()
+        session.sender.assumed.len()
     );
     assert!(
-        session.durable_more && !session.settled,
+        session.durable.truncated && !session.is_synced(),
         "that there is more is remembered"
     );
 }
@@ -273,7 +279,7 @@ fn writers_of_blocks_without_end_are_not_kept() {
         );
         talk.world.pass(MAX_CREDIT_DELAY);
     }
-    assert_eq!(talk.session().assumed.len(), 1 + MAX_STRANGE_ENTRIES);
+    assert_eq!(talk.session().sender.assumed.len(), 1 + MAX_STRANGE_ENTRIES);
 }
 
 #[test]
@@ -322,7 +328,7 @@ fn the_credit_for_what_cannot_be_merged_comes_back_late() {
     talk.blocks(&[block(1, 1, 1)]);
     let mut sent = 0;
     let mut seq = 3;
-    while talk.session().late.is_none() {
+    while talk.session().receiver.withheld_until.is_none() {
         let orphan = block(1, seq, 60_000);
         assert!(
             sent <= UNREADY_BYTES_PER_PEER + 60_500,
@@ -332,18 +338,18 @@ fn the_credit_for_what_cannot_be_merged_comes_back_late() {
         (sent, seq) = (sent + orphan.bytes().len() as u64, seq + 1);
     }
     assert!(sent > UNREADY_BYTES_PER_PEER, "{sent}");
-    let before = talk.session().told;
-    assert!(before < talk.session().received);
+    let before = talk.session().receiver.acked;
+    assert!(before < talk.session().receiver.received);
     let wake = talk.world.nodes[0].machine.wake().unwrap();
     assert!(wake <= talk.world.now + MAX_CREDIT_DELAY);
     talk.world.pass(MAX_CREDIT_DELAY);
     assert_eq!(
-        talk.session().told,
-        talk.session().received,
+        talk.session().receiver.acked,
+        talk.session().receiver.received,
         "late, but not lost"
     );
     // Who does not wait for it breaks the protocol.
-    while talk.session().late.is_none() {
+    while talk.session().receiver.withheld_until.is_none() {
         talk.blocks(&[block(1, seq, 60_000)]);
         seq += 1;
     }
@@ -392,7 +398,7 @@ fn a_database_that_cannot_be_merged_into_stops_no_other() {
     );
     let session = world.nodes[1].machine.session_of(&first, &damaged).unwrap();
     assert!(
-        session.late.is_some() && !session.settled,
+        session.receiver.withheld_until.is_some() && !session.is_synced(),
         "it is tried again, but not at once"
     );
     world.nodes[1].engine.damaged = None;

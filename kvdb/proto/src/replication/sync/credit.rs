@@ -1,0 +1,112 @@
+//! Credit-based flow control for a session's blocks. Counters are bytes since the session began.
+
+use std::collections::VecDeque;
+
+use crdt::Dot;
+
+use crate::replication::Moment;
+use crate::replication::limits::SYNC_CREDIT_BYTES;
+
+/// Blocks sent and not yet acknowledged.
+#[derive(Debug, Default)]
+pub(super) struct SendWindow {
+    /// Each block with its unacknowledged bytes.
+    blocks: VecDeque<(Dot, u64)>,
+    sent: u64,
+    acked: u64,
+    credit: u64,
+}
+
+impl SendWindow {
+    pub(super) fn new(credit: u64) -> Self {
+        Self {
+            credit,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn in_flight(&self) -> u64 {
+        self.sent - self.acked
+    }
+
+    pub(super) fn dots(&self) -> impl Iterator<Item = Dot> {
+        self.blocks.iter().map(|(dot, _)| *dot)
+    }
+
+    /// The unused credit, once it is at least half; refilling earlier would cause many small log reads.
+    pub(super) fn refill(&self) -> Option<u64> {
+        (self.in_flight() <= self.credit / 2).then(|| self.credit - self.in_flight())
+    }
+
+    /// Adds a block if the credit allows it.
+    pub(super) fn try_send(&mut self, dot: Dot, len: u64) -> bool {
+        let allowed = fits(self.in_flight(), len, self.credit);
+        if allowed {
+            self.blocks.push_back((dot, len));
+            self.sent += len;
+        }
+        allowed
+    }
+
+    /// Applies a cumulative acknowledgement; `false` if it decreases or exceeds the bytes sent.
+    pub(super) fn acknowledge(&mut self, total: u64) -> bool {
+        if !(self.acked..=self.sent).contains(&total) {
+            return false;
+        }
+        let mut bytes = total - self.acked;
+        self.acked = total;
+        while let Some((_, left)) = self.blocks.front_mut() {
+            if bytes < *left {
+                *left -= bytes;
+                break;
+            }
+            bytes -= *left;
+            self.blocks.pop_front();
+        }
+        true
+    }
+}
+
+/// Blocks received, and the credit returned for them.
+#[derive(Debug, Default)]
+pub(super) struct ReceiveWindow {
+    pub(super) received: u64,
+    /// Bytes that the engine has processed.
+    pub(super) consumed: u64,
+    /// The value of `consumed` last sent to the peer.
+    pub(super) acked: u64,
+    /// Blocks that admission control dropped, to be counted with the next delivery.
+    pub(super) deferred_blocks: usize,
+    /// Backpressure: no credit is returned before this time.
+    pub(super) withheld_until: Option<Moment>,
+    pub(super) received_at: Option<Moment>,
+}
+
+impl ReceiveWindow {
+    /// Counts a block; `false` if the peer exceeded its credit.
+    pub(super) fn receive(&mut self, len: u64) -> bool {
+        let allowed = fits(self.received - self.acked, len, SYNC_CREDIT_BYTES);
+        self.received += len;
+        allowed
+    }
+
+    /// While blocks are queued, credit is returned in quarters to avoid one frame per small block.
+    pub(super) fn is_ack_due(&self) -> bool {
+        self.withheld_until.is_none()
+            && (self.consumed == self.received
+                || self.consumed - self.acked >= SYNC_CREDIT_BYTES / 4)
+    }
+
+    /// The total for an outgoing acknowledgement.
+    pub(super) fn acknowledge(&mut self) -> u64 {
+        if self.withheld_until.is_none() {
+            self.acked = self.consumed;
+        }
+        self.acked
+    }
+}
+
+/// A block larger than the credit may be in flight on its own.
+fn fits(in_flight: u64, len: u64, credit: u64) -> bool {
+    in_flight == 0 || in_flight + len <= credit
+}

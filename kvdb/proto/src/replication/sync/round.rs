@@ -1,0 +1,109 @@
+//! The state of a session's anti-entropy rounds.
+
+use crdt::{Backoff, ReplicaId, VersionVector};
+
+use crate::replication::Moment;
+use crate::replication::limits::{MAX_STRANGE_ENTRIES, MAX_SYNC_GAP, MIN_SYNC_GAP};
+use crate::replication::local::Local;
+use crate::replication::wire::HaveEntry;
+
+/// The current round and the schedule of the next.
+#[derive(Debug)]
+pub(super) struct Round {
+    pub(super) request: Request,
+    pub(super) requested_at: Option<Moment>,
+    /// The local version vector was sent since either side's last request.
+    pub(super) list_sent: bool,
+    pub(super) incoming: IncomingList,
+    /// The local and the peer's version vector hashes in the last round.
+    pub(super) compared: Option<([u8; 32], [u8; 32])>,
+    /// Those hashes matched, and the local replica has not advanced since.
+    pub(super) equal: bool,
+    /// Minimum time between requests; grows while neither replica changes.
+    pub(super) backoff: Backoff,
+    pub(super) timer: Option<Moment>,
+    /// When the next request is due. A busy stream postpones the timer beyond this.
+    pub(super) due: Option<Moment>,
+    /// The announced version vector hash that prompted the request. Reaching it cancels the request.
+    pub(super) announced: Option<[u8; 32]>,
+}
+
+impl Default for Round {
+    fn default() -> Self {
+        Self {
+            request: Request::Idle,
+            requested_at: None,
+            list_sent: false,
+            incoming: IncomingList::default(),
+            compared: None,
+            equal: false,
+            backoff: Backoff::new(MIN_SYNC_GAP, MAX_SYNC_GAP),
+            timer: None,
+            due: None,
+            announced: None,
+        }
+    }
+}
+
+/// This node's summary request. At most one is outstanding, so none accumulate on a stalled link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Request {
+    Idle,
+    Sent,
+    /// Sent, and another is needed once the response arrives.
+    Outdated,
+}
+
+/// The peer's version vector, while it arrives in parts.
+#[derive(Debug, Default)]
+pub(super) struct IncomingList {
+    pub(super) vector: PeerVector,
+    /// This node needs history that the peer has compacted.
+    pub(super) below_floor: bool,
+    last: Option<ReplicaId>,
+}
+
+impl IncomingList {
+    /// Adds an entry; `false` if it is out of order.
+    pub(super) fn push(&mut self, entry: &HaveEntry, local: &Local) -> bool {
+        if self.last.replace(entry.replica) >= Some(entry.replica) {
+            return false;
+        }
+        self.below_floor |= local.vv().get(&entry.replica) < entry.floor;
+        self.vector.raise(entry.replica, entry.seq, local);
+        true
+    }
+}
+
+/// A version vector reported by the peer, bounded by [`raise_bounded`].
+#[derive(Debug, Default)]
+pub(super) struct PeerVector {
+    pub(super) entries: VersionVector,
+    /// Entries of unknown writers were dropped.
+    pub(super) truncated: bool,
+}
+
+impl PeerVector {
+    /// Returns whether the entry was kept.
+    pub(super) fn raise(&mut self, replica: ReplicaId, seq: u64, local: &Local) -> bool {
+        let kept = raise_bounded(&mut self.entries, replica, seq, local);
+        self.truncated |= !kept;
+        kept
+    }
+}
+
+/// Raises an entry unless that would track too many writers unknown to this node. Returns whether it did.
+pub(super) fn raise_bounded(
+    vector: &mut VersionVector,
+    replica: ReplicaId,
+    seq: u64,
+    local: &Local,
+) -> bool {
+    let keep = local.vv().get(&replica) > 0
+        || vector.get(&replica) > 0
+        || vector.len() < local.vv().len() + MAX_STRANGE_ENTRIES;
+    if keep {
+        vector.raise(replica, seq);
+    }
+    keep
+}

@@ -1,0 +1,263 @@
+//! The sending half of a session: selects the blocks that the peer lacks.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use crdt::mutation::{Mutation, active};
+use crdt::{Block, Dot, ReplicaId, VersionVector};
+
+use super::ReadFrom;
+use super::credit::SendWindow;
+use crate::engine::types::LogChunk;
+use crate::replication::Moment;
+use crate::replication::limits::{
+    BELOW_FLOOR_READ_INTERVAL, BLOCKS_FRAME_BYTES, MAX_FRAME_BLOCKS, MAX_START_LOOKUPS,
+};
+use crate::replication::local::Local;
+
+#[derive(Debug, Default)]
+pub(super) struct Sender {
+    /// Blocks that the peer has, or that are in flight to it.
+    pub(super) assumed: VersionVector,
+    pub(super) window: SendWindow,
+    /// New blocks are pushed without waiting for a round.
+    pub(super) live: bool,
+    /// A round found blocks that the peer lacks; another follows once they are acknowledged.
+    pub(super) catching_up: bool,
+    peer: PeerPosition,
+    /// Blocks read and not yet sent.
+    queue: VecDeque<(Dot, Bytes)>,
+    cursor: LogCursor,
+    read: LogRead,
+    /// When the log was last scanned for a peer below the floor.
+    below_floor_read_at: Option<Moment>,
+}
+
+/// The peer's position relative to the retained history.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum PeerPosition {
+    /// Its version vector has not arrived.
+    #[default]
+    Unknown,
+    AboveFloor,
+    /// It lacks compacted blocks, and is sent only blocks that do not depend on them.
+    BelowFloor,
+}
+
+/// Where the next log read starts.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum LogCursor {
+    /// At the first block that the peer lacks, which must be looked up.
+    #[default]
+    FirstMissing,
+    At(u64),
+    /// Nothing is left to read; the next block will have this revision.
+    End(u64),
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+enum LogRead {
+    #[default]
+    Idle,
+    Running,
+    /// Started before the peer's latest version vector arrived; the result is discarded.
+    Stale,
+}
+
+impl Sender {
+    pub(super) fn new(credit: u64) -> Self {
+        Self {
+            window: SendWindow::new(credit),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn knows_peer(&self) -> bool {
+        self.peer != PeerPosition::Unknown
+    }
+
+    pub(super) fn needs_snapshot(&self) -> bool {
+        self.peer == PeerPosition::BelowFloor
+    }
+
+    pub(super) fn is_live(&self) -> bool {
+        self.live && self.knows_peer()
+    }
+
+    pub(super) fn at_end(&self) -> bool {
+        matches!(self.cursor, LogCursor::End(_))
+    }
+
+    /// Whether every block for the peer was sent and acknowledged.
+    pub(super) fn is_drained(&self) -> bool {
+        !self.knows_peer()
+            || (self.at_end() && self.queue.is_empty() && self.window.in_flight() == 0)
+    }
+
+    /// Restarts from the peer's reported version vector plus the blocks still in flight.
+    pub(super) fn restart(&mut self, theirs: VersionVector, local: &Local, now: Moment) {
+        self.assumed = theirs;
+        for dot in self.window.dots() {
+            if self.assumed.get(&dot.replica) + 1 == dot.seq {
+                self.assumed.raise(dot.replica, dot.seq);
+            }
+        }
+        self.queue.clear();
+        if self.read == LogRead::Running {
+            self.read = LogRead::Stale;
+        }
+        self.peer = PeerPosition::AboveFloor;
+        let below = self.check_floor(local);
+        let done = self.assumed.dominates(local.vv()) || (below && !self.worth_reading(local, now));
+        self.cursor = if done {
+            LogCursor::End(local.revision() + 1)
+        } else {
+            LogCursor::FirstMissing
+        };
+    }
+
+    /// Returns whether the peer has just fallen below the local history floor.
+    pub(super) fn check_floor(&mut self, local: &Local) -> bool {
+        let fell = self.peer == PeerPosition::AboveFloor && !self.assumed.dominates(local.floors());
+        if fell {
+            self.peer = PeerPosition::BelowFloor;
+        }
+        fell
+    }
+
+    /// Follows the local replica, which raised `entries` from revision `next` on. `sealed` holds all new blocks or none.
+    pub(super) fn advance(
+        &mut self,
+        local: &Local,
+        entries: &[(ReplicaId, u64)],
+        next: u64,
+        sealed: &[Block],
+    ) {
+        let LogCursor::End(at) = self.cursor else {
+            return;
+        };
+        self.cursor = LogCursor::End(local.revision() + 1);
+        let is_missing = |(replica, seq): &(ReplicaId, u64)| self.assumed.get(replica) < *seq;
+        if self.live && self.queue.is_empty() && at == next && !sealed.is_empty() {
+            // Skips the log read, which would dominate replication latency.
+            let entry = |block: &Block| (block.dot(), block.bytes().clone());
+            self.queue.extend(sealed.iter().map(entry));
+        } else if entries.iter().any(is_missing) {
+            self.cursor = LogCursor::At(at);
+        }
+    }
+
+    /// Takes as many queued blocks as one frame and the credit allow.
+    pub(super) fn next_frame(&mut self) -> Vec<Bytes> {
+        let mut blocks = Vec::new();
+        let mut frame_bytes = 0;
+        while let Some((dot, bytes)) = self.queue.front() {
+            if self.assumed.covers(dot) || !self.peer_can_merge(dot, bytes) {
+                self.queue.pop_front();
+                continue;
+            }
+            frame_bytes += bytes.len();
+            let full = blocks.len() >= MAX_FRAME_BLOCKS || frame_bytes > BLOCKS_FRAME_BYTES;
+            if (full && !blocks.is_empty()) || !self.window.try_send(*dot, bytes.len() as u64) {
+                break;
+            }
+            self.assumed.raise(dot.replica, dot.seq);
+            blocks.extend(self.queue.pop_front().map(|(_, bytes)| bytes));
+        }
+        blocks
+    }
+
+    /// How many bytes to read from the log, if a read is needed.
+    pub(super) fn wanted_bytes(&self) -> Option<u64> {
+        let sending = self.knows_peer() && (self.live || self.catching_up) && !self.at_end();
+        let idle = self.read == LogRead::Idle && self.queue.is_empty();
+        self.window.refill().filter(|_| sending && idle)
+    }
+
+    pub(super) fn start_read(&mut self, local: Option<&Local>) -> ReadFrom {
+        self.read = LogRead::Running;
+        match self.cursor {
+            LogCursor::At(revision) | LogCursor::End(revision) => ReadFrom::Revision(revision),
+            LogCursor::FirstMissing => read_from(local, &self.assumed),
+        }
+    }
+
+    /// Queues the blocks that were read. `revision` is the log's current last revision.
+    pub(super) fn finish_read(&mut self, chunk: LogChunk, revision: u64) {
+        if std::mem::take(&mut self.read) == LogRead::Stale {
+            return;
+        }
+        self.queue
+            .extend(chunk.blocks.into_iter().map(|(_, dot, bytes)| (dot, bytes)));
+        self.cursor = if chunk.end && revision < chunk.next {
+            LogCursor::End(chunk.next)
+        } else {
+            LogCursor::At(chunk.next)
+        };
+    }
+
+    /// Abandons the catch-up; the next round retries it.
+    pub(super) fn fail_read(&mut self) {
+        self.read = LogRead::Idle;
+        self.catching_up = false;
+        if !self.at_end() {
+            self.cursor = LogCursor::FirstMissing;
+        }
+    }
+
+    /// Rate-limits log scans for a peer below the floor, and skips those that can find nothing.
+    fn worth_reading(&mut self, local: &Local, now: Moment) -> bool {
+        let recent = self
+            .below_floor_read_at
+            .is_some_and(|at| now < at + BELOW_FLOOR_READ_INTERVAL);
+        let worth = !recent && first_missing(local, &self.assumed).next().is_some();
+        if worth {
+            self.below_floor_read_at = Some(now);
+        }
+        worth
+    }
+
+    fn peer_can_merge(&self, dot: &Dot, bytes: &Bytes) -> bool {
+        if !self.needs_snapshot() {
+            return true;
+        }
+        self.assumed.get(&dot.replica) + 1 == dot.seq
+            && Block::from_store(bytes.clone())
+                .is_ok_and(|block| block.builds_on().all(|on| self.assumed.covers(&on)))
+    }
+}
+
+/// Each writer's first block that the peer lacks, unless that block was compacted.
+fn first_missing<'a>(
+    local: &'a Local,
+    theirs: &'a VersionVector,
+) -> impl Iterator<Item = Dot> + 'a {
+    let next = if active(Mutation::MissingSkipped) {
+        2
+    } else {
+        1
+    };
+    let has = local
+        .vv()
+        .iter()
+        .map(|(replica, seq)| (replica, seq, theirs.get(&replica)));
+    let behind =
+        has.filter(|(replica, seq, theirs)| theirs < seq && local.floors().get(replica) <= *theirs);
+    behind.map(move |(replica, _, theirs)| Dot {
+        replica,
+        seq: theirs + next,
+    })
+}
+
+/// Where to start reading the log so as to cover every block that the peer lacks.
+fn read_from(local: Option<&Local>, theirs: &VersionVector) -> ReadFrom {
+    let missing = local
+        .into_iter()
+        .flat_map(|local| first_missing(local, theirs));
+    let dots: Vec<Dot> = missing.take(MAX_START_LOOKUPS + 1).collect();
+    if theirs.is_empty() || dots.len() > MAX_START_LOOKUPS {
+        ReadFrom::Revision(1)
+    } else {
+        ReadFrom::Lowest(dots)
+    }
+}
