@@ -7,7 +7,7 @@ use kvdb_proto::engine::types::EngineEvent;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Where the engine leaves its news.
+/// The engine's end of the channel.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EventSender(Arc<Shared>);
 
@@ -19,7 +19,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// Nothing is gathered while nobody reads: a node without a network.
+    /// Whether there is a receiver. A node without a network buffers nothing.
     read: bool,
     ended: bool,
     buffer: EventBuffer,
@@ -36,13 +36,13 @@ impl EventSender {
         EventReceiver(Arc::clone(&self.0))
     }
 
-    /// Nothing more will come.
+    /// Closes the channel.
     pub(crate) fn end(&self) {
         self.0.waiting.lock().ended = true;
         self.0.more.notify_one();
     }
 
-    /// Gathers, if somebody reads.
+    /// Buffers events if there is a receiver.
     pub(crate) fn put(&self, gather: impl FnOnce(&mut EventBuffer)) {
         let mut waiting = self.0.waiting.lock();
         if waiting.read {

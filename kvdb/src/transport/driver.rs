@@ -35,10 +35,10 @@ use super::swarm::{Event, Network};
 
 /// The sync protocol.
 const SYNC: StreamProtocol = StreamProtocol::new("/kvdb/sync/1");
-/// Events handled before the swarm is looked at again.
+/// Events handled between polls of the swarm.
 const BURST: usize = 64;
-/// The shortest pause before the handles get a new list of peers, and how much longer it is for each database in that list:
-/// with thousands the list takes milliseconds. However many there are, readiness must not be told by an old list.
+/// Interval between peer status updates. It grows with the number of databases, since thousands
+/// take milliseconds to list, and is capped to keep readiness current.
 const STATUS_PAUSE: Moment = Moment::from_millis(100);
 const STATUS_PAUSE_PER_DATABASE: Moment = Moment::from_millis(1);
 const MAX_STATUS_PAUSE: Moment = Moment::from_secs(2);
@@ -79,10 +79,10 @@ pub fn spawn<B: Backend, N: EventSource>(
     let exempt: Vec<PeerId> = options.bootstrap.iter().filter_map(peer_in).collect();
     let network = Network::new(identity, options, &exempt)?;
     let (commands, asked) = mpsc::channel(64);
-    // Bootstrap peers are taken to have what is lacking here, until one of them says otherwise.
-    let lacking_at = (!options.bootstrap.is_empty()).then(Instant::now);
+    // Assume that this node is behind until a bootstrap peer shows otherwise.
+    let behind_at = (!options.bootstrap.is_empty()).then(Instant::now);
     let shared = Arc::new(Mutex::new(Shared {
-        lacking_at,
+        behind_at,
         ..Shared::default()
     }));
     let streams = Streams::new(network.control());
@@ -158,11 +158,11 @@ pub(super) struct Driver<B: Backend> {
     network: Network,
     machine: NetMachine<OwnedSemaphorePermit>,
     links: BTreeMap<PeerId, Link>,
-    /// The stream that the machine is being asked about.
+    /// A new stream, until the machine accepts or rejects it.
     arriving: Option<Stream>,
-    /// Streams that were accepted before their connection was heard of.
+    /// Streams accepted before their connection was reported.
     early: BTreeMap<PeerId, Stream>,
-    /// Views of snapshots on their way.
+    /// Views of outgoing snapshots.
     views: BTreeMap<SnapshotId, Arc<B::View>>,
     /// Callers that wait for a dial.
     dials: BTreeMap<Ticket, oneshot::Sender<Result<(), String>>>,
@@ -176,7 +176,7 @@ pub(super) struct Driver<B: Backend> {
     durable: broadcast::Sender<DatabaseId>,
     reports: mpsc::Sender<(PeerId, u64, StreamEvent)>,
     verifiers: Arc<Semaphore>,
-    /// Bytes that wait for all peers.
+    /// Bytes queued for all peers.
     queued: Arc<AtomicUsize>,
     done: mpsc::Sender<Done<B::View>>,
 }
@@ -219,7 +219,7 @@ impl<B: Backend> Driver<B> {
                 }
                 batch = news.next() => match batch {
                     Some(batch) => batch.into_iter().for_each(|news| self.input(Input::News(news))),
-                    // The engine is gone, and with it the reason to be here.
+                    // The engine has stopped.
                     None => break None,
                 },
                 command = commands.recv(), if handles => match command {
@@ -233,7 +233,7 @@ impl<B: Backend> Driver<B> {
         self.close().await;
         drop(commands);
         if let Some(reply) = reply {
-            // Whoever asked may have gone.
+            // The caller may have stopped waiting.
             let _ = reply.send(());
         }
     }
@@ -286,7 +286,7 @@ impl<B: Backend> Driver<B> {
         shared.met = self.machine.sync_machine().met();
     }
 
-    /// Hands an input to the machine and does what comes out.
+    /// Runs the machine and executes its outputs.
     fn input(&mut self, input: Input<OwnedSemaphorePermit>) {
         let told = input.tells_durable();
         let outputs = self.machine.handle(input, self.started.elapsed());
@@ -299,7 +299,7 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// The same for a gossip message, whose verdict the swarm waits for.
+    /// Runs the machine on a gossip message and passes the verdict to the swarm.
     fn gossip(&mut self, from: PeerId, id: &MessageId, topic: String, data: bytes::Bytes) {
         let outputs = self
             .machine
@@ -329,7 +329,7 @@ impl<B: Backend> Driver<B> {
                 }
             }
             Output::DialDone(ticket, outcome) => {
-                // Whoever asked may have gone.
+                // The caller may have stopped waiting.
                 drop(
                     self.dials
                         .remove(&ticket)
@@ -398,22 +398,22 @@ impl<B: Backend> Driver<B> {
             }
             Output::Count(what) => self.count(what),
             Output::Repaired(database, outcome) => {
-                // Whoever asked may have gone.
+                // The caller may have stopped waiting.
                 drop(
                     self.repairs
                         .remove(&database)
                         .map(|caller| caller.send(outcome)),
                 );
             }
-            // The machine has told the log, and the status shows it.
+            // The machine already logs it and shows it in the status.
             Output::Disagreement(..) => self.touch_status(),
         }
     }
 
-    /// What the engine and the store are asked for, in tasks of their own.
+    /// Spawns engine and store operations.
     fn work(&mut self, output: Output<OwnedSemaphorePermit>) {
         let (backend, done) = (self.backend.clone(), self.done.clone());
-        // The driver being gone is the end of everything: nobody waits for what these tasks bring back.
+        // Sending a result fails only after the driver has stopped.
         match output {
             Output::ReadLog {
                 session,
@@ -625,7 +625,7 @@ impl<B: Backend> Driver<B> {
                     count,
                 });
                 if self.machine.is_configured(&peer) {
-                    // The address that was configured need not have said who it is.
+                    // A configured address may not include the peer id.
                     self.network.exempt(&peer);
                 }
                 if let Some(stream) = self.early.remove(&peer) {
@@ -698,7 +698,7 @@ impl<B: Backend> Driver<B> {
                 let (room, outputs) =
                     self.machine
                         .dial_as(why, address, ticket, self.started.elapsed());
-                // Whoever asked may have gone.
+                // The caller may have stopped waiting.
                 let _ = taken.send(room);
                 if room {
                     self.dials.insert(ticket, reply);
@@ -734,7 +734,7 @@ impl<B: Backend> Driver<B> {
             }
             Command::Compare(database, peer, reply) => {
                 let (begun, outputs) = self.machine.compare(database, peer, self.started.elapsed());
-                // Whoever asked may have gone.
+                // The caller may have stopped waiting.
                 let _ = reply.send(begun);
                 for output in outputs {
                     self.output(output, None);
@@ -781,11 +781,11 @@ impl<B: Backend> Driver<B> {
         for peer in peers {
             self.network.disconnect(peer);
         }
-        // Long enough for the good-byes, short enough for a stop.
+        // Give connections a short time to close cleanly.
         let farewell = async {
             while self.machine.connected_peers().next().is_some() {
                 if let Event::Disconnected { peer, left, .. } = self.network.next().await {
-                    // Whatever the machine would do about it is not done any more.
+                    // Outputs are ignored during shutdown.
                     drop(
                         self.machine
                             .handle(Input::Disconnected { peer, left }, self.started.elapsed()),

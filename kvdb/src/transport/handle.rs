@@ -41,26 +41,26 @@ pub enum DialError {
     },
 }
 
-/// What the driver tells the handles.
+/// Status that the driver publishes to the handles.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     pub(super) listen: Vec<Multiaddr>,
     pub(super) peers: Vec<PeerStatus>,
-    /// When that list was made.
+    /// When `peers` was updated.
     pub(super) peers_at: Option<Instant>,
-    /// When a peer was last known to have what is lacking here, unless the last ones had nothing of that kind.
-    pub(super) lacking_at: Option<Instant>,
-    /// How often a database was begun to be synced with a peer.
+    /// When this node was last known to be behind a peer; `None` once it has caught up.
+    pub(super) behind_at: Option<Instant>,
+    /// Number of sync sessions started.
     pub(super) met: u64,
     pub(super) counters: BTreeMap<&'static str, u64>,
 }
 
 impl Shared {
-    /// Takes in a new list of peers, made then.
+    /// Replaces the peer list with one taken at `at`.
     pub(super) fn set_peers(&mut self, peers: Vec<PeerStatus>, at: Instant) {
         let mut sessions = peers.iter().flat_map(|peer| &peer.databases).peekable();
         if sessions.peek().is_some() {
-            self.lacking_at = (!sessions.all(|session| session.synced)).then_some(at);
+            self.behind_at = (!sessions.all(|session| session.synced)).then_some(at);
         }
         (self.peers, self.peers_at) = (peers, Some(at));
     }
@@ -74,8 +74,8 @@ impl Shared {
         if sessions.peek().is_some() {
             return sessions.all(|session| session.synced);
         }
-        // Nobody to compare with: whoever had what is lacking may come back.
-        self.lacking_at
+        // No peer is connected, but one that was ahead may return.
+        self.behind_at
             .is_none_or(|at| now.saturating_duration_since(at) >= CAUGHT_UP_GRACE)
     }
 }
@@ -119,7 +119,7 @@ impl DurableChanges {
         DurableChange::Missed
     }
 
-    /// Waits until it may be this database.
+    /// Waits for a change that may affect this database.
     async fn of(&mut self, database: &DatabaseId) {
         loop {
             match self.next().await {
@@ -132,7 +132,7 @@ impl DurableChanges {
     }
 }
 
-/// What a handle asks of the driver.
+/// A request from a handle to the driver.
 #[derive(Debug)]
 pub(super) enum Command {
     Dial(
@@ -169,7 +169,7 @@ pub(super) enum Command {
     ),
     /// Whether the peer has the database open.
     HasOpen(DatabaseId, PeerId, oneshot::Sender<bool>),
-    /// Lets a peer in from now on.
+    /// Adds a peer to the allow list.
     LetIn(PeerId),
     Close(oneshot::Sender<()>),
 }
@@ -198,7 +198,7 @@ impl NetHandle {
         self.shared.lock().listen.clone()
     }
 
-    /// Waits until each of so many listeners has an address; not for ever, since one may have failed, which is logged.
+    /// Waits for the listeners' addresses, with a timeout in case one has failed.
     pub(crate) async fn listening(&self, listeners: usize) {
         let all = async {
             while self.shared.lock().listen.len() < listeners {
@@ -225,8 +225,8 @@ impl NetHandle {
         peers
     }
 
-    /// Whether no peer is known to have what is lacking here. Of those that are gone this is believed for [`CAUGHT_UP_GRACE`], and
-    /// as long of bootstrap peers that do not answer.
+    /// Whether no peer is known to be ahead. Peers that were ahead when they disconnected, and
+    /// unresponsive bootstrap peers, count for [`CAUGHT_UP_GRACE`].
     pub(crate) fn caught_up(&self) -> bool {
         self.shared.lock().caught_up(crate::clock::now())
     }
@@ -248,7 +248,7 @@ impl NetHandle {
         self.dial_as(DialReason::Asked, address).await
     }
 
-    /// As [`Self::dial`], but once the peer is lost it is dialled for a while only.
+    /// Like [`Self::dial`], but redials a lost peer only for a limited time.
     pub(crate) async fn dial_remembered(&self, address: Multiaddr) -> Result<(), DialError> {
         self.dial_as(DialReason::Remembered, address).await
     }
@@ -283,7 +283,7 @@ impl NetHandle {
 
     /// Adds a peer to [`allow`](super::NetworkOptions::allow) at runtime.
     pub async fn let_in(&self, peer: PeerId) {
-        // An error says that the network has ended.
+        // Fails only if the network has stopped.
         let _ = self.commands.send(Command::LetIn(peer)).await;
     }
 
@@ -326,20 +326,21 @@ impl NetHandle {
         self.shared.lock().met
     }
 
-    /// The known peers of all databases, for writing them down; `None` once the network has ended.
+    /// Peer progress for all databases, for persistence; `None` once the network has stopped.
     pub(crate) async fn all_holders(&self) -> Option<Holders> {
         let (reply, answer) = oneshot::channel();
         self.commands.send(Command::AllHolders(reply)).await.ok()?;
         answer.await.ok()
     }
 
-    /// Takes in the known peers of earlier runs.
+    /// Loads the peer progress saved by an earlier run.
     pub(crate) async fn recall(&self, holders: Holders) {
-        // Without a network nobody asks.
+        // Fails only if the network has stopped.
         drop(self.commands.send(Command::Recall(holders)).await);
     }
 
-    /// Forgets what a known peer of a database has, or all of them, unless they are connected. Tells whether one was known.
+    /// Forgets the progress of one or all disconnected peers of a database. Returns whether any was
+    /// known.
     pub(crate) async fn forget_holder(&self, database: DatabaseId, peer: Option<PeerId>) -> bool {
         let (reply, answer) = oneshot::channel();
         self.commands
@@ -409,14 +410,13 @@ impl NetHandle {
         answer.await.unwrap_or_default()
     }
 
-    /// These databases were dropped on this node: peers that offer one are told so.
+    /// Records local drops, which are reported to peers that offer these databases.
     pub(crate) async fn dropped(&self, databases: Vec<DatabaseId>) {
-        // A network that has ended tells nobody anything.
+        // Fails only if the network has stopped.
         let _ = self.commands.send(Command::Dropped(databases)).await;
     }
 
-    /// Asks who has the block on disk, and again after each acknowledgement, until that is enough. `false` when the network
-    /// has ended.
+    /// Waits until enough peers have the block on disk; `false` if the network stops.
     pub(crate) async fn until_held(
         &self,
         database: DatabaseId,
@@ -431,8 +431,7 @@ impl NetHandle {
         .await
     }
 
-    /// Asks whether the peer has all of these blocks on disk, and again after each acknowledgement, until it has. `false`
-    /// when the network has ended.
+    /// Waits until the peer has all of these blocks on disk; `false` if the network stops.
     pub(crate) async fn until_covered(
         &self,
         database: DatabaseId,
@@ -454,7 +453,7 @@ impl NetHandle {
         ask: impl Fn(oneshot::Sender<A>) -> Command,
         enough: &mut (dyn FnMut(A) -> bool + Send),
     ) -> bool {
-        // Before the question, so that no acknowledgement slips in between.
+        // Subscribe first, so that no acknowledgement is missed.
         let mut changes = self.durable_changes();
         loop {
             let (reply, answer) = oneshot::channel();
@@ -483,7 +482,7 @@ impl NetHandle {
     pub async fn close(&self) {
         let (reply, done) = oneshot::channel();
         if self.commands.send(Command::Close(reply)).await.is_ok() {
-            // An error says that the driver has ended already.
+            // Fails only if the driver has already stopped.
             let _ = done.await;
         }
         self.commands.closed().await;
@@ -521,11 +520,11 @@ mod tests {
     }
 
     #[test]
-    fn d01_a_stream_that_breaks_off_in_a_catch_up_does_not_end_it() {
+    fn a_stream_that_breaks_off_in_a_catch_up_does_not_end_it() {
         let (mut shared, start) = (Shared::default(), crate::clock::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         assert!(shared.caught_up(start), "nobody is expected");
-        shared.lacking_at = Some(start);
+        shared.behind_at = Some(start);
         assert!(
             !shared.caught_up(at(9)) && shared.caught_up(at(10)),
             "nobody came"

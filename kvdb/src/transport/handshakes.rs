@@ -31,12 +31,12 @@ impl<O> Handshakes<O> {
     }
 }
 
-/// The handshakes under way, oldest first, each with the way to end it.
+/// Pending handshakes, oldest first, each with its cancellation channel.
 #[derive(Debug, Default)]
 struct Waiting(VecDeque<(Option<IpAddr>, oneshot::Sender<()>)>);
 
 impl Waiting {
-    /// Adds one; what it is given says when it must make room.
+    /// Registers a handshake and returns its eviction signal.
     fn add(&mut self, from: &Multiaddr) -> oneshot::Receiver<()> {
         self.0.retain(|(_, end)| !end.is_closed());
         while self.0.len() >= MAX_PENDING_INCOMING {
@@ -54,7 +54,7 @@ impl Waiting {
                 .position(|(ip, _)| Some(*ip) == most)
                 .unwrap_or(0);
             if let Some((_, end)) = self.0.remove(oldest) {
-                // One that has ended meanwhile does not hear of it.
+                // The handshake may have finished.
                 let _ = end.send(());
             }
         }
@@ -119,7 +119,7 @@ impl<O: Send + 'static> Transport for Handshakes<O> {
     }
 }
 
-/// A handshake that ends when it must make room.
+/// Wraps a handshake so that it fails on eviction.
 fn bounded<O: Send + 'static>(
     upgrade: impl Future<Output = io::Result<O>> + Send + Unpin + 'static,
     ended: oneshot::Receiver<()>,
@@ -133,7 +133,7 @@ fn bounded<O: Send + 'static>(
                 );
                 Err(io::Error::new(io::ErrorKind::ConnectionAborted, what))
             }
-            // Nobody is left who could end it.
+            // The transport was dropped, so no eviction can follow.
             Either::Right((Err(_), upgrade)) => upgrade.await,
         }
     }
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_oldest_of_the_busiest_address_makes_room() {
+    async fn oldest_handshake_of_the_busiest_address_is_evicted() {
         let mut waiting = Waiting::default();
         let mut honest = waiting.add(&from(1));
         let mut silent: VecDeque<_> = (1..MAX_PENDING_INCOMING)
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_handshake_that_makes_room_says_why_and_another_one_goes_on() {
+    async fn evicted_handshake_reports_why_and_others_continue() {
         let (end, ended) = oneshot::channel();
         end.send(()).unwrap();
         let error = bounded(futures::future::pending::<io::Result<()>>(), ended)

@@ -181,7 +181,7 @@ fn check_port(address: &Multiaddr) -> Result<(), NetworkError> {
         Err(error) if error.kind() == ErrorKind::AddrInUse => Err(NetworkError::PortTaken {
             address: address.clone(),
         }),
-        // Whatever else is wrong with the address, listening on it tells.
+        // The real listener reports any other error.
         _ => Ok(()),
     }
 }
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r08_absurd_intervals_are_refused_with_the_limits() {
+    fn absurd_intervals_are_refused_with_the_limits() {
         for (millis, good) in [
             (0, false),
             (99, false),

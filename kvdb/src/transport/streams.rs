@@ -20,27 +20,28 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-/// Up to this many signatures are checked without leaving the task: less than a switch of threads is worth.
+/// Up to this many signatures are verified inline, which is cheaper than a thread switch.
 const VERIFY_INLINE: usize = 4;
 /// The same for bytes.
 const VERIFY_INLINE_BYTES: usize = 64 << 10;
 
-/// Bytes of a frame that are copied to go out together with its length.
+/// Frames up to this size are copied and written together with their header.
 const SMALL_FRAME: usize = 4 << 10;
-/// Bytes that are kept ready for a frame of which only the length has come: enough for one of many small blocks.
-const PROMISED_BYTES: usize = BLOCKS_FRAME_BYTES + (4 << 10);
-/// Bytes of a long frame that must come within [`FRAME_TIMEOUT`]: a thirtieth of what a link of 1 Mbit/s carries. With a time
-/// for the whole frame a large block would never get through a slow link; with one for each byte a peer that drips would hold
-/// a stream, and room for a frame, for days.
+/// Initial buffer size for a frame; enough for a typical frame of small blocks.
+const INITIAL_BUFFER_BYTES: usize = BLOCKS_FRAME_BYTES + (4 << 10);
+/// Bytes that must arrive per [`FRAME_TIMEOUT`], about 1/30 of a 1 Mbit/s link. A per-frame timeout
+/// would stop large blocks on slow links; a per-byte timeout would let a trickling peer hold a
+/// stream and its buffer for days.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// Who may verify: one thread less than the machine runs at a time, so that a flood of blocks leaves one to everything else.
+/// Permits for signature verification: one fewer than the cores, so that a flood leaves one for
+/// other work.
 pub(super) fn verifiers() -> Arc<Semaphore> {
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     Arc::new(Semaphore::new(threads.saturating_sub(1).max(1)))
 }
 
-/// What a stream has to say; blocks hold room of their peer's until they are merged.
+/// A stream event. Blocks hold part of their peer's memory budget until merged.
 pub(super) type StreamEvent = kvdb_proto::replication::machine::StreamEvent<OwnedSemaphorePermit>;
 
 /// Why reading ended.
@@ -58,7 +59,7 @@ enum ReadError {
     Wire(#[from] WireError),
 }
 
-/// The sending end of a stream, by which the driver holds it. Dropped, it writes what is queued and closes.
+/// The driver's handle to a stream. Dropping it flushes the queue and closes the stream.
 #[derive(Debug)]
 pub(super) struct Link {
     frames: mpsc::UnboundedSender<(Frame, Queued)>,
@@ -66,11 +67,11 @@ pub(super) struct Link {
     /// The same of all links.
     all: Arc<AtomicUsize>,
     reader: AbortHandle,
-    /// Dropped with the link: the writer then has a little time for what is queued.
+    /// Dropping this starts the writer's flush timeout.
     _alive: oneshot::Sender<()>,
 }
 
-/// The peer reads so little that its queue has grown to the limit.
+/// The peer's write queue has reached its limit.
 #[derive(Debug, Error)]
 #[error(
     "{queued} bytes are queued for a peer that is not reading, the limit is {WRITE_QUEUE_BYTES}"
@@ -94,7 +95,7 @@ impl Drop for Queued {
     }
 }
 
-/// Where the streams report to: peer, epoch of its stream, event.
+/// Carries stream events to the driver, tagged with peer and epoch.
 pub(super) type Reports = mpsc::Sender<(PeerId, u64, StreamEvent)>;
 
 impl Link {
@@ -132,7 +133,7 @@ impl Link {
                     ReadError::Wire(error) => StreamEvent::Garbage(error.to_string()),
                     error => StreamEvent::Ended(error.to_string()),
                 };
-                // The driver being gone is the end of everything.
+                // Fails only if the driver has stopped.
                 let _ = reports.send((peer, epoch, event)).await;
             }
         });
@@ -145,7 +146,7 @@ impl Link {
         }
     }
 
-    /// Bytes that wait for the peer.
+    /// Bytes queued for the peer.
     pub(super) fn queued(&self) -> usize {
         self.queued.load(Ordering::Relaxed)
     }
@@ -178,12 +179,11 @@ impl Drop for Link {
     }
 }
 
-/// When more than [`ALL_WRITE_QUEUES_BYTES`] wait for all peers together: the one for which most waits, and how much.
-///
-/// `all` counts the queues of links that were just dropped too, which last a little longer than these. They must not cost one
-/// peer after the other its connection, so the links that stand have to be above the limit by themselves.
+/// The peer with the longest queue and its size, if all queues together exceed
+/// [`ALL_WRITE_QUEUES_BYTES`]. `all` includes dropped links that are still flushing; to avoid
+/// cascading disconnects, the live links must exceed the limit by themselves.
 pub(super) fn longest_queue(links: &BTreeMap<PeerId, Link>, all: usize) -> Option<(PeerId, usize)> {
-    // The first look spares each frame the second one.
+    // The first check avoids summing the queues for every frame.
     if all <= ALL_WRITE_QUEUES_BYTES
         || links.values().map(Link::queued).sum::<usize>() <= ALL_WRITE_QUEUES_BYTES
     {
@@ -234,7 +234,7 @@ impl Writer {
             let size = counted.bytes;
             let body = frame.encode();
             let header = header(&body).map_err(std::io::Error::other)?;
-            // In one piece only if that costs next to nothing.
+            // Combine header and body only when the copy is cheap.
             let small = [
                 &header,
                 body.get(..SMALL_FRAME.min(body.len())).unwrap_or_default(),
@@ -309,7 +309,7 @@ async fn read<R: AsyncRead + Unpin>(
             Frame::Blocks { database, blocks } => {
                 let bytes: usize = blocks.iter().map(Bytes::len).sum();
                 let permits = u32::try_from(bytes.min(PEER_UNMERGED_BYTES)).unwrap_or(u32::MAX);
-                // While the engine is behind nothing more is read, and the peer's window closes.
+                // Backpressure: stop reading while the engine is behind.
                 let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else {
                     return Ok(());
                 };
@@ -334,7 +334,7 @@ async fn verify(blocks: Vec<Bytes>, verifiers: &Arc<Semaphore>) -> Result<Vec<Bl
         .await
         .map_err(|error| error.to_string())?;
     let check = move || -> Result<Vec<Block>, String> {
-        // Kept to the end, even when nobody waits any more.
+        // Hold the permit until verification ends, even if the reader is cancelled.
         let _turn = turn;
         let verdicts = Block::verify_all(blocks, &mut Zip215(rand::rng()));
         verdicts
@@ -372,17 +372,18 @@ async fn within<T>(
         .unwrap_or(Err(ReadError::Slow(limit)))
 }
 
-/// Room for a frame of which so much has come: as much again, so that a peer must send half of what it takes up here.
-fn room_for(come: usize, len: usize) -> usize {
-    len.min(PROMISED_BYTES.max(2 * come))
+/// The next buffer size: double the bytes received, so a peer must send half of the memory it
+/// occupies.
+fn buffer_size(come: usize, len: usize) -> usize {
+    len.min(INITIAL_BUFFER_BYTES.max(2 * come))
 }
 
-/// Reads one frame. Between frames a peer may be silent as long as it likes; within one its beginning, and then each
-/// [`PIECE_BYTES`], must come within `patience`.
+/// Reads one frame. Idle time between frames is unlimited; within a frame, the header and each
+/// [`PIECE_BYTES`] must arrive within `time_limit`.
 async fn read_body<R: AsyncRead + Unpin>(
     stream: &mut R,
     first_byte: Option<Duration>,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<Bytes, ReadError> {
     let (mut first, mut others) = ([0; 1], [0; 3]);
     let read = stream.read(&mut first);
@@ -402,14 +403,14 @@ async fn read_body<R: AsyncRead + Unpin>(
             .map_err(|_| ReadError::Cut)?;
         let ([a], [b, c, d]) = (first, others);
         let len = frame_len([a, b, c, d])?;
-        let mut body = vec![0; room_for(0, len)];
+        let mut body = vec![0; buffer_size(0, len)];
         read_exact(&mut *stream, &mut body).await?;
         Ok((len, body))
     };
-    let (len, mut body) = within(patience, beginning).await?;
+    let (len, mut body) = within(time_limit, beginning).await?;
     while body.len() < len {
         let come = body.len();
-        let room = room_for(come, len);
+        let room = buffer_size(come, len);
         // `resize` alone might take twice as much.
         body.reserve_exact(room - come);
         body.resize(room, 0);
@@ -418,7 +419,7 @@ async fn read_body<R: AsyncRead + Unpin>(
             .unwrap_or_default()
             .chunks_mut(PIECE_BYTES)
         {
-            within(patience, read_exact(stream, piece)).await?;
+            within(time_limit, read_exact(stream, piece)).await?;
         }
     }
     Ok(body.into())
@@ -490,7 +491,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r29_bad_lengths_and_cut_frames_end_the_stream() {
+    async fn bad_lengths_and_cut_frames_end_the_stream() {
         let frame = Frame::Hello(Hello {
             version: 1,
             features: 0,
@@ -521,9 +522,9 @@ mod tests {
     async fn frames_of_all_lengths_arrive_as_they_were() {
         for len in [
             1,
-            PROMISED_BYTES,
-            PROMISED_BYTES + 1,
-            2 * PROMISED_BYTES + 1,
+            INITIAL_BUFFER_BYTES,
+            INITIAL_BUFFER_BYTES + 1,
+            2 * INITIAL_BUFFER_BYTES + 1,
             MAX_FRAME_BYTES,
         ] {
             let body: Vec<u8> = (0..len).map(|n| n.to_le_bytes()[n % 3]).collect();
@@ -532,7 +533,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a09_a_block_of_four_mib_gets_through_a_link_of_one_mbit_a_second() {
+    async fn a_block_of_four_mib_gets_through_a_link_of_one_mbit_a_second() {
         // Everything goes so many times as fast.
         let faster = 5;
         let body = vec![7; 4 << 20];
@@ -543,7 +544,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_that_drips_is_cut_off_wherever_in_a_frame_it_begins_to() {
+    async fn trickling_peer_times_out_anywhere_in_a_frame() {
         let framed = framed(&vec![7; 1 << 20]);
         for at in [1, 1 << 19] {
             let (fast, slow) = framed.split_at(at);
@@ -562,15 +563,15 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_promises_much_takes_up_twice_what_it_has_sent() {
-        assert_eq!(room_for(0, 100), 100);
-        assert_eq!(room_for(0, 4 << 20), PROMISED_BYTES);
-        assert_eq!(room_for(64 << 10, 4 << 20), 128 << 10);
-        assert_eq!(room_for(3 << 20, 4 << 20), 4 << 20);
+    fn frame_buffer_is_at_most_twice_the_bytes_received() {
+        assert_eq!(buffer_size(0, 100), 100);
+        assert_eq!(buffer_size(0, 4 << 20), INITIAL_BUFFER_BYTES);
+        assert_eq!(buffer_size(64 << 10, 4 << 20), 128 << 10);
+        assert_eq!(buffer_size(3 << 20, 4 << 20), 4 << 20);
     }
 
     #[tokio::test]
-    async fn so_much_waits_for_a_peer_that_takes_nothing_and_then_it_is_given_up() {
+    async fn write_queue_is_bounded_and_times_out() {
         let (reports, _events) = mpsc::channel(1);
         let all = Arc::new(AtomicUsize::new(0));
         let link = Link::start(
@@ -604,8 +605,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn when_too_much_waits_for_all_the_peer_with_the_longest_queue_is_given_up_and_no_other()
-    {
+    async fn global_queue_limit_evicts_only_the_longest_queue() {
         let (reports, _events) = mpsc::channel(1);
         let all = Arc::new(AtomicUsize::new(0));
         let start = || {
@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_more_is_read_while_so_much_of_a_peer_waits_to_be_merged() {
+    async fn reading_pauses_at_the_unmerged_bytes_limit() {
         let mut engine = ToyEngine::new(1);
         let db = database("d");
         engine.open(db);
@@ -689,7 +689,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn forged_blocks_are_garbage() {
+    async fn forged_blocks_are_rejected() {
         let verifiers = verifiers();
         assert!(
             verify(vec![Bytes::from_static(b"no block")], &verifiers)

@@ -32,11 +32,11 @@ use super::throttle::Throttled;
 
 /// The protocol family, for identify.
 const FAMILY: &str = "kvdb/1";
-/// How long a message is remembered, so that it is not taken twice.
+/// How long message ids are kept for deduplication.
 const DUPLICATE_CACHE: Duration = Duration::from_secs(120);
 // An honest node is never above the limit of its peers.
 const _: () = assert!(kvdb_proto::limits::MAX_OPEN_DATABASES <= MAX_SUBSCRIPTIONS);
-/// Connections stay as long as both want: libp2p would close what it thinks idle.
+/// Disables libp2p's idle connection timeout.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 
 #[derive(NetworkBehaviour)]
@@ -51,8 +51,8 @@ struct Behaviour {
     stream: libp2p_stream::Behaviour,
 }
 
-/// Every topic of the right form is tracked, known here or not: a peer says once what it is subscribed to, and a
-/// database may be opened here later.
+/// Tracks every well-formed topic: peers announce a subscription only once, and the database may be
+/// opened here later.
 struct Topics;
 
 impl gossipsub::TopicSubscriptionFilter for Topics {
@@ -69,7 +69,7 @@ impl gossipsub::TopicSubscriptionFilter for Topics {
 
 type Filter = gossipsub::MaxCountSubscriptionFilter<Topics>;
 
-/// What happened in the network.
+/// A swarm event.
 #[derive(Debug)]
 pub(super) enum Event {
     /// A connection stands.
@@ -92,9 +92,9 @@ pub(super) enum Event {
         ourself: bool,
         cause: String,
     },
-    /// Somebody could not connect.
+    /// An inbound connection failed.
     IncomingFailed { address: Multiaddr, cause: String },
-    /// This node listens there.
+    /// A new listen address.
     Listening(Multiaddr),
     /// It does so no more.
     ListenEnded(Multiaddr, Option<String>),
@@ -109,7 +109,7 @@ pub(super) enum Event {
     Subscribed(PeerId, String),
     /// A peer unsubscribed from a topic.
     Unsubscribed(PeerId, String),
-    /// What a peer says of itself.
+    /// A peer's identify response.
     Identified {
         peer: PeerId,
         agent: String,
@@ -118,7 +118,7 @@ pub(super) enum Event {
     },
     /// Addresses were found in the local network.
     Found(Vec<(PeerId, Multiaddr)>),
-    /// They are not told of any more.
+    /// These mDNS addresses have expired.
     Lost(Vec<(PeerId, Multiaddr)>),
     /// Round-trip time.
     Ping(PeerId, Duration),
@@ -191,7 +191,7 @@ impl Network {
         Ok(Self { swarm })
     }
 
-    /// Connections with this peer do not count among those that are limited.
+    /// Exempts a peer from the connection limits.
     pub(super) fn exempt(&mut self, peer: &PeerId) {
         self.swarm.behaviour_mut().limits.bypass_peer_id(peer);
     }
@@ -228,8 +228,8 @@ impl Network {
         peer: Option<PeerId>,
         addresses: Vec<Multiaddr>,
     ) -> Result<ConnectionId, String> {
-        // From a new port: two nodes that dial each other at once from the ports they listen on have one TCP connection in
-        // the end, at both ends of which a dialler waits for a listener's handshake.
+        // Dial from a new port. Simultaneous dials between listening ports merge into one TCP
+        // connection, on which both ends wait for a listener's handshake.
         let opts = match (peer, addresses.into_iter()) {
             (Some(peer), addresses) => DialOpts::peer_id(peer)
                 .addresses(addresses.collect())
@@ -251,7 +251,7 @@ impl Network {
             .map_err(|error| explain_dial(&error))
     }
 
-    /// Puts a peer on the list of those that are let in, if there is one.
+    /// Adds a peer to the allow list, if there is one.
     pub(super) fn let_in(&mut self, peer: PeerId) {
         if let Some(allow) = self.swarm.behaviour_mut().allow.as_mut() {
             allow.allow_peer(peer);
@@ -259,7 +259,7 @@ impl Network {
     }
 
     pub(super) fn disconnect(&mut self, peer: PeerId) {
-        // An error says that it is not connected.
+        // Fails only if the peer is not connected.
         let _ = self.swarm.disconnect_peer_id(peer);
     }
 
@@ -299,7 +299,7 @@ impl Network {
         })
     }
 
-    /// Reads no more gossip of a peer for so long; what is said to it waits as long.
+    /// Pauses gossip with a peer in both directions.
     pub(super) fn pause_gossip(&self, peer: PeerId, pause: Duration) {
         self.swarm.behaviour().gossipsub.pause(peer, pause);
     }
@@ -354,7 +354,7 @@ fn transport(
     };
     let dns = libp2p::dns::tokio::Transport::system(plain)
         .map_err(|error| format!("the DNS settings: {error}"))?;
-    // Without it whoever connects and says nothing would stay for ever.
+    // Without a timeout, a silent connection would stay open indefinitely.
     Ok(Handshakes::new(TransportTimeout::new(dns, HANDSHAKE_TIMEOUT).boxed()).boxed())
 }
 
@@ -367,7 +367,7 @@ fn gossipsub() -> Result<gossipsub::Behaviour<gossipsub::IdentityTransform, Filt
         .max_transmit_size(GOSSIP_FRAME_BYTES)
         .max_control_message_size(GOSSIP_FRAME_BYTES)
         .max_publish_messages(MAX_GOSSIP_FRAME_MESSAGES)
-        // Whoever is subscribed and connected gets what this node publishes, mesh or not: clusters are small.
+        // Clusters are small, so publish to every subscriber and not only to the mesh.
         .flood_publish(true)
         .mesh_n_low(4)
         .mesh_n(6)
@@ -376,7 +376,7 @@ fn gossipsub() -> Result<gossipsub::Behaviour<gossipsub::IdentityTransform, Filt
         .heartbeat_initial_delay(Duration::from_millis(200))
         .build()
         .map_err(|error| error.to_string())?;
-    // The default filter goes deaf above 100 topics.
+    // The default filter ignores subscriptions beyond 100 topics.
     let filter = Filter {
         filter: Topics,
         max_subscribed_topics: MAX_SUBSCRIPTIONS,

@@ -20,7 +20,7 @@ use libp2p::{Multiaddr, PeerId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Until when nothing is read of whom.
+/// When each peer's pause ends.
 #[derive(Debug, Clone, Default)]
 struct Pauses(Arc<Mutex<BTreeMap<PeerId, Instant>>>);
 
@@ -28,7 +28,7 @@ impl Pauses {
     fn add(&self, peer: PeerId, pause: Duration) {
         let now = Instant::now();
         let mut pauses = self.0.lock();
-        // So those that are gone are forgotten, too.
+        // This also removes disconnected peers.
         pauses.retain(|_, until| *until > now);
         pauses.insert(peer, now + pause);
     }
@@ -42,8 +42,7 @@ impl Pauses {
     }
 }
 
-/// A behaviour whose streams with single peers can be held up. Its other streams, and those of other behaviours on the same
-/// connection, go on.
+/// A behaviour that can be paused per peer, without affecting other behaviours on the connection.
 pub(super) struct Throttled<B> {
     inner: B,
     pauses: Pauses,
@@ -57,7 +56,7 @@ impl<B> Throttled<B> {
         }
     }
 
-    /// Reads nothing more of a peer for so long, and writes nothing to it.
+    /// Pauses reads from and writes to a peer.
     pub(super) fn pause(&self, peer: PeerId, pause: Duration) {
         self.pauses.add(peer, pause);
     }

@@ -11,8 +11,8 @@ use crate::limits::MAX_SEALED_NEWS_BYTES;
 /// Unread engine events, coalesced across turns.
 #[derive(Debug, Default)]
 pub struct EventBuffer {
-    news: Vec<Item>,
-    /// For each database the item that further progress joins.
+    events: Vec<Item>,
+    /// Per database, the index of the event that absorbs further progress.
     last: BTreeMap<DatabaseId, usize>,
 }
 
@@ -36,7 +36,7 @@ struct Coalesced {
 impl EventBuffer {
     /// Records an opened database with its full state.
     pub fn opened<S: Store>(&mut self, engine: &Engine<S>, database: DatabaseId) {
-        self.last.insert(database, self.news.len());
+        self.last.insert(database, self.events.len());
         let mut coalesced = Coalesced::default();
         let staged = engine.store().view(&database).and_then(|view| view.staged()).unwrap_or_else(|error| {
             tracing::warn!(%database, %error, "cannot read the staged snapshot; restarting the transfer");
@@ -46,7 +46,7 @@ impl EventBuffer {
             staged,
             ..whole_progress(engine, &database)
         });
-        self.news.push(Item::Opened(database, coalesced));
+        self.events.push(Item::Opened(database, coalesced));
     }
 
     /// Records the outcome of a turn.
@@ -75,20 +75,20 @@ impl EventBuffer {
             self.advanced(*database, progress);
         }
         self.synced(&outcome.durable);
-        self.news.extend(
+        self.events.extend(
             outcome
                 .snapshots
                 .iter()
                 .map(|(database, outcome)| Item::Snapshot(*database, outcome.clone())),
         );
         for database in outcome.replaced.iter().chain(&outcome.renewed) {
-            // A session is one replica's: peers must not go on by what they knew of the other one.
-            self.news.push(Item::Closed(*database));
+            // Restart the sessions, because the peers' state describes the previous replica.
+            self.events.push(Item::Closed(*database));
             self.opened(engine, *database);
         }
         for database in &outcome.closed {
             self.last.remove(database);
-            self.news.push(Item::Closed(*database));
+            self.events.push(Item::Closed(*database));
         }
     }
 
@@ -111,13 +111,13 @@ impl EventBuffer {
 
     /// Whether there is nothing new.
     pub fn is_empty(&self) -> bool {
-        self.news.is_empty()
+        self.events.is_empty()
     }
 
     /// Drains the pending events.
     pub fn take(&mut self) -> Vec<EngineEvent> {
         self.last.clear();
-        std::mem::take(&mut self.news)
+        std::mem::take(&mut self.events)
             .into_iter()
             .map(Item::into_event)
             .collect()
@@ -125,21 +125,21 @@ impl EventBuffer {
 
     fn advanced(&mut self, database: DatabaseId, progress: Progress) {
         let at = self.last.get(&database).copied();
-        match at.and_then(|at| self.news.get_mut(at)) {
+        match at.and_then(|at| self.events.get_mut(at)) {
             Some(Item::Opened(_, coalesced) | Item::Advanced(_, coalesced)) => {
                 coalesced.merge(progress);
             }
             _ => {
-                self.last.insert(database, self.news.len());
+                self.last.insert(database, self.events.len());
                 let mut coalesced = Coalesced::default();
                 coalesced.merge(progress);
-                self.news.push(Item::Advanced(database, coalesced));
+                self.events.push(Item::Advanced(database, coalesced));
             }
         }
     }
 }
 
-/// All of a database, as for a consumer that knows nothing yet.
+/// A database's full state, for a new consumer.
 fn whole_progress<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Progress {
     let meta = engine
         .replica(database)
@@ -183,12 +183,12 @@ impl Coalesced {
     fn merge(&mut self, progress: Progress) {
         self.vv.extend(progress.vv);
         for (replica, seq) in progress.durable {
-            // A sync beside the engine may report after a later one.
+            // Background syncs may report out of order.
             let entry = self.durable.entry(replica).or_default();
             *entry = (*entry).max(seq);
         }
         self.floors.extend(progress.floors);
-        // A report of durability only carries no figures.
+        // A durability-only event has no revision or digest.
         if progress.revision >= self.progress.revision {
             self.progress.revision = progress.revision;
             self.progress.digest = progress.digest;

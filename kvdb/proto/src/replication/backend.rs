@@ -188,7 +188,7 @@ impl<S: Store> LogSource for PlainLog<'_, S> {
             chunk.next = revision + 1;
         }
         if chunk.end {
-            // What was dropped is not to be read again.
+            // Skip compacted revisions in later reads.
             let state = view.state().map_err(|error| cannot_read(&error))?;
             chunk.next = chunk.next.max(state.meta.revision + 1);
         }

@@ -8,7 +8,7 @@ use libp2p_identity::PeerId;
 use super::Moment;
 use super::limits::{MAX_CREDIT_DELAY, MAX_REMEMBERED_PEERS};
 
-/// How much of something: the whole of it may come at once, and then so much each second.
+/// A bucket's capacity and refill rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Rate {
     /// At once.
@@ -17,13 +17,13 @@ pub(super) struct Rate {
     pub(super) per_second: u64,
 }
 
-/// What has been spent of a [`Rate`]: the moment at which all of it will be there again.
+/// A bucket's state (GCRA): the time at which it will be full again.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Spent(Moment);
+pub(super) struct Bucket(Moment);
 
-impl Spent {
-    /// Spends, whether it is there or not; how long until it would have been, [`MAX_CREDIT_DELAY`] at most: what a few have
-    /// overdrawn must not keep everybody waiting for hours.
+impl Bucket {
+    /// Takes tokens, going into debt if needed, and returns the time to repay it. The cap of
+    /// [`MAX_CREDIT_DELAY`] keeps a few peers from stalling the rest.
     fn spend(&mut self, amount: u64, rate: Rate, now: Moment) -> Duration {
         let all = now + rate.time(rate.burst);
         self.0 = (self.0.max(now) + rate.time(amount)).min(all + MAX_CREDIT_DELAY);
@@ -41,13 +41,13 @@ impl Rate {
     }
 }
 
-/// A budget for each peer, and one for all of them together, since identities cost nothing.
+/// One bucket per peer and a global one, because identities are free to create.
 #[derive(Debug)]
 pub(super) struct Budget {
     each: Rate,
     all: Rate,
-    spent: BTreeMap<PeerId, Spent>,
-    spent_by_all: Spent,
+    spent: BTreeMap<PeerId, Bucket>,
+    spent_by_all: Bucket,
 }
 
 impl Budget {
@@ -56,14 +56,14 @@ impl Budget {
             each,
             all,
             spent: BTreeMap::new(),
-            spent_by_all: Spent::default(),
+            spent_by_all: Bucket::default(),
         }
     }
 
-    /// Spends so much of a peer's, and of what all have, if it is there.
+    /// Takes tokens if both the peer's and the global bucket have them.
     pub(super) fn allows(&mut self, peer: PeerId, amount: u64, now: Moment) -> bool {
         let (each, all) = (self.each, self.all);
-        let spent = self.spent_of(peer, now);
+        let spent = self.bucket_of(peer, now);
         if !spent.has(amount, each, now) || !self.spent_by_all.has(amount, all, now) {
             return false;
         }
@@ -71,14 +71,14 @@ impl Budget {
         true
     }
 
-    /// Spends so much of a peer's alone, whether it is there or not; how long until it would have been.
-    pub(super) fn charge_alone(&mut self, peer: PeerId, amount: u64, now: Moment) -> Duration {
+    /// Charges only the peer's bucket and returns the time to repay any debt.
+    pub(super) fn charge_peer(&mut self, peer: PeerId, amount: u64, now: Moment) -> Duration {
         let each = self.each;
-        self.spent_of(peer, now).spend(amount, each, now)
+        self.bucket_of(peer, now).spend(amount, each, now)
     }
 
-    /// Spends so much of what all have, if it is there.
-    pub(super) fn allows_all(&mut self, amount: u64, now: Moment) -> bool {
+    /// Takes tokens if the global bucket has them.
+    pub(super) fn allows_global(&mut self, amount: u64, now: Moment) -> bool {
         let allowed = self.spent_by_all.has(amount, self.all, now);
         if allowed {
             self.spent_by_all.spend(amount, self.all, now);
@@ -86,14 +86,14 @@ impl Budget {
         allowed
     }
 
-    /// Spends so much, whether it is there or not; how long until it would have been.
+    /// Charges both buckets and returns the time to repay any debt.
     pub(super) fn charge(&mut self, peer: PeerId, amount: u64, now: Moment) -> Duration {
-        let own = self.charge_alone(peer, amount, now);
+        let own = self.charge_peer(peer, amount, now);
         own.max(self.spent_by_all.spend(amount, self.all, now))
     }
 
-    /// Who owes nothing is not remembered, and when too many do, the one who owes least is forgotten.
-    fn spent_of(&mut self, peer: PeerId, now: Moment) -> &mut Spent {
+    /// The peer's bucket. Full buckets are not kept; at the limit, the fullest is evicted.
+    fn bucket_of(&mut self, peer: PeerId, now: Moment) -> &mut Bucket {
         if !self.spent.contains_key(&peer) && self.spent.len() >= MAX_REMEMBERED_PEERS {
             self.spent.retain(|_, spent| spent.0 > now);
             if self.spent.len() >= MAX_REMEMBERED_PEERS {
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn so_much_at_once_and_so_much_a_second_then() {
+    fn bucket_allows_a_burst_then_a_steady_rate() {
         let mut budget = Budget::new(EACH, ALL);
         let peer = PeerId::random();
         let now = seconds(100);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn many_identities_share_what_all_have() {
+    fn identities_share_the_global_bucket() {
         let mut budget = Budget::new(EACH, ALL);
         let allowed = |budget: &mut Budget, now| {
             (0..100)
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_overdrawn_is_a_time_to_wait() {
+    fn debt_becomes_a_delay() {
         let mut budget = Budget::new(EACH, ALL);
         let peer = PeerId::random();
         assert_eq!(budget.charge(peer, 10, seconds(1)), Duration::ZERO);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_owe_most_are_remembered() {
+    fn eviction_keeps_the_largest_debts() {
         let mut budget = Budget::new(
             EACH,
             Rate {

@@ -26,7 +26,7 @@ pub struct Load<R> {
     pub room: Vec<R>,
 }
 
-/// The sessions that deliver, each with what waits for the delivery under way.
+/// The sessions with a delivery in flight, each with its queued deliveries.
 #[derive(Debug)]
 pub(super) struct Lanes<R>(BTreeMap<SessionId, VecDeque<Load<R>>>);
 
@@ -37,8 +37,8 @@ impl<R> Default for Lanes<R> {
 }
 
 impl<R> Lanes<R> {
-    /// The load again if it is to be delivered now; else it waits for the delivery under way, together with others up to a
-    /// size that does not hold up the engine.
+    /// Returns the load if it can be delivered now. Otherwise queues it, coalescing loads up to a
+    /// size that does not stall the engine.
     pub(super) fn push(&mut self, load: Load<R>) -> Option<Load<R>> {
         let Some(lane) = self.0.get_mut(&load.session) else {
             self.0.insert(load.session, VecDeque::new());
@@ -58,7 +58,7 @@ impl<R> Lanes<R> {
         None
     }
 
-    /// A delivery has ended: the next one, if blocks have come meanwhile.
+    /// Completes a delivery and returns the next queued one.
     pub(super) fn done(&mut self, session: SessionId) -> Option<Load<R>> {
         let lane = self.0.get_mut(&session)?;
         let next = lane.pop_front();
@@ -76,7 +76,7 @@ pub fn outcome(answer: Result<Delivery, WriteError>, blocks: usize) -> Option<De
         Ok(delivery) => Some(delivery),
         // Closed meanwhile, which ends the session by itself.
         Err(WriteError::Closed) => Some(Delivery::default()),
-        // Too much at once: as if the pending pool were full, sync brings them again.
+        // Treat overload like a full pending pool: sync resends the blocks.
         Err(WriteError::QueueFull { .. }) => Some(Delivery {
             dropped: blocks,
             ..Delivery::default()

@@ -77,7 +77,7 @@ pub const MAX_START_LOOKUPS: usize = 1_024;
 
 /// Blocks up to this size are published whole by gossip.
 pub const MAX_GOSSIP_BLOCK_BYTES: usize = 32 << 10;
-/// Most bytes of one gossip message: a block that may be published whole, and its wrapping.
+/// Maximum size of a gossip message: the largest published block plus its envelope.
 pub const MAX_GOSSIP_MESSAGE_BYTES: usize = MAX_GOSSIP_BLOCK_BYTES + 1_024;
 /// Blocks that one database publishes by gossip each second; above it they are only announced.
 pub const GOSSIP_BLOCKS_PER_SECOND: u64 = 50;
@@ -85,7 +85,7 @@ pub const GOSSIP_BLOCKS_PER_SECOND: u64 = 50;
 pub const GOSSIP_BYTES_PER_SECOND: u64 = 1 << 20;
 /// Shortest time between two announcements of one database: 5 each second.
 pub const MIN_ANNOUNCE_GAP: Duration = Duration::from_millis(200);
-/// Time between announcements of what came from others, while there are more peers than feeds.
+/// Interval for announcing received blocks while some peers have no live feed.
 pub const RELAY_ANNOUNCE_GAP: Duration = Duration::from_secs(1);
 /// Publishers of announcements that are remembered per database.
 pub const MAX_PUBLISHERS_PER_DATABASE: usize = 1_024;
@@ -104,10 +104,10 @@ pub const GOSSIP_FRAME_BYTES: usize = 1 << 20;
 pub const MIN_SYNC_GAP: Duration = Duration::from_millis(500);
 /// Anti-entropy requests per second, per peer and database. Each may cost a full version vector.
 pub const MAX_QUESTIONS_PER_SECOND: u32 = 20;
-/// Sessions about one database that a peer may begin within a second; the next one waits. Each costs a whole version vector, and
-/// one question at least.
+/// Sessions that a peer may start per database and second. Each costs a full version vector and at
+/// least one request.
 pub const MAX_SESSIONS_PER_SECOND: u32 = 4;
-/// Shortest time between two reads of the whole log for a peer that lacks blocks which are not kept any more.
+/// Minimum time between full log scans for a peer that lacks compacted blocks.
 pub const BELOW_FLOOR_READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest back-off of exchanges that bring nothing; at least this often everything is compared.
 pub const MAX_SYNC_GAP: Duration = Duration::from_secs(600);
@@ -178,7 +178,7 @@ pub const MAX_PLACE_BYTES: usize = 1_100;
 pub const MAX_SNAPSHOT_HEAD_BYTES: usize = 128;
 /// Chunks of a snapshot on their way, before the receiver has staged some: 2 MiB as a rule.
 pub const SNAPSHOT_WINDOW_CHUNKS: u64 = 8;
-/// Snapshots that a node sends at a time; further peers are told to come back.
+/// Maximum concurrent outgoing snapshots; further peers must retry.
 pub const MAX_SNAPSHOTS_SERVED: usize = 2;
 /// Views kept for snapshots in all, those of peers that may come back included.
 pub const MAX_SNAPSHOT_VIEWS: usize = 8;
@@ -195,7 +195,7 @@ pub const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(5);
 pub const MAX_RANGE_PARTS: usize = 64;
 /// Maximum keys read per range response; the remainder needs another request.
 pub const MAX_RANGE_KEYS: u64 = 65_536;
-/// Ranges that are read for peers at a time; further ones are told to ask again.
+/// Maximum concurrent range reads for peers; further peers must retry.
 pub const MAX_RANGE_READS: usize = 2;
 /// Shortest time between two questions of one comparison.
 pub const RANGE_GAP: Duration = Duration::from_millis(100);

@@ -27,7 +27,7 @@ impl Local {
         local
     }
 
-    /// Takes in progress.
+    /// Applies an engine event's progress.
     pub fn advance(&mut self, progress: &Progress) {
         for (replica, seq) in &progress.vv {
             self.vv.raise(*replica, *seq);
@@ -38,7 +38,7 @@ impl Local {
         for (replica, seq) in &progress.floors {
             self.floors.raise(*replica, *seq);
         }
-        // News of a sync alone carry no figures.
+        // A durability-only event has no revision or digest.
         if progress.revision >= self.revision {
             self.revision = progress.revision;
             self.digest = progress.digest;
@@ -64,7 +64,7 @@ impl Local {
         self.revision
     }
 
-    /// What of the merged set is on disk.
+    /// The durable part of the merged set.
     #[must_use]
     pub fn durable(&self) -> &VersionVector {
         &self.durable

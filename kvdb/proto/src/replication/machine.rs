@@ -93,7 +93,7 @@ pub enum Input<R> {
     Unsubscribed(PeerId, String),
     /// A gossip message: forwarding peer, topic and data. The outputs include its verdict.
     Gossip(PeerId, String, Bytes),
-    /// [`Output::OpenStream`] has succeeded, or not.
+    /// The result of [`Output::OpenStream`].
     StreamOpened(PeerId, Result<(), String>),
     /// A peer has opened a stream.
     StreamAccepted(PeerId),
@@ -103,19 +103,19 @@ pub enum Input<R> {
     QueueFull(PeerId),
     /// An engine event for replication.
     News(EngineEvent),
-    /// The answer to [`Output::ReadLog`]; `None` when the store could not read.
+    /// The result of [`Output::ReadLog`]; `None` when the store could not read.
     LogRead(SessionId, Option<LogChunk>),
-    /// The answer to [`Output::OpenView`]; `None` when the store could not read.
+    /// The result of [`Output::OpenView`]; `None` when the store could not read.
     ViewOpened(SnapshotId, Option<OpenedView>),
-    /// The answer to [`Output::ReadView`]; `None` when the store could not read.
+    /// The result of [`Output::ReadView`]; `None` when the store could not read.
     ViewRead(SnapshotId, Cursor, Option<ReadChunk>),
-    /// The answer to [`Output::Stage`]: what was written; `None` when the engine refused.
+    /// The result of [`Output::Stage`]: what was written; `None` when the engine refused.
     Staged(DatabaseId, SnapshotId, Option<SnapshotWrite>),
-    /// The answer to [`Output::ReadRange`]; `None` when the store could not read.
+    /// The result of [`Output::ReadRange`]; `None` when the store could not read.
     RangeRead(RangeReader, DatabaseId, Option<RangeRead>),
-    /// The answer to [`Output::Deliver`], see [`super::lanes::outcome`].
+    /// The result of [`Output::Deliver`], see [`super::lanes::outcome`].
     Delivered(SessionId, u64, Option<Delivery>),
-    /// The answer to [`Output::DeliverGossip`]; `None` when the engine refused.
+    /// The result of [`Output::DeliverGossip`]; `None` when the engine refused.
     GossipDelivered {
         /// The database.
         database: DatabaseId,
@@ -126,7 +126,7 @@ pub enum Input<R> {
         /// The outcome.
         delivery: Option<Delivery>,
     },
-    /// A wake-up time has come.
+    /// A timer is due.
     Tick,
 }
 
@@ -150,11 +150,11 @@ pub enum StreamEvent<R> {
 /// An action for the driver. Actions must run in order.
 #[derive(Debug)]
 pub enum Output<R> {
-    /// Dial, and answer with [`Input::Dialled`] before the next output.
+    /// Dial, and respond with [`Input::Dialled`] before the next output.
     Dial {
         /// Echoed in the response.
         target: usize,
-        /// The peer, if it must be that one.
+        /// The expected peer, if any.
         peer: Option<PeerId>,
         /// The address.
         address: Multiaddr,
@@ -167,7 +167,7 @@ pub enum Output<R> {
     Disconnect(PeerId),
     /// Close one connection.
     CloseConnection(ConnectionId),
-    /// Open a sync stream and answer with [`Input::StreamOpened`].
+    /// Open a sync stream and respond with [`Input::StreamOpened`].
     OpenStream(PeerId),
     /// Use the new stream for this peer and tag its events with this epoch.
     Link(PeerId, Epoch),
@@ -175,7 +175,7 @@ pub enum Output<R> {
     Unlink(PeerId),
     /// Write this frame to the peer's stream.
     Send(PeerId, Frame),
-    /// Read the log and answer with [`Input::LogRead`].
+    /// Read the log and respond with [`Input::LogRead`].
     ReadLog {
         /// Echoed in the response.
         session: SessionId,
@@ -195,7 +195,7 @@ pub enum Output<R> {
         /// The database.
         database: DatabaseId,
     },
-    /// Read the chunk at a place and answer with [`Input::ViewRead`].
+    /// Read the chunk at a cursor and respond with [`Input::ViewRead`].
     ReadView {
         /// The view.
         id: SnapshotId,
@@ -204,7 +204,7 @@ pub enum Output<R> {
     },
     /// The view is not needed any more.
     CloseView(SnapshotId),
-    /// Give a part of a snapshot to the engine and answer with [`Input::Staged`].
+    /// Give a part of a snapshot to the engine and respond with [`Input::Staged`].
     Stage {
         /// The database.
         database: DatabaseId,
@@ -222,9 +222,9 @@ pub enum Output<R> {
         /// What to read.
         task: RangeTask,
     },
-    /// Give blocks to the engine and answer with [`Input::Delivered`].
+    /// Give blocks to the engine and respond with [`Input::Delivered`].
     Deliver(Load<R>),
-    /// Give a block to the engine and answer with [`Input::GossipDelivered`].
+    /// Give a block to the engine and respond with [`Input::GossipDelivered`].
     DeliverGossip {
         /// The database.
         database: DatabaseId,
@@ -322,14 +322,15 @@ pub struct NetMachine<R> {
     topics: BTreeMap<String, DatabaseId>,
     /// The topics of each connected peer, known here or not.
     subscriptions: BTreeMap<PeerId, BTreeSet<String>>,
-    /// With whom this node disagrees, and whether by two blocks of one name, which no equality mends.
+    /// Diverged replicas. The flag marks two blocks with one dot, which later equality does not
+    /// clear.
     disagreements: BTreeMap<(PeerId, DatabaseId), bool>,
-    /// Peers that were disconnected to be connected anew, and where to dial them.
+    /// Peers disconnected in order to reconnect, with their addresses.
     redial: BTreeMap<PeerId, Vec<Multiaddr>>,
-    /// Peers that broke the protocol and have until then to read why.
-    last_words: BTreeSet<(Moment, PeerId)>,
+    /// When to disconnect misbehaving peers; the delay lets them read the error frame.
+    pending_disconnects: BTreeSet<(Moment, PeerId)>,
     epoch: Epoch,
-    /// Room of the blocks that the sync machine is being given.
+    /// The memory reservation of the blocks being passed to the sync machine.
     room: Option<R>,
     random: Box<dyn FnMut() -> u64 + Send>,
     now: Moment,
@@ -378,7 +379,7 @@ impl<R> NetMachine<R> {
             subscriptions: BTreeMap::new(),
             disagreements: BTreeMap::new(),
             redial: BTreeMap::new(),
-            last_words: BTreeSet::new(),
+            pending_disconnects: BTreeSet::new(),
             epoch: 0,
             room: None,
             random,
@@ -439,7 +440,7 @@ impl<R> NetMachine<R> {
             },
             Input::StreamOpened(peer, outcome) => self.stream_opened(peer, outcome),
             Input::StreamAccepted(peer) => {
-                // Only the smaller id opens: two streams would be one too many.
+                // Only the peer with the smaller id opens the stream.
                 if peer < self.me {
                     self.start_link(peer);
                 } else {
@@ -449,12 +450,12 @@ impl<R> NetMachine<R> {
             Input::Stream(peer, epoch, event) => self.stream_event(peer, epoch, event),
             Input::QueueFull(peer) => {
                 self.count("sync_queue_full");
-                // Or it would have as much kept for it again at once.
-                self.book.punish(peer, false, self.now);
+                // Without a penalty the peer could refill its queue immediately.
+                self.book.penalize(peer, false, self.now);
                 self.out.push(Output::Disconnect(peer));
                 self.end_link(peer);
             }
-            Input::News(news) => self.news(news),
+            Input::News(engine_event) => self.engine_event(engine_event),
             Input::LogRead(session, chunk) => self.sync(sync::Input::LogRead(session, chunk)),
             Input::ViewOpened(id, opened) => self.sync(sync::Input::ViewOpened(id, opened)),
             Input::ViewRead(id, at, chunk) => self.sync(sync::Input::ViewRead(id, at, chunk)),
@@ -475,24 +476,10 @@ impl<R> NetMachine<R> {
                 from,
                 author,
                 delivery,
-            } => {
-                self.gossip_deliveries = self.gossip_deliveries.saturating_sub(1);
-                self.count_dropped(delivery.as_ref());
-                let merged =
-                    delivery.is_some_and(|delivery| delivery.held == 0 && delivery.dropped == 0);
-                self.gossip(
-                    gossip::Input::Delivered {
-                        database,
-                        from,
-                        author,
-                        merged,
-                    },
-                    None,
-                );
-            }
+            } => self.gossip_delivered(database, from, author, delivery.as_ref()),
             Input::Tick => self.tick(),
         }
-        let answers = self.book.take_answers();
+        let answers = self.book.take_dial_results();
         self.out.extend(
             answers
                 .into_iter()
@@ -512,7 +499,7 @@ impl<R> NetMachine<R> {
         self.dial_as(DialReason::Asked, address, ticket, now)
     }
 
-    /// As [`Self::dial`]; the reason says for how long it is dialled again.
+    /// Like [`Self::dial`]; the reason determines how long the address is redialled.
     pub fn dial_as(
         &mut self,
         why: DialReason,
@@ -563,12 +550,12 @@ impl<R> NetMachine<R> {
     /// When `Tick` is wanted.
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
-        let last_words = self.last_words.first().map(|(at, _)| *at);
+        let pending_disconnects = self.pending_disconnects.first().map(|(at, _)| *at);
         [
             self.sync.wake(),
             self.gossip.wake(),
             self.book.wake(),
-            last_words,
+            pending_disconnects,
         ]
         .into_iter()
         .flatten()
@@ -603,7 +590,7 @@ impl<R> NetMachine<R> {
         self.links.keys().copied()
     }
 
-    /// What each peer with this database has on disk, by its acks.
+    /// The durable version vector that each peer has acknowledged for this database.
     #[must_use]
     pub fn durable(&self, database: &DatabaseId) -> Vec<(PeerId, VersionVector)> {
         let peers = self
@@ -618,7 +605,7 @@ impl<R> NetMachine<R> {
         peers.chain(own).collect()
     }
 
-    /// The known peers of an open database with what they have on disk, see [`SyncMachine::holders`].
+    /// The known peers' durable version vectors; see [`SyncMachine::holders`].
     #[must_use]
     pub fn holders(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
         self.sync.holders(database)
@@ -677,7 +664,7 @@ impl<R> NetMachine<R> {
         self.out.push(Output::Count(what));
     }
 
-    /// Blocks that waited for others and found no room among those that do.
+    /// Counts blocks dropped by a full pending pool.
     fn count_dropped(&mut self, delivery: Option<&Delivery>) {
         if delivery.is_some_and(|delivery| delivery.dropped > 0) {
             self.count("pending_full");
@@ -698,18 +685,18 @@ impl<R> NetMachine<R> {
             self.out.push(Output::OpenStream(peer));
         }
         while let Some((at, peer)) = self
-            .last_words
+            .pending_disconnects
             .first()
             .copied()
             .filter(|(at, _)| *at <= now)
         {
-            self.last_words.remove(&(at, peer));
+            self.pending_disconnects.remove(&(at, peer));
             self.out.push(Output::Disconnect(peer));
         }
     }
 }
 
-/// The number by which the engine tells senders apart.
+/// The engine's id for a sending peer.
 #[must_use]
 pub fn source(peer: &PeerId) -> Source {
     let hash = Sha256::digest(peer.to_bytes());

@@ -19,23 +19,23 @@ const REDIAL: Backoff = Backoff::new(MIN_REDIAL, MAX_REDIAL);
 const REOPEN: Backoff = Backoff::new(Duration::from_millis(100), MAX_REDIAL);
 const PENALTY: Backoff = Backoff::new(MIN_PENALTY, MAX_PENALTY);
 
-/// Why an address is dialled. Of several reasons the one by which it is dialled longest counts.
+/// Why an address is dialled. If several reasons apply, the greatest wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DialReason {
-    /// A peer of an earlier run: for a while after it was lost.
+    /// Saved by an earlier run; redialled for a limited time.
     Remembered,
-    /// Found in the local network: as long as it is told of there.
+    /// Discovered by mDNS; redialled while it is advertised.
     Found,
-    /// A caller asked for it: for ever, once it has been reached.
+    /// Requested by a caller; redialled indefinitely once reached.
     Asked,
-    /// For ever.
+    /// A bootstrap address; redialled indefinitely.
     Configured,
 }
 
 /// An address that is dialled.
 #[derive(Debug)]
 struct Target {
-    why: DialReason,
+    reason: DialReason,
     address: Multiaddr,
     /// The peer that answers there, if it is known.
     peer: Option<PeerId>,
@@ -57,7 +57,7 @@ impl Target {
     }
 }
 
-/// What is known of a peer.
+/// A peer's connection and penalty state.
 #[derive(Debug, Default)]
 pub(super) struct PeerRecord {
     pub(super) connections: u32,
@@ -68,7 +68,7 @@ pub(super) struct PeerRecord {
     pub(super) protocol: String,
     pub(super) round_trip: Option<Duration>,
     pub(super) misbehaviour: u64,
-    cut_off: u32,
+    penalties: u32,
     refused_until: Moment,
     /// When it may connect again after it broke the protocol.
     banned_until: Moment,
@@ -85,7 +85,7 @@ pub(super) struct PeerBook {
     targets: Vec<Target>,
     known: BTreeMap<PeerId, PeerRecord>,
     /// Outcomes for callers that wait.
-    answers: Vec<(Ticket, Result<(), String>)>,
+    dial_results: Vec<(Ticket, Result<(), String>)>,
 }
 
 /// The peer id at the end of an address.
@@ -104,7 +104,7 @@ impl PeerBook {
     pub(super) fn add(
         &mut self,
         address: Multiaddr,
-        why: DialReason,
+        reason: DialReason,
         now: Moment,
         waiting: Option<Ticket>,
     ) -> bool {
@@ -116,15 +116,15 @@ impl PeerBook {
             .iter_mut()
             .find(|target| target.address == address && target.waiting.is_none())
         {
-            target.why = target.why.max(why);
+            target.reason = target.reason.max(reason);
             target.waiting = waiting;
             target.next = now;
-            // Asked for anew: whoever asks must hear that it is this node.
+            // Dial again, so that the new caller also gets the error.
             target.ourself = false;
             return true;
         }
         self.targets.push(Target {
-            why,
+            reason,
             peer: peer_in(&address),
             address,
             dialing: None,
@@ -148,38 +148,38 @@ impl PeerBook {
             .iter_mut()
             .find(|target| target.address == address)
         {
-            target.why = target.why.max(DialReason::Found);
+            target.reason = target.reason.max(DialReason::Found);
             return true;
         }
-        let room = self
+        let has_capacity = self
             .targets
             .iter()
-            .filter(|target| target.why == DialReason::Found)
+            .filter(|target| target.reason == DialReason::Found)
             .count()
             < MAX_FOUND_ADDRESSES;
-        room && self.add(address, DialReason::Found, now, None)
+        has_capacity && self.add(address, DialReason::Found, now, None)
     }
 
-    /// Forgets addresses that are not told of in the local network any more. A connection with the peer stays.
+    /// Removes expired mDNS addresses without closing connections.
     pub(super) fn lost(&mut self, lost: &[(PeerId, Multiaddr)]) {
         for (peer, address) in lost {
             let Ok(address) = address.clone().with_p2p(*peer) else {
                 continue;
             };
-            // Whoever waits for the outcome of a dial still hears of it.
+            // Keep targets for which a caller is waiting.
             self.targets.retain(|target| {
-                target.why != DialReason::Found
+                target.reason != DialReason::Found
                     || target.waiting.is_some()
                     || target.address != address
             });
         }
     }
 
-    /// What to dial now: index, peer if it must be that one, address.
+    /// The targets to dial now, as index, expected peer and address.
     pub(super) fn due(&mut self, now: Moment) -> Vec<(usize, Option<PeerId>, Multiaddr)> {
-        // Whoever remembers a peer has it dialled from time to time; here it would take the room of others.
+        // Free the slots of unreachable saved peers; the node retries those periodically.
         self.targets.retain(|target| {
-            let lost = target.why == DialReason::Remembered
+            let lost = target.reason == DialReason::Remembered
                 && target.backoff.delay() >= MAX_REDIAL
                 && target.next <= now;
             !lost
@@ -190,7 +190,7 @@ impl PeerBook {
         let mut due = Vec::new();
         for (index, target) in self.targets.iter_mut().enumerate() {
             if target.is_connected(&self.known) {
-                self.answers
+                self.dial_results
                     .extend(target.waiting.take().map(|waiting| (waiting, Ok(()))));
             } else if target.dialing.is_none() && !target.ourself && target.next <= now {
                 due.push((index, peer_in(&target.address), target.address.clone()));
@@ -212,7 +212,7 @@ impl PeerBook {
         };
         match outcome {
             Ok(connection) => target.dialing = Some(connection),
-            // Dialled already for another reason: look again soon.
+            // Another dial is in progress; check again soon.
             Err(_) if target.waiting.is_none() => target.next = now + MIN_REDIAL,
             Err(cause) => self.failed(index, cause, now, jitter),
         }
@@ -245,10 +245,10 @@ impl PeerBook {
             return;
         };
         if let Some(waiting) = target.waiting.take() {
-            self.answers.push((waiting, Err(cause.clone())));
-            // Never reached: what a caller tried once is not dialled for ever.
+            self.dial_results.push((waiting, Err(cause.clone())));
+            // Do not retry a caller's address that was never reachable.
             if target.connected_at.is_none()
-                && matches!(target.why, DialReason::Asked | DialReason::Remembered)
+                && matches!(target.reason, DialReason::Asked | DialReason::Remembered)
             {
                 self.targets.remove(index);
                 return;
@@ -323,10 +323,10 @@ impl PeerBook {
         self.forget();
     }
 
-    /// Only those who are connected or misbehaved are remembered, and not too many of the latter.
+    /// Keeps only connected peers and a bounded number of penalized ones.
     fn forget(&mut self) {
         self.known
-            .retain(|_, known| known.connections > 0 || known.cut_off > 0);
+            .retain(|_, known| known.connections > 0 || known.penalties > 0);
         while self
             .known
             .values()
@@ -348,18 +348,18 @@ impl PeerBook {
         }
     }
 
-    /// A peer was cut off: no stream with it for a while, longer each time.
-    pub(super) fn punish(&mut self, peer: PeerId, misbehaved: bool, now: Moment) {
+    /// Refuses streams with a peer for a time that grows with each penalty.
+    pub(super) fn penalize(&mut self, peer: PeerId, misbehaved: bool, now: Moment) {
         let Some(known) = self.known.get_mut(&peer) else {
             return;
         };
         if known.refused_until + MAX_PENALTY <= now {
-            // It has behaved for so long that an old episode does not count any more.
-            known.cut_off = 0;
+            // Earlier penalties have expired.
+            known.penalties = 0;
         }
         known.misbehaviour += u64::from(misbehaved);
-        known.refused_until = now + PENALTY.after(known.cut_off);
-        known.cut_off = known.cut_off.saturating_add(1);
+        known.refused_until = now + PENALTY.after(known.penalties);
+        known.penalties = known.penalties.saturating_add(1);
         if misbehaved {
             known.banned_until = known.refused_until;
         }
@@ -378,7 +378,7 @@ impl PeerBook {
             .is_some_and(|known| known.refused_until > now)
     }
 
-    /// A stream is to be opened to a connected peer: at once the first time, else after a wait that doubles.
+    /// Schedules opening a stream to a connected peer, with backoff.
     pub(super) fn open_stream(&mut self, peer: PeerId, lasted: Option<Duration>, now: Moment) {
         let Some(known) = self
             .known
@@ -425,7 +425,7 @@ impl PeerBook {
     pub(super) fn is_configured(&self, peer: &PeerId) -> bool {
         self.targets
             .iter()
-            .any(|target| target.why == DialReason::Configured && target.peer == Some(*peer))
+            .any(|target| target.reason == DialReason::Configured && target.peer == Some(*peer))
     }
 
     pub(super) fn get_mut(&mut self, peer: &PeerId) -> Option<&mut PeerRecord> {
@@ -438,7 +438,7 @@ impl PeerBook {
             .is_some_and(|known| known.connections > 0)
     }
 
-    /// What a peer says of itself.
+    /// Records a peer's identify response.
     pub(super) fn identified(
         &mut self,
         peer: &PeerId,
@@ -460,9 +460,9 @@ impl PeerBook {
         }
     }
 
-    /// Outcomes for callers that wait, once.
-    pub(super) fn take_answers(&mut self) -> Vec<(Ticket, Result<(), String>)> {
-        std::mem::take(&mut self.answers)
+    /// Drains the dial results for waiting callers.
+    pub(super) fn take_dial_results(&mut self) -> Vec<(Ticket, Result<(), String>)> {
+        std::mem::take(&mut self.dial_results)
     }
 
     pub(super) fn connected_peers(&self) -> impl Iterator<Item = (&PeerId, &PeerRecord)> {
@@ -478,7 +478,7 @@ impl PeerRecord {
     }
 }
 
-/// Up to a quarter more, so that nodes that lost each other do not dial in step.
+/// Adds up to 25% jitter, so that disconnected nodes do not dial simultaneously.
 fn jittered(wait: Duration, jitter: u64) -> Duration {
     wait + wait * u32::try_from(jitter % 256).unwrap_or(0) / 1_024
 }
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn g07_a_lost_bootstrap_peer_is_dialled_for_ever_with_a_bounded_wait() {
+    fn a_lost_bootstrap_peer_is_dialled_for_ever_with_a_bounded_wait() {
         let mut book = PeerBook::default();
         assert!(book.add(address(1), DialReason::Configured, Moment::ZERO, None));
         let mut now = Moment::ZERO;
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_found_is_dialled_while_it_is_told_of_and_within_a_limit() {
+    fn mdns_addresses_are_bounded_and_dialled_while_advertised() {
         let mut book = PeerBook::default();
         assert!(book.add(address(1), DialReason::Configured, Moment::ZERO, None));
         let peers: Vec<PeerId> = (0..MAX_FOUND_ADDRESSES).map(|_| PeerId::random()).collect();
@@ -587,7 +587,7 @@ mod tests {
         book.dialled(0, Ok(id(0)), Moment::ZERO, 0);
         book.connected(peer, id(0), address, true, 1, Moment::ZERO);
         assert!(book.due(Moment::ZERO).is_empty());
-        assert_eq!(book.take_answers(), [(Ticket(1), Ok(()))]);
+        assert_eq!(book.take_dial_results(), [(Ticket(1), Ok(()))]);
         book.disconnected(peer, 0, Moment::ZERO, 0);
         let mut dials = 0;
         while let Some(now) = book.wake() {
@@ -604,17 +604,17 @@ mod tests {
     #[test]
     fn a_configured_address_stays_when_a_caller_dials_it_in_vain() {
         let mut book = PeerBook::default();
-        for (why, waiting) in [
+        for (reason, waiting) in [
             (DialReason::Configured, None),
             (DialReason::Remembered, Some(Ticket(1))),
         ] {
-            assert!(book.add(address(1), why, Moment::ZERO, waiting));
+            assert!(book.add(address(1), reason, Moment::ZERO, waiting));
         }
         assert_eq!(book.due(Moment::ZERO).len(), 1);
         book.dialled(0, Ok(id(1)), Moment::ZERO, 0);
         book.dial_failed(id(1), false, "refused".into(), Moment::ZERO, 0);
         assert_eq!(
-            book.take_answers(),
+            book.take_dial_results(),
             [(Ticket(1), Err("refused".to_owned()))]
         );
         assert_eq!(
@@ -624,40 +624,40 @@ mod tests {
     }
 
     #[test]
-    fn an_old_episode_does_not_make_the_next_one_longer() {
+    fn old_penalties_expire() {
         let (mut book, peer) = (PeerBook::default(), PeerId::random());
         book.connected(peer, id(1), address(1), false, 1, Moment::ZERO);
         let mut now = Moment::ZERO;
         for _ in 0..10 {
-            book.punish(peer, false, now);
+            book.penalize(peer, false, now);
             now += MAX_PENALTY;
         }
         assert!(
             book.is_refused(&peer, now.saturating_sub(Duration::from_secs(1))),
             "refused for as long as possible"
         );
-        book.punish(peer, false, now + MAX_PENALTY);
+        book.penalize(peer, false, now + MAX_PENALTY);
         assert!(!book.is_refused(&peer, now + MAX_PENALTY + MIN_PENALTY));
     }
 
     #[test]
-    fn who_breaks_the_protocol_is_refused_longer_each_time_and_remembered_within_limits() {
+    fn penalties_grow_and_their_records_are_bounded() {
         let mut book = PeerBook::default();
         let peer = PeerId::random();
         book.connected(peer, id(1), address(1), false, 1, Moment::ZERO);
-        book.punish(peer, true, Moment::ZERO);
+        book.penalize(peer, true, Moment::ZERO);
         assert!(
             book.is_refused(&peer, MIN_PENALTY.saturating_sub(Duration::from_millis(1)))
                 && !book.is_refused(&peer, MIN_PENALTY)
         );
         book.disconnected(peer, 0, Moment::ZERO, 0);
         book.connected(peer, id(2), address(1), false, 1, Moment::ZERO);
-        book.punish(peer, true, Moment::ZERO);
+        book.penalize(peer, true, Moment::ZERO);
         assert!(book.is_refused(&peer, MIN_PENALTY) && !book.is_refused(&peer, MIN_PENALTY * 2));
         for n in 0..MAX_REMEMBERED_PEERS + 10 {
             let peer = PeerId::random();
             book.connected(peer, id(n), address(1), false, 1, Moment::ZERO);
-            book.punish(peer, true, Moment::ZERO);
+            book.penalize(peer, true, Moment::ZERO);
             book.disconnected(peer, 0, Moment::ZERO, 0);
         }
         assert_eq!(

@@ -10,25 +10,25 @@ use crdt::{Digest, Key, KeyRange, Order, Prefix, Projection, VersionVector, View
 use super::limits::{MAX_DIFFERING_KEYS, MAX_RANGE_KEYS, MAX_RANGE_PARTS};
 use super::wire::{Part, Span};
 
-/// What is to be read of a range.
+/// A computation over a key range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RangeTask {
-    /// Its parts: few and large ones, or one for each key if there are few keys.
+    /// Split the range into summarized parts; one per key if there are few keys.
     Divide(Span),
-    /// Where a peer's parts differ from what is here.
+    /// Find the peer's parts that differ from the local rows.
     Check(Span, Vec<Part>),
 }
 
-/// What was read, with the version vector's hash of that moment.
+/// A task's result, with the version vector hash at the time of the read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeRead {
     /// Of the same view.
     pub vv_hash: [u8; 32],
-    /// The answer to the task.
+    /// The result of the task.
     pub found: RangeFound,
 }
 
-/// The answer to a task.
+/// The result of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RangeFound {
     /// To [`RangeTask::Divide`]: the parts, and how far they reach if not to the range's end.
@@ -149,7 +149,7 @@ fn check<V: View>(view: &V, span: &Span, parts: &[Part]) -> Result<RangeFound, V
     let mut differing = Vec::new();
     let mut rows = scan(view, span).peekable();
     let mut after = span.after.clone();
-    // What follows the last part is empty at the peer.
+    // The peer has no keys after its last part.
     let ends = parts
         .iter()
         .map(|part| (Some(&part.through), part.keys, part.digest))

@@ -27,9 +27,9 @@ pub struct ToyEngine {
     random: u64,
     limits: PendingLimits,
     joins: BTreeMap<DatabaseId, SnapshotJoin>,
-    /// Nothing is ever said to be on disk.
+    /// Never reports blocks as durable.
     pub lazy: bool,
-    /// What is staged cannot be joined: the disk does not read.
+    /// Fails snapshot joins with a read error.
     pub joins_fail: bool,
     /// Nothing can be merged into this one: a row that is needed is damaged.
     pub damaged: Option<DatabaseId>,
@@ -55,7 +55,7 @@ impl ToyEngine {
         self
     }
 
-    /// Opens a database anew from what the store has.
+    /// Opens a database from its stored state.
     pub fn open(&mut self, id: DatabaseId) -> EngineEvent {
         self.store.create(id);
         let state = self.store.view(&id).unwrap().state().unwrap();
@@ -89,7 +89,7 @@ impl ToyEngine {
         Step::commit_all(vec![step], &mut self.store, Durability::Buffered).unwrap();
     }
 
-    /// A piece of the join of what is staged as a whole, as the engine does it; `None` when there is nothing to join.
+    /// Runs one step of joining a fully staged snapshot; `None` if there is none.
     pub fn join_piece(&mut self, id: DatabaseId) -> Option<Vec<EngineEvent>> {
         let staged = self
             .store

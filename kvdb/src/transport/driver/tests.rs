@@ -1,8 +1,8 @@
-mod deaf;
+mod gossip;
 
 use std::time::Duration;
 
-use kvdb_proto::replication::gossip;
+use kvdb_proto::replication::gossip::topic;
 use kvdb_proto::replication::limits::{
     MAX_CONNECTIONS_PER_PEER, MAX_FOUND_ADDRESSES, MAX_GOSSIP_DELIVERIES, MIN_PENALTY,
 };
@@ -95,7 +95,7 @@ fn dialling(options: NetworkOptions, to: &[&Node]) -> NetworkOptions {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn d13_two_nodes_over_sockets_are_equal_without_a_write_and_then_live() {
+async fn two_nodes_over_sockets_are_equal_without_a_write_and_then_live() {
     let db = database("d");
     let a = Node::start(1, options()).await;
     let b = Node::start(2, dialling(options(), &[&a])).await;
@@ -144,7 +144,7 @@ async fn three_in_a_line_over_quic_and_tcp_converge() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g02_r22_writes_without_any_peer_are_no_error_and_arrive_later() {
+async fn writes_without_any_peer_are_no_error_and_arrive_later() {
     let db = database("d");
     let a = Node::start(
         1,
@@ -168,7 +168,7 @@ async fn g02_r22_writes_without_any_peer_are_no_error_and_arrive_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn d01_a_restarted_peer_is_dialled_again_and_caught_up() {
+async fn a_restarted_peer_is_dialled_again_and_caught_up() {
     let db = database("d");
     // Nobody else is given its port while it is away.
     let alone = NetworkOptions {
@@ -205,7 +205,7 @@ async fn d01_a_restarted_peer_is_dialled_again_and_caught_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c04_nodes_that_dial_each_other_at_once_stay_connected() {
+async fn nodes_that_dial_each_other_at_once_stay_connected() {
     let db = database("d");
     for round in 0..200 {
         let a = Node::start(1, options()).await;
@@ -223,7 +223,7 @@ async fn c04_nodes_that_dial_each_other_at_once_stay_connected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c11_a_wrong_network_key_and_a_missing_name_say_which_setting() {
+async fn a_wrong_network_key_and_a_missing_name_say_which_setting() {
     let key = |digit: &str| Some(NetworkKey::from_hex(&digit.repeat(64)).unwrap());
     let a = Node::start(
         1,
@@ -286,7 +286,7 @@ async fn a_node_does_not_stay_dialling_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g08_more_databases_than_the_default_filter_takes_all_hear_gossip() {
+async fn more_databases_than_the_default_filter_takes_all_hear_gossip() {
     let interval = Duration::from_millis(300);
     let fast = || NetworkOptions {
         rebroadcast_interval: interval,
@@ -401,14 +401,14 @@ async fn forged_gossip_costs_its_sender_the_connection() {
     a.backend.open(db);
     let before = a.state(&db);
     let (_, mut network) = stranger(a.net.peer_id(), a.address()).await;
-    network.subscribe(&gossip::topic(&db)).unwrap();
+    network.subscribe(&topic(&db)).unwrap();
     let mut every = tokio::time::interval(Duration::from_millis(200));
     let cut = async {
         for n in 0_u64.. {
             tokio::select! {
                 event = network.next() => if let Event::Disconnected { .. } = event { return },
                 // Published again until the other has subscribed; a new message each time.
-                _ = every.tick() => drop(network.publish(&gossip::topic(&db), n.to_be_bytes().to_vec().into())),
+                _ = every.tick() => drop(network.publish(&topic(&db), n.to_be_bytes().to_vec().into())),
             }
         }
     };
@@ -420,7 +420,7 @@ async fn forged_gossip_costs_its_sender_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_more_changes_on_disks_than_are_kept_it_may_be_any_database() {
+async fn lagging_durability_subscriber_is_notified_of_missed_changes() {
     let (db, node) = (database("d"), Node::start(1, options()).await);
     let mut changes = node.net.durable_changes();
     let all_kept = DurableChange::Of([db].into_iter().collect());
@@ -492,7 +492,7 @@ fn a_peer_that_does_not_read_has_no_stream_for_a_while() {
 
 /// libp2p keeps the limit for all others, and counts no connections of a configured peer.
 #[test]
-fn a_connection_too_many_is_closed_whoever_the_peer_is() {
+fn per_peer_connection_limit_applies_to_every_peer() {
     let mut machine = machine(&keypair(1));
     let peer = keypair(2).public().to_peer_id();
     let address: Multiaddr = "/ip4/127.0.0.1/tcp/1".parse().unwrap();
@@ -522,7 +522,7 @@ fn a_connection_too_many_is_closed_whoever_the_peer_is() {
 }
 
 #[test]
-fn so_many_blocks_by_gossip_are_on_their_way_to_the_engine_and_sync_brings_the_others() {
+fn gossip_deliveries_are_bounded_and_sync_recovers_the_rest() {
     let (db, key, from) = (database("d"), keypair(1), keypair(3).public().to_peer_id());
     let mut machine = machine(&key);
     machine.handle(Input::News(ToyEngine::new(1).open(db)), Moment::ZERO);
@@ -530,10 +530,7 @@ fn so_many_blocks_by_gossip_are_on_their_way_to_the_engine_and_sync_brings_the_o
     author.open(db);
     let data = Message::Block(author.put(db, "/k", b"v").0.bytes().clone()).encode();
     let passes_on = |machine: &mut NetMachine<()>| {
-        let outputs = machine.handle(
-            Input::Gossip(from, gossip::topic(&db), data.clone()),
-            Moment::ZERO,
-        );
+        let outputs = machine.handle(Input::Gossip(from, topic(&db), data.clone()), Moment::ZERO);
         let delivered = outputs
             .iter()
             .any(|output| matches!(output, Output::DeliverGossip { .. }));

@@ -9,20 +9,20 @@ use libp2p_identity::PeerId;
 use crate::replication::Moment;
 use crate::replication::limits::{DEAF_AFTER_INTERVALS, REBROADCAST_INTERVAL};
 
-/// Longest patience, in doublings: a peer that stays silent after new connections is asked less and less.
+/// Caps the growth of the timeout for a peer that stays silent across reconnects.
 const MAX_TIMEOUT_FACTOR: u32 = 64;
 
-/// The co-subscribers among the connected peers.
+/// Deadlines for the connected peers that share a topic with this node.
 #[derive(Debug)]
 pub(super) struct Liveness {
-    /// The time between announcements of whoever has not said otherwise.
+    /// The announcement interval assumed until a peer states its own.
     interval: Duration,
     connected: BTreeSet<PeerId>,
-    /// Until when each must be heard of in each of its databases that is open here, and the time between its announcements.
+    /// Deadline and announcement interval per peer and open database.
     until: BTreeMap<PeerId, BTreeMap<DatabaseId, (Moment, Duration)>>,
     by_time: BTreeSet<(Moment, PeerId, DatabaseId)>,
-    /// How often a peer was found silent. A word from it changes nothing: it may only have a longer interval than this
-    /// node, and must not lose its connection in each of them.
+    /// Timeouts per peer. Messages do not reset the count, or a peer with a longer interval would
+    /// be disconnected in every interval.
     silent: BTreeMap<PeerId, u32>,
 }
 
@@ -46,7 +46,7 @@ impl Liveness {
         for (database, (at, _)) in self.until.remove(peer).unwrap_or_default() {
             self.by_time.remove(&(at, *peer, database));
         }
-        // Whoever stays away is forgotten; the count bounds itself by the connected peers and those just lost.
+        // Bound the map to connected and recently disconnected peers.
         if self.silent.len() > self.connected.len() + 64 {
             self.silent.retain(|peer, _| self.connected.contains(peer));
         }
@@ -60,7 +60,7 @@ impl Liveness {
         self.set(peer, database, self.interval, now);
     }
 
-    /// The database is not open here any more: what is said of it does not come here.
+    /// Stops tracking a database that was closed locally.
     pub(super) fn closed(&mut self, database: &DatabaseId) {
         let peers: Vec<PeerId> = self.subscribers(*database).collect();
         for peer in peers {
@@ -89,7 +89,7 @@ impl Liveness {
         }
     }
 
-    /// As [`Self::heard`]; what was heard is its own announcement, which says how long the next one may take.
+    /// Like [`Self::heard`], and adopts the interval that the peer announced.
     pub(super) fn announced(
         &mut self,
         peer: PeerId,
@@ -122,21 +122,21 @@ impl Liveness {
         self.by_time.first().map(|(at, _, _)| *at)
     }
 
-    /// Peers that have been silent too long, each with one of its databases; not the same again soon.
-    pub(super) fn deaf(&mut self, now: Moment) -> Vec<(PeerId, DatabaseId)> {
-        let mut deaf = BTreeMap::new();
+    /// Returns the timed-out peers, each with one affected database, and extends their deadlines.
+    pub(super) fn timed_out(&mut self, now: Moment) -> Vec<(PeerId, DatabaseId)> {
+        let mut timed_out = BTreeMap::new();
         while let Some((_, peer, database)) = self
             .by_time
             .first()
             .copied()
             .filter(|(at, _, _)| *at <= now)
         {
-            if deaf.insert(peer, database).is_none() {
+            if timed_out.insert(peer, database).is_none() {
                 *self.silent.entry(peer).or_default() += 1;
             }
             self.heard(peer, database, now);
         }
-        deaf.into_iter().collect()
+        timed_out.into_iter().collect()
     }
 
     fn set(&mut self, peer: PeerId, database: DatabaseId, interval: Duration, now: Moment) {

@@ -49,7 +49,7 @@ pub enum Input<'a> {
         database: DatabaseId,
         /// The changes.
         progress: &'a Progress,
-        /// Every peer that has it open gets its blocks by its feed, so that publishing them would only send them twice.
+        /// Every subscriber has a live feed, so publishing would duplicate the blocks.
         fed: bool,
     },
     /// A message of this database's topic.
@@ -80,7 +80,7 @@ pub enum Input<'a> {
     Subscribed(PeerId, DatabaseId),
     /// A peer unsubscribed from a topic.
     Unsubscribed(PeerId, DatabaseId),
-    /// A wake-up time has come.
+    /// A timer is due.
     Tick,
 }
 
@@ -106,7 +106,7 @@ pub enum Output {
     Publish(DatabaseId, Bytes),
     /// The verdict on the message handed in.
     Verdict(Verdict),
-    /// Give a block to the engine and answer with `Delivered`.
+    /// Give a block to the engine and respond with `Delivered`.
     Deliver {
         /// The database.
         database: DatabaseId,
@@ -140,11 +140,11 @@ pub struct GossipOptions {
 #[derive(Debug)]
 struct Topic {
     rate: Rate,
-    /// When it was last changed, or a peer came that may not know it.
-    stirred_at: Moment,
+    /// When the database last changed or gained a subscriber.
+    active_at: Moment,
     announce_at: Moment,
     announced_at: Option<Moment>,
-    /// For each publisher its boots and the last counter of each, newest boot last.
+    /// Each publisher's boot ids with their last counters, newest last.
     publishers: BTreeMap<[u8; 32], Vec<(u64, u64)>>,
 }
 
@@ -156,7 +156,7 @@ pub struct GossipMachine {
     /// When each database is announced.
     due: BTreeSet<(Moment, DatabaseId)>,
     liveness: Liveness,
-    /// Announcements so far, of all databases: one that is closed and opened again must not repeat numbers.
+    /// Shared by all databases, so that a reopened database repeats no number.
     counter: u64,
     budget: Budget,
     random: Box<dyn FnMut() -> u64 + Send>,
@@ -250,7 +250,7 @@ impl GossipMachine {
             Input::Disconnected(peer) => self.liveness.disconnected(&peer),
             Input::Subscribed(peer, database) => {
                 self.liveness.subscribed(peer, database, now);
-                self.stir(database, now);
+                self.mark_active(database, now);
             }
             Input::Unsubscribed(peer, database) => self.liveness.unsubscribed(&peer, &database),
             Input::Tick => self.tick(locals, now),
@@ -279,7 +279,7 @@ impl GossipMachine {
         let (rate, publishers) = (Rate::new(now), BTreeMap::new());
         let topic = Topic {
             rate,
-            stirred_at: now,
+            active_at: now,
             announce_at,
             announced_at: None,
             publishers,
@@ -301,27 +301,26 @@ impl GossipMachine {
         }
     }
 
-    /// The interval, 30 % more or less, so that the nodes of a database do not speak at once.
+    /// Adds ±30% jitter, so that nodes do not announce simultaneously.
     fn jittered(&mut self, interval: Duration) -> Duration {
         let thousandth = u32::try_from((self.random)() % 601).unwrap_or(300);
         interval * (700 + thousandth) / 1_000
     }
 
-    /// The time between announcements now: as long as nothing has changed, so that a database that nobody uses costs next to
-    /// nothing.
-    fn interval(&self, stirred_at: Moment, now: Moment) -> Duration {
+    /// The announcement interval, which grows with idle time so that unused databases cost little.
+    fn interval(&self, active_at: Moment, now: Moment) -> Duration {
         let longest = (self.options.interval * MAX_ANNOUNCE_INTERVALS).min(MAX_SYNC_GAP);
-        now.saturating_sub(stirred_at)
+        now.saturating_sub(active_at)
             .min(longest)
             .max(self.options.interval)
     }
 
-    /// There is something to hear of, or somebody to hear it: announcements come by the shortest interval again.
-    fn stir(&mut self, database: DatabaseId, now: Moment) {
+    /// Returns to the shortest announcement interval after a change or a new subscriber.
+    fn mark_active(&mut self, database: DatabaseId, now: Moment) {
         let Some(topic) = self.topics.get_mut(&database) else {
             return;
         };
-        topic.stirred_at = now;
+        topic.active_at = now;
         if topic.announce_at > now + self.options.interval * 13 / 10 {
             let at = now + self.jittered(self.options.interval);
             self.announce_at(database, at);
@@ -344,8 +343,8 @@ impl GossipMachine {
                 unsent = true;
             }
         }
-        // What came from others is not published again, but a peer beyond the feeds must hear of it from somebody: the
-        // hub of a star has more peers than feeds, and its spokes publish to nobody else.
+        // Received blocks are not republished, but must be announced to peers without a live feed:
+        // in a star, only the hub reaches the spokes.
         let gap = if unsent {
             MIN_ANNOUNCE_GAP
         } else {
@@ -359,14 +358,14 @@ impl GossipMachine {
             let at = topic.announce_at.min(allowed);
             self.announce_at(database, at);
         }
-        self.stir(database, now);
+        self.mark_active(database, now);
     }
 
     fn tick(&mut self, locals: &Locals, now: Moment) {
         while let Some((_, database)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
             self.announce(database, locals, now);
         }
-        for (peer, database) in self.liveness.deaf(now) {
+        for (peer, database) in self.liveness.timed_out(now) {
             if self.topics.contains_key(&database) {
                 self.out.push(Output::StartSync(database, peer, None));
                 self.out.push(Output::Reconnect(peer));
@@ -378,7 +377,7 @@ impl GossipMachine {
         let Some(topic) = self.topics.get(&database) else {
             return;
         };
-        let interval = self.interval(topic.stirred_at, now);
+        let interval = self.interval(topic.active_at, now);
         let next = now + self.jittered(interval);
         self.announce_at(database, next);
         let Some(topic) = self.topics.get_mut(&database) else {
@@ -422,15 +421,15 @@ impl GossipMachine {
         } else {
             1
         };
-        // Who says too much pays for that alone: what strangers say must not keep this node from hearing the others.
-        let ahead = self.budget.charge_alone(from, cost, now);
-        let looked_at = ahead <= MAX_GOSSIP_AHEAD && self.budget.allows_all(cost, now);
+        // Charge only the sender, so that a flooding peer cannot starve the others.
+        let ahead = self.budget.charge_peer(from, cost, now);
+        let looked_at = ahead <= MAX_GOSSIP_AHEAD && self.budget.allows_global(cost, now);
         if !ahead.is_zero() {
             self.out
                 .push(Output::Pause(from, ahead.min(MAX_GOSSIP_PAUSE)));
         }
         if !looked_at || !ahead.is_zero() {
-            // Sync compares everything, however much was said, here or into a queue that is full.
+            // Sync recovers any messages dropped here or by a full queue.
             self.out.push(Output::StartSync(database, from, None));
         }
         if !looked_at {
@@ -441,7 +440,7 @@ impl GossipMachine {
             Ok(Message::Announce(announce)) => {
                 self.judge_announce(database, from, &announce, locals, now)
             }
-            // A later release may say more; that is not this peer's fault.
+            // Newer releases may add message kinds.
             Err(WireError::UnknownKind { .. }) => Verdict::Ignore,
             Err(_) => Verdict::Reject,
         }
@@ -454,7 +453,7 @@ impl GossipMachine {
         bytes: Bytes,
         locals: &Locals,
     ) -> Verdict {
-        // What is merged already is known by its name, without the cost of a signature.
+        // Recognize merged blocks by their dot, without verifying the signature.
         let covered = |dot: &Dot| locals.get(&database).is_some_and(|local| local.covers(dot));
         match Block::from_store(bytes.clone()) {
             Ok(block) if block.database() == database && covered(&block.dot()) => {
@@ -524,7 +523,7 @@ impl GossipMachine {
         Verdict::Accept
     }
 
-    /// With whom it is from, if connected; else with who passed it on.
+    /// Syncs with the author if it is connected, otherwise with the forwarding peer.
     fn start_sync(
         &mut self,
         database: DatabaseId,
@@ -533,7 +532,7 @@ impl GossipMachine {
         announced: Option<[u8; 32]>,
     ) {
         let with_origin = self.liveness.is_connected(&origin);
-        // What one peer passes on of another need not be what it has itself.
+        // A forwarded announcement does not describe the forwarding peer.
         let announced = announced.filter(|_| with_origin);
         self.out.push(Output::StartSync(
             database,
@@ -553,7 +552,8 @@ impl Topic {
         boots.any(|(boot, counter)| *boot == announce.boot && *counter >= announce.counter)
     }
 
-    /// Notes the counter. When there are too many publishers one is forgotten: a replay of its words costs one comparison.
+    /// Records the counter, evicting a publisher at the limit. Replaying an evicted publisher costs
+    /// one anti-entropy round.
     fn remember(&mut self, announce: &Announce) {
         if self.publishers.len() >= MAX_PUBLISHERS_PER_DATABASE
             && !self.publishers.contains_key(&announce.publisher)

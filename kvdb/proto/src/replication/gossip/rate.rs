@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::replication::Moment;
 use crate::replication::limits::{GOSSIP_BLOCKS_PER_SECOND, GOSSIP_BYTES_PER_SECOND};
 
-/// Counts blocks and bytes of the second that runs.
+/// Blocks and bytes published in the current second.
 #[derive(Debug)]
 pub(super) struct Rate {
     since: Moment,
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_has_room_for_so_many_blocks_and_bytes() {
+    fn blocks_and_bytes_are_limited_per_second() {
         let mut rate = Rate::new(Duration::ZERO);
         let small = (0..100)
             .filter(|_| rate.allows(10, Duration::from_millis(5)))

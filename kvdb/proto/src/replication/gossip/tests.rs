@@ -114,7 +114,7 @@ fn published(outputs: &[Output]) -> Vec<Bytes> {
 }
 
 #[test]
-fn a_block_is_published_judged_and_delivered_once() {
+fn block_is_published_validated_and_delivered_once() {
     let db = database("d");
     let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
     let (block, outputs) = a.put(db, 10, false, secs(1));
@@ -170,7 +170,7 @@ fn a_block_that_waits_for_others_starts_a_sync_with_its_author_if_connected() {
 }
 
 #[test]
-fn r29_malformed_forged_and_foreign_messages_are_rejected() {
+fn malformed_forged_and_foreign_messages_are_rejected() {
     let (db, other) = (database("d"), database("other"));
     let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
     let (block, _) = a.put(db, 10, false, secs(0));
@@ -228,7 +228,7 @@ fn r29_malformed_forged_and_foreign_messages_are_rejected() {
 }
 
 #[test]
-fn g03_more_and_larger_blocks_than_gossip_takes_are_announced_within_the_gap() {
+fn more_and_larger_blocks_than_gossip_takes_are_announced_within_the_gap() {
     let db = database("d");
     let mut a = Node::new(1, db);
     assert!(published(&a.put(db, MAX_GOSSIP_BLOCK_BYTES, false, secs(1)).1).is_empty());
@@ -248,7 +248,7 @@ fn g03_more_and_larger_blocks_than_gossip_takes_are_announced_within_the_gap() {
 }
 
 #[test]
-fn what_the_feeds_carry_is_not_published() {
+fn blocks_on_live_feeds_are_not_published() {
     let db = database("d");
     let mut a = Node::new(1, db);
     assert!(a.put(db, 10, true, secs(1)).1.is_empty());
@@ -281,7 +281,7 @@ fn announcements_repeat_by_the_interval_while_something_changes_and_each_is_new(
 }
 
 #[test]
-fn what_nobody_uses_is_announced_less_and_less_until_something_changes_or_somebody_comes() {
+fn idle_announcements_back_off_until_a_change_or_new_subscriber() {
     let db = database("d");
     let mut a = Node::new(1, db);
     assert_eq!(
@@ -295,7 +295,7 @@ fn what_nobody_uses_is_announced_less_and_less_until_something_changes_or_somebo
 }
 
 #[test]
-fn who_announces_seldom_is_not_taken_for_deaf_and_who_ceases_to_is() {
+fn liveness_timeout_follows_the_announced_interval() {
     let db = database("d");
     let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
     a.handle(Input::Connected(peer(2)), secs(0));
@@ -317,7 +317,7 @@ fn who_announces_seldom_is_not_taken_for_deaf_and_who_ceases_to_is() {
 }
 
 #[test]
-fn r20_the_first_announcement_that_comes_through_starts_a_sync() {
+fn the_first_announcement_that_comes_through_starts_a_sync() {
     let db = database("d");
     let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
     b.handle(Input::Connected(peer(1)), secs(0));
@@ -347,7 +347,7 @@ fn r20_the_first_announcement_that_comes_through_starts_a_sync() {
 }
 
 #[test]
-fn g05_announcements_of_an_earlier_boot_are_stale_too() {
+fn announcements_of_an_earlier_boot_are_stale_too() {
     let db = database("d");
     let (mut first, mut again, mut b) = (Node::new(1, db), Node::new(1, db), Node::new(2, db));
     again.machine.options.boot = 77;
@@ -366,7 +366,7 @@ fn g05_announcements_of_an_earlier_boot_are_stale_too() {
 }
 
 #[test]
-fn what_is_said_of_a_database_that_was_closed_and_opened_again_is_new() {
+fn announcements_after_reopening_are_not_stale() {
     let db = database("d");
     let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));
     for n in [1, 2] {
@@ -396,10 +396,10 @@ fn equal_vectors_with_another_digest_are_a_disagreement() {
 }
 
 #[test]
-fn a_silent_co_subscriber_is_synced_with_and_connected_anew_less_and_less() {
+fn silent_subscriber_is_synced_and_reconnected_with_backoff() {
     let db = database("d");
     let mut a = Node::new(1, db);
-    let patience = INTERVAL * DEAF_AFTER_INTERVALS;
+    let time_limit = INTERVAL * DEAF_AFTER_INTERVALS;
     a.handle(Input::Connected(peer(2)), secs(0));
     a.handle(Input::Subscribed(peer(2), db), secs(0));
     let deaf = [
@@ -413,7 +413,7 @@ fn a_silent_co_subscriber_is_synced_with_and_connected_anew_less_and_less() {
             found.push(now);
         }
     }
-    let step = patience.as_secs();
+    let step = time_limit.as_secs();
     assert_eq!(found, [step, 3 * step, 7 * step, 15 * step]);
     // A word from it, and the patience begins again; it is not the first one, since the peer may just speak seldom.
     a.handle(
@@ -438,7 +438,7 @@ fn a_silent_co_subscriber_is_synced_with_and_connected_anew_less_and_less() {
 }
 
 #[test]
-fn gossip_is_read_no_faster_than_its_sender_gains_credit_and_sync_brings_what_came_far_ahead() {
+fn gossip_is_rate_limited_and_sync_recovers_the_excess() {
     let db = database("d");
     let mut node = Node::new(1, db);
     let block = Node::new(2, db).put(db, 100, false, secs(1)).0;
@@ -510,11 +510,11 @@ fn gossip_is_read_no_faster_than_its_sender_gains_credit_and_sync_brings_what_ca
 
 #[test]
 fn publishers_are_remembered_up_to_a_limit() {
-    let (rate, stirred_at, announce_at, publishers) =
+    let (rate, active_at, announce_at, publishers) =
         (Rate::new(secs(0)), secs(0), secs(0), BTreeMap::new());
     let mut topic = Topic {
         rate,
-        stirred_at,
+        active_at,
         announce_at,
         announced_at: None,
         publishers,

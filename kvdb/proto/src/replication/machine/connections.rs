@@ -4,7 +4,7 @@ use super::*;
 use crate::replication::limits::MAX_CONNECTIONS_PER_PEER;
 use crate::replication::status::DatabaseStatus;
 
-/// A connection that ends sooner was not wanted.
+/// A connection that closes sooner was probably rejected.
 const SHORT_CONNECTION: Moment = Moment::from_millis(500);
 
 impl<R> NetMachine<R> {
@@ -46,7 +46,7 @@ impl<R> NetMachine<R> {
         let jitter = (self.random)();
         self.book.disconnected(peer, left, now, jitter);
         if left > 0 {
-            // The stream may have been on the connection that is gone; its tasks say so themselves.
+            // If the stream used the closed connection, its tasks report that.
             return;
         }
         if known.is_some_and(|(since, outgoing)| outgoing && now < since + SHORT_CONNECTION) {
@@ -57,7 +57,7 @@ impl<R> NetMachine<R> {
         self.gossip(gossip::Input::Disconnected(peer), None);
         self.end_link(peer);
         if let Some(addresses) = self.redial.remove(&peer) {
-            // Without an address the other side dials, or nobody.
+            // Without an address, reconnecting is left to the peer.
             self.out.push(Output::Redial(peer, addresses));
         }
     }
@@ -76,7 +76,7 @@ impl<R> NetMachine<R> {
     }
 
     pub(super) fn dial_due(&mut self) {
-        // Backwards: a target that is given up leaves the list.
+        // Iterate in reverse, because a failed target may be removed.
         for (target, peer, address) in self.book.due(self.now).into_iter().rev() {
             self.out.push(Output::Dial {
                 target,
@@ -118,7 +118,7 @@ impl<R> NetMachine<R> {
         }
     }
 
-    /// A stream stands: it replaces the one before, which may be dead without our knowing.
+    /// Adopts a new stream in place of the previous one, which may have died unnoticed.
     pub(super) fn start_link(&mut self, peer: PeerId) {
         let now = self.now;
         if !self.book.is_connected(&peer) || self.book.is_refused(&peer, now) {

@@ -5,9 +5,9 @@ use crate::replication::limits::{LAST_WORDS, MAX_GOSSIP_DELIVERIES, MAX_REMEMBER
 use crate::replication::sync::{DisconnectReason, Report};
 
 impl<R> NetMachine<R> {
-    pub(super) fn news(&mut self, news: EngineEvent) {
-        let (database, input) = match &news {
-            EngineEvent::Snapshot(..) => return self.sync(sync::Input::News(news)),
+    pub(super) fn engine_event(&mut self, engine_event: EngineEvent) {
+        let (database, input) = match &engine_event {
+            EngineEvent::Snapshot(..) => return self.sync(sync::Input::News(engine_event)),
             EngineEvent::Opened(database, _) => {
                 self.topics.insert(gossip::topic(database), *database);
                 (*database, gossip::Input::Opened(*database))
@@ -17,7 +17,7 @@ impl<R> NetMachine<R> {
                 (*database, gossip::Input::Closed(*database))
             }
             EngineEvent::Advanced(database, progress) => {
-                // Whoever is fed gets the block with less delay and without the cost of a second signature.
+                // A live feed is faster and saves a second signature check.
                 let fed = self
                     .gossip
                     .subscribers(database)
@@ -33,8 +33,8 @@ impl<R> NetMachine<R> {
             }
         };
         let outputs = self.gossip.handle(input, self.sync.locals(), self.now);
-        let opened = matches!(news, EngineEvent::Opened(..));
-        self.sync(sync::Input::News(news));
+        let opened = matches!(engine_event, EngineEvent::Opened(..));
+        self.sync(sync::Input::News(engine_event));
         self.gossip_outputs(outputs, None);
         if opened {
             let topic = gossip::topic(&database);
@@ -49,7 +49,28 @@ impl<R> NetMachine<R> {
         }
     }
 
-    /// Hands an input to the sync machine and does what comes out.
+    pub(super) fn gossip_delivered(
+        &mut self,
+        database: DatabaseId,
+        from: PeerId,
+        author: PeerId,
+        delivery: Option<&Delivery>,
+    ) {
+        self.gossip_deliveries = self.gossip_deliveries.saturating_sub(1);
+        self.count_dropped(delivery);
+        let merged = delivery.is_some_and(|delivery| delivery.held == 0 && delivery.dropped == 0);
+        self.gossip(
+            gossip::Input::Delivered {
+                database,
+                from,
+                author,
+                merged,
+            },
+            None,
+        );
+    }
+
+    /// Runs the sync machine and translates its outputs.
     pub(super) fn sync(&mut self, input: sync::Input) {
         for output in self.sync.handle(input, self.now) {
             self.sync_output(output);
@@ -132,11 +153,12 @@ impl<R> NetMachine<R> {
         };
         tracing::warn!(%peer, %reason, "temporarily suspending sync with peer");
         self.count(what);
-        self.book.punish(peer, misbehaved, self.now);
-        // What was sent before, the reason among it, is still written.
+        self.book.penalize(peer, misbehaved, self.now);
+        // Queued frames, including the error frame, are still flushed.
         self.end_link(peer);
         if misbehaved {
-            self.last_words.insert((self.now + LAST_WORDS, peer));
+            self.pending_disconnects
+                .insert((self.now + LAST_WORDS, peer));
         }
     }
 
@@ -144,7 +166,7 @@ impl<R> NetMachine<R> {
         match report {
             Report::Synced(peer, database) => {
                 self.count("sync_synced");
-                // Mended, but for two blocks of one name.
+                // Equality clears a divergence, unless two blocks share a dot.
                 if self.disagreements.get(&(peer, database)) == Some(&false) {
                     self.disagreements.remove(&(peer, database));
                 }
@@ -181,7 +203,7 @@ impl<R> NetMachine<R> {
 
     fn disagreement(&mut self, peer: PeerId, database: DatabaseId, dots: Vec<Dot>) {
         self.count("disagreements");
-        // Each pair once is enough: the status shows it from then on.
+        // Report each pair once; the status keeps showing it.
         let known = self.disagreements.get(&(peer, database)).copied();
         let two_blocks = known == Some(true) || !dots.is_empty();
         if known.is_some() || self.disagreements.len() < MAX_REMEMBERED_PEERS {
@@ -193,7 +215,8 @@ impl<R> NetMachine<R> {
         }
     }
 
-    /// Hands an input to the gossip machine and does what comes out; for a message, who passed it on.
+    /// Runs the gossip machine and translates its outputs. A message comes with its forwarding
+    /// peer.
     pub(super) fn gossip(&mut self, input: gossip::Input<'_>, message: Option<PeerId>) {
         let outputs = self.gossip.handle(input, self.sync.locals(), self.now);
         self.gossip_outputs(outputs, message);
@@ -225,9 +248,9 @@ impl<R> NetMachine<R> {
                 });
                 self.out.push(Output::Verdict(verdict));
                 if verdict == Verdict::Reject {
-                    // Whoever passes a message on has looked at it first: what is wrong with it is the sender's own fault.
+                    // Peers validate before forwarding, so the forwarder is at fault.
                     tracing::warn!(peer = %from, "temporarily banning peer for malformed or forged gossip");
-                    self.book.punish(from, true, self.now);
+                    self.book.penalize(from, true, self.now);
                     self.out.push(Output::Disconnect(from));
                 }
             }
@@ -257,7 +280,7 @@ impl<R> NetMachine<R> {
             }
             gossip::Output::Disagreement(database, peer) => {
                 self.disagreement(peer, database, Vec::new());
-                // Comparing says at which keys.
+                // An anti-entropy round locates the differing keys.
                 self.sync(sync::Input::StartSync(database, peer, None));
             }
         }

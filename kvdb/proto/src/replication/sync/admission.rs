@@ -14,19 +14,19 @@ use crate::replication::limits::{
     UNREADY_BYTES_PER_PEER_PER_SECOND, UNREADY_BYTES_PER_SECOND,
 };
 
-/// Who has brought how much.
+/// Rate limits for new writers and for blocks with missing dependencies.
 #[derive(Debug)]
 pub(super) struct Admission {
     writers: Budget,
     unready: Budget,
-    /// Peers that this node was told to connect to.
+    /// Configured peers, which are exempt.
     trusted: BTreeSet<PeerId>,
-    /// Writers whose first block was let in and is not merged yet, as far as is known here, in the order in which they came.
-    let_in: BTreeMap<(DatabaseId, ReplicaId), u64>,
+    /// Admitted writers whose first block is not yet merged, with their arrival numbers.
+    admitted: BTreeMap<(DatabaseId, ReplicaId), u64>,
     order: BTreeMap<u64, (DatabaseId, ReplicaId)>,
     next: u64,
-    /// Acknowledgements that are late on purpose.
-    late: BTreeSet<(Moment, SessionId)>,
+    /// When to release withheld credit.
+    withheld: BTreeSet<(Moment, SessionId)>,
 }
 
 impl Default for Admission {
@@ -42,17 +42,17 @@ impl Default for Admission {
                 rate(UNREADY_BYTES, UNREADY_BYTES_PER_SECOND),
             ),
             trusted: BTreeSet::new(),
-            let_in: BTreeMap::new(),
+            admitted: BTreeMap::new(),
             order: BTreeMap::new(),
             next: 0,
-            late: BTreeSet::new(),
+            withheld: BTreeSet::new(),
         }
     }
 }
 
 impl Admission {
-    /// Whether a block of this name may go to the engine now: its writer is known, or is a new one that this peer may bring.
-    /// The second block of an unknown writer may not: it would only wait for the first.
+    /// Admits a block if its writer is known, or is new and within the peer's budget. An unknown
+    /// writer's later blocks are refused, since they would only wait for the first.
     pub(super) fn lets_in(
         &mut self,
         locals: &Locals,
@@ -66,36 +66,36 @@ impl Admission {
         };
         let writer = (database, dot.replica);
         if local.vv().get(&dot.replica) > 0 {
-            if let Some(number) = self.let_in.remove(&writer) {
+            if let Some(number) = self.admitted.remove(&writer) {
                 self.order.remove(&number);
             }
             return true;
         }
-        if self.let_in.contains_key(&writer) {
+        if self.admitted.contains_key(&writer) {
             return true;
         }
         if dot.seq > 1 || !(self.trusted.contains(&from) || self.writers.allows(from, 1, now)) {
             return false;
         }
         self.next += 1;
-        self.let_in.insert(writer, self.next);
+        self.admitted.insert(writer, self.next);
         self.order.insert(self.next, writer);
         if self.order.len() > MAX_WRITERS_LET_IN
             && let Some((_, oldest)) = self.order.pop_first()
         {
-            self.let_in.remove(&oldest);
+            self.admitted.remove(&oldest);
         }
         true
     }
 
-    pub(super) fn ended(&mut self, id: SessionId, late: Option<Moment>) {
-        if let Some(at) = late {
-            self.late.remove(&(at, id));
+    pub(super) fn ended(&mut self, id: SessionId, withheld: Option<Moment>) {
+        if let Some(at) = withheld {
+            self.withheld.remove(&(at, id));
         }
     }
 
     pub(super) fn wake(&self) -> Option<Moment> {
-        self.late.first().map(|(at, _)| *at)
+        self.withheld.first().map(|(at, _)| *at)
     }
 }
 
@@ -111,7 +111,7 @@ impl SyncMachine {
             .lets_in(&self.locals, from, database, dot, now)
     }
 
-    /// Counts bytes that could not be merged; if there were too many of late, the credit for them comes back late.
+    /// Charges for unmergeable bytes, and withholds credit if the peer is over budget.
     pub(super) fn count_unready(&mut self, id: SessionId, bytes: u64) {
         let Some(session) = self.sessions.get(&id) else {
             return;
@@ -125,7 +125,7 @@ impl SyncMachine {
         }
     }
 
-    /// Gives no credit back for so long, unless that is so already.
+    /// Withholds credit for `wait`, unless it is already withheld.
     pub(super) fn delay_credit(&mut self, id: SessionId, wait: Moment) {
         let Some(session) = self
             .sessions
@@ -135,19 +135,19 @@ impl SyncMachine {
             return;
         };
         session.receiver.withheld_until = Some(self.now + wait);
-        self.admission.late.insert((self.now + wait, id));
+        self.admission.withheld.insert((self.now + wait, id));
     }
 
-    /// Gives back credit that is late enough.
-    pub(super) fn late_tick(&mut self) {
+    /// Releases withheld credit that is due.
+    pub(super) fn release_credit_tick(&mut self) {
         while let Some((at, id)) = self
             .admission
-            .late
+            .withheld
             .first()
             .copied()
             .filter(|(at, _)| *at <= self.now)
         {
-            self.admission.late.remove(&(at, id));
+            self.admission.withheld.remove(&(at, id));
             if let Some(session) = self.sessions.get_mut(&id) {
                 session.receiver.withheld_until = None;
                 self.give_credit(id);

@@ -13,9 +13,8 @@ use crate::replication::limits::{
 use crate::replication::wire::{HaveEntry, HaveKind, Summary};
 
 impl SyncMachine {
-    /// Sends our replica in short and asks for the peer's; after its answer, if it still owes one. Questions that pile up on a
-    /// link which stands still would all come at once.
-    pub(super) fn ask(&mut self, id: SessionId) {
+    /// Sends a summary request, or schedules one to follow the outstanding request.
+    pub(super) fn start_round(&mut self, id: SessionId) {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
@@ -43,15 +42,15 @@ impl SyncMachine {
         self.set_timer(id, self.now + MAX_SYNC_GAP);
     }
 
-    /// Asks as soon as the back-off allows, but not before `at`.
-    fn ask_later(&mut self, id: SessionId, at: Moment) {
+    /// Schedules a request for `at`, or later if the backoff requires it.
+    fn schedule_round(&mut self, id: SessionId, at: Moment) {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
         let allowed = session
             .round
             .requested_at
-            .map_or(at, |asked| at.max(asked + session.round.backoff.delay()));
+            .map_or(at, |last| at.max(last + session.round.backoff.delay()));
         if session.round.due.is_some_and(|due| due <= allowed) {
             return;
         }
@@ -71,7 +70,7 @@ impl SyncMachine {
         let repeat = kind == HaveKind::Answer && session.round.request == Request::Outdated;
         match kind {
             HaveKind::Question => {
-                if !self.count_question(id) {
+                if !self.count_request(id) {
                     return;
                 }
                 if let Some(session) = self.sessions.get_mut(&id) {
@@ -94,12 +93,12 @@ impl SyncMachine {
         }
         self.compared(id, &ours, theirs);
         if repeat {
-            self.ask_later(id, self.now);
+            self.schedule_round(id, self.now);
         }
     }
 
-    /// The peer wants something that may cost much: not too often.
-    pub(super) fn count_question(&mut self, id: SessionId) -> bool {
+    /// Counts an expensive request. Above the rate limit, disconnects the peer and returns `false`.
+    pub(super) fn count_request(&mut self, id: SessionId) -> bool {
         let Some((peer, database)) = self
             .sessions
             .get(&id)
@@ -110,9 +109,9 @@ impl SyncMachine {
         let Some(state) = self.peers.get_mut(&peer) else {
             return false;
         };
-        let asked = state.asked(database, self.now);
-        asked.questions += 1;
-        let few = asked.questions <= MAX_QUESTIONS_PER_SECOND;
+        let request_counts = state.request_counts(database, self.now);
+        request_counts.requests += 1;
+        let few = request_counts.requests <= MAX_QUESTIONS_PER_SECOND;
         if !few {
             self.misbehaved(peer, Misbehaviour::Questions);
         }
@@ -137,7 +136,7 @@ impl SyncMachine {
             session.round.equal = false;
             let gap = session.round.backoff.delay();
             self.send_list(id);
-            self.ask_later(id, self.now + gap);
+            self.schedule_round(id, self.now + gap);
             return;
         }
         let before = std::mem::replace(&mut session.round.equal, true);
@@ -147,8 +146,8 @@ impl SyncMachine {
         session.sender.restart(local.vv().clone(), local, self.now);
         session.below_floor = false;
         if session.durable.truncated {
-            // All its writers are known now: it says at the beginning what it has on disk of each.
-            self.begin_anew(peer, database);
+            // All writers are now known, so a new session recovers the truncated entries.
+            self.restart_session(peer, database);
             return;
         }
         self.set_timer(id, self.now + MAX_SYNC_GAP);
@@ -163,7 +162,7 @@ impl SyncMachine {
         }
     }
 
-    /// Sends our version vector in parts, once per comparison.
+    /// Sends the local version vector in parts, once per round.
     fn send_list(&mut self, id: SessionId) {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
@@ -232,7 +231,7 @@ impl SyncMachine {
         if theirs.below_floor && !before.below_floor {
             self.report(Report::BelowFloor(peer, database));
         }
-        // The peer asked with a replica that equalled ours then and differs from it now: it needs our list as well.
+        // If the replicas diverged after the summaries matched, the peer still needs this list.
         self.send_list(id);
         self.make_ready(id);
         if self
@@ -244,7 +243,7 @@ impl SyncMachine {
         }
     }
 
-    /// The peer has taken everything that it lacked: compare again, so that equality is known and no hole stays.
+    /// Starts another round after a catch-up, to confirm that no gap remains.
     pub(super) fn round_done(&mut self, id: SessionId) {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
@@ -252,18 +251,18 @@ impl SyncMachine {
         if session.sender.catching_up && session.sender.is_drained() {
             session.sender.catching_up = false;
             session.round.due = None;
-            self.ask_later(id, self.now);
+            self.schedule_round(id, self.now);
             self.tick();
         }
     }
 
-    /// Blocks that came could not be merged: ask again once the stream is quiet.
-    pub(super) fn unsettled(&mut self, id: SessionId) {
+    /// Schedules a round because received blocks could not be merged.
+    pub(super) fn mark_unsynced(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.get_mut(&id) {
             if session.is_synced() {
                 session.lag = Lag::Unknown;
             }
-            self.ask_later(id, self.now + SYNC_QUIET);
+            self.schedule_round(id, self.now + SYNC_QUIET);
         }
     }
 
@@ -287,8 +286,8 @@ impl SyncMachine {
         } else if session.round.announced != announced {
             session.round.announced = None;
         }
-        // What was announced is usually on its way already.
-        self.ask_later(id, self.now + SYNC_QUIET);
+        // The announced blocks are usually in flight already.
+        self.schedule_round(id, self.now + SYNC_QUIET);
     }
 
     pub(super) fn tick(&mut self) {
@@ -321,15 +320,15 @@ impl SyncMachine {
                 .is_none_or(|at| at + SYNC_QUIET <= self.now)
                 && session.sender.is_drained();
             if quiet || due + MAX_SYNC_DELAY <= self.now {
-                self.ask(id);
+                self.start_round(id);
             } else {
                 self.set_timer(id, self.now + SYNC_QUIET);
             }
         }
     }
 
-    /// Our replica moved: what could not be settled may be now, so the back-off ends.
-    pub(super) fn news_for(&mut self, id: SessionId) {
+    /// Updates the lag and resets the backoff after the local replica advanced.
+    pub(super) fn update_lag(&mut self, id: SessionId) {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
@@ -346,11 +345,11 @@ impl SyncMachine {
         if session.round.backoff.delay() > MIN_SYNC_GAP {
             session.round.backoff.reset();
             session.round.due = None;
-            self.ask_later(id, self.now + MIN_SYNC_GAP);
+            self.schedule_round(id, self.now + MIN_SYNC_GAP);
         }
     }
 
-    /// History was dropped here: a peer that lacks some of it must know.
+    /// Starts a round if compaction removed blocks that the peer lacks.
     pub(super) fn floors_rose(&mut self, id: SessionId) {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
@@ -361,11 +360,11 @@ impl SyncMachine {
         if session.sender.check_floor(local) {
             let (peer, database) = (session.peer, session.database);
             self.report(Report::NeedsSnapshot(peer, database));
-            self.ask_later(id, self.now);
+            self.schedule_round(id, self.now);
         }
     }
 
-    /// Our replica moved while the peer's is known: does the peer lack something now?
+    /// Sends the peer any new blocks that it lacks.
     pub(super) fn feed_advanced(
         &mut self,
         id: SessionId,
@@ -375,7 +374,7 @@ impl SyncMachine {
         if entries.is_empty() {
             return;
         }
-        self.news_for(id);
+        self.update_lag(id);
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };

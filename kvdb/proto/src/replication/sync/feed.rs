@@ -5,7 +5,7 @@ use super::*;
 use crate::replication::limits::{MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, PEER_QUEUE_BYTES};
 
 impl SyncMachine {
-    /// The session may have something to do: let its peer's round robin look at it.
+    /// Adds the session to its peer's round robin.
     pub(super) fn make_ready(&mut self, id: SessionId) {
         let Some(session) = self.sessions.get(&id) else {
             return;
@@ -18,7 +18,7 @@ impl SyncMachine {
         self.round_done(id);
     }
 
-    /// Lets the peer's databases send in turn while there is room in its queue.
+    /// Serves the peer's sessions in turn until its write queue is full.
     fn pump(&mut self, to: PeerId) {
         while let Some(peer) = self.peers.get_mut(&to) {
             if peer.queued >= PEER_QUEUE_BYTES {
@@ -43,7 +43,7 @@ impl SyncMachine {
         }
     }
 
-    /// Sends one frame or starts one read; `false` when there is nothing to do before something else happens.
+    /// Sends one frame or starts one read. Returns whether a frame was sent.
     fn step(&mut self, id: SessionId) -> bool {
         let Some(session) = self.sessions.get_mut(&id) else {
             return false;
@@ -58,7 +58,7 @@ impl SyncMachine {
             self.send(peer, frame);
             return true;
         }
-        // A read for an earlier session of the same pair goes on: its end looks here again.
+        // Wait for any read of an earlier session; its completion resumes this one.
         if let Some(bytes) = session.sender.wanted_bytes()
             && !self.reads.values().any(|key| *key == (peer, database))
         {
@@ -146,7 +146,7 @@ impl SyncMachine {
                 wrong = Some(Misbehaviour::Credit);
             }
             bytes += len;
-            // A peer sends what it has merged, and so has everything of that writer before.
+            // A peer sends only merged blocks, so it also has this writer's earlier ones.
             let Dot { replica, seq } = block.dot();
             raise_bounded(&mut session.sender.assumed, replica, seq, local);
         }
@@ -180,29 +180,28 @@ impl SyncMachine {
             bytes
         };
         let Some(delivery) = delivery else {
-            // A damaged row or a full disk is no other database's affair. The peer brings the blocks again, but not as fast as
-            // they can be refused.
+            // Keep the stream for the other databases, and slow down the peer's retries.
             self.delay_credit(id, MAX_CREDIT_DELAY);
-            self.unsettled(id);
+            self.mark_unsynced(id);
             return;
         };
         let (peer, database) = (session.peer, session.database);
-        let put_off = std::mem::take(&mut session.receiver.deferred_blocks);
-        let unready = (put_off + delivery.held + delivery.dropped) as u64;
+        let deferred = std::mem::take(&mut session.receiver.deferred_blocks);
+        let unready = (deferred + delivery.held + delivery.dropped) as u64;
         let all = unready + (delivery.merged + delivery.duplicates) as u64;
         if unready > 0 {
             self.count_unready(id, bytes * unready / all);
         }
         self.give_credit(id);
-        if put_off > 0 {
-            self.report(Report::WritersPutOff(peer, database, put_off));
+        if deferred > 0 {
+            self.report(Report::WritersPutOff(peer, database, deferred));
         }
         if !delivery.disagreements.is_empty() {
             self.two_blocks(database, peer, &delivery.disagreements);
             self.report(Report::TwoBlocks(peer, database, delivery.disagreements));
         }
         if unready > 0 {
-            self.unsettled(id);
+            self.mark_unsynced(id);
         }
     }
 

@@ -8,12 +8,13 @@ use libp2p_identity::PeerId;
 use super::{Frame, Local, Moment, Output, SyncMachine};
 use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 
-/// The last word of peers whose sessions have ended, per database.
+/// The last durable version vectors of disconnected peers, per database.
 #[derive(Debug, Default)]
-pub(super) struct Gone(BTreeMap<DatabaseId, BTreeMap<PeerId, (Moment, VersionVector)>>);
+pub(super) struct OfflinePeers(BTreeMap<DatabaseId, BTreeMap<PeerId, (Moment, VersionVector)>>);
 
-impl Gone {
-    /// Remembers what a peer had on disk, as far as it is of use here. Of too many the one longest gone is forgotten.
+impl OfflinePeers {
+    /// Records a peer's progress, capped at the local version vector. At the limit, evicts the peer
+    /// that has been offline longest.
     pub(super) fn remember(
         &mut self,
         database: DatabaseId,
@@ -38,7 +39,7 @@ impl Gone {
         }
     }
 
-    /// Tells whether it was known.
+    /// Returns whether the peer was known.
     pub(super) fn forget(&mut self, database: &DatabaseId, peer: &PeerId) -> bool {
         let Some(peers) = self.0.get_mut(database) else {
             return false;
@@ -55,7 +56,7 @@ impl Gone {
     }
 }
 
-/// What known peers have on disk, per database.
+/// The known peers' durable version vectors, per database.
 pub type Holders = BTreeMap<DatabaseId, BTreeMap<PeerId, VersionVector>>;
 
 impl SyncMachine {
@@ -63,7 +64,7 @@ impl SyncMachine {
     #[must_use]
     pub fn all_holders(&self) -> Holders {
         let databases: BTreeSet<DatabaseId> = self
-            .gone
+            .offline
             .0
             .keys()
             .chain(self.ranks.keys())
@@ -78,7 +79,7 @@ impl SyncMachine {
     /// Loads persisted peer progress without overwriting newer state.
     pub fn recall(&mut self, holders: Holders) {
         for (database, peers) in holders {
-            let known = self.gone.0.entry(database).or_default();
+            let known = self.offline.0.entry(database).or_default();
             for (peer, durable) in peers {
                 if known.len() < MAX_KNOWN_HOLDERS {
                     known.entry(peer).or_insert((self.now, durable));
@@ -90,8 +91,8 @@ impl SyncMachine {
     /// Forgets one or all of a database's peers until they reconnect. Returns whether any was known.
     pub fn forget_holder(&mut self, database: &DatabaseId, peer: Option<&PeerId>) -> bool {
         match peer {
-            Some(peer) => self.gone.forget(database, peer),
-            None => self.gone.0.remove(database).is_some(),
+            Some(peer) => self.offline.forget(database, peer),
+            None => self.offline.0.remove(database).is_some(),
         }
     }
 
@@ -102,13 +103,13 @@ impl SyncMachine {
                 self.dropped.pop_first();
             }
             self.dropped.insert(*database);
-            self.gone.forget_all(database);
-            let told = self
+            self.offline.forget_all(database);
+            let notified = self
                 .peers
                 .iter()
                 .filter(|(_, peer)| peer.ever_offered.contains(database));
-            let told: Vec<PeerId> = told.map(|(id, _)| *id).collect();
-            for peer in told {
+            let notified: Vec<PeerId> = notified.map(|(id, _)| *id).collect();
+            for peer in notified {
                 self.send(peer, Frame::Dropped(*database));
             }
         }
@@ -119,8 +120,8 @@ impl SyncMachine {
     /// those from earlier runs. A returning peer's entry is replaced after an anti-entropy round.
     #[must_use]
     pub fn holders(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
-        let gone = self.gone.0.get(database);
-        let mut holders: BTreeMap<PeerId, VersionVector> = gone
+        let offline = self.offline.0.get(database);
+        let mut holders: BTreeMap<PeerId, VersionVector> = offline
             .into_iter()
             .flatten()
             .map(|(peer, (_, durable))| (*peer, durable.clone()))

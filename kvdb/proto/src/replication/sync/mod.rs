@@ -38,8 +38,8 @@ use super::ranges::{RangeRead, RangeTask};
 use super::wire::{ChunkName, ErrorCode, Frame, PROTOCOL_VERSION};
 use crate::engine::types::{Delivery, EngineEvent, LogChunk, Progress};
 use admission::Admission;
-use holders::Gone;
 pub use holders::Holders;
+use holders::OfflinePeers;
 use peer::Peer;
 use ranges::Comparisons;
 pub use ranges::{CompareState, Comparison, RangeReader, Side};
@@ -66,25 +66,25 @@ pub enum Input {
     Garbage(PeerId, String),
     /// An engine event for replication.
     News(EngineEvent),
-    /// The answer to `ReadLog`; `None` when the store could not read.
+    /// The result of `ReadLog`; `None` when the store could not read.
     LogRead(SessionId, Option<LogChunk>),
-    /// The answer to `Deliver`; `None` when the engine refused all of it, and would do so again.
+    /// The result of `Deliver`; `None` when the engine refused all of it, and would do so again.
     Delivered(SessionId, u64, Option<Delivery>),
     /// Bytes of frames to this peer have been written to its stream.
     Written(PeerId, usize),
-    /// The answer to [`Output::OpenView`]; `None` when the store could not read.
+    /// The result of [`Output::OpenView`]; `None` when the store could not read.
     ViewOpened(SnapshotId, Option<OpenedView>),
-    /// The answer to [`Output::ReadView`]; `None` when the store could not read.
+    /// The result of [`Output::ReadView`]; `None` when the store could not read.
     ViewRead(SnapshotId, Cursor, Option<ReadChunk>),
     /// A chunk of a snapshot, verified.
     Chunk(PeerId, DatabaseId, ChunkName, Chunk),
-    /// The answer to [`Output::Stage`]: what was written; `None` when the engine refused.
+    /// The result of [`Output::Stage`]: what was written; `None` when the engine refused.
     Staged(DatabaseId, SnapshotId, Option<SnapshotWrite>),
-    /// The answer to [`Output::ReadRange`]; `None` when the store could not read.
+    /// The result of [`Output::ReadRange`]; `None` when the store could not read.
     RangeRead(RangeReader, DatabaseId, Option<RangeRead>),
-    /// Something not covered was seen; the hash of the version vector that was announced, if one was.
+    /// Gossip revealed missing blocks; carries the announced version vector hash, if any.
     StartSync(DatabaseId, PeerId, Option<[u8; 32]>),
-    /// A wake-up time has come.
+    /// A timer is due.
     Tick,
 }
 
@@ -102,7 +102,7 @@ pub enum ReadFrom {
 pub enum Output {
     /// Write this frame.
     Send(PeerId, Frame),
-    /// Read the log and answer with `LogRead`.
+    /// Read the log and respond with `LogRead`.
     ReadLog {
         /// Echoed in the response.
         session: SessionId,
@@ -115,7 +115,7 @@ pub enum Output {
         /// Blocks in this set are skipped.
         skip: VersionVector,
     },
-    /// Give blocks to the engine and answer with `Delivered`.
+    /// Give blocks to the engine and respond with `Delivered`.
     Deliver {
         /// Echoed in the response.
         session: SessionId,
@@ -135,7 +135,7 @@ pub enum Output {
         /// The database.
         database: DatabaseId,
     },
-    /// Read the chunk at a place and answer with `ViewRead`.
+    /// Read the chunk at a cursor and respond with `ViewRead`.
     ReadView {
         /// The view.
         id: SnapshotId,
@@ -144,7 +144,7 @@ pub enum Output {
     },
     /// The view is not needed any more.
     CloseView(SnapshotId),
-    /// Give a part of a snapshot to the engine and answer with `Staged`. One at a time for each database.
+    /// Give a part of a snapshot to the engine and respond with `Staged`. One at a time for each database.
     Stage {
         /// The database.
         database: DatabaseId,
@@ -182,7 +182,7 @@ pub enum DisconnectReason {
         /// The peer's version.
         theirs: u64,
     },
-    /// A limit of the peer does not fit ours.
+    /// The peer's limits are incompatible with this node's.
     #[error("incompatible sync limits: {what} is {value} on one node, but the other needs {limit}")]
     Limit {
         /// What is limited.
@@ -209,7 +209,7 @@ pub enum DisconnectReason {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum Misbehaviour {
-    /// Something before the first Hello.
+    /// A frame preceded `Hello`.
     #[error("a frame before Hello")]
     BeforeHello,
     /// A second Hello.
@@ -221,7 +221,7 @@ pub enum Misbehaviour {
     /// More in flight than it has credit for.
     #[error("more blocks in flight than the credit of {SYNC_CREDIT_BYTES} bytes")]
     Credit,
-    /// A block of another database than the frame says.
+    /// A block does not belong to its frame's database.
     #[error("a block of another database")]
     ForeignBlock,
     /// An acknowledgement below an earlier one, or of more than was sent.
@@ -264,13 +264,13 @@ pub enum Report {
     WritersPutOff(PeerId, DatabaseId, usize),
     /// The limit on snapshot or range reads was reached; the peer was asked to retry.
     Busy(PeerId, DatabaseId),
-    /// A snapshot is asked for.
+    /// A snapshot was requested.
     SnapshotBegun(PeerId, DatabaseId),
     /// The peer says that the database was dropped.
     Dropped(PeerId, DatabaseId),
 }
 
-/// How far a session has come.
+/// A session's progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -300,13 +300,13 @@ pub struct SyncMachine {
     ranks: BTreeMap<DatabaseId, BTreeMap<[u8; 32], SessionId>>,
     timers: BTreeSet<(Moment, SessionId)>,
     next_session: u64,
-    gone: Gone,
-    /// Databases that peers began too often, and when they are offered again.
-    put_off: BTreeSet<(Moment, PeerId, DatabaseId)>,
+    offline: OfflinePeers,
+    /// When to offer databases again to peers that exceeded the session rate limit.
+    deferred: BTreeSet<(Moment, PeerId, DatabaseId)>,
     /// Databases that were dropped on this node.
     dropped: BTreeSet<DatabaseId>,
-    /// Log reads under way, also for sessions that have ended since: one for each database with a peer, however often
-    /// that one closes and opens it.
+    /// Log reads in flight, including those of ended sessions. At most one per peer and database,
+    /// however often the peer reopens it.
     reads: BTreeMap<SessionId, (PeerId, DatabaseId)>,
     snapshots: Snapshots,
     comparisons: Comparisons,
@@ -327,8 +327,8 @@ impl SyncMachine {
             ranks: BTreeMap::new(),
             timers: BTreeSet::new(),
             next_session: 0,
-            gone: Gone::default(),
-            put_off: BTreeSet::new(),
+            offline: OfflinePeers::default(),
+            deferred: BTreeSet::new(),
             dropped: BTreeSet::new(),
             reads: BTreeMap::new(),
             snapshots: Snapshots::new(boot),
@@ -348,7 +348,7 @@ impl SyncMachine {
             Input::Frame(peer, frame) => self.frame(peer, frame),
             Input::Blocks(peer, database, blocks) => self.blocks(peer, database, blocks),
             Input::Garbage(peer, what) => self.misbehaved(peer, Misbehaviour::Garbage(what)),
-            Input::News(news) => self.news(&news),
+            Input::News(engine_event) => self.engine_event(&engine_event),
             Input::LogRead(session, chunk) => self.log_read(session, chunk),
             Input::Delivered(session, bytes, delivery) => self.delivered(session, bytes, delivery),
             Input::Written(peer, bytes) => self.written(peer, bytes),
@@ -363,7 +363,7 @@ impl SyncMachine {
             Input::Tick => {
                 self.tick();
                 self.offer_tick();
-                self.late_tick();
+                self.release_credit_tick();
                 self.snapshot_tick();
                 self.compare_tick();
             }
@@ -379,7 +379,7 @@ impl SyncMachine {
             .first()
             .map(|(at, _)| *at)
             .into_iter()
-            .chain(self.put_off.first().map(|(at, ..)| *at));
+            .chain(self.deferred.first().map(|(at, ..)| *at));
         let timers = timers
             .chain(self.admission.wake())
             .chain(self.snapshots.wake());
@@ -392,7 +392,8 @@ impl SyncMachine {
         &self.locals
     }
 
-    /// What the peer has on disk, by its acks since the stream began; `None` when there is no session.
+    /// The durable version vector that the peer acknowledged in the current session, if there is
+    /// one.
     #[must_use]
     pub fn durable(&self, peer: &PeerId, database: &DatabaseId) -> Option<&VersionVector> {
         self.session_of(peer, database)
@@ -402,12 +403,13 @@ impl SyncMachine {
     /// Whether a peer has a database open: with this node, if it is open here too.
     #[must_use]
     pub fn has_open(&self, peer: &PeerId, database: &DatabaseId) -> bool {
-        let said = || {
+        let offered = || {
             self.peers
                 .get(peer)
                 .is_some_and(|peer| peer.remote_open.contains(database))
         };
-        self.session_of(peer, database).is_some() || (!self.locals.contains_key(database) && said())
+        self.session_of(peer, database).is_some()
+            || (!self.locals.contains_key(database) && offered())
     }
 
     /// How many sessions there have been.
@@ -429,7 +431,7 @@ impl SyncMachine {
         sessions.filter_map(|(database, id)| Some((*database, self.sessions.get(id)?.status())))
     }
 
-    /// Whether every peer that has the database open gets its new blocks at once, and there is one.
+    /// Whether new blocks are pushed to this peer immediately.
     #[must_use]
     pub fn feeds(&self, peer: &PeerId, database: &DatabaseId) -> bool {
         self.session_of(peer, database)
@@ -450,8 +452,8 @@ impl SyncMachine {
         ranks.flat_map(BTreeMap::values).copied().collect()
     }
 
-    fn news(&mut self, news: &EngineEvent) {
-        match news {
+    fn engine_event(&mut self, engine_event: &EngineEvent) {
+        match engine_event {
             EngineEvent::Opened(database, progress) => self.opened(*database, progress),
             EngineEvent::Advanced(database, progress) => self.advanced(*database, progress),
             EngineEvent::Snapshot(database, outcome) => self.snapshot_outcome(*database, outcome),
@@ -472,7 +474,7 @@ impl SyncMachine {
             .collect();
         for peer in peers {
             if was_dropped {
-                self.begin_anew(peer, database);
+                self.restart_session(peer, database);
             } else {
                 self.offer_new(peer, database);
             }
@@ -483,7 +485,7 @@ impl SyncMachine {
         let Some(local) = self.locals.get_mut(&database) else {
             return;
         };
-        // A sync beside the engine may report after a later one; what is acknowledged never falls.
+        // Background syncs may report out of order, but acknowledgements must never decrease.
         let known = |(replica, seq): &&(ReplicaId, u64)| local.durable().get(replica) < *seq;
         let durable: Vec<(ReplicaId, u64)> =
             progress.durable.iter().filter(known).copied().collect();
@@ -494,7 +496,7 @@ impl SyncMachine {
         };
         let next = local.revision() + 1;
         local.advance(progress);
-        // Nothing came in between that was merged from others.
+        // Local blocks can bypass the log only if no remote block was merged between them.
         let sealed = &progress.sealed;
         let all = !progress.sealed_overflow && next + sealed.len() as u64 == progress.revision + 1;
         let fresh = (next, if all { sealed.as_slice() } else { &[] });
@@ -508,14 +510,14 @@ impl SyncMachine {
     }
 
     fn closed(&mut self, database: DatabaseId) {
-        // What peers have on disk stays known: the database may be opened again.
+        // Keep peer progress, because the database may be reopened.
         if let Some(local) = self.locals.remove(&database) {
             for session in self
                 .sessions
                 .values()
                 .filter(|session| session.database == database && session.sender.knows_peer())
             {
-                self.gone.remember(
+                self.offline.remember(
                     database,
                     session.peer,
                     &session.durable.entries,
@@ -526,7 +528,7 @@ impl SyncMachine {
         }
         let peers: Vec<PeerId> = self.peers.keys().copied().collect();
         for id in peers {
-            self.unoffer(id, database);
+            self.withdraw_offer(id, database);
         }
         self.snapshot_closed(database);
         self.comparisons_closed(&database);
@@ -541,11 +543,11 @@ impl SyncMachine {
     }
 
     fn misbehaved(&mut self, peer: PeerId, how: Misbehaviour) {
-        self.cut_off(peer, ErrorCode::Protocol, DisconnectReason::Misbehaved(how));
+        self.disconnect(peer, ErrorCode::Protocol, DisconnectReason::Misbehaved(how));
     }
 
-    /// Says why and ends the stream; what else comes from it is not looked at.
-    fn cut_off(&mut self, peer: PeerId, code: ErrorCode, reason: DisconnectReason) {
+    /// Sends an error frame, ends the stream and ignores further input from it.
+    fn disconnect(&mut self, peer: PeerId, code: ErrorCode, reason: DisconnectReason) {
         if !self.peers.contains_key(&peer) {
             return;
         }

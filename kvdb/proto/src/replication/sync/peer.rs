@@ -9,33 +9,33 @@ use crate::replication::limits::{
 };
 use crate::replication::wire::Hello;
 
-/// What a peer has asked for about one database in the second that began then.
+/// A peer's requests for one database in the current one-second window.
 #[derive(Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct RequestCounts {
     since: Moment,
-    pub(super) questions: u32,
+    pub(super) requests: u32,
     sessions: u32,
 }
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
-    /// What it said first.
+    /// The peer's first frame.
     pub(super) hello: Option<Hello>,
-    /// Databases that it has open, as far as an `Open` after its last `Close` says so.
+    /// Databases for which the peer has sent `Open` since its last `Close`.
     pub(super) remote_open: BTreeSet<DatabaseId>,
-    /// It has more open than are remembered: those that are not open here are kept up to a limit.
+    /// `remote_open` reached its limit for databases that are not open locally.
     pub(super) more_open: bool,
-    /// Databases that an `Open` told it of since the last `Close` to it.
+    /// Databases for which this node has sent `Open` since its last `Close`.
     pub(super) offered: BTreeSet<DatabaseId>,
-    /// Databases of which a `Close` went to it whose own has not come back, and how many. What it says of them until then
-    /// belongs to a session that is over.
+    /// Unacknowledged `Close` frames per database. Until they are acknowledged, incoming frames
+    /// belong to an ended session.
     pub(super) closing: BTreeMap<DatabaseId, u32>,
-    /// Databases that it was ever told of: frames about them may still be on their way.
+    /// Every database offered on this stream; frames for them may still be in flight.
     pub(super) ever_offered: BTreeSet<DatabaseId>,
     pub(super) sessions: BTreeMap<DatabaseId, SessionId>,
-    /// Counted over all its sessions, or each would begin anew with the whole of it.
-    asked: BTreeMap<DatabaseId, Asked>,
+    /// Kept across sessions, so that reopening does not reset the limits.
+    request_counts: BTreeMap<DatabaseId, RequestCounts>,
     /// Sessions that may have something to send or read.
     pub(super) ready: BTreeSet<DatabaseId>,
     /// The database served last.
@@ -45,25 +45,30 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn asked(&mut self, database: DatabaseId, now: Moment) -> &mut Asked {
-        let asked = self.asked.entry(database).or_default();
-        if asked.since + Moment::from_secs(1) <= now {
-            *asked = Asked {
+    pub(super) fn request_counts(
+        &mut self,
+        database: DatabaseId,
+        now: Moment,
+    ) -> &mut RequestCounts {
+        let request_counts = self.request_counts.entry(database).or_default();
+        if request_counts.since + Moment::from_secs(1) <= now {
+            *request_counts = RequestCounts {
                 since: now,
-                ..Asked::default()
+                ..RequestCounts::default()
             };
         }
-        asked
+        request_counts
     }
 
-    /// Counts the session that the peer would begin now; if that is one too many, when it may begin.
-    fn puts_off(&mut self, database: DatabaseId, now: Moment) -> Option<Moment> {
+    /// Counts a new session. Above the rate limit, returns when it may start.
+    fn defer_session(&mut self, database: DatabaseId, now: Moment) -> Option<Moment> {
         if !self.offered.contains(&database) || self.sessions.contains_key(&database) {
             return None;
         }
-        let asked = self.asked(database, now);
-        asked.sessions += 1;
-        (asked.sessions > MAX_SESSIONS_PER_SECOND).then_some(asked.since + Moment::from_secs(1))
+        let request_counts = self.request_counts(database, now);
+        request_counts.sessions += 1;
+        (request_counts.sessions > MAX_SESSIONS_PER_SECOND)
+            .then_some(request_counts.since + Moment::from_secs(1))
     }
 }
 
@@ -124,7 +129,7 @@ impl SyncMachine {
                     peer.remote_open.remove(&database);
                 }
                 self.end_session(from, database);
-                self.gone.forget(&database, &from);
+                self.offline.forget(&database, &from);
                 self.report(Report::Dropped(from, database));
             }
             (
@@ -170,8 +175,8 @@ impl SyncMachine {
         }
     }
 
-    /// The session that a frame is for. None when the database was closed meanwhile; a peer that names one that it was
-    /// never offered is cut off.
+    /// The session for a frame, or `None` if it has ended. Disconnects a peer that names a database
+    /// it was never offered.
     pub(super) fn target(&mut self, from: PeerId, database: DatabaseId) -> Option<SessionId> {
         let peer = self.peers.get(&from)?;
         if peer.hello.is_none() {
@@ -187,7 +192,7 @@ impl SyncMachine {
 
     fn hello(&mut self, from: PeerId, hello: Hello) {
         if hello.version != PROTOCOL_VERSION {
-            self.cut_off(
+            self.disconnect(
                 from,
                 ErrorCode::Version,
                 DisconnectReason::Version {
@@ -214,7 +219,7 @@ impl SyncMachine {
             ),
         ] {
             if bad {
-                self.cut_off(
+                self.disconnect(
                     from,
                     ErrorCode::Limit,
                     DisconnectReason::Limit { what, value, limit },
@@ -234,7 +239,7 @@ impl SyncMachine {
         }
     }
 
-    /// Tells the peer that a database is open here, once between two closings, and begins if it is open there too.
+    /// Sends `Open` if needed, and starts a session if the peer also has the database open.
     pub(super) fn offer(&mut self, to: PeerId, database: DatabaseId) {
         let Some(peer) = self.peers.get_mut(&to) else {
             return;
@@ -246,15 +251,15 @@ impl SyncMachine {
         self.begin(to, database);
     }
 
-    /// As [`Self::offer`], of a database that was not open here. The peer may have said that it has it open when that could
-    /// not be remembered: then it says so again.
+    /// Offers a newly opened database. If the peer's `Open` may have been dropped at the limit,
+    /// makes the peer repeat it.
     pub(super) fn offer_new(&mut self, to: PeerId, database: DatabaseId) {
         if self
             .peers
             .get(&to)
             .is_some_and(|peer| peer.more_open && !peer.remote_open.contains(&database))
         {
-            self.begin_anew(to, database);
+            self.restart_session(to, database);
         } else {
             self.offer(to, database);
         }
@@ -268,15 +273,15 @@ impl SyncMachine {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
-        // However many it has open is its own affair; memory follows what is open here.
+        // Memory is bounded by the local databases, however many the peer opens.
         if self.locals.contains_key(&database)
             || peer.remote_open.len() < self.locals.len() + MAX_STRANGE_DATABASES
         {
             peer.remote_open.insert(database);
-            if let Some(until) = peer.puts_off(database, self.now) {
+            if let Some(until) = peer.defer_session(database, self.now) {
                 // As if it were closed here until then.
                 self.close_first(from, database);
-                self.put_off.insert((until, from, database));
+                self.deferred.insert((until, from, database));
             } else {
                 self.begin(from, database);
             }
@@ -285,23 +290,23 @@ impl SyncMachine {
         }
     }
 
-    /// Offers again what was put off.
+    /// Repeats the deferred offers that are due.
     pub(super) fn offer_tick(&mut self) {
         while let Some((_, peer, database)) = self
-            .put_off
+            .deferred
             .first()
             .copied()
             .filter(|(at, ..)| *at <= self.now)
         {
-            self.put_off.pop_first();
+            self.deferred.pop_first();
             if self.locals.contains_key(&database) {
                 self.offer(peer, database);
             }
         }
     }
 
-    /// Each `Close` has one of the other side's, sent at the same time or in answer. So both know where one session ends on the
-    /// wire and the next begins, however often and whoever closes.
+    /// Each `Close` is paired with one from the other side, concurrent or in response, so both
+    /// agree on session boundaries in the stream.
     fn remote_closed(&mut self, from: PeerId, database: DatabaseId) {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
@@ -319,7 +324,7 @@ impl SyncMachine {
         }
     }
 
-    /// Ends the session, if there is one, and tells the peer where.
+    /// Ends any session and sends `Close`.
     fn close(&mut self, with: PeerId, database: DatabaseId) {
         self.end_session(with, database);
         if let Some(peer) = self.peers.get_mut(&with) {
@@ -329,7 +334,7 @@ impl SyncMachine {
         }
     }
 
-    /// As [`Self::close`], of this node's own accord.
+    /// Initiates a close and expects the peer's `Close` in return.
     fn close_first(&mut self, with: PeerId, database: DatabaseId) {
         self.close(with, database);
         if let Some(peer) = self.peers.get_mut(&with) {
@@ -337,8 +342,8 @@ impl SyncMachine {
         }
     }
 
-    /// The database is not open here any more: whoever was told that it is hears so.
-    pub(super) fn unoffer(&mut self, with: PeerId, database: DatabaseId) {
+    /// Withdraws the offer of a database that was closed locally.
+    pub(super) fn withdraw_offer(&mut self, with: PeerId, database: DatabaseId) {
         if self
             .peers
             .get(&with)
@@ -348,8 +353,8 @@ impl SyncMachine {
         }
     }
 
-    /// Ends the session and begins another one, in which both sides say everything again.
-    pub(super) fn begin_anew(&mut self, with: PeerId, database: DatabaseId) {
+    /// Restarts the session, so that both sides resend their state.
+    pub(super) fn restart_session(&mut self, with: PeerId, database: DatabaseId) {
         self.close_first(with, database);
         self.offer(with, database);
     }
@@ -383,7 +388,7 @@ impl SyncMachine {
         self.rank(database);
         self.send_durable(id, &durable);
         if self.me < with {
-            self.ask(id);
+            self.start_round(id);
         } else {
             self.set_timer(id, self.now + FIRST_QUESTION_WAIT);
         }
@@ -398,19 +403,19 @@ impl SyncMachine {
             return;
         };
         self.snapshot_session_ended(id, with, database);
-        self.comparison_cut(database, with);
+        self.suspend_comparison(database, with);
         if let Some(session) = self.sessions.remove(&id) {
             if let Some(timer) = session.round.timer {
                 self.timers.remove(&(timer, id));
             }
             self.admission.ended(id, session.receiver.withheld_until);
-            // One that has said nothing yet is no better known than before.
+            // Keep the earlier record if the peer never sent its version vector.
             if let Some(local) = self
                 .locals
                 .get(&database)
                 .filter(|_| session.sender.knows_peer())
             {
-                self.gone
+                self.offline
                     .remember(database, with, &session.durable.entries, local, self.now);
             }
         }

@@ -15,12 +15,12 @@ use crate::replication::limits::{
 use crate::replication::ranges::{Differing, RangeFound, RangeRead, RangeTask};
 use crate::replication::wire::{RangeFrame, RangeRefusal, Span};
 
-/// For whom a range is read.
+/// The requester of a range read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RangeReader {
-    /// For the peer of a session that asked this question.
+    /// A session's peer, with its request number.
     Peer(SessionId, u64),
-    /// For this node's own comparison with a peer, after the answer to this question.
+    /// This node's comparison with a peer, checking the response to this request number.
     Own(PeerId, u64),
 }
 
@@ -31,7 +31,7 @@ pub enum Side {
     Here,
     /// At the peer only.
     There,
-    /// At both, but not the same.
+    /// On both replicas, with different contents.
     Both,
 }
 
@@ -45,7 +45,7 @@ pub enum CompareState {
     /// All keys were compared.
     #[error("it is done")]
     Done,
-    /// Both replicas changed all the time, or they have not merged the same blocks.
+    /// The replicas kept changing, or have not merged the same blocks.
     #[error("the replicas never had the same blocks: too much is written, or one lacks something")]
     Moving,
     /// The peer cannot read.
@@ -85,37 +85,38 @@ impl Comparison {
 #[derive(Debug, Default)]
 pub(super) struct Comparisons {
     own: BTreeMap<(DatabaseId, PeerId), Own>,
-    /// What is being read for peers; a read goes on when its session ends.
+    /// Reads in flight for peers; they outlive their sessions.
     reads: BTreeMap<SessionId, u64>,
     numbers: u64,
 }
 
-/// One comparison of this node.
+/// A comparison started by this node.
 #[derive(Debug)]
 struct Own {
     so_far: Comparison,
-    /// Somebody wants to know, equal or not.
+    /// A caller requested it, so it is reported even if the replicas are equal.
     asked_for: bool,
-    /// The digests, here and there, at which it was begun.
+    /// The local and the peer's digest at the start.
     digests: Option<(Digest, Digest)>,
-    /// What is left, the first one last.
+    /// A stack of the ranges still to compare.
     left: Vec<Span>,
     step: Step,
     tries: u32,
-    /// The version vectors' hashes, here and there, that did not fit last, and how often in a row.
+    /// The last mismatching version vector hashes (local, peer's), and how often they repeated.
     last: Option<([u8; 32], [u8; 32])>,
     still: u32,
-    /// When it was begun, in the order of all.
+    /// Start order, for eviction.
     age: u64,
 }
 
 #[derive(Debug)]
 enum Step {
-    /// Asks at this time, if the peer is there.
+    /// Sends a request at this time, if the peer is connected.
     Due(Moment),
-    /// Asked, and waits for the answer to this question until then.
+    /// Awaits the response to this request until the deadline.
     Asked(u64, Moment),
-    /// Looks at its own rows; the peer's version vector had this hash, and the answer reached so far.
+    /// Reads local rows. Holds the request number, the peer's version vector hash and the end of
+    /// its response.
     Reading(u64, [u8; 32], Option<crdt::Key>),
 }
 
@@ -142,7 +143,7 @@ impl Own {
         }
     }
 
-    /// From the first key on. Names that two blocks bear are not found by comparing rows, and stay.
+    /// Restarts from the first key. Keeps conflicting dots, which comparing rows cannot find.
     fn begin(&mut self, now: Moment) {
         (self.so_far.keys, self.so_far.more, self.so_far.state) =
             (BTreeMap::new(), 0, CompareState::Running);
@@ -162,7 +163,7 @@ impl Own {
         }
     }
 
-    /// A part that is not the same: its keys, or to be asked about once more.
+    /// Records a differing part's keys, or queues the part for subdivision.
     fn narrow(&mut self, part: Differing) {
         let Differing {
             span,
@@ -173,10 +174,10 @@ impl Own {
             digest,
         } = part;
         if theirs > 1 {
-            // Beyond the list it is only told that there are more, as far as that is known.
+            // Keys beyond the limit are only counted.
             let full = self.so_far.keys.len() >= MAX_DIFFERING_KEYS;
             if full {
-                // The peer's numbers are its own.
+                // The peer's counts are untrusted.
                 self.so_far.more = self.so_far.more.saturating_add(theirs.max(mine));
             } else {
                 self.left.push(span);
@@ -222,8 +223,8 @@ impl Comparisons {
 }
 
 impl SyncMachine {
-    /// Finds the keys at which this replica and a connected peer's differ, from the start; `false` when the peer does not have
-    /// the database open. What is found comes with [`SyncMachine::comparisons`].
+    /// Starts finding the keys that differ from a peer's replica; `false` if the peer does not have
+    /// the database open. Results appear in [`SyncMachine::comparisons`].
     pub fn compare(&mut self, database: DatabaseId, peer: PeerId) -> (bool, Vec<Output>) {
         let known = self.session_of(&peer, &database).is_some();
         if known {
@@ -247,7 +248,7 @@ impl SyncMachine {
             .map(|(_, own)| &own.so_far)
     }
 
-    /// The peer has the same blocks, and is not equal: here and there these were the digests.
+    /// Handles divergence at equal version vectors, given the local and the peer's digest.
     pub(super) fn disagrees(
         &mut self,
         database: DatabaseId,
@@ -265,7 +266,7 @@ impl SyncMachine {
         self.compare_tick();
     }
 
-    /// These names are borne by one block here and by another one at the peer.
+    /// Records dots that identify different blocks on this node and the peer.
     pub(super) fn two_blocks(&mut self, database: DatabaseId, peer: PeerId, dots: &[Dot]) {
         self.comparison((database, peer), |own| {
             let room = MAX_TWO_BLOCKS.saturating_sub(own.so_far.two_blocks.len());
@@ -274,7 +275,7 @@ impl SyncMachine {
         self.compare_tick();
     }
 
-    /// The peer is equal: what was found before is mended.
+    /// Clears earlier differences, because the replicas are now equal.
     pub(super) fn agrees(&mut self, database: DatabaseId, peer: PeerId) {
         let own = self.comparisons.own.get(&(database, peer));
         if own.is_some_and(|own| !own.asked_for && own.so_far.two_blocks.is_empty()) {
@@ -306,8 +307,8 @@ impl SyncMachine {
         self.comparisons.own.retain(|(of, _), _| of != database);
     }
 
-    /// A session ends: its comparison goes on with the next one.
-    pub(super) fn comparison_cut(&mut self, database: DatabaseId, peer: PeerId) {
+    /// Suspends a comparison until the next session.
+    pub(super) fn suspend_comparison(&mut self, database: DatabaseId, peer: PeerId) {
         if let Some(own) = self.comparisons.own.get_mut(&(database, peer)) {
             own.step = Step::Due(self.now);
         }
@@ -365,7 +366,7 @@ impl SyncMachine {
                 parts,
                 through,
             } => {
-                // Of a question that was given up, perhaps.
+                // The request may have been abandoned.
                 let Some(own) = self.asked(database, from, number) else {
                     return;
                 };
@@ -419,7 +420,7 @@ impl SyncMachine {
         number: u64,
         span: Span,
     ) {
-        if !self.count_question(session) {
+        if !self.count_request(session) {
             return;
         }
         let reads = &mut self.comparisons.reads;
@@ -441,7 +442,7 @@ impl SyncMachine {
         });
     }
 
-    /// A range was read, or could not be.
+    /// Handles the result of a range read.
     pub(super) fn range_read(
         &mut self,
         reader: RangeReader,
@@ -536,7 +537,7 @@ impl SyncMachine {
         if own.left.is_empty() {
             own.so_far.state = CompareState::Done;
         }
-        // A peer that halves its keys is through much sooner.
+        // A correct peer never leaves this many ranges.
         if own.left.len() > MAX_RANGES_LEFT {
             self.misbehaved(peer, Misbehaviour::Range);
         }

@@ -75,28 +75,28 @@ pub enum RepairFailure {
 /// All transfers of a node.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// Drawn at each start.
+    /// Random for each process start.
     boot: u64,
     views: u64,
     serving: BTreeMap<SnapshotId, Serving>,
     receiving: BTreeMap<DatabaseId, Receiving>,
-    /// What the engine has been given and has not answered, and of which snapshot it is. No transfer begins before it has.
+    /// Staging writes in flight to the engine. A new transfer waits for them.
     writing: BTreeMap<DatabaseId, SnapshotId>,
-    /// What is staged of each database.
+    /// The resume point of each partially staged snapshot.
     staged: BTreeMap<DatabaseId, Resume>,
     /// Databases whose staged snapshot the engine is joining.
     joining: BTreeSet<DatabaseId>,
-    /// From whom that snapshot came, if it came in this run.
+    /// The snapshot's sender, if it was received since startup.
     joining_from: BTreeMap<DatabaseId, (PeerId, SnapshotId)>,
-    /// What is received, or joined, to take a replica's place.
+    /// Transfers that replace the local replica.
     repairs: BTreeMap<DatabaseId, Purpose>,
-    /// Joins that failed here in a row, and when the next snapshot may be asked for.
+    /// Consecutive failed joins, and the earliest time to retry.
     failed: BTreeMap<DatabaseId, (u32, Moment)>,
-    /// When to take a snapshot from whoever has one, if nobody with the rest of the staged one comes before.
+    /// When to request a snapshot from any peer, unless the original sender resumes first.
     due: BTreeMap<DatabaseId, Moment>,
 }
 
-/// A snapshot on its way out.
+/// An outgoing snapshot.
 #[derive(Debug)]
 struct Serving {
     peer: PeerId,
@@ -110,12 +110,12 @@ struct Serving {
     /// Chunks that the receiver has staged.
     taken: u64,
     reading: bool,
-    /// The stream has been cut: the receiver may come back.
-    away: bool,
-    /// When the receiver asked first.
+    /// The receiver disconnected and may resume.
+    disconnected: bool,
+    /// The time of the first request.
     began: Moment,
-    /// When it took something last, or asked first.
-    moved: Moment,
+    /// The time of the last acknowledgement, or of the first request.
+    progressed_at: Moment,
 }
 
 impl Serving {
@@ -124,35 +124,35 @@ impl Serving {
         self.next.is_none() && self.taken == self.sent
     }
 
-    /// Until when the view is kept, unless something more is taken. In the long run so many chunks must go: one now and then would
-    /// keep the view, and the history above it, for ever.
-    fn kept_until(&self) -> Moment {
+    /// When the view expires without further progress. A minimum average rate keeps a slow receiver
+    /// from pinning the view and its history indefinitely.
+    fn expires_at(&self) -> Moment {
         let taken = u32::try_from(self.taken).unwrap_or(u32::MAX);
-        (self.moved + SNAPSHOT_KEEP)
+        (self.progressed_at + SNAPSHOT_KEEP)
             .min(self.began + SNAPSHOT_KEEP + SNAPSHOT_CHUNK_TIME.saturating_mul(taken))
     }
 
-    /// Whether the transfer goes on, as far as one can see.
-    fn moves(&self, now: Moment) -> bool {
-        !self.away && !self.is_done() && now < self.moved + SNAPSHOT_STALL
+    /// Whether the transfer is making progress.
+    fn is_active(&self, now: Moment) -> bool {
+        !self.disconnected && !self.is_done() && now < self.progressed_at + SNAPSHOT_STALL
     }
 }
 
-/// A snapshot on its way in.
+/// An incoming snapshot.
 #[derive(Debug)]
 struct Receiving {
     session: SessionId,
     peer: PeerId,
-    /// What comes, once its head has come.
+    /// Known once the header has arrived.
     id: Option<SnapshotId>,
     /// The next chunk to come.
     next: u64,
-    /// The last one has come.
+    /// The final chunk has arrived.
     ended: bool,
-    /// What is to be written to the store, one at a time.
+    /// Staging writes, submitted one at a time.
     queue: VecDeque<SnapshotWrite>,
-    /// Something came last.
-    heard: Moment,
+    /// When the last frame arrived.
+    received_at: Moment,
 }
 
 impl Snapshots {
@@ -164,12 +164,12 @@ impl Snapshots {
     }
 
     pub(super) fn wake(&self) -> Option<Moment> {
-        let serving = self.serving.values().map(Serving::kept_until);
+        let serving = self.serving.values().map(Serving::expires_at);
         let receiving = self
             .receiving
             .values()
             .filter(|one| !one.ended)
-            .map(|one| one.heard + SNAPSHOT_STALL);
+            .map(|one| one.received_at + SNAPSHOT_STALL);
         let due = self
             .due
             .iter()
@@ -216,7 +216,7 @@ impl SyncMachine {
         self.snapshots.receiving.contains_key(database) || self.snapshots.joining.contains(database)
     }
 
-    /// Something from a peer about a snapshot, in time and by somebody who has the database open.
+    /// Dispatches a snapshot frame.
     pub(super) fn snapshot_frame(
         &mut self,
         from: PeerId,
@@ -239,7 +239,7 @@ impl SyncMachine {
     // The sender.
 
     fn wanted(&mut self, session: SessionId, resume: Option<Resume>) {
-        if !self.count_question(session) {
+        if !self.count_request(session) {
             return;
         }
         let Some(of) = self.sessions.get(&session) else {
@@ -247,15 +247,17 @@ impl SyncMachine {
         };
         let (peer, database, now) = (of.peer, of.database, self.now);
         let mine = |serving: &Serving| serving.peer == peer && serving.database == database;
-        let answered =
-            |serving: &Serving| serving.opened.is_some() && !serving.away && !serving.is_done();
+        let answered = |serving: &Serving| {
+            serving.opened.is_some() && !serving.disconnected && !serving.is_done()
+        };
         if self
             .snapshots
             .serving
             .values()
             .any(|serving| mine(serving) && answered(serving))
         {
-            // Whoever gives up what has come says so first: over a slow link the answer is still on its way.
+            // A duplicate request on a slow link: a receiver that abandons a transfer sends `End`
+            // first.
             return;
         }
         if let Some(Resume { id, index, at }) = resume.clone()
@@ -263,27 +265,31 @@ impl SyncMachine {
             && let Some(opened) = serving.opened.as_ref()
             && let Ok(at) = Cursor::decode(at)
             && !serving.is_done()
-            // One that could go back to what it has taken could keep the view for ever.
+            // Rewinding past acknowledged chunks could pin the view indefinitely.
             && (serving.taken..=serving.sent).contains(&index)
         {
             let head = opened.head.encode();
             if index > serving.taken {
-                serving.moved = now;
+                serving.progressed_at = now;
             }
-            (serving.next, serving.sent, serving.taken, serving.away) =
-                (Some(at), index, index, false);
+            (
+                serving.next,
+                serving.sent,
+                serving.taken,
+                serving.disconnected,
+            ) = (Some(at), index, index, false);
             self.send_snapshot(peer, database, SnapshotFrame::Head { index, head });
-            self.read_on(id);
+            self.read_next_chunk(id);
             return;
         }
-        let gone: Vec<SnapshotId> = self
+        let ended: Vec<SnapshotId> = self
             .snapshots
             .serving
             .iter()
             .filter(|(_, serving)| mine(serving))
             .map(|(id, _)| *id)
             .collect();
-        for id in gone {
+        for id in ended {
             self.stop_serving(id);
         }
         let id = SnapshotId {
@@ -294,7 +300,7 @@ impl SyncMachine {
             .snapshots
             .serving
             .values()
-            .filter(|serving| serving.moves(now))
+            .filter(|serving| serving.is_active(now))
             .count()
             >= MAX_SNAPSHOTS_SERVED
         {
@@ -303,17 +309,17 @@ impl SyncMachine {
             return;
         }
         if self.snapshots.serving.len() >= MAX_SNAPSHOT_VIEWS {
-            // Whoever has taken nothing for the longest makes room.
+            // Evict the transfer that has been idle longest.
             let idle = self
                 .snapshots
                 .serving
                 .iter()
-                .filter(|(_, serving)| !serving.moves(now));
+                .filter(|(_, serving)| !serving.is_active(now));
             let longest = idle
-                .min_by_key(|(_, serving)| serving.moved)
+                .min_by_key(|(_, serving)| serving.progressed_at)
                 .map(|(id, _)| *id);
             if let Some(id) = longest {
-                self.unable(id);
+                self.abort_serving(id);
             }
         }
         self.snapshots.views += 1;
@@ -331,9 +337,9 @@ impl SyncMachine {
             sent: index,
             taken: index,
             reading: false,
-            away: false,
+            disconnected: false,
             began: now,
-            moved: now,
+            progressed_at: now,
         };
         self.snapshots.serving.insert(id, serving);
         self.out.push(Output::OpenView { id, database });
@@ -341,7 +347,7 @@ impl SyncMachine {
 
     pub(super) fn view_opened(&mut self, id: SnapshotId, opened: Option<OpenedView>) {
         let Some(serving) = self.snapshots.serving.get_mut(&id) else {
-            // Given up meanwhile.
+            // The transfer was abandoned.
             self.out.push(Output::CloseView(id));
             return;
         };
@@ -351,26 +357,28 @@ impl SyncMachine {
                 let head = opened.head.encode();
                 serving.opened = Some(opened);
                 if SnapshotHead::decode(head.clone()).is_err() {
-                    // Beyond what anybody takes: to send it would break the protocol.
-                    return self.unable(id);
+                    // The header exceeds the protocol's limits.
+                    return self.abort_serving(id);
                 }
                 let index = serving.sent;
-                if !serving.away {
+                if !serving.disconnected {
                     self.send_snapshot(peer, database, SnapshotFrame::Head { index, head });
-                    self.read_on(id);
+                    self.read_next_chunk(id);
                 }
             }
-            None => self.unable(id),
+            None => self.abort_serving(id),
         }
     }
 
     /// Reads the next chunk, if the receiver may be sent one more.
-    fn read_on(&mut self, id: SnapshotId) {
+    fn read_next_chunk(&mut self, id: SnapshotId) {
         let Some(serving) = self.snapshots.serving.get_mut(&id) else {
             return;
         };
         let Some(at) = &serving.next else { return };
-        if serving.reading || serving.away || serving.sent >= serving.taken + SNAPSHOT_WINDOW_CHUNKS
+        if serving.reading
+            || serving.disconnected
+            || serving.sent >= serving.taken + SNAPSHOT_WINDOW_CHUNKS
         {
             return;
         }
@@ -384,11 +392,11 @@ impl SyncMachine {
         };
         serving.reading = false;
         let Some(chunk) = chunk else {
-            return self.unable(id);
+            return self.abort_serving(id);
         };
-        // The receiver may have come back for another part meanwhile.
-        if serving.next.as_ref() != Some(at) || serving.away {
-            return self.read_on(id);
+        // The receiver may have resumed at another cursor.
+        if serving.next.as_ref() != Some(at) || serving.disconnected {
+            return self.read_next_chunk(id);
         }
         let (peer, database) = (serving.peer, serving.database);
         let name = ChunkName {
@@ -406,11 +414,11 @@ impl SyncMachine {
                 bytes: chunk.bytes,
             },
         );
-        self.read_on(id);
+        self.read_next_chunk(id);
     }
 
     fn taken(&mut self, from: PeerId, id: SnapshotId, index: u64) {
-        // What was given up may still be acknowledged.
+        // Acknowledgements may arrive for an abandoned transfer.
         let Some(serving) = self
             .snapshots
             .serving
@@ -426,23 +434,23 @@ impl SyncMachine {
         if index == serving.taken {
             return;
         }
-        (serving.taken, serving.moved) = (index, self.now);
+        (serving.taken, serving.progressed_at) = (index, self.now);
         if serving.is_done() {
-            // The history above it stays: it is asked for next.
+            // Later history stays pinned, because the receiver requests it next.
             self.out.push(Output::CloseView(id));
         } else {
-            self.read_on(id);
+            self.read_next_chunk(id);
         }
     }
 
-    /// The store cannot read, or keeps the view no longer: the receiver may ask somebody else.
-    fn unable(&mut self, id: SnapshotId) {
+    /// Aborts an outgoing transfer, so that the receiver can try another peer.
+    fn abort_serving(&mut self, id: SnapshotId) {
         let Some(serving) = self.snapshots.serving.get(&id) else {
             return;
         };
-        let (peer, database, away) = (serving.peer, serving.database, serving.away);
+        let (peer, database, disconnected) = (serving.peer, serving.database, serving.disconnected);
         self.stop_serving(id);
-        if !away {
+        if !disconnected {
             self.send_end(peer, database, id, EndReason::Unable);
         }
     }
@@ -471,7 +479,7 @@ impl SyncMachine {
                 .out
                 .push(Output::Repaired(database, Err(RepairFailure::NotConnected))),
             Some(session) => {
-                // What is staged is not what is wanted now.
+                // A repair cannot resume an earlier transfer.
                 self.snapshots.staged.remove(&database);
                 self.snapshots.repairs.insert(database, purpose);
                 self.want_snapshot(session);
@@ -480,7 +488,7 @@ impl SyncMachine {
         std::mem::take(&mut self.out)
     }
 
-    /// Ends a repair; `false` when what was received was none.
+    /// Reports a repair's outcome; `false` if no repair was running.
     fn repaired(&mut self, database: DatabaseId, outcome: Result<(), RepairFailure>) -> bool {
         if self.snapshots.repairs.remove(&database).is_none() {
             return false;
@@ -490,7 +498,8 @@ impl SyncMachine {
         true
     }
 
-    /// By the last comparison the peer has dropped history that is lacking here.
+    /// Requests or schedules a snapshot, because the peer has compacted history that this node
+    /// lacks.
     pub(super) fn below_floor(&mut self, session: SessionId) {
         let Some(of) = self.sessions.get(&session) else {
             return;
@@ -499,7 +508,7 @@ impl SyncMachine {
         if self.takes_snapshot(&database) {
             return;
         }
-        // Whoever sent what is staged may come back.
+        // The sender of the staged part may reconnect.
         let other = self.snapshots.staged.contains_key(&database)
             && self
                 .snapshots
@@ -538,7 +547,7 @@ impl SyncMachine {
             next: 0,
             ended: false,
             queue: VecDeque::new(),
-            heard: self.now,
+            received_at: self.now,
         };
         self.snapshots.receiving.insert(database, receiving);
         let resume = self
@@ -559,24 +568,24 @@ impl SyncMachine {
         let head = SnapshotHead::decode(bytes.clone());
         let receiving = self.snapshots.receiving.get_mut(&database);
         let Some(receiving) = receiving.filter(|one| one.session == session && !one.ended) else {
-            // Given up meanwhile: its sender need not keep it.
+            // The transfer was abandoned; let the sender release its view.
             if let Ok(head) = head {
                 self.send_end(peer, database, head.id, EndReason::Unwanted);
             }
             return;
         };
         let head = match head {
-            // Over a slow link the first answer may come after the second question, which the sender answers with another view.
+            // On a slow link, a repeated request may get a second response with a different view.
             Ok(head) if receiving.id != Some(head.id) => head,
             Ok(_) => return self.bad_snapshot(peer, database, "duplicate header".to_owned()),
             Err(error) => return self.bad_snapshot(peer, database, error.to_string()),
         };
-        let goes_on = self
+        let resumes = self
             .snapshots
             .staged
             .get(&database)
             .is_some_and(|staged| staged.id == head.id && staged.index == index);
-        if index > 0 && !goes_on {
+        if index > 0 && !resumes {
             return self.bad_snapshot(
                 peer,
                 database,
@@ -584,7 +593,7 @@ impl SyncMachine {
             );
         }
         receiving.queue.clear();
-        (receiving.id, receiving.next, receiving.heard) = (Some(head.id), index, self.now);
+        (receiving.id, receiving.next, receiving.received_at) = (Some(head.id), index, self.now);
         self.snapshots
             .joining_from
             .insert(database, (peer, head.id));
@@ -624,7 +633,7 @@ impl SyncMachine {
             return;
         };
         if receiving.session != session || receiving.id != Some(name.id) {
-            // Of a transfer that was given up.
+            // The chunk belongs to an abandoned transfer.
             return;
         }
         let staged = self
@@ -641,7 +650,7 @@ impl SyncMachine {
         }
         receiving.next += 1;
         receiving.ended = name.next.is_empty();
-        receiving.heard = self.now;
+        receiving.received_at = self.now;
         let ChunkName { index, next, .. } = name;
         receiving.queue.push_back(SnapshotWrite::Chunk {
             index,
@@ -671,21 +680,21 @@ impl SyncMachine {
         }
     }
 
-    /// The engine has written what was to be staged, or has not.
+    /// Handles the result of a staging write.
     pub(super) fn staged(
         &mut self,
         database: DatabaseId,
         id: SnapshotId,
         written: Option<SnapshotWrite>,
     ) {
-        // The join may have been quicker than this answer.
+        // The join's outcome may arrive before this result.
         if self.snapshots.writing.get(&database) != Some(&id) {
             return;
         }
         self.snapshots.writing.remove(&database);
         let receiving = self.snapshots.receiving.get(&database);
         if receiving.is_some_and(|one| one.id != Some(id)) {
-            // Its sender has begun anew.
+            // The sender restarted the transfer.
             return self.stage_next(database);
         }
         let peer = receiving.map(|one| one.peer);
@@ -724,7 +733,7 @@ impl SyncMachine {
         self.stage_next(database);
     }
 
-    /// What became of a staged snapshot.
+    /// Handles the outcome of joining a staged snapshot.
     pub(super) fn snapshot_outcome(&mut self, database: DatabaseId, outcome: &SnapshotOutcome) {
         self.snapshots.joining.remove(&database);
         self.snapshots.staged.remove(&database);
@@ -762,7 +771,7 @@ impl SyncMachine {
                 }
             }
             SnapshotOutcome::Failed => {
-                // A disk that cannot read a row will not read it at the next join either.
+                // Back off, because a disk read error is likely to recur.
                 let failures = self
                     .snapshots
                     .failed
@@ -775,9 +784,9 @@ impl SyncMachine {
                 self.repaired(database, Err(RepairFailure::Unable));
             }
         }
-        // Whatever is lacking now is found by comparing; what was not joined is asked of whoever comes next.
+        // New rounds find any missing blocks, and request another snapshot if needed.
         for id in self.ranked_sessions(&database) {
-            self.ask(id);
+            self.start_round(id);
         }
     }
 
@@ -814,7 +823,7 @@ impl SyncMachine {
                     if self.repaired(database, Err(failure)) {
                         return;
                     }
-                    // Who cannot read is asked again after the next comparison, which backs off.
+                    // A peer with a read error is retried after the next round, which backs off.
                     if busy {
                         self.snapshots
                             .due
@@ -825,7 +834,8 @@ impl SyncMachine {
         }
     }
 
-    /// What is staged when a database is opened; the engine joins by itself what is complete.
+    /// Restores transfer state when a database opens. The engine joins a complete snapshot by
+    /// itself.
     pub(super) fn staged_at_opening(&mut self, database: DatabaseId, staged: Option<&Staged>) {
         let Some(staged) = staged else { return };
         if staged.is_complete() {
@@ -844,7 +854,7 @@ impl SyncMachine {
         }
     }
 
-    /// A session ends: what comes in by it is given up, what goes out waits for the peer for a while.
+    /// Abandons the session's incoming transfer and keeps its outgoing one for resumption.
     pub(super) fn snapshot_session_ended(
         &mut self,
         session: SessionId,
@@ -868,7 +878,7 @@ impl SyncMachine {
         for serving in
             serving.filter(|serving| serving.peer == peer && serving.database == database)
         {
-            serving.away = true;
+            serving.disconnected = true;
         }
     }
 
@@ -879,8 +889,8 @@ impl SyncMachine {
             .serving
             .iter()
             .filter(|(_, serving)| serving.database == database);
-        let gone: Vec<SnapshotId> = serving.map(|(id, _)| *id).collect();
-        for id in gone {
+        let ended: Vec<SnapshotId> = serving.map(|(id, _)| *id).collect();
+        for id in ended {
             self.stop_serving(id);
         }
         self.repaired(database, Err(RepairFailure::Unable));
@@ -894,20 +904,20 @@ impl SyncMachine {
 
     pub(super) fn snapshot_tick(&mut self) {
         let now = self.now;
-        let late = self
+        let expired = self
             .snapshots
             .serving
             .iter()
-            .filter(|(_, serving)| serving.kept_until() <= now);
-        let late: Vec<SnapshotId> = late.map(|(id, _)| *id).collect();
-        for id in late {
-            self.unable(id);
+            .filter(|(_, serving)| serving.expires_at() <= now);
+        let expired: Vec<SnapshotId> = expired.map(|(id, _)| *id).collect();
+        for id in expired {
+            self.abort_serving(id);
         }
         let stalled = self
             .snapshots
             .receiving
             .iter()
-            .filter(|(_, one)| !one.ended && one.heard + SNAPSHOT_STALL <= now);
+            .filter(|(_, one)| !one.ended && one.received_at + SNAPSHOT_STALL <= now);
         let stalled: Vec<(DatabaseId, PeerId, Option<SnapshotId>)> = stalled
             .map(|(database, one)| (*database, one.peer, one.id))
             .collect();
@@ -944,7 +954,7 @@ impl SyncMachine {
                 self.snapshots.due.insert(database, *until);
                 continue;
             }
-            // The nearest peer that has one; if there is none now, the next comparison finds one.
+            // Use the nearest peer that can serve a snapshot; otherwise the next round finds one.
             let mut below = self.ranked_sessions(&database);
             below.retain(|id| self.sessions.get(id).is_some_and(|of| of.below_floor));
             let last = self

@@ -471,7 +471,7 @@ impl World {
 }
 
 #[test]
-fn d13_opening_and_connecting_syncs_without_any_write() {
+fn opening_and_connecting_syncs_without_any_write() {
     let mut world = World::of(2);
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
@@ -494,7 +494,7 @@ fn d13_opening_and_connecting_syncs_without_any_write() {
 }
 
 #[test]
-fn d09_half_fetched_history_is_merged_once_the_missing_part_comes() {
+fn half_fetched_history_is_merged_once_the_missing_part_comes() {
     for seed in 0..20 {
         let mut world = World::new((1..=2).map(ToyEngine::new).collect(), seed);
         let db = database("d");
@@ -551,7 +551,7 @@ fn a_live_feed_carries_each_new_block_once_and_not_back() {
 }
 
 #[test]
-fn questions_do_not_pile_up_on_a_link_that_stands_still() {
+fn requests_do_not_accumulate_on_a_stalled_link() {
     let mut world = World::of(2);
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
@@ -595,7 +595,7 @@ fn a_write_while_replicas_are_compared_needs_no_second_comparison() {
 }
 
 #[test]
-fn d01_a_catch_up_cut_anywhere_goes_on_after_the_fault_without_a_write() {
+fn a_catch_up_cut_anywhere_goes_on_after_the_fault_without_a_write() {
     for steps in [20, 200, 500, 1_500] {
         for kill in [false, true] {
             let mut world = World::of(2);
@@ -623,7 +623,7 @@ fn d01_a_catch_up_cut_anywhere_goes_on_after_the_fault_without_a_write() {
 }
 
 #[test]
-fn d06_two_heads_at_once_end_as_one_head() {
+fn two_heads_at_once_end_as_one_head() {
     for seed in 0..50 {
         let mut world = World::new((1..=3).map(ToyEngine::new).collect(), seed);
         let db = database("d");
@@ -644,7 +644,7 @@ fn d06_two_heads_at_once_end_as_one_head() {
 }
 
 #[test]
-fn d12_a_restarted_node_keeps_and_spreads_its_own_last_write() {
+fn a_restarted_node_keeps_and_spreads_its_own_last_write() {
     let mut world = World::of(2);
     let dbs = [database("x"), database("y"), database("z")];
     for db in dbs {
@@ -681,7 +681,7 @@ fn gossip(world: &mut World, n: usize, db: DatabaseId, block: Block) {
 }
 
 #[test]
-fn d18_blocks_that_cannot_merge_are_asked_for_without_any_write() {
+fn blocks_that_cannot_merge_are_asked_for_without_any_write() {
     let tight = PendingLimits {
         blocks: 3,
         bytes: 1 << 20,
@@ -721,7 +721,7 @@ fn d18_blocks_that_cannot_merge_are_asked_for_without_any_write() {
 }
 
 #[test]
-fn r20_an_announcement_of_what_was_never_seen_brings_everything() {
+fn an_announcement_of_what_was_never_seen_brings_everything() {
     let mut world = World::of(2);
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
@@ -753,7 +753,7 @@ fn r20_an_announcement_of_what_was_never_seen_brings_everything() {
 }
 
 #[test]
-fn d20_gossip_and_feed_and_writes_at_once_give_one_state() {
+fn gossip_and_feed_and_writes_at_once_give_one_state() {
     for seed in 0..20 {
         let mut world = World::new((1..=2).map(ToyEngine::new).collect(), seed);
         let db = database("d");
@@ -776,7 +776,7 @@ fn d20_gossip_and_feed_and_writes_at_once_give_one_state() {
 }
 
 #[test]
-fn g03_blocks_larger_than_credit_and_frame_pass_one_at_a_time() {
+fn blocks_larger_than_credit_and_frame_pass_one_at_a_time() {
     for seed in 0..20 {
         let mut world = World::new((1..=2).map(ToyEngine::new).collect(), seed);
         let db = database("d");
@@ -794,7 +794,7 @@ fn g03_blocks_larger_than_credit_and_frame_pass_one_at_a_time() {
 }
 
 #[test]
-fn r02_a_database_that_is_never_merged_stops_no_other_and_memory_is_bounded() {
+fn a_database_that_is_never_merged_stops_no_other_and_memory_is_bounded() {
     let mut world = World::of(2);
     let (slow, quick) = (database("slow"), database("quick"));
     for db in [slow, quick] {
@@ -862,7 +862,7 @@ fn only_the_nearest_peers_are_fed_and_the_others_are_equal_after_an_announcement
 }
 
 #[test]
-fn closing_and_opening_while_frames_fly_starts_over() {
+fn reopening_with_frames_in_flight_restarts_the_session() {
     for seed in 0..40 {
         let mut world = World::new((1..=2).map(ToyEngine::new).collect(), seed);
         let db = database("d");
@@ -890,7 +890,7 @@ fn closing_and_opening_while_frames_fly_starts_over() {
 }
 
 #[test]
-fn what_was_said_in_a_session_that_is_over_is_not_taken_for_the_next_one() {
+fn frames_of_an_ended_session_are_ignored() {
     for seed in 0..300 {
         let mut world = World::new((1..=2).map(ToyEngine::new).collect(), seed);
         let db = database("d");

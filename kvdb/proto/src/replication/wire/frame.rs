@@ -43,7 +43,7 @@ pub struct Hello {
 /// Whether a `Have` asks for one in return.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HaveKind {
-    /// Please compare and answer.
+    /// A request for the receiver's summary.
     Question,
     /// The answer.
     Answer,
@@ -73,14 +73,14 @@ pub struct HaveEntry {
     pub floor: u64,
 }
 
-/// What an error frame says.
+/// The category of an error frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ErrorCode {
     /// The receiver of this frame speaks another version.
     Version,
     /// The receiver of this frame broke the protocol.
     Protocol,
-    /// A limit of the two nodes does not fit together.
+    /// The nodes' limits are incompatible.
     Limit,
     /// A code of a later version.
     Other(u64),
@@ -144,7 +144,7 @@ pub enum Frame {
     Ack {
         /// The database.
         database: DatabaseId,
-        /// Bytes of blocks merged since the sessions began: the receiver may have as much more in flight.
+        /// Total bytes of blocks processed in this session; returns that much credit.
         consumed: u64,
         /// Entries of the durable version vector that changed; they replace what was known of them.
         durable: Vec<(ReplicaId, u64)>,
@@ -155,7 +155,7 @@ pub enum Frame {
     Snapshot(DatabaseId, SnapshotFrame),
     /// A part of a comparison by ranges.
     Ranges(DatabaseId, RangeFrame),
-    /// Why the sender is about to leave.
+    /// The reason for closing the stream.
     Error {
         /// The kind of error.
         code: ErrorCode,
@@ -280,7 +280,7 @@ impl Frame {
             HELLO => {
                 let version = reader.uint("a version")?;
                 if version != PROTOCOL_VERSION {
-                    // Whatever else such a hello holds is not ours to judge.
+                    // Other versions may define the remaining fields differently.
                     return Ok(Self::Hello(Hello {
                         version,
                         features: 0,

@@ -18,7 +18,7 @@ pub struct Announce {
     pub database: DatabaseId,
     /// The publisher's ed25519 public key, from which its peer id follows.
     pub publisher: [u8; 32],
-    /// Drawn at each start of the publisher.
+    /// Random for each process start.
     pub boot: u64,
     /// Counts the publisher's announcements of this database since that start.
     pub counter: u64,

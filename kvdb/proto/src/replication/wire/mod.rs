@@ -23,7 +23,7 @@ use super::limits::{MAX_FRAME_BYTES, MAX_FRAME_ENTRIES};
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum WireError {
-    /// Not the CBOR that the kind asks for.
+    /// The CBOR is invalid for this kind.
     #[error("malformed: {0}")]
     Cbor(#[from] CborError),
     /// A kind that this version does not know.
@@ -38,7 +38,7 @@ pub enum WireError {
         /// The length in the header.
         bytes: u64,
     },
-    /// A message longer than messages may be.
+    /// A message exceeds the size limit.
     #[error("a message of {bytes} bytes, the limit is {limit}")]
     MessageTooLarge {
         /// Its length.

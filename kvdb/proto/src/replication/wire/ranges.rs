@@ -58,8 +58,8 @@ pub enum RangeFrame {
         number: u64,
         /// The version vector's hash at that moment.
         vv_hash: [u8; 32],
-        /// The parts, ascending, without a gap from the range's beginning on. After the last one nothing comes up to the
-        /// range's end, or up to `through`.
+        /// Contiguous ascending parts from the start of the range. No key follows the last part up
+        /// to `through` or the end of the range.
         parts: Vec<Part>,
         /// How far the parts reach, if not to the range's end.
         through: Option<Key>,

@@ -27,7 +27,7 @@ pub struct Resume {
     pub at: Bytes,
 }
 
-/// Which chunk it is, and what follows.
+/// A chunk's position in its snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChunkName {
     /// The snapshot.
@@ -135,7 +135,7 @@ impl SnapshotFrame {
         count: usize,
         kind: u64,
     ) -> Result<(DatabaseId, Self), WireError> {
-        // The first field is looked at only if the number of fields is one that the kind has.
+        // Validate the field count before reading any field.
         let fields = match (kind, count) {
             (WANT, 2) => 2,
             (WANT, _) => 6,

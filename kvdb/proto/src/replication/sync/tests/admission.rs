@@ -1,4 +1,4 @@
-//! New writers without end, and blocks that can never be merged.
+//! Admission control for new writers and unmergeable blocks.
 
 use crdt::{Author, Change, Draft, Ed25519Signer, Key, Op, Signer as _, Stamp};
 
@@ -40,12 +40,12 @@ fn block(nonce: u64, seq: u64, len: usize) -> Block {
 }
 
 /// A node that a peer speaks to: the peer's frames go in, and what the node has to do is done.
-struct Talk {
+struct Fixture {
     world: World,
     peer: PeerId,
 }
 
-impl Talk {
+impl Fixture {
     fn new() -> Self {
         let mut world = against(vec![hello(), Frame::Open(database("d"))]);
         let peer = world.nodes[1].id;
@@ -82,7 +82,7 @@ impl Talk {
             .unwrap()
     }
 
-    fn put_off(&self) -> bool {
+    fn deferred(&self) -> bool {
         self.world.nodes[0]
             .reports
             .iter()
@@ -91,23 +91,23 @@ impl Talk {
 }
 
 #[test]
-fn so_many_new_writers_at_once_and_the_others_later() {
-    let mut talk = Talk::new();
-    let own = talk.writers();
+fn new_writers_beyond_the_burst_are_deferred() {
+    let mut fixture = Fixture::new();
+    let own = fixture.writers();
     let (all, more) = (NEW_WRITERS_PER_PEER, 100);
     for nonces in (0..all).collect::<Vec<_>>().chunks(500) {
-        talk.blocks(
+        fixture.blocks(
             &nonces
                 .iter()
                 .map(|nonce| block(*nonce, 1, 1))
                 .collect::<Vec<_>>(),
         );
     }
-    assert_eq!((talk.writers() - own, talk.put_off()), (all, false));
+    assert_eq!((fixture.writers() - own, fixture.deferred()), (all, false));
     let rest: Vec<Block> = (all..all + more).map(|nonce| block(nonce, 1, 1)).collect();
-    talk.blocks(&rest);
-    assert_eq!((talk.writers() - own, talk.put_off()), (all, true));
-    let (session, now) = (talk.session(), talk.world.now);
+    fixture.blocks(&rest);
+    assert_eq!((fixture.writers() - own, fixture.deferred()), (all, true));
+    let (session, now) = (fixture.session(), fixture.world.now);
     assert!(
         !session.is_synced() && session.round.due.is_some(),
         "what was put off is asked for again"
@@ -117,31 +117,31 @@ fn so_many_new_writers_at_once_and_the_others_later() {
         "and the credit for it comes back"
     );
     // A writer that is known already writes on.
-    talk.blocks(&[block(3, 2, 1)]);
+    fixture.blocks(&[block(3, 2, 1)]);
     assert_eq!(
-        talk.session().receiver.consumed,
-        talk.session().receiver.received
+        fixture.session().receiver.consumed,
+        fixture.session().receiver.received
     );
-    assert!(talk.world.nodes[0].machine.locals()[&database("d")].covers(&block(3, 2, 1).dot()));
+    assert!(fixture.world.nodes[0].machine.locals()[&database("d")].covers(&block(3, 2, 1).dot()));
     // With time some of the others come in, as often as they are sent.
-    talk.world.now = now + Duration::from_secs(5);
-    talk.blocks(&rest);
+    fixture.world.now = now + Duration::from_secs(5);
+    fixture.blocks(&rest);
     assert_eq!(
-        talk.writers() - own,
+        fixture.writers() - own,
         all + 5 * NEW_WRITERS_PER_PEER_PER_SECOND
     );
     // Whom this node was told to connect to may bring any number.
-    let peer = talk.peer;
-    talk.world.nodes[0].machine.trust(peer);
-    talk.blocks(&rest);
-    assert_eq!(talk.writers() - own, all + more);
+    let peer = fixture.peer;
+    fixture.world.nodes[0].machine.trust(peer);
+    fixture.blocks(&rest);
+    assert_eq!(fixture.writers() - own, all + more);
 }
 
 #[test]
-fn so_many_writers_are_on_their_way_to_the_engine_and_for_one_more_the_first_is_forgotten() {
-    let mut talk = Talk::new();
-    let (peer, now) = (talk.peer, talk.world.now);
-    let machine = &mut talk.world.nodes[0].machine;
+fn oldest_admitted_writer_is_evicted_at_the_limit() {
+    let mut fixture = Fixture::new();
+    let (peer, now) = (fixture.peer, fixture.world.now);
+    let machine = &mut fixture.world.nodes[0].machine;
     // Or what one peer may bring would end first.
     machine.trust(peer);
     let mut lets_in = |writer: usize, seq| {
@@ -164,22 +164,25 @@ fn so_many_writers_are_on_their_way_to_the_engine_and_for_one_more_the_first_is_
 
 #[test]
 fn a_later_block_of_an_unknown_writer_does_not_fill_the_pool() {
-    let mut talk = Talk::new();
-    talk.blocks(&(2..500).map(|seq| block(1, seq, 10)).collect::<Vec<_>>());
+    let mut fixture = Fixture::new();
+    fixture.blocks(&(2..500).map(|seq| block(1, seq, 10)).collect::<Vec<_>>());
     assert_eq!(
-        talk.world.nodes[0].engine.replica(&database("d")).pending(),
+        fixture.world.nodes[0]
+            .engine
+            .replica(&database("d"))
+            .pending(),
         (0, 0)
     );
-    assert!(!talk.session().is_synced());
+    assert!(!fixture.session().is_synced());
     // In order it is merged, in one frame or in several.
-    talk.blocks(&[block(1, 1, 10), block(1, 2, 10)]);
-    talk.blocks(&[block(1, 3, 10)]);
-    assert!(talk.world.nodes[0].machine.locals()[&database("d")].covers(&block(1, 3, 10).dot()));
+    fixture.blocks(&[block(1, 1, 10), block(1, 2, 10)]);
+    fixture.blocks(&[block(1, 3, 10)]);
+    assert!(fixture.world.nodes[0].machine.locals()[&database("d")].covers(&block(1, 3, 10).dot()));
 }
 
 #[test]
-fn what_a_peer_had_when_compared_is_enough_to_be_synced_however_much_it_writes_on() {
-    let mut talk = Talk::new();
+fn session_becomes_synced_under_continuous_writes() {
+    let mut fixture = Fixture::new();
     let replica = block(1, 1, 10).dot().replica;
     let list = |seq| Frame::HaveList {
         database: database("d"),
@@ -192,26 +195,26 @@ fn what_a_peer_had_when_compared_is_enough_to_be_synced_however_much_it_writes_o
     };
     for first in [1, 11, 21] {
         // Each comparison finds the peer ahead.
-        talk.world.receive(0, talk.peer, &list(first + 9));
+        fixture.world.receive(0, fixture.peer, &list(first + 9));
         for seq in first..first + 9 {
-            talk.blocks(&[block(1, seq, 10)]);
-            assert!(!talk.session().is_synced(), "{seq}");
+            fixture.blocks(&[block(1, seq, 10)]);
+            assert!(!fixture.session().is_synced(), "{seq}");
         }
-        talk.blocks(&[block(1, first + 9, 10)]);
-        assert!(talk.session().is_synced());
+        fixture.blocks(&[block(1, first + 9, 10)]);
+        assert!(fixture.session().is_synced());
     }
     // What is known not to be whole is never taken for all.
-    talk.blocks(&[block(1, 32, 10)]);
-    assert!(!talk.session().is_synced());
-    talk.blocks(&[block(1, 31, 10)]);
+    fixture.blocks(&[block(1, 32, 10)]);
+    assert!(!fixture.session().is_synced());
+    fixture.blocks(&[block(1, 31, 10)]);
     assert!(
-        !talk.session().is_synced(),
+        !fixture.session().is_synced(),
         "before they are compared again"
     );
 }
 
 #[test]
-fn lists_and_acknowledgements_without_end_are_not_kept_and_do_not_end_the_sync() {
+fn oversized_version_vectors_are_truncated_without_ending_sync() {
     let db = database("d");
     let entry = |part: usize, n: usize| {
         ReplicaId(((part * MAX_FRAME_ENTRIES + n + 1) as u128).to_be_bytes())
@@ -264,26 +267,29 @@ fn lists_and_acknowledgements_without_end_are_not_kept_and_do_not_end_the_sync()
 }
 
 #[test]
-fn writers_of_blocks_without_end_are_not_kept() {
-    let mut talk = Talk::new();
+fn unknown_block_writers_are_bounded() {
+    let mut fixture = Fixture::new();
     // Not the first block of any of them, so that none becomes known.
     for nonces in (0..MAX_STRANGE_ENTRIES as u64 + 500)
         .collect::<Vec<_>>()
         .chunks(500)
     {
-        talk.blocks(
+        fixture.blocks(
             &nonces
                 .iter()
                 .map(|nonce| block(*nonce, 2, 1))
                 .collect::<Vec<_>>(),
         );
-        talk.world.pass(MAX_CREDIT_DELAY);
+        fixture.world.pass(MAX_CREDIT_DELAY);
     }
-    assert_eq!(talk.session().sender.assumed.len(), 1 + MAX_STRANGE_ENTRIES);
+    assert_eq!(
+        fixture.session().sender.assumed.len(),
+        1 + MAX_STRANGE_ENTRIES
+    );
 }
 
 #[test]
-fn what_was_not_kept_of_acknowledgements_is_said_again_once_the_writers_are_known() {
+fn truncated_acknowledgements_are_resent_once_writers_are_known() {
     let mut world = World::of(2);
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
@@ -323,34 +329,34 @@ fn what_was_not_kept_of_acknowledgements_is_said_again_once_the_writers_are_know
 }
 
 #[test]
-fn the_credit_for_what_cannot_be_merged_comes_back_late() {
-    let mut talk = Talk::new();
-    talk.blocks(&[block(1, 1, 1)]);
+fn credit_for_unmergeable_blocks_is_delayed() {
+    let mut fixture = Fixture::new();
+    fixture.blocks(&[block(1, 1, 1)]);
     let mut sent = 0;
     let mut seq = 3;
-    while talk.session().receiver.withheld_until.is_none() {
+    while fixture.session().receiver.withheld_until.is_none() {
         let orphan = block(1, seq, 60_000);
         assert!(
             sent <= UNREADY_BYTES_PER_PEER + 60_500,
             "{sent} bytes came for nothing, and nothing is late"
         );
-        talk.blocks(std::slice::from_ref(&orphan));
+        fixture.blocks(std::slice::from_ref(&orphan));
         (sent, seq) = (sent + orphan.bytes().len() as u64, seq + 1);
     }
     assert!(sent > UNREADY_BYTES_PER_PEER, "{sent}");
-    let before = talk.session().receiver.acked;
-    assert!(before < talk.session().receiver.received);
-    let wake = talk.world.nodes[0].machine.wake().unwrap();
-    assert!(wake <= talk.world.now + MAX_CREDIT_DELAY);
-    talk.world.pass(MAX_CREDIT_DELAY);
+    let before = fixture.session().receiver.acked;
+    assert!(before < fixture.session().receiver.received);
+    let wake = fixture.world.nodes[0].machine.wake().unwrap();
+    assert!(wake <= fixture.world.now + MAX_CREDIT_DELAY);
+    fixture.world.pass(MAX_CREDIT_DELAY);
     assert_eq!(
-        talk.session().receiver.acked,
-        talk.session().receiver.received,
+        fixture.session().receiver.acked,
+        fixture.session().receiver.received,
         "late, but not lost"
     );
     // Who does not wait for it breaks the protocol.
-    while talk.session().receiver.withheld_until.is_none() {
-        talk.blocks(&[block(1, seq, 60_000)]);
+    while fixture.session().receiver.withheld_until.is_none() {
+        fixture.blocks(&[block(1, seq, 60_000)]);
         seq += 1;
     }
     for _ in 0..5 {
@@ -358,12 +364,12 @@ fn the_credit_for_what_cannot_be_merged_comes_back_late() {
             database: database("d"),
             blocks: vec![block(1, seq, 60_000).bytes().clone()],
         };
-        talk.world.receive(0, talk.peer, &more);
-        while talk.world.step() {}
+        fixture.world.receive(0, fixture.peer, &more);
+        while fixture.world.step() {}
         seq += 1;
     }
     assert!(matches!(
-        talk.world.nodes[0].cut[..],
+        fixture.world.nodes[0].cut[..],
         [(_, DisconnectReason::Misbehaved(Misbehaviour::Credit))]
     ));
 }

@@ -1,4 +1,4 @@
-//! Peers that lack blocks which are not kept any more, and what they do as long as nobody can send a snapshot.
+//! Peers that lack compacted blocks and get no snapshot.
 
 use super::*;
 use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
@@ -17,7 +17,7 @@ fn below_the_floor() -> (World, DatabaseId) {
 }
 
 #[test]
-fn d03_a_peer_below_the_floor_is_told_and_nothing_loops() {
+fn a_peer_below_the_floor_is_told_and_nothing_loops() {
     let (mut world, db) = below_the_floor();
     world.put(1, db, "/own", 10);
     world.connect(0, 1);
@@ -70,7 +70,7 @@ fn writes_of_both_go_on_below_a_floor_and_only_what_merges_is_sent() {
 }
 
 #[test]
-fn what_one_peer_no_longer_keeps_comes_from_another() {
+fn compacted_blocks_come_from_another_peer() {
     for seed in 0..30 {
         let mut world = World::new((1..=3).map(ToyEngine::new).collect(), seed);
         let db = database("d");
@@ -135,7 +135,7 @@ fn history_dropped_while_it_is_sent_is_noticed() {
 }
 
 #[test]
-fn whoever_has_everything_does_not_mind_a_floor() {
+fn compaction_does_not_affect_a_synced_peer() {
     let mut world = World::of(2);
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
@@ -167,7 +167,7 @@ fn whoever_has_everything_does_not_mind_a_floor() {
 }
 
 #[test]
-fn dropped_history_is_told_without_waiting_for_a_comparison() {
+fn compaction_is_reported_before_the_next_round() {
     let mut world = World::of(2);
     let (db, other) = (database("d"), world.nodes[1].id);
     world.open(0, db);
@@ -203,7 +203,7 @@ fn dropped_history_is_told_without_waiting_for_a_comparison() {
 }
 
 #[test]
-fn t01_a_writer_below_the_floor_does_not_make_others_read_their_whole_log_again_and_again() {
+fn a_writer_below_the_floor_does_not_make_others_read_their_whole_log_again_and_again() {
     let (mut world, db) = below_the_floor();
     // Another writer's block, which builds on what is gone.
     world.restart(0, &[db]);
@@ -227,7 +227,7 @@ fn t01_a_writer_below_the_floor_does_not_make_others_read_their_whole_log_again_
 }
 
 #[test]
-fn t06_a_peer_that_is_away_counts_with_its_last_word() {
+fn offline_peer_keeps_its_last_acknowledged_progress() {
     let mut world = World::of(2);
     let (db, other) = (database("d"), world.nodes[1].id);
     (0..2).for_each(|n| world.open(n, db));
@@ -278,7 +278,7 @@ fn t06_a_peer_that_is_away_counts_with_its_last_word() {
 }
 
 #[test]
-fn t05_whoever_offers_a_dropped_database_is_told_so() {
+fn peer_offering_a_dropped_database_is_notified() {
     let mut world = World::of(2);
     let (db, kept) = (database("d"), database("kept"));
     for db in [db, kept] {
@@ -325,7 +325,7 @@ fn t05_whoever_offers_a_dropped_database_is_told_so() {
 }
 
 #[test]
-fn of_too_many_peers_that_are_away_the_one_longest_gone_is_forgotten() {
+fn longest_offline_peer_is_evicted() {
     let (db, local, durable) = (database("d"), Local::default(), VersionVector::default());
     let peers: Vec<PeerId> = (1..=u8::MAX)
         .take(MAX_KNOWN_HOLDERS + 1)

@@ -1,4 +1,4 @@
-//! Peers that say what no correct peer says, or much too much of it.
+//! Protocol violations and floods.
 
 use super::*;
 use crate::replication::limits::{
@@ -83,7 +83,7 @@ fn a_peer_that_closes_and_opens_for_ever_begins_few_sessions_a_second() {
 }
 
 #[test]
-fn who_closes_and_opens_very_often_is_served_a_little_later() {
+fn frequent_reopening_defers_the_session() {
     let mut world = World::of(2);
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
@@ -101,6 +101,7 @@ fn who_closes_and_opens_very_often_is_served_a_little_later() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn a_peer_that_breaks_the_protocol_is_cut_off_and_told_why() {
     let (db, other) = (database("d"), database("other"));
     let summary = Summary {
@@ -258,7 +259,7 @@ fn a_peer_that_breaks_the_protocol_is_cut_off_and_told_why() {
 }
 
 #[test]
-fn what_a_peer_may_ask_and_grant_at_its_limit_and_above() {
+fn peer_request_and_credit_limits_are_exact() {
     let db = database("d");
     let summary = Summary {
         vv_hash: [1; 32],
@@ -319,7 +320,7 @@ fn what_a_peer_may_ask_and_grant_at_its_limit_and_above() {
 }
 
 #[test]
-fn a_peer_may_have_any_number_of_databases_open_and_costs_no_more_memory_than_some() {
+fn memory_is_bounded_however_many_databases_a_peer_opens() {
     let mut world = World::of(2);
     let all: Vec<DatabaseId> = (0..MAX_STRANGE_DATABASES + 20)
         .map(|n| database(&format!("d{n}")))
@@ -355,7 +356,7 @@ fn a_peer_may_have_any_number_of_databases_open_and_costs_no_more_memory_than_so
 }
 
 #[test]
-fn what_was_read_before_the_peer_said_what_it_has_is_read_again() {
+fn stale_log_read_is_repeated() {
     let db = database("d");
     let mut world = against(vec![hello(), Frame::Open(db)]);
     let other = world.nodes[1].id;
@@ -379,7 +380,7 @@ fn what_was_read_before_the_peer_said_what_it_has_is_read_again() {
 }
 
 #[test]
-fn a_write_behind_the_back_of_a_read_goes_out_too() {
+fn write_during_a_log_read_is_sent() {
     let db = database("d");
     let mut world = World::of(2);
     (0..2).for_each(|n| world.open(n, db));
@@ -414,7 +415,7 @@ fn a_write_behind_the_back_of_a_read_goes_out_too() {
 }
 
 #[test]
-fn what_is_written_here_goes_out_without_a_look_at_the_log() {
+fn local_write_is_sent_without_a_log_read() {
     let db = database("d");
     let mut world = World::of(2);
     (0..2).for_each(|n| world.open(n, db));
@@ -490,7 +491,7 @@ fn equal_vectors_with_another_digest_are_reported() {
 }
 
 #[test]
-fn a_difference_that_never_heals_is_asked_about_less_and_less() {
+fn rounds_back_off_on_a_permanent_difference() {
     let mut world = against(vec![hello(), Frame::Open(database("d"))]);
     let (db, other) = (database("d"), world.nodes[1].id);
     let theirs = Summary {

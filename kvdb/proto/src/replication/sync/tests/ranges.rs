@@ -1,4 +1,4 @@
-//! Replicas of the same blocks that are not equal: the keys are found, whatever happens to the stream meanwhile.
+//! Range reconciliation of diverged replicas.
 
 use crdt::{Digest, Key, Row};
 
@@ -69,7 +69,7 @@ fn flip(row: &mut Row) {
 }
 
 #[test]
-fn the_keys_that_differ_are_found_and_told_on_both_sides() {
+fn differing_keys_are_reported_on_both_sides() {
     for (keys, seed) in [(1, 1), (5, 2), (63, 3), (64, 4), (65, 5), (700, 6)] {
         let (mut world, db) = pair(keys, seed);
         let (first, last, middle) = (key(0), key(keys - 1), key(keys / 2));
@@ -110,7 +110,7 @@ fn the_keys_that_differ_are_found_and_told_on_both_sides() {
 }
 
 #[test]
-fn a_whole_half_may_be_gone_and_what_is_beyond_the_list_is_counted() {
+fn differing_keys_beyond_the_limit_are_counted() {
     let (mut world, db) = pair(2_600, 7);
     (300..2_300).for_each(|i| world.lose(1, db, &key(i)));
     world.reopen(db);
@@ -161,7 +161,7 @@ fn a_comparison_survives_cuts_and_writes_meanwhile() {
 }
 
 #[test]
-fn what_is_mended_is_not_told_any_more() {
+fn resolved_differences_are_cleared() {
     let (mut world, db) = pair(20, 1);
     let kept = world.nodes[1].engine.store.clone();
     world.lose(1, db, &key(4));
@@ -176,7 +176,7 @@ fn what_is_mended_is_not_told_any_more() {
 }
 
 #[test]
-fn equal_replicas_are_compared_when_somebody_asks() {
+fn equal_replicas_are_compared_on_request() {
     let (mut world, db) = pair(300, 1);
     world.connect(0, 1);
     world.settle();
@@ -207,7 +207,7 @@ fn equal_replicas_are_compared_when_somebody_asks() {
 }
 
 #[test]
-fn an_answer_that_has_nothing_to_do_with_the_question_ends_the_stream() {
+fn mismatched_range_response_ends_the_stream() {
     let part = |i: usize, keys| crate::replication::wire::Part {
         through: key(i),
         keys,
@@ -340,7 +340,7 @@ fn asked_in_vain(hash: fn(u8) -> [u8; 32]) -> u32 {
 }
 
 #[test]
-fn replicas_that_never_have_the_same_blocks_are_compared_so_often_and_not_for_ever() {
+fn comparison_of_changing_replicas_has_limited_retries() {
     assert_eq!(asked_in_vain(|round| [round; 32]), MAX_RANGE_TRIES);
     // Only from the second time on both may be as they were.
     assert_eq!(asked_in_vain(|_| [1; 32]), MAX_RANGE_STILL + 1);
@@ -380,7 +380,7 @@ fn a_peer_that_leaves_too_many_ranges_to_ask_about_is_cut_off() {
 }
 
 #[test]
-fn absurd_numbers_of_keys_are_counted_as_far_as_counting_goes() {
+fn key_counts_saturate() {
     let (mut world, db) = with_peers(1);
     let (other, now) = (world.nodes[1].id, world.now);
     let machine = &mut world.nodes[0].machine;
@@ -443,7 +443,7 @@ fn of_too_many_comparisons_the_oldest_is_forgotten() {
 }
 
 #[test]
-fn names_of_two_blocks_are_remembered_up_to_a_limit() {
+fn conflicting_dots_are_bounded() {
     let (db, other) = (database("d"), peer(2));
     let mut machine = SyncMachine::new(peer(1), 1);
     let dots: Vec<Dot> = (1..)
@@ -465,7 +465,7 @@ fn names_of_two_blocks_are_remembered_up_to_a_limit() {
 }
 
 #[test]
-fn so_many_keys_are_read_for_one_answer_and_it_says_how_far_it_reaches() {
+fn range_response_is_bounded_and_reports_its_end() {
     let (db, keys) = (database("d"), usize::try_from(MAX_RANGE_KEYS).unwrap());
     let mut engine = ToyEngine::new(1);
     engine.open(db);

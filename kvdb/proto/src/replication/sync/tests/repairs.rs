@@ -1,4 +1,4 @@
-//! Replicas that are replaced by a peer's: equal in the end, and the old state or the new one whatever happens meanwhile.
+//! Replacing a replica with a peer's.
 
 use crdt::snapshot::Purpose;
 use crdt::{Key, Row};
@@ -64,7 +64,7 @@ impl World {
 }
 
 #[test]
-fn d08_a_replica_is_replaced_and_the_sync_goes_on() {
+fn a_replica_is_replaced_and_the_sync_goes_on() {
     for seed in 0..20 {
         let (mut world, db) = damaged(seed);
         assert_eq!(world.keys(0, &db), 57);
@@ -95,7 +95,7 @@ fn d08_a_replica_is_replaced_and_the_sync_goes_on() {
 }
 
 #[test]
-fn what_the_peer_lacks_is_not_lost_unless_that_is_accepted() {
+fn repair_loses_local_blocks_only_if_accepted() {
     let (mut world, db) = damaged(1);
     world.disconnect(0, 1);
     // The peer has dropped what this one needs to go on, so that neither can bring the other on by itself.

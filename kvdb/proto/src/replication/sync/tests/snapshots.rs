@@ -1,4 +1,4 @@
-//! Peers that come back after more than the history, under faults of every kind.
+//! Snapshot transfer under faults.
 
 use super::hostile::hello;
 use super::*;
@@ -76,7 +76,7 @@ fn connect_all(world: &mut World, last: usize) {
 }
 
 #[test]
-fn d03_a_node_that_was_away_for_longer_than_the_history_comes_back_by_a_snapshot() {
+fn a_node_that_was_away_for_longer_than_the_history_comes_back_by_a_snapshot() {
     for seed in 0..20 {
         let (mut world, db) = away(3, seed);
         connect_all(&mut world, 2);
@@ -105,7 +105,7 @@ fn d03_a_node_that_was_away_for_longer_than_the_history_comes_back_by_a_snapshot
 }
 
 #[test]
-fn each_may_lack_what_the_other_has_dropped() {
+fn peers_can_be_below_each_others_floor() {
     for seed in 0..20 {
         let (mut world, db) = away(2, seed);
         world.truncate(1, db, u64::MAX);
@@ -117,7 +117,7 @@ fn each_may_lack_what_the_other_has_dropped() {
 }
 
 #[test]
-fn a_cut_transfer_goes_on_with_the_same_view_only() {
+fn interrupted_transfer_resumes_only_with_the_same_view() {
     let chunks = |world: &World| world.chunks_sent(0);
     for restart in [false, true] {
         let (mut world, db) = away(2, 1);
@@ -233,7 +233,7 @@ fn views_and_history_are_not_kept_for_ever() {
 }
 
 #[test]
-fn a_receiver_that_takes_nothing_keeps_neither_a_view_nor_others_waiting() {
+fn stalled_receiver_neither_pins_a_view_nor_blocks_others() {
     let mut world = World::of(3);
     let dbs = [database("a"), database("b")];
     for db in dbs {
@@ -253,7 +253,7 @@ fn a_receiver_that_takes_nothing_keeps_neither_a_view_nor_others_waiting() {
     world.open(2, dbs[0]);
     world.connect(0, 2);
     // It goes on saying that it has nothing.
-    let talk = |world: &mut World, times: u32, pause: Duration| {
+    let fixture = |world: &mut World, times: u32, pause: Duration| {
         for _ in 0..times {
             for (db, id) in dbs.into_iter().zip(&views) {
                 world.receive(
@@ -265,12 +265,12 @@ fn a_receiver_that_takes_nothing_keeps_neither_a_view_nor_others_waiting() {
             world.pass(pause);
         }
     };
-    talk(&mut world, 6, SNAPSHOT_STALL / 2);
+    fixture(&mut world, 6, SNAPSHOT_STALL / 2);
     assert_eq!(
         world.nodes[2].engine.replica(&dbs[0]).vv(),
         world.nodes[0].engine.replica(&dbs[0]).vv()
     );
-    talk(&mut world, 2, SNAPSHOT_KEEP.saturating_sub(SNAPSHOT_STALL));
+    fixture(&mut world, 2, SNAPSHOT_KEEP.saturating_sub(SNAPSHOT_STALL));
     assert!(world.nodes[0].views.is_empty());
     assert!(
         dbs.iter()
@@ -280,7 +280,7 @@ fn a_receiver_that_takes_nothing_keeps_neither_a_view_nor_others_waiting() {
 }
 
 #[test]
-fn a_receiver_that_takes_a_chunk_now_and_then_is_given_up_in_time() {
+fn trickling_receiver_times_out() {
     let mut world = World::of(2);
     let db = database("d");
     world.open(0, db);
@@ -303,7 +303,7 @@ fn a_receiver_that_takes_a_chunk_now_and_then_is_given_up_in_time() {
 }
 
 #[test]
-fn of_too_many_receivers_that_take_nothing_the_longest_silent_makes_room() {
+fn longest_idle_receiver_is_evicted() {
     let mut world = World::of(2);
     let silent = world.nodes[1].id;
     world.input(0, Input::PeerUp(silent));
@@ -323,7 +323,7 @@ fn of_too_many_receivers_that_take_nothing_the_longest_silent_makes_room() {
 }
 
 #[test]
-fn a_view_is_closed_once_everything_is_taken_and_the_history_above_it_stays_until_that_is_joined() {
+fn view_closes_after_transfer_and_history_stays_pinned_until_joined() {
     let (mut world, db) = away(2, 2);
     world.connect(0, 1);
     loop {
@@ -343,7 +343,7 @@ fn a_view_is_closed_once_everything_is_taken_and_the_history_above_it_stays_unti
 }
 
 #[test]
-fn who_asks_again_over_a_slow_link_gets_one_answer() {
+fn duplicate_snapshot_request_gets_one_response() {
     for cut in [false, true] {
         let (mut world, db) = away(2, 1);
         let sender = world.nodes[0].id;
@@ -373,7 +373,7 @@ fn who_asks_again_over_a_slow_link_gets_one_answer() {
 }
 
 #[test]
-fn a_sender_that_begins_anew_with_another_view_is_followed() {
+fn receiver_follows_a_restarted_transfer() {
     for seed in 0..20 {
         let (mut world, db) = away(2, seed);
         world.connect(0, 1);
@@ -446,7 +446,7 @@ fn a_sender_of_bad_snapshots_is_cut_off_and_another_one_is_asked() {
 }
 
 #[test]
-fn a_node_whose_disk_cannot_join_asks_for_snapshots_less_and_less_often() {
+fn failed_joins_back_off() {
     let (mut world, db) = away(3, 11);
     world.nodes[2].engine.joins_fail = true;
     connect_all(&mut world, 2);

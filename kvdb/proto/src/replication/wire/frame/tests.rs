@@ -23,6 +23,7 @@ fn key(text: &str) -> crdt::Key {
     crdt::Key::parse(text).unwrap()
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn frames() -> Vec<Frame> {
     let database = DatabaseId([0xdb; 32]);
     let id = crdt::SnapshotId {
@@ -222,7 +223,7 @@ fn golden_announce_and_block() {
 }
 
 #[test]
-fn r29_lengths_out_of_range_are_refused_in_the_header() {
+fn lengths_out_of_range_are_refused_in_the_header() {
     for bad in [
         0,
         u32::try_from(MAX_FRAME_BYTES).unwrap() + 1,
@@ -243,7 +244,7 @@ fn r29_lengths_out_of_range_are_refused_in_the_header() {
 }
 
 #[test]
-fn r29_cut_extended_and_lying_bodies_are_refused() {
+fn cut_extended_and_lying_bodies_are_refused() {
     for frame in frames() {
         let body = frame.encode();
         for cut in 0..body.len() {
@@ -309,9 +310,7 @@ fn r29_cut_extended_and_lying_bodies_are_refused() {
         ("a flag of 2", format!("84045820{db}8002")),
         ("an empty list", "80".to_owned()),
     ] {
-        let bytes: Vec<u8> = (0..bad.len() / 2)
-            .map(|i| u8::from_str_radix(&bad[2 * i..2 * i + 2], 16).unwrap())
-            .collect();
+        let bytes: Vec<u8> = hex::decode(bad).unwrap();
         assert!(Frame::decode(bytes.into()).is_err(), "{what}");
     }
 }
@@ -343,7 +342,7 @@ fn entries_have_a_limit() {
 }
 
 #[test]
-fn what_a_frame_holds_is_read_at_its_limit_and_refused_above() {
+fn frame_field_limits_are_exact() {
     let database = DatabaseId([0; 32]);
     let id = crdt::SnapshotId { boot: 1, view: 1 };
     let of = |len: usize| Bytes::from(vec![b'x'; len]);

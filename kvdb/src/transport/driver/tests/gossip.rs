@@ -1,4 +1,4 @@
-//! The ways in which gossip goes deaf without a word, each over real sockets.
+//! Conditions under which gossipsub can silently stop delivering, over real sockets.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use kvdb_proto::replication::limits::{
 use super::*;
 
 fn topic(n: usize) -> String {
-    gossip::topic(&database(&format!("d{n}")))
+    topic(&database(&format!("d{n}")))
 }
 
 /// Two swarms without anything above them: what one publishes the other hears by gossip, or not at all.
@@ -86,7 +86,7 @@ impl Pair {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deaf_by_more_topics_than_the_usual_filter_takes_and_a_hello_above_the_usual_size() {
+async fn gossip_survives_many_topics_and_a_large_subscription_frame() {
     // All of them in one hello: some 200 KiB.
     let mut pair = Pair::meet(MAX_SUBSCRIPTIONS).await;
     for (first, on) in [(1, 0), (2, 101), (3, MAX_SUBSCRIPTIONS - 1)] {
@@ -96,7 +96,7 @@ async fn deaf_by_more_topics_than_the_usual_filter_takes_and_a_hello_above_the_u
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deaf_by_a_message_at_the_limit_of_its_size() {
+async fn gossip_survives_a_message_of_maximum_size() {
     let mut pair = Pair::meet(1).await;
     for (round, len) in (1..).zip([
         MAX_GOSSIP_MESSAGE_BYTES - 1,
@@ -114,7 +114,7 @@ async fn deaf_by_a_message_at_the_limit_of_its_size() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deaf_by_a_burst_larger_than_a_frame() {
+async fn gossip_survives_a_burst_larger_than_a_frame() {
     let mut pair = Pair::meet(1).await;
     let count = 80;
     assert!(usize::from(count) * MAX_GOSSIP_MESSAGE_BYTES > 2 * GOSSIP_FRAME_BYTES);
@@ -135,15 +135,15 @@ fn fast() -> NetworkOptions {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deaf_whoever_is_subscribed_and_says_nothing_is_connected_anew() {
+async fn silent_subscriber_is_reconnected() {
     let db = database("d");
     let node = Node::start(1, fast()).await;
     node.backend.open(db);
     let mut silent = Network::new(&keypair(2), &options(), &[]).unwrap();
-    silent.subscribe(&gossip::topic(&db)).unwrap();
+    silent.subscribe(&topic(&db)).unwrap();
     silent.dial(None, vec![node.address()]).unwrap();
     let mut met = 0;
-    let talk = async {
+    let fixture = async {
         loop {
             match silent.next().await {
                 Event::Connected { .. } => met += 1,
@@ -158,14 +158,14 @@ async fn deaf_whoever_is_subscribed_and_says_nothing_is_connected_anew() {
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), talk)
+    tokio::time::timeout(Duration::from_secs(60), fixture)
         .await
         .expect("it is left in its silence");
     assert!(node.count("gossip_reconnects") >= 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn d07_after_quick_restarts_with_the_same_identity_everything_is_fetched() {
+async fn after_quick_restarts_with_the_same_identity_everything_is_fetched() {
     let db = database("d");
     let a = Node::start(1, fast()).await;
     let mut b = Node::start(2, dialling(fast(), &[&a])).await;
@@ -191,7 +191,7 @@ async fn d07_after_quick_restarts_with_the_same_identity_everything_is_fetched()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deaf_after_a_long_idle_time() {
+async fn gossip_survives_a_long_idle_period() {
     let db = database("d");
     let a = Node::start(1, fast()).await;
     let b = Node::start(2, dialling(fast(), &[&a])).await;
