@@ -10,15 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use crdt::{Cursor, DatabaseId, SnapshotId, SnapshotWrite, Zip215};
+use crdt::{DatabaseId, SnapshotId, Zip215};
 use futures::StreamExt as _;
-use kvdb_proto::engine::types::{Delivery, LogChunk};
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
-use kvdb_proto::replication::ranges::RangeRead;
-use kvdb_proto::replication::sync::{OpenedView, RangeReader, ReadChunk, RepairFailure, SessionId};
+use kvdb_proto::replication::sync::{OpenedView, RepairFailure};
 use kvdb_proto::replication::{Moment, lanes, peer_in};
 use libp2p::gossipsub::MessageId;
 use libp2p::identity::Keypair;
@@ -43,23 +41,20 @@ const STATUS_PAUSE: Moment = Moment::from_millis(100);
 const STATUS_PAUSE_PER_DATABASE: Moment = Moment::from_millis(1);
 const MAX_STATUS_PAUSE: Moment = Moment::from_secs(2);
 
-/// What tasks bring back.
+/// The result of a spawned task.
 #[derive(Debug)]
-pub(super) enum Done<V> {
-    LogRead(SessionId, Option<LogChunk>),
+enum Done<V> {
+    /// Passed to the machine unchanged.
+    Input(Box<Input<OwnedSemaphorePermit>>),
     ViewOpened(SnapshotId, Option<(OpenedView, Arc<V>)>),
-    ViewRead(SnapshotId, Cursor, Option<ReadChunk>),
-    Staged(DatabaseId, SnapshotId, Option<SnapshotWrite>),
-    RangeRead(RangeReader, DatabaseId, Option<RangeRead>),
-    Delivered(SessionId, u64, Option<Delivery>),
-    GossipDelivered {
-        database: DatabaseId,
-        from: PeerId,
-        author: PeerId,
-        delivery: Option<Delivery>,
-    },
     Opened(PeerId, Result<Stream, String>),
     Incoming(PeerId, Stream),
+}
+
+impl<V> From<Input<OwnedSemaphorePermit>> for Done<V> {
+    fn from(input: Input<OwnedSemaphorePermit>) -> Self {
+        Self::Input(Box::new(input))
+    }
 }
 
 /// Starts replication.
@@ -70,7 +65,7 @@ pub fn spawn<B: Backend, N: EventSource>(
     options: &NetworkOptions,
     identity: &Keypair,
     backend: B,
-    news: N,
+    events: N,
 ) -> Result<NetHandle, NetworkError> {
     options.check()?;
     let _context = options.runtime.as_ref().map(tokio::runtime::Handle::enter);
@@ -78,7 +73,7 @@ pub fn spawn<B: Backend, N: EventSource>(
     let signer = kvdb_proto::identity::signer(identity).ok_or(NetworkError::Identity)?;
     let exempt: Vec<PeerId> = options.bootstrap.iter().filter_map(peer_in).collect();
     let network = Network::new(identity, options, &exempt)?;
-    let (commands, asked) = mpsc::channel(64);
+    let (commands, command_queue) = mpsc::channel(64);
     // Assume that this node is behind until a bootstrap peer shows otherwise.
     let behind_at = (!options.bootstrap.is_empty()).then(Instant::now);
     let shared = Arc::new(Mutex::new(Shared {
@@ -131,7 +126,7 @@ pub fn spawn<B: Backend, N: EventSource>(
         queued: Arc::default(),
         done,
     };
-    tokio::spawn(driver.run(news, asked, stream_events, finished));
+    tokio::spawn(driver.run(events, command_queue, stream_events, finished));
     Ok(handle)
 }
 
@@ -184,7 +179,7 @@ pub(super) struct Driver<B: Backend> {
 impl<B: Backend> Driver<B> {
     async fn run<N: EventSource>(
         mut self,
-        mut news: N,
+        mut events: N,
         mut commands: mpsc::Receiver<Command>,
         mut streams: mpsc::Receiver<(PeerId, u64, StreamEvent)>,
         mut finished: mpsc::Receiver<Done<B::View>>,
@@ -217,8 +212,8 @@ impl<B: Backend> Driver<B> {
                         self.finished(done);
                     }
                 }
-                batch = news.next() => match batch {
-                    Some(batch) => batch.into_iter().for_each(|news| self.input(Input::News(news))),
+                batch = events.next() => match batch {
+                    Some(batch) => batch.into_iter().for_each(|event| self.input(Input::News(event))),
                     // The engine has stopped.
                     None => break None,
                 },
@@ -254,7 +249,7 @@ impl<B: Backend> Driver<B> {
             .min()
     }
 
-    /// Does whatever is due.
+    /// Runs the timers that are due.
     fn timers(&mut self) {
         let now = self.now();
         if self.machine.wake().is_some_and(|at| at <= now) {
@@ -288,13 +283,11 @@ impl<B: Backend> Driver<B> {
 
     /// Runs the machine and executes its outputs.
     fn input(&mut self, input: Input<OwnedSemaphorePermit>) {
-        let told = input.tells_durable();
-        let outputs = self.machine.handle(input, self.started.elapsed());
-        for output in outputs {
-            self.output(output, None);
-        }
-        if let Some(database) = told {
-            // Nobody may listen.
+        let durable = input.tells_durable();
+        let outputs = self.machine.handle(input, self.now());
+        self.execute(outputs);
+        if let Some(database) = durable {
+            // There may be no subscriber.
             let _ = self.durable.send(database);
         }
     }
@@ -303,9 +296,15 @@ impl<B: Backend> Driver<B> {
     fn gossip(&mut self, from: PeerId, id: &MessageId, topic: String, data: bytes::Bytes) {
         let outputs = self
             .machine
-            .handle(Input::Gossip(from, topic, data), self.started.elapsed());
+            .handle(Input::Gossip(from, topic, data), self.now());
         for output in outputs {
             self.output(output, Some((id, &from)));
+        }
+    }
+
+    fn execute(&mut self, outputs: Vec<Output<OwnedSemaphorePermit>>) {
+        for output in outputs {
+            self.output(output, None);
         }
     }
 
@@ -412,8 +411,7 @@ impl<B: Backend> Driver<B> {
 
     /// Spawns engine and store operations.
     fn work(&mut self, output: Output<OwnedSemaphorePermit>) {
-        let (backend, done) = (self.backend.clone(), self.done.clone());
-        // Sending a result fails only after the driver has stopped.
+        let backend = self.backend.clone();
         match output {
             Output::ReadLog {
                 session,
@@ -422,12 +420,12 @@ impl<B: Backend> Driver<B> {
                 max_bytes,
                 skip,
             } => {
-                tokio::task::spawn_blocking(move || {
+                self.spawn_blocking(move || {
                     let chunk = read(&backend, &database, &from, max_bytes, &skip);
                     if let Err(error) = &chunk {
                         tracing::warn!(%database, %error, "cannot read the log for a peer");
                     }
-                    let _ = done.blocking_send(Done::LogRead(session, chunk.ok()));
+                    Input::LogRead(session, chunk.ok())
                 });
             }
             Output::Deliver(lanes::Load {
@@ -438,20 +436,14 @@ impl<B: Backend> Driver<B> {
                 bytes,
                 room,
             }) => {
-                tokio::spawn(async move {
+                self.spawn(async move {
                     let count = blocks.len();
-                    let answer = backend.deliver(database, blocks, source).await;
-                    if let Err(error) = &answer {
+                    let result = backend.deliver(database, blocks, source).await;
+                    if let Err(error) = &result {
                         tracing::warn!(%database, %error, "received blocks were not merged");
                     }
                     drop(room);
-                    let _ = done
-                        .send(Done::Delivered(
-                            session,
-                            bytes,
-                            lanes::outcome(answer, count),
-                        ))
-                        .await;
+                    Input::Delivered(session, bytes, lanes::outcome(result, count))
                 });
             }
             Output::DeliverGossip {
@@ -461,16 +453,14 @@ impl<B: Backend> Driver<B> {
                 source,
                 block,
             } => {
-                tokio::spawn(async move {
+                self.spawn(async move {
                     let delivery = backend.deliver(database, vec![block], source).await.ok();
-                    let _ = done
-                        .send(Done::GossipDelivered {
-                            database,
-                            from,
-                            author,
-                            delivery,
-                        })
-                        .await;
+                    Input::GossipDelivered {
+                        database,
+                        from,
+                        author,
+                        delivery,
+                    }
                 });
             }
             _ => {}
@@ -479,29 +469,29 @@ impl<B: Backend> Driver<B> {
 
     /// Views, ranges and staging, in tasks of their own.
     fn snapshot_work(&mut self, output: Output<OwnedSemaphorePermit>) {
-        let (backend, done) = (self.backend.clone(), self.done.clone());
+        let backend = self.backend.clone();
         match output {
             Output::OpenView { id, database } => {
-                tokio::task::spawn_blocking(move || {
+                self.spawn_blocking(move || {
                     let opened = backend
                         .view(&database)
                         .and_then(|view| Ok((view.opened(id)?, Arc::new(view))));
                     if let Err(error) = &opened {
                         tracing::warn!(%database, %error, "cannot open a view for a snapshot");
                     }
-                    let _ = done.blocking_send(Done::ViewOpened(id, opened.ok()));
+                    Done::ViewOpened(id, opened.ok())
                 });
             }
             Output::ReadView { id, at } => {
                 let Some(view) = self.views.get(&id).cloned() else {
                     return;
                 };
-                tokio::task::spawn_blocking(move || {
+                self.spawn_blocking(move || {
                     let chunk = view.read(&at);
                     if let Err(error) = &chunk {
                         tracing::warn!(%id, %error, "cannot read a snapshot for a peer");
                     }
-                    let _ = done.blocking_send(Done::ViewRead(id, at, chunk.ok()));
+                    Input::ViewRead(id, at, chunk.ok())
                 });
             }
             Output::ReadRange {
@@ -509,12 +499,12 @@ impl<B: Backend> Driver<B> {
                 database,
                 task,
             } => {
-                tokio::task::spawn_blocking(move || {
+                self.spawn_blocking(move || {
                     let read = backend.read_range(&database, &task);
                     if let Err(error) = &read {
                         tracing::warn!(%database, %error, "cannot read rows to compare them with a peer's");
                     }
-                    let _ = done.blocking_send(Done::RangeRead(reader, database, read.ok()));
+                    Input::RangeRead(reader, database, read.ok())
                 });
             }
             Output::Stage {
@@ -522,28 +512,38 @@ impl<B: Backend> Driver<B> {
                 id,
                 write,
             } => {
-                tokio::spawn(async move {
-                    let answer = backend.stage(database, write.clone()).await;
-                    if let Err(error) = &answer {
+                self.spawn(async move {
+                    let result = backend.stage(database, write.clone()).await;
+                    if let Err(error) = &result {
                         tracing::warn!(%database, %error, "failed to stage snapshot data");
                     }
-                    let _ = done
-                        .send(Done::Staged(database, id, answer.is_ok().then_some(write)))
-                        .await;
+                    Input::Staged(database, id, result.is_ok().then_some(write))
                 });
             }
             _ => {}
         }
     }
 
+    /// Runs a task and queues its result, which is dropped if the driver has stopped.
+    fn spawn(&self, task: impl Future<Output: Into<Done<B::View>> + Send> + Send + 'static) {
+        let done = self.done.clone();
+        tokio::spawn(async move { drop(done.send(task.await.into()).await) });
+    }
+
+    /// Like [`Self::spawn`], on the blocking pool.
+    fn spawn_blocking<T: Into<Done<B::View>>>(&self, task: impl FnOnce() -> T + Send + 'static) {
+        let done = self.done.clone();
+        tokio::task::spawn_blocking(move || drop(done.blocking_send(task().into())));
+    }
+
     fn open_stream(&self, peer: PeerId) {
-        let (mut control, done) = (self.network.control(), self.done.clone());
-        tokio::spawn(async move {
+        let mut control = self.network.control();
+        self.spawn(async move {
             let stream = control
                 .open_stream(peer, SYNC)
                 .await
                 .map_err(|error| error.to_string());
-            let _ = done.send(Done::Opened(peer, stream)).await;
+            Done::Opened(peer, stream)
         });
     }
 
@@ -562,28 +562,7 @@ impl<B: Backend> Driver<B> {
                 });
                 self.input(Input::ViewOpened(id, opened));
             }
-            Done::ViewRead(id, at, chunk) => self.input(Input::ViewRead(id, at, chunk)),
-            Done::Staged(database, id, written) => self.input(Input::Staged(database, id, written)),
-            Done::RangeRead(reader, database, read) => {
-                self.input(Input::RangeRead(reader, database, read));
-            }
-            Done::LogRead(session, chunk) => self.input(Input::LogRead(session, chunk)),
-            Done::Delivered(session, bytes, delivery) => {
-                self.input(Input::Delivered(session, bytes, delivery));
-            }
-            Done::GossipDelivered {
-                database,
-                from,
-                author,
-                delivery,
-            } => {
-                self.input(Input::GossipDelivered {
-                    database,
-                    from,
-                    author,
-                    delivery,
-                });
-            }
+            Done::Input(input) => self.input(*input),
             Done::Opened(peer, outcome) => {
                 let outcome = outcome.map(|stream| self.arriving = Some(stream));
                 self.input(Input::StreamOpened(peer, outcome));
@@ -637,17 +616,6 @@ impl<B: Backend> Driver<B> {
                 self.early.remove(&peer);
                 self.input(Input::Disconnected { peer, left });
             }
-            Event::DialFailed {
-                connection,
-                ourself,
-                cause,
-            } => {
-                self.input(Input::DialFailed {
-                    connection,
-                    ourself,
-                    cause,
-                });
-            }
             Event::IncomingFailed { address, cause } => {
                 self.count("incoming_failed");
                 tracing::info!(%address, cause, "inbound connection failed");
@@ -669,43 +637,22 @@ impl<B: Backend> Driver<B> {
                 topic,
                 data,
             } => self.gossip(from, &id, topic, data),
-            Event::Subscribed(peer, topic) => self.input(Input::Subscribed(peer, topic)),
-            Event::Unsubscribed(peer, topic) => self.input(Input::Unsubscribed(peer, topic)),
-            Event::Identified {
-                peer,
-                agent,
-                protocol,
-                addresses,
-            } => {
-                self.input(Input::Identified {
-                    peer,
-                    agent,
-                    protocol,
-                    addresses,
-                });
-            }
-            Event::Found(found) => self.input(Input::Found(found)),
-            Event::Lost(lost) => self.input(Input::Lost(lost)),
-            Event::Ping(peer, time) => self.input(Input::Ping(peer, time)),
+            Event::Input(input) => self.input(*input),
         }
     }
 
     fn command(&mut self, command: Command) {
         match command {
-            Command::Dial(why, address, reply, taken) => {
+            Command::Dial(reason, address, reply, taken) => {
                 self.next_dial += 1;
                 let ticket = Ticket(self.next_dial);
-                let (room, outputs) =
-                    self.machine
-                        .dial_as(why, address, ticket, self.started.elapsed());
+                let (room, outputs) = self.machine.dial_as(reason, address, ticket, self.now());
                 // The caller may have stopped waiting.
                 let _ = taken.send(room);
                 if room {
                     self.dials.insert(ticket, reply);
                 }
-                for output in outputs {
-                    self.output(output, None);
-                }
+                self.execute(outputs);
             }
             Command::Durable(database, reply) => {
                 let _ = reply.send(self.machine.durable(&database));
@@ -725,20 +672,14 @@ impl<B: Backend> Driver<B> {
                 let _ = reply.send(self.machine.pinned(&database));
             }
             Command::Dropped(databases) => {
-                for output in self
-                    .machine
-                    .drop_databases(&databases, self.started.elapsed())
-                {
-                    self.output(output, None);
-                }
+                let outputs = self.machine.drop_databases(&databases, self.now());
+                self.execute(outputs);
             }
             Command::Compare(database, peer, reply) => {
-                let (begun, outputs) = self.machine.compare(database, peer, self.started.elapsed());
+                let (begun, outputs) = self.machine.compare(database, peer, self.now());
                 // The caller may have stopped waiting.
                 let _ = reply.send(begun);
-                for output in outputs {
-                    self.output(output, None);
-                }
+                self.execute(outputs);
             }
             Command::Comparisons(database, reply) => {
                 let _ = reply.send(
@@ -755,12 +696,8 @@ impl<B: Backend> Driver<B> {
                     return;
                 }
                 self.repairs.insert(database, reply);
-                for output in self
-                    .machine
-                    .repair(database, peer, purpose, self.started.elapsed())
-                {
-                    self.output(output, None);
-                }
+                let outputs = self.machine.repair(database, peer, purpose, self.now());
+                self.execute(outputs);
             }
             Command::HasOpen(database, peer, reply) => {
                 let _ = reply.send(self.machine.sync_machine().has_open(&peer, &database));
@@ -788,7 +725,7 @@ impl<B: Backend> Driver<B> {
                     // Outputs are ignored during shutdown.
                     drop(
                         self.machine
-                            .handle(Input::Disconnected { peer, left }, self.started.elapsed()),
+                            .handle(Input::Disconnected { peer, left }, self.now()),
                     );
                 }
             }

@@ -253,14 +253,10 @@ impl NetHandle {
         self.dial_as(DialReason::Remembered, address).await
     }
 
-    async fn dial_as(&self, why: DialReason, address: Multiaddr) -> Result<(), DialError> {
-        let ((reply, outcome), (taken, room)) = (oneshot::channel(), oneshot::channel());
-        let command = Command::Dial(why, address.clone(), reply, taken);
-        self.commands
-            .send(command)
-            .await
-            .map_err(|_| DialError::Closed)?;
-        if !room.await.map_err(|_| DialError::Closed)? {
+    async fn dial_as(&self, reason: DialReason, address: Multiaddr) -> Result<(), DialError> {
+        let (reply, outcome) = oneshot::channel();
+        let command = |accepted| Command::Dial(reason, address.clone(), reply, accepted);
+        if !self.request(command).await.ok_or(DialError::Closed)? {
             return Err(DialError::TooMany {
                 limit: kvdb_proto::replication::limits::MAX_CONFIGURED_ADDRESSES,
             });
@@ -295,30 +291,14 @@ impl NetHandle {
 
     /// The durable version vector acknowledged by each peer, and this node's own if the database is open.
     pub async fn durable(&self, database: DatabaseId) -> Vec<(PeerId, VersionVector)> {
-        let (reply, answer) = oneshot::channel();
-        if self
-            .commands
-            .send(Command::Durable(database, reply))
-            .await
-            .is_err()
-        {
-            return Vec::new();
-        }
-        answer.await.unwrap_or_default()
+        let command = |reply| Command::Durable(database, reply);
+        self.request(command).await.unwrap_or_default()
     }
 
     /// The last acknowledged durable version vector of each known peer of an open database, including offline peers.
     pub async fn holders(&self, database: DatabaseId) -> BTreeMap<PeerId, VersionVector> {
-        let (reply, answer) = oneshot::channel();
-        if self
-            .commands
-            .send(Command::Holders(database, reply))
-            .await
-            .is_err()
-        {
-            return BTreeMap::new();
-        }
-        answer.await.unwrap_or_default()
+        let command = |reply| Command::Holders(database, reply);
+        self.request(command).await.unwrap_or_default()
     }
 
     /// Rises when there may be a new peer of a database.
@@ -328,9 +308,7 @@ impl NetHandle {
 
     /// Peer progress for all databases, for persistence; `None` once the network has stopped.
     pub(crate) async fn all_holders(&self) -> Option<Holders> {
-        let (reply, answer) = oneshot::channel();
-        self.commands.send(Command::AllHolders(reply)).await.ok()?;
-        answer.await.ok()
+        self.request(Command::AllHolders).await
     }
 
     /// Loads the peer progress saved by an earlier run.
@@ -342,32 +320,20 @@ impl NetHandle {
     /// Forgets the progress of one or all disconnected peers of a database. Returns whether any was
     /// known.
     pub(crate) async fn forget_holder(&self, database: DatabaseId, peer: Option<PeerId>) -> bool {
-        let (reply, answer) = oneshot::channel();
-        self.commands
-            .send(Command::ForgetHolder(database, peer, reply))
-            .await
-            .is_ok()
-            && answer.await.unwrap_or(false)
+        let command = |reply| Command::ForgetHolder(database, peer, reply);
+        self.request(command).await.unwrap_or_default()
     }
 
     /// The first log revision pinned by an outgoing snapshot.
     pub async fn pinned(&self, database: DatabaseId) -> Option<u64> {
-        let (reply, answer) = oneshot::channel();
-        self.commands
-            .send(Command::Pinned(database, reply))
-            .await
-            .ok()?;
-        answer.await.ok()?
+        let command = |reply| Command::Pinned(database, reply);
+        self.request(command).await?
     }
 
     /// Begins to compare a database with a peer's by ranges; `false` when the peer does not have it open.
     pub(crate) async fn compare(&self, database: DatabaseId, peer: PeerId) -> bool {
-        let (reply, answer) = oneshot::channel();
-        self.commands
-            .send(Command::Compare(database, peer, reply))
-            .await
-            .is_ok()
-            && answer.await.unwrap_or(false)
+        let command = |reply| Command::Compare(database, peer, reply);
+        self.request(command).await.unwrap_or_default()
     }
 
     /// Replaces this node's replica by a peer's; resolves when that is done, or has failed.
@@ -377,37 +343,22 @@ impl NetHandle {
         peer: PeerId,
         purpose: Purpose,
     ) -> Result<(), RepairFailure> {
-        let (reply, answer) = oneshot::channel();
-        let command = Command::Repair(database, peer, purpose, reply);
-        self.commands
-            .send(command)
+        let command = |reply| Command::Repair(database, peer, purpose, reply);
+        self.request(command)
             .await
-            .map_err(|_| RepairFailure::NotConnected)?;
-        answer.await.unwrap_or(Err(RepairFailure::NotConnected))
+            .unwrap_or(Err(RepairFailure::NotConnected))
     }
 
     /// Whether a peer has the database open now: with this node, if it is open here too.
     pub(crate) async fn has_open(&self, database: DatabaseId, peer: PeerId) -> bool {
-        let (reply, answer) = oneshot::channel();
-        self.commands
-            .send(Command::HasOpen(database, peer, reply))
-            .await
-            .is_ok()
-            && answer.await.unwrap_or(false)
+        let command = |reply| Command::HasOpen(database, peer, reply);
+        self.request(command).await.unwrap_or_default()
     }
 
     /// Known differences from peer replicas that merged the same blocks.
     pub async fn comparisons(&self, database: DatabaseId) -> Vec<Comparison> {
-        let (reply, answer) = oneshot::channel();
-        if self
-            .commands
-            .send(Command::Comparisons(database, reply))
-            .await
-            .is_err()
-        {
-            return Vec::new();
-        }
-        answer.await.unwrap_or_default()
+        let command = |reply| Command::Comparisons(database, reply);
+        self.request(command).await.unwrap_or_default()
     }
 
     /// Records local drops, which are reported to peers that offer these databases.
@@ -447,6 +398,13 @@ impl NetHandle {
         .await
     }
 
+    /// Sends a command and waits for its reply; `None` if the network has stopped.
+    async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
+        let (reply, response) = oneshot::channel();
+        self.commands.send(command(reply)).await.ok()?;
+        response.await.ok()
+    }
+
     async fn until<A>(
         &self,
         database: &DatabaseId,
@@ -456,11 +414,7 @@ impl NetHandle {
         // Subscribe first, so that no acknowledgement is missed.
         let mut changes = self.durable_changes();
         loop {
-            let (reply, answer) = oneshot::channel();
-            if self.commands.send(ask(reply)).await.is_err() {
-                return false;
-            }
-            let Ok(answer) = answer.await else {
+            let Some(answer) = self.request(&ask).await else {
                 return false;
             };
             if enough(answer) {
@@ -480,11 +434,7 @@ impl NetHandle {
 
     /// Disconnects gracefully and waits for the network to stop.
     pub async fn close(&self) {
-        let (reply, done) = oneshot::channel();
-        if self.commands.send(Command::Close(reply)).await.is_ok() {
-            // Fails only if the driver has already stopped.
-            let _ = done.await;
-        }
+        self.request(Command::Close).await;
         self.commands.closed().await;
     }
 }

@@ -9,6 +9,7 @@ use kvdb_proto::replication::limits::{
     GOSSIP_FRAME_BYTES, HANDSHAKE_TIMEOUT, MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER,
     MAX_GOSSIP_FRAME_MESSAGES, MAX_PENDING_OUTGOING, MAX_SUBSCRIPTIONS,
 };
+use kvdb_proto::replication::machine::Input;
 use libp2p::core::muxing::StreamMuxerBox;
 use libp2p::core::transport::timeout::TransportTimeout;
 use libp2p::core::transport::{Boxed, OrTransport};
@@ -25,6 +26,7 @@ use libp2p::{
     ping, pnet, tcp, yamux,
 };
 use sha2::{Digest as _, Sha256};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::handshakes::Handshakes;
 use super::options::{NetworkError, NetworkOptions, is_quic};
@@ -72,7 +74,7 @@ type Filter = gossipsub::MaxCountSubscriptionFilter<Topics>;
 /// A swarm event.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A connection stands.
+    /// A connection was established.
     Connected {
         peer: PeerId,
         connection: ConnectionId,
@@ -86,17 +88,11 @@ pub(super) enum Event {
         left: u32,
         cause: Option<String>,
     },
-    /// A dial led to nothing.
-    DialFailed {
-        connection: ConnectionId,
-        ourself: bool,
-        cause: String,
-    },
     /// An inbound connection failed.
     IncomingFailed { address: Multiaddr, cause: String },
     /// A new listen address.
     Listening(Multiaddr),
-    /// It does so no more.
+    /// A listen address expired, with the cause if known.
     ListenEnded(Multiaddr, Option<String>),
     /// A gossip message, for a verdict.
     Gossip {
@@ -105,23 +101,14 @@ pub(super) enum Event {
         topic: String,
         data: Bytes,
     },
-    /// A peer subscribed to a topic.
-    Subscribed(PeerId, String),
-    /// A peer unsubscribed from a topic.
-    Unsubscribed(PeerId, String),
-    /// A peer's identify response.
-    Identified {
-        peer: PeerId,
-        agent: String,
-        protocol: String,
-        addresses: Vec<Multiaddr>,
-    },
-    /// Addresses were found in the local network.
-    Found(Vec<(PeerId, Multiaddr)>),
-    /// These mDNS addresses have expired.
-    Lost(Vec<(PeerId, Multiaddr)>),
-    /// Round-trip time.
-    Ping(PeerId, Duration),
+    /// Passed to the machine unchanged.
+    Input(Box<Input<OwnedSemaphorePermit>>),
+}
+
+impl From<Input<OwnedSemaphorePermit>> for Event {
+    fn from(input: Input<OwnedSemaphorePermit>) -> Self {
+        Self::Input(Box::new(input))
+    }
 }
 
 /// The swarm.
@@ -222,7 +209,7 @@ impl Network {
         }
     }
 
-    /// Dials; the id comes back with `Connected` or `DialFailed`. None when it is needless or refused at once.
+    /// Dials; the id comes back with `Connected` or `DialFailed`. Fails if redundant or refused at once.
     pub(super) fn dial(
         &mut self,
         peer: Option<PeerId>,
@@ -420,11 +407,11 @@ fn translate(event: SwarmEvent<BehaviourEvent>) -> Option<Event> {
             connection_id,
             error,
             ..
-        } => Event::DialFailed {
+        } => Event::from(Input::DialFailed {
             connection: connection_id,
             ourself: matches!(error, DialError::LocalPeerId { .. }),
             cause: explain_dial(&error),
-        },
+        }),
         SwarmEvent::IncomingConnectionError {
             send_back_addr,
             error,
@@ -462,26 +449,26 @@ fn translate_behaviour(event: BehaviourEvent) -> Option<Event> {
             data: message.data.into(),
         },
         BehaviourEvent::Gossipsub(gossipsub::Event::Subscribed { peer_id, topic, .. }) => {
-            Event::Subscribed(peer_id, topic.into_string())
+            Event::from(Input::Subscribed(peer_id, topic.into_string()))
         }
         BehaviourEvent::Gossipsub(gossipsub::Event::Unsubscribed { peer_id, topic, .. }) => {
-            Event::Unsubscribed(peer_id, topic.into_string())
+            Event::from(Input::Unsubscribed(peer_id, topic.into_string()))
         }
         BehaviourEvent::Identify(identify::Event::Received { peer_id, info, .. }) => {
-            Event::Identified {
+            Event::from(Input::Identified {
                 peer: peer_id,
                 agent: info.agent_version,
                 protocol: info.protocol_version,
                 addresses: info.listen_addrs,
-            }
+            })
         }
-        BehaviourEvent::Mdns(mdns::Event::Discovered(found)) => Event::Found(found),
-        BehaviourEvent::Mdns(mdns::Event::Expired(lost)) => Event::Lost(lost),
+        BehaviourEvent::Mdns(mdns::Event::Discovered(found)) => Event::from(Input::Found(found)),
+        BehaviourEvent::Mdns(mdns::Event::Expired(lost)) => Event::from(Input::Lost(lost)),
         BehaviourEvent::Ping(ping::Event {
             peer,
             result: Ok(time),
             ..
-        }) => Event::Ping(peer, time),
+        }) => Event::from(Input::Ping(peer, time)),
         _ => return None,
     })
 }

@@ -2,6 +2,7 @@ mod gossip;
 
 use std::time::Duration;
 
+use kvdb_proto::engine::types::Delivery;
 use kvdb_proto::replication::gossip::topic;
 use kvdb_proto::replication::limits::{
     MAX_CONNECTIONS_PER_PEER, MAX_FOUND_ADDRESSES, MAX_GOSSIP_DELIVERIES, MIN_PENALTY,

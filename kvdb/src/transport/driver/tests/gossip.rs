@@ -10,7 +10,7 @@ use kvdb_proto::replication::limits::{
 use super::*;
 
 fn topic(n: usize) -> String {
-    topic(&database(&format!("d{n}")))
+    super::topic(&database(&format!("d{n}")))
 }
 
 /// Two swarms without anything above them: what one publishes the other hears by gossip, or not at all.
@@ -47,7 +47,9 @@ impl Pair {
         };
         let mut known = 0;
         this.until("all topics known", |event| {
-            known += usize::from(matches!(event, Some(Event::Subscribed(..))));
+            if let Some(Event::Input(input)) = event {
+                known += usize::from(matches!(**input, Input::Subscribed(..)));
+            }
             known == topics
         })
         .await;
@@ -140,7 +142,7 @@ async fn silent_subscriber_is_reconnected() {
     let node = Node::start(1, fast()).await;
     node.backend.open(db);
     let mut silent = Network::new(&keypair(2), &options(), &[]).unwrap();
-    silent.subscribe(&topic(&db)).unwrap();
+    silent.subscribe(&super::topic(&db)).unwrap();
     silent.dial(None, vec![node.address()]).unwrap();
     let mut met = 0;
     let fixture = async {
