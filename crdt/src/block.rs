@@ -183,7 +183,7 @@ pub struct Draft {
 }
 
 /// Why a block or draft is invalid. Validity depends only on the bytes.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Error, strum::VariantNames)]
 #[non_exhaustive]
 pub enum BlockError {
     /// The block exceeds the size limit.
@@ -236,7 +236,7 @@ pub enum BlockError {
 }
 
 /// The rules of format version 1 beyond types and limits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error, strum::VariantNames)]
 #[non_exhaustive]
 pub enum Rule {
     /// Seqs start at 1.

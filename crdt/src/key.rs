@@ -21,7 +21,7 @@ use crate::limits::MAX_KEY_BYTES;
 pub struct Key(Arc<str>);
 
 /// Why a key or prefix is invalid.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Error, strum::VariantNames)]
 #[non_exhaustive]
 pub enum KeyError {
     /// Nothing but slashes: the root is a prefix, not a key.

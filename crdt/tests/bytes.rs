@@ -147,10 +147,7 @@ fn x07_deep_nesting_and_many_empty_items_are_refused() {
 }
 
 fn hex(text: &str) -> Vec<u8> {
-    (0..text.len())
-        .step_by(2)
-        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
-        .collect()
+    hex::decode(text).unwrap()
 }
 
 /// The points of small order, canonical and not: 8 points, 14 encodings.

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 use crdt::snapshot::{Chunk, chunk_hash};
+use crdt::testing::walk;
 use crdt::{Block, Cursor, DatabaseId, Key, SnapshotHead, Zip215};
-
-use super::walk::walk;
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let files = std::fs::read_dir(super::package().join("../fuzz/corpus").join(target)).unwrap();

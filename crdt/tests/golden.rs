@@ -37,9 +37,7 @@ pub fn keep(name: &str, content: &str) {
 }
 
 pub fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
+    hex::encode(bytes)
 }
 
 fn signer() -> Ed25519Signer {
@@ -96,6 +94,7 @@ fn own(seq: u64) -> Dot {
 }
 
 /// Valid blocks, small enough to be kept.
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn good() -> Vec<(&'static str, Draft)> {
     let tombstone = |at: &str, superseded| Op {
         key: key(at),
@@ -282,7 +281,7 @@ fn described(block: &Block) -> String {
         }
     }
     block.answers().iter().for_each(|answer| {
-        writeln!(text, "request {:02x?} {:?}", answer.request.0, answer.ops).unwrap()
+        writeln!(text, "request {:02x?} {:?}", answer.request.0, answer.ops).unwrap();
     });
     text
 }
@@ -418,6 +417,7 @@ fn blocks_at_every_limit_are_valid() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn drafts_beyond_a_limit_or_rule_are_not_sealed() {
     let one = || vec![put("/k", "x", vec![])];
     let refused = |draft: Draft| Block::seal(draft, &signer()).unwrap_err();

@@ -347,9 +347,9 @@ fn bytes_of_a_batch_at_the_limit_and_above() {
     while over - fits > 1 {
         let middle = usize::midpoint(fits, over);
         if outcomes(&node.group(batch(middle))).is_empty() {
-            over = middle
+            over = middle;
         } else {
-            fits = middle
+            fits = middle;
         }
     }
     let slack = MAX_BLOCK_BYTES - 3 * MAX_VALUE_BYTES - fits;

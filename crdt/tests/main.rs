@@ -21,8 +21,8 @@ mod raw;
 mod refused;
 mod scripts;
 mod snapshot;
-mod walk;
-mod world;
+
+use crdt::testing::world;
 
 /// This package's directory, by the variable of the run, not of the build: one target directory serves several checkouts.
 fn package() -> std::path::PathBuf {

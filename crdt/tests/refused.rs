@@ -9,6 +9,7 @@ use crdt::limits::{
     MAX_OP_SUPERSEDED, MAX_VALUE_BYTES, MAX_WRITER_SIBLINGS,
 };
 use crdt::{Block, BlockError, Zip215};
+use strum::VariantNames as _;
 
 use crate::golden;
 use crate::raw::{Form, Item, LINK, bytes, dot, list, op, parent, parent_by, text, uint};
@@ -290,6 +291,7 @@ fn table(cases: &mut Cases) {
     );
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn parents(cases: &mut Cases) {
     let parents = |items: &[Item]| Form::with(6, list(items.to_vec()));
     cases.rule(
@@ -404,6 +406,7 @@ fn parents(cases: &mut Cases) {
     );
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn ops(cases: &mut Cases) {
     let put = |key: &str| op(key, bytes(b"x"), []);
     cases.rule("no_ops", &Form::lone([]), "NoOps");
@@ -941,46 +944,29 @@ fn r06_every_forbidden_form_is_refused_with_its_own_error() {
 #[test]
 fn every_rule_and_every_error_has_a_case() {
     let seen: String = cases().into_iter().map(|case| case.error + "\n").collect();
-    let variants = |source: &str, name: &str| -> Vec<String> {
-        let start = source.find(&format!("pub enum {name} {{")).unwrap();
-        let body = &source[start..start + source[start..].find("\n}").unwrap()];
-        let words = body
-            .lines()
-            .filter_map(|line| line.strip_prefix("    "))
-            .filter(|line| line.starts_with(char::is_uppercase));
-        words
-            .map(|line| {
-                line.split(|c: char| !c.is_alphanumeric())
-                    .next()
-                    .unwrap()
-                    .to_owned()
-            })
-            .collect()
-    };
-    let block = include_str!("../src/block.rs");
     // Refused when sealing; a received block cannot have them, since its bytes are refused before.
     let sealing = ["ValueTooLarge", "TooMany", "IntegerTooLarge", "TooLong"];
-    for rule in variants(block, "Rule") {
+    for rule in crdt::Rule::VARIANTS {
         assert!(
-            seen.contains(&format!("Rule({rule})")) || sealing.contains(&rule.as_str()),
+            seen.contains(&format!("Rule({rule})")) || sealing.contains(rule),
             "no case for {rule}"
         );
     }
-    for error in variants(include_str!("../src/codec/cbor.rs"), "CborError") {
+    for error in crdt::codec::cbor::CborError::VARIANTS {
         assert!(
             seen.contains(&format!("Cbor({error}")),
             "no case for {error}"
         );
     }
-    for error in variants(block, "BlockError") {
+    for error in crdt::BlockError::VARIANTS {
         assert!(
-            seen.lines().any(|line| line.starts_with(&error)) || sealing.contains(&error.as_str()),
+            seen.lines().any(|line| line.starts_with(error)) || sealing.contains(error),
             "no case for {error}"
         );
     }
-    for error in variants(include_str!("../src/key.rs"), "KeyError") {
+    for error in crdt::KeyError::VARIANTS {
         assert!(
-            seen.contains(&format!("source: {error}")) || sealing.contains(&error.as_str()),
+            seen.contains(&format!("source: {error}")) || sealing.contains(error),
             "no case for {error}"
         );
     }

@@ -116,7 +116,7 @@ impl Play {
                 assert_eq!(self.node(name).get(key), wanted, "{line}");
             }
             ["siblings", name, key, count] => {
-                count_is(self.node(name).row(key).siblings().len(), count, line)
+                count_is(self.node(name).row(key).siblings().len(), count, line);
             }
             ["heads", name, count] => count_is(self.node(name).heads().len(), count, line),
             ["blocks", name, count] => count_is(self.node(name).blocks().len(), count, line),

@@ -216,9 +216,9 @@ impl World {
         for _ in 0..steps {
             let n = self.rng.below(self.nodes.len());
             if self.rng.below(2) == 0 {
-                self.write(n)
+                self.write(n);
             } else {
-                self.deliver(n)
+                self.deliver(n);
             }
         }
     }

@@ -8,7 +8,7 @@ use thiserror::Error;
 use crate::limits::MAX_UINT;
 
 /// A CBOR decoding error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error, strum::VariantNames)]
 #[non_exhaustive]
 pub enum CborError {
     /// The input ends inside an item, or an item claims more bytes or items than are left.

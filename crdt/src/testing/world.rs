@@ -1,10 +1,19 @@
-//! Nodes for tests: replicas over stores in memory, with clocks and randomness in the test's hand.
+//! In-memory nodes with a controlled clock and seeded randomness, for tests and fuzzing.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::should_implement_trait,
+    reason = "test support"
+)]
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use crdt::testing::{FakeSigner, MemoryStore, Reference};
-use crdt::{
+
+use crate::testing::{FakeSigner, MemoryStore, Reference};
+use crate::{
     Block, Change, Committed, DatabaseId, DatabaseName, Dot, Durability, Effect, Env, Expiry,
     Input, Key, KeyRange, LocalOp, LocalWrite, Order, PendingLimits, Prefix, Projection, Replica,
     RequestId, Row, Sibling, Source, Step, Store, Token, VersionVector, View, WallTime,
@@ -163,7 +172,7 @@ impl Node {
         let entries = view
             .log(0)
             .map(Result::unwrap)
-            .filter(crdt::LogEntry::names_block);
+            .filter(crate::LogEntry::names_block);
         let stored = entries.map(|entry| view.block(&entry.dot).unwrap().unwrap());
         stored
             .map(|stored| Block::from_store(stored.bytes).unwrap())

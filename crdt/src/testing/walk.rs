@@ -1,12 +1,13 @@
-//! A walk of three nodes, each step drawn from bytes: what fuzzing tries, and what its corpus tries again.
+//! Runs three nodes through steps decoded from bytes. Shared by the `merge` fuzz target and its corpus test.
 
-use crdt::{LocalOp, Terms};
+#![allow(clippy::indexing_slicing, reason = "test support")]
 
 use super::world::{Node, delete, put};
+use crate::{LocalOp, Terms};
 
 const NODES: usize = 3;
 
-/// Whatever is written, sent, doubled, reordered, lost or restarted: equal sets give equal states, those of a naive fold.
+/// Asserts that the nodes converge on the reference state despite duplication, reordering, loss and restarts.
 pub fn walk(data: &[u8]) {
     let mut nodes: Vec<Node> = (1..=3).map(Node::new).collect();
     for pair in data.chunks_exact(2).take(200) {
