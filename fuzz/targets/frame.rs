@@ -1,12 +1,9 @@
 //! A sync frame has one encoding.
 #![no_main]
-#![allow(dead_code, unused_imports, reason = "a part of kvdb")]
-
-mod net;
 
 use bytes::Bytes;
+use kvdb_proto::replication::wire::{Frame, PROTOCOL_VERSION, frame_len, header};
 use libfuzzer_sys::fuzz_target;
-use net::wire::{Frame, PROTOCOL_VERSION, frame_len, header};
 
 fuzz_target!(|data: &[u8]| {
     if let Some(head) = data.first_chunk::<4>()
@@ -15,7 +12,7 @@ fuzz_target!(|data: &[u8]| {
         assert_eq!(u32::from_be_bytes(*head) as usize, len);
     }
     if let Ok(frame) = Frame::decode(Bytes::copy_from_slice(data)) {
-        // Last words are read as well as may be, and of a hello of another version nothing more.
+        // Error frames and other versions' hellos are decoded leniently.
         match &frame {
             Frame::Error { .. } => return,
             Frame::Hello(hello) if hello.version != PROTOCOL_VERSION => return,

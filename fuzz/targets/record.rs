@@ -1,15 +1,13 @@
-//! Any bytes on the disk are a record or an error.
+//! A store record is rejected or round-trips. The first input byte is the key's length.
 #![no_main]
-#![allow(dead_code, unused_imports, reason = "a part of kvdb")]
 
-extern crate self as rocksdb;
-
-#[path = "../../kvdb/src/limits.rs"]
-mod limits;
-mod store;
-
+use kvdb_proto::format::{catalog, layout};
 use libfuzzer_sys::fuzz_target;
 
-pub use store::{Error, ErrorKind};
-
-fuzz_target!(|data: &[u8]| store::read_record(data));
+fuzz_target!(|data: &[u8]| {
+    if let Some((len, rest)) = data.split_first() {
+        let (key, record) = rest.split_at(rest.len().min(usize::from(*len)));
+        layout::read_any(key, record);
+        catalog::read_any(key, record);
+    }
+});
