@@ -83,12 +83,13 @@ impl<'a> Fields<'a> {
         self.optional(name, "a string")
     }
 
-    /// Takes a number and returns whether it is set.
+    /// Takes a number, which etcd's gateway puts in quotes, and returns whether it is set.
     fn nonzero(&mut self, name: &str) -> Result<bool, String> {
-        Ok(!matches!(
-            self.take(name)?,
-            None | Some("0" | "\"0\"" | "null")
-        ))
+        let number = self.take(name)?.filter(|json| *json != "null");
+        let number = number.unwrap_or("0").trim_matches('"').parse::<f64>();
+        number
+            .map(|number| number != 0.0)
+            .map_err(|_| format!("field {name:?}: expected a number"))
     }
 
     /// The count of an export's end record, if this is one.
@@ -103,12 +104,9 @@ impl<'a> Fields<'a> {
 
     /// Detects the format from the first record.
     pub(crate) fn format(&self) -> Format {
-        let is_flags = |(name, json): &(String, &str)| {
-            name.eq_ignore_ascii_case("flags") && json.parse::<u64>().is_ok()
-        };
         if self.has("mod_revision") {
             Format::Etcd
-        } else if self.0.iter().any(is_flags) && !self.has("encoding") {
+        } else if self.has("flags") && !self.has("encoding") {
             Format::Consul
         } else {
             Format::Json

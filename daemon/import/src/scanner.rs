@@ -124,7 +124,13 @@ impl<'a> Scanner<'a> {
             Ok(value) if self.value.len() <= MAX_RECORD_BYTES => return Ok(value.get()),
             Err(error) if !error.is_eof() => match std::str::from_utf8(&self.value) {
                 Err(invalid) if invalid.error_len().is_some() => NOT_UTF8.to_owned(),
-                _ => format!("invalid record: {error} of the record"),
+                // Serde's "key" would be mistaken for the record's key.
+                _ => format!("invalid record: {error} of the record")
+                    .replace(
+                        "key must be a string",
+                        "trailing comma or unquoted field name",
+                    )
+                    .replace("expected value", "not a JSON value"),
             },
             _ if self.value.len() > MAX_RECORD_BYTES => {
                 format!("the record exceeds the limit of {MAX_RECORD_BYTES} bytes")

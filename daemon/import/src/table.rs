@@ -160,6 +160,9 @@ impl Layout {
             note("key begins or ends with whitespace, which is kept");
         }
         let value = self.cell(row, self.value)?;
+        if key.is_empty() && value.is_empty() {
+            return Ok(None);
+        }
         let bytes = match self.encoding {
             Some(at) if is_base64(self.cell(row, at)?)? => base64("value", value)?,
             _ => value.into(),

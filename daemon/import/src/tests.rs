@@ -35,7 +35,7 @@ fn formats_are_detected_in_utf8_and_utf16_with_any_line_end() {
     for text in [
         "{\"key\":\"/a\",\"value\":\"é, x\"}\n\n{\"Value\":\"007\",\"Key\":\"b\"}",
         r#"[{"key":"a","value":"é, x"},{"key":"b","encoding":"base64","value":"MDA3"},]"#,
-        r#"[{"key":"a","flags":0,"value":"w6ksIHg="},{"key":"b","flags":0,"value":"MDA3"}]"#,
+        r#"[{"key":"a","flags":"0","value":"w6ksIHg="},{"key":"b","flags":0,"value":"MDA3"}]"#,
         r#"{"count":2,"header":{},"kvs":[{"key":"YQ==","value":"w6ksIHg="},{"key":"Yg==","value":"MDA3"}]}"#,
         "key,value\na,\"é, x\"\n  \nb,007",
         "sep=;\nVALUE ;Key;\né, x;a;\n;;\n007;b;\n",
@@ -94,12 +94,12 @@ fn everything_left_out_is_reported() {
         ]
     );
     assert_eq!(
-        import("Title\n\nkey,value,owner\na, 1 ,me\nb,2,you\n"),
+        import("Title\n\nkey,value,owner\na, 1 ,me\nb,2,you\n,,us\n"),
         [
             "/a= 1 ",
             "/b=2",
             "line 1: row above the header skipped",
-            "line 4: column 3 (\"owner\") not imported (and 1 more)"
+            "line 4: column 3 (\"owner\") not imported (and 2 more)"
         ]
     );
 }
@@ -170,6 +170,11 @@ fn errors_name_the_position_field_and_cause_but_not_the_value() {
             b"key,value\na,\xe9\n",
             "line 2: column \"value\": the text is not UTF-8",
         ),
+        (
+            br#"{"key":"a","value":"text","flags":"secret"}"#,
+            "pass --format json",
+        ),
+        (br#"{"key":"a","value":1,}"#, "trailing comma"),
         (b"key,value,Value\n", "several columns"),
         (b"name,secret\n", "add a header row"),
         (b"/a;secret,2\n", "add a header row"),
