@@ -569,3 +569,61 @@ fn shorthands_work_and_typos_get_suggestions() {
         assert!(code == 2 && line.contains(suggestion), "{line}");
     }
 }
+
+#[test]
+#[ignore = "needs script from util-linux"]
+fn terminal_gets_tables_escapes_and_a_prompt() {
+    let node = TestNode::start();
+    let terminal = |line: &str, input: &[u8]| {
+        let line = format!("'{}' {line} --db d", env!("CARGO_BIN_EXE_kvdb"));
+        let mut child = std::process::Command::new("script")
+            .args(["-qec", &line, "/dev/null"])
+            .env("KVDB_SERVER", node.url())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut stdin = child.stdin.take().unwrap();
+        stdin.write_all(input).unwrap();
+        let output = child.wait_with_output().unwrap();
+        assert!(
+            output.status.success() && !output.stdout.contains(&0x1b),
+            "{output:?}"
+        );
+        String::from_utf8(output.stdout).unwrap()
+    };
+    node.db("PUT", "keys/%1B", &[0; 2_048]);
+    node.db("PUT", "keys/k", b"\x1b\n\xff");
+    node.kvdb(&["batch"], br#"{"put":"/k","value":"\u001b","seen":[]}"#);
+    for line in ["ls", "tree", "watch --list --limit 1", "siblings /k"] {
+        assert!(terminal(line, b"").contains(r"\u{1b}"), "{line}");
+    }
+    assert!(terminal("ls -l", b"").contains("2.00 KiB"));
+    assert!(terminal("resolve /k", b"2\n").contains("Keep which value (1-2)?"));
+    assert_eq!(terminal("get /k", b""), "\\u{1b}\r\n\\xff\r\n");
+    assert_eq!(node.kvdb(&["get", "/k"], b"").stdout, b"\x1b\n\xff");
+}
+
+#[test]
+fn flag_overrides_variable_under_either_name_of_a_setting() {
+    for (variable, flag, error) in [
+        ("BEAT", "--log=info", "fleet.beat_ms = 1:"),
+        ("BEAT", "--fleet-heartbeat-ms=2", "fleet.heartbeat_ms = 2:"),
+        ("HEARTBEAT", "--fleet-beat-ms=2", "fleet.beat_ms = 2:"),
+    ] {
+        let mut run = command(&["run", "--single", flag]);
+        run.env(format!("KVDB_FLEET_{variable}_MS"), "1");
+        let (_, line) = failed(&run.output().unwrap());
+        assert!(line.contains(error), "{line}");
+    }
+}
+
+#[test]
+fn json_output_keeps_the_fields_of_a_newer_server() {
+    let document = "{\"added\":1,\"peers\":[]}\n";
+    let url = serve(Router::new().fallback(move || async move { document }));
+    assert_eq!(
+        kvdb(&url, &["peers", "--json"], b"").stdout,
+        document.as_bytes()
+    );
+}
