@@ -1,14 +1,17 @@
 //! Identifiers of writers and blocks: replica ids, dots and version vectors.
 
+mod trie;
+
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::ControlFlow;
 use std::str::FromStr;
 
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use crate::database::DatabaseId;
+use trie::Trie;
 
 /// The id of a writer: one node, for one opening of its replica of a database.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -123,14 +126,17 @@ impl FromStr for Dot {
 }
 
 /// The highest merged seq of each replica, which identifies a set of blocks exactly.
+///
+/// A database gains an entry with every restart of a writer. Cloning therefore takes constant time,
+/// and comparing or merging takes time in proportion to the entries that differ.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct VersionVector(BTreeMap<ReplicaId, u64>);
+pub struct VersionVector(Trie);
 
 impl VersionVector {
     /// The highest seq covered of the replica; 0 if none.
     #[must_use]
     pub fn get(&self, replica: &ReplicaId) -> u64 {
-        self.0.get(replica).copied().unwrap_or(0)
+        self.0.get(replica, 0)
     }
 
     /// Whether the set contains the block with this dot.
@@ -141,23 +147,48 @@ impl VersionVector {
 
     /// Raises the entry; a lower seq changes nothing.
     pub fn raise(&mut self, replica: ReplicaId, seq: u64) {
-        if seq > 0 {
-            let entry = self.0.entry(replica).or_insert(0);
-            *entry = (*entry).max(seq);
+        if seq > self.get(&replica) {
+            self.0.set((replica, seq), 0);
         }
+    }
+
+    /// Adds every block of the other set.
+    pub fn merge(&mut self, other: &Self) {
+        if other.dominates(self) {
+            // Shares the other's memory and cached hashes.
+            self.clone_from(other);
+        } else {
+            for (replica, seq) in other.beyond(self).iter() {
+                self.raise(replica, seq);
+            }
+        }
+    }
+
+    /// The entries that are higher than in the other vector.
+    #[must_use]
+    pub fn beyond(&self, other: &Self) -> Self {
+        if other.is_empty() {
+            return self.clone();
+        }
+        let mut found = Trie::default();
+        let _: ControlFlow<()> = self.0.visit_beyond(&other.0, 0, &mut |entry| {
+            found.set(entry, 0);
+            ControlFlow::Continue(())
+        });
+        Self(found)
     }
 
     /// Whether every block of the other set is in this one.
     #[must_use]
     pub fn dominates(&self, other: &Self) -> bool {
-        other.iter().all(|(replica, seq)| self.get(&replica) >= seq)
+        other.len() <= self.len() && other.first_beyond(self).is_none()
     }
 
     /// A dot that this vector covers and the other does not.
     #[must_use]
     pub fn first_beyond(&self, other: &Self) -> Option<Dot> {
-        let beyond = self.iter().find(|(replica, seq)| other.get(replica) < *seq);
-        beyond.map(|(replica, _)| Dot {
+        let beyond = self.0.visit_beyond(&other.0, 0, &mut ControlFlow::Break);
+        beyond.break_value().map(|(replica, _)| Dot {
             replica,
             seq: other.get(&replica) + 1,
         })
@@ -165,7 +196,7 @@ impl VersionVector {
 
     /// The entries in ascending order of replica; no seq is 0.
     pub fn iter(&self) -> impl Iterator<Item = (ReplicaId, u64)> + '_ {
-        self.0.iter().map(|(replica, seq)| (*replica, *seq))
+        self.0.iter()
     }
 
     /// The number of entries.
@@ -177,18 +208,13 @@ impl VersionVector {
     /// Whether no block is in the set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.len() == 0
     }
 
     /// SHA-256 over the entries: equal for equal sets.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
-        let mut hash = Sha256::new().chain_update(b"kvdb/vv/1");
-        for (replica, seq) in self.iter() {
-            hash.update(replica.0);
-            hash.update(seq.to_be_bytes());
-        }
-        hash.finalize().into()
+        self.0.flat_hash()
     }
 }
 
