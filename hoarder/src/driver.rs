@@ -1,6 +1,6 @@
 //! The driver: one task that owns the controller and performs its actions on a [`kvdb::Node`].
 //!
-//! Each pair of members uses one `/kvdb/fleet/1` stream per direction, which also carries heartbeats.
+//! Each pair of members uses one stream per direction, which also carries heartbeats.
 
 mod commands;
 mod commits;

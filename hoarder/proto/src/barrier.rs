@@ -243,9 +243,7 @@ impl Barrier {
             .durable
             .entry(from)
             .or_default();
-        for (replica, seq) in durable.iter() {
-            known.raise(replica, seq);
-        }
+        known.merge(durable);
     }
 
     /// Discards a member's acknowledgements because its store changed.
@@ -300,12 +298,12 @@ impl Barrier {
         deadline: Moment,
     ) {
         // Skip the entries that every ready holder already has, which is usually all of them.
-        let has = |peer, (replica, seq): (ReplicaId, u64)| {
-            self.acked(&database, peer)
-                .is_some_and(|vv| vv.get(&replica) >= seq)
-        };
-        let lacking = |entry| !has(&self.me, entry) || !holders.iter().all(|peer| has(peer, entry));
-        let all = Some(merged.iter().filter(|entry| lacking(*entry)).collect());
+        let mut lacking = VersionVector::default();
+        for peer in holders.iter().chain([&self.me]) {
+            let acked = self.acked(&database, peer).cloned().unwrap_or_default();
+            lacking.merge(&merged.beyond(&acked));
+        }
+        let all = Some(lacking);
         self.insert(
             database,
             (ReplicaId([0; 16]), 0, token),

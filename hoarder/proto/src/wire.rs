@@ -1,6 +1,7 @@
 //! Wire formats in deterministic CBOR: heartbeats, `/kvdb/fleet/1` and `/kvdb/fleet-read/1`.
 
 mod call;
+mod delta;
 mod frame;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fuzzing;
@@ -17,6 +18,7 @@ use kvdb_proto::PeerId;
 use thiserror::Error;
 
 pub use call::{Answer, Operation};
+pub use delta::DeltaCodec;
 pub use frame::{Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict, frame_len, header};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use fuzzing::read_any;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use futures::stream::StreamExt as _;
 use hoarder_proto::controller::Input;
-use hoarder_proto::wire::{Frame, frame_len, header};
+use hoarder_proto::wire::{DeltaCodec, Frame, frame_len, header};
 use kvdb::PeerId;
 use kvdb::net::{Stream, Streams};
 use parking_lot::RwLock;
@@ -22,6 +22,8 @@ use crate::limits::{MAX_WAITING_FRAME_BYTES, MAX_WAITING_FRAMES};
 
 /// The protocol between members.
 const FLEET: &str = "/kvdb/fleet/1";
+/// The same frames, with large version vectors sent as deltas.
+const FLEET_WITH_DELTAS: &str = "/kvdb/fleet/2";
 /// A stream that accepts no frame for this long is reopened.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a stream could not be opened.
@@ -48,8 +50,15 @@ impl DroppedFrames {
     }
 }
 
+#[derive(Debug)]
+enum Payload {
+    Encoded(Bytes),
+    /// Encoded once the stream is known. Its version vector shares the controller's memory.
+    Deferred(Box<Frame>),
+}
+
 /// A queued frame, its enqueue time and its share of the byte budget.
-type Waiting = (Bytes, Instant, OwnedSemaphorePermit);
+type Waiting = (Payload, Instant, OwnedSemaphorePermit);
 
 /// One member's outbound queue, bounded in frames and bytes.
 #[derive(Debug)]
@@ -72,8 +81,11 @@ impl Outbox {
         )
     }
 
-    fn offer(&self, frame: Bytes) {
-        let bytes = u32::try_from(frame.len()).unwrap_or(u32::MAX);
+    fn offer(&self, frame: Payload) {
+        let bytes = match &frame {
+            Payload::Encoded(bytes) => u32::try_from(bytes.len()).unwrap_or(u32::MAX),
+            Payload::Deferred(_) => 0,
+        };
         let budget = Arc::clone(&self.budget).try_acquire_many_owned(bytes);
         if !budget.is_ok_and(|budget| self.queue.try_send((frame, now(), budget)).is_ok()) {
             self.lost.full.fetch_add(1, Ordering::Relaxed);
@@ -101,8 +113,7 @@ impl Links {
     ) -> Option<Self> {
         let ended = events.clone();
         let mut incoming = Box::pin(
-            streams
-                .accept(FLEET)?
+            futures::stream::select(streams.accept(FLEET_WITH_DELTAS)?, streams.accept(FLEET)?)
                 .take_until(async move { ended.closed().await }),
         );
         let allowed = Arc::new(RwLock::new(members.clone()));
@@ -150,14 +161,18 @@ impl Links {
 
     pub(super) fn send(&self, peer: PeerId, frame: &Frame) {
         if let Some(queue) = self.queues.get(&peer) {
-            queue.offer(frame.encode());
+            queue.offer(if DeltaCodec::compresses(frame) {
+                Payload::Deferred(Box::new(frame.clone()))
+            } else {
+                Payload::Encoded(frame.encode())
+            });
         }
     }
 
     pub(super) fn all(&self, frame: &Frame) {
         let bytes = frame.encode();
         for queue in self.queues.values() {
-            queue.offer(bytes.clone());
+            queue.offer(Payload::Encoded(bytes.clone()));
         }
     }
 }
@@ -188,9 +203,11 @@ pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -
 }
 
 async fn read(peer: PeerId, mut stream: Stream, events: mpsc::Sender<Event>) {
+    let mut codec = DeltaCodec::default();
     while let Some(body) = receive(&mut stream).await {
-        match Frame::decode(body) {
-            Ok(frame) => {
+        match codec.decode(body) {
+            Ok(None) => {}
+            Ok(Some(frame)) => {
                 if events
                     .send(Event::Input(Box::new(Input::Frame(peer, frame))))
                     .await
@@ -214,20 +231,49 @@ fn is_old(waited: Duration) -> bool {
     waited > WRITE_TIMEOUT
 }
 
+/// An open stream to a member.
+struct Outbound {
+    stream: Stream,
+    /// `None` if the member does not support deltas.
+    codec: Option<DeltaCodec>,
+}
+
+impl Outbound {
+    async fn open(streams: &mut Streams, peer: PeerId) -> Result<Self, String> {
+        let (stream, codec) = match streams.open(peer, FLEET_WITH_DELTAS).await {
+            Ok(stream) => (stream, Some(DeltaCodec::default())),
+            Err(_) => (streams.open(peer, FLEET).await?, None),
+        };
+        Ok(Self { stream, codec })
+    }
+
+    async fn send(&mut self, payload: Payload) -> io::Result<()> {
+        let messages = match (payload, &mut self.codec) {
+            (Payload::Encoded(bytes), _) => vec![bytes],
+            (Payload::Deferred(frame), None) => vec![frame.encode()],
+            (Payload::Deferred(frame), Some(codec)) => codec.encode(*frame),
+        };
+        for message in messages {
+            timeout(WRITE_TIMEOUT, send(&mut self.stream, &message)).await??;
+        }
+        Ok(())
+    }
+}
+
 async fn write(
     peer: PeerId,
     mut streams: Streams,
     mut frames: mpsc::Receiver<Waiting>,
     lost: Arc<DroppedFrames>,
 ) {
-    let mut stream: Option<Stream> = None;
+    let mut stream: Option<Outbound> = None;
     while let Some((frame, since, _budget)) = frames.recv().await {
         if is_old(since.elapsed()) {
             lost.unreached();
             continue;
         }
         if stream.is_none() {
-            match timeout(WRITE_TIMEOUT, streams.open(peer, FLEET)).await {
+            match timeout(WRITE_TIMEOUT, Outbound::open(&mut streams, peer)).await {
                 Ok(Ok(opened)) => stream = Some(opened),
                 _ => {
                     lost.unreached();
@@ -239,7 +285,7 @@ async fn write(
         let Some(open) = stream.as_mut() else {
             continue;
         };
-        if !matches!(timeout(WRITE_TIMEOUT, send(open, &frame)).await, Ok(Ok(()))) {
+        if open.send(frame).await.is_err() {
             lost.unreached();
             stream = None;
         }
@@ -254,7 +300,7 @@ mod tests {
     fn lost_of(frames: usize, bytes: usize) -> u64 {
         let lost = Arc::new(DroppedFrames::default());
         let (outbox, _frames) = Outbox::new(Arc::clone(&lost));
-        (0..frames).for_each(|_| outbox.offer(Bytes::from(vec![0; bytes])));
+        (0..frames).for_each(|_| outbox.offer(Payload::Encoded(vec![0; bytes].into())));
         lost.counts().0
     }
 
@@ -282,7 +328,7 @@ mod tests {
         let lost = Arc::new(DroppedFrames::default());
         let (outbox, mut frames) = Outbox::new(Arc::clone(&lost));
         for _ in 0..3 {
-            outbox.offer(Bytes::from(vec![0; MAX_WAITING_FRAME_BYTES]));
+            outbox.offer(Payload::Encoded(vec![0; MAX_WAITING_FRAME_BYTES].into()));
             drop(frames.try_recv().unwrap());
         }
         assert_eq!(lost.counts().0, 0);

@@ -1,0 +1,206 @@
+//! Delta compression of large version vectors on a `/kvdb/fleet/2` stream.
+//!
+//! Every quorum check returns a version vector, which has an entry for each past writer. Both ends
+//! of a stream remember the last one sent for each database, so only raised entries are sent again.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use crdt::codec::cbor::Writer;
+use crdt::limits::MAX_SNAPSHOT_REPLICAS;
+use crdt::{DatabaseId, VersionVector};
+
+use super::{Frame, WireError, database, fields, flag, open, vv, write_vv};
+use crate::limits::MAX_FRAME_ENTRIES;
+
+/// The kind of the messages that precede a frame and supply its version vector.
+const DELTA: u64 = 64;
+/// Vectors up to this size stay in their frame.
+const MAX_INLINE_ENTRIES: usize = 64;
+/// The entries that one stream remembers, over all databases.
+const MAX_REMEMBERED_ENTRIES: u64 = MAX_SNAPSHOT_REPLICAS;
+
+/// The state of one end of a stream. It must see every message, in order.
+#[derive(Debug, Default)]
+pub struct DeltaCodec {
+    vectors: BTreeMap<DatabaseId, VersionVector>,
+    entries: u64,
+    /// The database of the deltas received since the last frame.
+    pending: Option<DatabaseId>,
+}
+
+fn vector_of(frame: &mut Frame) -> Option<(DatabaseId, &mut VersionVector)> {
+    match frame {
+        Frame::StateIs {
+            database,
+            report: Some(report),
+            ..
+        } => Some((*database, &mut report.vv)),
+        Frame::Cover(cover) => Some((cover.database, &mut cover.vv)),
+        _ => None,
+    }
+}
+
+impl DeltaCodec {
+    /// Whether the frame's encoding depends on the stream. Other frames may bypass the encoder.
+    pub fn compresses(frame: &Frame) -> bool {
+        match frame {
+            Frame::StateIs {
+                report: Some(report),
+                ..
+            } => report.vv.len() > MAX_INLINE_ENTRIES,
+            Frame::Cover(cover) => cover.vv.len() > MAX_INLINE_ENTRIES,
+            _ => false,
+        }
+    }
+
+    /// The messages that carry the frame.
+    pub fn encode(&mut self, mut frame: Frame) -> Vec<Bytes> {
+        let mut messages = Vec::new();
+        if Self::compresses(&frame)
+            && let Some((database, vector)) = vector_of(&mut frame)
+        {
+            messages = self.deltas(database, std::mem::take(vector));
+        }
+        messages.push(frame.encode());
+        messages
+    }
+
+    fn deltas(&mut self, database: DatabaseId, vector: VersionVector) -> Vec<Bytes> {
+        let mut base = self.forget(&database);
+        let reset =
+            !vector.dominates(&base) || self.entries + vector.len() as u64 > MAX_REMEMBERED_ENTRIES;
+        if reset {
+            *self = Self::default();
+            base = VersionVector::default();
+        }
+        let raised = vector.beyond(&base);
+        self.remember(database, vector);
+        let mut entries = raised.iter();
+        let message = |part| {
+            let mut writer = Writer::with_capacity(128);
+            writer
+                .array(4)
+                .uint(DELTA)
+                .bytes(&database.0)
+                .uint(u64::from(reset && part == 0));
+            write_vv(
+                &mut writer,
+                &entries.by_ref().take(MAX_FRAME_ENTRIES).collect(),
+            );
+            writer.into_bytes()
+        };
+        (0..raised.len().div_ceil(MAX_FRAME_ENTRIES).max(1))
+            .map(message)
+            .collect()
+    }
+
+    /// Takes the next message and returns the frame that it completes, if any.
+    ///
+    /// # Errors
+    /// When the message is malformed or exceeds a limit; the stream must then be closed.
+    pub fn decode(&mut self, message: Bytes) -> Result<Option<Frame>, WireError> {
+        let (mut reader, count, kind) = open(message.clone())?;
+        if kind != DELTA {
+            return self.complete(Frame::decode(message)?).map(Some);
+        }
+        fields(count, 4)?;
+        let database = database(&mut reader)?;
+        if flag(&mut reader, "the reset flag")? {
+            *self = Self::default();
+        }
+        let mut vector = self.forget(&database);
+        vector.merge(&vv(&mut reader)?);
+        reader.finish()?;
+        if vector.len() <= MAX_INLINE_ENTRIES
+            || self.entries + vector.len() as u64 > MAX_REMEMBERED_ENTRIES
+        {
+            return Err(WireError::Value {
+                what: "the size of a version vector",
+            });
+        }
+        self.remember(database, vector);
+        self.pending = Some(database);
+        Ok(None)
+    }
+
+    fn complete(&mut self, mut frame: Frame) -> Result<Frame, WireError> {
+        let Some(pending) = self.pending.take() else {
+            return Ok(frame);
+        };
+        match (vector_of(&mut frame), self.vectors.get(&pending)) {
+            (Some((database, vector)), Some(whole)) if database == pending && vector.is_empty() => {
+                vector.clone_from(whole);
+                Ok(frame)
+            }
+            _ => Err(WireError::Value {
+                what: "the frame after a delta",
+            }),
+        }
+    }
+
+    fn forget(&mut self, database: &DatabaseId) -> VersionVector {
+        let vector = self.vectors.remove(database).unwrap_or_default();
+        self.entries -= vector.len() as u64;
+        vector
+    }
+
+    fn remember(&mut self, database: DatabaseId, vector: VersionVector) {
+        self.entries += vector.len() as u64;
+        self.vectors.insert(database, vector);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crdt::ReplicaId;
+
+    use super::*;
+    use crate::wire::{Cover, Purpose};
+
+    fn cover(database: u8, writers: usize) -> Frame {
+        let entry = |n| (ReplicaId((n as u128).to_le_bytes()), 1);
+        Frame::Cover(Cover {
+            attempt: 1,
+            database: DatabaseId([database; 32]),
+            purpose: Purpose::HandOver,
+            vv: (0..writers).map(entry).collect(),
+        })
+    }
+
+    #[test]
+    fn frames_arrive_whole_and_only_raised_entries_are_resent() {
+        let mut sender = DeltaCodec::default();
+        let mut receiver = DeltaCodec::default();
+        let mut bytes_for = |database, writers| -> usize {
+            let frame = cover(database, writers);
+            let messages = sender.encode(frame.clone());
+            let frames = messages
+                .iter()
+                .filter_map(|message| receiver.decode(message.clone()).unwrap());
+            assert!(frames.eq([frame]), "{writers} writers");
+            messages.iter().map(Bytes::len).sum()
+        };
+        assert!(bytes_for(1, MAX_FRAME_ENTRIES + 1) > 1 << 20);
+        assert!(bytes_for(2, 100) > 1_600);
+        assert!(bytes_for(1, 1) < 100);
+        assert!(bytes_for(1, MAX_FRAME_ENTRIES + 2) < 100);
+        assert!(bytes_for(2, 100) < 100);
+        // A vector that fell, as after a rollback, must not arrive as its higher predecessor.
+        assert!(bytes_for(2, 99) > 1_600);
+        assert!(bytes_for(1, 100) > 1_600);
+    }
+
+    #[test]
+    fn a_delta_without_its_base_or_its_frame_is_rejected() {
+        let mut sender = DeltaCodec::default();
+        let first = sender.encode(cover(1, 100)).remove(0);
+        let second = sender.encode(cover(1, 101)).remove(0);
+        assert!(DeltaCodec::default().decode(second).is_err());
+        for wrong in [cover(2, 0), cover(1, 1)] {
+            let mut receiver = DeltaCodec::default();
+            assert_eq!(receiver.decode(first.clone()), Ok(None));
+            assert!(receiver.decode(wrong.encode()).is_err());
+        }
+    }
+}
