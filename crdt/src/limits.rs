@@ -47,7 +47,7 @@ pub const MAX_CHUNK_BYTES: usize = MAX_VALUE_BYTES + (4 << 10);
 /// Maximum number of items in a snapshot chunk.
 pub const MAX_CHUNK_ITEMS: usize = 16_384;
 /// Maximum number of writers, and so of heads, in a snapshot. Each takes about 200 bytes of memory during a join.
-pub const MAX_SNAPSHOT_REPLICAS: u64 = 1 << 18;
+pub const MAX_SNAPSHOT_REPLICAS: u64 = 1 << 22;
 /// Maximum number of rows per join step. Other snapshot items also count, a chunk at a time.
 pub const MAX_JOIN_ROWS: usize = 2_048;
 /// Approximate bytes of values moved per join step.

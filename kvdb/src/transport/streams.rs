@@ -11,7 +11,7 @@ use crdt::{Block, Zip215};
 use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use kvdb_proto::replication::limits::{
     ALL_WRITE_QUEUES_BYTES, BLOCKS_FRAME_BYTES, FAREWELL, FRAME_TIMEOUT, HELLO_TIMEOUT,
-    PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
+    MAX_FRAME_ENTRIES, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
 };
 use kvdb_proto::replication::wire::{Frame, SnapshotFrame, WireError, frame_len, header};
 use libp2p::PeerId;
@@ -62,6 +62,9 @@ enum ReadError {
 /// The driver's handle to a stream. Dropping it flushes the queue and closes the stream.
 #[derive(Debug)]
 pub(super) struct Link {
+    /// Bytes of multi-frame version vectors queued since the queue was last empty. They are queued at
+    /// once, so only the limit for all links applies to them.
+    vector_bytes: AtomicUsize,
     frames: mpsc::UnboundedSender<(Frame, Queued)>,
     queued: Arc<AtomicUsize>,
     /// The same of all links.
@@ -140,6 +143,7 @@ impl Link {
         Self {
             frames,
             queued: Arc::default(),
+            vector_bytes: AtomicUsize::new(0),
             all,
             reader: reader.abort_handle(),
             _alive: alive,
@@ -164,7 +168,18 @@ impl Link {
             in_link: Arc::clone(&self.queued),
             in_all: Arc::clone(&self.all),
         };
-        if queued > WRITE_QUEUE_BYTES {
+        if queued == 0 {
+            self.vector_bytes.store(0, Ordering::Relaxed);
+        }
+        let entries = match &frame {
+            Frame::HaveList { entries, .. } => entries.len(),
+            Frame::Ack { durable, .. } => durable.len(),
+            _ => 0,
+        };
+        if entries == MAX_FRAME_ENTRIES {
+            self.vector_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        if queued > WRITE_QUEUE_BYTES + self.vector_bytes.load(Ordering::Relaxed) {
             return Err(QueueFull { queued });
         }
         // A writer that has ended has reported it.
@@ -708,5 +723,27 @@ mod tests {
         *last.last_mut().unwrap() ^= 1;
         bad[9] = last.into();
         assert!(verify(bad, &verifiers).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_version_vector_may_exceed_the_queue_of_one_link() {
+        let (reports, _events) = mpsc::channel(1);
+        let link = Link::start(
+            Mute,
+            PeerId::random(),
+            1,
+            reports,
+            verifiers(),
+            Arc::default(),
+        );
+        let part = Frame::Ack {
+            database: database("d"),
+            consumed: 0,
+            durable: vec![(crdt::ReplicaId([1; 16]), 1); MAX_FRAME_ENTRIES],
+        };
+        while link.queued() <= WRITE_QUEUE_BYTES {
+            link.send(part.clone()).unwrap();
+        }
+        assert!(link.send(Frame::Open(database("e"))).is_ok());
     }
 }

@@ -219,3 +219,6 @@ pub const MAX_TWO_BLOCKS: usize = 256;
 pub const EVENT_QUEUE: usize = 256;
 /// Capacity of the durability notification queue. On overflow, the consumer rechecks all databases.
 pub const MAX_DURABLE_CHANGES: usize = 4_096;
+/// Time per version vector entry between the rounds of a healthy session. Under constant writes each
+/// round exchanges whole vectors, so this keeps their share of the CPU independent of their size.
+pub const SYNC_GAP_PER_WRITER: Duration = Duration::from_micros(200);

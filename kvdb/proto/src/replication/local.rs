@@ -24,6 +24,10 @@ impl Local {
     pub fn opened(progress: &Progress) -> Self {
         let mut local = Self::default();
         local.advance(progress);
+        if local.durable == local.vv {
+            // Equal vectors can share their memory.
+            local.durable = local.vv.clone();
+        }
         local
     }
 

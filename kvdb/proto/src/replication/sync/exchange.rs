@@ -8,7 +8,7 @@ use super::{
 };
 use crate::replication::limits::{
     MAX_FRAME_ENTRIES, MAX_QUESTIONS_PER_SECOND, MAX_SYNC_DELAY, MAX_SYNC_GAP, MIN_SYNC_GAP,
-    SYNC_QUIET,
+    SYNC_GAP_PER_WRITER, SYNC_QUIET,
 };
 use crate::replication::wire::{HaveEntry, HaveKind, Summary};
 
@@ -312,6 +312,17 @@ impl SyncMachine {
                 session.round.announced = None;
                 session.round.due = None;
                 self.set_timer(id, self.now + MAX_SYNC_GAP);
+                continue;
+            }
+            let writers = local.map_or(0, |local| local.vv().len());
+            let gap = SYNC_GAP_PER_WRITER * u32::try_from(writers).unwrap_or(u32::MAX);
+            if let Some(last) = session.round.requested_at
+                && self.now < last + gap
+                && session.is_healthy()
+            {
+                // Not due, so that any sign of trouble schedules an earlier round.
+                session.round.due = None;
+                self.set_timer(id, last + gap);
                 continue;
             }
             let quiet = session

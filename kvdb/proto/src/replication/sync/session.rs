@@ -41,6 +41,12 @@ impl Session {
         self.lag == Lag::Synced
     }
 
+    /// Whether new blocks are pushed and neither side is known to need a round.
+    pub(super) fn is_healthy(&self) -> bool {
+        let status = self.status();
+        status.synced && status.live && !status.needs_snapshot && !self.durable.truncated
+    }
+
     pub(super) fn status(&self) -> SessionStatus {
         SessionStatus {
             synced: self.is_synced(),

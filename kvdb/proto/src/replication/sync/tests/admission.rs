@@ -411,3 +411,32 @@ fn a_database_that_cannot_be_merged_into_stops_no_other() {
     world.settle();
     world.assert_equal(&damaged);
 }
+
+#[test]
+fn rounds_of_a_healthy_session_are_rarer_with_many_writers() {
+    let rounds = |writers: u128| {
+        let mut world = World::of(2);
+        let db = database("d");
+        for n in 0..2 {
+            let mut opened = world.nodes[n].engine.open(db);
+            let EngineEvent::Opened(_, progress) = &mut opened else {
+                panic!("not an opening")
+            };
+            progress.vv = (0..writers)
+                .map(|id| (crdt::ReplicaId(id.to_le_bytes()), 1))
+                .collect();
+            world.news(n, opened);
+        }
+        world.connect(0, 1);
+        world.settle();
+        world.nodes[0].sent.clear();
+        let other = world.nodes[1].id;
+        for second in 0..20 {
+            world.input(0, Input::StartSync(db, other, Some([second; 32])));
+            world.pass(Duration::from_secs(1));
+        }
+        world.nodes[0].sent["have"]
+    };
+    assert_eq!(rounds(10), 20);
+    assert!((4..=5).contains(&rounds(20_000)));
+}
