@@ -20,6 +20,7 @@ mod probe;
 mod quorum;
 mod report;
 mod rows;
+mod writers;
 
 /// The nodes, the faulty disk and the adversaries of the tests.
 #[path = "../tests"]

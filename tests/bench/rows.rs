@@ -9,7 +9,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
 
 use crate::report::{Bound, Report, median, quantile};
-use crate::{bare, busy, failover, fleet, memory, ours, probe, quorum};
+use crate::{bare, busy, failover, fleet, memory, ours, probe, quorum, writers};
 
 pub(crate) struct Row {
     pub name: &'static str,
@@ -112,6 +112,10 @@ pub(crate) const ROWS: &[Row] = &[
     Row {
         name: "quorum",
         measure: quorum::cost,
+    },
+    Row {
+        name: "writers",
+        measure: writers::cost,
     },
     Row {
         name: "first-write",

@@ -1,4 +1,8 @@
-//! Compiles the Rust examples of the manual as doctests.
+//! Support for tests and benchmarks, and the manual's Rust examples as doctests.
+
+mod writers;
+
+pub use writers::add_past_writers;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]

@@ -185,3 +185,27 @@ fn members_that_were_added_and_never_started_do_not_stop_service() {
     assert_eq!(decided(&fleet, 0, "PUT", "later", "").status, 201);
     assert_eq!(decided(&fleet, 0, "PUT", "later/keys/a", "1").status, 200);
 }
+
+#[test]
+#[ignore = "slow"]
+fn quorum_checks_pass_with_more_past_writers_than_fit_in_a_frame() {
+    let writers = hoarder::limits::MAX_FRAME_ENTRIES as u64 + 1;
+    let mut fleet = default_fleet(3);
+    for node in &mut fleet.nodes {
+        assert_eq!(node.stop(), Some(0));
+    }
+    // With the third member down, every check needs the other's version vector.
+    tests::add_past_writers(&fleet.nodes[0].dir.path().join("data"), "demo", writers);
+    fleet.spawn(0);
+    fleet.spawn(1);
+    let path = "demo/keys/restarts";
+    assert_eq!(
+        decided(&fleet, 1, "GET", path, "").body,
+        writers.to_string()
+    );
+    assert_eq!(
+        decided(&fleet, 1, "PUT", path, "next").json()["confirmed"],
+        true
+    );
+    assert_eq!(decided(&fleet, 0, "GET", path, "").body, "next");
+}
