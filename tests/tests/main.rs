@@ -7,6 +7,7 @@
     reason = "a test fails by panicking"
 )]
 
+mod architecture;
 mod backup;
 mod cluster;
 mod compact;
@@ -18,7 +19,6 @@ mod golden;
 mod growth;
 mod holders;
 mod hostile;
-mod house;
 mod kills;
 mod library;
 mod moves;
