@@ -57,7 +57,7 @@ fn main() -> ExitCode {
             "--quick" => scale = Scale::quick(),
             "--rows" => match arguments.next() {
                 Some(list) if !list.is_empty() => {
-                    chosen = Some(list.split(',').map(str::to_owned).collect())
+                    chosen = Some(list.split(',').map(str::to_owned).collect());
                 }
                 _ => return usage("--rows needs a list"),
             },

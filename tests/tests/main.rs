@@ -1,5 +1,6 @@
 //! What crosses crates, in one binary: linking `RocksDB` and libp2p once is slow enough.
 
+#![allow(clippy::too_many_lines, reason = "a scenario reads best in one piece")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

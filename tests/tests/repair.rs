@@ -144,17 +144,17 @@ fn flip_last(record: &mut Vec<u8>) {
 
 const DAMAGES: &[Damage] = &[
     ("value", "does not have its check", |store, record| {
-        change(store, Family::Rows, &of_rows(record, "/k/1"), flip_last)
+        change(store, Family::Rows, &of_rows(record, "/k/1"), flip_last);
     }),
     ("apart", "does not have its check", |store, record| {
-        change(store, Family::Values, &of_rows(record, ""), flip_last)
+        change(store, Family::Values, &of_rows(record, ""), flip_last);
     }),
     ("no-value", "is missing", |store, record| {
-        remove(store, Family::Values, &of_rows(record, ""))
+        remove(store, Family::Values, &of_rows(record, ""));
     }),
     // A hole, as one that was never filled.
     ("row", "keys, but", |store, record| {
-        remove(store, Family::Rows, &of_rows(record, "/k/2"))
+        remove(store, Family::Rows, &of_rows(record, "/k/2"));
     }),
     ("extra", "does not have its check", |store, record| {
         let (_, row) = records(store, Family::Rows, &of_rows(record, "/k/3"))
@@ -169,7 +169,7 @@ const DAMAGES: &[Damage] = &[
         "the rows cannot be read further",
         |store, record| {
             change(store, Family::Rows, &of_rows(record, "/k/4"), |record| {
-                record[0] = 9
+                record[0] = 9;
             });
         },
     ),
@@ -179,43 +179,43 @@ const DAMAGES: &[Damage] = &[
             Family::Blocks,
             &record.number.to_be_bytes(),
             flip_last,
-        )
+        );
     }),
     ("no-block", "it is missing", |store, record| {
-        remove(store, Family::Blocks, &record.number.to_be_bytes())
+        remove(store, Family::Blocks, &record.number.to_be_bytes());
     }),
     ("log", "not in the log", |store, record| {
-        remove(store, Family::Log, &record.number.to_be_bytes())
+        remove(store, Family::Log, &record.number.to_be_bytes());
     }),
     ("head", "the head", |store, record| {
         change(store, Family::State, &tag(record, 2), |record| {
-            record[30] ^= 1
-        })
+            record[30] ^= 1;
+        });
     }),
     ("no-head", "the head", |store, record| {
         change(store, Family::State, &tag(record, 2), |record| {
-            record.truncate(1)
-        })
+            record.truncate(1);
+        });
     }),
     ("digest", "the digest", |store, record| {
         change(store, Family::State, &tag(record, 1), |record| {
-            record[12] ^= 1
-        })
+            record[12] ^= 1;
+        });
     }),
     ("keys", "are counted", |store, record| {
         change(store, Family::State, &tag(record, 1), |record| {
-            record[40] ^= 1
-        })
+            record[40] ^= 1;
+        });
     }),
     ("vv", "it counts as merged, but", |store, record| {
         change(store, Family::State, &tag(record, 4), |record| {
-            record[8] += 1
-        })
+            record[8] += 1;
+        });
     }),
     ("author", "is not who it says", |store, record| {
         change(store, Family::State, &tag(record, 4), |record| {
-            record[9] ^= 1
-        })
+            record[9] ^= 1;
+        });
     }),
 ];
 
@@ -467,23 +467,23 @@ type Harm = fn(&RocksStore, &DatabaseRecord);
 const UNREADABLE: &[(&str, usize, Harm)] = &[
     ("figures", 2, |store, record| {
         change(store, Family::State, &tag(record, 1), |record| {
-            record[0] = 9
-        })
+            record[0] = 9;
+        });
     }),
     ("heads", 2, |store, record| {
         change(store, Family::State, &tag(record, 2), |record| {
-            record[0] = 9
-        })
+            record[0] = 9;
+        });
     }),
     ("vector", 2, |store, record| {
         change(store, Family::State, &tag(record, 4), |record| {
-            record[0] = 9
-        })
+            record[0] = 9;
+        });
     }),
     ("entry", 0, |store, _| {
         change(store, Family::Catalog, b"\x02entry", |record| {
-            record.truncate(9)
-        })
+            record.truncate(9);
+        });
     }),
 ];
 
@@ -626,7 +626,7 @@ fn d08_the_command_line_names_damage_and_repairs_it_from_a_peer() {
             flip_last,
         );
         change(&store, Family::State, &tag(&record, 1), |record| {
-            record[12] ^= 1
+            record[12] ^= 1;
         });
     }
     let (code, out, _) = run(&["verify", "--data-dir", data.to_str().unwrap()]);
