@@ -1,10 +1,12 @@
 //! Text files and watch tokens are rejected or round-trip; write-ahead logs are classified correctly.
 #![no_main]
 
+use kvdb_proto::format::watermark::Watermark;
 use kvdb_proto::format::{manifest, peer_addresses, peer_progress, shard_index, wal};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {
+    Watermark::decode(data);
     wal::judge_any(data);
     let text = String::from_utf8_lossy(data);
     manifest::read_any(&text);
