@@ -3,9 +3,11 @@
 pub mod cli;
 pub mod config;
 pub mod http;
+mod legacy;
 pub mod limits;
 pub mod problem;
 mod recovery;
 pub mod run;
+mod service;
 
 pub use kvdb_client::encoding;

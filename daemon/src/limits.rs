@@ -52,7 +52,7 @@ pub const MAX_WAIT_MS: u64 = 60_000;
 /// Default wait for a dot, in milliseconds.
 pub const DEFAULT_WAIT_MS: u64 = 5_000;
 /// Longest time to live that a put may ask for, in milliseconds: a hundred years.
-pub const MAX_TTL_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
+pub const MAX_TTL_MS: u64 = kvdb_client::api::MAX_TTL_MS;
 /// Most nodes that a request may wait for.
 pub const MAX_HOLDERS: u64 = 512;
 /// Most databases in one page of the catalogue, and the default.
@@ -110,11 +110,6 @@ pub const FORWARD_AGAIN: Duration = Duration::from_millis(100);
 pub const FORWARD_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Idle timeout within a forwarded response. A listing with few matches can be idle for long periods.
 pub const FORWARD_SILENCE: Duration = Duration::from_secs(300);
-/// How long a forwarded watch looks for another holder before it ends with an error.
-pub const WATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest event of a forwarded watch, in bytes: a key and a value, escaped (six bytes for one), and the other fields.
-pub const MAX_EVENT_BYTES: usize =
-    6 * (kvdb::limits::MAX_WATCH_VALUE_BYTES + MAX_KEY_BYTES) + 4_096;
 /// Delay between attempts to create the configured databases.
 pub const CREATE_AGAIN: Duration = Duration::from_millis(500);
 /// How long shutdown waits to notify the other members.

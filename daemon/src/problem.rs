@@ -31,6 +31,10 @@ impl Problem {
         Self(kvdb_client::problem::Problem::new(code, detail))
     }
 
+    pub(crate) fn bad_request(detail: impl Into<String>) -> Self {
+        Self::new(Code::BadRequest, detail)
+    }
+
     /// Sets the limit that was exceeded.
     #[must_use]
     pub fn with_limit(mut self, limit: usize) -> Self {

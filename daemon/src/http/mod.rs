@@ -1,26 +1,18 @@
-//! The HTTP interface.
+//! The HTTP front end. Handlers in `routes` parse a request, call the service and render its result.
 
 mod app;
-mod backup;
-mod batch;
 mod body;
-mod compact;
-mod database;
-mod errors;
-mod fleet;
+mod call;
+mod conditions;
+mod dispatch;
 mod guard;
-mod keys;
-mod list;
-mod metrics;
-mod node;
-mod progress;
-mod quarantine;
-mod repair;
+mod member;
+mod params;
+mod response;
 mod route;
+mod routes;
 mod server;
 mod stall;
-mod terms;
-mod watch;
 
 pub use app::App;
 pub use server::Server;

@@ -16,16 +16,15 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 
-use super::App;
-use super::stall::{Impatient, Patience, patience};
+use super::app::App;
+use super::stall::{StallGuard, Timeouts};
 use crate::limits::{DRAIN_TIMEOUT, HEAD_TIMEOUT, MAX_CONNECTIONS, MAX_FORWARDED, MAX_HEAD_BYTES};
 
-// With every watch and every listing open, here or passed on to other members, there is room for whoever wants to put or to know
-// whether the node lives.
+// Streams must never use up the connections that writes and probes need.
 const _: () = assert!(MAX_WATCHERS + MAX_LIST_STREAMS + MAX_FORWARDED < MAX_CONNECTIONS);
 
-/// How long a client may take nothing of an answer with these headers.
-type Judge = fn(&HeaderMap) -> Patience;
+/// Chooses the write timeouts from a response's headers.
+type StallPolicy = fn(&HeaderMap) -> Timeouts;
 
 /// A running HTTP interface.
 pub struct Server {
@@ -33,7 +32,7 @@ pub struct Server {
     stop: watch::Sender<bool>,
     accepting: JoinHandle<()>,
     app: App,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
 }
 
 impl Server {
@@ -42,18 +41,18 @@ impl Server {
     /// # Errors
     /// If the listener's local address cannot be read.
     pub fn start(listener: TcpListener, app: App) -> io::Result<Self> {
-        Self::with(listener, app, patience)
+        Self::with(listener, app, Timeouts::of)
     }
 
-    fn with(listener: TcpListener, app: App, patience: Judge) -> io::Result<Self> {
+    fn with(listener: TcpListener, app: App, policy: StallPolicy) -> io::Result<Self> {
         let address = listener.local_addr()?;
         let (stop, stopped) = watch::channel(false);
-        let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let accepting = tokio::spawn(accept(
             listener,
             app.clone(),
-            patience,
-            Arc::clone(&places),
+            policy,
+            Arc::clone(&slots),
             stopped,
         ));
         Ok(Self {
@@ -61,7 +60,7 @@ impl Server {
             stop,
             accepting,
             app,
-            places,
+            slots,
         })
     }
 
@@ -73,14 +72,14 @@ impl Server {
     /// Stops accepting connections, waits a bounded time for requests in progress, then aborts the rest.
     pub async fn stop(self) {
         self.stop.send_replace(true);
-        self.app.stop_streams();
+        self.app.service.stop_watches();
         drop(self.accepting.await);
         let all = u32::try_from(MAX_CONNECTIONS).unwrap_or(u32::MAX);
-        if tokio::time::timeout(DRAIN_TIMEOUT, self.places.acquire_many(all))
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.slots.acquire_many(all))
             .await
             .is_err()
         {
-            let open = MAX_CONNECTIONS.saturating_sub(self.places.available_permits());
+            let open = MAX_CONNECTIONS.saturating_sub(self.slots.available_permits());
             tracing::warn!(
                 open,
                 "aborting requests still in progress {} s after shutdown began",
@@ -93,25 +92,25 @@ impl Server {
 async fn accept(
     listener: TcpListener,
     app: App,
-    patience: Judge,
-    places: Arc<Semaphore>,
+    policy: StallPolicy,
+    slots: Arc<Semaphore>,
     mut stopped: watch::Receiver<bool>,
 ) {
     let crowded = watch::Sender::new(());
     loop {
         let accepted = tokio::select! {
-            () = told(&mut stopped) => return,
+            () = shutdown(&mut stopped) => return,
             accepted = async {
                 let (stream, _) = listener.accept().await?;
-                Ok::<_, io::Error>((place(&places, &crowded, &app).await, stream))
+                Ok::<_, io::Error>((slot(&slots, &crowded, &app).await, stream))
             } => accepted,
         };
         match accepted {
-            Ok((place, stream)) => {
+            Ok((slot, stream)) => {
                 let (app, stopped, crowded) = (app.clone(), stopped.clone(), crowded.subscribe());
                 tokio::spawn(async move {
-                    serve(stream, app, patience, stopped, crowded).await;
-                    drop(place);
+                    serve(stream, app, policy, stopped, crowded).await;
+                    drop(slot);
                 });
             }
             Err(error) => {
@@ -123,15 +122,14 @@ async fn accept(
     }
 }
 
-/// A place for one more connection. When all are taken, connections without a request make room, or clients that keep theirs
-/// would shut out all others.
-async fn place(
-    places: &Arc<Semaphore>,
+/// Waits for a connection slot. At the limit, idle connections are closed to free theirs.
+async fn slot(
+    slots: &Arc<Semaphore>,
     crowded: &watch::Sender<()>,
     app: &App,
 ) -> Option<OwnedSemaphorePermit> {
-    if places.available_permits() == 0 {
-        let times = app.metrics().connection_waited();
+    if slots.available_permits() == 0 {
+        let times = app.service.metrics.connections_waited.inc() + 1;
         if times.is_power_of_two() {
             tracing::warn!(
                 times,
@@ -140,33 +138,29 @@ async fn place(
         }
         crowded.send_replace(());
     }
-    // Never closed, so there is always a place in the end.
-    Arc::clone(places).acquire_owned().await.ok()
+    // The semaphore is never closed.
+    Arc::clone(slots).acquire_owned().await.ok()
 }
 
 /// Returns once the server stops, or is gone.
-async fn told(stopped: &mut watch::Receiver<bool>) {
+async fn shutdown(stopped: &mut watch::Receiver<bool>) {
     drop(stopped.wait_for(|stop| *stop).await);
 }
 
 async fn serve(
     stream: TcpStream,
     app: App,
-    patience: Judge,
+    policy: StallPolicy,
     mut stopped: watch::Receiver<bool>,
     mut crowded: watch::Receiver<()>,
 ) {
-    // Answers are small and whole; waiting to fill packets only delays them.
+    // Responses are written whole, so Nagle's algorithm would only delay them.
     drop(stream.set_nodelay(true));
-    let (begun, allowed) = watch::channel(patience(&HeaderMap::new()));
-    let stream = Impatient::new(stream, allowed, app.places_wanted());
-    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-        let (app, begun) = (app.clone(), begun.clone());
-        async move {
-            let answer = app.answer(request.map(Body::new)).await;
-            begun.send_replace(patience(answer.headers()));
-            Ok::<_, Infallible>(answer)
-        }
+    let (stream, timeouts) = StallGuard::new(stream, app.service.demand.clone());
+    let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
+        let response = app.answer(request.map(Body::new)).await;
+        *timeouts.lock() = policy(response.headers());
+        Ok::<_, Infallible>(response)
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -176,13 +170,13 @@ async fn serve(
     let mut connection = std::pin::pin!(connection);
     let ended = tokio::select! {
         ended = connection.as_mut() => Some(ended),
-        () = told(&mut stopped) => None,
+        () = shutdown(&mut stopped) => None,
         _ = crowded.changed() => None,
     };
     let ended = match ended {
         Some(ended) => ended,
         None => {
-            // After the request under way, at once without one.
+            // Closes after the current request, or at once if there is none.
             connection.as_mut().graceful_shutdown();
             connection.await
         }
@@ -206,15 +200,19 @@ mod tests {
 
     const REQUEST: &[u8] = b"GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n";
 
-    async fn serving(dir: &TempDir, patience: Judge) -> (Node, App, Server) {
+    async fn serving(dir: &TempDir, policy: StallPolicy) -> (Node, App, Server) {
         let node = Node::open(NodeOptions::new(dir.path())).await.unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        // With a small send buffer, unread streams stall after little work.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_send_buffer_size(4_096).unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = socket.listen(128).unwrap();
         let http = HttpConfig {
             listen: listener.local_addr().unwrap(),
             tokens: Vec::new(),
         };
         let app = App::new(node.clone(), &http, None);
-        let server = Server::with(listener, app.clone(), patience).unwrap();
+        let server = Server::with(listener, app.clone(), policy).unwrap();
         (node, app, server)
     }
 
@@ -233,20 +231,20 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn when_all_connections_are_taken_idle_ones_make_room_and_busy_ones_are_waited_for() {
+    async fn connection_limit_evicts_idle_connections_and_waits_for_busy_ones() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, app, server) = serving(&dir, patience).await;
+        let (node, app, server) = serving(&dir, Timeouts::of).await;
         let address = server.address();
         let connect = || TcpStream::connect(address);
-        // All places but one are taken by requests that go on.
+        // All slots but one are taken by requests that go on.
         let others = u32::try_from(MAX_CONNECTIONS - 1).unwrap();
-        let busy = Arc::clone(&server.places)
+        let busy = Arc::clone(&server.slots)
             .try_acquire_many_owned(others)
             .unwrap();
         let mut idle = connect().await.unwrap();
         assert!(
             ask(&mut idle).await && ask(&mut idle).await,
-            "the last place, kept between requests"
+            "the last slot, kept between requests"
         );
         let mut next = connect().await.unwrap();
         assert!(
@@ -264,7 +262,7 @@ mod tests {
             timeout(Duration::from_millis(300), ask(&mut late))
                 .await
                 .is_err(),
-            "no place"
+            "no slot"
         );
         drop(half);
         assert!(
@@ -273,7 +271,7 @@ mod tests {
                 .unwrap()
         );
         assert!(
-            app.metrics().connection_waited() > 3,
+            app.service.metrics.connections_waited.get() >= 3,
             "each of the three that waited was counted"
         );
         drop((busy, late));
@@ -305,37 +303,36 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn listings_that_nobody_reads_make_room_for_one_that_is_wanted() {
+    async fn stalled_listing_is_evicted_for_a_new_one() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, _, server) = serving(&dir, |answer| Patience {
+        let (node, _, server) = serving(&dir, |answer| Timeouts {
             usual: STREAM_STALL_TIMEOUT,
             crowded: Duration::ZERO,
-            ..patience(answer)
+            ..Timeouts::of(answer)
         })
         .await;
         filled(&node).await;
         for kind in ["list?prefix=/large", "watch?prefix=/large&from=list"] {
             let mut unread = Vec::new();
             for _ in 0..MAX_LIST_STREAMS {
-                unread.push(begin(&server, kind).await.expect("there is a place"));
+                unread.push(begin(&server, kind).await.expect("there is a slot"));
             }
             let one_more = async { while begin(&server, kind).await.is_none() {} };
             timeout(2 * HEAD_TIMEOUT, one_more)
                 .await
-                .expect("a place of one that nobody reads");
+                .expect("a slot of one that nobody reads");
         }
         server.stop().await;
         node.close().await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_watch_that_nobody_reads_gives_its_place_back_and_one_with_nothing_to_tell_keeps_it()
-    {
+    async fn stalled_watch_is_closed_and_idle_watch_is_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, _, server) = serving(&dir, |answer| Patience {
+        let (node, _, server) = serving(&dir, |answer| Timeouts {
             usual: Duration::from_millis(200),
             crowded: HEAD_TIMEOUT,
-            ..patience(answer)
+            ..Timeouts::of(answer)
         })
         .await;
         let database = filled(&node).await;
@@ -345,14 +342,14 @@ mod tests {
             .unwrap();
         let given_back = async {
             while node.status().watchers > 1
-                || server.places.available_permits() < MAX_CONNECTIONS - 1
+                || server.slots.available_permits() < MAX_CONNECTIONS - 1
             {
                 sleep(Duration::from_millis(10)).await;
             }
         };
         timeout(HEAD_TIMEOUT, given_back)
             .await
-            .expect("the places of the one that nobody reads");
+            .expect("the slots of the one that nobody reads");
         database
             .put(&Key::parse("/small/1").unwrap(), "x")
             .await

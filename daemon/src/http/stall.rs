@@ -2,98 +2,90 @@
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderValue, header};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::limits::{
     ANSWER_STALL_TIMEOUT, CROWDED_STREAM_STALL_TIMEOUT, CROWDED_WATCH_STALL_TIMEOUT,
     STREAM_STALL_TIMEOUT, WATCH_STALL_TIMEOUT,
 };
+use crate::service::{StreamDemand, StreamKind};
 
-/// What only so many clients have at a time.
+/// How long a client may leave a response unread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
-    Listing,
-    Watch,
-}
-
-/// How long a client may take nothing of its answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Patience {
-    /// In any case.
+pub(super) struct Timeouts {
     pub(super) usual: Duration,
-    /// While others want its place.
+    /// Applies while another client needs this stream's slot.
     pub(super) crowded: Duration,
-    pub(super) place: Option<Place>,
+    pub(super) stream: Option<StreamKind>,
 }
 
-/// How long a client may take nothing of an answer with these headers.
-pub(super) fn patience(headers: &HeaderMap) -> Patience {
-    let (usual, crowded, place) = match headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes)
-    {
-        Some(b"application/x-ndjson") => (
-            STREAM_STALL_TIMEOUT,
-            CROWDED_STREAM_STALL_TIMEOUT,
-            Some(Place::Listing),
-        ),
-        Some(b"text/event-stream") => (
-            WATCH_STALL_TIMEOUT,
-            CROWDED_WATCH_STALL_TIMEOUT,
-            Some(Place::Watch),
-        ),
-        _ => (ANSWER_STALL_TIMEOUT, ANSWER_STALL_TIMEOUT, None),
+impl Timeouts {
+    pub(super) const DEFAULT: Self = Self {
+        usual: ANSWER_STALL_TIMEOUT,
+        crowded: ANSWER_STALL_TIMEOUT,
+        stream: None,
     };
-    Patience {
-        usual,
-        crowded,
-        place,
-    }
-}
 
-/// Returns once a client that takes nothing from now on is to be cut off. Whoever wants a place says so by `wanted`.
-async fn given_up(patience: Patience, mut wanted: watch::Receiver<Option<Place>>) {
-    let place_wanted = async {
-        sleep(patience.crowded).await;
-        wanted.mark_unchanged();
-        while wanted.changed().await.is_ok() && *wanted.borrow_and_update() != patience.place {}
-    };
-    tokio::select! {
-        () = sleep(patience.usual) => {}
-        () = place_wanted => {}
-    }
-}
-
-/// A connection whose writes fail once the client has taken nothing for too long. While nothing waits to be taken, no time runs.
-pub(super) struct Impatient<S> {
-    stream: S,
-    /// By the answer that was begun last.
-    patience: watch::Receiver<Patience>,
-    wanted: watch::Receiver<Option<Place>>,
-    /// Ends when the client has taken nothing for too long since it was made.
-    stalled: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-}
-
-impl<S> Impatient<S> {
-    pub(super) fn new(
-        stream: S,
-        patience: watch::Receiver<Patience>,
-        wanted: watch::Receiver<Option<Place>>,
-    ) -> Self {
-        Self {
-            stream,
-            patience,
-            wanted,
-            stalled: None,
+    pub(super) fn of(response: &HeaderMap) -> Self {
+        let kind = response.get(header::CONTENT_TYPE);
+        match kind.map(HeaderValue::as_bytes) {
+            Some(b"application/x-ndjson") => Self {
+                usual: STREAM_STALL_TIMEOUT,
+                crowded: CROWDED_STREAM_STALL_TIMEOUT,
+                stream: Some(StreamKind::Listing),
+            },
+            Some(b"text/event-stream") => Self {
+                usual: WATCH_STALL_TIMEOUT,
+                crowded: CROWDED_WATCH_STALL_TIMEOUT,
+                stream: Some(StreamKind::Watch),
+            },
+            _ => Self::DEFAULT,
         }
     }
 
-    /// What came of a write, or that the client was waited for long enough.
-    fn judge(
+    /// Resolves when a write that is blocked from now on must fail.
+    async fn expire<F: Future>(self, slot_wanted: impl FnOnce(StreamKind) -> F) {
+        let evicted = async {
+            sleep(self.crowded).await;
+            if let Some(kind) = self.stream {
+                slot_wanted(kind).await;
+            }
+        };
+        drop(timeout(self.usual, evicted).await);
+    }
+}
+
+/// A connection whose writes fail once they have been blocked for too long.
+pub(super) struct StallGuard<S> {
+    stream: S,
+    timeouts: Arc<Mutex<Timeouts>>,
+    demand: StreamDemand,
+    /// Runs while a write is blocked.
+    stalled: Option<BoxFuture<'static, ()>>,
+}
+
+impl<S> StallGuard<S> {
+    /// Also returns the timeouts, which the caller sets for each response.
+    pub(super) fn new(stream: S, demand: StreamDemand) -> (Self, Arc<Mutex<Timeouts>>) {
+        let timeouts = Arc::new(Mutex::new(Timeouts::DEFAULT));
+        let guard = Self {
+            stream,
+            timeouts: Arc::clone(&timeouts),
+            demand,
+            stalled: None,
+        };
+        (guard, timeouts)
+    }
+
+    fn check(
         &mut self,
         context: &mut Context<'_>,
         written: Poll<io::Result<usize>>,
@@ -102,16 +94,18 @@ impl<S> Impatient<S> {
             self.stalled = None;
             return written;
         }
+        let timeouts = *self.timeouts.lock();
         let stalled = self.stalled.get_or_insert_with(|| {
-            Box::pin(given_up(*self.patience.borrow(), self.wanted.clone()))
+            let demand = self.demand.clone();
+            Box::pin(timeouts.expire(|kind| async move { demand.wanted(kind).await }))
         });
         ready!(stalled.as_mut().poll(context));
-        tracing::info!(patience = ?*self.patience.borrow(), "closing connection: the client stopped reading the response");
+        tracing::info!(?timeouts, "closing connection: the client stopped reading");
         Poll::Ready(Err(ErrorKind::TimedOut.into()))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Impatient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for StallGuard<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -121,14 +115,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Impatient<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Impatient<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.judge(context, written)
+        self.check(context, written)
     }
 
     fn poll_write_vectored(
@@ -137,7 +131,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Impatient<S> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
-        self.judge(context, written)
+        self.check(context, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -157,29 +151,21 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Impatient<S> {
 mod tests {
     use futures::future::join;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
-    use tokio::time::timeout;
 
     use super::*;
 
     const EVER: Duration = Duration::from_secs(3_600);
 
-    /// A server's and a client's end, with room for 16 bytes between.
-    fn connection(usual: Duration) -> (Impatient<DuplexStream>, DuplexStream) {
+    /// The two ends of a connection with a 16-byte buffer.
+    fn connection(usual: Duration) -> (StallGuard<DuplexStream>, DuplexStream) {
         let (near, far) = duplex(16);
-        let patience = Patience {
-            usual,
-            crowded: EVER,
-            place: None,
-        };
-        (
-            Impatient::new(near, watch::channel(patience).1, watch::channel(None).1),
-            far,
-        )
+        let (guard, timeouts) = StallGuard::new(near, StreamDemand::default());
+        timeouts.lock().usual = usual;
+        (guard, far)
     }
 
     #[tokio::test]
-    async fn a_client_is_cut_off_when_it_takes_nothing_and_not_when_it_is_slow_or_has_nothing_to_take()
-     {
+    async fn only_a_blocked_write_times_out() {
         let (mut server, client) = connection(Duration::from_millis(50));
         server.write_all(&[0; 16]).await.unwrap();
         assert_eq!(
@@ -188,7 +174,7 @@ mod tests {
         );
         drop(client);
         let (mut server, mut client) = connection(Duration::from_millis(200));
-        // Pauses of half of what is allowed, which together are longer. The client comes first whenever both could go on.
+        // Each pause is within the timeout, but their sum is not.
         let slow = async {
             for _ in 0..5 {
                 sleep(Duration::from_millis(100)).await;
@@ -197,7 +183,7 @@ mod tests {
         };
         let ((), written) = join(slow, server.write_all(&[0; 5 * 16])).await;
         written.unwrap();
-        // Nothing waits to be taken, for longer than is allowed.
+        // An idle connection does not time out.
         sleep(Duration::from_millis(300)).await;
         let mut taken = [0; 32];
         let (read, written) = join(client.read_exact(&mut taken), server.write_all(&[0; 32])).await;
@@ -205,46 +191,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_takes_nothing_is_cut_off_earlier_when_its_place_is_wanted() {
-        let (listing, watched) = (Some(Place::Listing), Some(Place::Watch));
-        for (crowded, place, cut) in [
-            (EVER, watched, false),
-            (Duration::ZERO, watched, true),
-            (Duration::ZERO, listing, false),
+    async fn stalled_stream_is_closed_early_only_if_its_slot_is_wanted() {
+        for (crowded, kind, closed) in [
+            (EVER, StreamKind::Watch, false),
+            (Duration::ZERO, StreamKind::Watch, true),
+            (Duration::ZERO, StreamKind::Listing, false),
         ] {
-            let (near, _far) = duplex(16);
-            let (wanted, rung) = watch::channel(None);
-            let mut server = Impatient::new(
-                near,
-                watch::channel(Patience {
-                    usual: EVER,
-                    crowded,
-                    place,
-                })
-                .1,
-                rung,
-            );
-            let mut write = std::pin::pin!(server.write_all(&[0; 17]));
-            assert!(
-                timeout(Duration::from_millis(50), write.as_mut())
-                    .await
-                    .is_err(),
-                "nobody wants it"
-            );
-            wanted.send_replace(watched);
-            let written =
-                timeout(Duration::from_millis(if cut { 60_000 } else { 50 }), write).await;
-            assert_eq!(
-                written.ok().map(|written| written.unwrap_err().kind()),
-                cut.then_some(ErrorKind::TimedOut)
-            );
+            let timeouts = Timeouts {
+                usual: EVER,
+                crowded,
+                stream: Some(kind),
+            };
+            let expired = timeouts.expire(|kind| async move {
+                if kind != StreamKind::Watch {
+                    sleep(EVER).await;
+                }
+            });
+            let expired = timeout(Duration::from_millis(50), expired).await;
+            assert_eq!(expired.is_ok(), closed, "{timeouts:?}");
         }
     }
 
     #[test]
-    fn a_listing_may_be_left_unread_for_longest_and_a_watch_longer_than_any_other_answer() {
+    fn listings_may_stall_longest_and_watches_next() {
         let of = |kind: &'static str| {
-            patience(&HeaderMap::from_iter([(
+            Timeouts::of(&HeaderMap::from_iter([(
                 header::CONTENT_TYPE,
                 HeaderValue::from_static(kind),
             )]))
@@ -259,6 +230,6 @@ mod tests {
             listing.crowded > watch.crowded && listing.crowded > Duration::from_secs(300),
             "one key a second for five minutes"
         );
-        assert_eq!(other, patience(&HeaderMap::new()));
+        assert_eq!(other, Timeouts::of(&HeaderMap::new()));
     }
 }

@@ -76,13 +76,21 @@ pub enum ListLine {
 }
 
 /// The data of a server-sent event. The event's type is the variant's name in lower case.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
 #[serde(untagged)]
 pub enum WatchData {
     Put(KeyRecord),
-    Delete { key: String },
+    Delete(DeletedKey),
     Listed { count: u64 },
     Reset(Reason),
     End { end: Reason },
     Error { error: Problem },
+}
+
+/// A key that was deleted or has expired.
+#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
+// Without this, the data of a `put` event would also match the schema.
+#[serde(deny_unknown_fields)]
+pub struct DeletedKey {
+    pub key: String,
 }

@@ -1,0 +1,65 @@
+//! Passes a request to its route, or reports that there is none.
+
+use std::sync::{Arc, LazyLock, OnceLock};
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::{Method, Request, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use tower::ServiceExt as _;
+
+use super::body::Upload;
+use super::call::Exchange;
+use super::routes;
+use crate::config::Scope;
+use crate::problem::{Code, Problem};
+use crate::service::Caller;
+
+static ROUTER: LazyLock<Router> = LazyLock::new(|| routes::all().into());
+
+/// Returns the route's label and its response.
+pub(super) async fn dispatch(
+    caller: Result<Caller, Problem>,
+    mut request: Request<Body>,
+) -> (&'static str, Response) {
+    let method = request.method().clone();
+    let uri = request.uri().clone();
+    let exchange = Arc::new(Exchange {
+        caller,
+        body: Upload::take_from(&mut request),
+        label: OnceLock::new(),
+    });
+    request.extensions_mut().insert(Arc::clone(&exchange));
+    let Ok(mut response) = ROUTER.clone().oneshot(request).await;
+    let label = exchange.label.get().copied();
+    if label.is_none() {
+        // An unauthorized caller must not learn which routes exist.
+        response = match exchange.admit(Some(Scope::Read)) {
+            Ok(_) => no_route(&method, uri.path(), &response),
+            Err(problem) => problem.into_response(),
+        };
+        if method == Method::HEAD {
+            *response.body_mut() = Body::empty();
+        }
+    }
+    if response.status() == StatusCode::NOT_MODIFIED {
+        // The router sets 0, which a cache would take for the length of the value.
+        response.headers_mut().remove(header::CONTENT_LENGTH);
+    } else if !response.status().is_success() {
+        exchange.body.discard().await;
+    }
+    (label.unwrap_or("none"), response)
+}
+
+/// Replaces the router's empty 404 or 405 with a problem document.
+fn no_route(method: &Method, path: &str, refusal: &Response) -> Response {
+    let Some(allowed) = refusal.headers().get(header::ALLOW) else {
+        let path: String = path.chars().take(100).collect();
+        let detail = format!("there is no route {path:?}");
+        return Problem::new(Code::RouteNotFound, detail).into_response();
+    };
+    let allowed = allowed.to_str().unwrap_or_default().replace(',', ", ");
+    let detail = format!("{method} is not allowed here; allowed: {allowed}");
+    let problem = Problem::new(Code::MethodNotAllowed, detail);
+    ([(header::ALLOW, allowed)], problem).into_response()
+}

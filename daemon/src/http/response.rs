@@ -1,0 +1,119 @@
+//! Renders problems, read results and NDJSON streams.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures::stream::{self, BoxStream, StreamExt as _};
+use serde::Serialize;
+
+use crate::legacy::HOLDERS;
+use crate::limits::STREAM_CHUNK_BYTES;
+use crate::problem::{Code, Problem};
+use crate::service::ReadProblem;
+use crate::service::read::Served;
+
+pub(super) const NDJSON: &str = "application/x-ndjson";
+pub(super) const PROBLEM_JSON: &str = "application/problem+json";
+pub(super) const SERVED_BY: HeaderName = HeaderName::from_static("kvdb-served-by");
+
+pub(super) type Reply<T> = Result<Json<T>, Problem>;
+
+/// A header value from ids and numbers, which are always ASCII.
+pub(super) fn text_header(text: String) -> HeaderValue {
+    HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("?"))
+}
+
+pub(super) fn etag(dot: &str) -> HeaderValue {
+    text_header(["\"", dot, "\""].concat())
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let mut response = (status, Json(&self)).into_response();
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
+        if self.code == Code::Unauthorized {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if let Some(current) = &self.current
+            && let Some(dot) = current.as_str()
+        {
+            headers.insert(header::ETAG, etag(dot));
+        }
+        if self.retry && status != StatusCode::REQUEST_TIMEOUT {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response
+    }
+}
+
+impl IntoResponse for ReadProblem {
+    fn into_response(self) -> Response {
+        let served_by = self.served_by.map(|holder| [(SERVED_BY, holder)]);
+        let holders = self.holders.map(|holders| [(HOLDERS, holders.join(","))]);
+        (served_by, holders, *self.problem).into_response()
+    }
+}
+
+impl<T: IntoResponse> IntoResponse for Served<T> {
+    fn into_response(self) -> Response {
+        let served_by = self.by.map(|holder| [(SERVED_BY, holder.to_string())]);
+        let stale = self.stale.then_some([("kvdb-stale", "true")]);
+        (served_by, stale, self.value).into_response()
+    }
+}
+
+/// Streams one line per item at the client's pace. A line waits at most `linger` for a full chunk.
+pub(super) fn ndjson<T: Serialize + Send + 'static>(
+    lines: BoxStream<'static, T>,
+    linger: Duration,
+) -> Response {
+    let chunks = stream::try_unfold(lines.fuse(), move |mut lines| async move {
+        let mut chunk = Vec::new();
+        let mut next = lines.next().await;
+        let mut flush = std::pin::pin!(tokio::time::sleep(linger));
+        while let Some(line) = next {
+            serde_json::to_writer(&mut chunk, &line)?;
+            chunk.push(b'\n');
+            if chunk.len() >= STREAM_CHUNK_BYTES {
+                break;
+            }
+            next = tokio::select! {
+                biased;
+                line = lines.next() => line,
+                () = &mut flush => None,
+            };
+        }
+        serde_json::Result::Ok((!chunk.is_empty()).then_some((chunk, lines)))
+    });
+    ([(header::CONTENT_TYPE, NDJSON)], Body::from_stream(chunks)).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn first_chunk(lines: BoxStream<'static, u8>, linger: Duration) -> bytes::Bytes {
+        let mut body = ndjson(lines, linger).into_body().into_data_stream();
+        body.next().await.unwrap().unwrap()
+    }
+
+    #[tokio::test]
+    async fn slow_stream_flushes_a_partial_chunk() {
+        let lines = stream::iter([1, 2]).chain(stream::pending()).boxed();
+        assert_eq!(first_chunk(lines, Duration::from_millis(1)).await, "1\n2\n");
+    }
+
+    #[tokio::test]
+    async fn fast_stream_is_read_one_chunk_at_a_time() {
+        let lines = stream::repeat(1).take(STREAM_CHUNK_BYTES).boxed();
+        assert_eq!(
+            first_chunk(lines, Duration::MAX).await.len(),
+            STREAM_CHUNK_BYTES
+        );
+    }
+}

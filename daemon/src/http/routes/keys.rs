@@ -1,0 +1,206 @@
+//! Gets, puts, deletes, batches and siblings.
+
+use std::time::UNIX_EPOCH;
+
+use axum::Json;
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use crdt::{Condition, WallTime};
+use kvdb::{Batch, Dot, Entry, Key, Op};
+use kvdb_client::{Written, api};
+use utoipa_axum::routes;
+
+use super::options::{READ, WRITE, read, write};
+use crate::config::Scope::{Read, Write};
+use crate::http::call::Call;
+use crate::http::conditions::{self, CONDITIONS};
+use crate::http::params::Kind::{Number, Text};
+use crate::http::params::{Param, param, parse};
+use crate::http::response::{NDJSON, SERVED_BY, etag, text_header};
+use crate::http::route::{KEY, Route, route};
+use crate::limits::{MAX_BATCH_BODY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES};
+use crate::problem::{Code, Problem};
+use crate::service::blocking;
+use crate::service::read::ReadResult;
+use crate::service::write::parse_durability;
+
+const SEEN: Param = param("seen", Text, "Comma-separated dots to replace");
+const TTL: Param = param("ttl_ms", Number(1, MAX_TTL_MS), "Time to live").or_header("kvdb-ttl-ms");
+const DOT: HeaderName = HeaderName::from_static("kvdb-dot");
+
+pub(super) fn all() -> Vec<Route> {
+    vec![
+        route("get", Read, routes!(get))
+            .with(READ)
+            .with(CONDITIONS)
+            .forwarded(),
+        route("put", Write, routes!(put))
+            .with(WRITE)
+            .with(CONDITIONS)
+            .with(&[SEEN, TTL]),
+        route("delete", Write, routes!(delete))
+            .with(WRITE)
+            .with(CONDITIONS)
+            .with(&[SEEN]),
+        route("batch", Write, routes!(batch)).with(WRITE),
+        route("siblings", Read, routes!(siblings))
+            .with(READ)
+            .with(&[KEY])
+            .forwarded(),
+    ]
+}
+
+/// Reads the winning value of a key.
+#[utoipa::path(get, path = "/v1/databases/{db}/keys/{key}", responses(
+    (status = 200, content_type = "application/octet-stream", headers(
+        ("etag"), ("kvdb-dot"), ("kvdb-stamp"), ("kvdb-siblings" = u64), ("kvdb-expires-ms" = u64),
+        ("kvdb-served-by"), ("kvdb-stale" = bool))),
+    (status = 304, description = "The value matches `If-None-Match`")))]
+async fn get(call: Call) -> ReadResult<Result<Response, Problem>> {
+    let key = key(&call)?;
+    let found = read(&call)?.get(&key).await?;
+    Ok(found.map(|entry| {
+        let absent = || Problem::new(Code::KeyNotFound, format!("key {key} not found"));
+        let entry = entry.ok_or_else(absent)?;
+        Ok(value(entry, &call.headers))
+    }))
+}
+
+fn value(entry: Entry, request: &HeaderMap) -> Response {
+    let dot = entry.dot.to_string();
+    let mut response = if conditions::is_cached(request, &dot) {
+        StatusCode::NOT_MODIFIED.into_response()
+    } else {
+        entry.value.into_response()
+    };
+    let headers = response.headers_mut();
+    headers.insert(header::ETAG, etag(&dot));
+    headers.insert(DOT, text_header(dot));
+    headers.insert("kvdb-stamp", text_header(entry.stamp.to_string()));
+    headers.insert("kvdb-siblings", entry.siblings.into());
+    if let Some(expiry) = entry.expiry {
+        headers.insert("kvdb-expires-ms", expiry.unix_ms().into());
+    }
+    response
+}
+
+/// Writes the body as the value of a key.
+#[utoipa::path(put, path = "/v1/databases/{db}/keys/{key}",
+    request_body(content(("application/octet-stream"))),
+    responses((status = 200, body = Written, headers(("etag"), ("kvdb-dot")))))]
+async fn put(call: Call) -> Result<Response, Problem> {
+    // A resumed upload (`curl -C`) would replace the value with its last part.
+    if call.headers.contains_key(header::CONTENT_RANGE) {
+        let detail = "content-range is not supported; put the whole value";
+        return Err(Problem::bad_request(detail));
+    }
+    let constrain = preconditions(&call)?;
+    let write = write(&call)?;
+    let key = key(&call)?;
+    let value = call.body(MAX_VALUE_BYTES, Code::ValueTooLong).await?;
+    let op = match call.params.millis(TTL) {
+        Some(ttl) => Op::put_for(key, value, ttl),
+        None => Op::put(key, value),
+    };
+    write.one(constrain(op)).await.map(written)
+}
+
+/// Deletes a key. The dot is null if the key was absent.
+#[utoipa::path(delete, path = "/v1/databases/{db}/keys/{key}",
+    responses((status = 200, body = Written)))]
+async fn delete(call: Call) -> Result<Response, Problem> {
+    let constrain = preconditions(&call)?;
+    let op = constrain(Op::delete(key(&call)?));
+    write(&call)?.one(op).await.map(written)
+}
+
+/// Writes several ops atomically.
+#[utoipa::path(post, path = "/v1/databases/{db}/batch",
+    request_body(content(
+        (api::BatchRequest = "application/json"), (api::BatchOp = "application/x-ndjson"))),
+    responses((status = 200, body = Written)))]
+async fn batch(call: Call) -> Result<Response, Problem> {
+    let mut write = write(&call)?;
+    let kind = call.headers.get(header::CONTENT_TYPE);
+    let parse = match kind.map_or("application/json", |kind| kind.to_str().unwrap_or("?")) {
+        kind if kind.starts_with("application/json") => api::BatchRequest::read,
+        kind if kind.starts_with(NDJSON) => api::BatchRequest::read_lines,
+        kind => {
+            return Err(Problem::bad_request(format!(
+                "unsupported content-type {kind:?}; use application/json or {NDJSON}"
+            )));
+        }
+    };
+    let body = call.body(MAX_BATCH_BODY_BYTES, Code::BodyTooLong).await?;
+    let decoded = blocking(move || {
+        let mut request = parse(&body).map_err(Problem)?;
+        let durability = request.durability.take();
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        let ops = request.into_ops(WallTime(now.try_into().unwrap_or(u64::MAX)));
+        let ops = ops.map_err(Problem)?.into_iter().map(Op::from);
+        Ok((ops.fold(Batch::new(), Batch::op), durability))
+    });
+    let (batch, durability) = decoded.await?;
+    if let Some(word) = durability {
+        let durability = parse_durability(&word)?;
+        if *write.durability.get_or_insert(durability) != durability {
+            return Err(Problem::bad_request(format!(
+                "durability {word:?} in the body conflicts with the header or query parameter"
+            )));
+        }
+    }
+    write.batch(batch).await.map(written)
+}
+
+/// Reads all live values of a key.
+#[utoipa::path(get, path = "/v1/databases/{db}/siblings",
+    responses((status = 200, body = api::Siblings)))]
+async fn siblings(call: Call) -> ReadResult<Json<api::Siblings>> {
+    Ok(read(&call)?.siblings(&key(&call)?).await?.map(Json))
+}
+
+fn key(call: &Call) -> Result<Key, Problem> {
+    let detail = match (call.path("{key}")?.as_deref(), call.params.text(KEY)) {
+        (Some(text), None) | (None, Some(text)) => return Ok(Key::parse(text)?),
+        (Some(_), Some(_)) => "give the key in the path or in ?key=, not both",
+        (None, None) => "no key: give it in the path after keys/, or as ?key=",
+    };
+    Err(Problem::bad_request(detail))
+}
+
+/// Returns a function that adds the request's condition and seen dots to an op.
+fn preconditions(call: &Call) -> Result<impl FnOnce(Op) -> Op, Problem> {
+    let condition = conditions::of_write(&call.headers)?;
+    let seen = call.params.text(SEEN).map(|list| {
+        let dots = list.split(',').filter(|dot| !dot.is_empty());
+        dots.map(|dot| parse(SEEN.name, dot)).collect()
+    });
+    let seen: Option<Vec<Dot>> = seen.transpose()?;
+    Ok(move |op: Op| {
+        let op = match condition {
+            None => op,
+            Some(Condition::IfAbsent) => op.if_absent(),
+            Some(Condition::IfMatch(dot)) => op.if_match(dot),
+        };
+        match seen {
+            Some(dots) => op.seen(dots),
+            None => op,
+        }
+    })
+}
+
+fn written(written: Written) -> Response {
+    let mut response = Json(&written).into_response();
+    let headers = response.headers_mut();
+    if let Some(holder) = written.served_by {
+        headers.insert(SERVED_BY, text_header(holder));
+    }
+    if let Some((dot, op)) = written.dot.zip(written.op) {
+        // A value that a simultaneous write has replaced has no ETag.
+        if op == "put" {
+            headers.insert(header::ETAG, etag(&dot));
+        }
+        headers.insert(DOT, text_header(dot));
+    }
+    response
+}

@@ -1,0 +1,141 @@
+//! Maintenance of this node's replicas. These routes are never forwarded.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::response::Response;
+use kvdb::{CompactOptions, RepairLoss};
+use kvdb_client::api;
+use utoipa_axum::routes;
+
+use crate::config::Scope::{Admin, Read};
+use crate::http::call::Call;
+use crate::http::params::Kind::{Flag, Number, RequiredText, Text};
+use crate::http::params::{Param, Peer, param};
+use crate::http::response::{Reply, ndjson};
+use crate::http::route::{Route, route};
+use crate::limits::MAX_BACKUPS_KEPT;
+use crate::problem::Problem;
+use crate::service::{maintenance, repair};
+
+const TO: Param = param("to", RequiredText, "Absolute path on the node's machine");
+const KEEP: Param = param("keep", Number(1, MAX_BACKUPS_KEPT), "Backups to keep");
+const MIN_AGE: Param = param(
+    "min_age_seconds",
+    Number(0, u32::MAX as u64),
+    "Keep history younger than this",
+);
+const MAX_BYTES: Param = param("max_bytes", Number(0, u64::MAX), "History size limit");
+const ALONE: Param = param("alone", Flag, "Also drop under-replicated history");
+const COMPARE: Param = param("from", Text, "The id of a peer to compare with");
+const SOURCE: Param = param("from", RequiredText, "The id of the peer to copy from");
+const LOSE: Param = param("lose", Flag, "Accept losing writes that the peer lacks");
+const CID: Param = param("cid", Text, "The block to discard");
+const ALL: Param = param("all", Flag, "Discard all blocks");
+const PEER: Param = param("peer", RequiredText, "The id of the peer");
+
+pub(super) fn all() -> Vec<Route> {
+    vec![
+        route("backup", Admin, routes!(backup)).with(&[TO, KEEP]),
+        route("compact", Admin, routes!(compact)).with(&[MIN_AGE, MAX_BYTES, ALONE]),
+        route("verify", Admin, routes!(verify)).with(&[COMPARE]),
+        route("disagreements", Read, routes!(disagreements)),
+        route("repair", Admin, routes!(repair)).with(&[SOURCE, LOSE]),
+        route("quarantine", Read, routes!(quarantine)),
+        route("quarantine", Admin, routes!(forget_blocks)).with(&[CID, ALL]),
+        route("known_peers", Read, routes!(known_peers)),
+        route("known_peers", Admin, routes!(forget_peer)).with(&[PEER]),
+    ]
+}
+
+/// Backs up the node. Disconnecting cancels the backup.
+#[utoipa::path(post, path = "/v1/backup",
+    responses((status = 200, body = api::BackupLine, content_type = "application/x-ndjson")))]
+async fn backup(call: Call) -> Result<Response, Problem> {
+    let to = call.params.required(TO)?;
+    let lines = maintenance::backup(&call.caller, to, call.params.number(KEEP))?;
+    Ok(ndjson(lines, Duration::ZERO))
+}
+
+/// Drops old history. Disconnecting cancels the compaction.
+#[utoipa::path(post, path = "/v1/databases/{db}/compact",
+    responses((status = 200, body = api::CompactLine, content_type = "application/x-ndjson")))]
+async fn compact(call: Call) -> Result<Response, Problem> {
+    let options = CompactOptions {
+        min_age: call.params.number(MIN_AGE).map(Duration::from_secs),
+        max_bytes: call.params.number(MAX_BYTES),
+        alone: call.params.flag(ALONE),
+    };
+    let lines = maintenance::compact(&call.caller, &call.database()?, options).await?;
+    Ok(ndjson(lines, Duration::ZERO))
+}
+
+/// Checks the replica for corruption.
+#[utoipa::path(get, path = "/v1/databases/{db}/verify",
+    responses((status = 200, body = api::Verified)))]
+async fn verify(call: Call) -> Reply<api::Verified> {
+    let name = call.database()?;
+    let peer = call.params.optional(COMPARE)?.map(|Peer(peer)| peer);
+    repair::verify(&call.caller, &name, peer).await.map(Json)
+}
+
+/// Reports comparisons with divergent peers.
+#[utoipa::path(get, path = "/v1/databases/{db}/disagreements",
+    responses((status = 200, body = api::Disagreements)))]
+async fn disagreements(call: Call) -> Reply<api::Disagreements> {
+    let name = call.database()?;
+    repair::disagreements(&call.caller, &name).await.map(Json)
+}
+
+/// Replaces the replica with a peer's.
+#[utoipa::path(post, path = "/v1/databases/{db}/repair",
+    responses((status = 200, body = api::Repaired)))]
+async fn repair(call: Call) -> Reply<api::Repaired> {
+    let name = call.database()?;
+    let Peer(from) = call.params.required(SOURCE)?;
+    let loss = if call.params.flag(LOSE) {
+        RepairLoss::Accept
+    } else {
+        RepairLoss::Refuse
+    };
+    Ok(Json(repair::repair(&call.caller, &name, from, loss).await?))
+}
+
+/// Lists the blocks that cannot be merged.
+#[utoipa::path(get, path = "/v1/databases/{db}/quarantine",
+    responses((status = 200, body = api::Quarantine)))]
+async fn quarantine(call: Call) -> Reply<api::Quarantine> {
+    let name = call.database()?;
+    maintenance::quarantine(&call.caller, &name).await.map(Json)
+}
+
+/// Discards quarantined blocks.
+#[utoipa::path(delete, path = "/v1/databases/{db}/quarantine",
+    responses((status = 200, body = api::BlocksForgotten)))]
+async fn forget_blocks(call: Call) -> Reply<api::BlocksForgotten> {
+    let block = call.params.optional(CID)?;
+    if block.is_some() == call.params.flag(ALL) {
+        return Err(Problem::bad_request("specify either cid=CID or all=true"));
+    }
+    maintenance::forget_blocks(&call.caller, &call.database()?, block)
+        .await
+        .map(Json)
+}
+
+/// Lists the peers for which history is retained.
+#[utoipa::path(get, path = "/v1/databases/{db}/known-peers",
+    responses((status = 200, body = api::KnownPeers)))]
+async fn known_peers(call: Call) -> Reply<api::KnownPeers> {
+    let name = call.database()?;
+    Ok(Json(maintenance::known_peers(&call.caller, &name).await?))
+}
+
+/// Stops retaining history for a peer.
+#[utoipa::path(delete, path = "/v1/databases/{db}/known-peers",
+    responses((status = 200, body = api::PeerForgotten)))]
+async fn forget_peer(call: Call) -> Reply<api::PeerForgotten> {
+    let Peer(peer) = call.params.required(PEER)?;
+    maintenance::forget_peer(&call.caller, &call.database()?, peer)
+        .await
+        .map(Json)
+}

@@ -1,0 +1,40 @@
+//! The routes. To add one, write its handler and list it in the `all` function of the same file.
+
+mod databases;
+mod fleet;
+mod keys;
+mod maintenance;
+mod node;
+mod options;
+mod streams;
+
+use std::sync::LazyLock;
+
+use axum::Json;
+use utoipa::openapi::OpenApi;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::call::Call;
+use super::route::{build, route};
+use crate::config::Scope::Read;
+
+pub(super) fn all() -> OpenApiRouter {
+    let groups = [
+        keys::all(),
+        streams::all(),
+        databases::all(),
+        maintenance::all(),
+        node::all(),
+        fleet::all(),
+        vec![route("openapi", Read, routes!(openapi))],
+    ];
+    build(groups.into_iter().flatten())
+}
+
+/// Describes this API.
+#[utoipa::path(get, path = "/openapi.json", responses((status = 200, body = Object)))]
+async fn openapi(_: Call) -> Json<&'static OpenApi> {
+    static DOCUMENT: LazyLock<OpenApi> = LazyLock::new(|| all().into_openapi());
+    Json(&DOCUMENT)
+}

@@ -1,0 +1,130 @@
+//! Listings as NDJSON, and watches as server-sent events.
+
+use axum::response::sse::{self, Sse};
+use axum::response::{IntoResponse as _, Response};
+use futures::StreamExt as _;
+use kvdb::{ListOptions, Order, Patterns, Prefix, WatchFrom};
+use kvdb_client::api::{ListLine, WatchData};
+use utoipa_axum::routes;
+
+use super::options::{AFTER, READ, read};
+use crate::config::Scope::Read;
+use crate::http::call::Call;
+use crate::http::params::Kind::{Flag, Header, Number, OneOf, RepeatedText, Text};
+use crate::http::params::{Param, Params, param};
+use crate::http::response::ndjson;
+use crate::http::route::{Route, route};
+use crate::limits::STREAM_REST;
+use crate::service::read::{ReadResult, Values};
+use crate::service::watch::{self, Event, EventId, Watch};
+
+const PREFIX: Param = param("prefix", Text, "Only keys at or below this path");
+const VALUES: Param = param("values", OneOf(&["auto", "base64"]), "Value encoding");
+const KEYS_ONLY: Param = param("keys_only", Flag, "Omit values");
+const LIMIT: Param = param("limit", Number(1, u32::MAX as u64), "Records per page");
+const REVERSE: Param = param("reverse", Flag, "Descending order");
+const DELIMITER: Param = param("delimiter", OneOf(&["/"]), "Group deeper keys by prefix");
+const REGEX: Param = param("regex", RepeatedText, "Filter keys by regular expression");
+const FROM: Param = param("from", Text, "`now`, `list`, or the id of an event");
+const LAST_EVENT: Param = param("Last-Event-ID", Header, "Resume here; overrides `from`");
+
+pub(super) fn all() -> Vec<Route> {
+    let listing = [AFTER, LIMIT, REVERSE, DELIMITER, REGEX];
+    let routes = [
+        route("list", Read, routes!(list)).with(&listing),
+        route("conflicts", Read, routes!(conflicts)).with(&listing),
+        route("watch", Read, routes!(watch)).with(&[FROM, LAST_EVENT]),
+    ];
+    let shared = [READ, &[PREFIX, VALUES, KEYS_ONLY]].concat();
+    routes.map(|route| route.with(&shared).forwarded()).into()
+}
+
+/// Lists keys in order, from one snapshot.
+#[utoipa::path(get, path = "/v1/databases/{db}/list",
+    responses((status = 200, body = ListLine, content_type = "application/x-ndjson")))]
+async fn list(call: Call) -> ReadResult<Response> {
+    listing(&call, ListOptions::new(prefix(&call.params)?)).await
+}
+
+/// Lists the keys that have several siblings.
+#[utoipa::path(get, path = "/v1/databases/{db}/conflicts",
+    responses((status = 200, body = ListLine, content_type = "application/x-ndjson")))]
+async fn conflicts(call: Call) -> ReadResult<Response> {
+    listing(&call, ListOptions::new(prefix(&call.params)?).conflicts()).await
+}
+
+async fn listing(call: &Call, mut options: ListOptions) -> ReadResult<Response> {
+    let params = &call.params;
+    options.after = params.text(AFTER).map(str::parse).transpose()?;
+    options.limit = params.number(LIMIT);
+    options.delimiter = params.text(DELIMITER).is_some();
+    if params.flag(REVERSE) {
+        options.order = Order::Descending;
+    }
+    if params.text(REGEX).is_some() {
+        options.patterns = Some(Patterns::new(params.all(REGEX))?);
+    }
+    let lines = read(call)?.list(options, values(params)).await?;
+    Ok(lines.map(|lines| ndjson(lines, STREAM_REST)))
+}
+
+/// Streams changes. The id of an event is the token to resume from.
+#[utoipa::path(get, path = "/v1/databases/{db}/watch",
+    responses((status = 200, body = WatchData, content_type = "text/event-stream")))]
+async fn watch(call: Call) -> ReadResult<Response> {
+    let last_event = call
+        .headers
+        .get(LAST_EVENT.name)
+        .map(|id| EventId::parse(LAST_EVENT.name, id.to_str().unwrap_or("?")))
+        .transpose()?;
+    let (from, resume) = match call.params.text(FROM) {
+        None | Some("now") => (WatchFrom::Now, None),
+        Some("list") => (WatchFrom::List, None),
+        Some(id) => (WatchFrom::Now, Some(EventId::parse(FROM.name, id)?)),
+    };
+    let watch = Watch {
+        prefix: prefix(&call.params)?,
+        values: values(&call.params),
+        from,
+        // A browser reconnects by itself, but gives up for good on an error status.
+        reset_if_too_old: last_event.is_some(),
+        resume: last_event.or(resume),
+    };
+    let events = watch::open(&read(&call)?, watch).await?;
+    Ok(events.map(|events| Sse::new(events.map(render)).into_response()))
+}
+
+fn render(Event { data, id }: Event) -> Result<sse::Event, serde_json::Error> {
+    let event = sse::Event::default();
+    let event = match data {
+        Some(data) => event.event(kind(&data)).data(serde_json::to_string(&data)?),
+        None => event.comment("alive"),
+    };
+    Ok(match id {
+        Some(id) => event.id(id),
+        None => event,
+    })
+}
+
+fn kind(data: &WatchData) -> &'static str {
+    match data {
+        WatchData::Put(_) => "put",
+        WatchData::Delete(_) => "delete",
+        WatchData::Listed { .. } => "listed",
+        WatchData::Reset(_) => "reset",
+        WatchData::End { .. } => "end",
+        WatchData::Error { .. } => "error",
+    }
+}
+
+fn prefix(params: &Params) -> Result<Prefix, kvdb::KeyError> {
+    Prefix::parse(params.text(PREFIX).unwrap_or_default())
+}
+
+fn values(params: &Params) -> Values {
+    match params.text(VALUES) {
+        _ if params.flag(KEYS_ONLY) => Values::Omitted,
+        Some("base64") => Values::Base64,
+        _ => Values::Auto,
+    }
+}

@@ -1,0 +1,183 @@
+//! The state that operations share, and the lookup of local replicas in either mode.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hoarder::read::StreamDemand;
+use hoarder::{Fleet, FleetError, Serving};
+use kvdb::{Database, DatabaseId, DatabaseName, Node, PeerId};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+
+use super::errors::{blocking, in_database};
+use super::metrics::Metrics;
+use super::strings;
+use crate::config::{DatabaseDefaults, FleetConfig, Token};
+use crate::legacy;
+use crate::limits::MAX_MEMBER_REQUESTS;
+use crate::problem::{Code, Problem};
+
+/// A node's fleet and its configuration; `None` for a standalone node.
+pub(crate) type Membership<'a> = Option<(Fleet, &'a FleetConfig)>;
+
+/// A running node, standalone or in a fleet.
+pub(crate) struct Service {
+    pub(crate) metrics: Metrics,
+    /// Signals that a new listing or watch needs the slot of a stalled one.
+    pub(crate) demand: StreamDemand,
+    pub(super) node: Node,
+    pub(super) id: PeerId,
+    pub(super) tokens: Vec<Arc<Token>>,
+    pub(super) started: Instant,
+    pub(super) stopping: watch::Sender<bool>,
+    member: Option<Member>,
+    /// Handles of open standalone databases, which save a catalogue lookup per request.
+    handles: Mutex<BTreeMap<DatabaseName, Database>>,
+}
+
+/// The additional state of a fleet member.
+pub(super) struct Member {
+    pub(super) fleet: Fleet,
+    pub(super) default_holders: u8,
+    pub(super) defaults: DatabaseDefaults,
+    pub(super) deadline: Duration,
+    pub(super) legacy: legacy::Client,
+    /// Limits concurrent requests from members that use the legacy protocol.
+    pub(super) slots: Arc<Semaphore>,
+}
+
+impl Service {
+    pub(crate) fn new(
+        node: Node,
+        tokens: &[Token],
+        fleet: Membership<'_>,
+        defaults: DatabaseDefaults,
+    ) -> Self {
+        let demand = fleet.as_ref().map(|(fleet, _)| fleet.stream_demand());
+        let member = fleet
+            .zip(node.streams())
+            .map(|((fleet, config), streams)| Member {
+                fleet,
+                default_holders: config.holders,
+                defaults,
+                deadline: config.deadline,
+                legacy: legacy::Client::new(streams),
+                slots: Arc::new(Semaphore::new(MAX_MEMBER_REQUESTS)),
+            });
+        Self {
+            metrics: Metrics::new(),
+            demand: demand.unwrap_or_default(),
+            id: node.peer_id(),
+            node,
+            tokens: tokens.iter().cloned().map(Arc::new).collect(),
+            started: Instant::now(),
+            stopping: watch::Sender::new(false),
+            member,
+            handles: Mutex::default(),
+        }
+    }
+
+    /// Ends all watches, for shutdown.
+    pub(crate) fn stop_watches(&self) {
+        self.stopping.send_replace(true);
+    }
+
+    /// This node's id, if it is a fleet member.
+    pub(crate) fn member_id(&self) -> Option<PeerId> {
+        self.member().map(|_| self.id)
+    }
+
+    /// The switch between the modes: `None` on a standalone node.
+    pub(super) fn member(&self) -> Option<&Member> {
+        self.member.as_ref()
+    }
+
+    /// The fleet, for operations that a standalone node rejects.
+    pub(super) fn fleet(&self) -> Result<&Fleet, Problem> {
+        Ok(&self.require_member()?.fleet)
+    }
+
+    pub(super) fn require_member(&self) -> Result<&Member, Problem> {
+        let detail =
+            "this node is not in a fleet; set fleet.members or fleet.single to enable fleet mode";
+        self.member()
+            .ok_or_else(|| Problem::new(Code::NoFleet, detail))
+    }
+
+    /// Runs a call on the node that may wait for the disk.
+    pub(super) async fn with_node<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(Node) -> Result<T, kvdb::ReadError> + Send + 'static,
+    ) -> Result<T, Problem> {
+        let node = self.node.clone();
+        blocking(move || Ok(call(node)?)).await
+    }
+
+    /// This node's replica of an existing database. A fleet member must be a ready holder.
+    pub(super) async fn replica(&self, name: &DatabaseName) -> Result<Database, Problem> {
+        if let Some(member) = self.member() {
+            return member.replica(name).await;
+        }
+        let cached = self.handles.lock().get(name).cloned();
+        match cached {
+            Some(database) if !database.is_closed() => Ok(database),
+            _ => Ok(self.cache(self.node.existing_database(name).await?)),
+        }
+    }
+
+    /// Opens a standalone database, creating it if necessary.
+    pub(super) async fn open(&self, name: &DatabaseName) -> Result<Database, Problem> {
+        Ok(self.cache(self.node.database(name).await?))
+    }
+
+    fn cache(&self, database: Database) -> Database {
+        let mut handles = self.handles.lock();
+        handles.retain(|_, database| !database.is_closed());
+        handles.insert(database.name().clone(), database.clone());
+        database
+    }
+
+    /// The name of a database whose handle is cached.
+    pub(super) fn name_of(&self, id: DatabaseId) -> Option<String> {
+        let handles = self.handles.lock();
+        let database = handles.values().find(|database| database.id() == id)?;
+        Some(database.name().to_string())
+    }
+
+    /// The replicas that are open and served.
+    pub(super) async fn open_replicas(&self) -> Result<Vec<Database>, Problem> {
+        let infos = self.with_node(|node| node.databases()).await?;
+        let mut open = Vec::new();
+        for info in infos.into_iter().filter(|info| info.open) {
+            match self.member() {
+                // Asking the node instead would reopen a replica that is being handed off.
+                Some(member) => open.extend(member.fleet.served(&info.name).await?),
+                None => match self.replica(&info.name).await {
+                    Err(dropped) if dropped.code == Code::DatabaseNotFound => {}
+                    database => open.push(database?),
+                },
+            }
+        }
+        Ok(open)
+    }
+}
+
+impl Member {
+    async fn replica(&self, name: &DatabaseName) -> Result<Database, Problem> {
+        let holders = match self.fleet.serving(name).await {
+            Ok(Serving::Here(database)) => return Ok(database),
+            Ok(Serving::There(holders)) => strings(holders).join(", "),
+            Ok(Serving::Stale(..)) => {
+                let detail = format!(
+                    "this node is not a ready holder of {name}; retry, or see `kvdb placement`"
+                );
+                return Err(Problem::new(Code::NotReady, detail));
+            }
+            Err(FleetError::NotReady) => "no member at present".to_owned(),
+            Err(error) => return Err(in_database(name, error)),
+        };
+        let detail = format!("send this request to a holder of {name}, which is held by {holders}");
+        Err(Problem::new(Code::NotHeldHere, detail))
+    }
+}

@@ -1,0 +1,252 @@
+//! Fleet administration: membership, placement, draining and recovery.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hoarder::controller::{DatabaseView, FleetStats, RegistryError};
+use hoarder::membership::MemberState;
+use hoarder::recovery::{CopyKind, DatabasePlan, Plan, Risk};
+use hoarder::registry::ClaimState;
+use hoarder::{Fleet, FleetError};
+use kvdb::{DatabaseName, PeerId};
+use kvdb_client::api::{self, RecoveryState};
+
+use super::auth::Caller;
+use super::databases::{Page, view};
+use super::read::legacy_members;
+use super::strings;
+use super::write::durability_name;
+use crate::config::Scope;
+use crate::legacy;
+use crate::problem::{Code, Problem};
+
+/// Most waiting databases listed in the status.
+const MAX_WAITING_SHOWN: usize = 1_000;
+
+pub(crate) async fn members(caller: &Caller) -> Result<api::Members, Problem> {
+    let service = caller.authorize(Scope::Read)?;
+    let fleet = service.fleet()?;
+    let state = fleet.look(|fleet, now| (fleet.members_view(now), summary(&fleet.figures(now))));
+    let (members, fleet) = state.await?;
+    let members = members.iter().map(|view| api::Member {
+        capacity: view.capacity,
+        draining: view.draining,
+        peer_id: view.peer.to_string(),
+        standing: String::from(match view.standing {
+            MemberState::Live => "live",
+            MemberState::Suspect => "suspect",
+            MemberState::Dead => "dead",
+            MemberState::Twice => "twice",
+        }),
+        this: view.peer == service.id,
+    });
+    let members = members.collect();
+    Ok(api::Members { fleet, members })
+}
+
+pub(super) async fn status(fleet: &Fleet) -> Result<api::FleetStatus, Problem> {
+    let status = fleet.look(|fleet, now| {
+        let waiting = fleet.waiting(MAX_WAITING_SHOWN, now).into_iter();
+        let waiting = waiting.map(|database| api::WaitingDatabase {
+            cause: database.cause,
+            name: database.name.to_string(),
+        });
+        api::FleetStatus {
+            not_ready: Some(fleet.unready_cause(now)),
+            waiting: Some(waiting.collect()),
+            ..summary(&fleet.figures(now))
+        }
+    });
+    Ok(status.await?)
+}
+
+fn summary(stats: &FleetStats) -> api::FleetStatus {
+    let claim = |(state, count): (&ClaimState, &usize)| (claim_state(*state).to_owned(), *count);
+    api::FleetStatus {
+        calls: stats.calls,
+        checked: stats.checked,
+        claims: stats.claims.iter().map(claim).collect(),
+        cut_off: stats.cut_off,
+        databases: stats.databases,
+        draining: stats.draining,
+        epoch: format!("{:?}", stats.epoch),
+        frozen: stats.frozen,
+        live: stats.live,
+        members: stats.known,
+        not_ready: None,
+        serving: stats.serving,
+        settled: stats.settled,
+        twice: stats.twice,
+        waiting: None,
+        waiting_writes: stats.waiting,
+    }
+}
+
+pub(crate) async fn add_member(caller: &Caller, peer: PeerId) -> Result<api::MemberAdded, Problem> {
+    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    fleet.add_member(peer).await?;
+    Ok(api::MemberAdded {
+        added: true,
+        peer_id: peer.to_string(),
+    })
+}
+
+pub(crate) async fn forget(caller: &Caller, peer: PeerId) -> Result<api::MemberForgotten, Problem> {
+    let service = caller.authorize(Scope::Admin)?;
+    let fleet = service.fleet()?;
+    if peer == service.id {
+        let detail = "a node cannot forget itself; send the request to another member";
+        return Err(Problem::bad_request(detail));
+    }
+    match fleet.forget(peer).await {
+        Ok(()) => Ok(api::MemberForgotten {
+            forgotten: true,
+            peer_id: peer.to_string(),
+        }),
+        Err(FleetError::Registry(RegistryError::NotThere)) => Err(Problem::new(
+            Code::NoMember,
+            format!("{peer} is not a fleet member; see `kvdb members`"),
+        )),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Starts or stops draining a member, by default this one.
+pub(crate) async fn drain(
+    caller: &Caller,
+    peer: Option<PeerId>,
+    draining: bool,
+) -> Result<api::DrainState, Problem> {
+    // This is the only change that a member may request on behalf of its client.
+    let forwarded = caller.is_member();
+    let service = caller.authorize(if forwarded { Scope::Read } else { Scope::Admin })?;
+    let member = service.require_member()?;
+    let peer = peer.unwrap_or(service.id);
+    if forwarded && peer != service.id {
+        return Err(Problem::bad_request(
+            "a drain request cannot be forwarded twice",
+        ));
+    }
+    let peer_id = peer.to_string();
+    let result = member.fleet.drain_member(peer, draining).await;
+    if let Some(members) = legacy_members(&result) {
+        let request = api::DrainRequest {
+            draining: Some(draining),
+            peer_id: Some(peer_id),
+        };
+        let call = legacy::Call {
+            target: "/v1/fleet/drain".to_owned(),
+            body: serde_json::to_vec(&request).ok(),
+            wait: Duration::ZERO,
+        };
+        return member.legacy.send(members, &call).await?.value;
+    }
+    result?;
+    Ok(api::DrainState { draining, peer_id })
+}
+
+pub(crate) async fn placements(caller: &Caller, page: Page) -> Result<api::Placements, Problem> {
+    let fleet = caller.authorize(Scope::Read)?.fleet()?;
+    let (views, next) = page.of_fleet(fleet).await?;
+    let databases = views.iter().map(describe_placement).collect();
+    Ok(api::Placements { databases, next })
+}
+
+pub(crate) async fn placement(
+    caller: &Caller,
+    name: &DatabaseName,
+) -> Result<api::Placement, Problem> {
+    let fleet = caller.authorize(Scope::Read)?.fleet()?;
+    Ok(describe_placement(&view(fleet, name).await?))
+}
+
+pub(crate) async fn claims(caller: &Caller, page: Page) -> Result<api::Claims, Problem> {
+    let api::Placements { databases, next } = placements(caller, page).await?;
+    let claims = databases.into_iter().flat_map(|one| one.claims).collect();
+    Ok(api::Claims { claims, next })
+}
+
+fn describe_placement(view: &DatabaseView) -> api::Placement {
+    let claims = view.claims.iter().map(|(peer, claim)| api::Claim {
+        id: view.database.to_string(),
+        name: view.name.to_string(),
+        peer_id: peer.to_string(),
+        state: claim_state(claim.state).to_owned(),
+        store: format!("{:?}", claim.store),
+        wanted: view.desired.contains(peer),
+        was_ready: claim.was_ready,
+    });
+    api::Placement {
+        claims: claims.collect(),
+        declined: strings(&view.declined),
+        desired: strings(&view.desired),
+        durability: durability_name(view.durability),
+        generation: view.generation,
+        holders: view.holders,
+        id: view.database.to_string(),
+        name: view.name.to_string(),
+        ready: strings(&view.ready),
+    }
+}
+
+pub(super) fn claim_state(state: ClaimState) -> &'static str {
+    match state {
+        ClaimState::Joining => "joining",
+        ClaimState::Ready => "ready",
+        ClaimState::Leaving => "leaving",
+    }
+}
+
+pub(crate) async fn recovery_plan(caller: &Caller) -> Result<api::RecoveryPlan, Problem> {
+    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let plan = fleet.recovery_plan().await?;
+    Ok(describe_plan(&plan, RecoveryState::Planned))
+}
+
+/// Plans a recovery again and applies it, if it forgets only the listed members.
+pub(crate) async fn recover(
+    caller: &Caller,
+    forget: &BTreeSet<PeerId>,
+) -> Result<api::RecoveryPlan, Problem> {
+    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let plan = fleet.recover(forget).await?;
+    Ok(describe_plan(&plan, RecoveryState::Applied))
+}
+
+fn describe_plan(plan: &Plan, state: RecoveryState) -> api::RecoveryPlan {
+    api::RecoveryPlan {
+        state: if plan.has_changes() {
+            state
+        } else {
+            RecoveryState::NoChanges
+        },
+        majority_lost: plan.majority_lost,
+        present: strings(&plan.present),
+        forget: strings(&plan.forget),
+        databases: plan.databases.iter().map(describe_recovery).collect(),
+    }
+}
+
+fn describe_recovery(database: &DatabasePlan) -> api::DatabaseRecovery {
+    let trusted = database.trusted.iter().map(|copy| api::TrustedCopy {
+        peer_id: copy.peer.to_string(),
+        kind: String::from(match copy.kind {
+            CopyKind::Intact => "intact",
+            CopyKind::Restored => "restored",
+            CopyKind::Unverified => "unverified",
+        }),
+        blocks: copy.blocks,
+    });
+    api::DatabaseRecovery {
+        name: database.name.to_string(),
+        holders: database.holders,
+        durability: durability_name(database.durability),
+        trusted: trusted.collect(),
+        lost: strings(&database.lost),
+        risk: match database.risk {
+            Risk::UnconfirmedWrites => api::Risk::UnconfirmedWrites,
+            Risk::ConfirmedWrites => api::Risk::ConfirmedWrites,
+            Risk::NoCopy => api::Risk::NoCopy,
+        },
+    }
+}

@@ -1,0 +1,157 @@
+//! Maintenance of this node's replicas: backup, compaction, quarantine and known peers.
+
+use std::path::PathBuf;
+
+use futures::stream::{self, BoxStream, StreamExt as _};
+use kvdb::{
+    BackupOptions, BackupProgress, BlockHash, CompactOptions, CompactProgress, DatabaseName,
+    PeerId, QuarantineReason, Quarantined,
+};
+use kvdb_client::api::{self, BackupLine, CompactLine};
+use tokio::sync::mpsc;
+
+use super::auth::Caller;
+use super::errors::blocking;
+use crate::config::Scope;
+use crate::limits::STREAM_CHUNKS;
+use crate::problem::Problem;
+
+/// Runs a task and streams its progress, then its result. Dropping the stream cancels the task.
+/// Tasks report with `try_send`, since progress that has to queue is out of date anyway.
+fn with_progress<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+    task: impl FnOnce(mpsc::Sender<T>) -> F,
+) -> BoxStream<'static, T> {
+    let (sender, mut receiver) = mpsc::channel(STREAM_CHUNKS);
+    let task = task(sender.clone());
+    tokio::spawn(async move {
+        tokio::select! {
+            last = task => drop(sender.send(last).await),
+            () = sender.closed() => {}
+        }
+    });
+    stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
+}
+
+pub(crate) fn backup(
+    caller: &Caller,
+    to: PathBuf,
+    keep: Option<usize>,
+) -> Result<BoxStream<'static, BackupLine>, Problem> {
+    let node = caller.authorize(Scope::Admin)?.node.clone();
+    if !to.is_absolute() {
+        let detail = "to= must be an absolute path on the node's machine";
+        return Err(Problem::bad_request(detail));
+    }
+    let mut options = BackupOptions::default();
+    options.keep = keep.unwrap_or(options.keep);
+    Ok(with_progress(|lines| async move {
+        let report = move |BackupProgress { bytes, of, .. }| {
+            drop(lines.try_send(BackupLine::Copying { bytes, of }));
+        };
+        match node.backup(&to, &options, report).await {
+            Ok(done) => BackupLine::End(api::BackedUp {
+                backup: done.number,
+                bytes: done.bytes,
+                copied_bytes: done.copied,
+                files: done.files,
+            }),
+            Err(error) => BackupLine::Error(Problem::from(error).0),
+        }
+    }))
+}
+
+pub(crate) async fn compact(
+    caller: &Caller,
+    name: &DatabaseName,
+    options: CompactOptions,
+) -> Result<BoxStream<'static, CompactLine>, Problem> {
+    let database = caller.authorize(Scope::Admin)?.replica(name).await?;
+    Ok(with_progress(|lines| async move {
+        let report = |progress| {
+            drop(lines.try_send(match progress {
+                CompactProgress::Dropping { blocks, of } => CompactLine::Dropping { blocks, of },
+                _ => CompactLine::Rewriting(true),
+            }));
+        };
+        match database.compact(&options, report).await {
+            Ok(done) => CompactLine::End(api::Compacted {
+                blocks: done.blocks,
+                bytes: done.bytes,
+                history_bytes: done.kept_bytes,
+                log_floor: done.log_floor,
+                unsafe_bytes: done.unsafe_bytes,
+            }),
+            Err(error) => CompactLine::Error(Problem::from(error).0),
+        }
+    }))
+}
+
+pub(crate) async fn quarantine(
+    caller: &Caller,
+    name: &DatabaseName,
+) -> Result<api::Quarantine, Problem> {
+    let database = caller.authorize(Scope::Read)?.replica(name).await?;
+    let blocks = blocking(move || Ok(database.quarantine()?)).await?;
+    let blocks = blocks.iter().map(describe_block).collect();
+    Ok(api::Quarantine { blocks })
+}
+
+fn describe_block(block: &Quarantined) -> api::QuarantinedBlock {
+    let mut document = api::QuarantinedBlock {
+        cid: block.hash.cid().to_string(),
+        dot: block.dot.to_string(),
+        since_unix_ms: block.since.0,
+        ..Default::default()
+    };
+    document.reason = String::from(match &block.reason {
+        QuarantineReason::Waits { missing, bytes } => {
+            document.missing = Some(missing.to_string());
+            document.bytes = Some(*bytes);
+            "waits"
+        }
+        QuarantineReason::SecondOfItsName { kept } => {
+            document.kept = Some(kept.cid().to_string());
+            "second_of_its_name"
+        }
+        QuarantineReason::LinkDiffers { kept, by } => {
+            document.kept = Some(kept.cid().to_string());
+            document.by = Some(by.cid().to_string());
+            "link_differs"
+        }
+    });
+    document
+}
+
+/// Discards one quarantined block, or all of them.
+pub(crate) async fn forget_blocks(
+    caller: &Caller,
+    name: &DatabaseName,
+    block: Option<BlockHash>,
+) -> Result<api::BlocksForgotten, Problem> {
+    let database = caller.authorize(Scope::Admin)?.replica(name).await?;
+    let forgotten = blocking(move || Ok(database.forget_quarantined(block)?)).await?;
+    Ok(api::BlocksForgotten { forgotten })
+}
+
+pub(crate) async fn known_peers(
+    caller: &Caller,
+    name: &DatabaseName,
+) -> Result<api::KnownPeers, Problem> {
+    let database = caller.authorize(Scope::Read)?.replica(name).await?;
+    let describe = |known: &kvdb::KnownPeer| api::KnownPeer {
+        lacks_blocks: known.lacks,
+        peer_id: known.peer.to_string(),
+    };
+    let peers = database.known_peers().await.iter().map(describe).collect();
+    Ok(api::KnownPeers { peers })
+}
+
+pub(crate) async fn forget_peer(
+    caller: &Caller,
+    name: &DatabaseName,
+    peer: PeerId,
+) -> Result<api::PeerForgotten, Problem> {
+    let database = caller.authorize(Scope::Admin)?.replica(name).await?;
+    let forgotten = database.forget_peer(peer).await;
+    Ok(api::PeerForgotten { forgotten })
+}

@@ -1,0 +1,28 @@
+//! The daemon's operations, independent of the protocol that carries them.
+//!
+//! A front end turns credentials into a [`Caller`] and passes it to an operation. The operation
+//! authorizes the caller, runs on the standalone node or the fleet, and returns an API document or
+//! a problem. Front ends never branch on the mode.
+
+mod auth;
+mod backend;
+pub(crate) mod databases;
+mod errors;
+pub(crate) mod fleet;
+pub(crate) mod maintenance;
+mod metrics;
+pub(crate) mod node;
+pub(crate) mod read;
+pub(crate) mod repair;
+pub(crate) mod scrape;
+pub(crate) mod watch;
+pub(crate) mod write;
+
+pub(crate) use auth::Caller;
+pub(crate) use backend::{Membership, Service};
+pub(crate) use errors::{ReadProblem, blocking};
+pub(crate) use hoarder::read::{StreamDemand, StreamKind};
+
+fn strings(items: impl IntoIterator<Item: ToString>) -> Vec<String> {
+    items.into_iter().map(|item| item.to_string()).collect()
+}

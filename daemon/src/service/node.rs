@@ -1,0 +1,139 @@
+//! Readiness, status and peers of this node.
+
+use hoarder::Controller;
+use hoarder::read::Reader;
+use kvdb::{Multiaddr, PeerStatus, ShardStatus};
+use kvdb_client::api::{self, OpenDatabase};
+
+use super::auth::Caller;
+use super::backend::Service;
+use super::read::describe_stats;
+use super::{fleet, strings};
+use crate::config::Scope;
+use crate::problem::{Code, Problem};
+
+/// Succeeds if the store accepts writes and the node has caught up.
+pub(crate) async fn check_ready(caller: &Caller) -> Result<(), Problem> {
+    let service = caller.unauthenticated();
+    let status = service.node.status();
+    for shard in &status.shards {
+        if let Some(cause) = &shard.unavailable {
+            let detail = format!(
+                "cannot open {}: {cause}; the other data directories remain available",
+                shard.directory.display()
+            );
+            return Err(Problem::new(Code::DirectoryUnavailable, detail));
+        }
+    }
+    if let Some(cause) = status.poisoned {
+        let detail = format!("the store refuses writes: {cause}");
+        return Err(Problem::new(Code::Poisoned, detail));
+    }
+    let cause = match service.member() {
+        Some(member) => member.fleet.look(Controller::unready_cause).await?,
+        None => (!status.caught_up).then(|| "this node is catching up with its peers".to_owned()),
+    };
+    cause.map_or(Ok(()), |cause| Err(Problem::new(Code::NotCaughtUp, cause)))
+}
+
+pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
+    let service = caller.authorize(Scope::Read)?;
+    let databases = open_databases(service).await?;
+    let disk = service.with_node(|node| node.disk_use()).await?;
+    let fleet = match service.member() {
+        Some(member) => Some(fleet::status(&member.fleet).await?),
+        None => None,
+    };
+    let status = service.node.status();
+    let network = service.node.network_counters().into_iter();
+    Ok(api::Status {
+        caught_up: status.caught_up,
+        databases,
+        directories: status.shards.into_iter().map(directory).collect(),
+        disk: api::DiskUse {
+            engine_bytes: disk.engine,
+            history_bytes: disk.history,
+            live_bytes: disk.live,
+        },
+        fleet,
+        listen: strings(service.node.listen_addresses()),
+        network: network.map(|(kind, count)| (kind.into(), count)).collect(),
+        peer_id: service.id.to_string(),
+        peers: peers(caller)?.peers,
+        poisoned: status.poisoned,
+        uptime_seconds: service.started.elapsed().as_secs(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        waiting_bytes: status.waiting_bytes,
+        watchers: status.watchers,
+    })
+}
+
+/// The stats of the local replicas. An unreadable replica does not hide the others.
+pub(super) async fn open_databases(service: &Service) -> Result<Vec<OpenDatabase>, Problem> {
+    let mut databases = Vec::new();
+    for database in service.open_replicas().await? {
+        let name = database.name().clone();
+        let reader = Reader::standalone(service.id, database, service.demand.clone());
+        databases.push(match reader.stats().await {
+            Ok(stats) => OpenDatabase::Stats(describe_stats(&name, &stats.value).into()),
+            Err(failure) => OpenDatabase::Failing {
+                failing: failure.message,
+                name: name.to_string(),
+            },
+        });
+    }
+    Ok(databases)
+}
+
+fn directory(shard: ShardStatus) -> api::Directory {
+    api::Directory {
+        directory: shard.directory.display().to_string(),
+        failing: shard.failing,
+        lost_writes: shard.lost_writes,
+        open_databases: shard.open_databases,
+        poisoned: shard.poisoned,
+        store_id: shard.store_id.to_string(),
+        unavailable: shard.unavailable,
+    }
+}
+
+pub(crate) fn peers(caller: &Caller) -> Result<api::Peers, Problem> {
+    let service = caller.authorize(Scope::Read)?;
+    let peers = service.node.peers().into_iter();
+    let peers = peers.map(|status| peer(service, status)).collect();
+    Ok(api::Peers { peers })
+}
+
+fn peer(service: &Service, peer: PeerStatus) -> api::Peer {
+    let databases = peer.databases.iter().map(|status| api::PeerDatabase {
+        below_floor: status.below_floor,
+        disagrees: status.disagrees,
+        feeding: status.feeding,
+        id: status.database.to_string(),
+        in_flight_bytes: status.in_flight,
+        name: service.name_of(status.database),
+        needs_snapshot: status.needs_snapshot,
+        synced: status.synced,
+    });
+    api::Peer {
+        addresses: strings(peer.addresses),
+        agent: peer.agent,
+        connected_seconds: peer.connected_for.as_secs(),
+        databases: databases.collect(),
+        misbehaviour: peer.misbehaviour,
+        outgoing: peer.outgoing,
+        peer_id: peer.peer.to_string(),
+        protocol: peer.protocol,
+        round_trip_ms: peer.round_trip.map(|time| time.as_secs_f64() * 1_000.0),
+        syncing: peer.syncing,
+    }
+}
+
+pub(crate) async fn dial(caller: &Caller, address: Multiaddr) -> Result<api::Dialed, Problem> {
+    let service = caller.authorize(Scope::Admin)?;
+    service.node.dial(address.clone()).await?;
+    Ok(api::Dialed {
+        address: address.to_string(),
+        connected: true,
+    })
+}

@@ -1,0 +1,345 @@
+//! Gets, listings, siblings, stats and waits.
+
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream, StreamExt as _};
+use hoarder::read::{self, FailureKind, ReadFailure, ReadStream, Reader, ReplicaStats};
+use kvdb::{After, DatabaseName, Dot, Entry, Expiry, Key, ListItem, ListOptions, PeerId};
+use kvdb_client::api::{self, ListLine};
+use kvdb_client::{End, ReadOptions, encode};
+use serde::de::DeserializeOwned;
+
+use super::auth::Caller;
+use super::backend::Service;
+use super::errors::ReadProblem;
+use super::strings;
+use crate::config::Scope;
+use crate::encoding::Encoding;
+use crate::legacy;
+use crate::limits::DEFAULT_WAIT_MS;
+use crate::problem::Problem;
+
+/// The result of a read, and where it came from.
+pub(crate) struct Served<T> {
+    pub(crate) value: T,
+    /// The holder; `None` on a standalone node.
+    pub(crate) by: Option<PeerId>,
+    /// The holder was not ready.
+    pub(crate) stale: bool,
+}
+
+impl<T> Served<T> {
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Served<U> {
+        Served {
+            value: convert(self.value),
+            by: self.by,
+            stale: self.stale,
+        }
+    }
+}
+
+pub(crate) type ReadResult<T> = Result<Served<T>, ReadProblem>;
+
+/// How listings and watches encode values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Values {
+    /// Text if the value is UTF-8, otherwise base64.
+    Auto,
+    Base64,
+    Omitted,
+}
+
+impl Values {
+    pub(super) fn encode(self, value: &[u8]) -> Option<(Encoding, String)> {
+        match self {
+            Self::Auto => Some(Encoding::encode(value)),
+            Self::Base64 => Some((Encoding::Base64, Encoding::base64(value))),
+            Self::Omitted => None,
+        }
+    }
+}
+
+/// A caller's read of one database. A standalone node has the only replica that it can read, so
+/// `stale`, `confirmed` and `deadline` have no effect there.
+pub(crate) struct Read<'a> {
+    pub(crate) caller: &'a Caller,
+    pub(crate) database: DatabaseName,
+    pub(crate) options: ReadOptions,
+}
+
+impl Read<'_> {
+    pub(crate) async fn get(&self, key: &Key) -> ReadResult<Option<Entry>> {
+        let (service, reader) = self.open().await?;
+        self.served(service, reader.get(key).await)
+    }
+
+    pub(crate) async fn list(
+        &self,
+        mut options: ListOptions,
+        values: Values,
+    ) -> ReadResult<BoxStream<'static, ListLine>> {
+        let (service, reader) = self.open().await?;
+        let limit = options.limit;
+        // One extra item shows whether there is another page.
+        options.limit = limit.map(|limit| limit.saturating_add(1));
+        options.keys_only = values == Values::Omitted;
+        let items = self.served(service, reader.list(options).await)?;
+        Ok(items.map(|items| list_lines(items, limit, values)))
+    }
+
+    pub(crate) async fn siblings(&self, key: &Key) -> ReadResult<api::Siblings> {
+        let (service, reader) = self.open().await?;
+        let found = reader.siblings(key).await;
+        if let Some(holders) = legacy_members(&found) {
+            let route = format!("/siblings?key={}", encode(key.as_str()));
+            let wait = self.options.at.map_or(Duration::ZERO, |_| self.dot_wait());
+            return self.ask_legacy(service, holders, &route, wait).await;
+        }
+        Ok(self.served(service, found)?.map(|found| api::Siblings {
+            key: key.as_str().to_owned(),
+            siblings: found.iter().map(sibling).collect(),
+        }))
+    }
+
+    pub(crate) async fn stats(&self) -> ReadResult<api::DatabaseStats> {
+        let (service, reader) = self.open().await?;
+        let found = reader.stats().await;
+        if let Some(holders) = legacy_members(&found) {
+            return self.ask_legacy(service, holders, "?", Duration::ZERO).await;
+        }
+        let found = self.served(service, found)?;
+        Ok(found.map(|replica| describe_stats(&self.database, &replica)))
+    }
+
+    /// Waits until a replica has merged the write, or until `copies` nodes have it on disk.
+    pub(crate) async fn wait(
+        &self,
+        dot: Dot,
+        copies: Option<usize>,
+        timeout: Duration,
+    ) -> ReadResult<api::Waited> {
+        let (service, reader) = self.open().await?;
+        let found = reader.wait(dot, copies, timeout).await;
+        if let Some(holders) = legacy_members(&found) {
+            let copies = copies.map_or(String::new(), |count| format!("&holders={count}"));
+            let route = format!("/wait?dot={dot}&timeout_ms={}{copies}", timeout.as_millis());
+            return self.ask_legacy(service, holders, &route, timeout).await;
+        }
+        Ok(self.served(service, found)?.map(|holders| api::Waited {
+            covered: true,
+            dot: Some(dot.to_string()),
+            holders: copies.map(|_| strings(holders)),
+            peer: None,
+        }))
+    }
+
+    /// Waits until the peer has on disk all that this node has now. It is never forwarded.
+    pub(crate) async fn wait_for_peer(
+        &self,
+        peer: PeerId,
+        timeout: Duration,
+    ) -> Result<api::Waited, Problem> {
+        let service = self.caller.authorize(Scope::Read)?;
+        let database = service.replica(&self.database).await?;
+        if peer == service.id {
+            return Err(Problem::bad_request(format!(
+                "peer={peer} is this node itself; give the id of the peer to wait for"
+            )));
+        }
+        database.wait_for_peer(peer, timeout).await?;
+        Ok(api::Waited {
+            covered: true,
+            dot: None,
+            holders: None,
+            peer: Some(peer.to_string()),
+        })
+    }
+
+    pub(super) async fn open(&self) -> Result<(&Service, Reader), Problem> {
+        let service = self.caller.authorize(Scope::Read)?;
+        let mut reader = match service.member() {
+            Some(member) => {
+                let options = hoarder::ReadOptions {
+                    stale: self.options.stale && !self.options.confirmed,
+                    confirmed: self.options.confirmed,
+                    at: None,
+                    deadline: self.options.deadline.unwrap_or(member.deadline),
+                };
+                member.fleet.reader(&self.database, options)
+            }
+            None => {
+                let database = service.replica(&self.database).await?;
+                Reader::standalone(service.id, database, service.demand.clone())
+            }
+        };
+        if let Some(dot) = self.options.at {
+            reader = reader.at(dot, self.dot_wait());
+        }
+        if self.caller.is_member() {
+            reader = reader.without_forwarding();
+        }
+        Ok((service, reader))
+    }
+
+    fn dot_wait(&self) -> Duration {
+        let default = Duration::from_millis(DEFAULT_WAIT_MS);
+        self.options.wait.unwrap_or(default)
+    }
+
+    pub(super) fn served<T>(
+        &self,
+        service: &Service,
+        result: Result<read::Served<T>, ReadFailure>,
+    ) -> ReadResult<T> {
+        match result {
+            Ok(served) => Ok(Served {
+                value: served.value,
+                by: service.member().map(|_| served.served_by),
+                stale: served.stale,
+            }),
+            Err(mut failure) => {
+                failure.served_by = service.member().and(failure.served_by);
+                Err(ReadProblem::new(&self.database, failure))
+            }
+        }
+    }
+
+    async fn ask_legacy<T: DeserializeOwned>(
+        &self,
+        service: &Service,
+        holders: &[PeerId],
+        route: &str,
+        wait: Duration,
+    ) -> ReadResult<T> {
+        let query = self.options.query();
+        let call = legacy::Call {
+            target: format!("/v1/databases/{}{route}{query}", self.database),
+            body: None,
+            wait,
+        };
+        let client = &service.require_member()?.legacy;
+        let response = client.send(holders, &call).await?;
+        let Served { value, by, stale } = self.served(service, Ok(response))?;
+        let value = value.map_err(|problem| ReadProblem {
+            served_by: by.map(|holder| holder.to_string()),
+            ..problem.into()
+        })?;
+        Ok(Served { value, by, stale })
+    }
+}
+
+/// The members to ask over the legacy protocol, if only they can serve the request.
+pub(super) fn legacy_members<T>(result: &Result<T, ReadFailure>) -> Option<&[PeerId]> {
+    match &result.as_ref().err()?.kind {
+        FailureKind::Legacy(members) => Some(members),
+        _ => None,
+    }
+}
+
+/// Yields at most `limit` records, followed by an end or error line.
+fn list_lines(
+    items: ReadStream<ListItem>,
+    limit: Option<usize>,
+    values: Values,
+) -> BoxStream<'static, ListLine> {
+    let start = Some((items, 0, None::<After>));
+    let lines = stream::unfold(start, move |state| async move {
+        let (mut items, count, last) = state?;
+        let next = match items.next().await {
+            None => None,
+            Some(Ok(_)) if limit == Some(count) => last.map(|last| last.to_string()),
+            Some(Ok(item)) => {
+                let state = (items, count + 1, Some(item.position()));
+                return Some((list_line(item, values), Some(state)));
+            }
+            Some(Err(failure)) => {
+                let error = Problem::from(failure).0;
+                return Some((ListLine::Error { error }, None));
+            }
+        };
+        let end = End { count, next };
+        Some((ListLine::End { end }, None))
+    });
+    lines.boxed()
+}
+
+fn list_line(item: ListItem, values: Values) -> ListLine {
+    match item {
+        ListItem::CommonPrefix(prefix) => ListLine::Prefix {
+            prefix: prefix.as_str().to_owned(),
+        },
+        ListItem::Entry(entry) => {
+            let (encoding, value) = values.encode(&entry.value).unzip();
+            ListLine::Key(api::KeyRecord {
+                dot: entry.dot.to_string(),
+                encoding,
+                expires_ms: entry.expiry.map(Expiry::unix_ms),
+                key: entry.key.as_str().to_owned(),
+                length: entry.len,
+                siblings: entry.siblings,
+                stamp: entry.stamp.to_string(),
+                value,
+            })
+        }
+    }
+}
+
+fn sibling(read::Sibling { entry, author }: &read::Sibling) -> api::Sibling {
+    let (encoding, value) = Encoding::encode(&entry.value);
+    api::Sibling {
+        author: author.map(|peer| peer.to_string()),
+        dot: entry.dot.to_string(),
+        encoding,
+        expires_ms: entry.expiry.map(Expiry::unix_ms),
+        stamp: entry.stamp.to_string(),
+        value,
+    }
+}
+
+pub(super) fn describe_stats(name: &DatabaseName, replica: &ReplicaStats) -> api::DatabaseStats {
+    let stats = &replica.stats;
+    api::DatabaseStats {
+        ahead_author: replica.ahead_author.map(|peer| peer.to_string()),
+        ahead_blocks: stats.ahead_blocks,
+        clock: stats.clock.to_string(),
+        contradictions: stats.conflicts,
+        digest: stats.digest.to_string(),
+        disk_bytes: stats.disk_bytes,
+        heads: stats.heads,
+        history_bytes: stats.history_bytes,
+        id: replica.id.to_string(),
+        keys: stats.keys,
+        log_floor: stats.log_floor,
+        name: name.to_string(),
+        pending_blocks: stats.pending_blocks,
+        pending_bytes: stats.pending_bytes,
+        replicas: stats.replicas,
+        revision: stats.revision,
+        unsafe_bytes: stats.unsafe_bytes,
+        vv_hash: hex::encode(stats.vv_hash),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::problem::Code;
+
+    #[tokio::test]
+    async fn failed_listing_ends_with_an_error_line_and_no_end() {
+        let prefix = ListItem::CommonPrefix(kvdb::Prefix::parse("/a").unwrap());
+        let failure = ReadFailure {
+            kind: FailureKind::ReadFailed,
+            message: "bad sector".into(),
+            served_by: None,
+        };
+        let items = stream::iter([Ok(prefix), Err(failure)]).boxed();
+        let lines: Vec<_> = list_lines(items, None, Values::Auto).collect().await;
+        let prefix = "/a".to_owned();
+        let error = Problem::new(Code::ReadFailed, "bad sector").0;
+        assert_eq!(
+            lines,
+            [ListLine::Prefix { prefix }, ListLine::Error { error }]
+        );
+    }
+}

@@ -1,0 +1,180 @@
+//! Watches: resumption, event ids and shutdown.
+
+use futures::stream::{self, BoxStream, StreamExt as _};
+use hoarder::read::{FailureKind, ReadStream, Served, WatchUpdate};
+use kvdb::{Expiry, Prefix, WatchChange, WatchCursor, WatchFrom, WatchOptions};
+use kvdb_client::api::{DeletedKey, KeyRecord, Reason, WatchData};
+use tokio::sync::watch;
+
+use super::read::{Read, ReadResult, Values};
+use crate::problem::Problem;
+
+pub(crate) struct Watch {
+    pub(crate) prefix: Prefix,
+    pub(crate) values: Values,
+    /// Where to start without `resume`.
+    pub(crate) from: WatchFrom,
+    pub(crate) resume: Option<EventId>,
+    /// If `resume` is too old, send a reset and start at `from` instead of failing.
+    pub(crate) reset_if_too_old: bool,
+}
+
+pub(crate) struct Event {
+    /// `None` for a keep-alive, which only advances the position.
+    pub(crate) data: Option<WatchData>,
+    /// The position to resume from. An empty id invalidates the previous one.
+    pub(crate) id: Option<String>,
+}
+
+/// `<token>` on a standalone node and `<cursor>@<member>` in a fleet. Members that predate cursors
+/// read everything after the first `@` as another member's name, and make the client list again.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct EventId {
+    cursor: WatchCursor,
+    from_fleet: bool,
+}
+
+impl EventId {
+    pub(crate) fn parse(name: &str, text: &str) -> Result<Self, Problem> {
+        let cursor = text.rsplit_once('@').map_or(text, |(cursor, _)| cursor);
+        let cursor = cursor.parse().map_err(|error| {
+            Problem::bad_request(format!(
+                "{name} {text:?}: {error}; expected a watch token, now or list"
+            ))
+        })?;
+        let from_fleet = text.contains('@');
+        Ok(Self { cursor, from_fleet })
+    }
+}
+
+pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<'static, Event>> {
+    let (service, reader) = read.open().await?;
+    let in_fleet = service.member().is_some();
+    let options = WatchOptions {
+        prefix: watch.prefix,
+        from: watch.from,
+        keys_only: watch.values == Values::Omitted,
+    };
+    let (from, cursor) = match watch.resume {
+        // Translating a cursor may wait for replication, which the node's own tokens never need.
+        Some(id) if !in_fleet && !id.from_fleet => (WatchFrom::Token(id.cursor.token()), None),
+        id => (watch.from, id.map(|id| id.cursor)),
+    };
+    let mut opened = reader.watch(options.clone().from(from), cursor).await;
+    let too_old = matches!(&opened, Err(failure) if failure.kind == FailureKind::TooOld);
+    let reset = too_old && watch.reset_if_too_old;
+    if reset {
+        opened = reader.watch(options, None).await;
+    }
+    Ok(read.served(service, opened)?.map(|updates| {
+        let events = Events {
+            updates,
+            stopping: service.stopping.subscribe(),
+            values: watch.values,
+            in_fleet,
+            reset,
+            listed: 0,
+        };
+        stream::unfold(Some(events), |events| async { events?.next().await }).boxed()
+    }))
+}
+
+struct Events {
+    updates: ReadStream<Served<WatchUpdate>>,
+    stopping: watch::Receiver<bool>,
+    values: Values,
+    in_fleet: bool,
+    /// Report the first update, which only has a position, as a reset.
+    reset: bool,
+    listed: u64,
+}
+
+impl Events {
+    /// The next event, and the watch unless that event is its last.
+    async fn next(mut self) -> Option<(Event, Option<Self>)> {
+        let update = tokio::select! {
+            update = self.updates.next() => Some(update?),
+            _ = self.stopping.wait_for(|stopping| *stopping) => None,
+        };
+        let data = Some(match update {
+            Some(Ok(update)) => return Some((self.event(update), Some(self))),
+            Some(Err(failure)) => WatchData::Error {
+                error: Problem::from(failure).0,
+            },
+            None => WatchData::End {
+                end: reason("the node stops"),
+            },
+        });
+        Some((Event { data, id: None }, None))
+    }
+
+    fn event(&mut self, served: Served<WatchUpdate>) -> Event {
+        let mut update = served.value;
+        if std::mem::take(&mut self.reset) {
+            update.change = Some(WatchChange::Reset);
+        }
+        let id = match update.cursor {
+            Some(cursor) if self.in_fleet => Some(format!("{cursor}@{}", served.served_by)),
+            Some(cursor) => Some(cursor.to_string()),
+            None => (update.change == Some(WatchChange::Reset)).then(String::new),
+        };
+        let data = update.change.map(|change| match change {
+            WatchChange::Put(put) => {
+                self.listed += 1;
+                let value = put.value.and_then(|value| self.values.encode(&value));
+                let (encoding, value) = value.unzip();
+                WatchData::Put(KeyRecord {
+                    dot: put.dot.to_string(),
+                    encoding,
+                    expires_ms: update.expiry.map(Expiry::unix_ms),
+                    key: put.key.as_str().to_owned(),
+                    length: put.len,
+                    siblings: put.siblings,
+                    stamp: put.stamp.to_string(),
+                    value,
+                })
+            }
+            WatchChange::Deleted(key) => WatchData::Delete(DeletedKey {
+                key: key.as_str().to_owned(),
+            }),
+            WatchChange::Listed => WatchData::Listed { count: self.listed },
+            WatchChange::Reset => {
+                self.listed = 0;
+                WatchData::Reset(reason("changes were missed; list again"))
+            }
+        });
+        Event { data, id }
+    }
+}
+
+fn reason(text: &str) -> Reason {
+    let reason = text.to_owned();
+    Reason { reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn event_ids_parse_with_and_without_writers_and_member() {
+        let dot = format!("{}-3", "ab".repeat(16));
+        let token = format!("7-{dot}-00000000000000ff");
+        for (cursor, member) in [
+            ("0", ""),
+            (&token, ""),
+            (&token, "@12D3Koo"),
+            (&format!("{token}@{dot}_"), "@12D3Koo"),
+        ] {
+            let expected = EventId {
+                cursor: cursor.parse().unwrap(),
+                from_fleet: !member.is_empty(),
+            };
+            assert_eq!(
+                EventId::parse("from", &format!("{cursor}{member}")),
+                Ok(expected)
+            );
+        }
+        assert!(EventId::parse("from", "7@12D3Koo").is_err());
+    }
+}
