@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::{Answer, TestNode, failed};
+use crate::support::{Answer, Mode, TestNode, failed, in_both_modes};
 
 fn ask(node: &TestNode, method: &str, path: &str, body: &[u8]) -> Answer {
     node.send(method, path, &[], body)
@@ -154,9 +154,9 @@ fn the_quarantine_and_the_known_peers_are_shown_and_forgotten() {
     }
 }
 
-#[test]
-fn a_database_is_dropped_only_with_a_word_and_can_be_made_again() {
-    let node = TestNode::start();
+in_both_modes!(dropped_database_can_be_recreated);
+fn dropped_database_can_be_recreated(mode: Mode) {
+    let node = mode.start();
     assert_eq!(
         ask(&node, "PUT", "/v1/databases/d/keys/k", b"value").status,
         200

@@ -3,15 +3,15 @@
 use kvdb_client::problem::{Code, Outcome};
 use kvdb_client::{Client, Condition, Key, Op, ReadOptions, Told, WriteOptions, new_request};
 
-use crate::support::TestNode;
+use crate::support::{Mode, TestNode, in_both_modes};
 
 fn key(text: &str) -> Key {
     Key::parse(text).unwrap()
 }
 
-#[test]
-fn a_program_without_a_store_reads_writes_lists_and_watches() {
-    let node = TestNode::start();
+in_both_modes!(client_reads_writes_lists_and_watches);
+fn client_reads_writes_lists_and_watches(mode: Mode) {
+    let node = mode.start();
     // The first one is not there.
     let client = Client::new(["http://127.0.0.1:1".to_owned(), node.url()]).unwrap();
     let database = client.database(&"d".parse().unwrap());

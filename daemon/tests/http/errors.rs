@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Answer, TestNode, failed};
+use crate::support::{Answer, Mode, TestNode, failed, in_both_modes};
 
 fn check(answer: &Answer, status: u16, code: &str) -> Value {
     assert_eq!(answer.status, status, "{code}: {}", answer.text());
@@ -27,251 +27,85 @@ fn check(answer: &Answer, status: u16, code: &str) -> Value {
     problem
 }
 
-#[test]
-fn every_refusal_is_a_problem_with_its_code_and_changes_nothing() {
-    let node = TestNode::start();
+/// Status, code, method, path and body. `…` is the path of the database.
+const BAD_REQUESTS: &str = r#"
+404 route_not_found GET /
+404 route_not_found GET /v1/nothing
+404 route_not_found GET //v1/status
+404 route_not_found GET …/
+400 bad_database_name GET /v1/databases/.d
+400 bad_database_name PUT /v1/databases/a%2Fb
+400 bad_request PUT /v1/databases/new a value whose key was cut off
+404 database_not_found GET /v1/databases/none
+404 database_not_found PUT /v1/databases/none/keys/a v
+404 key_not_found GET …/keys/none
+405 method_not_allowed POST …/keys/a
+405 method_not_allowed POST /v1/databases/d
+409 no_fleet PATCH /v1/databases/d
+409 no_fleet GET /v1/fleet/members
+409 no_fleet POST /v1/fleet/drain
+405 method_not_allowed GET /v1/fleet/drain
+400 bad_request POST /v1/fleet/members/x/forget
+409 no_fleet PUT …/keys/a?durability=require(2) v
+400 bad_request PUT …/keys/a?durability=require(9) v
+409 no_fleet PUT …/keys/a?deadline_ms=500 v
+404 key_not_found GET …/keys/a?stale=true
+404 key_not_found GET …/keys/a?deadline_ms=500
+405 method_not_allowed DELETE /v1/status
+400 bad_request PUT …/keys v
+400 bad_request PUT …/keys/a?key=b v
+400 bad_request PUT …/keys/a?durability=maybe v
+400 bad_request PUT …/keys/a?durabilty=sync v
+400 bad_request PUT …/keys/a?durability=sync&durability=sync v
+400 bad_key PUT …/keys/%2f v
+400 bad_key PUT …/keys/a%00 v
+400 bad_encoding PUT …/keys/%zz v
+400 bad_request GET …/list?limit=0
+400 bad_request GET …/list?limit=-1
+400 bad_request GET …/list?limit=99999999999999999999
+400 bad_request GET …/list?reverse=maybe
+400 bad_request GET …/list?delimiter=-
+400 bad_request GET …/list?regexp=a
+400 bad_pattern GET …/list?regex=%28
+400 bad_request GET …/watch?from=0-x
+400 bad_key GET …/list?prefix=..
+400 bad_key GET …/list?after=
+400 bad_request GET …/wait
+400 bad_request GET …/wait?dot=1
+400 bad_request GET …/wait?dot=1&timeout_ms=60001
+400 bad_request GET …/siblings
+400 bad_request POST …/batch {"ops": [
+400 bad_request POST …/batch {"ops": [{"put": "/a"}]}
+400 bad_request POST …/batch {"ops": [{"put": "/a", "delete": "/a"}]}
+400 bad_request POST …/batch {"ops": [{"put": "/a", "value": "", "vlaue": ""}]}
+400 bad_key POST …/batch {"ops": [{"put": "/ok", "value": ""}, {"delete": ".."}]}
+400 bad_request POST …/batch {"ops": [], "durability": "no"}
+400 bad_request POST /v1/peers {}
+400 bad_request POST /v1/peers {"address": "here"}
+502 dial_failed POST /v1/peers {"address": "/ip4/127.0.0.1/tcp/1"}
+"#;
+
+in_both_modes!(bad_requests_return_problems_and_change_nothing);
+fn bad_requests_return_problems_and_change_nothing(mode: Mode) {
+    let node = mode.start();
     let before = node.send("GET", "/v1/databases/d", &[], b"").json();
-    let long_key = "k".repeat(1025);
+    let long_key = format!("/v1/databases/d/keys/{}", "k".repeat(1025));
     let long_query = format!("/v1/databases/d/list?prefix={}", "k".repeat(9_000));
     let many = json!({"ops": (0..16_385).map(|n| json!({"put": format!("/{n}"), "value": ""})).collect::<Vec<_>>()}).to_string();
     let many = many.as_bytes();
     let db = "/v1/databases/d";
     let blank = vec![b' '; 20_000];
-    for (method, path, body, status, code) in [
-        ("GET", "/", &b""[..], 404, "route_not_found"),
-        ("GET", "/v1/nothing", b"", 404, "route_not_found"),
-        ("GET", "//v1/status", b"", 404, "route_not_found"),
-        ("GET", "/v1/databases/d/", b"", 404, "route_not_found"),
-        ("GET", "/v1/databases/.d", b"", 400, "bad_database_name"),
-        ("PUT", "/v1/databases/a%2Fb", b"", 400, "bad_database_name"),
-        (
-            "PUT",
-            "/v1/databases/new",
-            b"a value whose key was cut off",
-            400,
-            "bad_request",
-        ),
-        ("GET", "/v1/databases/none", b"", 404, "database_not_found"),
-        (
-            "PUT",
-            "/v1/databases/none/keys/a",
-            b"v",
-            404,
-            "database_not_found",
-        ),
-        (
-            "GET",
-            "/v1/databases/d/keys/none",
-            b"",
-            404,
-            "key_not_found",
-        ),
-        ("HEAD", "/v1/databases/d/nothing", b"", 404, ""),
-        (
-            "POST",
-            "/v1/databases/d/keys/a",
-            b"",
-            405,
-            "method_not_allowed",
-        ),
-        ("POST", "/v1/databases/d", b"", 405, "method_not_allowed"),
-        ("PATCH", "/v1/databases/d", b"", 409, "no_fleet"),
-        ("GET", "/v1/fleet/members", b"", 409, "no_fleet"),
-        ("POST", "/v1/fleet/drain", b"", 409, "no_fleet"),
-        ("GET", "/v1/fleet/drain", b"", 405, "method_not_allowed"),
-        (
-            "POST",
-            "/v1/fleet/members/x/forget",
-            b"",
-            400,
-            "bad_request",
-        ),
-        (
-            "PUT",
-            "/v1/databases/d/keys/a?durability=require(2)",
-            b"v",
-            409,
-            "no_fleet",
-        ),
-        (
-            "PUT",
-            "/v1/databases/d/keys/a?durability=require(9)",
-            b"v",
-            400,
-            "bad_request",
-        ),
-        (
-            "PUT",
-            "/v1/databases/d/keys/a?deadline_ms=500",
-            b"v",
-            409,
-            "no_fleet",
-        ),
-        (
-            "GET",
-            "/v1/databases/d/keys/a?stale=true",
-            b"",
-            400,
-            "bad_request",
-        ),
-        (
-            "GET",
-            "/v1/databases/d/keys/a?deadline_ms=500",
-            b"",
-            400,
-            "bad_request",
-        ),
-        ("DELETE", "/v1/status", b"", 405, "method_not_allowed"),
-        ("PUT", "/v1/databases/d/keys", b"v", 400, "bad_request"),
-        (
-            "PUT",
-            "/v1/databases/d/keys/a?key=b",
-            b"v",
-            400,
-            "bad_request",
-        ),
-        (
-            "PUT",
-            "/v1/databases/d/keys/a?durability=maybe",
-            b"v",
-            400,
-            "bad_request",
-        ),
-        (
-            "PUT",
-            "/v1/databases/d/keys/a?durabilty=sync",
-            b"v",
-            400,
-            "bad_request",
-        ),
-        (
-            "PUT",
-            "/v1/databases/d/keys/a?durability=sync&durability=sync",
-            b"v",
-            400,
-            "bad_request",
-        ),
-        ("PUT", "/v1/databases/d/keys/%2f", b"v", 400, "bad_key"),
-        ("PUT", "/v1/databases/d/keys/a%00", b"v", 400, "bad_key"),
-        ("PUT", "/v1/databases/d/keys/%zz", b"v", 400, "bad_encoding"),
-        (
-            "PUT",
-            &format!("{db}/keys/{long_key}"),
-            b"v",
-            413,
-            "key_too_long",
-        ),
+    let table = BAD_REQUESTS.replace('…', db);
+    let listed = table.trim().lines().map(|line| {
+        let mut fields = line.splitn(5, ' ');
+        let [status, code, method, path, body] =
+            std::array::from_fn(|_| fields.next().unwrap_or(""));
+        (method, path, body.as_bytes(), status.parse().unwrap(), code)
+    });
+    for (method, path, body, status, code) in listed.chain([
+        ("HEAD", "/v1/databases/d/nothing", &b""[..], 404, ""),
+        ("PUT", &long_key, b"v", 413, "key_too_long"),
         ("GET", &long_query, b"", 414, "query_too_long"),
-        (
-            "GET",
-            "/v1/databases/d/list?limit=0",
-            b"",
-            400,
-            "bad_request",
-        ),
-        (
-            "GET",
-            "/v1/databases/d/list?limit=-1",
-            b"",
-            400,
-            "bad_request",
-        ),
-        (
-            "GET",
-            "/v1/databases/d/list?limit=99999999999999999999",
-            b"",
-            400,
-            "bad_request",
-        ),
-        (
-            "GET",
-            "/v1/databases/d/list?reverse=maybe",
-            b"",
-            400,
-            "bad_request",
-        ),
-        (
-            "GET",
-            "/v1/databases/d/list?delimiter=-",
-            b"",
-            400,
-            "bad_request",
-        ),
-        (
-            "GET",
-            "/v1/databases/d/list?regexp=a",
-            b"",
-            400,
-            "bad_request",
-        ),
-        (
-            "GET",
-            "/v1/databases/d/list?regex=%28",
-            b"",
-            400,
-            "bad_pattern",
-        ),
-        (
-            "GET",
-            "/v1/databases/d/watch?from=0-x",
-            b"",
-            400,
-            "bad_request",
-        ),
-        ("GET", "/v1/databases/d/list?prefix=..", b"", 400, "bad_key"),
-        ("GET", "/v1/databases/d/list?after=", b"", 400, "bad_key"),
-        ("GET", "/v1/databases/d/wait", b"", 400, "bad_request"),
-        ("GET", "/v1/databases/d/wait?dot=1", b"", 400, "bad_request"),
-        (
-            "GET",
-            "/v1/databases/d/wait?dot=1&timeout_ms=60001",
-            b"",
-            400,
-            "bad_request",
-        ),
-        ("GET", "/v1/databases/d/siblings", b"", 400, "bad_request"),
-        (
-            "POST",
-            "/v1/databases/d/batch",
-            b"{\"ops\": [",
-            400,
-            "bad_request",
-        ),
-        (
-            "POST",
-            "/v1/databases/d/batch",
-            b"{\"ops\": [{\"put\": \"/a\"}]}",
-            400,
-            "bad_request",
-        ),
-        (
-            "POST",
-            "/v1/databases/d/batch",
-            b"{\"ops\": [{\"put\": \"/a\", \"delete\": \"/a\"}]}",
-            400,
-            "bad_request",
-        ),
-        (
-            "POST",
-            "/v1/databases/d/batch",
-            b"{\"ops\": [{\"put\": \"/a\", \"value\": \"\", \"vlaue\": \"\"}]}",
-            400,
-            "bad_request",
-        ),
-        (
-            "POST",
-            "/v1/databases/d/batch",
-            b"{\"ops\": [{\"put\": \"/ok\", \"value\": \"\"}, {\"delete\": \"..\"}]}",
-            400,
-            "bad_key",
-        ),
-        (
-            "POST",
-            "/v1/databases/d/batch",
-            b"{\"ops\": [], \"durability\": \"no\"}",
-            400,
-            "bad_request",
-        ),
         ("POST", "/v1/databases/d/batch", b"\xff", 400, "bad_request"),
         (
             "POST",
@@ -280,23 +114,12 @@ fn every_refusal_is_a_problem_with_its_code_and_changes_nothing() {
             413,
             "batch_too_large",
         ),
-        ("POST", "/v1/peers", b"{}", 400, "bad_request"),
-        (
-            "POST",
-            "/v1/peers",
-            b"{\"address\": \"here\"}",
-            400,
-            "bad_request",
-        ),
-        (
-            "POST",
-            "/v1/peers",
-            b"{\"address\": \"/ip4/127.0.0.1/tcp/1\"}",
-            502,
-            "dial_failed",
-        ),
         ("POST", "/v1/peers", &blank, 413, "body_too_long"),
-    ] {
+    ]) {
+        // These errors arise only without a fleet or a network.
+        if mode == Mode::Fleet && ["no_fleet", "dial_failed"].contains(&code) {
+            continue;
+        }
         let answer = node.send(method, path, &[], body);
         if method == "HEAD" {
             assert_eq!((answer.status, answer.body.len()), (status, 0));
@@ -330,9 +153,9 @@ fn every_refusal_is_a_problem_with_its_code_and_changes_nothing() {
     );
 }
 
-#[test]
-fn a_batch_of_too_many_ops_is_refused_before_they_are_looked_at() {
-    let node = TestNode::start();
+in_both_modes!(oversized_batch_is_rejected_before_validation);
+fn oversized_batch_is_rejected_before_validation(mode: Mode) {
+    let node = mode.start();
     let document = json!({ "ops": vec![json!({}); 16_385] }).to_string();
     let problem = check(
         &node.db("POST", "batch", document.as_bytes()),
@@ -351,9 +174,9 @@ fn a_batch_of_too_many_ops_is_refused_before_they_are_looked_at() {
     );
 }
 
-#[test]
-fn a_batch_that_contradicts_its_request_and_the_rest_of_a_value_are_refused() {
-    let node = TestNode::start();
+in_both_modes!(conflicting_durability_and_partial_puts_are_rejected);
+fn conflicting_durability_and_partial_puts_are_rejected(mode: Mode) {
+    let node = mode.start();
     let buffered = b"{\"ops\": [], \"durability\": \"buffered\"}";
     assert_eq!(
         node.db("POST", "batch?durability=buffered", buffered)
@@ -380,9 +203,9 @@ fn a_batch_that_contradicts_its_request_and_the_rest_of_a_value_are_refused() {
     assert_eq!(node.db("GET", "keys/a", b"").body, b"abc");
 }
 
-#[test]
-fn a_refusal_reaches_a_client_that_sends_a_long_body() {
-    let node = TestNode::start();
+in_both_modes!(error_reaches_a_client_sending_a_long_body);
+fn error_reaches_a_client_sending_a_long_body(mode: Mode) {
+    let node = mode.start();
     let value = vec![7; 1 << 20];
     for _ in 0..20 {
         let (code, line) = failed(&node.kvdb(&["put", "/a", "-", "--db", "none"], &value));

@@ -2,20 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Answer, TestNode};
-
-/// Asks until the answer is as wanted.
-fn until(ask: impl Fn() -> Answer, wanted: impl Fn(&Answer) -> bool) -> Answer {
-    let end = Instant::now() + Duration::from_secs(120);
-    loop {
-        let answer = ask();
-        if wanted(&answer) {
-            return answer;
-        }
-        assert!(Instant::now() < end, "{}", answer.text());
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
+use crate::support::{Answer, TestNode, holder_and_other, until};
 
 #[test]
 fn a_database_that_is_there_otherwise_is_not_taken_for_what_was_asked_for() {
@@ -89,30 +76,6 @@ fn the_durability_of_a_database_is_changed_while_it_is_in_use() {
             .json()["durability"],
         "local"
     );
-}
-
-/// The two members of a fleet: the first holds the database `d`, and the second nothing any more.
-fn holder_and_other() -> [TestNode; 2] {
-    let mut fleet = TestNode::fleet(2);
-    let all_live = |answer: &Answer| answer.json()["fleet"]["live"] == 2;
-    for node in &fleet {
-        until(|| node.send("GET", "/v1/fleet/members", &[], b""), all_live);
-    }
-    let is_settled = |answer: &Answer| {
-        let view = answer.json();
-        let one = |field: &str| view[field].as_array().is_some_and(|list| list.len() == 1);
-        one("ready") && one("claims") && view["ready"] == view["desired"]
-    };
-    let look = |node: &TestNode| {
-        until(
-            || node.send("GET", "/v1/fleet/placement/d", &[], b""),
-            is_settled,
-        )
-        .json()
-    };
-    let views: Vec<_> = fleet.iter().map(look).collect();
-    fleet.sort_by_key(|node| views[0]["ready"][0] != node.node().peer_id().to_string());
-    fleet.try_into().ok().unwrap()
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
-use crate::support::{TestNode, failed};
+use crate::support::{Mode, TestNode, failed, in_both_modes};
 
 /// Text and bytes that are easily damaged.
 const VALUES: [&[u8]; 5] = [
@@ -18,9 +18,9 @@ fn encode(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
-#[test]
-fn a04_values_are_byte_exact_in_every_mode() {
-    let node = TestNode::start();
+in_both_modes!(values_are_byte_exact);
+fn values_are_byte_exact(mode: Mode) {
+    let node = mode.start();
     for (n, value) in VALUES.iter().enumerate() {
         let file = node.path("value");
         std::fs::write(&file, value).unwrap();
@@ -117,9 +117,9 @@ fn a04_values_are_byte_exact_in_every_mode() {
     );
 }
 
-#[test]
-fn a04_an_export_imports_to_the_same_and_a_cut_one_says_so() {
-    let node = TestNode::start();
+in_both_modes!(export_round_trips_and_truncation_is_detected);
+fn export_round_trips_and_truncation_is_detected(mode: Mode) {
+    let node = mode.start();
     for (n, value) in VALUES.iter().enumerate() {
         node.db("PUT", &format!("keys/v/{n}%20%22%5C"), value);
     }
@@ -151,9 +151,9 @@ fn a04_an_export_imports_to_the_same_and_a_cut_one_says_so() {
     );
 }
 
-#[test]
-fn f03_an_export_keeps_expiry_and_if_asked_all_siblings() {
-    let node = TestNode::start();
+in_both_modes!(export_keeps_expiry_and_siblings);
+fn export_keeps_expiry_and_siblings(mode: Mode) {
+    let node = mode.start();
     node.kvdb(&["put", "/soon", "1", "--ttl", "1ms"], b"");
     node.kvdb(&["put", "/later", "2", "--ttl", "7d"], b"");
     // Two writers that had not seen each other: one names what it has seen, which is nothing.
@@ -215,9 +215,9 @@ fn f03_an_export_keeps_expiry_and_if_asked_all_siblings() {
     assert_eq!(other.kvdb(&["get", "/gone"], b"").status.code(), Some(1));
 }
 
-#[test]
-fn k04_every_way_in_gives_a_key_the_same_form() {
-    let node = TestNode::start();
+in_both_modes!(every_input_normalizes_keys_alike);
+fn every_input_normalizes_keys_alike(mode: Mode) {
+    let node = mode.start();
     let (odd, normal) = (" /a//b/ ", "/ /a/b/ ");
     let writes: [(&str, &dyn Fn() -> bool); 5] = [
         ("path", &|| {
@@ -264,9 +264,9 @@ fn k04_every_way_in_gives_a_key_the_same_form() {
     assert_eq!(node.list("").0.len(), 0);
 }
 
-#[test]
-fn k06_every_size_has_its_limit_and_its_number() {
-    let node = TestNode::start();
+in_both_modes!(size_limits_are_enforced_and_named);
+fn size_limits_are_enforced_and_named(mode: Mode) {
+    let node = mode.start();
     for length in [1, 255, 511, 512, 1023] {
         let key = "k".repeat(length);
         assert_eq!(
@@ -298,8 +298,8 @@ fn k06_every_size_has_its_limit_and_its_number() {
     let value = vec![0; 1 << 20];
     assert_eq!(node.db("PUT", "keys/max", &value).status, 200);
     assert_eq!(node.db("GET", "keys/max", b"").body, value);
-    let more = [value.as_slice(), b"0"].concat();
-    let refused = node.db("PUT", "keys/more", &more);
+    let oversized = [value.as_slice(), b"0"].concat();
+    let refused = node.db("PUT", "keys/more", &oversized);
     assert_eq!(
         (refused.status, refused.json()["code"].as_str()),
         (413, Some("value_too_long"))
@@ -312,8 +312,8 @@ fn k06_every_size_has_its_limit_and_its_number() {
         (Some(1 << 20), Some("not_written"))
     );
     let chunks = [
-        format!("{:x}\r\n", more.len()).as_bytes(),
-        &more,
+        format!("{:x}\r\n", oversized.len()).as_bytes(),
+        &oversized,
         b"\r\n0\r\n\r\n",
     ]
     .concat();
@@ -328,7 +328,7 @@ fn k06_every_size_has_its_limit_and_its_number() {
         (413, Some(1 << 20)),
         "a length that is not announced"
     );
-    let (code, line) = failed(&node.kvdb(&["put", "/more", "-"], &more));
+    let (code, line) = failed(&node.kvdb(&["put", "/more", "-"], &oversized));
     assert!(code == 2 && line.contains("1048576"), "{line}");
     let ops = vec![json!({"put": "/a", "value": "x".repeat(1 << 20)}); 9];
     let batch = node.db(
@@ -361,9 +361,9 @@ fn k06_every_size_has_its_limit_and_its_number() {
     );
 }
 
-#[test]
-fn k07_every_key_survives_every_way() {
-    let node = TestNode::start();
+in_both_modes!(special_characters_in_keys_round_trip);
+fn special_characters_in_keys_round_trip(mode: Mode) {
+    let node = mode.start();
     let keys = [
         "a%2Fb",
         "a//b",
@@ -461,9 +461,9 @@ fn encode_segments(key: &str) -> String {
     key.split('/').map(encode).collect::<Vec<_>>().join("/")
 }
 
-#[test]
-fn deletes_batches_siblings_and_waits_answer_what_became_of_them() {
-    let mut node = TestNode::start();
+in_both_modes!(writes_and_waits_report_their_outcome);
+fn writes_and_waits_report_their_outcome(mode: Mode) {
+    let mut node = mode.start();
     let put = node.db("PUT", "keys/a?durability=sync", b"1");
     let dot = put.json()["dot"].as_str().unwrap().to_owned();
     assert_eq!(put.header("kvdb-dot"), Some(dot.as_str()));
@@ -504,11 +504,11 @@ fn deletes_batches_siblings_and_waits_answer_what_became_of_them() {
         .json();
     assert_eq!(batch["ops"], json!(["put", "deleted"]));
     assert_eq!(
-        node.db("DELETE", "keys/b", b"").json(),
+        node.db("DELETE", "keys/b", b"").written(),
         json!({ "dot": null, "op": "absent" })
     );
     assert_eq!(
-        node.db("POST", "batch", b"{\"ops\":[]}").json(),
+        node.db("POST", "batch", b"{\"ops\":[]}").written(),
         json!({ "dot": null, "ops": [] })
     );
     let digest = node.send("GET", "/v1/databases/d", &[], b"").json()["digest"].clone();
@@ -520,13 +520,17 @@ fn deletes_batches_siblings_and_waits_answer_what_became_of_them() {
         node.send("PUT", "/v1/databases/other", &[], b"").status,
         200
     );
+    assert_eq!(
+        node.send("GET", "/v1/databases/other", &[], b"").status,
+        200
+    );
     node.restart();
     let after = node.send("GET", "/v1/databases/d", &[], b"").json();
     assert_eq!(
         (after["keys"].as_u64(), &after["digest"]),
         (Some(1), &digest)
     );
-    let open = node.send("GET", "/v1/databases", &[], b"").json();
+    let open = node.holder().send("GET", "/v1/databases", &[], b"").json();
     let names: Vec<_> = open["databases"]
         .as_array()
         .unwrap()

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use daemon::limits::BODY_TIMEOUT;
 use serde_json::json;
 
-use crate::support::{Answer, TestNode};
+use crate::support::{Answer, Mode, TestNode, in_both_modes};
 
 fn detail(answer: &Answer) -> String {
     answer.json()["detail"]
@@ -15,9 +15,9 @@ fn detail(answer: &Answer) -> String {
         .to_owned()
 }
 
-#[test]
-fn numbers_of_requests_at_their_limits_and_above() {
-    let node = TestNode::start();
+in_both_modes!(numeric_parameters_have_exact_bounds);
+fn numeric_parameters_have_exact_bounds(mode: Mode) {
+    let node = mode.start();
     let put = node.db("PUT", "keys/k", b"v");
     let dot = put.json()["dot"].as_str().unwrap().to_owned();
     // A wait that is over at once, since the dot is there.
@@ -91,9 +91,9 @@ fn numbers_of_requests_at_their_limits_and_above() {
     }
 }
 
-#[test]
-fn lengths_of_requests_at_their_limits_and_above() {
-    let node = TestNode::start();
+in_both_modes!(request_lengths_have_exact_bounds);
+fn request_lengths_have_exact_bounds(mode: Mode) {
+    let node = mode.start();
     // The query: what is asked for does not matter, only how long it is said.
     let query = |bytes: usize| {
         let key = format!("key=%2F{}", "k".repeat(100));

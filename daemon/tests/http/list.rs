@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::TestNode;
+use crate::support::{Mode, TestNode, in_both_modes};
 
 fn fill(node: &TestNode, keys: &[String]) {
     for chunk in keys.chunks(1_000) {
@@ -68,9 +68,9 @@ fn reference(
     names
 }
 
-#[test]
-fn r17_prefix_after_limit_reverse_and_delimiter_equal_a_naive_reference() {
-    let node = TestNode::start();
+in_both_modes!(listing_options_match_a_reference);
+fn listing_options_match_a_reference(mode: Mode) {
+    let node = mode.start();
     let keys = [
         "/a", "/a/1", "/a/2", "/a-b", "/ab", "/a/1/x", "/v", "/a/v", "/a/p",
     ];
@@ -115,9 +115,9 @@ fn r17_prefix_after_limit_reverse_and_delimiter_equal_a_naive_reference() {
     assert!(compared > 500);
 }
 
-#[test]
-fn k02_a_prefix_is_made_of_whole_segments_in_http_and_cli() {
-    let node = TestNode::start();
+in_both_modes!(listed_prefix_matches_whole_segments);
+fn listed_prefix_matches_whole_segments(mode: Mode) {
+    let node = mode.start();
     fill(
         &node,
         &["/foo", "/foo/1", "/foobar", "/foo-1"].map(str::to_owned),
@@ -156,9 +156,9 @@ fn k02_a_prefix_is_made_of_whole_segments_in_http_and_cli() {
     }
 }
 
-#[test]
-fn a02_pages_of_any_size_make_the_whole() {
-    let node = TestNode::start();
+in_both_modes!(pages_of_any_size_cover_the_listing);
+fn pages_of_any_size_cover_the_listing(mode: Mode) {
+    let node = mode.start();
     let all: Vec<String> = (0..3_000)
         .map(|n| format!("/{}/{n:05}", if n % 3 == 0 { "b" } else { "a" }))
         .collect();
@@ -210,10 +210,10 @@ fn a02_pages_of_any_size_make_the_whole() {
     );
 }
 
-#[test]
-fn a01_a_listing_is_streamed_and_a_client_that_leaves_stops_it() {
+in_both_modes!(disconnect_frees_the_listing_slot);
+fn disconnect_frees_the_listing_slot(mode: Mode) {
     use std::io::{Read as _, Write as _};
-    let node = TestNode::start();
+    let node = mode.start();
     let ops: Vec<Value> = (0..64)
         .map(|n| json!({"put": format!("/big/{n}"), "value": "x".repeat(60_000)}))
         .collect();
@@ -248,9 +248,9 @@ fn a01_a_listing_is_streamed_and_a_client_that_leaves_stops_it() {
 /// What the patterns of a case stand for.
 type Naive = fn(&str) -> bool;
 
-#[test]
-fn r17_regular_expressions_equal_a_naive_reference() {
-    let node = TestNode::start();
+in_both_modes!(regular_expressions_match_a_reference);
+fn regular_expressions_match_a_reference(mode: Mode) {
+    let node = mode.start();
     let keys = [
         "/a", "/a/1", "/a/2", "/a-b", "/ab", "/a/1/x", "/v", "/a/v", "/a/p",
     ];
@@ -393,10 +393,10 @@ fn a01_r15_a_reader_of_one_key_at_a_time_gets_every_key_of_its_moment() {
     assert_eq!(found, keys);
 }
 
-#[test]
-fn a01_listings_that_nobody_reads_hold_up_no_writer_and_are_whole_when_they_are_read() {
+in_both_modes!(stalled_listings_block_no_writer_and_complete);
+fn stalled_listings_block_no_writer_and_complete(mode: Mode) {
     use std::io::{Read as _, Write as _};
-    let node = TestNode::start();
+    let node = mode.start();
     // In full: two million keys of 1 KB.
     let full = std::env::var_os("KVDB_TEST_FULL").is_some();
     let parts = if full { 4_000 } else { 4 };

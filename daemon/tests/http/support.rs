@@ -3,12 +3,80 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
 
 use daemon::config::{Config, Raw};
 use daemon::run::Daemon;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
+
+/// Runs the function `$test(Mode)` as two tests, `$test::standalone` and `$test::fleet`.
+macro_rules! in_both_modes {
+    ($test:ident) => {
+        mod $test {
+            #[test]
+            fn standalone() {
+                super::$test(crate::support::Mode::Standalone);
+            }
+
+            #[test]
+            fn fleet() {
+                super::$test(crate::support::Mode::Fleet);
+            }
+        }
+    };
+}
+pub(crate) use in_both_modes;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Standalone,
+    /// Requests go to a fleet member that holds no database.
+    Fleet,
+}
+
+impl Mode {
+    /// Starts a node that serves the empty database `d`.
+    pub(crate) fn start(self) -> TestNode {
+        if self == Self::Standalone {
+            return TestNode::start();
+        }
+        let [holder, mut node] = holder_and_other();
+        node.holder = Some(Box::new(holder));
+        node
+    }
+}
+
+/// A fleet of two, in which the first member holds `d` and the second is drained.
+pub(crate) fn holder_and_other() -> [TestNode; 2] {
+    let [holder, other] = TestNode::fleet(2).try_into().ok().unwrap();
+    assert_eq!(other.send("POST", "/v1/fleet/drain", &[], b"").status, 200);
+    let only_holder = Value::from([holder.node().peer_id().to_string()]);
+    for node in [&holder, &other] {
+        until(
+            || node.send("GET", "/v1/fleet/placement/d", &[], b""),
+            |answer| {
+                let view = answer.json();
+                view["ready"] == only_holder && view["claims"][1].is_null()
+            },
+        );
+    }
+    [holder, other]
+}
+
+/// Repeats a request until the response is the wanted one.
+pub(crate) fn until(ask: impl Fn() -> Answer, wanted: impl Fn(&Answer) -> bool) -> Answer {
+    let end = Instant::now() + Duration::from_secs(120);
+    loop {
+        let answer = ask();
+        if wanted(&answer) {
+            return answer;
+        }
+        assert!(Instant::now() < end, "{}", answer.text());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
 
 /// A daemon with a database `d` on a free port.
 pub(crate) struct TestNode {
@@ -17,6 +85,8 @@ pub(crate) struct TestNode {
     dir: TempDir,
     more: String,
     p2p: String,
+    /// In [`Mode::Fleet`], the member that holds the databases.
+    holder: Option<Box<TestNode>>,
 }
 
 /// An answer.
@@ -63,6 +133,11 @@ impl TestNode {
         nodes
     }
 
+    /// The node that stores the data.
+    pub(crate) fn holder(&self) -> &Self {
+        self.holder.as_deref().unwrap_or(self)
+    }
+
     fn make(more: &str, p2p: &str) -> Self {
         let mut node = Self::closed(more, p2p);
         node.open();
@@ -82,6 +157,7 @@ impl TestNode {
             dir,
             more: more.to_owned(),
             p2p: p2p.to_owned(),
+            holder: None,
         }
     }
 
@@ -120,7 +196,7 @@ impl TestNode {
     /// The database `d` by the library.
     pub(crate) fn database(&self) -> kvdb::Database {
         self.runtime
-            .block_on(self.node().database(&"d".parse().unwrap()))
+            .block_on(self.holder().node().database(&"d".parse().unwrap()))
             .unwrap()
     }
 
@@ -170,6 +246,15 @@ impl Drop for TestNode {
 }
 
 impl Answer {
+    /// The result of a write, without the fields that only a fleet adds.
+    pub(crate) fn written(&self) -> Value {
+        let mut written = self.json();
+        for field in ["holders", "confirmed", "served_by", "request", "took_ms"] {
+            written.as_object_mut().unwrap().remove(field);
+        }
+        written
+    }
+
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::{Answer, TestNode, failed};
+use crate::support::{Answer, Mode, TestNode, failed, in_both_modes};
 
 /// Asks until the answer is as wanted, for half a minute at most.
 fn until<T: std::fmt::Debug>(ask: impl Fn() -> T, wanted: impl Fn(&T) -> bool) -> T {
@@ -57,9 +57,9 @@ fn digest(node: &TestNode) -> Value {
     json!([figures["digest"], figures["revision"]])
 }
 
-#[test]
-fn a_condition_that_fails_answers_412_with_what_is_there_and_leaves_no_trace() {
-    let node = TestNode::start();
+in_both_modes!(failed_condition_returns_412_and_writes_nothing);
+fn failed_condition_returns_412_and_writes_nothing(mode: Mode) {
+    let node = mode.start();
     let absent = ("if-none-match", "*");
     let first = dot(&write(&node, "PUT", "keys/a", absent, b"1"));
     let before = digest(&node);
@@ -139,9 +139,9 @@ fn a_condition_that_fails_answers_412_with_what_is_there_and_leaves_no_trace() {
     }
 }
 
-#[test]
-fn conditions_on_the_command_line_exit_with_1_and_name_what_is_there() {
-    let node = TestNode::start();
+in_both_modes!(failed_cli_condition_exits_with_1);
+fn failed_cli_condition_exits_with_1(mode: Mode) {
+    let node = mode.start();
     assert!(
         node.kvdb(&["put", "/a", "1", "--if-absent"], b"")
             .status
@@ -191,9 +191,9 @@ fn conditions_on_the_command_line_exit_with_1_and_name_what_is_there() {
     }
 }
 
-#[test]
-fn a_write_that_names_what_it_has_seen_leaves_the_others_as_siblings() {
-    let node = TestNode::start();
+in_both_modes!(write_replaces_only_seen_siblings);
+fn write_replaces_only_seen_siblings(mode: Mode) {
+    let node = mode.start();
     let first = dot(&node.db("PUT", "keys/a", b"1"));
     let second = dot(&node.db("PUT", "keys/a?seen=", b"2"));
     node.db("PUT", "keys/other", b"alone");
@@ -205,7 +205,7 @@ fn a_write_that_names_what_it_has_seen_leaves_the_others_as_siblings() {
         .map(|one| one["dot"].as_str().unwrap())
         .collect();
     assert_eq!(found, [second.as_str(), &first], "the winner first");
-    let peer = node.send("GET", "/v1/status", &[], b"").json()["peer_id"].clone();
+    let peer = node.holder().send("GET", "/v1/status", &[], b"").json()["peer_id"].clone();
     assert!(
         siblings
             .as_array()
@@ -233,7 +233,7 @@ fn a_write_that_names_what_it_has_seen_leaves_the_others_as_siblings() {
     assert_eq!(left, 2);
     assert_eq!(
         node.db("DELETE", &format!("keys/a?seen={first}"), b"")
-            .json(),
+            .written(),
         json!({ "dot": null, "op": "absent" })
     );
     assert!(
@@ -257,9 +257,9 @@ fn a_write_that_names_what_it_has_seen_leaves_the_others_as_siblings() {
     assert_eq!(over.json()["limit"], 4_096);
 }
 
-#[test]
-fn values_beside_each_other_have_a_limit_over_http_too() {
-    let node = TestNode::start();
+in_both_modes!(sibling_limit_is_enforced);
+fn sibling_limit_is_enforced(mode: Mode) {
+    let node = mode.start();
     let beside = br#"{"ops": [{"put": "/k", "value": "x", "seen": []}]}"#;
     for _ in 0..64 {
         assert_eq!(node.db("POST", "batch", beside).status, 200);
@@ -317,9 +317,9 @@ fn values_beside_each_other_have_a_limit_over_http_too() {
     );
 }
 
-#[test]
-fn conflicts_are_listed_in_pages_and_as_a_stream_and_only_while_more_than_one_value_is_alive() {
-    let node = TestNode::start();
+in_both_modes!(conflicts_list_only_keys_with_live_siblings);
+fn conflicts_list_only_keys_with_live_siblings(mode: Mode) {
+    let node = mode.start();
     for n in 0..30 {
         node.db("PUT", &format!("keys/c/{n:02}"), b"1");
         if n % 3 == 0 {
@@ -374,9 +374,9 @@ fn conflicts_are_listed_in_pages_and_as_a_stream_and_only_while_more_than_one_va
     assert!(String::from_utf8_lossy(&shown.stderr).contains("more results"));
 }
 
-#[test]
-fn a_read_at_a_dot_waits_for_it_and_says_when_it_has_not_come() {
-    let node = TestNode::start();
+in_both_modes!(read_at_a_dot_waits_or_times_out);
+fn read_at_a_dot_waits_or_times_out(mode: Mode) {
+    let node = mode.start();
     let put = dot(&node.db("PUT", "keys/a", b"1"));
     let seq: u64 = put.split('-').nth(1).unwrap().parse().unwrap();
     let next = format!("{}-{}", put.split('-').next().unwrap(), seq + 1);
@@ -444,9 +444,9 @@ fn a_read_at_a_dot_waits_for_it_and_says_when_it_has_not_come() {
     );
 }
 
-#[test]
-fn f02_an_expired_value_is_hidden_from_every_read_and_the_one_beside_it_surfaces() {
-    let node = TestNode::start();
+in_both_modes!(expired_value_is_hidden_and_reveals_its_sibling);
+fn expired_value_is_hidden_and_reveals_its_sibling(mode: Mode) {
+    let node = mode.start();
     let stays = dot(&node.db("PUT", "keys/a", b"stays"));
     let goes = dot(&node.db("PUT", "keys/a?seen=&ttl_ms=1500", b"goes"));
     let lives = node.db("GET", "keys/a", b"");
@@ -523,9 +523,9 @@ fn f02_an_expired_value_is_hidden_from_every_read_and_the_one_beside_it_surfaces
     assert_eq!(node.db("DELETE", "keys/a?ttl_ms=5", b"").status, 400);
 }
 
-#[test]
-fn a_request_is_written_once_however_often_it_is_tried() {
-    let mut node = TestNode::start();
+in_both_modes!(retried_request_is_written_once);
+fn retried_request_is_written_once(mode: Mode) {
+    let mut node = mode.start();
     let id = "00112233445566778899aabbccddeeff";
     // Attempts in flight at the same time join.
     let dots: BTreeSet<String> = thread::scope(|scope| {

@@ -10,7 +10,7 @@ use kvdb::limits::{MAX_WATCH_VALUE_BYTES, MAX_WATCHERS};
 use kvdb::{Prefix, WatchOptions};
 use serde_json::Value;
 
-use crate::support::{TestNode, command};
+use crate::support::{Mode, TestNode, command, in_both_modes};
 
 /// An open watch, read event by event.
 struct Watch {
@@ -75,7 +75,7 @@ impl Watch {
     }
 
     fn told(&mut self) -> String {
-        let (kind, data, _) = self.next().expect("an event");
+        let (kind, data, _) = self.next().expect(&self.head);
         format!(
             "{kind} {} {}",
             data["key"].as_str().unwrap_or("-"),
@@ -92,9 +92,9 @@ fn put(node: &TestNode, key: &str, value: &str) {
     );
 }
 
-#[test]
-fn f01_events_carry_key_value_and_the_token_to_resume_from() {
-    let mut node = TestNode::start();
+in_both_modes!(events_carry_key_value_and_resume_token);
+fn events_carry_key_value_and_resume_token(mode: Mode) {
+    let mut node = mode.start();
     let mut watch = Watch::open(&node, "prefix=/a", "");
     assert!(
         watch.head.starts_with("HTTP/1.0 200") && watch.head.contains("text/event-stream"),
@@ -149,9 +149,9 @@ fn f01_events_carry_key_value_and_the_token_to_resume_from() {
     assert_eq!(keys.told(), "put /b/1 -");
 }
 
-#[test]
-fn a_token_that_is_no_longer_good_is_refused_or_told_by_a_reset() {
-    let (node, other) = (TestNode::start(), TestNode::start());
+in_both_modes!(unusable_token_is_rejected_or_resets);
+fn unusable_token_is_rejected_or_resets(mode: Mode) {
+    let (node, other) = (mode.start(), mode.start());
     put(&node, "/a", "1");
     let mut watch = Watch::open(&node, "from=list", "");
     watch.next().unwrap();
@@ -186,9 +186,9 @@ fn a_token_that_is_no_longer_good_is_refused_or_told_by_a_reset() {
     assert_eq!(node.db("POST", "watch", b"").status, 405);
 }
 
-#[test]
-fn a_watch_that_the_node_ends_says_so() {
-    let mut node = TestNode::start();
+in_both_modes!(shutdown_sends_an_end_event);
+fn shutdown_sends_an_end_event(mode: Mode) {
+    let mut node = mode.start();
     let mut watch = Watch::open(&node, "", "");
     let reading = std::thread::spawn(move || (watch.next(), watch.next()));
     node.stop();
@@ -200,17 +200,19 @@ fn a_watch_that_the_node_ends_says_so() {
     );
 }
 
-#[test]
-fn watches_are_limited_with_the_number_and_a_figure() {
-    let node = TestNode::start();
+in_both_modes!(watch_limit_is_enforced_and_named);
+fn watch_limit_is_enforced_and_named(mode: Mode) {
+    let node = mode.start();
     let database = node.database();
     let options = WatchOptions::new(Prefix::root());
-    let open: Vec<_> = (1..MAX_WATCHERS)
+    // A fleet member already watches its registry.
+    let open: Vec<_> = (node.holder().node().status().watchers + 1..MAX_WATCHERS)
         .map(|_| database.watch(options.clone()).unwrap())
         .collect();
     let mut watch = Watch::open(&node, "", "");
     assert!(
-        node.send("GET", "/metrics", &[], b"")
+        node.holder()
+            .send("GET", "/metrics", &[], b"")
             .text()
             .contains(&format!("kvdb_watchers {MAX_WATCHERS}\n"))
     );
@@ -362,9 +364,9 @@ impl Drop for Command {
     }
 }
 
-#[test]
-fn the_command_goes_on_over_broken_connections_and_lists_again_when_it_must() {
-    let (mut node, other) = (TestNode::start(), TestNode::start());
+in_both_modes!(cli_watch_resumes_or_lists_again);
+fn cli_watch_resumes_or_lists_again(mode: Mode) {
+    let (mut node, other) = (mode.start(), TestNode::start());
     put(&node, "/w/a", "1");
     put(&other, "/w/z", "1");
     let proxy = Proxy::start(&node);
@@ -394,9 +396,9 @@ fn the_command_goes_on_over_broken_connections_and_lists_again_when_it_must() {
     assert_eq!(watch.told(), "delete /w/z");
 }
 
-#[test]
-fn k02_a_watched_prefix_is_made_of_whole_segments_in_http_and_cli() {
-    let node = TestNode::start();
+in_both_modes!(watched_prefix_matches_whole_segments);
+fn watched_prefix_matches_whole_segments(mode: Mode) {
+    let node = mode.start();
     for key in ["/foo", "/foo/1", "/foobar", "/foo-1"] {
         put(&node, key, "x");
     }

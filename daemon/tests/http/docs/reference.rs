@@ -144,9 +144,10 @@ fn error_reference_has_every_code_with_its_status() {
 
 #[test]
 fn metrics_reference_has_every_metric() {
-    let metrics = TestNode::fleet(1)[0]
-        .send("GET", "/metrics", &[], b"")
-        .text();
+    let node = TestNode::fleet(1).remove(0);
+    // The request counter appears with its first sample.
+    node.send("GET", "/healthz", &[], b"");
+    let metrics = node.send("GET", "/metrics", &[], b"").text();
     let actual = metrics
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())

@@ -1,0 +1,56 @@
+//! HTTP behaviour that proxies, scrapers and generic clients rely on.
+
+use crate::support::{Mode, TestNode, in_both_modes};
+
+in_both_modes!(every_read_accepts_consistency_options);
+fn every_read_accepts_consistency_options(mode: Mode) {
+    let node = mode.start();
+    let put = node.db("PUT", "keys/a", b"v");
+    let wait = format!("/wait?dot={}", put.header("kvdb-dot").unwrap());
+    let holder = (mode == Mode::Fleet).then(|| node.holder().node().peer_id().to_string());
+    for route in [
+        "?",
+        "/keys/a?",
+        "/list?",
+        "/conflicts?",
+        "/siblings?key=a",
+        "/watch?",
+        &wait,
+    ] {
+        for option in ["stale=true", "confirmed=true", "deadline_ms=30000"] {
+            let path = format!("/v1/databases/d{route}&{option}");
+            let response = node.send("HEAD", &path, &[], b"");
+            assert_eq!(response.status, 200, "{path}");
+            assert_eq!(response.header("kvdb-served-by"), holder.as_deref());
+        }
+    }
+}
+
+#[test]
+fn head_mirrors_get_and_405_lists_the_allowed_methods() {
+    let node = TestNode::start();
+    let head = node.send("HEAD", "/healthz", &[], b"");
+    assert_eq!((head.status, head.body.len()), (200, 0));
+    assert_eq!(head.header("content-length"), Some("6"));
+    for (route, allowed) in [("keys/a", "GET, HEAD, PUT, DELETE"), ("batch", "POST")] {
+        let refused = node.db("PATCH", route, b"");
+        assert_eq!(
+            (refused.status, refused.header("allow")),
+            (405, Some(allowed))
+        );
+    }
+}
+
+#[test]
+fn metrics_use_the_classic_text_format() {
+    let metrics = TestNode::fleet(1)[0].send("GET", "/metrics", &[], b"");
+    assert!(metrics.head.contains("text/plain; version=0.0.4"));
+    for line in [
+        "# TYPE kvdb_fleet_writes_total counter",
+        "kvdb_fleet_writes_total{outcome=\"refused\"} 0",
+        "kvdb_fleet_write_seconds_bucket{le=\"0.001\"} 0",
+        "kvdb_fleet_write_seconds_bucket{le=\"10\"} 0",
+    ] {
+        assert!(metrics.text().lines().any(|found| found == line), "{line}");
+    }
+}
