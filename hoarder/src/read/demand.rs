@@ -26,17 +26,22 @@ pub struct StreamDemand {
 }
 
 impl StreamDemand {
-    /// Resolves the next time a read finds no free slot of this kind.
+    /// Resolves the next time a read of this kind finds no free slot.
     pub async fn wanted(&self, kind: StreamKind) {
+        self.signal(kind).notified().await;
+    }
+
+    fn signal(&self, kind: StreamKind) -> &Notify {
         match kind {
-            StreamKind::Listing => self.listings.notified().await,
-            StreamKind::Watch => self.watches.notified().await,
+            StreamKind::Listing => &self.listings,
+            StreamKind::Watch => &self.watches,
         }
     }
 
     /// Opens a stream on the blocking pool, retrying briefly while no slot is free.
     pub(super) async fn open<T: Send + 'static>(
         &self,
+        kind: StreamKind,
         timeout: Duration,
         open: impl FnOnce() -> Result<T, ReadFailure> + Clone + Send + 'static,
     ) -> Result<T, ReadFailure> {
@@ -44,8 +49,10 @@ impl StreamDemand {
         loop {
             let opened = blocking(open.clone()).await;
             match opened.as_ref().map_err(|failure| &failure.kind) {
-                Err(FailureKind::TooManyStreams(_)) => self.listings.notify_waiters(),
-                Err(FailureKind::TooManyWatchers(_)) => self.watches.notify_waiters(),
+                // A watch also holds a listing slot during its initial listing.
+                Err(FailureKind::TooManyStreams(_) | FailureKind::TooManyWatchers(_)) => {
+                    self.signal(kind).notify_waiters();
+                }
                 _ => return opened,
             }
             if started.elapsed() + RETRY_DELAY >= timeout.min(STREAM_SLOT_WAIT) {

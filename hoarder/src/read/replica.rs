@@ -12,7 +12,8 @@ use tokio::time::timeout;
 
 use super::demand::blocking;
 use super::{
-    FailureKind, ReadFailure, ReadStream, ReplicaStats, Sibling, StreamDemand, WatchUpdate,
+    FailureKind, ReadFailure, ReadStream, ReplicaStats, Sibling, StreamDemand, StreamKind,
+    WatchUpdate,
 };
 use crate::limits::{MAX_DEADLINE, WATCH_CATCH_UP, WATCH_POSITION_INTERVAL};
 
@@ -30,7 +31,9 @@ pub(super) async fn open(
     let records = match request.query.clone() {
         Query::List(options) => {
             let open = move || Ok(database.list_stream(options)?);
-            let items = demand.open(request.timeout, open).await?;
+            let items = demand
+                .open(StreamKind::Listing, request.timeout, open)
+                .await?;
             return Ok(items.map(|item| Ok(Record::Item(item?))).boxed());
         }
         Query::Watch(mut options, mut resume) => {
@@ -42,7 +45,12 @@ pub(super) async fn open(
                 options.from = WatchFrom::Token(database.translate(&cursor, catch_up).await?);
             }
             let open = move || Ok(database.watch(options)?);
-            return Ok(updates(demand.open(request.timeout, open).await?, cursors));
+            return Ok(updates(
+                demand
+                    .open(StreamKind::Watch, request.timeout, open)
+                    .await?,
+                cursors,
+            ));
         }
         Query::Get(key) => {
             let entry = blocking(move || Ok(database.get(&key)?)).await?;
