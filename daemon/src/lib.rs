@@ -6,7 +6,6 @@ pub mod http;
 mod legacy;
 pub mod limits;
 pub mod problem;
-mod recovery;
 pub mod run;
 mod service;
 
