@@ -380,19 +380,23 @@ fn a_poisoned_store_reads_and_does_not_write() {
     );
 }
 
-#[test]
-fn t06_a_log_without_its_beginning_is_read_from_its_floor_and_a_hole_above_it_is_damage() {
+fn ten_blocks() -> (Fixture, crdt::DatabaseId, Vec<crdt::Dot>) {
     let mut fixture = Fixture::new();
     let id = fixture.writer.replica.database();
     (1..=10_u32).for_each(|_| drop(fixture.put("/k", &[1; 1_000])));
-    let number = fixture.store.numbers(&id).unwrap().number;
-    let dots: Vec<crdt::Dot> = fixture
+    let dots = fixture
         .store
         .view(&id)
         .unwrap()
         .log(0)
         .map(|entry| entry.unwrap().dot)
         .collect();
+    (fixture, id, dots)
+}
+
+#[test]
+fn truncated_log_is_read_from_its_floor() {
+    let (mut fixture, id, dots) = ten_blocks();
     let pinned = fixture.store.snapshot(&id).unwrap();
     fixture
         .writer
@@ -454,7 +458,16 @@ fn t06_a_log_without_its_beginning_is_read_from_its_floor_and_a_hole_above_it_is
         .step(&mut fixture.store.clone(), truncate(6))
         .unwrap();
     assert_eq!(log.count(), 5);
+}
 
+#[test]
+fn hole_above_the_log_floor_is_corruption() {
+    let (mut fixture, id, dots) = ten_blocks();
+    fixture
+        .writer
+        .step(&mut fixture.store, truncate(6))
+        .unwrap();
+    let number = fixture.store.numbers(&id).unwrap().number;
     remove(&fixture.store, Family::Blocks, |key| {
         _ = key.block_key(number, &dots[7]);
     });
