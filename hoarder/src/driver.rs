@@ -4,6 +4,7 @@
 
 mod commands;
 mod commits;
+mod disks;
 mod handle_cache;
 mod import;
 mod links;
@@ -102,8 +103,11 @@ pub(crate) async fn start(
 ) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), String> {
     let home = directory.clone();
     let state = tokio::task::spawn_blocking(move || State::open(&home)).await;
-    let state = state
+    let mut state = state
         .map_err(|error| error.to_string())?
+        .map_err(|error| error.to_string())?;
+    disks::check(&node, &directory, &mut state)
+        .await
         .map_err(|error| error.to_string())?;
     let registry = import::open_registry(&node, &directory, state.store, imports.exclusive)
         .await

@@ -1,6 +1,6 @@
 //! The `fleet.state` file: the store id, its open count and the drain flag.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -58,8 +58,7 @@ impl State {
 
     /// The store has another name from now on.
     pub(super) async fn renew(&mut self, store: StoreId) {
-        (self.store, self.opening) = (store, 1);
-        if let Err(error) = self.keep().await {
+        if let Err(error) = self.rename(store).await {
             // The next start finds an id that the registry no longer has, and catches up as if
             // empty.
             tracing::error!(%error, "cannot persist the new store id");
@@ -80,26 +79,31 @@ impl State {
         tokio::task::spawn_blocking(move || state.write()).await?
     }
 
-    fn write(&self) -> std::io::Result<()> {
-        let scratch = self.path.with_extension("new");
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&scratch)?;
-        writeln!(
-            file,
-            "{:?} {}{}",
-            self.store,
-            self.opening,
-            if self.draining { DRAINING } else { "" }
-        )?;
-        file.sync_all()?;
-        std::fs::rename(&scratch, &self.path)?;
-        self.path
-            .parent()
-            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    /// Durably changes the store id.
+    pub(super) async fn rename(&mut self, store: StoreId) -> std::io::Result<()> {
+        self.store = store;
+        self.opening = 1;
+        self.keep().await
     }
+
+    fn write(&self) -> std::io::Result<()> {
+        let draining = if self.draining { DRAINING } else { "" };
+        replace_file(
+            &self.path,
+            &format!("{:?} {}{draining}\n", self.store, self.opening),
+        )
+    }
+}
+
+/// Replaces a file atomically and durably.
+pub(super) fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
+    let scratch = path.with_extension("new");
+    let mut file = File::create(&scratch)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    std::fs::rename(&scratch, path)?;
+    path.parent()
+        .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 fn parse(text: &str) -> Option<(StoreId, u64, bool)> {

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use super::{Fleet, QUICK, put, wait_for};
 use crate::cluster::{Node, program};
+use crate::lost_files::lose_log;
 
 /// Runs the command line against a node. Returns its exit code and all of its output.
 fn run(node: &Node, args: &[&str]) -> (i32, String) {
@@ -267,4 +268,45 @@ fn database_that_a_member_created_while_standalone_is_imported_and_stays_dropped
     node.kill();
     node.start(&[]);
     assert_eq!(succeed(node, &["database", "list"]), "demo\n");
+}
+
+#[test]
+fn member_that_lost_its_log_does_not_count_toward_a_quorum() {
+    let mut fleet = filled(3);
+    fleet.nodes[2].kill();
+    // Keeps the open count in a table, where it survives the loss.
+    succeed(&fleet.nodes[0], &["compact", "--db", "demo"]);
+    write(&fleet.nodes[0], "/confirmed");
+    fleet.nodes[..2].iter_mut().for_each(Node::kill);
+    lose_log(&mut fleet.nodes[0]);
+    for at in [0, 2] {
+        fleet.spawn(at);
+        fleet.nodes[at].wait_up();
+    }
+    // The only other copy of the write is offline.
+    let answer = fleet.get(2, "/confirmed?deadline_ms=6000").unwrap();
+    assert_eq!(answer.status, 503, "{answer:?}");
+    fleet.spawn(1);
+    assert_serves(&fleet, &["/confirmed", "/old"]);
+}
+
+#[test]
+fn only_holder_that_lost_its_log_serves_after_recover() {
+    let mut fleet = filled(1);
+    succeed(&fleet.nodes[0], &["compact", "--db", "demo"]);
+    write(&fleet.nodes[0], "/lost");
+    let node = &mut fleet.nodes[0];
+    node.kill();
+    lose_log(node);
+    // Accepting the loss outside the fleet must not hide it.
+    let env = node.env.clone();
+    node.env.retain(|(name, _)| !name.starts_with("KVDB_FLEET"));
+    node.start(&[]);
+    node.stop();
+    node.env = env;
+    node.spawn(&[]);
+    node.wait_up();
+    assert_eq!(fleet.get(0, "/lost?deadline_ms=2000").unwrap().status, 503);
+    succeed(&fleet.nodes[0], &["fleet", "recover", "--yes"]);
+    assert_serves(&fleet, &["/old"]);
 }

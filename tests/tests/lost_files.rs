@@ -1,0 +1,133 @@
+//! A daemon whose files were deleted or truncated. The store's own tests cover each of RocksDB's files.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::time::{Duration, Instant};
+
+use crate::cluster::{Node, PATIENCE, program};
+
+fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    paths
+        .filter(|path| path.is_file())
+        .map(|path| (path.clone(), fs::read(path).unwrap()))
+        .collect()
+}
+
+fn remove_logs(node: &Node) {
+    let mut logs = files(&node.dir.path().join("data/store"));
+    logs.retain(|path, _| path.extension().is_some_and(|extension| extension == "log"));
+    assert!(!logs.is_empty());
+    for log in logs.keys() {
+        fs::remove_file(log).unwrap();
+    }
+}
+
+/// Runs offline verification, which must change no file.
+fn verify(node: &Node) -> Output {
+    let data = node.dir.path().join("data");
+    let before = files(&data.join("store"));
+    let output = Command::new(program())
+        .args(["verify", "--data-dir"])
+        .arg(&data)
+        .output()
+        .unwrap();
+    assert!(files(&data.join("store")) == before);
+    output
+}
+
+/// Whether the node becomes ready instead of refusing to start.
+fn starts(node: &mut Node) -> bool {
+    node.spawn(&[]);
+    let end = Instant::now() + PATIENCE;
+    while node.get("/readyz").is_none_or(|(status, _)| status != 200) {
+        if let Some(status) = node.child.as_mut().unwrap().try_wait().unwrap() {
+            assert_eq!(status.code(), Some(2), "{}", node.log());
+            node.child = None;
+            return false;
+        }
+        assert!(Instant::now() < end, "{}", node.log());
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    true
+}
+
+/// Deletes a killed node's logs, sees it refuse to start, and accepts the loss for its next start.
+pub(crate) fn lose_log(node: &mut Node) {
+    remove_logs(node);
+    assert!(!verify(node).status.success());
+    assert!(!starts(node));
+    let log = node.log();
+    let (_, number) = log.trim().rsplit_once("store.accept_loss = ").unwrap();
+    node.env.push(("KVDB_STORE_ACCEPT_LOSS", number.into()));
+}
+
+#[test]
+fn logs_are_needed_only_after_a_kill() {
+    let mut node = Node::new();
+    node.start(&[]);
+    assert!(node.import("/k", 0, 100));
+    node.stop();
+    remove_logs(&node);
+    assert!(verify(&node).status.success());
+    node.start(&[]);
+    assert!(node.import("/k", 100, 100));
+    node.kill();
+    assert!(
+        String::from_utf8(verify(&node).stdout)
+            .unwrap()
+            .contains("keys=200")
+    );
+    lose_log(&mut node);
+    node.start(&[]);
+    assert_eq!(node.state().unwrap().0, 100);
+}
+
+#[test]
+fn node_keeps_its_data_or_names_the_file_it_lost() {
+    let mut node = Node::new();
+    node.env
+        .push(("KVDB_STORE_DIRECTORIES", node.dir.path().join("second")));
+    node.start(&[]);
+    let mut peer = Node::new();
+    peer.start(&[node.peer]);
+    assert!(node.import("/k", 0, 100));
+    let state = crate::cluster::wait_equal(&[&node, &peer], |keys| keys == 100);
+    node.stop();
+    drop(peer);
+    let original = files(&node.dir.path().join("data"));
+    assert!(original.len() >= 3, "{:?}", original.keys());
+    for kill in [false, true] {
+        for (path, bytes) in &original {
+            for len in [None, Some(bytes.len() / 2)] {
+                len.map_or_else(
+                    || fs::remove_file(path),
+                    |len| fs::write(path, &bytes[..len]),
+                )
+                .unwrap();
+                fs::remove_file(node.dir.path().join("log")).unwrap();
+                let started = starts(&mut node);
+                if started {
+                    assert_eq!(node.state().as_ref(), Some(&state), "{path:?}");
+                    if kill {
+                        node.kill();
+                    } else {
+                        node.stop();
+                    }
+                }
+                if !started || path.ends_with("identity.key") {
+                    assert!(
+                        node.log().contains(path.to_str().unwrap()),
+                        "{path:?}: {}",
+                        node.log()
+                    );
+                }
+                fs::write(path, bytes).unwrap();
+            }
+        }
+    }
+}
