@@ -1,28 +1,48 @@
-//! Frees the rows that incoming snapshots replace, once their readers have finished.
+//! Frees the space of replaced rows and values in the background.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kvdb_proto::ReadError;
 use kvdb_proto::limits::{COMPACT_INTERVAL, REMOVAL_INTERVAL};
 
 use crate::shards::Shards;
-use crate::store::RocksStore;
+use crate::store::{RocksStore, StoreError};
 
 /// Runs until it is aborted.
 pub(crate) async fn run(shards: Arc<Shards>) {
+    let rows = |store: &RocksStore| {
+        if store.has_replaced_rows() {
+            store.remove_dropped()
+        } else {
+            Ok(())
+        }
+    };
+    tokio::join!(
+        repeat(&shards, REMOVAL_INTERVAL, rows),
+        repeat(&shards, COMPACT_INTERVAL, RocksStore::limit_blob_garbage),
+    );
+}
+
+/// Runs a job periodically on every writable store.
+async fn repeat(
+    shards: &Shards,
+    interval: Duration,
+    job: fn(&RocksStore) -> Result<(), StoreError>,
+) {
     loop {
-        tokio::time::sleep(REMOVAL_INTERVAL).await;
+        tokio::time::sleep(interval).await;
         for shard in shards.all().iter().map(Arc::clone) {
-            let remove = |store: &RocksStore| {
-                if store.has_replaced_rows() && store.failure().is_none() {
-                    store.remove_dropped()?;
-                }
-                Ok(())
+            let run = move || {
+                shard.read(|store| match store.failure() {
+                    None => job(store),
+                    Some(_) => Ok(()),
+                })
             };
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || shard.read(remove)).await
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(run).await
                 && !matches!(error, ReadError::Closed)
             {
-                tracing::warn!(%error, "cannot remove rows that a snapshot replaced; will retry");
+                tracing::warn!(%error, "cannot free the space of replaced data; will retry");
                 tokio::time::sleep(COMPACT_INTERVAL).await;
             }
         }

@@ -122,6 +122,18 @@ impl RocksStore {
         Ok(())
     }
 
+    /// Rewrites the blob files if they are mostly garbage, as after overwrites or a removal that a reader delayed. Under constant
+    /// writes, this threshold at most doubles the bytes written.
+    pub(crate) fn limit_blob_garbage(&self) -> Result<(), StoreError> {
+        let _one = self.0.reclaiming.lock();
+        let (live, garbage) = self.blob_bytes()?;
+        if garbage > live {
+            self.collect_blobs()
+        } else {
+            Ok(())
+        }
+    }
+
     /// Moves every live blob of the store into new files, unless that could fill the disk.
     pub(super) fn rewrite_blobs(&self) -> Result<(), StoreError> {
         let (live, _) = self.blob_bytes()?;

@@ -9,7 +9,7 @@ use rocksdb::{Range, WriteBatch};
 
 use super::catalog::{self, Numbers};
 use super::error::StoreError;
-use super::reclaim::Rewrite;
+use super::reclaim::{Rewrite, key_range};
 use super::rocks::Inner;
 use super::{DatabaseRecord, RocksStore};
 
@@ -115,7 +115,17 @@ impl RocksStore {
                 .map_err(StoreError::directory)?;
         }
         let mut large = false;
-        for rows in replaced {
+        for Numbers { number, rows } in replaced {
+            // The switch deleted the snapshot's chunks, but an idle store would never compact them.
+            let chunks = if number == 0 {
+                key_range(0..u32::MAX)
+            } else {
+                layout::number_range(number)
+            };
+            if self.has_large_tables(Family::Staging, &chunks) {
+                self.rewrite(Family::Staging, chunks, Rewrite::Tables)?;
+                large = true;
+            }
             for family in FAMILIES.into_iter().filter(|family| family.is_of_rows()) {
                 large |= self.remove(family, rows)?;
             }
@@ -147,6 +157,15 @@ impl RocksStore {
         !self.0.inner.staging_area().removable().is_empty()
     }
 
+    fn has_large_tables(&self, family: Family, range: &std::ops::Range<Vec<u8>>) -> bool {
+        let inner = &self.0.inner;
+        let sizes = inner.rocks().get_approximate_sizes_cf(
+            inner.family(family),
+            &[Range::new(&range.start, &range.end)],
+        );
+        sizes.iter().sum::<u64>() > DROP_PIECE_BYTES as u64
+    }
+
     /// Removes a number's records from a family, and returns whether they were large.
     fn remove(&self, family: Family, number: u32) -> Result<bool, StoreError> {
         if self.is_stopping() {
@@ -155,10 +174,7 @@ impl RocksStore {
         let inner = &self.0.inner;
         let handle = inner.family(family);
         let range = layout::number_range(number);
-        let stored = inner
-            .rocks()
-            .get_approximate_sizes_cf(handle, &[Range::new(&range.start, &range.end)]);
-        let mut large = stored.iter().sum::<u64>() > DROP_PIECE_BYTES as u64;
+        let mut large = self.has_large_tables(family, &range);
         let delete_tables = || {
             inner
                 .rocks()

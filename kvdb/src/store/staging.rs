@@ -303,7 +303,7 @@ impl StagingArea {
         self.garbage.lock().push(numbers);
     }
 
-    /// Queues the rows that an earlier run was building or had replaced.
+    /// Queues the rows that an earlier run was building or had replaced. Their database is unknown: number 0.
     pub(super) fn recover(&self, inner: &Inner) -> Result<(), StoreError> {
         for rows in catalog::unused_rows(inner) {
             self.discard(Arc::new(Numbers {
@@ -315,12 +315,12 @@ impl StagingArea {
     }
 
     /// The discarded row numbers without readers. Every reader holds its `Arc`.
-    pub(super) fn removable(&self) -> Vec<u32> {
+    pub(super) fn removable(&self) -> Vec<Numbers> {
         let garbage = self.garbage.lock();
         let unread = garbage
             .iter()
             .filter(|numbers| Arc::strong_count(numbers) == 1);
-        unread.map(|numbers| numbers.rows).collect()
+        unread.map(|numbers| **numbers).collect()
     }
 
     pub(super) fn removed(&self, rows: u32) {

@@ -77,6 +77,46 @@ fn replaced_rows_free_their_blobs_after_the_last_reader_or_a_crash() {
 }
 
 #[test]
+fn blobs_dropped_during_another_listing_are_freed_after_it() {
+    let fixture = large(true);
+    let store = &fixture.store;
+    let reader = store
+        .snapshot(&store.open_database(&name("other")).unwrap().id)
+        .unwrap();
+    store.drop_database(&name("demo")).unwrap();
+    store.remove_dropped().unwrap();
+    drop(reader);
+    assert!(blob_bytes(store) > 3_000_000);
+    store.limit_blob_garbage().unwrap();
+    assert_freed(store);
+}
+
+#[test]
+fn joined_snapshot_frees_its_chunks() {
+    let mut fixture = Fixture::new();
+    let store = fixture.store.clone();
+    for chunk in 0..20 {
+        let bytes = noise(chunk.into(), VALUE_BYTES);
+        store
+            .put_raw(Family::Staging, &[0, 0, 0, 1, 1, chunk], Some(&bytes))
+            .unwrap();
+    }
+    store.0.flush().unwrap();
+    let staged = || {
+        store
+            .0
+            .inner
+            .property(Family::Staging, "rocksdb.live-sst-files-size")
+            .unwrap()
+    };
+    fixture.put("/kept", b"1");
+    fixture.replace_rows("/kept");
+    assert!(staged() > 2_000_000);
+    store.remove_dropped().unwrap();
+    assert_eq!(staged(), 0);
+}
+
+#[test]
 fn reported_use_matches_du() {
     let mut fixture = large(false);
     fixture.put("/preallocates-the-log", b"1");
