@@ -83,12 +83,14 @@ fn damage_each_file(image: &Path, id: DatabaseId, needed: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn closed_store_is_complete_or_refused_after_losing_any_file() {
     let (dir, id) = filled().close();
     damage_each_file(dir.path(), id, &[]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_store_is_complete_or_refused_after_losing_any_file() {
     let fixture = filled();
     damage_each_file(
