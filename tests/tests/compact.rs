@@ -238,17 +238,9 @@ async fn t06_history_is_kept_for_a_known_peer_that_is_away() {
             .await
             .unwrap();
     }
-    // Nobody else has it.
-    let nothing = compact(&db_a, &CompactOptions::default()).await;
-    let history_bytes = db_a.stats().unwrap().history_bytes;
-    assert_eq!(
-        (nothing.blocks, nothing.kept_bytes, nothing.unsafe_bytes),
-        (0, history_bytes, history_bytes)
-    );
-    assert_eq!(db_a.stats().unwrap().unsafe_bytes, history_bytes);
-
     let (b, db_b) = open(dirs[1].path(), history(), network.clone()).await;
     connect(&b, &a).await;
+    db_a.wait_for_peer(b.peer_id(), PATIENCE).await.unwrap();
     until("all is on the other disk", || {
         let db = db_a.clone();
         let done = tokio::task::block_in_place(|| {
@@ -362,45 +354,76 @@ async fn t06_a_known_peer_is_known_after_a_restart_until_it_is_forgotten() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_are_refused_while_too_much_history_is_on_no_other_node() {
+async fn absent_peer_fills_the_history_until_it_returns_or_is_forgotten() {
     let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
-    let few = HistoryOptions {
+    let (a, db) = open(dirs[0].path(), small_history(), network()).await;
+    for _ in 0..2 {
+        let (b, _) = open(dirs[1].path(), history(), network()).await;
+        connect(&b, &a).await;
+        until("the peer has the history", || {
+            db.stats().unwrap().unsafe_bytes == 0
+        })
+        .await;
+        let dot = db.put(&key("/shared"), "x").await.unwrap();
+        db.wait_for_holders(dot, 2, PATIENCE).await.unwrap();
+        b.close().await.unwrap();
+        compact(&db, &CompactOptions::default()).await;
+        db.put(&key("/k"), noise(0, 100_000)).await.unwrap();
+        let refused = db.put(&key("/k"), "x").await.unwrap_err();
+        assert!(
+            matches!(refused, WriteError::HistoryFull { limit: 100_000, .. }),
+            "{refused}"
+        );
+        assert!(db.delete(&key("/k")).await.unwrap().is_some());
+    }
+    until("the peer is disconnected", || a.peers().is_empty()).await;
+    assert!(db.forget_peer(db.known_peers().await[0].peer).await);
+    until("nothing waits for a peer", || {
+        db.stats().unwrap().unsafe_bytes == 0
+    })
+    .await;
+    db.put(&key("/k"), "x").await.unwrap();
+    a.close().await.unwrap();
+}
+
+fn small_history() -> HistoryOptions {
+    HistoryOptions {
         hard_bytes: 100_000,
         max_bytes: Some(50_000),
         interval: Some(Duration::from_millis(50)),
         ..HistoryOptions::default()
-    };
-    let (a, db) = open(dirs[0].path(), few, network()).await;
-    let mut written = 0;
-    let refused = loop {
-        match db
-            .put(&key(&format!("/k/{written}")), noise(written, 1_000))
-            .await
-        {
-            Ok(_) => written += 1,
-            Err(error) => break error,
-        }
-    };
-    assert!(
-        matches!(refused, WriteError::HistoryFull { limit: 100_000, bytes } if bytes > 100_000),
-        "{refused}"
-    );
-    assert!((80..120).contains(&written), "{written}");
-    // Reads, and what others write, go on.
-    assert_eq!(rows(&db).len() as u64, written);
-    let (b, other) = open(dirs[1].path(), history(), network()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lone_node_never_refuses_writes_and_a_later_peer_takes_a_snapshot() {
+    let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
+    let (a, db) = open(dirs[0].path(), small_history(), network()).await;
+    for n in 0..100 {
+        db.put(&key("/k"), noise(n, 10_000)).await.unwrap();
+    }
+    until("history is compacted", || {
+        db.stats().unwrap().history_bytes <= 50_000
+    })
+    .await;
+    let (b, late) = open(dirs[1].path(), history(), network()).await;
     connect(&b, &a).await;
-    other.put(&key("/other"), "x").await.unwrap();
-    until("another node has it", || {
-        db.get(&key("/other")).unwrap().is_some() && db.stats().unwrap().unsafe_bytes < 100_000
-    })
-    .await;
-    db.put(&key("/again"), "x").await.unwrap();
-    until("history is dropped on schedule", || {
-        db.stats().unwrap().history_bytes <= 52_000
-    })
-    .await;
+    until("the peer has the value", || rows(&late) == rows(&db)).await;
     for node in [a, b] {
+        node.close().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn default_settings_bound_the_history_of_a_short_lived_program() {
+    let dir = TempDir::new().unwrap();
+    let value = noise(1, 1 << 20);
+    for _ in 0..6 {
+        let (node, db) = open(dir.path(), HistoryOptions::default(), None).await;
+        assert!(db.stats().unwrap().history_bytes <= 129 << 20);
+        for _ in 0..36 {
+            db.put(&key("/k"), value.clone()).await.unwrap();
+        }
         node.close().await.unwrap();
     }
 }

@@ -122,6 +122,10 @@ pub const COMPACT_PIECE_BLOCKS: usize = 32;
 pub const HISTORY_MIN_AGE: Duration = Duration::from_secs(3_600);
 /// Bytes of history that may be kept, by default, when the rows are not larger.
 pub const HISTORY_MAX_BYTES: u64 = 256 << 20;
+/// Bytes of history that a database without known peers keeps by default.
+pub const LONE_HISTORY_BYTES: u64 = 64 << 20;
+/// Minimum history growth that starts a compaction ahead of the interval.
+pub const MIN_COMPACT_GROWTH_BYTES: u64 = 1 << 20;
 /// Bytes of history that no other node has at which writes are refused, by default.
 pub const HISTORY_HARD_BYTES: u64 = 16 << 30;
 /// How often each database's history is looked at, by default.

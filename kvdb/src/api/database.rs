@@ -413,6 +413,7 @@ impl Database {
     /// # Errors
     /// The final sync failed. The database is still closed.
     pub async fn close(&self) -> Result<(), CloseError> {
+        self.0.node.compactor.finish(&[self.0.id]).await;
         let synced = self.0.place.engine.sync().await;
         match self
             .0

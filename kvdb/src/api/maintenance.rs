@@ -10,9 +10,7 @@ use kvdb_proto::verify::Verified;
 use super::database::Database;
 use super::node::Node;
 use crate::maintenance::backup::{BackupError, BackupInfo, BackupOptions, BackupProgress, back_up};
-use crate::maintenance::compaction::{
-    self, CompactError, CompactOptions, CompactProgress, Compacted,
-};
+use crate::maintenance::compaction::{CompactError, CompactOptions, CompactProgress, Compacted};
 use crate::store::Reclaim;
 
 impl Database {
@@ -32,16 +30,17 @@ impl Database {
         options: &CompactOptions,
         mut progress: impl FnMut(CompactProgress) + Send,
     ) -> Result<Compacted, CompactError> {
-        compaction::run(
-            &self.node().compactor,
-            self.shard(),
-            self.id(),
-            self.shared(),
-            options,
-            Reclaim::Everything,
-            &mut progress,
-        )
-        .await
+        self.node()
+            .compactor
+            .compact(
+                self.shard(),
+                self.id(),
+                self.shared(),
+                options,
+                Reclaim::Everything,
+                &mut progress,
+            )
+            .await
     }
 
     /// Verifies a snapshot of this replica while reads and writes continue. Recomputes value checksums and the digest,

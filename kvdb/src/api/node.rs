@@ -611,6 +611,10 @@ impl Node {
     /// The final sync failed. The node is still closed.
     pub async fn close(&self) -> Result<(), CloseError> {
         self.0.upkeep.abort();
+        self.0
+            .compactor
+            .finish(&self.0.shards.open_databases())
+            .await;
         if let Some(net) = &self.0.net {
             peer_progress::save_last(net, &self.0.home).await;
             net.close().await;

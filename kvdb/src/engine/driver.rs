@@ -11,9 +11,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crdt::{
-    Block, BlockHash, DatabaseId, Durability, LocalOp, Quarantined, RequestId, Signer,
+    Block, BlockHash, Change, DatabaseId, Durability, LocalOp, Quarantined, RequestId, Signer,
     SnapshotWrite, Source, Stamp, Store,
 };
+use kvdb_proto::engine::growth::Pressure;
+use kvdb_proto::engine::history::HistoryOptions;
 use kvdb_proto::engine::machine::{Advance, Engine, Reply, TurnEnv, TurnOutcome, Work, whole_vv};
 use kvdb_proto::engine::queue::{WorkQueue, inbox_cost, inbox_room, is_received, work_bytes};
 use kvdb_proto::engine::sync_schedule::SyncSchedule;
@@ -65,15 +67,14 @@ struct Inner<S> {
     /// Watchers have come or gone since the last turn.
     watchers_changed: AtomicBool,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// How much history may be on no other node; unset without a limit.
+    /// Set once the compactor runs.
     history: OnceLock<HistoryLimit>,
 }
 
-/// Beyond so many bytes of blocks that too few other nodes have, writes are refused.
+/// Links write admission to the compactor.
 struct HistoryLimit {
-    bytes: u64,
-    /// Told of each refusal.
-    full: Arc<Notify>,
+    options: HistoryOptions,
+    compact: Arc<Notify>,
 }
 
 /// Counts one local write while it lasts.
@@ -176,11 +177,11 @@ where
         Ok(Self(inner))
     }
 
-    /// From now on refuses whatever anybody writes here while so many bytes of a database's blocks are on too few other nodes,
-    /// and tells so by `full`. Set once.
-    pub(crate) fn limit_history(&self, bytes: u64, full: Arc<Notify>) {
-        // Whoever set it before was the same node.
-        let _ = self.0.history.set(HistoryLimit { bytes, full });
+    /// Enforces the history limits from now on, and notifies `compact` when a database outgrows them.
+    pub(crate) fn limit_history(&self, options: HistoryOptions, compact: Arc<Notify>) {
+        self.0
+            .history
+            .get_or_init(|| HistoryLimit { options, compact });
     }
 
     /// Commits a batch of local ops.
@@ -200,7 +201,7 @@ where
         request: Option<RequestId>,
         durability: Durability,
     ) -> Result<Written, WriteError> {
-        self.0.admit(&database)?;
+        self.0.admit(&database, &ops)?;
         let alone = InFlight::enter(&self.0.in_flight);
         // A group costs one signature and one batch for all: with others about, joining one is cheaper for everybody.
         let inline = durability == Durability::Buffered
@@ -244,6 +245,7 @@ where
             durability,
         } in writes
         {
+            let admitted = self.0.admit(&database, &ops);
             let work = Work::Write {
                 database,
                 ops,
@@ -251,7 +253,7 @@ where
                 durability: durability.unwrap_or(Durability::Sync),
             };
             let bytes = work_bytes(&work);
-            let room = match self.0.admit(&database) {
+            let room = match admitted {
                 Ok(()) => match self.0.inbox.room_now(bytes, false) {
                     Some(room) => Ok(room),
                     None => {
@@ -635,24 +637,23 @@ fn room_of(bytes: usize) -> u32 {
 }
 
 impl<S: Store + Clone> Inner<S> {
-    /// Whether a write may add to what is on too few other nodes.
-    fn admit(&self, database: &DatabaseId) -> Result<(), WriteError> {
-        let Some(HistoryLimit { bytes: limit, full }) = self.history.get() else {
+    /// Applies the history limits to a write. Deletes always pass, since the live data bounds them.
+    fn admit(&self, database: &DatabaseId, ops: &[LocalOp]) -> Result<(), WriteError> {
+        let open = self.open.read();
+        let (Some(limit), Some(shared)) = (self.history.get(), open.get(database)) else {
             return Ok(());
         };
-        let bytes = self
-            .open
-            .read()
-            .get(database)
-            .map_or(0, |shared| shared.unsafe_bytes());
-        if bytes <= *limit {
-            return Ok(());
+        let pressure = shared.history_pressure(&limit.options);
+        if pressure != Pressure::Normal {
+            limit.compact.notify_one();
         }
-        full.notify_one();
-        Err(WriteError::HistoryFull {
-            bytes,
-            limit: *limit,
-        })
+        if pressure == Pressure::Full && ops.iter().any(|op| op.change != Change::Tombstone) {
+            return Err(WriteError::HistoryFull {
+                bytes: shared.unsafe_bytes(),
+                limit: limit.options.hard_bytes,
+            });
+        }
+        Ok(())
     }
 
     fn submit(

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crdt::{Changes, Dot, Meta, ReplicaId, VersionVector};
-use kvdb_proto::engine::history::{Ages, CheckSchedule, Peak, UnreplicatedBytes};
+use kvdb_proto::engine::growth::{Growth, Pressure};
+use kvdb_proto::engine::history::{Ages, CheckSchedule, HistoryOptions, Peak};
 use kvdb_proto::error::ReadError;
 use kvdb_proto::watch::{Recent, VvSum};
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -55,11 +56,11 @@ struct State {
 #[derive(Debug)]
 pub(crate) struct History {
     pub(crate) ages: Ages,
-    pub(crate) unsafe_bytes: UnreplicatedBytes,
+    pub(crate) growth: Growth,
     /// Bytes dropped since files were rewritten.
     pub(crate) garbage: u64,
     pub(crate) peak: Peak,
-    pub(crate) looks: CheckSchedule,
+    pub(crate) schedule: CheckSchedule,
     /// The revision up to which everything was synced for the sake of other nodes.
     pub(crate) synced: u64,
 }
@@ -75,10 +76,10 @@ impl Shared {
     pub(crate) fn new(vv: VersionVector, stats: ReplicaStats) -> Self {
         let history = History {
             ages: Ages::default(),
-            unsafe_bytes: UnreplicatedBytes::unknown(stats.meta.history_bytes),
+            growth: Growth::new(stats.meta.history_bytes),
             garbage: 0,
             peak: Peak::default(),
-            looks: CheckSchedule::default(),
+            schedule: CheckSchedule::default(),
             synced: 0,
         };
         let sum = VvSum::of(&vv);
@@ -134,8 +135,14 @@ impl Shared {
     /// Bytes of blocks that too few other nodes are known to have.
     pub(crate) fn unsafe_bytes(&self) -> u64 {
         self.history()
-            .unsafe_bytes
-            .bytes(self.stats().meta.history_bytes)
+            .growth
+            .unreplicated_bytes(self.stats().meta.history_bytes)
+    }
+
+    pub(crate) fn history_pressure(&self, options: &HistoryOptions) -> Pressure {
+        self.history()
+            .growth
+            .pressure(self.stats().meta.history_bytes, options)
     }
 
     /// What is known of the history, for a short look.

@@ -3,22 +3,28 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crdt::{DatabaseId, Store as _, VersionVector, View as _};
-use kvdb_proto::engine::history::{HistoryOptions, Plan, RetentionInputs, UnreplicatedBytes, plan};
+use crdt::{DatabaseId, Store as _, View as _};
+use kvdb_proto::engine::growth::{Pressure, Retention};
+use kvdb_proto::engine::history::{HistoryOptions, Plan, RetentionInputs, plan};
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::ReadError;
-use kvdb_proto::limits::{COMPACT_PIECE_BLOCKS, HISTORY_MAX_BYTES, RECLAIM_BYTES};
+use kvdb_proto::limits::{COMPACT_PIECE_BLOCKS, RECLAIM_BYTES};
 use thiserror::Error;
 use tokio::sync::Notify;
 
+use super::blocking;
 use crate::clock;
 use crate::engine::shared::Shared;
 use crate::shards::{Shard, Shards};
 use crate::store::Reclaim;
 use crate::transport::NetHandle;
 
-/// Longest pause between two pieces, and between two looks that a full history asks for.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// Longest pause between two truncation steps.
+const MAX_STEP_PAUSE: Duration = Duration::from_millis(20);
+/// Pause after each pass, so that refused writers do not cause continuous log scans.
+const PASS_PAUSE: Duration = Duration::from_millis(250);
+/// How long closing waits for an overdue compaction.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Overrides of the node's [`crate::HistoryOptions`] for a manual compaction.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -80,81 +86,196 @@ pub(crate) struct Compactor {
     net: Option<NetHandle>,
     history: HistoryOptions,
     started: Instant,
-    /// Notified when a write is refused because too much history is unreplicated.
-    history_full: Arc<Notify>,
+    /// Notified when a database's history needs compaction ahead of the interval.
+    wake: Arc<Notify>,
 }
 
 impl Compactor {
-    /// Starts periodic compaction, which runs until the compactor is dropped.
+    /// Starts automatic compaction, which runs until the compactor is dropped.
     pub(crate) fn start(
         shards: Arc<Shards>,
         net: Option<NetHandle>,
         history: HistoryOptions,
     ) -> Arc<Self> {
-        let history_full = Arc::new(Notify::new());
-        if net.is_some() && history.holders > 0 {
-            for shard in shards.all() {
-                shard
-                    .engine
-                    .limit_history(history.hard_bytes, Arc::clone(&history_full));
-            }
+        let wake = Arc::new(Notify::new());
+        for shard in shards.all() {
+            shard
+                .engine
+                .limit_history(history.clone(), Arc::clone(&wake));
         }
+        let interval = history.interval;
         let compactor = Arc::new(Self {
             shards,
             net,
             history,
             started: clock::now(),
-            history_full,
+            wake: Arc::clone(&wake),
         });
-        schedule(&compactor);
+        tokio::spawn(schedule(Arc::downgrade(&compactor), interval, wake));
         compactor
     }
 
-    /// The time since the node was opened.
-    fn uptime(&self) -> Duration {
-        self.started.elapsed()
-    }
-
-    /// What each known peer of a database has on disk.
-    async fn holders(&self, database: DatabaseId) -> Vec<VersionVector> {
-        match &self.net {
-            Some(net) => net.holders(database).await.into_values().collect(),
-            None => Vec::new(),
+    /// Completes overdue compactions before a close, which a short-lived process would otherwise
+    /// always interrupt.
+    pub(crate) async fn finish(&self, databases: &[DatabaseId]) {
+        let all = async {
+            for id in databases {
+                self.compact_if_due(*id, false).await;
+            }
+        };
+        if tokio::time::timeout(CLOSE_TIMEOUT, all).await.is_err() {
+            tracing::debug!("closing before compaction has finished");
         }
     }
 
-    /// What a snapshot on its way to a peer needs of the log.
-    async fn pinned(&self, database: DatabaseId) -> Option<u64> {
-        self.net.as_ref()?.pinned(database).await
+    async fn compact_if_due(&self, id: DatabaseId, periodic: bool) {
+        let Some(shard) = self.shards.of(&id) else {
+            return;
+        };
+        let Some(replica) = shard.engine.shared(&id) else {
+            return;
+        };
+        // A running compaction may relieve the pressure.
+        drop(replica.compacting.lock().await);
+        let revision = replica.stats().meta.revision;
+        let scheduled = periodic
+            && replica
+                .history()
+                .schedule
+                .are_due(self.started.elapsed(), revision);
+        if !scheduled && replica.history_pressure(&self.history) == Pressure::Normal {
+            return;
+        }
+        let options = CompactOptions::default();
+        match self
+            .compact(shard, id, &replica, &options, Reclaim::History, &mut |_| {})
+            .await
+        {
+            Ok(Compacted { blocks: 0, .. })
+            | Err(
+                CompactError::Write(WriteError::Closed | WriteError::Poisoned { .. })
+                | CompactError::Read(ReadError::Closed),
+            ) => {}
+            Ok(done) => {
+                tracing::debug!(database = %id, blocks = done.blocks, bytes = done.bytes, "history compacted");
+            }
+            Err(error) => tracing::warn!(database = %id, %error, "history compaction failed"),
+        }
+    }
+
+    /// Compacts one open database.
+    pub(crate) async fn compact(
+        &self,
+        shard: &Arc<Shard>,
+        id: DatabaseId,
+        replica: &Shared,
+        options: &CompactOptions,
+        reclaim: Reclaim,
+        progress: &mut (impl FnMut(CompactProgress) + Send),
+    ) -> Result<Compacted, CompactError> {
+        let _one = replica.compacting.lock().await;
+        let before = replica.stats().meta;
+        // Peers retain this node's buffered writes until it reports them as durable.
+        if replica.history().synced != before.revision {
+            shard.engine.sync().await?;
+            replica.history().synced = before.revision;
+        }
+        let (plan, retention) = self.plan(shard, id, replica, options).await?;
+        let mut done = truncate(shard, id, before.log_floor, &plan, progress).await?;
+        if retention.holders > 0 && !options.alone {
+            done.unsafe_bytes = before.history_bytes.saturating_sub(plan.safe_bytes);
+        }
+        let rewrite = {
+            let mut history = replica.history();
+            let kept = before.history_bytes.saturating_sub(done.bytes);
+            history.growth.compacted(retention, kept, done.unsafe_bytes);
+            if history.growth.should_warn(done.unsafe_bytes, &self.history) {
+                tracing::warn!(
+                    database = %id, bytes = done.unsafe_bytes, limit = self.history.hard_bytes,
+                    "history is not replicating, and puts will fail at the limit; start the database's peers, \
+                     or run `kvdb known-peers DATABASE --forget PEER` for those that will not return"
+                );
+            }
+            let shrunk = history.peak.shrunk(replica.stats().meta.keys);
+            let reclaim = if shrunk { Reclaim::Everything } else { reclaim };
+            history.garbage += done.bytes;
+            let rewrite = reclaim == Reclaim::Everything || history.garbage >= RECLAIM_BYTES;
+            if rewrite {
+                history.garbage = 0;
+            }
+            rewrite.then_some(reclaim)
+        };
+        if let Some(reclaim) = rewrite {
+            progress(CompactProgress::Rewriting);
+            let shard = Arc::clone(shard);
+            blocking(move || shard.read(|store| store.reclaim(&id, reclaim))).await?;
+        }
+        done.kept_bytes = replica.stats().meta.history_bytes;
+        Ok(done)
+    }
+
+    /// Scans the log for discardable history. Also returns the node's rules, without overrides.
+    async fn plan(
+        &self,
+        shard: &Arc<Shard>,
+        id: DatabaseId,
+        replica: &Shared,
+        options: &CompactOptions,
+    ) -> Result<(Plan, Retention), ReadError> {
+        let limits = self.history.clone();
+        let meta = replica.stats().meta;
+        let aged = {
+            let now = self.started.elapsed();
+            let ages = &mut replica.history().ages;
+            ages.note(now, meta.revision, limits.min_age);
+            ages.older_than(now, options.min_age.unwrap_or(limits.min_age))
+        };
+        let (peers, pinned) = match &self.net {
+            Some(net) => {
+                // A stopped network must not pass for a node without peers.
+                let peers = net.try_holders(id).await.ok_or(ReadError::Closed)?;
+                (peers.into_values().collect(), net.pinned(id).await)
+            }
+            None => (Vec::new(), None),
+        };
+        let shard = Arc::clone(shard);
+        let options = options.clone();
+        blocking(move || {
+            shard.read(|store| {
+                let retention = Retention::new(&limits, peers.len(), store.stats(&id)?.rows);
+                let inputs = RetentionInputs {
+                    peers: &peers,
+                    holders: if options.alone { 0 } else { retention.holders },
+                    aged,
+                    history_bytes: meta.history_bytes,
+                    max_bytes: options.max_bytes.unwrap_or(retention.max_bytes),
+                    pinned,
+                };
+                let plan = plan(store.view(&id)?.log(meta.log_floor), &inputs)?;
+                Ok((plan, retention))
+            })
+        })
+        .await
     }
 }
 
 impl Drop for Compactor {
     fn drop(&mut self) {
         // Wakes the scheduled task so that it exits.
-        self.history_full.notify_one();
+        self.wake.notify_one();
     }
 }
 
-pub(crate) async fn run(
-    compactor: &Compactor,
-    place: &Arc<Shard>,
+/// Discards the planned history in short steps, using at most half of the engine's time.
+async fn truncate(
+    shard: &Shard,
     id: DatabaseId,
-    shared: &Arc<Shared>,
-    options: &CompactOptions,
-    reclaim: Reclaim,
+    log_floor: u64,
+    plan: &Plan,
     progress: &mut (impl FnMut(CompactProgress) + Send),
-) -> Result<Compacted, CompactError> {
-    let _one = shared.compacting.lock().await;
-    let before = shared.stats().meta;
-    // Nobody else waits for own buffered writes to reach the disk, but other nodes keep them until they have.
-    if shared.history().synced != before.revision {
-        place.engine.sync().await?;
-        shared.history().synced = before.revision;
-    }
-    let (plan, needed) = look(compactor, place, id, shared, options).await?;
+) -> Result<Compacted, WriteError> {
     let mut done = Compacted {
-        log_floor: before.log_floor,
+        log_floor,
         ..Compacted::default()
     };
     let mut busy = Duration::ZERO;
@@ -164,164 +285,50 @@ pub(crate) async fn run(
             of: plan.blocks,
         });
         let begun = clock::now();
-        let piece = place
+        let step = shard
             .engine
             .truncate(id, plan.through, COMPACT_PIECE_BLOCKS)
             .await?;
-        done.blocks += piece.blocks as u64;
-        done.bytes += piece.bytes;
-        done.log_floor = piece.log_floor;
-        if piece.blocks == 0 {
+        done.blocks += step.blocks as u64;
+        done.bytes += step.bytes;
+        done.log_floor = step.log_floor;
+        if step.blocks == 0 {
             break;
         }
-        // As long for everybody else as for this, but timers know no part of a millisecond.
+        // Timers have a resolution of one millisecond.
         busy += begun.elapsed();
         if busy >= Duration::from_millis(1) {
-            tokio::time::sleep(std::mem::take(&mut busy).min(PAUSES.0)).await;
+            tokio::time::sleep(std::mem::take(&mut busy).min(MAX_STEP_PAUSE)).await;
         }
     }
-    let unsafe_bytes = if needed == 0 {
-        0
-    } else {
-        before.history_bytes.saturating_sub(plan.safe_bytes)
-    };
-    let rewrite = {
-        let mut history = shared.history();
-        let shrunk = history.peak.shrunk(shared.stats().meta.keys);
-        let reclaim = if shrunk { Reclaim::Everything } else { reclaim };
-        history.unsafe_bytes = UnreplicatedBytes::seen(
-            unsafe_bytes,
-            before.history_bytes.saturating_sub(done.bytes),
-        );
-        history.garbage += done.bytes;
-        let rewrite = reclaim == Reclaim::Everything || history.garbage >= RECLAIM_BYTES;
-        if rewrite {
-            history.garbage = 0;
-        }
-        rewrite.then_some(reclaim)
-    };
-    if let Some(reclaim) = rewrite {
-        progress(CompactProgress::Rewriting);
-        let place = Arc::clone(place);
-        blocking(move || place.read(|store| store.reclaim(&id, reclaim))).await?;
-    }
-    Ok(Compacted {
-        kept_bytes: shared.stats().meta.history_bytes,
-        unsafe_bytes,
-        ..done
-    })
+    Ok(done)
 }
 
-/// Looks at the log: what may go, and how many other nodes must have it.
-async fn look(
-    compactor: &Compactor,
-    place: &Arc<Shard>,
-    id: DatabaseId,
-    shared: &Arc<Shared>,
-    options: &CompactOptions,
-) -> Result<(Plan, usize), CompactError> {
-    let limits = &compactor.history;
-    let (now, meta) = (compactor.uptime(), shared.stats().meta);
-    let aged = {
-        let ages = &mut shared.history().ages;
-        ages.note(now, meta.revision, limits.min_age);
-        ages.older_than(now, options.min_age.unwrap_or(limits.min_age))
+/// Checks all open databases at each interval, and those under pressure when woken.
+async fn schedule(
+    compactor: Weak<Compactor>,
+    interval: Option<Duration>,
+    wake: Arc<Notify>,
+) -> Option<()> {
+    let next_interval = || {
+        let jittered =
+            interval.and_then(|interval| interval.checked_mul(rand::random_range(75..125)));
+        tokio::time::sleep(jittered.map_or(Duration::MAX, |pause| pause / 100))
     };
-    let (peers, pinned) = (compactor.holders(id).await, compactor.pinned(id).await);
-    let needed = if options.alone { 0 } else { limits.holders };
-    let max_bytes = options.max_bytes.or(limits.max_bytes);
-    let place = Arc::clone(place);
-    let plan = blocking(move || {
-        place.read(|store| {
-            let rows = store.stats(&id)?.rows;
-            let max_bytes = max_bytes.unwrap_or_else(|| rows.max(HISTORY_MAX_BYTES));
-            let history_bytes = meta.history_bytes;
-            let known = RetentionInputs {
-                peers: &peers,
-                holders: needed,
-                aged,
-                history_bytes,
-                max_bytes,
-                pinned,
-            };
-            plan(store.view(&id)?.log(0), &known)
-        })
-    });
-    Ok((plan.await?, needed))
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
-) -> Result<T, ReadError> {
-    let failed = |error: tokio::task::JoinError| ReadError::Store {
-        cause: error.to_string(),
-    };
-    tokio::task::spawn_blocking(work).await.map_err(failed)?
-}
-
-/// Looks at the history of all open databases again and again, for as long as the node is there; without an interval only when a
-/// writer was refused, since what the others have by now is known only by looking.
-fn schedule(compactor: &Arc<Compactor>) {
-    let interval = compactor.history.interval.unwrap_or(Duration::MAX);
-    let (compactor, asked) = (
-        Arc::downgrade(compactor),
-        Arc::clone(&compactor.history_full),
-    );
-    tokio::spawn(async move {
-        loop {
-            let pause = interval
-                .checked_mul(rand::random_range(75..125))
-                .map_or(Duration::MAX, |pause| pause / 100);
-            let urgent = tokio::select! {
-                () = tokio::time::sleep(pause) => false,
-                () = asked.notified() => true,
-            };
-            if urgent {
-                // A writer that is refused should not wait for long, nor have the log read all the time.
-                tokio::time::sleep(PAUSES.1.min(interval)).await;
-            }
-            if look_at_all(&compactor, urgent).await.is_none() {
-                return;
-            }
-        }
-    });
-}
-
-async fn look_at_all(compactor: &Weak<Compactor>, urgent: bool) -> Option<()> {
-    let databases = compactor.upgrade()?.shards.open_databases();
-    for id in databases {
-        let compactor = compactor.upgrade()?;
-        // Closed meanwhile, perhaps.
-        let Some(place) = compactor.shards.of(&id) else {
-            continue;
+    let mut timer = std::pin::pin!(next_interval());
+    loop {
+        let periodic = tokio::select! {
+            () = &mut timer => true,
+            () = wake.notified() => false,
         };
-        let Some(shared) = place.engine.shared(&id) else {
-            continue;
-        };
-        let revision = shared.stats().meta.revision;
-        if !shared.history().looks.are_due(compactor.uptime(), revision) && !urgent {
-            continue;
+        let databases = compactor.upgrade()?.shards.open_databases();
+        for id in databases {
+            compactor.upgrade()?.compact_if_due(id, periodic).await;
         }
-        match run(
-            &compactor,
-            place,
-            id,
-            &shared,
-            &CompactOptions::default(),
-            Reclaim::History,
-            &mut |_| {},
-        )
-        .await
-        {
-            Ok(Compacted { blocks: 0, .. })
-            | Err(
-                CompactError::Write(WriteError::Closed) | CompactError::Read(ReadError::Closed),
-            ) => {}
-            Ok(done) => {
-                tracing::debug!(database = %id, blocks = done.blocks, bytes = done.bytes, "history compacted");
-            }
-            Err(error) => tracing::warn!(database = %id, %error, "history compaction failed"),
+        if periodic {
+            timer.set(next_interval());
+        } else {
+            tokio::time::sleep(PASS_PAUSE).await;
         }
     }
-    Some(())
 }

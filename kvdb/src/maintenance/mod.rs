@@ -7,3 +7,16 @@ pub(crate) mod peer_addresses;
 pub(crate) mod peer_progress;
 pub(crate) mod removal;
 pub(crate) mod reopen;
+
+use kvdb_proto::ReadError;
+
+/// Runs store work on the blocking pool.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
+) -> Result<T, ReadError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| ReadError::Store {
+            cause: error.to_string(),
+        })?
+}

@@ -297,8 +297,16 @@ impl NetHandle {
 
     /// The last acknowledged durable version vector of each known peer of an open database, including offline peers.
     pub async fn holders(&self, database: DatabaseId) -> BTreeMap<PeerId, VersionVector> {
-        let command = |reply| Command::Holders(database, reply);
-        self.request(command).await.unwrap_or_default()
+        self.try_holders(database).await.unwrap_or_default()
+    }
+
+    /// As [`Self::holders`]; `None` once the network has ended.
+    pub(crate) async fn try_holders(
+        &self,
+        database: DatabaseId,
+    ) -> Option<BTreeMap<PeerId, VersionVector>> {
+        self.request(|reply| Command::Holders(database, reply))
+            .await
     }
 
     /// Rises when there may be a new peer of a database.

@@ -14,19 +14,19 @@ use crate::limits::{
 /// History retention for lagging peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HistoryOptions {
-    /// Number of other nodes that must acknowledge a block as durable before it can be discarded. Default 1. Use 0 for a
-    /// node without peers; nodes that join later then need a snapshot.
+    /// Number of other nodes that must acknowledge a block as durable before it can be discarded. Default 1. Does not
+    /// apply to a database without known peers; a node that joins later takes a snapshot.
     pub holders: usize,
     /// Blocks younger than this are kept, unless there are more than `max_bytes`. Age is counted from the merge here, or
     /// from the opening of the database. Default 1 h.
     pub min_age: Duration,
     /// Above this size the oldest blocks are discarded even if they are recent or known peers lack them, provided that
-    /// `holders` nodes have them. Default: the larger of 256 MiB and the size of the rows.
+    /// `holders` nodes have them. Default: the larger of 256 MiB and the size of the rows, or 64 MiB without known peers.
     pub max_bytes: Option<u64>,
-    /// Writes are refused once more than this many bytes of history are on fewer than `holders` other nodes. Default 16 GiB.
+    /// Puts are refused once more than this many bytes of history are on fewer than `holders` other nodes. Default 16 GiB.
     pub hard_bytes: u64,
-    /// Automatic compaction interval, with 25 % jitter. With `None`, compaction runs only on request or when writes are
-    /// refused. Default 60 s.
+    /// Automatic compaction interval, with 25 % jitter. Fast growth compacts earlier. With `None`, compaction runs
+    /// only on request or after `hard_bytes` of growth. Default 60 s.
     pub interval: Option<Duration>,
 }
 

@@ -1,6 +1,7 @@
 //! The engine's state machine: the single serialized path for every change to a database.
 
 pub mod events;
+pub mod growth;
 pub mod history;
 mod join;
 pub mod machine;

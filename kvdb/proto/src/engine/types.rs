@@ -34,8 +34,8 @@ pub enum WriteError {
     },
     /// Nothing was written: unreplicated history, which cannot be compacted, has reached its limit.
     #[error(
-        "{bytes} bytes of history are on no other node, the limit is {limit}; nothing was written. Connect a node that has \
-         the database open, or compact with the `alone` option"
+        "{bytes} bytes of history are on no other node, the limit is {limit}; nothing was written. Start the database's peers, \
+         or forget those that will not return (`kvdb known-peers DATABASE --forget PEER`, `Database::forget_peer`)"
     )]
     HistoryFull {
         /// Bytes of blocks that too few other nodes have.

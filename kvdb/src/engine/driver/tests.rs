@@ -251,14 +251,20 @@ async fn what_peers_sent_waits_beyond_its_limit_and_takes_no_room_from_local_wri
 }
 
 #[tokio::test]
-async fn whoever_writes_is_refused_while_too_much_history_is_on_no_other_node() {
+async fn full_history_refuses_puts_but_not_deletes() {
     let dir = tempfile::tempdir().unwrap();
     let store = RocksStore::open(dir.path(), &StoreOptions::default()).unwrap();
     let database = store.open_database(&"d".parse().unwrap()).unwrap().id;
     let handle = EngineHandle::start(store, Arc::new(Ed25519Signer::from_seed([1; 32]))).unwrap();
     let shared = handle.open(database).await.unwrap();
     let full = Arc::new(Notify::new());
-    handle.limit_history(1_000, Arc::clone(&full));
+    let options = HistoryOptions {
+        hard_bytes: 1_000,
+        ..HistoryOptions::default()
+    };
+    let retention = kvdb_proto::engine::growth::Retention::new(&options, 1, 0);
+    shared.history().growth.compacted(retention, 0, 0);
+    handle.limit_history(options, Arc::clone(&full));
     let put = |room: usize| {
         handle.write(
             database,
@@ -277,8 +283,13 @@ async fn whoever_writes_is_refused_while_too_much_history_is_on_no_other_node() 
     };
     assert!((1_000..2_000).contains(&bytes));
     full.notified().await;
-    shared.history().unsafe_bytes =
-        kvdb_proto::engine::history::UnreplicatedBytes::seen(0, shared.stats().meta.history_bytes);
+    let delete = vec![LocalOp::new("/k".parse().unwrap(), Change::Tombstone)];
+    let deleted = handle
+        .write(database, delete, None, Durability::Buffered)
+        .await;
+    assert!(deleted.unwrap().dot.is_some());
+    let kept = shared.stats().meta.history_bytes;
+    shared.history().growth.compacted(retention, kept, 0);
     assert!(put(WORK_OVERHEAD_BYTES + 64 + 5).await.is_ok());
     handle.close().await.unwrap();
 }
