@@ -40,6 +40,7 @@ pub use api::database::Database;
 pub use api::holders::{HoldersError, KnownPeer};
 pub use api::list_stream::ListStream;
 pub use api::node::{Node, NodeStatus};
+pub use api::purge::DeleteError;
 pub use api::repair::{BegunAnew, CompareError, RepairError, RepairLoss, Repaired, Salvage};
 pub use api::watch::{Follower, WatchCursors, WatchStream};
 #[doc(inline)]
@@ -63,6 +64,8 @@ pub use kvdb_proto::error::ReadError;
 pub use kvdb_proto::list::{After, Entry, ListItem, ListOptions, Page};
 #[doc(inline)]
 pub use kvdb_proto::pattern::{PatternError, Patterns};
+#[doc(inline)]
+pub use kvdb_proto::purge::{PurgeReport, PurgeState, Selection};
 #[doc(inline)]
 pub use kvdb_proto::replication::status::{DatabaseStatus, PeerStatus};
 #[doc(inline)]

@@ -10,7 +10,7 @@ use kvdb::{
 use tempfile::TempDir;
 
 /// How long anything may take on a slow machine; nothing is measured by it.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Rounds and keys of the two large tests, which `KVDB_TEST_FULL=1` makes as large as they are meant to be.
 fn size(usual: u32, full: u32) -> u32 {
@@ -21,12 +21,12 @@ fn size(usual: u32, full: u32) -> u32 {
     }
 }
 
-fn key(text: &str) -> Key {
+pub(crate) fn key(text: &str) -> Key {
     Key::parse(text).unwrap()
 }
 
 /// Bytes that do not compress.
-fn noise(seed: u64, len: usize) -> Vec<u8> {
+pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let next = || {
         state ^= state << 13;
@@ -46,7 +46,7 @@ fn history() -> HistoryOptions {
     }
 }
 
-async fn open(
+pub(crate) async fn open(
     dir: &Path,
     history: HistoryOptions,
     network: Option<NetworkOptions>,
@@ -61,7 +61,7 @@ async fn open(
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "as the options want it")]
-fn network() -> Option<NetworkOptions> {
+pub(crate) fn network() -> Option<NetworkOptions> {
     let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
     Some(NetworkOptions {
         listen,
@@ -69,7 +69,7 @@ fn network() -> Option<NetworkOptions> {
     })
 }
 
-async fn connect(from: &Node, to: &Node) {
+pub(crate) async fn connect(from: &Node, to: &Node) {
     from.dial(to.listen_addresses().first().unwrap().clone())
         .await
         .unwrap();

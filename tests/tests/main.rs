@@ -26,6 +26,7 @@ mod lost_files;
 mod moves;
 mod networks;
 mod node;
+mod purge;
 mod released;
 mod repair;
 mod replication;

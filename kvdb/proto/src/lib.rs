@@ -15,6 +15,7 @@ pub mod identity;
 pub mod limits;
 pub mod list;
 pub mod pattern;
+pub mod purge;
 pub mod replication;
 mod stats;
 pub mod verify;

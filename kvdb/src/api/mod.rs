@@ -5,5 +5,6 @@ pub(crate) mod holders;
 pub(crate) mod list_stream;
 mod maintenance;
 pub(crate) mod node;
+pub(crate) mod purge;
 pub(crate) mod repair;
 pub(crate) mod watch;

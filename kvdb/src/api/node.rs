@@ -18,6 +18,7 @@ use crate::api::database::Database;
 use crate::error::{CloseError, DropError, OpenDatabaseError, OpenError};
 use crate::maintenance::cleanup::Cleanup;
 use crate::maintenance::compaction::Compactor;
+use crate::maintenance::purge::Purger;
 use crate::maintenance::{peer_addresses, peer_progress};
 use crate::options::NodeOptions;
 use crate::shards::{
@@ -41,8 +42,9 @@ pub(crate) struct Inner {
     net: Option<NetHandle>,
     pub(crate) durability: Durability,
     pub(crate) compactor: Arc<Compactor>,
+    pub(crate) purger: Arc<Purger>,
     /// Held while a database is opened, dropped or begun anew.
-    pub(crate) lifecycle: tokio::sync::Mutex<()>,
+    pub(crate) lifecycle: Arc<tokio::sync::Mutex<()>>,
     /// Ends with the node.
     upkeep: AbortHandle,
     /// Why a store is gone, if one is.
@@ -78,6 +80,7 @@ impl std::fmt::Debug for Identity {
 impl Drop for Inner {
     fn drop(&mut self) {
         self.upkeep.abort();
+        self.purger.stop();
         // The network ends when the engine's news do.
         self.shards.stop();
     }
@@ -173,8 +176,12 @@ impl Node {
         let store_options = store_options.share(stores);
         let heal = crate::maintenance::reopen::run(Arc::clone(&shards), store_options, gone);
         let removal = crate::maintenance::removal::run(Arc::clone(&shards));
-        let upkeep =
-            tokio::spawn(async { tokio::join!(upkeep.run(), heal, removal) }).abort_handle();
+
+        let lifecycle = Arc::default();
+        let purger = Purger::load(Arc::clone(&shards), net.clone(), Arc::clone(&lifecycle)).await;
+        let purging = Arc::clone(&purger).run();
+        let upkeep = tokio::spawn(async { tokio::join!(upkeep.run(), heal, removal, purging) })
+            .abort_handle();
         let compactor = Compactor::start(Arc::clone(&shards), net.clone(), history);
         let node = Arc::new(Inner {
             peer_id,
@@ -184,7 +191,8 @@ impl Node {
             net,
             durability,
             compactor,
-            lifecycle: tokio::sync::Mutex::new(()),
+            purger,
+            lifecycle,
             upkeep,
             gone: is_gone,
             streams: Arc::new(Semaphore::new(MAX_LIST_STREAMS)),
@@ -611,6 +619,7 @@ impl Node {
     /// The final sync failed. The node is still closed.
     pub async fn close(&self) -> Result<(), CloseError> {
         self.0.upkeep.abort();
+        self.0.purger.stop();
         self.0
             .compactor
             .finish(&self.0.shards.open_databases())

@@ -338,6 +338,35 @@ where
         }
     }
 
+    /// Runs work that merges no block on an open or closed database. A closed one stays invisible to
+    /// readers and replication. The caller must keep it from being opened or removed meanwhile.
+    pub(crate) async fn maintain(
+        &self,
+        database: DatabaseId,
+        work: Work,
+    ) -> Result<Reply, WriteError> {
+        if self.shared(&database).is_some() {
+            return self.ask(work, false).await;
+        }
+        let inner = Arc::clone(&self.0);
+        let turn = move || {
+            let mut engine = inner.engine.lock().map_err(|_| panicked())?;
+            let engine = engine
+                .as_mut()
+                .filter(|engine| engine.replica(&database).is_none())
+                .ok_or(WriteError::Closed)?;
+            let works = vec![Work::Open(database), work, Work::Close(database)];
+            let mut replies = inner.run_turn(engine, works).replies.into_iter();
+            if let Some(Reply::Done(opened)) = replies.next() {
+                opened?;
+            }
+            replies.next().ok_or_else(no_answer)
+        };
+        tokio::task::spawn_blocking(turn)
+            .await
+            .map_err(|_| no_answer())?
+    }
+
     /// Submits a verified snapshot part and waits for its buffered commit.
     ///
     /// # Errors
@@ -800,7 +829,8 @@ impl<S: Store + Clone> Inner<S> {
         Some((began, took, beside))
     }
 
-    fn turn(&self, engine: &mut Engine<S>, works: Vec<Work>, callers: Vec<Caller>) {
+    /// Commits work without publishing the outcome.
+    fn run_turn(&self, engine: &mut Engine<S>, works: Vec<Work>) -> TurnOutcome {
         let mut random = rand::random::<u64>;
         let mut env = TurnEnv {
             now: wall_time(),
@@ -833,6 +863,11 @@ impl<S: Store + Clone> Inner<S> {
             // The first failure is the cause of all later ones.
             self.poison.lock().get_or_insert(cause.to_owned());
         }
+        outcome
+    }
+
+    fn turn(&self, engine: &mut Engine<S>, works: Vec<Work>, callers: Vec<Caller>) {
+        let outcome = self.run_turn(engine, works);
         self.publish(engine, &outcome);
         for (caller, reply) in callers.into_iter().zip(outcome.replies) {
             // A caller that has gone does not want its reply.

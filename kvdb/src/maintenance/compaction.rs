@@ -251,7 +251,7 @@ impl Compactor {
                     max_bytes: options.max_bytes.unwrap_or(retention.max_bytes),
                     pinned,
                 };
-                let plan = plan(store.view(&id)?.log(meta.log_floor), &inputs)?;
+                let plan = plan(store.view(&id)?.log(0), &inputs)?;
                 Ok((plan, retention))
             })
         })

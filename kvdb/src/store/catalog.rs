@@ -294,6 +294,11 @@ pub(super) fn create(
     Ok(record)
 }
 
+/// How many database and row numbers were issued.
+pub(super) fn issued_numbers(inner: &Inner) -> Result<u32, StoreError> {
+    Ok(next_number(inner)?.map_or(0, |next| next.saturating_sub(FIRST_NUMBER)))
+}
+
 fn next_number(inner: &Inner) -> Result<Option<u32>, StoreError> {
     inner.get(Family::Catalog, &[NEXT_NUMBER], read_next_number)
 }

@@ -195,6 +195,18 @@ impl RocksStore {
         self.0.numbers.read().len()
     }
 
+    /// Whether the database is in this store, open or closed.
+    pub(crate) fn contains(&self, database: &DatabaseId) -> bool {
+        self.0.numbers.read().contains_key(database)
+    }
+
+    /// Counts the replicas and row sets that were ever removed or replaced here. Never decreases.
+    pub(crate) fn retired_numbers(&self) -> Result<u64, StoreError> {
+        let _creating = self.0.creating.lock();
+        let issued = catalog::issued_numbers(&self.0.inner)?;
+        Ok(u64::from(issued).saturating_sub(self.count() as u64))
+    }
+
     /// All databases in order of name.
     ///
     /// # Errors

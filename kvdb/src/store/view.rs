@@ -131,6 +131,15 @@ impl<'a> RocksView<'a> {
         Ok(self.meta()?.requests)
     }
 
+    /// A writer's version vector entry; 0 if it has none.
+    pub(crate) fn seq(&self, replica: &ReplicaId) -> Result<u64, StoreError> {
+        let record = self.state_record(|key| _ = key.vv_key(self.numbers.number, replica))?;
+        Ok(match record {
+            Some(StateRecord::Vv(_, entry)) => entry.seq,
+            _ => 0,
+        })
+    }
+
     /// Who writes under a replica id of the version vector.
     pub(super) fn author(&self, replica: &ReplicaId) -> Result<Option<Author>, StoreError> {
         let record = self.state_record(|key| _ = key.vv_key(self.numbers.number, replica))?;

@@ -27,9 +27,19 @@ impl Streams {
     /// # Errors
     /// When the peer is not reached or does not speak the protocol.
     pub async fn open(&mut self, peer: PeerId, protocol: &'static str) -> Result<Stream, String> {
+        self.negotiate(peer, protocol)
+            .await
+            .map_err(|error| error.to_string())
+    }
+
+    /// As [`Self::open`], with a typed error.
+    pub(super) async fn negotiate(
+        &mut self,
+        peer: PeerId,
+        protocol: &'static str,
+    ) -> Result<Stream, libp2p_stream::OpenStreamError> {
         self.0
             .open_stream(peer, StreamProtocol::new(protocol))
             .await
-            .map_err(|error| error.to_string())
     }
 }

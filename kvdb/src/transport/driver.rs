@@ -671,6 +671,10 @@ impl<B: Backend> Driver<B> {
             Command::Pinned(database, reply) => {
                 let _ = reply.send(self.machine.pinned(&database));
             }
+            Command::DiscardStaged(database) => {
+                let outputs = self.machine.discard_staged(database);
+                self.execute(outputs);
+            }
             Command::Dropped(databases) => {
                 let outputs = self.machine.drop_databases(&databases, self.now());
                 self.execute(outputs);

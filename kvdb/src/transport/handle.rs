@@ -149,6 +149,7 @@ pub(super) enum Command {
     ForgetHolder(DatabaseId, Option<PeerId>, oneshot::Sender<bool>),
     Pinned(DatabaseId, oneshot::Sender<Option<u64>>),
     Dropped(Vec<DatabaseId>),
+    DiscardStaged(DatabaseId),
     /// The peers that have the block on disk.
     HeldBy(DatabaseId, Dot, oneshot::Sender<Vec<PeerId>>),
     /// Whether the peer has all of these blocks on disk.
@@ -330,6 +331,11 @@ impl NetHandle {
     pub(crate) async fn forget_holder(&self, database: DatabaseId, peer: Option<PeerId>) -> bool {
         let command = |reply| Command::ForgetHolder(database, peer, reply);
         self.request(command).await.unwrap_or_default()
+    }
+
+    /// Discards the chunks of an abandoned incoming snapshot.
+    pub(crate) async fn discard_staged(&self, database: DatabaseId) {
+        drop(self.commands.send(Command::DiscardStaged(database)).await);
     }
 
     /// The first log revision pinned by an outgoing snapshot.

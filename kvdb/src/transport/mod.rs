@@ -6,6 +6,7 @@ mod event_source;
 mod handle;
 mod handshakes;
 mod options;
+pub(crate) mod purge;
 mod streams;
 mod swarm;
 #[cfg(test)]

@@ -519,6 +519,14 @@ impl<R> NetMachine<R> {
         self.handle(Input::Tick, now)
     }
 
+    /// See [`SyncMachine::discard_staged`].
+    pub fn discard_staged(&mut self, database: DatabaseId) -> Vec<Output<R>> {
+        if let Some(output) = self.sync.discard_staged(database) {
+            self.sync_output(output);
+        }
+        std::mem::take(&mut self.out)
+    }
+
     /// See [`SyncMachine::compare`].
     pub fn compare(
         &mut self,

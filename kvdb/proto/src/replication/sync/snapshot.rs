@@ -466,6 +466,23 @@ impl SyncMachine {
 
     // The receiver.
 
+    /// Discards a staged snapshot, unless it is being received or joined.
+    pub fn discard_staged(&mut self, database: DatabaseId) -> Option<Output> {
+        let busy = self.takes_snapshot(&database) || self.snapshots.writing.contains_key(&database);
+        if busy || !self.locals.contains_key(&database) {
+            return None;
+        }
+        // Views count from 1, so no transfer has this id.
+        let id = SnapshotId { boot: 0, view: 0 };
+        self.snapshots.staged.remove(&database);
+        self.snapshots.writing.insert(database, id);
+        Some(Output::Stage {
+            database,
+            id,
+            write: SnapshotWrite::Discard,
+        })
+    }
+
     /// Requests a snapshot from a connected peer to replace this replica. Exactly one [`Output::Repaired`] reports the
     /// outcome.
     pub fn repair(&mut self, database: DatabaseId, peer: PeerId, purpose: Purpose) -> Vec<Output> {

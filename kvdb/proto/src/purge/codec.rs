@@ -1,0 +1,158 @@
+//! Encodes purge requests, responses and the `purges` file. Decoders return `None` for invalid input.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::codec::cbor::{Reader, Writer};
+use crdt::{DatabaseId, DatabaseName, ReplicaId, VersionVector};
+use sha2::{Digest as _, Sha256};
+
+use super::machine::{Phase, Purge};
+use super::{PurgeMachine, PurgeState, Request, Target};
+use crate::PeerId;
+
+const FILE_VERSION: u64 = 1;
+
+impl PurgeState {
+    /// The state's number on the wire.
+    pub fn code(self) -> u8 {
+        self as u8
+    }
+
+    /// The state with this number.
+    pub fn from_code(code: u8) -> Option<Self> {
+        use PurgeState::{Behind, Blocked, Done, Erasing, Failed, Unreachable, Unsupported};
+        [
+            Done,
+            Erasing,
+            Behind,
+            Blocked,
+            Failed,
+            Unreachable,
+            Unsupported,
+        ]
+        .into_iter()
+        .find(|state| state.code() == code)
+    }
+}
+
+impl Request {
+    /// The request's bytes.
+    pub fn encode(&self) -> Bytes {
+        let mut writer = Writer::with_capacity(128);
+        self.write(&mut writer);
+        writer.into_bytes()
+    }
+
+    /// Parses a request.
+    pub fn decode(bytes: Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        Self::read(&mut reader).filter(|_| reader.finish().is_ok())
+    }
+
+    fn write(&self, writer: &mut Writer) {
+        writer
+            .array(3)
+            .bytes(&self.database.0)
+            .text(self.name.as_str());
+        writer.array(self.horizon.len());
+        for (replica, seq) in self.horizon.iter() {
+            writer.array(2).bytes(&replica.0).uint(seq);
+        }
+    }
+
+    fn read(reader: &mut Reader) -> Option<Self> {
+        reader.array_of("a request", 3).ok()?;
+        let database = DatabaseId(reader.bytes_of("a database id").ok()?);
+        let name = reader.text("a database name", reader.left()).ok()?;
+        let name = DatabaseName::parse(std::str::from_utf8(&name).ok()?).ok()?;
+        let mut horizon = VersionVector::default();
+        for _ in 0..reader.array("a horizon", reader.left()).ok()? {
+            reader.array_of("a dot", 2).ok()?;
+            let replica = ReplicaId(reader.bytes_of("a replica").ok()?);
+            horizon.raise(replica, reader.uint("a seq").ok()?);
+        }
+        Some(Self {
+            database,
+            name,
+            horizon,
+        })
+    }
+}
+
+impl PurgeMachine {
+    /// The state that must survive a restart, with a checksum.
+    pub fn encode(&self) -> Bytes {
+        let mut writer = Writer::with_capacity(256);
+        writer
+            .array(3)
+            .uint(FILE_VERSION)
+            .bytes(&self.remains.erased.to_be_bytes());
+        writer.array(self.purges.len());
+        for purge in self.purges.values() {
+            purge.request.write(writer.array(3));
+            match purge.phase {
+                Phase::Erased(Target {
+                    copy,
+                    rows,
+                    through,
+                }) => writer
+                    .array(3)
+                    .bytes(&copy.to_be_bytes())
+                    .uint(rows)
+                    .uint(through),
+                Phase::Removed(_) => writer.array(1).uint(0),
+                // An unfinished target may name a revision that a power failure takes back.
+                Phase::Waiting | Phase::Staged { .. } | Phase::Due(_) => writer.array(0),
+            };
+            writer.array(purge.peers.done().count());
+            for peer in purge.peers.done() {
+                writer.bytes(&peer.to_bytes());
+            }
+        }
+        let checksum = Sha256::digest(writer.as_slice());
+        writer.raw(&checksum);
+        writer.into_bytes()
+    }
+
+    /// Restores a machine from [`Self::encode`].
+    pub fn decode(bytes: &Bytes) -> Option<Self> {
+        let (body, checksum) = bytes.split_last_chunk::<32>()?;
+        if <[u8; 32]>::from(Sha256::digest(body)) != *checksum {
+            return None;
+        }
+        let mut reader = Reader::new(bytes.slice(..body.len()));
+        reader.array_of("the purge state", 3).ok()?;
+        reader
+            .uint("a version")
+            .ok()
+            .filter(|version| *version == FILE_VERSION)?;
+        let mut machine = Self::default();
+        machine.remains.erased = u64::from_be_bytes(reader.bytes_of("removals").ok()?);
+        for _ in 0..reader.array("purges", reader.left()).ok()? {
+            let purge = read_purge(&mut reader)?;
+            machine.purges.insert(purge.request.database, purge);
+        }
+        reader.finish().ok().map(|()| machine)
+    }
+}
+
+fn read_purge(reader: &mut Reader) -> Option<Purge> {
+    reader.array_of("a purge", 3).ok()?;
+    let mut purge = Purge::new(Request::read(reader)?);
+    purge.phase = match reader.array("a phase", 3).ok()? {
+        0 => Phase::Waiting,
+        1 if reader.uint("a removal").ok()? == 0 => Phase::Removed(Duration::ZERO),
+        3 => Phase::Erased(Target {
+            copy: u64::from_be_bytes(reader.bytes_of("a copy").ok()?),
+            rows: reader.uint("a row number").ok()?,
+            through: reader.uint("a revision").ok()?,
+        }),
+        _ => return None,
+    };
+    for _ in 0..reader.array("peers", reader.left()).ok()? {
+        let peer = reader.bytes("a peer id", reader.left()).ok()?;
+        purge.peers.insert_done(PeerId::from_bytes(&peer).ok()?);
+    }
+    Some(purge)
+}

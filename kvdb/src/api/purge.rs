@@ -1,0 +1,150 @@
+//! Prefix deletion and purge.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crdt::{OpOutcome, Prefix, View as _};
+use kvdb_proto::error::read_error;
+use kvdb_proto::purge::{Deletion, PurgeReport, Request, Selection};
+use kvdb_proto::{ReadError, WriteError};
+use libp2p::PeerId;
+use thiserror::Error;
+
+use super::database::Database;
+use crate::batch::Batch;
+use crate::clock;
+use crate::maintenance::blocking;
+
+/// How often a waiting caller checks the progress.
+const STATUS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why a prefix deletion or a purge stopped. Some keys may be deleted; repeat the call to finish.
+#[derive(Debug, Clone, Error)]
+#[non_exhaustive]
+pub enum DeleteError {
+    /// The database is closed, or its storage failed.
+    #[error("some keys may be deleted, so repeat the operation; it stopped at: {0}")]
+    Read(#[from] ReadError),
+    /// A batch of deletes failed.
+    #[error("some keys may be deleted, so repeat the operation; it stopped at: {0}")]
+    Write(#[from] WriteError),
+}
+
+impl Database {
+    /// Deletes all keys below a prefix and returns their number. `/a` covers `/a/b`, but not `/a`.
+    ///
+    /// The keys are deleted in batches, not atomically, and a concurrent put may survive.
+    ///
+    /// # Errors
+    /// See [`DeleteError`].
+    ///
+    /// # Durability
+    /// Durable on return.
+    pub async fn delete_prefix(&self, prefix: &Prefix) -> Result<u64, DeleteError> {
+        self.delete_selection(&prefix.clone().into()).await
+    }
+
+    /// Deletes a key or prefix, and erases its current and earlier values from the disks of this
+    /// node and its peers. Waits up to `wait` for them; pending nodes finish in the background, even
+    /// after a restart. A key that is already deleted can be purged too.
+    ///
+    /// Each node discards the database's whole history and rewrites its files, so offline peers
+    /// will need a snapshot. Backups, and writes that this node has not received, are unaffected.
+    ///
+    /// # Errors
+    /// See [`DeleteError`]. Pending nodes are not an error: check [`PurgeReport::is_complete`].
+    ///
+    /// # Cancel safety
+    /// A dropped or crashed call may leave keys deleted but not erased. Repeat it.
+    pub async fn purge(
+        &self,
+        selection: impl Into<Selection>,
+        wait: Duration,
+    ) -> Result<PurgeReport, DeleteError> {
+        let deleted = self.delete_selection(&selection.into()).await?;
+        self.purge_deleted().await?;
+        let report = self.purge_status(&[], wait).await?;
+        Ok(PurgeReport { deleted, ..report })
+    }
+
+    /// Starts erasing every value that was deleted or overwritten so far, as [`Self::purge`] does
+    /// after its delete. One call can thus cover many deletes.
+    ///
+    /// # Errors
+    /// See [`DeleteError`].
+    ///
+    /// # Durability
+    /// After the return, the purge resumes at each start until it is complete.
+    pub async fn purge_deleted(&self) -> Result<(), DeleteError> {
+        let database = self.clone();
+        let read =
+            move || database.with_view(|view| view.state().map_err(|error| read_error(&error)));
+        let heads = blocking(read).await?.heads;
+        self.sync().await?;
+        let request = Request {
+            database: self.id(),
+            name: self.name().clone(),
+            horizon: heads
+                .iter()
+                .map(|(dot, _)| (dot.replica, dot.seq))
+                .collect(),
+        };
+        Ok(self.node().purger.start(request).await?)
+    }
+
+    /// Reports the progress of this node, its [known peers](Self::known_peers) and `others` on all
+    /// purges so far. Waits up to `wait` while any of them is making progress.
+    ///
+    /// # Errors
+    /// The node is closed or its store is unreadable.
+    pub async fn purge_status(
+        &self,
+        others: &[PeerId],
+        wait: Duration,
+    ) -> Result<PurgeReport, ReadError> {
+        let began = clock::now();
+        let me = self.node().peer_id();
+        let mut nodes: BTreeSet<PeerId> = others.iter().copied().chain([me]).collect();
+        if let Some(net) = self.node().net() {
+            let known = net.try_holders(self.id()).await.ok_or(ReadError::Closed)?;
+            nodes.extend(known.into_keys());
+        }
+        loop {
+            let nodes = nodes.iter().copied().collect();
+            let nodes = self.node().purger.status(self.id(), me, nodes).await?;
+            if began.elapsed() >= wait || !nodes.iter().any(|(_, state)| state.is_in_progress()) {
+                return Ok(PurgeReport { deleted: 0, nodes });
+            }
+            tokio::time::sleep(STATUS_INTERVAL).await;
+        }
+    }
+
+    /// The next batch of a deletion, for a caller with its own write path; `None` at the end.
+    #[doc(hidden)]
+    pub async fn next_deletes(&self, deletion: &mut Deletion) -> Result<Option<Batch>, ReadError> {
+        let database = self.clone();
+        let mut cursor = deletion.clone();
+        let (ops, cursor) = blocking(move || {
+            let ops = database
+                .with_view(|view| cursor.next_batch(view).map_err(|error| read_error(&error)))?;
+            Ok((ops, cursor))
+        })
+        .await?;
+        *deletion = cursor;
+        Ok((!ops.is_empty()).then(|| Batch {
+            ops,
+            ..Batch::new()
+        }))
+    }
+
+    async fn delete_selection(&self, selection: &Selection) -> Result<u64, DeleteError> {
+        let mut deletion = Deletion::new(selection);
+        let mut deleted = 0;
+        while let Some(batch) = self.next_deletes(&mut deletion).await? {
+            let ops = self.batch(batch).await?.ops;
+            deleted += ops.iter().filter(|op| **op == OpOutcome::Deleted).count() as u64;
+        }
+        self.sync().await?;
+        Ok(deleted)
+    }
+}
