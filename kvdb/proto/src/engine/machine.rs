@@ -308,6 +308,77 @@ impl<S: Store> Engine<S> {
         }
         let mut replies: Vec<Option<Reply>> = Vec::new();
         replies.resize_with(works.len(), || None);
+        let Agenda {
+            jobs,
+            syncs,
+            closing,
+        } = self.sort(works, &mut outcome, &mut replies);
+        let mut wants_sync = !syncs.is_empty();
+        let mut steps = Vec::new();
+        let mut parts = Vec::new();
+        for (database, job) in jobs {
+            wants_sync |= job.sync;
+            self.step(database, job, env, &mut steps, &mut parts, &mut replies);
+        }
+        let durability = if wants_sync {
+            Durability::Sync
+        } else {
+            Durability::Buffered
+        };
+        match self.commit(steps, durability) {
+            Ok(committed) => {
+                for (part, step) in parts.into_iter().zip(committed) {
+                    self.release(part, step, &mut outcome, &mut replies);
+                }
+                if wants_sync || active(Mutation::DurableBeforeSync) {
+                    outcome.durable = self.all_synced();
+                }
+                for index in syncs {
+                    set(&mut replies, index, Reply::Done(Ok(())));
+                }
+            }
+            Err(error) => {
+                for part in parts {
+                    part.fail(&error, &mut replies);
+                }
+                for index in syncs {
+                    set(&mut replies, index, Reply::Done(Err(error.clone())));
+                }
+            }
+        }
+        for (index, database) in closing {
+            if self.joins.remove(&database).flatten().is_some() {
+                self.forget_built(database);
+            }
+            self.frozen.remove(&database);
+            self.replacing.remove(&database);
+            if let Some(replica) = self.open.remove(&database) {
+                let writer = replica.writer().filter(|_| self.poison.is_none());
+                if self.writers.len() >= MAX_WRITERS_KEPT {
+                    self.writers.pop_first();
+                }
+                self.writers.extend(writer.map(|writer| (database, writer)));
+                outcome.closed.push(database);
+            }
+            set(&mut replies, index, Reply::Done(Ok(())));
+        }
+        outcome.owes_sync = self.owes_sync;
+        // Every piece of work has had its answer; one without would be a fault of the code above.
+        debug_assert!(replies.iter().all(Option::is_some));
+        outcome.replies = replies
+            .into_iter()
+            .map(|reply| reply.unwrap_or(Reply::Done(Err(WriteError::Closed))))
+            .collect();
+        outcome
+    }
+
+    /// Groups work by database. Opens and freezes take effect immediately.
+    fn sort(
+        &mut self,
+        works: Vec<Work>,
+        outcome: &mut TurnOutcome,
+        replies: &mut [Option<Reply>],
+    ) -> Agenda {
         let mut jobs: BTreeMap<DatabaseId, Job> = BTreeMap::new();
         let mut syncs = Vec::new();
         let mut closing = Vec::new();
@@ -379,7 +450,7 @@ impl<S: Store> Engine<S> {
                         self.frozen.remove(&database)
                     };
                     set(
-                        &mut replies,
+                        replies,
                         index,
                         Reply::Done(if known {
                             Ok(())
@@ -389,71 +460,17 @@ impl<S: Store> Engine<S> {
                     );
                 }
                 Work::Sync => syncs.push(index),
-                Work::Open(database) => set(
-                    &mut replies,
-                    index,
-                    Reply::Done(self.open(database, &mut outcome)),
-                ),
+                Work::Open(database) => {
+                    set(replies, index, Reply::Done(self.open(database, outcome)));
+                }
                 Work::Close(database) => closing.push((index, database)),
             }
         }
-        let mut wants_sync = !syncs.is_empty();
-        let mut steps = Vec::new();
-        let mut parts = Vec::new();
-        for (database, job) in jobs {
-            wants_sync |= job.sync;
-            self.step(database, job, env, &mut steps, &mut parts, &mut replies);
+        Agenda {
+            jobs,
+            syncs,
+            closing,
         }
-        let durability = if wants_sync {
-            Durability::Sync
-        } else {
-            Durability::Buffered
-        };
-        match self.commit(steps, durability) {
-            Ok(committed) => {
-                for (part, step) in parts.into_iter().zip(committed) {
-                    self.release(part, step, &mut outcome, &mut replies);
-                }
-                if wants_sync || active(Mutation::DurableBeforeSync) {
-                    outcome.durable = self.all_synced();
-                }
-                for index in syncs {
-                    set(&mut replies, index, Reply::Done(Ok(())));
-                }
-            }
-            Err(error) => {
-                for part in parts {
-                    part.fail(&error, &mut replies);
-                }
-                for index in syncs {
-                    set(&mut replies, index, Reply::Done(Err(error.clone())));
-                }
-            }
-        }
-        for (index, database) in closing {
-            if self.joins.remove(&database).flatten().is_some() {
-                self.forget_built(database);
-            }
-            self.frozen.remove(&database);
-            self.replacing.remove(&database);
-            if let Some(replica) = self.open.remove(&database) {
-                let writer = replica.writer().filter(|_| self.poison.is_none());
-                if self.writers.len() >= MAX_WRITERS_KEPT {
-                    self.writers.pop_first();
-                }
-                self.writers.extend(writer.map(|writer| (database, writer)));
-                outcome.closed.push(database);
-            }
-            set(&mut replies, index, Reply::Done(Ok(())));
-        }
-        outcome.owes_sync = self.owes_sync;
-        // Every piece of work has had its answer; one without would be a fault of the code above.
-        debug_assert!(replies.iter().all(Option::is_some));
-        outcome.replies = replies
-            .into_iter()
-            .map(|reply| reply.unwrap_or(Reply::Done(Err(WriteError::Closed))))
-            .collect();
-        outcome
     }
 
     /// Opens what was open, and keeps what was frozen, on a store that was opened again; what cannot be read there is closed.
@@ -731,6 +748,13 @@ impl<S: Store> Engine<S> {
             });
         }
     }
+}
+
+/// A turn's work, with the index of each reply.
+struct Agenda {
+    jobs: BTreeMap<DatabaseId, Job>,
+    syncs: Vec<usize>,
+    closing: Vec<(usize, DatabaseId)>,
 }
 
 /// One database's work of a turn.
