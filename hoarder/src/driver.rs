@@ -375,6 +375,7 @@ impl Driver {
                 () = tokio::time::sleep(deadline) => self.input(Input::Tick(wall_ms())).await,
                 _ = ticks.tick() => {
                     let wanted = self.slice();
+                    self.forget_former_holders(&wanted).await;
                     self.poll_durable(wanted).await;
                     self.reopen_lagging();
                     self.advance_freezes().await;
@@ -385,6 +386,16 @@ impl Driver {
                 }
             }
             self.commit().await;
+        }
+    }
+
+    async fn forget_former_holders(&mut self, databases: &[DatabaseId]) {
+        for id in databases {
+            if self.controller.is_sole_holder(id)
+                && let Some(database) = self.handles.get(id)
+            {
+                database.forget_absent_peers().await;
+            }
         }
     }
 

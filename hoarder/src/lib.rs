@@ -27,3 +27,4 @@ pub use hoarder_proto::controller::{
 };
 pub use hoarder_proto::membership::{MemberState, MembershipOptions};
 pub use hoarder_proto::{Durability, PeerId, Refusal, UnconfirmedReason, limits, recovery};
+pub use read::DeleteFailure;

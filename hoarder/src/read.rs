@@ -6,6 +6,7 @@
 mod demand;
 mod holder;
 mod liveness;
+mod purge;
 mod remote;
 mod replica;
 mod server;
@@ -27,6 +28,7 @@ use crate::{Fleet, ReadOptions, driver};
 
 pub use demand::{StreamDemand, StreamKind};
 pub use hoarder_proto::read::{FailureKind, ReadFailure, ReplicaStats, Sibling, WatchUpdate};
+pub use purge::DeleteFailure;
 pub(crate) use watch::Failover;
 
 /// A listing or watch. An error is the last item, and means that the stream is incomplete.

@@ -64,6 +64,8 @@ pub use kvdb_proto::error::ReadError;
 pub use kvdb_proto::list::{After, Entry, ListItem, ListOptions, Page};
 #[doc(inline)]
 pub use kvdb_proto::pattern::{PatternError, Patterns};
+#[doc(hidden)]
+pub use kvdb_proto::purge::Deletion;
 #[doc(inline)]
 pub use kvdb_proto::purge::{PurgeReport, PurgeState, Selection};
 #[doc(inline)]

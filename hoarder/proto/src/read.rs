@@ -12,7 +12,8 @@ mod tests;
 
 use std::time::Duration;
 
-use crdt::{DatabaseId, DatabaseName, Dot, Expiry, Key};
+use crdt::{DatabaseId, DatabaseName, Dot, Expiry, Key, LocalOp};
+use kvdb_proto::purge::{PurgeState, Selection};
 use kvdb_proto::{
     DatabaseStats, Entry, ListItem, ListOptions, PeerId, WatchChange, WatchCursor, WatchOptions,
 };
@@ -61,6 +62,16 @@ pub enum Query {
     },
     /// Sets the receiving member's drain state. The request's database is ignored.
     Drain(bool),
+    /// The deletes that would remove these keys, including expired values. The requester commits
+    /// them, so a request that a stalled holder runs late cannot delete newer values.
+    Deletes(Selection),
+    /// The members' progress on the database's purges.
+    Purge {
+        /// First start erasing everything deleted so far.
+        start: bool,
+        /// The longest wait for members that are making progress.
+        wait: Duration,
+    },
 }
 
 /// A query with its consistency requirements.
@@ -157,6 +168,10 @@ pub enum Record {
     Stats(Box<ReplicaStats>),
     /// A node that has the awaited write on disk.
     Holder(PeerId),
+    /// One batch of deletes.
+    Deletes(Vec<LocalOp>),
+    /// A node's progress on a purge.
+    Purge(PeerId, PurgeState),
 }
 
 /// One of the live values at a key.

@@ -23,6 +23,10 @@ impl Fleet {
             return Ok(served(stream::empty().boxed(), false));
         }
         let (database, stale) = self.checked_replica(request).await?;
+        if let Query::Purge { start, wait } = request.query {
+            let progress = self.purge_here(database, request, start, wait).await?;
+            return Ok(served(progress, stale));
+        }
         let located = driver::now();
         let is_watch = matches!(request.query, Query::Watch(..));
         let cursors = is_watch.then(|| cursors(&database, request));

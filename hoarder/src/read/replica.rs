@@ -65,8 +65,9 @@ pub(super) async fn open(
             holders,
             timeout,
         } => wait(&database, dot, holders, timeout).await?,
-        Query::Drain(_) => {
-            return Err(FailureKind::Internal.because("a drain is not a database query"));
+        Query::Deletes(selection) => return Ok(super::purge::deletes(database, &selection)),
+        Query::Drain(_) | Query::Purge { .. } => {
+            return Err(FailureKind::Internal.because("the query needs a fleet"));
         }
     };
     Ok(stream::iter(records).map(Ok).boxed())
@@ -93,7 +94,7 @@ fn stats(database: &Database) -> Result<Record, ReadFailure> {
     })))
 }
 
-async fn wait(
+pub(super) async fn wait(
     database: &Database,
     dot: Dot,
     holders: Option<usize>,

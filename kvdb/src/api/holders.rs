@@ -89,6 +89,13 @@ impl Database {
         }
     }
 
+    /// Calls [`Self::forget_peer`] for all known peers.
+    pub async fn forget_absent_peers(&self) {
+        if let Some(net) = self.node().net() {
+            net.forget_holder(self.id(), None).await;
+        }
+    }
+
     /// Waits until the block is durable on `count` nodes, including this one, and returns them. A peer counts only while it
     /// is connected and after its own acknowledgement. A `buffered` write is durable locally only after the next sync, so
     /// the writer may count last.

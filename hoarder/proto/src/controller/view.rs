@@ -88,6 +88,11 @@ pub struct FleetStats {
 }
 
 impl Controller {
+    /// Whether no other member has a claim, so that history need not be kept for former holders.
+    pub fn is_sole_holder(&self, database: &DatabaseId) -> bool {
+        self.registry.claims(database).keys().eq([&self.me])
+    }
+
     /// All members.
     #[must_use]
     pub fn members_view(&self, now: Moment) -> Vec<MemberView> {

@@ -229,6 +229,12 @@ fn requests_round_trip_in_both_versions() {
         wait(None),
         wait(Some(2)),
         Query::Drain(true),
+        Query::Deletes(crdt::Key::parse("/a").unwrap().into()),
+        Query::Deletes(crdt::Prefix::root().into()),
+        Query::Purge {
+            start: true,
+            wait: Duration::from_secs(1),
+        },
     ] {
         let v2 = Request {
             stale: true,
@@ -284,6 +290,11 @@ fn responses_round_trip() {
             ahead_author: Some(member(2)),
         })),
         Record::Holder(member(1)),
+        Record::Deletes(vec![LocalOp::new(
+            "/a".parse().unwrap(),
+            crdt::Change::Tombstone,
+        )]),
+        Record::Purge(member(1), PurgeState::Blocked),
         Record::Update(expiring_put()),
         Record::Update(WatchUpdate::default()),
         Record::Update(update(WatchChange::Deleted(key()), Some(cursor()))),

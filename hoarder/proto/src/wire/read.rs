@@ -8,14 +8,15 @@ use crdt::codec::cbor::{Reader, Writer};
 use crdt::limits::{MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_UINT, MAX_VALUE_BYTES};
 use crdt::{DatabaseName, Digest, Expiry, Order, Prefix, ReplicaId, Stamp};
 use kvdb_proto::limits::{MAX_CURSOR_WRITERS, MAX_LIST_STREAMS, MAX_PATTERN_BYTES, MAX_PATTERNS};
+use kvdb_proto::purge::{PurgeState, Selection};
 use kvdb_proto::{
     DatabaseStats, Entry, ListItem, ListOptions, Patterns, WatchChange, WatchCursor, WatchFrom,
     WatchOptions, WatchPut,
 };
 
-use super::payload::{dot, expiry, key, optional_dot, write_optional_dot};
+use super::payload::{decode_ops, dot, encode_ops, expiry, key, optional_dot, write_optional_dot};
 use super::{WireError, database, fields, flag, open, optional_peer, peer, write_optional_peer};
-use crate::limits::{DOT_PATIENCE, MAX_MEMBERS, MAX_REASON_BYTES};
+use crate::limits::{DOT_PATIENCE, MAX_CALL_BYTES, MAX_MEMBERS, MAX_REASON_BYTES};
 use crate::read::{
     FailureKind, Query, ReadFailure, Record, ReplicaStats, Request, Response, Sibling, Version,
     WatchUpdate,
@@ -85,6 +86,18 @@ impl Request {
                 head(&mut writer, 7, 1);
                 writer.uint((*draining).into());
             }
+            Query::Deletes(Selection::Key(key)) => {
+                head(&mut writer, 8, 1);
+                writer.text(key.as_str());
+            }
+            Query::Deletes(Selection::Prefix(prefix)) => {
+                head(&mut writer, 9, 1);
+                writer.text(prefix.as_str());
+            }
+            Query::Purge { start, wait } => {
+                head(&mut writer, 10, 2);
+                write_duration(writer.uint((*start).into()), *wait);
+            }
         }
         writer.into_bytes()
     }
@@ -129,6 +142,13 @@ impl Request {
                 (wait, 4)
             }
             23 => (Query::Drain(flag(reader, "draining")?), 1),
+            24 => (Query::Deletes(key(reader)?.into()), 1),
+            25 => (Query::Deletes(prefix(reader)?.into()), 1),
+            26 => {
+                let start = flag(reader, "start")?;
+                let wait = duration(reader)?;
+                (Query::Purge { start, wait }, 2)
+            }
             kind => return Err(WireError::UnknownKind { kind }),
         };
         fields(count, 7 + usize::from(v2) + more)?;
@@ -166,6 +186,11 @@ impl Response {
                     write_optional_peer(writer, author.as_ref());
                 }
                 Record::Stats(stats) => write_stats(writer.array(7).uint(12), stats),
+                Record::Deletes(ops) => drop(writer.array(2).uint(15).bytes(&encode_ops(ops))),
+                Record::Purge(peer, state) => {
+                    writer.array(3).uint(16).bytes(&peer.to_bytes());
+                    writer.uint(state.code().into());
+                }
                 Record::Holder(peer) => drop(writer.array(2).uint(13).bytes(&peer.to_bytes())),
             },
         }
@@ -197,7 +222,12 @@ impl Response {
             (12, 7) => Self::Record(Record::Stats(Box::new(stats(reader)?))),
             (13, 2) => Self::Record(Record::Holder(peer(reader)?)),
             (14, 5) => Self::Failed(failure(reader, Version::V2)?),
-            (..=14, _) => {
+            (15, 2) => {
+                let ops = decode_ops(reader.bytes("deletes", MAX_CALL_BYTES)?)?;
+                Self::Record(Record::Deletes(ops))
+            }
+            (16, 3) => Self::Record(Record::Purge(peer(reader)?, purge_state(reader)?)),
+            (..=16, _) => {
                 return Err(WireError::Value {
                     what: "the number of fields",
                 });
@@ -207,6 +237,13 @@ impl Response {
         body.finish()?;
         Ok(response)
     }
+}
+
+fn purge_state(reader: &mut Reader) -> Result<PurgeState, WireError> {
+    let what = "a purge state";
+    let code = u8::try_from(reader.uint(what)?).ok();
+    code.and_then(PurgeState::from_code)
+        .ok_or(WireError::Value { what })
 }
 
 fn write_update(writer: &mut Writer, update: &WatchUpdate, version: Version) {
