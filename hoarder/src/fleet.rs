@@ -166,7 +166,7 @@ impl Fleet {
     }
 
     /// Whether this member has been cut off from all others for so long that retrying a call here is pointless.
-    pub async fn is_deserted(&self) -> bool {
+    pub(crate) async fn is_deserted(&self) -> bool {
         tokio::time::timeout(RETRY_DELAY, self.look(Controller::is_deserted)).await == Ok(Ok(true))
     }
 

@@ -24,7 +24,8 @@ impl WeakFleet {
         tokio::spawn(check(fleet)).await.unwrap_or(false)
     }
 
-    /// See [`Fleet::unresponsive_for`].
+    /// Resolves once a member has stayed unresponsive for `grace`. Probes less often than [`Fleet::failover_due`] and not at
+    /// once, so it is cheap to race against each read of a long stream.
     pub(super) async fn unresponsive_for(&self, peer: PeerId, grace: Duration) {
         // Summed rather than read from the clock, so that a pause of this process does not count against the peer.
         let mut silent = Duration::ZERO;
@@ -47,7 +48,7 @@ impl WeakFleet {
 impl Fleet {
     /// Resolves once a read is better retried elsewhere: `peer` is unresponsive and another of `holders` is not. A slow holder
     /// without an alternative is never given up.
-    pub async fn failover_due(&self, peer: PeerId, holders: &[PeerId]) {
+    pub(super) async fn failover_due(&self, peer: PeerId, holders: &[PeerId]) {
         loop {
             let holders = holders.to_vec();
             let due = self.run(move |fleet, now| fleet.should_fail_over(peer, &holders, now));
@@ -58,15 +59,12 @@ impl Fleet {
         }
     }
 
-    /// Resolves once a member has stayed unresponsive for `grace`. Probes less often than [`Fleet::failover_due`] and not at
-    /// once, so it is cheap to race against each read of a long stream.
-    pub async fn unresponsive_for(&self, peer: PeerId, grace: Duration) {
-        WeakFleet::new(self).unresponsive_for(peer, grace).await;
-    }
-
     /// Resolves once confirmed writes may no longer reach this node's replica, which would leave a watch of it silent. The future
     /// does not keep the node in the fleet.
-    pub fn cut_off(&self, database: &DatabaseName) -> impl Future<Output = ()> + Send + use<> {
+    pub(super) fn cut_off(
+        &self,
+        database: &DatabaseName,
+    ) -> impl Future<Output = ()> + Send + use<> {
         let (fleet, database) = (WeakFleet::new(self), database.clone());
         async move {
             let mut failures = 0;
