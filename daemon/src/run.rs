@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use hoarder::{DatabaseSettings, Fleet, FleetError};
+use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName};
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::store::StoreOpenError;
 use kvdb::{
@@ -15,7 +15,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 use tokio::net::TcpListener;
 
-use crate::config::{self, Config, DatabaseDefaults, FleetConfig, default_file};
+use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, FleetConfig, default_file};
 use crate::http::{App, Server};
 use crate::limits::{FLEET_GOOD_BYE, WANTED_FILES};
 
@@ -83,13 +83,16 @@ impl Daemon {
     /// # Errors
     /// See [`StartError`]; what was opened is closed again.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        Self::start_with(config, DatabaseDefaults::Configured).await
+        Self::start_with(config.into()).await
     }
 
-    pub(crate) async fn start_with(
-        config: Config,
-        defaults: DatabaseDefaults,
-    ) -> Result<Self, StartError> {
+    pub(crate) async fn start_with(config: DaemonConfig) -> Result<Self, StartError> {
+        let DaemonConfig {
+            base: config,
+            database_defaults: defaults,
+            member_name,
+            ..
+        } = config;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
         let address = config.http.listen;
@@ -99,7 +102,9 @@ impl Daemon {
         let node = Node::open(config.node).await?;
         let started = match &config.fleet {
             // What is on disk is opened by the fleet, which knows what this node is to hold.
-            Some(fleet) => join(&node, directory, fleet, defaults).await.map(Some),
+            Some(fleet) => join(&node, directory, fleet, defaults, member_name)
+                .await
+                .map(Some),
             None => open_databases(&node, config.databases.clone())
                 .await
                 .map(|()| None),
@@ -189,6 +194,7 @@ async fn join(
     directory: PathBuf,
     config: &FleetConfig,
     defaults: DatabaseDefaults,
+    name: Option<MemberName>,
 ) -> Result<Fleet, StartError> {
     let mut options = config.options.clone();
     let peer = node.peer_id();
@@ -203,7 +209,20 @@ async fn join(
         holders: config.holders,
         durability: None,
     });
-    Ok(Fleet::start_exclusive(node.clone(), directory, options, settings).await?)
+    let fleet = Fleet::start_exclusive(node.clone(), directory, options, settings).await?;
+    match name.or_else(host_name) {
+        Some(name) => fleet.set_name(name).await?,
+        None => tracing::warn!("cannot use the host name as this member's name; set fleet.name"),
+    }
+    Ok(fleet)
+}
+
+fn host_name() -> Option<MemberName> {
+    let host = std::fs::read("/proc/sys/kernel/hostname").or_else(|_| {
+        let output = std::process::Command::new("uname").arg("-n").output();
+        output.map(|output| output.stdout)
+    });
+    MemberName::of_host(&String::from_utf8_lossy(&host.ok()?))
 }
 
 /// Opens what is configured and what is there already, so that a restart replicates what was replicated before.

@@ -591,7 +591,7 @@ pub(super) enum MembersCommand {
     },
     /// Remove a member and its claims permanently
     Forget {
-        /// The member's peer id
+        /// The member's peer id or name
         peer: String,
         /// Confirm that the member will never return
         #[arg(long)]
@@ -617,7 +617,7 @@ pub(super) struct ClaimsArgs {
 
 #[derive(Args)]
 pub(super) struct DrainArgs {
-    /// The member's peer id [default: the node at --server]
+    /// The member's peer id or name [default: the node at --server]
     #[arg(value_name = "PEER_ID")]
     pub(super) node: Option<String>,
     /// Allow the member to hold databases again

@@ -40,9 +40,10 @@ fn list_members(args: &ShowArgs) -> Result<(), Failure> {
         return print_json(&members);
     }
     if is_terminal() {
-        let mut table = Table::new(["MEMBER", "STATE", ">CAPACITY", "NOTES"]);
+        let mut table = Table::new(["NAME", "MEMBER", "STATE", ">CAPACITY", "NOTES"]);
         for member in &members.members {
             table.row([
+                &or(member.name.as_ref(), "-"),
                 &member.peer_id,
                 &member.standing,
                 &or(member.capacity, "-"),
@@ -108,6 +109,7 @@ fn placement_table(databases: &[Document<Placement>]) -> Result<(), Failure> {
                 None => "no claim",
             };
             let wanted = yes_no(db.desired.contains(member));
+            let member = db.member_names.get(member).unwrap_or(member);
             table.row([&db.name, &ready, &db.durability, member, &state, &wanted])?;
         }
     }
@@ -144,7 +146,8 @@ pub(super) fn claims(args: &ClaimsArgs) -> Result<(), Failure> {
         let mut table = Table::new(["DATABASE", "MEMBER", "STATE", "WANTED"]);
         for claim in &claims {
             let wanted = yes_no(claim.wanted);
-            table.row([&claim.name, &claim.peer_id, &claim.state, &wanted])?;
+            let member = claim.member_name.as_ref().unwrap_or(&claim.peer_id);
+            table.row([&claim.name, member, &claim.state, &wanted])?;
         }
         return table.flush();
     }

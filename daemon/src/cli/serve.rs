@@ -136,7 +136,7 @@ async fn serve(config: DaemonConfig) -> Result<(), Failure> {
     let no_signals = |error| Failure::retry(format!("cannot wait for signals: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(no_signals)?;
-    let daemon = Daemon::start_with(config.base, config.database_defaults)
+    let daemon = Daemon::start_with(config)
         .await
         .map_err(|error| not_started(&error))?;
     let (url, peer) = (daemon.url(), daemon.node().peer_id());

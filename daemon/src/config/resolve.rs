@@ -69,6 +69,12 @@ impl Settings {
                 fleet,
             },
             warnings: warning.into_iter().collect(),
+            member_name: self
+                .fleet
+                .name
+                .given
+                .as_ref()
+                .and_then(|name| faults.parse(&self.fleet.name, name, "not a member name")),
             database_defaults: match self.fleet.holders.given {
                 Some(_) => DatabaseDefaults::Configured,
                 None => DatabaseDefaults::Automatic,

@@ -120,6 +120,9 @@ settings! {
         /// 1 to 5, and at most the number of members. Leave it unset to get 3 holders and require(2)
         /// in a fleet of three or more, which keeps serving when one holder fails.
         holders: u64, example("2");
+        /// This member's name, accepted in place of its peer id.
+        /// Defaults to the host name. Members that share a name get a suffix from their peer ids.
+        name: String, value_name("NAME"), example("\"node-1\"");
         /// This node's weight in placement.
         /// A member with twice the weight holds twice as many databases.
         capacity: u64, range(1, fleet::MAX_CAPACITY), value_name("WEIGHT"),

@@ -16,6 +16,8 @@ pub struct DaemonConfig {
     pub base: Config,
     /// Doubtful settings, to be logged at startup.
     pub warnings: Vec<String>,
+    /// This member's name; `None` uses the host name.
+    pub(crate) member_name: Option<hoarder::MemberName>,
     pub(crate) database_defaults: DatabaseDefaults,
 }
 
@@ -24,6 +26,7 @@ impl From<Config> for DaemonConfig {
         Self {
             base,
             warnings: Vec::new(),
+            member_name: None,
             database_defaults: DatabaseDefaults::Configured,
         }
     }

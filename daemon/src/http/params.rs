@@ -167,18 +167,6 @@ pub(super) fn parse<T: FromStr<Err: Display>>(name: &str, text: &str) -> Result<
         .map_err(|error| Problem::bad_request(format!("{name}={text:?}: {error}")))
 }
 
-/// A peer id whose parse error says what was expected.
-pub(super) struct Peer(pub(super) kvdb::PeerId);
-
-impl FromStr for Peer {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let peer = text.parse().map(Self);
-        peer.map_err(|error| format!("this is not a peer id: {error}"))
-    }
-}
-
 /// Decodes percent-encoding once, rejecting malformed escapes and invalid UTF-8.
 pub(super) fn decode(text: &str) -> Result<Cow<'_, str>, Problem> {
     let is_hex = |at: usize| text.as_bytes().get(at).is_some_and(u8::is_ascii_hexdigit);

@@ -7,7 +7,7 @@ use hoarder::controller::{DatabaseView, FleetStats, RegistryError};
 use hoarder::membership::MemberState;
 use hoarder::recovery::{CopyKind, DatabasePlan, Plan, Risk};
 use hoarder::registry::ClaimState;
-use hoarder::{Fleet, FleetError};
+use hoarder::{Fleet, FleetError, MemberNames};
 use kvdb::{DatabaseName, PeerId};
 use kvdb_client::api::{self, RecoveryState};
 
@@ -23,14 +23,30 @@ use crate::problem::{Code, Problem};
 /// Most waiting databases listed in the status.
 const MAX_WAITING_SHOWN: usize = 1_000;
 
+/// Parses a peer id or, in a fleet, a member's name. The caller must already be authorized for the
+/// operation that takes the peer.
+pub(crate) async fn resolve_peer(caller: &Caller, text: &str) -> Result<PeerId, Problem> {
+    let detail = match (text.parse(), caller.unauthenticated().member()) {
+        (Ok(peer), _) => return Ok(peer),
+        (Err(error), None) => format!("{text:?} is not a peer id: {error}"),
+        (Err(_), Some(member)) => match member.fleet.member_names().await?.resolve(text) {
+            Ok(peer) => return Ok(peer),
+            Err(error) => format!("{text:?} is not a peer id, and {error}; see `kvdb members`"),
+        },
+    };
+    Err(Problem::bad_request(detail))
+}
+
 pub(crate) async fn members(caller: &Caller) -> Result<api::Members, Problem> {
     let service = caller.authorize(Scope::Read)?;
     let fleet = service.fleet()?;
+    let names = fleet.member_names().await?;
     let state = fleet.look(|fleet, now| (fleet.members_view(now), summary(&fleet.figures(now))));
     let (members, fleet) = state.await?;
     let members = members.iter().map(|view| api::Member {
         capacity: view.capacity,
         draining: view.draining,
+        name: names.get(&view.peer),
         peer_id: view.peer.to_string(),
         standing: String::from(match view.standing {
             MemberState::Live => "live",
@@ -148,7 +164,11 @@ pub(crate) async fn drain(
 pub(crate) async fn placements(caller: &Caller, page: Page) -> Result<api::Placements, Problem> {
     let fleet = caller.authorize(Scope::Read)?.fleet()?;
     let (views, next) = page.of_fleet(fleet).await?;
-    let databases = views.iter().map(describe_placement).collect();
+    let names = fleet.member_names().await?;
+    let databases = views
+        .iter()
+        .map(|view| describe_placement(view, &names))
+        .collect();
     Ok(api::Placements { databases, next })
 }
 
@@ -157,7 +177,8 @@ pub(crate) async fn placement(
     name: &DatabaseName,
 ) -> Result<api::Placement, Problem> {
     let fleet = caller.authorize(Scope::Read)?.fleet()?;
-    Ok(describe_placement(&view(fleet, name).await?))
+    let view = view(fleet, name).await?;
+    Ok(describe_placement(&view, &fleet.member_names().await?))
 }
 
 pub(crate) async fn claims(caller: &Caller, page: Page) -> Result<api::Claims, Problem> {
@@ -166,8 +187,9 @@ pub(crate) async fn claims(caller: &Caller, page: Page) -> Result<api::Claims, P
     Ok(api::Claims { claims, next })
 }
 
-fn describe_placement(view: &DatabaseView) -> api::Placement {
+fn describe_placement(view: &DatabaseView, names: &MemberNames) -> api::Placement {
     let claims = view.claims.iter().map(|(peer, claim)| api::Claim {
+        member_name: names.get(peer),
         id: view.database.to_string(),
         name: view.name.to_string(),
         peer_id: peer.to_string(),
@@ -176,7 +198,12 @@ fn describe_placement(view: &DatabaseView) -> api::Placement {
         wanted: view.desired.contains(peer),
         was_ready: claim.was_ready,
     });
+    let claimants = view.claims.iter().map(|(peer, _)| peer);
+    let members = claimants.chain(&view.desired).chain(&view.declined);
     api::Placement {
+        member_names: members
+            .filter_map(|peer| Some((peer.to_string(), names.get(peer)?)))
+            .collect(),
         claims: claims.collect(),
         declined: strings(&view.declined),
         desired: strings(&view.desired),

@@ -214,3 +214,32 @@ fn the_placement_of_all_databases_is_told_page_by_page() {
         );
     }
 }
+
+#[test]
+fn members_on_one_host_get_distinct_names_that_replace_peer_ids() {
+    let fleet = TestNode::fleet(2);
+    let get = |path| fleet[0].send("GET", path, &[], b"");
+    let all_named =
+        |answer: &Answer| (0..2).all(|n| answer.json()["members"][n]["name"].is_string());
+    let listed = until(|| get("/v1/fleet/members"), all_named).json();
+    let drain = |name: &str| {
+        let body = format!(r#"{{"peer_id": "{name}", "draining": false}}"#);
+        fleet[0].send("POST", "/v1/fleet/drain", &[], body.as_bytes())
+    };
+    for member in listed["members"].as_array().unwrap() {
+        let name = member["name"].as_str().unwrap();
+        let peer = member["peer_id"].as_str().unwrap();
+        let drained = until(|| drain(name), |answer| answer.status != 503);
+        assert_eq!(drained.json()["peer_id"], peer);
+        let ambiguous = drain(name.split_once('~').unwrap().0);
+        assert!(ambiguous.status == 400 && ambiguous.text().contains(name));
+    }
+    let placed = |answer: &Answer| answer.json()["claims"][0].is_object();
+    let placement = until(|| get("/v1/fleet/placement/d"), placed).json();
+    let claim = &placement["claims"][0];
+    assert_eq!(
+        placement["member_names"][claim["peer_id"].as_str().unwrap()],
+        claim["member_name"].as_str().unwrap()
+    );
+    assert_eq!(drain("no-such-member").status, 400);
+}

@@ -12,6 +12,7 @@ mod holdings;
 mod interface;
 mod learners;
 mod lease;
+mod names;
 mod options;
 mod quorum;
 mod reads;
@@ -38,6 +39,7 @@ use crate::claims::{Holding, Readiness};
 use crate::limits::{FAILOVER_TICK, HOUSEKEEPING_INTERVAL, MIN_LINK_TIMEOUT};
 use crate::links::{Cuts, Links};
 use crate::membership::Membership;
+use crate::names::MemberName;
 use crate::placement;
 use crate::reconcile::Reconcile;
 use crate::registry::{ClaimState, Registry, half, majority, registry_id};
@@ -71,6 +73,7 @@ pub struct Controller {
     opening: u64,
     /// The store has been checked against its registry record.
     store_checked: bool,
+    name: Option<MemberName>,
     draining: bool,
     /// The first and the latest time in the current period of refused writes.
     refuses: Option<(Moment, Moment)>,
@@ -156,6 +159,7 @@ impl Controller {
             store,
             opening,
             store_checked: false,
+            name: None,
             draining: false,
             refuses: None,
             leaving: false,

@@ -11,6 +11,7 @@ mod ids;
 pub mod limits;
 mod links;
 pub mod membership;
+pub mod names;
 pub mod placement;
 pub mod read;
 pub mod reconcile;

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// Maximum number of members.
 pub const MAX_MEMBERS: usize = 256;
+/// Maximum length of a member's name: a DNS label.
+pub const MAX_MEMBER_NAME_BYTES: usize = 63;
 /// Maximum holder count of a database.
 pub const MAX_HOLDERS: u8 = 5;
 /// Holders of a database created without settings, in a fleet of at least this many members.

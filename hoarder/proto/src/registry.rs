@@ -10,6 +10,7 @@
 //! | `/offer/<name>/<peer>` | that member has a restored or standalone copy; see [`crate::recovery`] |
 //! | `/store/<peer>` | that member's store and how often it was opened |
 //! | `/protocol/<peer>` | the protocol level that member supports; 1 if absent |
+//! | `/name/<peer>` | that member's name |
 //! | `/member/<peer>` | added by an operator: 0, and 1 once all the others know of it |
 //! | `/forgotten/<peer>` | permanently removed by an operator |
 
@@ -25,9 +26,11 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
 
+use crate::names::MemberName;
 use crate::recovery::Offer;
 use crate::wire::WireError;
 
+pub(crate) use keys::name_key;
 use keys::parse_id;
 pub use keys::{
     claim_key, database_key, declined_key, dropped_key, forgotten_key, member_key, protocol_key,
@@ -95,6 +98,7 @@ pub struct Registry {
     offers: BTreeMap<DatabaseName, BTreeMap<PeerId, Offer>>,
     stores: BTreeMap<PeerId, StoreRecord>,
     protocols: BTreeMap<PeerId, u64>,
+    names: BTreeMap<PeerId, MemberName>,
     added: BTreeMap<PeerId, bool>,
     forgotten: BTreeSet<PeerId>,
     /// Databases that are there.
@@ -203,6 +207,11 @@ impl Registry {
                 let level = self.read(value, decode_number);
                 set(&mut self.protocols, peer, level);
                 Some(Touched::Store(peer))
+            }
+            ("name", None) => {
+                let (peer, name) = (first.parse().ok()?, self.read(value, MemberName::decode));
+                set(&mut self.names, peer, name);
+                Some(Touched::Nothing)
             }
             ("member", None) => {
                 let (peer, number) = (first.parse().ok()?, self.read(value, decode_number));
@@ -405,6 +414,10 @@ impl Registry {
     #[must_use]
     pub fn added(&self) -> &BTreeMap<PeerId, bool> {
         &self.added
+    }
+
+    pub(crate) fn names(&self) -> &BTreeMap<PeerId, MemberName> {
+        &self.names
     }
 
     /// The forgotten members.

@@ -7,7 +7,7 @@ use kvdb::PeerId;
 use super::{DatabaseSettings, Fleet, FleetError};
 use crate::driver::Command;
 use crate::limits::DEFAULT_DEADLINE;
-use crate::{Durability, RegistryError};
+use crate::{Durability, MemberName, MemberNames, RegistryError};
 
 impl Fleet {
     /// The settings for a database whose creator has no preference: three holders and `require(2)`, which keeps serving when one
@@ -109,6 +109,22 @@ impl Fleet {
         self.ask_synced(|reply| Command::Durability(name.clone(), durability, reply))
             .await?;
         Ok(())
+    }
+
+    /// Names this member. The name reaches the others in the background.
+    ///
+    /// # Errors
+    /// [`FleetError::Closed`].
+    pub async fn set_name(&self, name: MemberName) -> Result<(), FleetError> {
+        self.run(|fleet, _| ((), fleet.set_name(name))).await
+    }
+
+    /// The members' names, for display and for finding a member by name.
+    ///
+    /// # Errors
+    /// [`FleetError::Closed`].
+    pub async fn member_names(&self) -> Result<MemberNames, FleetError> {
+        self.look(|fleet, _| fleet.member_names()).await
     }
 
     /// Starts or stops moving all databases off this node. The setting survives restarts.

@@ -54,6 +54,8 @@ pub struct Members {
 pub struct Member {
     pub capacity: Option<u64>,
     pub draining: bool,
+    /// Unique in the fleet; null until the member has published a name.
+    pub name: Option<String>,
     pub peer_id: String,
     /// `live`, `suspect`, `dead` or `twice` (duplicate identity).
     pub standing: String,
@@ -109,6 +111,9 @@ pub struct Placement {
     pub generation: u64,
     pub holders: u8,
     pub id: String,
+    /// The names of the members listed here, by peer id.
+    #[serde(default)]
+    pub member_names: BTreeMap<String, String>,
     pub name: String,
     pub ready: Vec<String>,
 }
@@ -124,6 +129,7 @@ pub struct Claims {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Claim {
     pub id: String,
+    pub member_name: Option<String>,
     pub name: String,
     pub peer_id: String,
     /// `joining`, `ready` or `leaving`.

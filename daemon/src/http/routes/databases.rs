@@ -12,11 +12,12 @@ use super::options::{CONSISTENCY, PAGE, page, read};
 use crate::config::Scope::{Admin, Read};
 use crate::http::call::Call;
 use crate::http::params::Kind::{Number, Text};
-use crate::http::params::{Param, Peer, param};
+use crate::http::params::{Param, param};
 use crate::http::response::Reply;
 use crate::http::route::{Route, route};
 use crate::limits::{DEFAULT_WAIT_MS, MAX_HOLDERS, MAX_WAIT_MS};
 use crate::problem::Problem;
+use crate::service::fleet::resolve_peer;
 use crate::service::read::ReadResult;
 use crate::service::{ReadProblem, databases};
 
@@ -105,10 +106,11 @@ async fn wait(call: Call) -> Result<Response, ReadProblem> {
     let read = read(&call)?;
     let timeout = Duration::from_millis(call.params.number(TIMEOUT).unwrap_or(DEFAULT_WAIT_MS));
     let holders = call.params.number(HOLDERS);
-    let Some(Peer(peer)) = call.params.optional(PEER)? else {
+    let Some(peer) = call.params.text(PEER) else {
         let waited = read.wait(call.params.required(DOT)?, holders, timeout);
         return Ok(waited.await?.map(Json).into_response());
     };
+    let peer = resolve_peer(&call.caller, peer).await?;
     if holders.is_some() || call.params.text(DOT).is_some() {
         let detail =
             "peer= waits for all current writes and cannot be combined with dot= or holders=";

@@ -2,14 +2,12 @@
 
 use axum::Json;
 use axum::response::IntoResponse;
-use kvdb::PeerId;
 use kvdb_client::api;
 use utoipa_axum::routes;
 
 use super::options::{PAGE, page};
 use crate::config::Scope::{Admin, Read};
 use crate::http::call::Call;
-use crate::http::params::{Peer, parse};
 use crate::http::response::{Reply, SERVED_BY};
 use crate::http::route::{Route, route};
 use crate::problem::Problem;
@@ -39,7 +37,7 @@ async fn members(call: Call) -> Reply<api::Members> {
 #[utoipa::path(put, path = "/v1/fleet/members/{peer}",
     responses((status = 200, body = api::MemberAdded)))]
 async fn add_member(call: Call) -> Reply<api::MemberAdded> {
-    let peer = peer_id(&call.path("{peer}")?.unwrap_or_default())?;
+    let peer = fleet::resolve_peer(&call.caller, &call.path("{peer}")?.unwrap_or_default()).await?;
     fleet::add_member(&call.caller, peer).await.map(Json)
 }
 
@@ -47,7 +45,7 @@ async fn add_member(call: Call) -> Reply<api::MemberAdded> {
 #[utoipa::path(post, path = "/v1/fleet/members/{peer}/forget",
     responses((status = 200, body = api::MemberForgotten)))]
 async fn forget_member(call: Call) -> Reply<api::MemberForgotten> {
-    let peer = peer_id(&call.path("{peer}")?.unwrap_or_default())?;
+    let peer = fleet::resolve_peer(&call.caller, &call.path("{peer}")?.unwrap_or_default()).await?;
     fleet::forget(&call.caller, peer).await.map(Json)
 }
 
@@ -57,7 +55,10 @@ async fn forget_member(call: Call) -> Reply<api::MemberForgotten> {
 async fn drain(call: Call) -> Result<impl IntoResponse, Problem> {
     let request = call.optional_json(r#"{"peer_id": …, "draining": …}, or empty"#);
     let request: api::DrainRequest = request.await?.unwrap_or_default();
-    let peer = request.peer_id.as_deref().map(peer_id).transpose()?;
+    let peer = match &request.peer_id {
+        Some(text) => Some(fleet::resolve_peer(&call.caller, text).await?),
+        None => None,
+    };
     let draining = request.draining.unwrap_or(true);
     let state = fleet::drain(&call.caller, peer, draining).await?;
     Ok(([(SERVED_BY, state.peer_id.clone())], Json(state)))
@@ -98,10 +99,9 @@ async fn recovery_plan(call: Call) -> Reply<api::RecoveryPlan> {
 async fn recover(call: Call) -> Reply<api::RecoveryPlan> {
     let shape = r#"{"forget": [peer id, ...]}, as in the plan from GET"#;
     let api::RecoveryRequest { forget } = call.json(shape).await?;
-    let forget: Result<_, _> = forget.iter().map(|text| peer_id(text)).collect();
-    fleet::recover(&call.caller, &forget?).await.map(Json)
-}
-
-fn peer_id(text: &str) -> Result<PeerId, Problem> {
-    parse("peer", text).map(|Peer(peer)| peer)
+    let mut peers = std::collections::BTreeSet::new();
+    for text in &forget {
+        peers.insert(fleet::resolve_peer(&call.caller, text).await?);
+    }
+    fleet::recover(&call.caller, &peers).await.map(Json)
 }

@@ -11,11 +11,12 @@ use utoipa_axum::routes;
 use crate::config::Scope::{Admin, Read};
 use crate::http::call::Call;
 use crate::http::params::Kind::{Flag, Number, RequiredText, Text};
-use crate::http::params::{Param, Peer, param};
+use crate::http::params::{Param, param};
 use crate::http::response::{Reply, ndjson};
 use crate::http::route::{Route, route};
 use crate::limits::MAX_BACKUPS_KEPT;
 use crate::problem::Problem;
+use crate::service::fleet::resolve_peer;
 use crate::service::{maintenance, repair};
 
 const TO: Param = param("to", RequiredText, "Absolute path on the node's machine");
@@ -75,7 +76,10 @@ async fn compact(call: Call) -> Result<Response, Problem> {
     responses((status = 200, body = api::Verified)))]
 async fn verify(call: Call) -> Reply<api::Verified> {
     let name = call.database()?;
-    let peer = call.params.optional(COMPARE)?.map(|Peer(peer)| peer);
+    let peer = match call.params.text(COMPARE) {
+        Some(text) => Some(resolve_peer(&call.caller, text).await?),
+        None => None,
+    };
     repair::verify(&call.caller, &name, peer).await.map(Json)
 }
 
@@ -92,7 +96,7 @@ async fn disagreements(call: Call) -> Reply<api::Disagreements> {
     responses((status = 200, body = api::Repaired)))]
 async fn repair(call: Call) -> Reply<api::Repaired> {
     let name = call.database()?;
-    let Peer(from) = call.params.required(SOURCE)?;
+    let from = resolve_peer(&call.caller, &call.params.required::<String>(SOURCE)?).await?;
     let loss = if call.params.flag(LOSE) {
         RepairLoss::Accept
     } else {
@@ -134,7 +138,7 @@ async fn known_peers(call: Call) -> Reply<api::KnownPeers> {
 #[utoipa::path(delete, path = "/v1/databases/{db}/known-peers",
     responses((status = 200, body = api::PeerForgotten)))]
 async fn forget_peer(call: Call) -> Reply<api::PeerForgotten> {
-    let Peer(peer) = call.params.required(PEER)?;
+    let peer = resolve_peer(&call.caller, &call.params.required::<String>(PEER)?).await?;
     maintenance::forget_peer(&call.caller, &call.database()?, peer)
         .await
         .map(Json)

@@ -198,6 +198,7 @@ impl Controller {
         } else {
             self.record_store();
         }
+        self.publish_name();
         self.want_all();
     }
 

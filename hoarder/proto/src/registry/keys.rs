@@ -66,3 +66,8 @@ pub fn member_key(peer: &PeerId) -> Option<Key> {
 pub fn forgotten_key(peer: &PeerId) -> Option<Key> {
     key(&format!("/forgotten/{peer}"))
 }
+
+/// The key of a member's name.
+pub(crate) fn name_key(peer: &PeerId) -> Option<Key> {
+    key(&format!("/name/{peer}"))
+}

@@ -8,6 +8,7 @@ use super::VERSION;
 use crate::StoreId;
 use crate::barrier::Durability;
 use crate::limits::{MAX_HOLDERS, MAX_RECORD_BYTES};
+use crate::names::MemberName;
 use crate::wire::{WireError, flag, optional_peer, store, write_optional_peer};
 
 /// A database's settings record.
@@ -204,6 +205,22 @@ impl Claim {
             was_ready,
             ever_ready,
         })
+    }
+}
+
+impl MemberName {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::default();
+        writer.array(2).uint(VERSION).text(self.as_str());
+        writer.into_bytes()
+    }
+
+    pub(super) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
+        let what = "a member name";
+        let mut reader = open(bytes, 2)?;
+        let name = String::from_utf8_lossy(&reader.text(what, MAX_RECORD_BYTES)?).parse();
+        reader.finish()?;
+        name.map_err(|_| WireError::Value { what })
     }
 }
 
