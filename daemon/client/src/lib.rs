@@ -29,6 +29,7 @@ pub mod encoding;
 mod error;
 pub mod limits;
 pub mod problem;
+mod purge;
 mod records;
 mod transport;
 mod url;

@@ -37,6 +37,9 @@ pub(super) enum Command {
     /// Delete a key
     #[command(visible_alias = "del")]
     Rm(RmArgs),
+    /// Delete a key or prefix and erase its values from every node's disk
+    #[command(after_help = super::purge::EXAMPLES)]
+    Purge(super::purge::PurgeArgs),
     /// List keys below a prefix
     #[command(after_help = help::LS)]
     Ls(LsArgs),
@@ -457,6 +460,9 @@ pub(super) struct BatchArgs {
 pub(super) struct RmArgs {
     /// The key, a path such as /rack/7
     pub(super) key: String,
+    /// Delete all keys below KEY, in batches; /a covers /a/b, but not /a
+    #[arg(short, long, conflicts_with_all = ["if_absent", "if_match", "seen", "request", "durability", "FleetWriteArgs"])]
+    pub(super) recursive: bool,
     /// Print the response as JSON, including the dot
     #[arg(long)]
     pub(super) json: bool,

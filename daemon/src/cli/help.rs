@@ -10,6 +10,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "put",
             "get",
             "rm",
+            "purge",
             "ls",
             "tree",
             "count",

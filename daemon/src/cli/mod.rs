@@ -19,6 +19,7 @@ mod node;
 mod offline;
 mod output;
 mod progress;
+mod purge;
 mod quarantine;
 mod recover;
 mod serve;
@@ -67,7 +68,9 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Run(args) => serve::run(*args),
         Command::Put(args) => key::put(&args),
         Command::Get(args) => key::get(&args),
+        Command::Rm(args) if args.recursive => purge::rm_recursive(&args),
         Command::Rm(args) => key::rm(&args),
+        Command::Purge(args) => purge::purge(&args),
         Command::Ls(args) => list::ls(&args),
         Command::Tree(args) => tree::tree(&args),
         Command::Count(args) => list::count(&args),

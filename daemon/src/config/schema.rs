@@ -91,16 +91,17 @@ settings! {
     }
 
     history: History = "history." {
-        /// Number of other nodes that must have a block before it is compacted; 0 for a lone node.
+        /// Number of other nodes that must have a block before it is compacted; ignored without known peers.
         /// History lets lagging peers catch up. Without it they need a snapshot.
         holders: u64, default(HistoryOptions::default().holders as u64), range(0, MAX_HISTORY_HOLDERS);
         /// History retention time.
         min_age_seconds: u64, range(0, MAX_HISTORY_SECONDS),
             default(HistoryOptions::default().min_age.as_secs());
         /// History size per database that overrides the retention time.
-        /// 0 to hard_mib. Defaults to 256 or the size of the live data, whichever is larger.
+        /// 0 to hard_mib. Defaults to 256 or the size of the live data, whichever is larger,
+        /// and to 64 without known peers.
         max_mib: u64, example("256");
-        /// Size of under-replicated history at which writes to a database fail.
+        /// Size of under-replicated history at which puts to a database fail.
         hard_mib: u64, default(HistoryOptions::default().hard_bytes >> 20), range(1, MAX_SIZE_MIB);
         /// Compaction interval; 0 disables periodic compaction.
         /// Compaction then runs only on `kvdb compact` or above hard_mib.

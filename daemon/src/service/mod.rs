@@ -12,6 +12,7 @@ pub(crate) mod fleet;
 pub(crate) mod maintenance;
 mod metrics;
 pub(crate) mod node;
+pub(crate) mod purge;
 pub(crate) mod read;
 pub(crate) mod repair;
 pub(crate) mod scrape;

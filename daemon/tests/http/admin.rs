@@ -38,14 +38,11 @@ fn a_compaction_says_how_far_it_is_and_what_it_did() {
             .map(|line| serde_json::from_slice(line).unwrap())
             .collect()
     };
-    // No other node has anything.
-    let kept = lines("min_age_seconds=0");
+    // Recent history stays, but none of it waits for a peer.
+    let kept = lines("min_age_seconds=3600");
     let end = &kept.last().unwrap()["end"];
     assert_eq!(
-        (
-            end["blocks"].as_u64(),
-            end["unsafe_bytes"] == end["history_bytes"]
-        ),
+        (end["blocks"].as_u64(), end["unsafe_bytes"] == 0),
         (Some(0), true),
         "{kept:?}"
     );

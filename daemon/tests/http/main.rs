@@ -20,6 +20,7 @@ mod openapi;
 mod peers;
 mod process;
 mod protocol;
+mod purge;
 mod support;
 mod terms;
 mod watch;

@@ -165,3 +165,28 @@ pub enum BackupLine {
     End(BackedUp),
     Error(Problem),
 }
+
+/// The result of deleting a prefix.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PrefixDeleted {
+    pub deleted: u64,
+}
+
+/// The progress of a database's purges.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PurgeReport {
+    /// No node is pending.
+    pub complete: bool,
+    /// Keys that this request deleted.
+    pub deleted: u64,
+    /// Empty if no purge is known.
+    pub nodes: Vec<PurgeProgress>,
+}
+
+/// One node's progress on a purge.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PurgeProgress {
+    pub peer_id: String,
+    /// `done`, `erasing`, `behind`, `blocked`, `failed`, `unreachable` or `unsupported`.
+    pub state: String,
+}

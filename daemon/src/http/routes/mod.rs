@@ -6,6 +6,7 @@ mod keys;
 mod maintenance;
 mod node;
 mod options;
+mod purge;
 mod streams;
 
 use std::sync::LazyLock;
@@ -25,6 +26,7 @@ pub(super) fn all() -> OpenApiRouter {
         streams::all(),
         databases::all(),
         maintenance::all(),
+        purge::all(),
         node::all(),
         fleet::all(),
         vec![route("openapi", Read, routes!(openapi))],

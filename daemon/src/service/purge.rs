@@ -1,0 +1,107 @@
+//! Prefix deletion and purge.
+
+use std::time::Duration;
+
+use hoarder::read::ReadFailure;
+use hoarder::{DeleteFailure, WriteOptions};
+use kvdb::{DatabaseName, DeleteError, Prefix, PurgeReport, Selection};
+use kvdb_client::api;
+
+use super::auth::Caller;
+use super::backend::Member;
+use super::errors::ReadProblem;
+use crate::config::Scope;
+use crate::problem::{Code, Problem};
+
+pub(crate) async fn delete_prefix(
+    caller: &Caller,
+    name: &DatabaseName,
+    prefix: &Prefix,
+) -> Result<api::PrefixDeleted, Problem> {
+    let service = caller.authorize(Scope::Write)?;
+    let deleted = match service.member() {
+        Some(member) => {
+            let deleted = member.fleet.delete_prefix(name, prefix, options(member));
+            deleted.await.map_err(|error| fleet_problem(name, error))?
+        }
+        None => service.replica(name).await?.delete_prefix(prefix).await?,
+    };
+    Ok(api::PrefixDeleted { deleted })
+}
+
+pub(crate) async fn purge(
+    caller: &Caller,
+    name: &DatabaseName,
+    selection: Selection,
+    wait: Duration,
+) -> Result<api::PurgeReport, Problem> {
+    let service = caller.authorize(Scope::Admin)?;
+    Ok(describe(&match service.member() {
+        Some(member) => {
+            let report = member.fleet.purge(name, selection, options(member), wait);
+            report.await.map_err(|error| fleet_problem(name, error))?
+        }
+        None => service.replica(name).await?.purge(selection, wait).await?,
+    }))
+}
+
+pub(crate) async fn status(
+    caller: &Caller,
+    name: &DatabaseName,
+    wait: Duration,
+) -> Result<api::PurgeReport, Problem> {
+    let service = caller.authorize(Scope::Admin)?;
+    Ok(describe(&match service.member() {
+        Some(member) => {
+            let report = member.fleet.purge_status(name, wait);
+            report.await.map_err(|error| read_problem(name, error))?
+        }
+        None => service.replica(name).await?.purge_status(&[], wait).await?,
+    }))
+}
+
+fn options(member: &Member) -> WriteOptions {
+    WriteOptions {
+        deadline: member.deadline,
+        ..WriteOptions::default()
+    }
+}
+
+fn describe(report: &PurgeReport) -> api::PurgeReport {
+    let nodes = report.nodes.iter().map(|(peer, state)| api::PurgeProgress {
+        peer_id: peer.to_string(),
+        state: state.to_string(),
+    });
+    api::PurgeReport {
+        complete: report.is_complete(),
+        deleted: report.deleted,
+        nodes: nodes.collect(),
+    }
+}
+
+fn read_problem(name: &DatabaseName, failure: ReadFailure) -> Problem {
+    *ReadProblem::new(name, failure).problem
+}
+
+fn fleet_problem(name: &DatabaseName, error: DeleteFailure) -> Problem {
+    let detail = error.to_string();
+    let code = match error {
+        DeleteFailure::NotStarted(failure) => return read_problem(name, failure),
+        DeleteFailure::Read(failure) => Problem::from(failure).code,
+        DeleteFailure::Write(error) => Problem::from(error).code,
+        _ => Code::Internal,
+    };
+    Problem::new(code, detail).maybe_written()
+}
+
+impl From<DeleteError> for Problem {
+    fn from(error: DeleteError) -> Self {
+        let detail = error.to_string();
+        let code = match error {
+            DeleteError::Read(error) => Self::from(error).code,
+            DeleteError::Write(error) => Self::from(error).code,
+            _ => Code::Internal,
+        };
+        Self::new(code, detail).maybe_written()
+    }
+}
