@@ -77,7 +77,7 @@ pub enum Sender {
     /// A part of a snapshot.
     Stage(DatabaseId, SnapshotId, SnapshotWrite),
     /// A compaction.
-    Compaction(crate::upkeep::Compaction),
+    Compaction(crate::maintenance::Compaction),
     /// A block that came by gossip.
     Gossip(DatabaseId, PeerId, PeerId),
     /// A member of the fleet.

@@ -5,35 +5,35 @@
 
 mod acks;
 mod agreement;
-mod answers;
+mod bans;
 mod batches;
-#[cfg(test)]
-mod bites;
 mod closure;
 mod conditions;
 mod confirmed;
+mod coverage;
 mod deleted;
 mod dials;
+mod effects;
 mod equality;
 mod expected;
-mod figures;
 mod fleet;
 mod heads;
 mod history;
-mod honest;
+mod idempotency;
 mod memory;
-mod names;
+mod metadata;
+mod model;
 mod order;
-mod outcome;
+mod retention;
 mod rows;
-mod seen;
 mod stamps;
-mod tidy;
-mod truth;
+mod supersession;
+#[cfg(test)]
+mod tests;
 mod unchanged;
+mod unique_dots;
 mod visible;
 mod watch;
-mod ways;
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,7 @@ use crate::scenario::Scenario;
 use crate::script::Script;
 use crate::time::Time;
 
-pub use truth::{Copy, Put, Truth, needs, switches};
+pub use model::{Copy, Put, Truth, needs, switches};
 
 /// What a checker says: nothing, or what is wrong.
 pub type Verdict = Result<(), String>;
@@ -152,7 +152,7 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let script = Script::parse(&scenario.script).unwrap_or_default();
     let visible = visible::Visible::within(scenario.visible_within_ms);
     let history = history::History::new(scenario.nodes, scenario.history.holders);
-    let tidy = tidy::Tidy::new(scenario.upkeep.grace_ms);
+    let tidy = retention::Tidy::new(scenario.upkeep.grace_ms);
     let mut all = Checkers::new();
     if scenario.fleet.members > 0 {
         all.checks.extend(fleet::all(scenario));
@@ -200,28 +200,28 @@ impl Checkers {
     pub fn new() -> Self {
         let checks: Vec<Box<dyn Check>> = vec![
             Box::new(closure::Closure),
-            Box::new(names::Names::default()),
+            Box::new(unique_dots::Names::default()),
             Box::new(heads::Heads),
-            Box::new(seen::Seen::default()),
+            Box::new(supersession::Seen::default()),
             Box::new(stamps::Stamps),
             Box::new(rows::Rows),
             Box::new(deleted::Deleted),
-            Box::new(figures::Figures),
+            Box::new(metadata::Figures),
             Box::new(confirmed::Confirmed::default()),
             Box::new(acks::Acks::default()),
-            Box::new(outcome::Outcome::default()),
+            Box::new(effects::Outcome::default()),
             Box::new(batches::Batches::default()),
-            Box::new(answers::Answers),
+            Box::new(idempotency::Answers),
             Box::new(order::Callers::default()),
             Box::new(agreement::Agreement::default()),
-            Box::new(honest::Honest::default()),
+            Box::new(bans::Honest::default()),
             Box::new(memory::Memory),
             Box::new(equality::Equality),
             Box::new(watch::Watching::default()),
             Box::new(conditions::Conditions::default()),
             Box::new(unchanged::Unchanged::default()),
             Box::new(dials::Dials::default()),
-            Box::new(ways::Ways::default()),
+            Box::new(coverage::Ways::default()),
         ];
         Self {
             truth: Truth::default(),

@@ -8,8 +8,8 @@ mod driver;
 mod faults;
 mod links;
 pub(crate) mod listing;
+mod observation;
 mod script;
-mod seen;
 mod store;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,8 +27,8 @@ use crate::time::Time;
 pub use clients::Asked;
 pub(crate) use clients::FleetClient;
 pub(crate) use directives::{Directives, Expectations};
+pub use observation::FleetSeen;
 pub use script::{FleetAct, is_number, who};
-pub use seen::FleetSeen;
 pub use store::FleetWork;
 
 /// Something that happens to a member, or to a client of the fleet. What names an incarnation is for that process only.

@@ -1,7 +1,5 @@
 //! Rules of fleets.
 
-#[cfg(test)]
-mod bites;
 mod claims;
 mod copies;
 mod liveness;
@@ -10,6 +8,8 @@ mod reads;
 mod ready;
 mod recency;
 mod releases;
+#[cfg(test)]
+mod tests;
 mod winner;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -183,7 +183,7 @@ fn an_outcome_that_is_forgotten_before_an_older_one_is_noticed_and_one_that_is_o
             ops: vec![0],
         }],
     )]);
-    let mut check = tidy::Tidy::new(0);
+    let mut check = retention::Tidy::new(0);
     let mut set = empty_set();
     set.forgotten.push((other, Stamp(20)));
     assert!(
