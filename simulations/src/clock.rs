@@ -1,5 +1,4 @@
-//! What a node's wall clock shows: skewed, stepped and drifting. Its monotonic clock is virtual time itself, which goes on
-//! while the process is frozen.
+//! A node's wall clock, with skew, steps and drift. Its monotonic clock is virtual time, which advances during a pause.
 
 use crdt::WallTime;
 

@@ -409,7 +409,7 @@ impl World {
                 || (data.clone(), message),
                 |data| (data.clone(), message_id(&data)),
             );
-            self.whisper(GossipMessage {
+            self.send_gossip(GossipMessage {
                 from: id,
                 to,
                 topic: topic.to_owned(),
@@ -421,7 +421,7 @@ impl World {
     }
 
     /// Sends a gossip message: it may be lost, come twice, or overtake another.
-    fn whisper(&mut self, message: GossipMessage) {
+    fn send_gossip(&mut self, message: GossipMessage) {
         *self.counters.entry("gossip_bytes").or_default() += message.data.len() as u64;
         let now = self.now;
         let Some(path) = self.net.path(message.from, message.to) else {
@@ -487,7 +487,7 @@ impl World {
                 .filter(|(node, topics)| **node != from && topics.contains(&topic));
             let others: Vec<NodeId> = others.map(|(node, _)| *node).take(MESH).collect();
             for other in others {
-                self.whisper(GossipMessage {
+                self.send_gossip(GossipMessage {
                     from: to,
                     to: other,
                     topic: topic.clone(),

@@ -1,5 +1,4 @@
-//! A disk that loses what was not synced, fails when told to, and remembers every batch, so that any earlier image of it
-//! can be had again.
+//! A simulated disk that loses unsynced writes, fails on demand and keeps every batch so that it can be rolled back.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;

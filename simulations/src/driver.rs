@@ -1,4 +1,4 @@
-//! The driver of a node's replication machine: what kvdb's driver does with libp2p and tasks, done with events.
+//! Drives a node's replication machine with simulated events in place of libp2p and tasks.
 
 use crdt::{Store as _, View as _};
 use kvdb::net::machine::{Input, Output, Ticket};
@@ -6,7 +6,7 @@ use kvdb::net::port::{PlainView, StandingView as _, read_view};
 use kvdb::net::ranges::read_range;
 
 use crate::net::Side;
-use crate::node::{Room, Sender};
+use crate::node::{Reservation, Sender};
 use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 use crate::world::{Event, ReadJob, World};
@@ -15,14 +15,14 @@ use kvdb::engine::machine::Work;
 use kvdb::{Multiaddr, PeerId};
 
 impl World {
-    pub(crate) fn input_to(&mut self, id: NodeId, incarnation: u64, input: Input<Room>) {
+    pub(crate) fn input_to(&mut self, id: NodeId, incarnation: u64, input: Input<Reservation>) {
         if self.lives(id, incarnation) {
             self.input(id, input);
         }
     }
 
     /// Hands an input to the node's machine and does what comes out.
-    pub(crate) fn input(&mut self, id: NodeId, input: Input<Room>) {
+    pub(crate) fn input(&mut self, id: NodeId, input: Input<Reservation>) {
         let now = self.now;
         let told = input.tells_durable();
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
@@ -36,7 +36,7 @@ impl World {
         }
         self.arm(id);
         if let Some(database) = told {
-            self.soil(id, database);
+            self.mark_dirty(id, database);
         }
     }
 
@@ -75,7 +75,7 @@ impl World {
         }
     }
 
-    fn output(&mut self, id: NodeId, output: Output<Room>) {
+    fn output(&mut self, id: NodeId, output: Output<Reservation>) {
         match output {
             Output::Dial {
                 target,
@@ -217,7 +217,7 @@ impl World {
     }
 
     /// Views of snapshots: what is seen is of now, the answer comes a little later.
-    fn standing_view(&mut self, id: NodeId, output: &Output<Room>) {
+    fn standing_view(&mut self, id: NodeId, output: &Output<Reservation>) {
         let chunk_bytes = self.scenario.history.chunk_bytes;
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;

@@ -1,4 +1,4 @@
-//! What is around the engine of a node: its inbox, the time that turns and syncs take, its clients' and sessions' answers.
+//! Drives a node's engine: its inbox, the duration of turns and syncs, and its replies.
 
 use kvdb::engine::machine::{Entries, Reply, TurnEnv, Work};
 use kvdb::engine::port::{SnapshotOutcome, WriteError};
@@ -33,7 +33,7 @@ fn snapshot_mark(outcome: &SnapshotOutcome) -> &'static str {
 impl World {
     pub(crate) fn boot(&mut self, id: NodeId) {
         let mut random = self.random.split();
-        let fleet = self.fleet.is_there().then(|| self.databases_at_start(id));
+        let fleet = self.fleet.is_enabled().then(|| self.databases_at_start(id));
         let Some(node) = self
             .nodes
             .get_mut(id)
@@ -193,7 +193,7 @@ impl World {
             return;
         };
         process.gathering.turn(&process.engine, &outcome);
-        process.tell_watchers(&outcome);
+        process.notify_watchers(&outcome);
         for (_, joined) in &outcome.snapshots {
             *self.counters.entry(snapshot_mark(joined)).or_default() += 1;
         }
@@ -218,7 +218,8 @@ impl World {
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;
         };
-        let news = !process.gathering.is_empty() && !std::mem::replace(&mut process.news_due, true);
+        let news =
+            !process.gathering.is_empty() && !std::mem::replace(&mut process.events_due, true);
         let poisoned =
             process.engine.poison().is_some() && !std::mem::replace(&mut process.poisoned, true);
         if news {
@@ -297,7 +298,7 @@ impl World {
         id: NodeId,
         session: kvdb::net::sync::SessionId,
         (bytes, count): (u64, usize),
-        room: Vec<crate::node::Room>,
+        room: Vec<crate::node::Reservation>,
         database: crdt::DatabaseId,
         answer: Result<kvdb::engine::port::Delivery, WriteError>,
     ) {
@@ -463,7 +464,7 @@ impl World {
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;
         };
-        process.news_due = false;
+        process.events_due = false;
         for news in process.gathering.take() {
             self.input(id, Input::News(news));
         }

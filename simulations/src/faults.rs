@@ -1,4 +1,4 @@
-//! What goes wrong: a numbered list of kinds, a plan drawn from the seed, and how each kind strikes and is mended.
+//! Draws a fault plan from the seed, injects the faults and heals them.
 
 use serde::{Deserialize, Serialize};
 
@@ -57,7 +57,7 @@ pub(crate) fn plan(world: &mut World, random: &mut Random) {
             FAULTS.get(*number).is_some_and(|fault| {
                 let name = fault.name.to_owned();
                 fault.kind.is_some()
-                    && ((faults.kinds.is_empty() && fault.is_drawn(world.fleet.is_there()))
+                    && ((faults.kinds.is_empty() && fault.is_drawn(world.fleet.is_enabled()))
                         || faults.kinds.contains(&name))
                     && !faults.without.contains(&name)
             })
@@ -228,7 +228,7 @@ impl World {
         node.end_in_commit = None;
         let hostile = node.hostile.take().is_some();
         node.sync_factor = 1;
-        node.deaf_until = now;
+        node.reads_blocked_until = now;
         let (thaw, rolled) = (
             node.frozen.is_some(),
             std::mem::replace(&mut node.wire_version, usual) != usual,

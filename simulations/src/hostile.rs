@@ -1,5 +1,4 @@
-//! Peers that misbehave: an honest node whose words are changed on their way out, as a program that was tampered with
-//! would change them. Its store stays honest, so that whatever it harms is harmed by words alone.
+//! Byzantine peers: an honest node whose outgoing messages are tampered with. Its store stays intact.
 
 use std::collections::BTreeSet;
 

@@ -6,6 +6,7 @@
 pub mod checkers;
 pub mod cli;
 pub mod clock;
+mod compat;
 mod connections;
 pub mod disk;
 mod driver;

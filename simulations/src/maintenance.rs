@@ -1,5 +1,4 @@
-//! What a node does by itself now and then: dropping history by the engine's rule, deleting what has expired, forgetting
-//! requests. The rules are kvdb's; here is only what asks them.
+//! Schedules compaction, expiry and cleanup of request outcomes. The decisions are production code.
 
 use crdt::{DatabaseId, Durability, RequestId, Stamp, Store as _, VersionVector, View as _};
 use kvdb::engine::history::{Known, plan};
@@ -39,7 +38,7 @@ impl World {
         }
     }
 
-    pub(crate) fn look_at_history(&mut self, id: NodeId, incarnation: u64) {
+    pub(crate) fn check_history(&mut self, id: NodeId, incarnation: u64) {
         if !self.lives(id, incarnation) {
             return;
         }
@@ -133,7 +132,7 @@ impl World {
         (plan.blocks > 0).then_some(plan.through)
     }
 
-    pub(crate) fn look_after(&mut self, id: NodeId, incarnation: u64) {
+    pub(crate) fn run_cleanup(&mut self, id: NodeId, incarnation: u64) {
         if !self.lives(id, incarnation) {
             return;
         }

@@ -26,17 +26,20 @@ use crate::random::Random;
 use crate::time::Time;
 use crate::world::Event;
 
-/// Room of received blocks in their stream's share of memory, given back when dropped.
+#[doc(hidden)]
+pub use crate::compat::Room;
+
+/// Memory that received blocks occupy in their stream's budget, released on drop.
 #[derive(Debug)]
-pub struct Room {
+pub struct Reservation {
     used: Rc<Cell<u64>>,
     bytes: u64,
     /// The stream that may read on once it is free.
     pub stream: StreamId,
 }
 
-impl Room {
-    /// Takes room.
+impl Reservation {
+    /// Reserves bytes.
     #[must_use]
     pub fn take(used: &Rc<Cell<u64>>, bytes: u64, stream: StreamId) -> Self {
         used.set(used.get() + bytes);
@@ -48,7 +51,7 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.used.set(self.used.get().saturating_sub(self.bytes));
     }
@@ -70,7 +73,7 @@ pub enum Sender {
         /// Their number.
         count: usize,
         /// Their room.
-        room: Vec<Room>,
+        room: Vec<Reservation>,
         /// Their database.
         database: DatabaseId,
     },
@@ -96,7 +99,7 @@ pub struct Process {
     /// The engine over the node's disk.
     pub engine: Engine<SimDisk>,
     /// Replication.
-    pub machine: NetMachine<Room>,
+    pub machine: NetMachine<Reservation>,
     pub(crate) queue: WorkQueue<(usize, Sender)>,
     /// Writes and deliveries that wait for room in the inbox, with their deadlines.
     pub(crate) lobby: VecDeque<(Time, Work, usize, Sender)>,
@@ -108,7 +111,7 @@ pub struct Process {
     /// When the sync that is under way began, and after how many commits.
     pub(crate) sync_began: Option<(Time, u64)>,
     pub(crate) pace: SyncPace,
-    pub(crate) news_due: bool,
+    pub(crate) events_due: bool,
     pub(crate) wake_at: Option<Time>,
     pub(crate) links: BTreeMap<NodeId, (StreamId, Side)>,
     pub(crate) topics: BTreeSet<String>,
@@ -164,7 +167,7 @@ pub struct Node {
     /// What has come meanwhile.
     pub(crate) stalled: VecDeque<Event>,
     /// Nothing that crosses the network before this is read.
-    pub(crate) deaf_until: Time,
+    pub(crate) reads_blocked_until: Time,
     /// How many times slower than usual its disk syncs.
     pub(crate) sync_factor: u64,
     /// The version of the sync protocol that it speaks.
@@ -207,7 +210,7 @@ impl Node {
             life: Life::Down(SimDisk::default()),
             frozen: None,
             stalled: VecDeque::new(),
-            deaf_until: Time::ZERO,
+            reads_blocked_until: Time::ZERO,
             sync_factor: 1,
             wire_version: kvdb::net::wire::PROTOCOL_VERSION,
             end_after_turn: None,
@@ -289,7 +292,7 @@ impl Node {
             sync_due: false,
             sync_began: None,
             pace: SyncPace::default(),
-            news_due: false,
+            events_due: false,
             wake_at: None,
             links: BTreeMap::new(),
             topics: BTreeSet::new(),

@@ -1,4 +1,4 @@
-//! What checkers see of a run, and how they complain.
+//! The observations that checkers receive and the violations that they report.
 
 use std::collections::BTreeMap;
 
@@ -203,7 +203,7 @@ pub enum Observation<'a> {
         stray: crate::stray::Stray,
     },
     /// Something in the fleet.
-    Fleet(&'a crate::fleet::FleetSeen<'a>),
+    Fleet(&'a crate::fleet::FleetObservation<'a>),
     /// A fault struck.
     Fault {
         /// Its number in [`crate::faults::FAULTS`].

@@ -1,4 +1,4 @@
-//! Scenarios: what a run is made of, in one file that a person can write.
+//! The scenario file format.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;

@@ -15,7 +15,7 @@ use rustc_hash::FxHashMap;
 
 use crate::fleet::FleetEvent;
 use crate::net::{Both, ConnId, Flow, Item, STREAM_WINDOW_BYTES, Side, Stream, StreamId};
-use crate::node::Room;
+use crate::node::Reservation;
 use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 use crate::world::{Event, World};
@@ -459,7 +459,7 @@ impl World {
             let deaf = self
                 .nodes
                 .get(me)
-                .map_or(Time::ZERO, |node| node.deaf_until);
+                .map_or(Time::ZERO, |node| node.reads_blocked_until);
             let Some(next) = stream.flows.get(side.other()).unread.front() else {
                 return;
             };
@@ -477,7 +477,7 @@ impl World {
             if room.get() + needed > PEER_UNMERGED_BYTES as u64 {
                 return self.count("readers_waiting");
             }
-            let room = Room::take(room, needed, id);
+            let room = Reservation::take(room, needed, id);
             let flow = self
                 .net
                 .streams
@@ -621,7 +621,11 @@ impl Verified {
     }
 }
 
-fn event_of(item: Item, room: Room, verified: &mut Verified) -> (StreamEvent<Room>, u64) {
+fn event_of(
+    item: Item,
+    room: Reservation,
+    verified: &mut Verified,
+) -> (StreamEvent<Reservation>, u64) {
     match item {
         Item::Garbage(what, len) => (StreamEvent::Garbage(what), len),
         Item::End(cause) => (StreamEvent::Ended(cause.to_owned()), 0),

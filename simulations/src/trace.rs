@@ -1,4 +1,4 @@
-//! The running hash over everything that happens: two runs are the same if theirs is.
+//! A running hash of all events, used to compare runs.
 
 /// A 128-bit hash, the same on every machine. Not against an adversary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,5 +1,4 @@
-//! Watchers: each follows the keys below a prefix at one node, at its own pace, goes away and comes back with its last
-//! token. What it has been told it keeps as a map, which checkers compare.
+//! Clients that watch a prefix at one node, disconnect and resume by token. Each applies its events to a map for the checkers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -39,7 +38,7 @@ struct Watch {
 
 impl Process {
     /// Tells those who watch what a turn has changed.
-    pub(crate) fn tell_watchers(&mut self, outcome: &TurnOutcome) {
+    pub(crate) fn notify_watchers(&mut self, outcome: &TurnOutcome) {
         for Advance {
             database,
             meta,

@@ -63,7 +63,7 @@ impl World {
             ..
         } = self.scenario.workload;
         // Where there is a fleet its own clients write.
-        let clients = if self.fleet.is_there() { 0 } else { clients };
+        let clients = if self.fleet.is_enabled() { 0 } else { clients };
         for id in 0..clients {
             let share =
                 operations / clients as u64 + u64::from((id as u64) < operations % clients as u64);
@@ -223,7 +223,7 @@ impl World {
         let Some(database) = random
             .pick(&self.databases)
             .copied()
-            .filter(|_| !self.fleet.is_there())
+            .filter(|_| !self.fleet.is_enabled())
         else {
             return false;
         };

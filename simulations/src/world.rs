@@ -1,4 +1,4 @@
-//! The world: everything there is, and one heap of what happens next.
+//! The simulated cluster and its event queue.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -14,7 +14,7 @@ use kvdb::net::sync::{ReadFrom, SessionId};
 
 use crate::fleet::{Fleet, FleetEvent};
 use crate::net::{ConnId, Net, Side, StreamId};
-use crate::node::{Node, Room, Sender};
+use crate::node::{Node, Reservation, Sender};
 use crate::observe::{Checker, ClientId, NodeId, Observation, Violation, WorldView};
 use crate::random::Random;
 use crate::scenario::Scenario;
@@ -36,7 +36,7 @@ pub enum Event {
     Read(NodeId, u64, Box<ReadJob>),
     HaveRead(NodeId, u64, SessionId, Option<LogChunk>),
     Lobby(NodeId, u64),
-    Input(NodeId, u64, Box<Input<Room>>),
+    Input(NodeId, u64, Box<Input<Reservation>>),
     Handshake(ConnId),
     ConnDown(ConnId, Side),
     Ping(ConnId),
@@ -233,7 +233,7 @@ impl World {
             DatabaseName::parse(&format!("database-{n}")).map(|name| DatabaseId::of(&name, 0))
         };
         let fleet = Fleet::of(scenario);
-        let databases: Vec<DatabaseId> = if fleet.is_there() {
+        let databases: Vec<DatabaseId> = if fleet.is_enabled() {
             crate::fleet::databases(&fleet)
         } else {
             (0..scenario.databases.max(1))
@@ -244,7 +244,7 @@ impl World {
             .map(|id| Node::new(id, random.next()))
             .collect();
         scenario.topology.connect(&mut nodes, &mut random);
-        if fleet.is_there() {
+        if fleet.is_enabled() {
             crate::scenario::dial_both_ways(&mut nodes);
         }
         if scenario.stray_addresses {
@@ -252,7 +252,11 @@ impl World {
         }
         for node in &mut nodes {
             // A member opens what it holds; the registry first.
-            let kept = if fleet.is_there() { 1 } else { databases.len() };
+            let kept = if fleet.is_enabled() {
+                1
+            } else {
+                databases.len()
+            };
             node.databases.extend(databases.iter().take(kept));
             node.interval = Time::ms(scenario.rebroadcast_ms);
             if scenario.clock_skew_ms > 0 {
@@ -550,8 +554,8 @@ impl World {
             Event::Restart(node, incarnation) => self.restart(node, incarnation),
             Event::Script(index) => crate::script::act(self, index),
             Event::Fleet(event) => self.fleet_event(event),
-            Event::History(node, incarnation) => self.look_at_history(node, incarnation),
-            Event::Upkeep(node, incarnation) => self.look_after(node, incarnation),
+            Event::History(node, incarnation) => self.check_history(node, incarnation),
+            Event::Upkeep(node, incarnation) => self.run_cleanup(node, incarnation),
             Event::Watch(watcher) => self.watch(watcher),
             Event::Check => {}
         }
@@ -662,7 +666,7 @@ impl World {
 
     /// The time for becoming equal is over.
     pub(crate) fn must_be_equal(&mut self) {
-        let picture = self.fleet_picture();
+        let picture = self.describe_fleet();
         let what =
             format!("the replicas did not converge within the scenario's time limit\n{picture}");
         self.note_violation("convergence", Err(what.trim_end().to_owned()));

@@ -1,11 +1,11 @@
-//! A node tells others that something is on its disk only once its disk has said so.
+//! A node acknowledges a block as durable only after its disk has synced it.
 
 use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, Dot};
 
-use super::{Check, Truth, Verdict};
-use crate::fleet::FleetSeen;
+use super::{Check, Model, Verdict};
+use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 
@@ -24,13 +24,13 @@ impl Check for Acks {
         "acknowledgements"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
-        if let Observation::Fleet(FleetSeen::Released { node, database }) = seen {
-            let copy = truth.copy(*node, *database);
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
+        if let Observation::Fleet(FleetObservation::Released { node, database }) = seen {
+            let copy = model.copy(*node, *database);
             self.deleted.insert(
                 (*node, *database),
                 (
-                    truth.now,
+                    model.now,
                     copy.order.iter().take(copy.said_synced).copied().collect(),
                 ),
             );
@@ -44,11 +44,11 @@ impl Check for Acks {
         else {
             return Ok(());
         };
-        let copy = truth.copy(*node, *database);
+        let copy = model.copy(*node, *database);
         let deleted = self
             .deleted
             .get(&(*node, *database))
-            .filter(|(at, _)| truth.now <= *at + QUEUED);
+            .filter(|(at, _)| model.now <= *at + QUEUED);
         for (replica, seq) in *durable {
             let dot = Dot {
                 replica: *replica,

@@ -1,6 +1,6 @@
-//! Replicas that have the same blocks by name but not the same state say so; those that have the same state do not.
+//! Replicas with equal version vectors report divergence exactly when their states differ.
 
-use super::{Check, Truth, Verdict};
+use super::{Check, Model, Verdict};
 use crate::observe::{NodeId, Observation, WorldView};
 
 /// See the module.
@@ -14,12 +14,12 @@ impl Check for Agreement {
         "disagreements are reported"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
         self.reports += u64::from(matches!(seen, Observation::Disagreement { .. }));
         Ok(())
     }
 
-    fn finish(&mut self, world: &WorldView<'_>, _: &Truth) -> Verdict {
+    fn finish(&mut self, world: &WorldView<'_>, _: &Model) -> Verdict {
         let nodes: Vec<NodeId> = (0..world.nodes())
             .filter(|node| world.is_up(*node))
             .collect();

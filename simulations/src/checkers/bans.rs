@@ -1,22 +1,22 @@
-//! Nobody who keeps to the protocol is cut off for breaking it: such a verdict costs a pair of nodes up to ten minutes.
+//! A peer that follows the protocol is never banned.
 
-use super::{Check, Truth, Verdict};
+use super::{Check, Model, Verdict};
 use crate::faults::number_of;
 use crate::observe::Observation;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Honest {
+pub(super) struct Bans {
     /// Somebody's words were changed, so that verdicts may be just.
     liars: bool,
 }
 
-impl Check for Honest {
+impl Check for Bans {
     fn name(&self) -> &'static str {
         "honest peers are not cut off"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
         match seen {
             Observation::Fault { number, .. } => {
                 let liars = ["hostile-peer", "corrupt-frame"];

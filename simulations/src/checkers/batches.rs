@@ -1,11 +1,11 @@
-//! A batch is in one block, whole, and a block has nothing that nobody asked for.
+//! Each batch is in one block, and a block contains only requested operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::{Change, Key, OpOutcome};
 
-use super::{Check, Truth, Verdict};
+use super::{Check, Model, Verdict};
 use crate::observe::Observation;
 
 /// See the module.
@@ -20,7 +20,7 @@ impl Check for Batches {
         "whole batches"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
             Observation::Asked { ops, .. } => {
                 for op in *ops {
@@ -41,7 +41,7 @@ impl Check for Batches {
                 let Some(dot) = written.dot else {
                     return Ok(());
                 };
-                let Some(block) = truth.blocks.get(&(*database, dot)) else {
+                let Some(block) = model.blocks.get(&(*database, dot)) else {
                     return Ok(());
                 };
                 for (asked, outcome) in ops.iter().zip(&written.ops) {

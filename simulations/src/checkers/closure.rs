@@ -2,7 +2,7 @@
 
 use crdt::DatabaseId;
 
-use super::{Check, Copy, Merging, Truth, Verdict, needs};
+use super::{Check, Copy, Merging, Model, Verdict, needs};
 use crate::observe::NodeId;
 
 /// See the module.
@@ -14,7 +14,7 @@ impl Check for Closure {
         "causal closure"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
+    fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
         let Merging {
             node,
             block,
@@ -42,9 +42,9 @@ impl Check for Closure {
         database: DatabaseId,
         _: &Copy,
         _: bool,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
-        truth
+        model
             .fold(node, database)
             .map(drop)
             .map_err(|what| format!("n{node} after starting: {what}"))

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{Condition, DatabaseId, Dot, Key, OpOutcome, RequestId, WallTime, WriteRefusal};
 use kvdb::engine::port::WriteError;
 
-use super::{Check, Merging, Truth, Verdict};
+use super::{Check, Merging, Model, Verdict};
 use crate::observe::{ClientId, NodeId, Observation};
 
 /// See the module.
@@ -30,7 +30,7 @@ impl Check for Conditions {
         "conditions hold"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
+    fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
         if !self.any {
             return Ok(());
         }
@@ -67,7 +67,7 @@ impl Check for Conditions {
         Ok(())
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
             Observation::Asked {
                 client,
@@ -92,7 +92,7 @@ impl Check for Conditions {
                     .copied()
                     .unwrap_or(0);
                 // Expired or not is the clock's to say, which goes on.
-                let copy = truth.copy(*node, *database);
+                let copy = model.copy(*node, *database);
                 let plain = copy
                     .alive
                     .get(&op.key)

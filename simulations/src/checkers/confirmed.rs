@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, Durability};
 
-use super::{Check, Copy, Truth, Verdict};
+use super::{Check, Copy, Model, Verdict};
 use crate::observe::{NodeId, Observation, WorldView};
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Confirmed {
-    /// For each node what it has confirmed as synced, as long as its disk tells the truth and was not replaced.
+    /// For each node what it has confirmed as synced, as long as its disk tells the model and was not replaced.
     confirmed: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
 }
 
@@ -19,7 +19,7 @@ impl Check for Confirmed {
         "nothing confirmed is lost"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         if let Observation::Answered {
             node,
             database,
@@ -29,7 +29,7 @@ impl Check for Confirmed {
         } = seen
             && let Some(dot) = written.dot
         {
-            let copy = truth.copy(*node, *database);
+            let copy = model.copy(*node, *database);
             let on_disk = |count: usize| copy.order.iter().take(count).any(|known| *known == dot);
             if on_disk(copy.synced) {
                 self.confirmed
@@ -51,9 +51,9 @@ impl Check for Confirmed {
         database: DatabaseId,
         before: &Copy,
         image: bool,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
-        let now = truth.copy(node, database);
+        let now = model.copy(node, database);
         if image {
             // What only this disk had is lost with it.
             self.confirmed.remove(&(node, database));
@@ -70,14 +70,14 @@ impl Check for Confirmed {
         }
     }
 
-    fn finish(&mut self, world: &WorldView<'_>, truth: &Truth) -> Verdict {
+    fn finish(&mut self, world: &WorldView<'_>, model: &Model) -> Verdict {
         for ((by, database), dots) in &self.confirmed {
             // What a node that is gone for ever has told nobody is gone with it.
             for dot in dots.iter().filter(|_| world.is_up(*by)) {
                 let keeps = |node: &NodeId| world.is_up(*node) && world.keeps(*node, database);
                 if let Some(node) = (0..world.nodes())
                     .filter(keeps)
-                    .find(|node| !truth.copy(*node, *database).covers(dot))
+                    .find(|node| !model.copy(*node, *database).covers(dot))
                 {
                     return Err(format!("{dot}, confirmed by n{by}, never reached n{node}"));
                 }

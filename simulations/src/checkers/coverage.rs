@@ -1,20 +1,20 @@
-//! Finds nothing: counts the interesting ways that merging took, as marks that scenarios can ask for.
+//! Counts notable merge paths as coverage marks. Reports no violations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{Change, WriteSet};
 
-use super::{Check, Merging, Truth, Verdict};
+use super::{Check, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation};
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Ways {
+pub(super) struct Coverage {
     counts: BTreeMap<&'static str, u64>,
     started: BTreeSet<NodeId>,
 }
 
-impl Ways {
+impl Coverage {
     fn count(&mut self, what: &'static str, times: u64) {
         if times > 0 {
             *self.counts.entry(what).or_default() += times;
@@ -22,12 +22,12 @@ impl Ways {
     }
 }
 
-impl Check for Ways {
+impl Check for Coverage {
     fn name(&self) -> &'static str {
         "ways"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
+    fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
         let deletes = merging
             .block
             .ops()
@@ -42,7 +42,7 @@ impl Check for Ways {
         Ok(())
     }
 
-    fn committed(&mut self, _: NodeId, set: &WriteSet, _: &Truth) -> Verdict {
+    fn committed(&mut self, _: NodeId, set: &WriteSet, _: &Model) -> Verdict {
         self.count(
             "siblings",
             set.rows
@@ -53,7 +53,7 @@ impl Check for Ways {
         Ok(())
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
         match seen {
             Observation::Booted { node } => {
                 let again = !self.started.insert(*node);

@@ -1,8 +1,8 @@
-//! What a merged block has superseded is never seen again.
+//! A superseded value never reappears.
 
 use crdt::{DatabaseId, WriteSet};
 
-use super::{Check, Truth, Verdict, stored_rows};
+use super::{Check, Model, Verdict, stored_rows};
 use crate::observe::{NodeId, WorldView};
 
 /// See the module.
@@ -14,8 +14,8 @@ impl Check for Deleted {
         "no deleted key returns"
     }
 
-    fn committed(&mut self, node: NodeId, set: &WriteSet, truth: &Truth) -> Verdict {
-        let dead = &truth.copy(node, set.database).dead;
+    fn committed(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
+        let dead = &model.copy(node, set.database).dead;
         for write in &set.rows {
             if let Some(dot) = write
                 .row
@@ -33,9 +33,9 @@ impl Check for Deleted {
         node: NodeId,
         database: DatabaseId,
         world: &WorldView<'_>,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
-        let dead = &truth.copy(node, database).dead;
+        let dead = &model.copy(node, database).dead;
         for (key, row) in stored_rows(node, &database, world)? {
             if let Some(dot) = row.dots().find(|dot| dead.contains(&(key.clone(), *dot))) {
                 return Err(format!("n{node} still shows {dot} at {key}"));

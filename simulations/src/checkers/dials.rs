@@ -1,9 +1,8 @@
-//! An address that leads nowhere costs little: a node dials itself once in a process, and whoever does not answer, or is
-//! another one, at growing distances.
+//! A process dials its own address at most once, and backs off from unreachable or mismatched addresses.
 
 use std::collections::BTreeMap;
 
-use super::{Check, Truth, Verdict};
+use super::{Check, Model, Verdict};
 use crate::observe::{NodeId, Observation};
 use crate::stray::Stray;
 use crate::time::Time;
@@ -23,7 +22,7 @@ impl Check for Dials {
         "stray addresses cost little"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
             // Whoever loses a peer dials all its addresses at once again.
             Observation::Booted { node } => self
@@ -34,7 +33,7 @@ impl Check for Dials {
                 address,
                 stray,
             } => {
-                let now = truth.now;
+                let now = model.now;
                 let first = Time::secs(kvdb::net::limits::MIN_REDIAL.as_secs());
                 let place = (*node, address.to_string());
                 let Some((_, before, wait)) = self.last.insert(place.clone(), (*stray, now, first))

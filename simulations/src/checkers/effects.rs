@@ -1,26 +1,25 @@
-//! Commit before effects: answers and blocks go out only for what the disk has taken, an answer is given once for each
-//! question, and none says "written" after a commit has failed.
+//! Replies and blocks go out only after their commit. Each request gets one reply, and a failed commit never reports success.
 
 use std::collections::BTreeMap;
 
 use crdt::RequestId;
 
-use super::{Check, Truth, Verdict};
+use super::{Check, Model, Verdict};
 use crate::observe::{ClientId, Observation};
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Outcome {
+pub(super) struct Effects {
     /// Questions without an answer.
     open: BTreeMap<(ClientId, RequestId), u32>,
 }
 
-impl Check for Outcome {
+impl Check for Effects {
     fn name(&self) -> &'static str {
         "commit before effects"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
             Observation::Asked {
                 client, request, ..
@@ -46,7 +45,7 @@ impl Check for Outcome {
                 let Ok(written) = answer else { return Ok(()) };
                 if let Some(dot) = written
                     .dot
-                    .filter(|dot| !truth.copy(*node, *database).covers(dot))
+                    .filter(|dot| !model.copy(*node, *database).covers(dot))
                 {
                     return Err(format!(
                         "n{node} returns {dot} to client {client} before committing it"
@@ -60,8 +59,8 @@ impl Check for Outcome {
                 ..
             } => {
                 for bytes in *blocks {
-                    let name = truth.name(bytes);
-                    if !name.is_some_and(|dot| truth.copy(*node, *database).covers(&dot)) {
+                    let name = model.name(bytes);
+                    if !name.is_some_and(|dot| model.copy(*node, *database).covers(&dot)) {
                         return Err(format!("n{node} sends {name:?} before committing it"));
                     }
                 }

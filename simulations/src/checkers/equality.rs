@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crdt::DatabaseId;
 
-use super::{Check, Truth, Verdict, stored_rows};
+use super::{Check, Model, Verdict, stored_rows};
 use crate::observe::{NodeId, WorldView};
 
 /// See the module.
@@ -16,7 +16,7 @@ impl Check for Equality {
         "equality in the end"
     }
 
-    fn finish(&mut self, world: &WorldView<'_>, _: &Truth) -> Verdict {
+    fn finish(&mut self, world: &WorldView<'_>, _: &Model) -> Verdict {
         let mut first: BTreeMap<DatabaseId, NodeId> = BTreeMap::new();
         for node in (0..world.nodes()).filter(|node| world.is_up(*node)) {
             for database in world

@@ -1,8 +1,8 @@
-//! What a scenario's script says must be there in the end is there, on every node.
+//! Every node ends with the values that the scenario's script expects.
 
 use crdt::Key;
 
-use super::{Check, Truth, Verdict, stored_rows};
+use super::{Check, Model, Verdict, stored_rows};
 use crate::observe::WorldView;
 
 /// Keys and what must be at them; nothing for `None`.
@@ -14,7 +14,7 @@ impl Check for Expected {
         "expected by the script"
     }
 
-    fn finish(&mut self, world: &WorldView<'_>, _: &Truth) -> Verdict {
+    fn finish(&mut self, world: &WorldView<'_>, _: &Model) -> Verdict {
         let Some(database) = world.databases().first() else {
             return Ok(());
         };

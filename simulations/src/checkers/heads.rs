@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crdt::limits::MAX_BLOCK_PARENTS;
 use crdt::{DatabaseId, Dot};
 
-use super::{Check, Merging, Truth, Verdict, stored_state};
+use super::{Check, Merging, Model, Verdict, stored_state};
 use crate::observe::{NodeId, WorldView};
 
 /// See the module.
@@ -17,7 +17,7 @@ impl Check for Heads {
         "heads"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
+    fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
         let Merging {
             node,
             block,
@@ -53,13 +53,13 @@ impl Check for Heads {
         node: NodeId,
         database: DatabaseId,
         world: &WorldView<'_>,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
         let Some(state) = stored_state(node, &database, world) else {
             return Ok(());
         };
         let heads: BTreeSet<Dot> = state.heads.iter().map(|(dot, _)| *dot).collect();
-        let must = &truth.copy(node, database).heads;
+        let must = &model.copy(node, database).heads;
         if let Some(dot) = heads.symmetric_difference(must).next() {
             let what = if heads.contains(dot) {
                 "has a spurious head"

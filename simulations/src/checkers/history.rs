@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, WriteSet};
 
-use super::{Check, Copy, Truth, Verdict};
-use crate::fleet::FleetSeen;
+use super::{Check, Copy, Model, Verdict};
+use crate::fleet::FleetObservation;
 use crate::observe::{End, NodeId, Observation};
 
 /// See the module.
@@ -38,10 +38,10 @@ impl Check for History {
         "history is held elsewhere"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
-            Observation::Fleet(FleetSeen::Released { node, database }) => {
-                let copy = truth.copy(*node, *database);
+            Observation::Fleet(FleetObservation::Released { node, database }) => {
+                let copy = model.copy(*node, *database);
                 let had = copy.order.iter().filter(|dot| on_disk(copy, dot));
                 self.let_go
                     .entry((*node, *database))
@@ -63,7 +63,7 @@ impl Check for History {
         Ok(())
     }
 
-    fn trimming(&mut self, node: NodeId, set: &WriteSet, truth: &Truth) -> Verdict {
+    fn trimming(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
         let others = || (0..self.nodes).filter(|other| *other != node);
         for entry in set
             .truncation
@@ -78,7 +78,7 @@ impl Check for History {
             };
             let holds = |other: &NodeId| {
                 self.unsure.contains(other)
-                    || on_disk(truth.copy(*other, set.database), &entry.dot)
+                    || on_disk(model.copy(*other, set.database), &entry.dot)
                     || let_go(*other)
             };
             if others().filter(holds).count() < self.holders {

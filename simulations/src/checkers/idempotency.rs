@@ -2,19 +2,19 @@
 
 use crdt::{DatabaseId, Dot, Store as _, View as _};
 
-use super::{Check, Merging, Truth, Verdict};
+use super::{Check, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation, WorldView};
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Answers;
+pub(super) struct Idempotency;
 
-impl Check for Answers {
+impl Check for Idempotency {
     fn name(&self) -> &'static str {
         "requests once"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
+    fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
         let Merging {
             node,
             block,
@@ -38,7 +38,7 @@ impl Check for Answers {
         }
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         let Observation::Answered {
             node,
             database,
@@ -49,7 +49,7 @@ impl Check for Answers {
         else {
             return Ok(());
         };
-        let copy = truth.copy(*node, *database);
+        let copy = model.copy(*node, *database);
         if copy.unsure.contains(request) {
             return Ok(());
         }
@@ -62,7 +62,7 @@ impl Check for Answers {
         node: NodeId,
         database: DatabaseId,
         world: &WorldView<'_>,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
         let Some(view) = world
             .store(node)
@@ -70,7 +70,7 @@ impl Check for Answers {
         else {
             return Ok(());
         };
-        let copy = truth.copy(node, database);
+        let copy = model.copy(node, database);
         let mut known = 0;
         for found in view.requests(None) {
             let (request, record) = found.map_err(|error| error.to_string())?;
@@ -80,7 +80,7 @@ impl Check for Answers {
             }
             let (first, unsure) = (copy.answers.get(&request), copy.unsure.contains(&request));
             known += usize::from(first.is_some() && !unsure);
-            let says = truth.blocks.get(&(database, record.dot)).and_then(|block| {
+            let says = model.blocks.get(&(database, record.dot)).and_then(|block| {
                 let answer = block
                     .answers()
                     .iter()
@@ -88,7 +88,7 @@ impl Check for Answers {
                 Some(answer.ops == record.ops && block.stamp() == record.stamp)
             });
             // What was forgotten here a snapshot may bring again.
-            if first.is_none() && !truth.is_forgotten(&request) {
+            if first.is_none() && !model.is_forgotten(&request) {
                 return Err(format!(
                     "n{node} keeps the outcome of {request:?}, which it has not merged"
                 ));

@@ -1,9 +1,9 @@
-//! Pools keep to their limits, and nothing is kept waiting for what is there.
+//! Pools stay within their limits, and no block waits for a dependency that is already merged.
 
 use crdt::DatabaseId;
 use crdt::limits::{MAX_PENDING_BLOCKS, MAX_PENDING_BYTES};
 
-use super::{Check, Truth, Verdict};
+use super::{Check, Model, Verdict};
 use crate::observe::{NodeId, WorldView};
 
 /// See the module.
@@ -20,7 +20,7 @@ impl Check for Memory {
         node: NodeId,
         database: DatabaseId,
         world: &WorldView<'_>,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
         if world.databases().len() > 1 {
             // What waits in a pool waits for blocks of this database.
@@ -30,7 +30,7 @@ impl Check for Memory {
                 .flat_map(crdt::Replica::wanted);
             let others = || world.databases().iter().filter(|other| **other != database);
             let foreign =
-                |dot: &crdt::Dot| others().any(|other| truth.blocks.contains_key(&(*other, *dot)));
+                |dot: &crdt::Dot| others().any(|other| model.blocks.contains_key(&(*other, *dot)));
             if let Some(dot) = wanted.into_iter().find(foreign) {
                 return Err(format!(
                     "n{node} keeps a block that waits for {dot} of another database"
@@ -53,7 +53,7 @@ impl Check for Memory {
         Ok(())
     }
 
-    fn finish(&mut self, world: &WorldView<'_>, truth: &Truth) -> Verdict {
+    fn finish(&mut self, world: &WorldView<'_>, model: &Model) -> Verdict {
         for node in (0..world.nodes()).filter(|node| world.is_up(*node)) {
             for database in world.databases() {
                 let Some(replica) = world.replica(node, database) else {
@@ -62,7 +62,7 @@ impl Check for Memory {
                 // What is on no honest disk may be waited for; what is here may not.
                 if let Some(dot) = replica
                     .wanted()
-                    .find(|dot| truth.copy(node, *database).covers(dot))
+                    .find(|dot| model.copy(node, *database).covers(dot))
                 {
                     return Err(format!(
                         "n{node} has blocks pending on {dot}, which it has already merged"

@@ -1,23 +1,23 @@
-//! What a replica says of itself in short is what it has: version vector, revision, number of keys.
+//! A replica's version vector, revision and key count match its contents.
 
 use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, ReplicaId, WriteSet};
 
-use super::{Check, Truth, Verdict, stored_state};
+use super::{Check, Model, Verdict, stored_state};
 use crate::observe::{NodeId, WorldView};
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Figures;
+pub(super) struct Metadata;
 
-impl Check for Figures {
+impl Check for Metadata {
     fn name(&self) -> &'static str {
         "figures"
     }
 
-    fn committed(&mut self, node: NodeId, set: &WriteSet, truth: &Truth) -> Verdict {
-        let copy = truth.copy(node, set.database);
+    fn committed(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
+        let copy = model.copy(node, set.database);
         for (says, must, what) in [
             // A switch to a snapshot's rows takes a revision like a block.
             (set.meta.revision, copy.revision(), "revision"),
@@ -52,13 +52,13 @@ impl Check for Figures {
         node: NodeId,
         database: DatabaseId,
         world: &WorldView<'_>,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
         let Some(state) = stored_state(node, &database, world) else {
             return Ok(());
         };
         let mut must: BTreeMap<ReplicaId, u64> = BTreeMap::new();
-        for dot in &truth.copy(node, database).merged {
+        for dot in &model.copy(node, database).merged {
             let entry = must.entry(dot.replica).or_default();
             *entry = (*entry).max(dot.seq);
         }

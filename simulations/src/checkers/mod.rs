@@ -1,7 +1,7 @@
-//! What must always hold, each rule in a file of its own, against a naive model of what each node must have.
+//! Invariant checkers, one per file.
 //!
-//! [`Checkers`] feeds the model ([`Truth`]) with the blocks that the simulated disks take, and asks every [`Check`] at each
-//! step. A checker trusts nothing that the code under test says of itself: it compares that with the model.
+//! [`Checkers`] feeds the [`Model`] with the blocks that the simulated disks accept, and runs every [`Check`] at each step.
+//! Checks compare the code under test with the model instead of trusting its reports.
 
 mod acks;
 mod agreement;
@@ -42,13 +42,16 @@ use crdt::{
     View as _, WallTime, WriteSet,
 };
 
-use crate::fleet::FleetSeen;
+use crate::fleet::FleetObservation;
 use crate::observe::{Checker, End, NodeId, Observation, WorldView};
 use crate::scenario::Scenario;
 use crate::script::Script;
 use crate::time::Time;
 
-pub use model::{Copy, Put, Truth, needs, switches};
+pub use model::{Copy, Model, Put, needs, switches};
+
+#[doc(hidden)]
+pub use crate::compat::Truth;
 
 /// What a checker says: nothing, or what is wrong.
 pub type Verdict = Result<(), String>;
@@ -72,7 +75,7 @@ pub struct Merging<'a> {
     pub local: bool,
 }
 
-/// A rule. Every part has the truth as it is at that moment.
+/// A rule. Every part has the model as it is at that moment.
 pub trait Check {
     /// Its name, in reports.
     fn name(&self) -> &'static str;
@@ -81,23 +84,23 @@ pub trait Check {
     ///
     /// # Errors
     /// What is wrong.
-    fn merging(&mut self, _: &Merging<'_>, _: &Truth) -> Verdict {
+    fn merging(&mut self, _: &Merging<'_>, _: &Model) -> Verdict {
         Ok(())
     }
 
-    /// A node's disk took a batch; the truth has its blocks.
+    /// A node's disk took a batch; the model has its blocks.
     ///
     /// # Errors
     /// What is wrong.
-    fn committed(&mut self, _: NodeId, _: &WriteSet, _: &Truth) -> Verdict {
+    fn committed(&mut self, _: NodeId, _: &WriteSet, _: &Model) -> Verdict {
         Ok(())
     }
 
-    /// A node's disk took a batch; the truth has its blocks, and still what it drops of history and requests.
+    /// A node's disk took a batch; the model has its blocks, and still what it drops of history and requests.
     ///
     /// # Errors
     /// What is wrong.
-    fn trimming(&mut self, _: NodeId, _: &WriteSet, _: &Truth) -> Verdict {
+    fn trimming(&mut self, _: NodeId, _: &WriteSet, _: &Model) -> Verdict {
         Ok(())
     }
 
@@ -105,11 +108,11 @@ pub trait Check {
     ///
     /// # Errors
     /// What is wrong.
-    fn seen(&mut self, _: &Observation<'_>, _: &Truth) -> Verdict {
+    fn seen(&mut self, _: &Observation<'_>, _: &Model) -> Verdict {
         Ok(())
     }
 
-    /// A node started and its disk was read: `before` is what it had when it ended; the truth has what is there now.
+    /// A node started and its disk was read: `before` is what it had when it ended; the model has what is there now.
     ///
     /// # Errors
     /// What is wrong.
@@ -119,7 +122,7 @@ pub trait Check {
         _: DatabaseId,
         _before: &Copy,
         _image: bool,
-        _: &Truth,
+        _: &Model,
     ) -> Verdict {
         Ok(())
     }
@@ -128,7 +131,7 @@ pub trait Check {
     ///
     /// # Errors
     /// What is wrong.
-    fn glance(&mut self, _: NodeId, _: DatabaseId, _: &WorldView<'_>, _: &Truth) -> Verdict {
+    fn glance(&mut self, _: NodeId, _: DatabaseId, _: &WorldView<'_>, _: &Model) -> Verdict {
         Ok(())
     }
 
@@ -141,7 +144,7 @@ pub trait Check {
     ///
     /// # Errors
     /// What is wrong.
-    fn finish(&mut self, _: &WorldView<'_>, _: &Truth) -> Verdict {
+    fn finish(&mut self, _: &WorldView<'_>, _: &Model) -> Verdict {
         Ok(())
     }
 }
@@ -152,7 +155,7 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let script = Script::parse(&scenario.script).unwrap_or_default();
     let visible = visible::Visible::within(scenario.visible_within_ms);
     let history = history::History::new(scenario.nodes, scenario.history.holders);
-    let tidy = retention::Tidy::new(scenario.upkeep.grace_ms);
+    let retention = retention::Retention::new(scenario.upkeep.grace_ms);
     let mut all = Checkers::new();
     if scenario.fleet.members > 0 {
         all.checks.extend(fleet::all(scenario));
@@ -160,22 +163,24 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let all = all
         .with(Box::new(expected::Expected(script.end)))
         .with(Box::new(visible));
-    vec![Box::new(all.with(Box::new(history)).with(Box::new(tidy)))]
+    vec![Box::new(
+        all.with(Box::new(history)).with(Box::new(retention)),
+    )]
 }
 
 /// So many commits pass between two looks at the whole of a replica, each time of another one: what a commit costs does not grow
 /// with the number of nodes and databases.
-const COMMITS_PER_GLANCE: u64 = 1_000;
+const COMMITS_PER_AUDIT: u64 = 1_000;
 
-/// All checkers with the truth that they share.
+/// All checkers with the model that they share.
 pub struct Checkers {
-    truth: Truth,
+    model: Model,
     checks: Vec<Box<dyn Check>>,
     /// Nodes whose disk was replaced since their process ended.
     replaced: BTreeSet<NodeId>,
     commits: u64,
     /// The replica that was looked at last.
-    glanced: usize,
+    audited: usize,
     switches: u64,
     broken: Option<&'static str>,
 }
@@ -200,35 +205,35 @@ impl Checkers {
     pub fn new() -> Self {
         let checks: Vec<Box<dyn Check>> = vec![
             Box::new(closure::Closure),
-            Box::new(unique_dots::Names::default()),
+            Box::new(unique_dots::UniqueDots::default()),
             Box::new(heads::Heads),
-            Box::new(supersession::Seen::default()),
+            Box::new(supersession::Supersession::default()),
             Box::new(stamps::Stamps),
             Box::new(rows::Rows),
             Box::new(deleted::Deleted),
-            Box::new(metadata::Figures),
+            Box::new(metadata::Metadata),
             Box::new(confirmed::Confirmed::default()),
             Box::new(acks::Acks::default()),
-            Box::new(effects::Outcome::default()),
+            Box::new(effects::Effects::default()),
             Box::new(batches::Batches::default()),
-            Box::new(idempotency::Answers),
+            Box::new(idempotency::Idempotency),
             Box::new(order::Callers::default()),
             Box::new(agreement::Agreement::default()),
-            Box::new(bans::Honest::default()),
+            Box::new(bans::Bans::default()),
             Box::new(memory::Memory),
             Box::new(equality::Equality),
             Box::new(watch::Watching::default()),
             Box::new(conditions::Conditions::default()),
             Box::new(unchanged::Unchanged::default()),
             Box::new(dials::Dials::default()),
-            Box::new(coverage::Ways::default()),
+            Box::new(coverage::Coverage::default()),
         ];
         Self {
-            truth: Truth::default(),
+            model: Model::default(),
             checks,
             replaced: BTreeSet::new(),
             commits: 0,
-            glanced: 0,
+            audited: 0,
             switches: 0,
             broken: None,
         }
@@ -243,8 +248,8 @@ impl Checkers {
 
     /// What must be so.
     #[must_use]
-    pub fn truth(&self) -> &Truth {
-        &self.truth
+    pub fn model(&self) -> &Model {
+        &self.model
     }
 
     /// The rule that was broken, if one was.
@@ -253,9 +258,9 @@ impl Checkers {
         self.broken
     }
 
-    fn each(&mut self, mut ask: impl FnMut(&mut dyn Check, &Truth) -> Verdict) -> Verdict {
+    fn each(&mut self, mut ask: impl FnMut(&mut dyn Check, &Model) -> Verdict) -> Verdict {
         for check in &mut self.checks {
-            if let Err(what) = ask(check.as_mut(), &self.truth) {
+            if let Err(what) = ask(check.as_mut(), &self.model) {
                 self.broken = Some(check.name());
                 return Err(what);
             }
@@ -273,17 +278,17 @@ impl Checkers {
         let wall = world.wall(node, at);
         for set in sets {
             if switches(set) {
-                if let Err(what) = self.truth.switch(node, set) {
+                if let Err(what) = self.model.switch(node, set) {
                     self.broken = Some("causal closure");
                     return Err(what);
                 }
                 self.switches += 1;
             }
             for (_, block) in &set.blocks {
-                let new = !self.truth.blocks.contains_key(&(set.database, block.dot()));
+                let new = !self.model.blocks.contains_key(&(set.database, block.dot()));
                 let local = new && block.author().public_key == world.public_key(node);
-                self.each(|check, truth| {
-                    let before = truth.copy(node, set.database);
+                self.each(|check, model| {
+                    let before = model.copy(node, set.database);
                     check.merging(
                         &Merging {
                             node,
@@ -294,55 +299,55 @@ impl Checkers {
                             wall,
                             local,
                         },
-                        truth,
+                        model,
                     )
                 })?;
-                self.truth.take(node, block);
+                self.model.take(node, block);
             }
-            self.each(|check, truth| check.trimming(node, set, truth))?;
-            self.truth.trim(node, set);
-            self.each(|check, truth| check.committed(node, set, truth))?;
+            self.each(|check, model| check.trimming(node, set, model))?;
+            self.model.trim(node, set);
+            self.each(|check, model| check.committed(node, set, model))?;
         }
-        self.truth.batch(node);
+        self.model.batch(node);
         self.commits += 1;
-        if self.commits.is_multiple_of(COMMITS_PER_GLANCE) {
-            self.glance_at_next(world)
+        if self.commits.is_multiple_of(COMMITS_PER_AUDIT) {
+            self.audit_next(world)
         } else {
             Ok(())
         }
     }
 
-    /// Reads a started node's disk, which is the truth about it from now on.
+    /// Reads a started node's disk, which is the model about it from now on.
     fn booted(&mut self, node: NodeId, world: &WorldView<'_>) -> Verdict {
         let image = self.replaced.remove(&node);
         let (batches, synced) = world.history(node);
-        self.truth.restart(node, batches.len());
+        self.model.restart(node, batches.len());
         let mut before = Vec::new();
         for database in world.databases() {
-            before.push((database, self.truth.replace(node, *database, batches)?));
+            before.push((database, self.model.replace(node, *database, batches)?));
         }
         // Only now: it changes what all copies of the node have on disk, also those of before.
-        self.truth.synced(node, batches.len(), synced);
+        self.model.synced(node, batches.len(), synced);
         for (database, before) in &before {
-            stored_log(node, database, &self.truth, world)?;
-            self.each(|check, truth| check.started(node, **database, before, image, truth))?;
-            self.each(|check, truth| check.glance(node, **database, world, truth))?;
+            stored_log(node, database, &self.model, world)?;
+            self.each(|check, model| check.started(node, **database, before, image, model))?;
+            self.each(|check, model| check.glance(node, **database, world, model))?;
         }
         Ok(())
     }
 
-    fn glance_at_next(&mut self, world: &WorldView<'_>) -> Verdict {
+    fn audit_next(&mut self, world: &WorldView<'_>) -> Verdict {
         let databases = world.databases();
         for _ in 0..world.nodes() * databases.len() {
-            self.glanced = (self.glanced + 1) % (world.nodes() * databases.len());
+            self.audited = (self.audited + 1) % (world.nodes() * databases.len());
             let (node, database) = (
-                self.glanced % world.nodes(),
-                databases.get(self.glanced / world.nodes()),
+                self.audited % world.nodes(),
+                databases.get(self.audited / world.nodes()),
             );
             if let Some(database) =
                 database.filter(|database| world.is_up(node) && world.keeps(node, database))
             {
-                return self.each(|check, truth| check.glance(node, *database, world, truth));
+                return self.each(|check, model| check.glance(node, *database, world, model));
             }
         }
         Ok(())
@@ -355,7 +360,7 @@ impl Checkers {
                 .iter()
                 .filter(|database| world.keeps(node, database))
             {
-                self.each(|check, truth| check.glance(node, *database, world, truth))?;
+                self.each(|check, model| check.glance(node, *database, world, model))?;
             }
         }
         Ok(())
@@ -368,13 +373,13 @@ impl Checker for Checkers {
     }
 
     fn observe(&mut self, at: Time, seen: &Observation<'_>, world: &WorldView<'_>) -> Verdict {
-        self.truth.now = at;
+        self.model.now = at;
         match seen {
             Observation::Committed { node, writes, .. } => {
                 self.committed(at, *node, writes, world)?
             }
             Observation::Synced { node, batches, .. } => {
-                self.truth.synced(*node, *batches, world.history(*node).1)
+                self.model.synced(*node, *batches, world.history(*node).1)
             }
             Observation::Ended {
                 node,
@@ -384,24 +389,24 @@ impl Checker for Checkers {
                 self.replaced.insert(*node);
             }
             Observation::Booted { node } => self.booted(*node, world)?,
-            Observation::Fleet(FleetSeen::Released { node, database }) => {
-                self.each(|check, truth| check.seen(seen, truth))?;
-                self.truth.forget(*node, *database);
+            Observation::Fleet(FleetObservation::Released { node, database }) => {
+                self.each(|check, model| check.seen(seen, model))?;
+                self.model.forget(*node, *database);
                 return Ok(());
             }
             Observation::Healed => self.glance(world)?,
             // Now that the turn is over: all that the new rows must be, at once.
             Observation::Switched { node, database } => {
-                self.each(|check, truth| check.glance(*node, *database, world, truth))?;
+                self.each(|check, model| check.glance(*node, *database, world, model))?;
             }
             _ => {}
         }
-        self.each(|check, truth| check.seen(seen, truth))
+        self.each(|check, model| check.seen(seen, model))
     }
 
     fn finish(&mut self, world: &WorldView<'_>) -> Verdict {
         self.glance(world)?;
-        self.each(|check, truth| check.finish(world, truth))
+        self.each(|check, model| check.finish(world, model))
     }
 
     fn marks(&self) -> Vec<(&'static str, u64)> {
@@ -415,10 +420,10 @@ impl Checker for Checkers {
 fn stored_log(
     node: NodeId,
     database: &DatabaseId,
-    truth: &Truth,
+    model: &Model,
     world: &WorldView<'_>,
 ) -> Verdict {
-    let copy = truth.copy(node, *database);
+    let copy = model.copy(node, *database);
     let Some(view) = world
         .store(node)
         .and_then(|store| store.view(database).ok())
@@ -444,7 +449,7 @@ fn stored_log(
         } else {
             None
         };
-        let must = truth.blocks.get(&(*database, dot)).map(Block::hash);
+        let must = model.blocks.get(&(*database, dot)).map(Block::hash);
         if taken.is_some() && stored.map(|stored| stored.hash) != must {
             return Err(format!(
                 "n{node} has {dot} in its log, but not the matching block"

@@ -1,4 +1,4 @@
-//! What must be so, computed the slow and obvious way: sets of names, and nothing of the code under test but its types.
+//! A naive reference model of every replica. It shares only types with the code under test.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -202,7 +202,7 @@ type Folded = (FxHashSet<Dot>, Rc<Reference>);
 
 /// All copies of all nodes, and all blocks there ever were.
 #[derive(Debug, Default)]
-pub struct Truth {
+pub struct Model {
     /// The time.
     pub now: Time,
     /// Every block that a disk ever took, by its first form.
@@ -220,7 +220,7 @@ pub struct Truth {
     nothing: Copy,
 }
 
-impl Truth {
+impl Model {
     /// A node's copy, empty if it has none.
     #[must_use]
     pub fn copy(&self, node: NodeId, database: DatabaseId) -> &Copy {

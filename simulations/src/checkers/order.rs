@@ -1,10 +1,10 @@
-//! What one client writes on one node, one after the other, is merged in that order.
+//! Successive writes of one client at one node are merged in order.
 
 use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, Dot, OpOutcome};
 
-use super::{Check, Truth, Verdict};
+use super::{Check, Model, Verdict};
 use crate::observe::{ClientId, NodeId, Observation};
 
 /// See the module.
@@ -18,7 +18,7 @@ impl Check for Callers {
         "order of one caller"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
         match seen {
             Observation::Booted { node } => self.last.retain(|(at, _, _), _| at != node),
             Observation::Answered {

@@ -1,24 +1,23 @@
-//! What goes with time: only what has expired long enough ago is deleted, and all of that; only the oldest outcomes of
-//! requests are forgotten, and none before its time.
+//! Cleanup deletes exactly the values past their grace period, and discards only the oldest request outcomes, never early.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, Key, RequestId, Stamp, WallTime, WriteSet};
 use kvdb::limits::{EXPIRY_PATIENCE, UPKEEP_KEYS};
 
-use super::{Check, Copy, Truth, Verdict};
+use super::{Check, Copy, Model, Verdict};
 use crate::observe::{NodeId, Observation};
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Tidy {
+pub(super) struct Retention {
     grace_ms: u64,
     /// The latest stamp that was to be forgotten, and how many were to be kept.
     keep: BTreeMap<(NodeId, DatabaseId), (Stamp, u64)>,
     forgotten: u64,
 }
 
-impl Tidy {
+impl Retention {
     pub(super) fn new(grace_ms: u64) -> Self {
         Self {
             grace_ms,
@@ -39,12 +38,12 @@ impl Tidy {
     }
 }
 
-impl Check for Tidy {
+impl Check for Retention {
     fn name(&self) -> &'static str {
         "what goes with time"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         let Observation::Tidies {
             node,
             database,
@@ -63,7 +62,7 @@ impl Check for Tidy {
             .unwrap_or((keep.0, keep.1));
         self.keep
             .insert((*node, *database), (stamp.max(keep.0), most.min(keep.1)));
-        let copy = truth.copy(*node, *database);
+        let copy = model.copy(*node, *database);
         let due = self.expired(
             copy,
             *now,
@@ -93,7 +92,7 @@ impl Check for Tidy {
         }
     }
 
-    fn trimming(&mut self, node: NodeId, set: &WriteSet, truth: &Truth) -> Verdict {
+    fn trimming(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
         // What a snapshot that was given up has left of a request goes when a block answers it: a record in the place of another.
         let anew = |request: &RequestId| set.requests.iter().any(|(written, _)| written == request);
         let forgotten: BTreeMap<RequestId, Stamp> = set
@@ -105,7 +104,7 @@ impl Check for Tidy {
         let Some(last) = forgotten.values().max().copied() else {
             return Ok(());
         };
-        let copy = truth.copy(node, set.database);
+        let copy = model.copy(node, set.database);
         let (before, keep) = self
             .keep
             .get(&(node, set.database))
@@ -113,7 +112,7 @@ impl Check for Tidy {
             .unwrap_or((Stamp(0), u64::MAX));
         self.forgotten += forgotten.len() as u64;
         let stamp = |dot: &Dot| {
-            truth
+            model
                 .blocks
                 .get(&(set.database, *dot))
                 .map_or(Stamp(0), crdt::Block::stamp)

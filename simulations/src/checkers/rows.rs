@@ -2,7 +2,7 @@
 
 use crdt::{DatabaseId, Dot, WriteSet};
 
-use super::{Check, Truth, Verdict, stored_rows, stored_state};
+use super::{Check, Model, Verdict, stored_rows, stored_state};
 use crate::observe::{NodeId, WorldView};
 
 /// See the module.
@@ -14,8 +14,8 @@ impl Check for Rows {
         "rows are the fold"
     }
 
-    fn committed(&mut self, node: NodeId, set: &WriteSet, truth: &Truth) -> Verdict {
-        let copy = truth.copy(node, set.database);
+    fn committed(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
+        let copy = model.copy(node, set.database);
         for write in &set.rows {
             let row: Vec<Dot> = write.row.dots().collect();
             let must = copy.row(&write.key);
@@ -34,9 +34,9 @@ impl Check for Rows {
         node: NodeId,
         database: DatabaseId,
         world: &WorldView<'_>,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
-        let fold = truth
+        let fold = model
             .fold(node, database)
             .map_err(|what| format!("n{node}: {what}"))?;
         let rows = stored_rows(node, &database, world)?;

@@ -2,7 +2,7 @@
 
 use crdt::limits::MAX_CLOCK_DRIFT_MS;
 
-use super::{Check, Merging, Truth, Verdict, needs};
+use super::{Check, Merging, Model, Verdict, needs};
 
 /// See the module.
 #[derive(Debug)]
@@ -13,7 +13,7 @@ impl Check for Stamps {
         "stamps"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, truth: &Truth) -> Verdict {
+    fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
         let Merging {
             node,
             block,
@@ -40,7 +40,7 @@ impl Check for Stamps {
                 wall.0
             ));
         }
-        for before in needs(block).filter_map(|dot| truth.blocks.get(&(block.database(), dot))) {
+        for before in needs(block).filter_map(|dot| model.blocks.get(&(block.database(), dot))) {
             // What is too far ahead itself cannot be overtaken.
             if before.stamp().0 >= stamp && before.stamp().0 < ceiling {
                 return Err(format!(

@@ -1,11 +1,11 @@
-//! A write supersedes exactly what its author had at the key, or what it names of that; the rest it keeps.
+//! A write supersedes exactly the siblings that its author had, or the subset that it names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{Answer, Block, Change, DatabaseId, Dot, Key, Op};
 
-use super::{Check, Copy, Merging, Truth, Verdict};
+use super::{Check, Copy, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation};
 
 /// Whether an op only takes back what a request had put a second time: what was put the first time is gone.
@@ -13,7 +13,7 @@ fn takes_back(
     op: &Op,
     had: &BTreeSet<Dot>,
     before: &Copy,
-    truth: &Truth,
+    model: &Model,
     database: DatabaseId,
 ) -> bool {
     let again = |dot: &Dot| {
@@ -23,7 +23,7 @@ fn takes_back(
                 .get(&answer.request)
                 .filter(|first| *first != dot)
         };
-        let answers = truth
+        let answers = model
             .blocks
             .get(&(database, *dot))
             .map(Block::answers)
@@ -38,19 +38,19 @@ fn takes_back(
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct Supersession {
     /// Puts at a key that a node was asked for and has not answered.
     open: BTreeMap<(NodeId, Key), u64>,
     /// What writes at a key that were asked for name as seen.
     named: BTreeMap<(NodeId, Key), Vec<BTreeSet<Dot>>>,
 }
 
-impl Check for Seen {
+impl Check for Supersession {
     fn name(&self) -> &'static str {
         "superseded as seen"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, truth: &Truth) -> Verdict {
+    fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
         let Merging {
             node,
             block,
@@ -65,7 +65,7 @@ impl Check for Seen {
         for op in block.ops() {
             let named: BTreeSet<Dot> = op.superseded.iter().copied().collect();
             let had: BTreeSet<Dot> = before.row(&op.key).into_iter().collect();
-            if block.answers().is_empty() && takes_back(op, &had, before, truth, block.database()) {
+            if block.answers().is_empty() && takes_back(op, &had, before, model, block.database()) {
                 continue;
             }
             let lost = |own: &&Dot| {
@@ -126,7 +126,7 @@ impl Check for Seen {
         Ok(())
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
         let (node, ops, asked) = match seen {
             Observation::Asked { node, ops, .. } => (*node, *ops, true),
             Observation::Answered { node, ops, .. } => (*node, *ops, false),

@@ -1,4 +1,4 @@
-//! Checkers that no mutation of the engine sets off are fed with a wrong history here.
+//! Feeds invalid histories to the checkers that no mutation triggers.
 
 use std::collections::BTreeMap;
 
@@ -69,12 +69,12 @@ fn answering(
     Block::seal(draft, &signer).unwrap()
 }
 
-fn truth_of(blocks: &[&Block]) -> Truth {
-    let mut truth = Truth::default();
+fn truth_of(blocks: &[&Block]) -> Model {
+    let mut model = Model::default();
     for block in blocks {
-        truth.take(0, block);
+        model.take(0, block);
     }
-    truth
+    model
 }
 
 fn answered<'a>(
@@ -102,7 +102,7 @@ fn order_of_one_caller_notices_an_earlier_dot_after_a_later_one() {
             dot: Some(Dot { replica, seq }),
             ops: vec![OpOutcome::Put],
         });
-        check.seen(&answered(&answer, &[]), &Truth::default())
+        check.seen(&answered(&answer, &[]), &Model::default())
     };
     assert!(say(4).is_ok() && say(5).is_ok());
     assert!(say(3).unwrap_err().contains("after"));
@@ -112,10 +112,10 @@ fn order_of_one_caller_notices_an_earlier_dot_after_a_later_one() {
 fn a_deleted_value_that_is_written_again_is_noticed() {
     let first = block(1, 1, 10, put("a"), &[]);
     let delete = block(2, 1, 20, Change::Tombstone, &[&first]);
-    let truth = truth_of(&[&first, &delete]);
+    let model = truth_of(&[&first, &delete]);
     let sibling = Reference::fold([&first]).rows[&key("/k")][0].clone();
     let mut set = empty_set();
-    assert!(deleted::Deleted.committed(0, &set, &truth).is_ok());
+    assert!(deleted::Deleted.committed(0, &set, &model).is_ok());
     set.rows.push(RowWrite {
         key: key("/k"),
         row: Row::new(vec![sibling]),
@@ -123,11 +123,11 @@ fn a_deleted_value_that_is_written_again_is_noticed() {
     });
     assert!(
         deleted::Deleted
-            .committed(0, &set, &truth)
+            .committed(0, &set, &model)
             .unwrap_err()
             .contains("back")
     );
-    assert!(rows::Rows.committed(0, &set, &truth).is_err());
+    assert!(rows::Rows.committed(0, &set, &model).is_err());
 }
 
 fn empty_set() -> WriteSet {
@@ -148,22 +148,22 @@ fn empty_set() -> WriteSet {
 #[test]
 fn housekeeping_that_writes_a_row_is_noticed() {
     let first = block(1, 1, 10, put("a"), &[]);
-    let truth = truth_of(&[&first]);
+    let model = truth_of(&[&first]);
     let sibling = Reference::fold([&first]).rows[&key("/k")][0].clone();
     let mut set = empty_set();
     set.snapshot.push(crdt::SnapshotWrite::Seal);
     let mut check = unchanged::Unchanged::default();
-    assert!(check.committed(0, &set, &truth).is_ok());
+    assert!(check.committed(0, &set, &model).is_ok());
     set.rows.push(RowWrite {
         key: key("/k"),
         row: Row::new(vec![sibling]),
         dropped: Vec::new(),
     });
-    assert!(check.committed(0, &set, &truth).unwrap_err().contains("/k"));
+    assert!(check.committed(0, &set, &model).unwrap_err().contains("/k"));
     set.snapshot
         .push(crdt::SnapshotWrite::Switch { revision: 3 });
     assert!(
-        check.committed(0, &set, &truth).is_ok(),
+        check.committed(0, &set, &model).is_ok(),
         "a switch is meant to be seen"
     );
 }
@@ -172,7 +172,7 @@ fn housekeeping_that_writes_a_row_is_noticed() {
 fn an_outcome_that_is_forgotten_before_an_older_one_is_noticed_and_one_that_is_only_replaced_is_not()
  {
     let (old, other) = (RequestId([1; 16]), RequestId([2; 16]));
-    let truth = truth_of(&[&answering(
+    let model = truth_of(&[&answering(
         1,
         1,
         10,
@@ -183,12 +183,12 @@ fn an_outcome_that_is_forgotten_before_an_older_one_is_noticed_and_one_that_is_o
             ops: vec![0],
         }],
     )]);
-    let mut check = retention::Tidy::new(0);
+    let mut check = retention::Retention::new(0);
     let mut set = empty_set();
     set.forgotten.push((other, Stamp(20)));
     assert!(
         check
-            .trimming(0, &set, &truth)
+            .trimming(0, &set, &model)
             .unwrap_err()
             .contains("which is older")
     );
@@ -205,22 +205,22 @@ fn an_outcome_that_is_forgotten_before_an_older_one_is_noticed_and_one_that_is_o
             stamp: Stamp(30),
         },
     ));
-    assert!(check.trimming(0, &set, &truth).is_ok());
+    assert!(check.trimming(0, &set, &model).is_ok());
 }
 
 #[test]
 fn a_node_that_dials_in_vain_without_a_pause_is_noticed() {
     let address: kvdb::Multiaddr = "/ip4/172.17.0.2/tcp/4001".parse().unwrap();
-    let (mut truth, mut check) = (Truth::default(), dials::Dials::default());
+    let (mut model, mut check) = (Model::default(), dials::Dials::default());
     let mut dial = |at, stray| {
-        truth.now = Time::ms(at);
+        model.now = Time::ms(at);
         check.seen(
             &Observation::StrayDial {
                 node: 0,
                 address: &address,
                 stray,
             },
-            &truth,
+            &model,
         )
     };
     assert!(
@@ -255,7 +255,7 @@ impl Checker for Early {
         {
             self.found
                 .borrow_mut()
-                .extend(equality::Equality.finish(world, &Truth::default()).err());
+                .extend(equality::Equality.finish(world, &Model::default()).err());
         }
         Ok(())
     }
@@ -305,9 +305,9 @@ fn watchers_that_are_told_less_or_go_on_from_nowhere_are_noticed() {
         block(1, 1, 10, put("a"), &[]),
         block(2, 1, 20, put("b"), &[]),
     );
-    let mut truth = truth_of(&[&one, &two]);
+    let mut model = truth_of(&[&one, &two]);
     let prefix = Prefix::root();
-    let says = |truth: &Truth, what: Watched<'_>, check: &mut watch::Watching| {
+    let says = |model: &Model, what: Watched<'_>, check: &mut watch::Watching| {
         check.seen(
             &Observation::Watch {
                 watcher: 0,
@@ -316,7 +316,7 @@ fn watchers_that_are_told_less_or_go_on_from_nowhere_are_noticed() {
                 prefix: &prefix,
                 what,
             },
-            truth,
+            model,
         )
     };
     let mut check = watch::Watching::default();
@@ -326,7 +326,7 @@ fn watchers_that_are_told_less_or_go_on_from_nowhere_are_noticed() {
     );
     assert!(
         says(
-            &truth,
+            &model,
             Watched::Listed {
                 map: &right,
                 at: 2,
@@ -338,7 +338,7 @@ fn watchers_that_are_told_less_or_go_on_from_nowhere_are_noticed() {
     );
     assert!(
         says(
-            &truth,
+            &model,
             Watched::Listed {
                 map: &wrong,
                 at: 2,
@@ -348,15 +348,15 @@ fn watchers_that_are_told_less_or_go_on_from_nowhere_are_noticed() {
         )
         .is_err()
     );
-    assert!(says(&truth, Watched::CaughtUp { map: &right }, &mut check).is_ok());
+    assert!(says(&model, Watched::CaughtUp { map: &right }, &mut check).is_ok());
     let token = |text: String| text.parse::<kvdb::WatchToken>().unwrap();
     let good = token(format!("1-{}-0000000000000000", one.dot()));
-    assert!(says(&truth, Watched::Resumed(good), &mut check).is_ok());
-    assert!(says(&truth, Watched::CaughtUp { map: &wrong }, &mut check).is_err());
-    assert!(says(&truth, Watched::TooOld(good), &mut check).is_err());
+    assert!(says(&model, Watched::Resumed(good), &mut check).is_ok());
+    assert!(says(&model, Watched::CaughtUp { map: &wrong }, &mut check).is_err());
+    assert!(says(&model, Watched::TooOld(good), &mut check).is_err());
     assert!(
         says(
-            &truth,
+            &model,
             Watched::Resumed(token(format!("1-{}-0000000000000000", two.dot()))),
             &mut check
         )
@@ -365,14 +365,14 @@ fn watchers_that_are_told_less_or_go_on_from_nowhere_are_noticed() {
     let mut set = empty_set();
     set.snapshot
         .push(crdt::SnapshotWrite::Switch { revision: 3 });
-    truth.switch(0, &set).unwrap();
-    assert!(says(&truth, Watched::TooOld(good), &mut check).is_ok());
+    model.switch(0, &set).unwrap();
+    assert!(says(&model, Watched::TooOld(good), &mut check).is_ok());
     assert!(
-        says(&truth, Watched::Resumed(good), &mut check).is_ok(),
+        says(&model, Watched::Resumed(good), &mut check).is_ok(),
         "the log has it; what came after it ends in a reset"
     );
     assert!(
-        says(&truth, Watched::CaughtUp { map: &right }, &mut check)
+        says(&model, Watched::CaughtUp { map: &right }, &mut check)
             .unwrap_err()
             .contains("snapshot")
     );

@@ -1,8 +1,8 @@
-//! What only drops history, stages a snapshot or builds its rows changes no row that anybody sees, and makes none.
+//! Compaction and snapshot staging change no visible row.
 
 use crdt::{SnapshotWrite, WriteSet};
 
-use super::{Check, Truth, Verdict};
+use super::{Check, Model, Verdict};
 use crate::observe::NodeId;
 
 /// See the module.
@@ -17,7 +17,7 @@ impl Check for Unchanged {
         "housekeeping changes no row"
     }
 
-    fn committed(&mut self, node: NodeId, set: &WriteSet, _: &Truth) -> Verdict {
+    fn committed(&mut self, node: NodeId, set: &WriteSet, _: &Model) -> Verdict {
         let visible = |write: &SnapshotWrite| {
             matches!(
                 write,

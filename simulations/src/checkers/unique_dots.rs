@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 
 use crdt::{BlockHash, DatabaseId, Dot};
 
-use super::{Check, Merging, Truth, Verdict};
+use super::{Check, Merging, Model, Verdict};
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Names {
+pub(super) struct UniqueDots {
     made: BTreeMap<(DatabaseId, Dot), BlockHash>,
 }
 
-impl Check for Names {
+impl Check for UniqueDots {
     fn name(&self) -> &'static str {
         "one block per name"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
+    fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
         let (dot, hash) = (merging.block.dot(), merging.block.hash());
         let known = *self
             .made

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, Dot};
 
-use super::{Check, Merging, Truth, Verdict};
+use super::{Check, Merging, Model, Verdict};
 use crate::time::Time;
 
 /// Until then connections come about.
@@ -33,7 +33,7 @@ impl Check for Visible {
         "visible in time"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, _: &Truth) -> Verdict {
+    fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
         let Some(limit) = self.limit else {
             return Ok(());
         };

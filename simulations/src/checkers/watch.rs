@@ -1,12 +1,12 @@
-//! What a watcher was told, applied to a map, is what its node has; a token is refused exactly when the log cannot tell what
-//! came after it, and a watcher that missed something is told so.
+//! Watch events applied to a map reproduce the node's rows. A token is refused exactly when the log cannot resume from it,
+//! and a watcher that missed changes gets a reset.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, Key, WallTime};
 use kvdb::watch::{WatchChange, WatchEvent};
 
-use super::{Check, Copy, Truth, Verdict};
+use super::{Check, Copy, Model, Verdict};
 use crate::observe::{NodeId, Observation, Watched};
 
 /// See the module.
@@ -35,7 +35,7 @@ impl Check for Watching {
         "watchers miss nothing"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         if let Observation::Ended {
             node, lost: 1.., ..
         } = seen
@@ -52,7 +52,7 @@ impl Check for Watching {
         else {
             return Ok(());
         };
-        let copy = truth.copy(*node, *database);
+        let copy = model.copy(*node, *database);
         let losses = self.losses.get(node).copied().unwrap_or(0);
         let Known {
             told,
@@ -123,7 +123,7 @@ impl Check for Watching {
                     None => map.keys().chain(copy.alive.keys()).cloned().collect(),
                     Some(since) => heard
                         .into_iter()
-                        .chain(written(truth, *database, copy, since))
+                        .chain(written(model, *database, copy, since))
                         .collect(),
                 };
                 caught_up(
@@ -191,7 +191,7 @@ fn caught_up<'a>(
 
 /// The keys that a copy's blocks name that were merged after this revision.
 fn written(
-    truth: &Truth,
+    model: &Model,
     database: DatabaseId,
     copy: &Copy,
     since: u64,
@@ -201,7 +201,7 @@ fn written(
         .iter()
         .skip(usize::try_from(since).unwrap_or(usize::MAX))
         .flatten();
-    let blocks = dots.filter_map(move |dot| truth.blocks.get(&(database, *dot)));
+    let blocks = dots.filter_map(move |dot| model.blocks.get(&(database, *dot)));
     blocks.flat_map(|block| block.ops().iter().map(|op| op.key.clone()))
 }
 

@@ -203,9 +203,9 @@ mod switched {
             "| mutation | what it breaks | found by | scenario | seeds |\n| --- | --- | --- | --- | ---: |"
         );
         let mut missed = Vec::new();
-        let mut spoilt = Vec::new();
+        let mut baseline_failures = Vec::new();
         for mutation in Bug::all().filter(chosen) {
-            match hunt(mutation, args, &mut spoilt)? {
+            match hunt(mutation, args, &mut baseline_failures)? {
                 Some(Found {
                     scenario,
                     seeds,
@@ -227,14 +227,14 @@ mod switched {
                 }
             }
         }
-        spoilt.sort();
-        spoilt.dedup();
-        match (missed.is_empty(), spoilt.is_empty()) {
+        baseline_failures.sort();
+        baseline_failures.dedup();
+        match (missed.is_empty(), baseline_failures.is_empty()) {
             (true, true) => Ok(()),
             (false, _) => Err(Failure::Found(format!("missed: {}", missed.join(", ")))),
             _ => Err(Failure::Found(format!(
                 "violations also occur without a mutation: {}",
-                spoilt.join("; ")
+                baseline_failures.join("; ")
             ))),
         }
     }
@@ -244,7 +244,7 @@ mod switched {
     fn hunt(
         mutation: Bug,
         args: &MutationArgs,
-        spoilt: &mut Vec<String>,
+        baseline_failures: &mut Vec<String>,
     ) -> Result<Option<Found>, Failure> {
         for name in tried(mutation, args) {
             let scenario = scenarios::load(name).map_err(Failure::Input)?;
@@ -259,7 +259,7 @@ mod switched {
                 let without = many(&scenario, seed..seed + 1, args.jobs, false);
                 match without.violations.first() {
                     Some((_, checker, what)) => {
-                        spoilt.push(format!("{name}, seed {seed}: {checker}: {what}"))
+                        baseline_failures.push(format!("{name}, seed {seed}: {checker}: {what}"))
                     }
                     None => {
                         return Ok(Some(Found {

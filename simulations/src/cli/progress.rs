@@ -1,4 +1,4 @@
-//! A progress bar on standard error, if somebody looks at it.
+//! A progress bar on standard error, shown only on a terminal.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};

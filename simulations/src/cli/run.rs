@@ -10,7 +10,7 @@ use crate::runner::{Extras, Outcome, run as run_seed};
 use crate::scenario::Scenario;
 use crate::tool::measure::Measure;
 use crate::tool::pool;
-use crate::tool::report::{Figures, Gathering, Report};
+use crate::tool::report::{Report, SampleSet, Samples};
 
 /// Runs the seeds, stops at the first violation unless told to go on, and says how to see it.
 pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
@@ -24,7 +24,7 @@ pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
     verdict(&scenario, &args.which.scenario, &report)
 }
 
-/// As `run`, to the end, with the figures in files.
+/// As `run`, to the end, with the samples in files.
 pub(super) fn report(args: &ReportArgs) -> Result<(), Failure> {
     let scenario = scenario(&args.which)?;
     let input =
@@ -100,8 +100,8 @@ fn verdict(scenario: &Scenario, name: &str, report: &Report) -> Result<(), Failu
     }
 }
 
-/// One seed with its figures; a panic is a violation.
-fn one(scenario: &Scenario, seed: u64) -> (Result<Outcome, Violation>, Figures) {
+/// One seed with its samples; a panic is a violation.
+fn one(scenario: &Scenario, seed: u64) -> (Result<Outcome, Violation>, Samples) {
     one_with(scenario, seed, Vec::new())
 }
 
@@ -110,7 +110,7 @@ pub(super) fn one_with(
     scenario: &Scenario,
     seed: u64,
     mut checkers: Vec<Box<dyn Checker>>,
-) -> (Result<Outcome, Violation>, Figures) {
+) -> (Result<Outcome, Violation>, Samples) {
     let measure = Measure::default();
     checkers.push(Box::new(measure.clone()));
     let ended = pool::guarded(|| {
@@ -125,8 +125,8 @@ pub(super) fn one_with(
     });
     match ended {
         Ok(outcome) => {
-            let figures = measure.figures(outcome.equal_after);
-            (Ok(outcome), figures)
+            let samples = measure.samples(outcome.equal_after);
+            (Ok(outcome), samples)
         }
         Err(what) => (
             Err(Violation {
@@ -134,7 +134,7 @@ pub(super) fn one_with(
                 at: crate::time::Time::ZERO,
                 what,
             }),
-            Figures::new(),
+            Samples::new(),
         ),
     }
 }
@@ -152,16 +152,16 @@ pub(super) fn many(
         scenario: scenario.name.clone(),
         ..Report::default()
     };
-    let mut gathering = Gathering::default();
+    let mut gathering = SampleSet::default();
     pool::run(
         &seeds,
         jobs.unwrap_or_else(pool::cores),
         |seed| one(scenario, seed),
         |seed, ended| {
-            let (outcome, figures) =
-                ended.unwrap_or_else(|what| (Err(panicked(what)), Figures::new()));
+            let (outcome, samples) =
+                ended.unwrap_or_else(|what| (Err(panicked(what)), Samples::new()));
             report.runs += 1;
-            gathering.add(figures);
+            gathering.add(samples);
             let (events, violation) = match outcome {
                 Ok(outcome) => {
                     for (mark, times) in outcome.marks {

@@ -183,7 +183,7 @@ fn measured(light: &Scenario, seed: u64) -> Result<Size, Failure> {
     let failed =
         |what: String| Failure::Found(format!("{nodes} nodes, {databases} databases: {what}"));
     let placed = Placed::default();
-    let (outcome, figures) = one_with(light, seed, vec![Box::new(placed.clone())]);
+    let (outcome, samples) = one_with(light, seed, vec![Box::new(placed.clone())]);
     let outcome = outcome.map_err(|it| failed(it.what))?;
     if let Some(it) = outcome.violation {
         return Err(failed(format!("{}: {}", it.checker, it.what)));
@@ -198,7 +198,7 @@ fn measured(light: &Scenario, seed: u64) -> Result<Size, Failure> {
         databases,
         events: outcome.events,
         equal_after_s,
-        bytes_per_write: figures
+        bytes_per_write: samples
             .get("bytes_per_write")
             .map_or(0.0, |samples| quantile(samples, 0.5)),
         bytes_per_node: (bytes("stream_bytes") + bytes("gossip_bytes")) / nodes as u64,

@@ -369,7 +369,7 @@ pub(super) fn strike(world: &mut World, kind: Kind, strike: &Strike) -> bool {
     let Strike {
         node, other, size, ..
     } = *strike;
-    let fleet = world.fleet.is_there();
+    let fleet = world.fleet.is_enabled();
     match kind {
         Kind::LostDisk | Kind::OldImage if fleet && !world.may_lose(node) => false,
         Kind::MembershipFlaps
@@ -792,7 +792,7 @@ fn break_disk(world: &mut World, kind: Kind, strike: &Strike) -> bool {
                 .failing_reads
                 .set(1 + u32::try_from(strike.size % 3).unwrap_or(0));
         }
-        _ => node.deaf_until = world.now + Time(strike.lasts_us),
+        _ => node.reads_blocked_until = world.now + Time(strike.lasts_us),
     }
     true
 }

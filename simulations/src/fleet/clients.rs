@@ -7,7 +7,7 @@ use hoarder::wire::{Answer, Code, Operation};
 use hoarder::{Durability, Input};
 
 use super::listing::{self, Version};
-use super::{FleetEvent, FleetSeen, request};
+use super::{FleetEvent, FleetObservation, request};
 use crate::observe::NodeId;
 use crate::random::Random;
 use crate::scenario::FleetSpec;
@@ -23,7 +23,7 @@ const TRIES: u32 = 30;
 /// After this time a probe that is not confirmed is asked again.
 const PROBE_AGAIN: Time = Time::secs(2);
 /// How long a call is told to wait.
-const PATIENCE: Time = Time::secs(8);
+const CALL_TIMEOUT: Time = Time::secs(8);
 /// The pause before a retry in [`hoarder::Fleet`], which pinned clients imitate.
 const RETRY_PAUSE: Time = Time::ms(100);
 /// One read in this many is a `confirmed` read.
@@ -110,7 +110,7 @@ impl World {
             start_ms,
             ..
         } = self.scenario.fleet;
-        if !self.fleet.is_there() {
+        if !self.fleet.is_enabled() {
             return;
         }
         let members = self.fleet.members.len();
@@ -234,7 +234,7 @@ impl World {
         let Some((database, _)) = controller.registry().current(name) else {
             return false;
         };
-        self.observe_fleet(&FleetSeen::Asked {
+        self.observe_fleet(&FleetObservation::Asked {
             node,
             database,
             asked: &asked,
@@ -256,7 +256,7 @@ impl World {
                 payload: Bytes::copy_from_slice(&asked.number.to_be_bytes()),
             },
         };
-        let patience = PATIENCE.duration();
+        let patience = CALL_TIMEOUT.duration();
         let input = Input::Call {
             token,
             request: asked.request,
@@ -264,7 +264,7 @@ impl World {
             operation,
             patience,
         };
-        self.tell(node, input);
+        self.queue_input(node, input);
         true
     }
 
@@ -307,7 +307,7 @@ impl World {
                 _ => "script_refused",
             });
             if let Some(asked) = self.fleet.asked.get(&number).cloned() {
-                self.observe_fleet(&FleetSeen::Answered {
+                self.observe_fleet(&FleetObservation::Answered {
                     node,
                     asked: &asked,
                     since: self.now,
@@ -336,7 +336,7 @@ impl World {
         let Some(asked) = self.fleet.asked.get(&attempt.asked).cloned() else {
             return;
         };
-        self.observe_fleet(&FleetSeen::Answered {
+        self.observe_fleet(&FleetObservation::Answered {
             node,
             asked: &asked,
             since: attempt.since,
@@ -411,8 +411,8 @@ impl World {
         let token = self.fleet.number();
         self.fleet.creating.insert(token, name);
         let quorum = self.fleet.directives.quorum.unwrap_or(holders);
-        let (durability, patience) = (Durability::Require(quorum), PATIENCE.duration());
-        self.tell(
+        let (durability, patience) = (Durability::Require(quorum), CALL_TIMEOUT.duration());
+        self.queue_input(
             node,
             Input::Create {
                 token,
@@ -440,7 +440,7 @@ impl World {
 
     /// After everything has healed and settled every member takes a write to every database, and it is confirmed.
     pub(crate) fn probe_fleet(&mut self) -> bool {
-        if self.fleet.probed || !self.fleet.is_there() {
+        if self.fleet.probed || !self.fleet.is_enabled() {
             return self.fleet.probes.is_empty();
         }
         self.fleet.probed = true;

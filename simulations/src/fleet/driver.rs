@@ -1,4 +1,4 @@
-//! What hoarder's driver does with tasks and streams, done with events.
+//! Drives a member's controller with simulated events in place of tasks and streams.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,21 +11,20 @@ use hoarder::registry::{Registry, registry_id};
 use hoarder::wire::{Answer, Code, Frame};
 use hoarder::{Controller, Durability, Input, Output, PeerId, StoreId};
 
-use super::{FleetEvent, FleetSeen, Member, store};
+use super::{FleetEvent, FleetObservation, Member, store};
 use crate::observe::{NodeId, Observation};
 use crate::random::Random;
 use crate::time::Time;
 use crate::world::{Event, World};
 
 /// How often what is on disk is looked at while nobody waits for it, and the controller hears that time passes.
-const COLD: Time = Time::ms(500);
+const TICK_INTERVAL: Time = Time::ms(500);
 /// Within this time it is looked at when something has changed.
-const HOT_US: u64 = 10_000;
+const MAX_POLL_DELAY_US: u64 = 10_000;
 /// A member whose controller heard nothing for so long was taken for dead by the others.
-const STOOD_STILL: Time = Time(hoarder::limits::DEAD_AFTER.as_secs() * 1_000_000);
+const LONG_PAUSE: Time = Time(hoarder::limits::DEAD_AFTER.as_secs() * 1_000_000);
 /// So long after the last fault somebody may be dialled again, by the longest wait and its jitter; then it is heard soon.
-const VIEWS_DIFFER: Time =
-    Time(kvdb::net::limits::MAX_REDIAL.as_secs() * 1_250_000 + STOOD_STILL.0);
+const VIEWS_DIFFER: Time = Time(kvdb::net::limits::MAX_REDIAL.as_secs() * 1_250_000 + LONG_PAUSE.0);
 
 impl World {
     pub(crate) fn member(&self, id: NodeId) -> Option<&Member> {
@@ -40,7 +39,7 @@ impl World {
         self.member(id).map(|member| &member.controller)
     }
 
-    pub(crate) fn observe_fleet(&mut self, seen: &FleetSeen<'_>) {
+    pub(crate) fn observe_fleet(&mut self, seen: &FleetObservation<'_>) {
         self.note(None, "fleet", || format!("{seen:?}"));
         self.observe(&Observation::Fleet(seen));
     }
@@ -109,7 +108,7 @@ impl World {
 
     /// A process has begun: its controller follows once its databases are open.
     pub(crate) fn begin_member(&mut self, id: NodeId) {
-        if self.fleet.is_there() {
+        if self.fleet.is_enabled() {
             let incarnation = self.incarnation(id);
             self.after(
                 Time::ms(2),
@@ -181,7 +180,7 @@ impl World {
             links: BTreeMap::new(),
             accepted: BTreeMap::new(),
             dirty: BTreeSet::new(),
-            look_due: false,
+            poll_due: false,
             wake_at: None,
             heard: self.now,
             ready: BTreeSet::new(),
@@ -199,7 +198,7 @@ impl World {
         }
         self.read_registry(id);
         for database in found {
-            self.look_at(id, database);
+            self.report_durable(id, database);
         }
         if self.fleet.draining.contains(&id) {
             self.fleet_input(id, Input::Drain(true));
@@ -246,7 +245,7 @@ impl World {
             .filter(|database| *database != registry_id());
         // A slice at a time, so that idle ones cost next to nothing.
         for database in std::iter::once(registry_id()).chain(others).take(64) {
-            self.look_at(id, database);
+            self.report_durable(id, database);
         }
         let refuses = self
             .nodes
@@ -255,7 +254,10 @@ impl World {
             .is_some_and(|process| process.engine.poison().is_some());
         self.fleet_input(id, Input::Refuses(refuses));
         self.tick_controller(id);
-        self.after(COLD, Event::Fleet(FleetEvent::Tick(id, incarnation)));
+        self.after(
+            TICK_INTERVAL,
+            Event::Fleet(FleetEvent::Tick(id, incarnation)),
+        );
     }
 
     fn tick_controller(&mut self, id: NodeId) {
@@ -370,14 +372,14 @@ impl World {
     }
 
     /// Something of a database may be on one more disk.
-    pub(crate) fn soil(&mut self, id: NodeId, database: DatabaseId) {
+    pub(crate) fn mark_dirty(&mut self, id: NodeId, database: DatabaseId) {
         let incarnation = self.incarnation(id);
         let Some(member) = self.member_mut(id) else {
             return;
         };
         member.dirty.insert(database);
-        if !std::mem::replace(&mut member.look_due, true) {
-            let delay = Time(self.random.below(HOT_US));
+        if !std::mem::replace(&mut member.poll_due, true) {
+            let delay = Time(self.random.below(MAX_POLL_DELAY_US));
             self.after(delay, Event::Fleet(FleetEvent::Look(id, incarnation)));
         }
     }
@@ -386,14 +388,14 @@ impl World {
         let Some(member) = self.member_mut(id) else {
             return;
         };
-        member.look_due = false;
+        member.poll_due = false;
         for database in std::mem::take(&mut member.dirty) {
-            self.look_at(id, database);
+            self.report_durable(id, database);
         }
     }
 
     /// Looks at what is on disk of a database, here and elsewhere, and tells the controller what is new.
-    pub(crate) fn look_at(&mut self, id: NodeId, database: DatabaseId) {
+    pub(crate) fn report_durable(&mut self, id: NodeId, database: DatabaseId) {
         let Some(process) = self.nodes.get(id).and_then(|node| node.process()) else {
             return;
         };
@@ -454,7 +456,7 @@ impl World {
         match &input {
             Input::Tick(_) => return self.wake_member(id),
             // Acknowledgements go out without passing here: an answer must not say less than they did.
-            Input::Frame(_, Frame::State { database, .. }) => self.look_at(id, *database),
+            Input::Frame(_, Frame::State { database, .. }) => self.report_durable(id, *database),
             // The controller sees what it wrote before it hears that it is written.
             Input::RegistryWritten(..) => self.read_registry(id),
             _ => {}
@@ -463,7 +465,7 @@ impl World {
     }
 
     /// What a client or an operator tells a member: one that stands still hears it when it goes on.
-    pub(crate) fn tell(&mut self, id: NodeId, input: Input) {
+    pub(crate) fn queue_input(&mut self, id: NodeId, input: Input) {
         let incarnation = self.incarnation(id);
         self.at(
             self.now,
@@ -476,15 +478,15 @@ impl World {
         let Some(member) = self.member_mut(id) else {
             return;
         };
-        let stood_still = at >= std::mem::replace(&mut member.heard, at) + STOOD_STILL;
+        let was_paused = at >= std::mem::replace(&mut member.heard, at) + LONG_PAUSE;
         let epoch = member.controller.membership().epoch();
         let outputs = member.controller.handle(input, now);
         if member.controller.membership().epoch() != epoch {
             let live = member.controller.membership().live().clone();
             let live = live.iter().filter_map(|peer| self.node_of(peer)).collect();
-            self.observe_fleet(&FleetSeen::ViewChanged { node: id, live });
+            self.observe_fleet(&FleetObservation::ViewChanged { node: id, live });
         }
-        self.note_ready(id, stood_still);
+        self.note_ready(id, was_paused);
         for output in outputs {
             self.fleet_output(id, output);
         }
@@ -501,7 +503,7 @@ impl World {
 
     /// Tells of which databases the node has become a ready holder. One that is ready after it stood still claims to have missed
     /// nothing meanwhile.
-    fn note_ready(&mut self, id: NodeId, stood_still: bool) {
+    fn note_ready(&mut self, id: NodeId, was_paused: bool) {
         let Some(node) = self.nodes.get(id) else {
             return;
         };
@@ -520,11 +522,11 @@ impl World {
         );
         for (database, since) in now
             .into_iter()
-            .filter(|(database, _)| stood_still || !before.contains(database))
+            .filter(|(database, _)| was_paused || !before.contains(database))
         {
-            let since = if stood_still { at } else { since };
+            let since = if was_paused { at } else { since };
             self.count("holders_ready");
-            self.observe_fleet(&FleetSeen::Ready {
+            self.observe_fleet(&FleetObservation::Ready {
                 node: id,
                 database,
                 since,
@@ -557,7 +559,7 @@ impl World {
                 let dropped = controller
                     .is_none_or(|controller| controller.registry().live(&database).is_none());
                 let holders = controller.map_or(0, |controller| controller.holders_of(&database));
-                self.observe_fleet(&FleetSeen::Releases {
+                self.observe_fleet(&FleetObservation::Releases {
                     node: id,
                     database,
                     dropped,
@@ -678,7 +680,7 @@ impl World {
         } else {
             "fleet_unconfirmed"
         });
-        let seen = FleetSeen::Served {
+        let seen = FleetObservation::Served {
             node: id,
             database,
             asked: &asked,
@@ -738,7 +740,7 @@ impl World {
             .get(&id)
             .map_or(Time::ZERO, |since| self.now.since(*since));
         let wanted = self.wanted(&database).map(|wanted| wanted.contains(&id));
-        let seen = FleetSeen::Claims {
+        let seen = FleetObservation::Claims {
             node: id,
             database,
             joins: put,
@@ -788,7 +790,7 @@ impl World {
 
     /// Whether every database is held by whom it should be, by nobody else, and everybody agrees.
     pub(crate) fn fleet_settled(&self) -> bool {
-        if !self.fleet.is_there() {
+        if !self.fleet.is_enabled() {
             return true;
         }
         let members: Vec<NodeId> = self
@@ -845,7 +847,7 @@ impl World {
 
     /// How the fleet stands, for whoever looks for the cause of a violation.
     #[must_use]
-    pub fn fleet_picture(&self) -> String {
+    pub fn describe_fleet(&self) -> String {
         use std::fmt::Write as _;
         let mut text = String::new();
         for id in &self.fleet.members {

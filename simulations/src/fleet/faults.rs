@@ -1,8 +1,8 @@
-//! What goes wrong in a fleet, and how it is mended.
+//! Faults and operator actions specific to fleets.
 
 use hoarder::{Durability, Input};
 
-use super::{FleetEvent, FleetSeen};
+use super::{FleetEvent, FleetObservation};
 use crate::faults::{Kind, Strike};
 use crate::observe::{End, NodeId};
 use crate::time::Time;
@@ -44,7 +44,7 @@ impl World {
                 self.may_lose(usize::MAX) && change(self, node, name, count)
             }
             Kind::Farewell => self.farewell(node, Time(lasts_us)),
-            Kind::ForgedBeats => self.forge_beats(node, size),
+            Kind::ForgedBeats => self.forge_heartbeats(node, size),
             Kind::WholePower => self.all_power(),
             Kind::IdentityTwice => self.twin(node, size, Time(lasts_us)),
             Kind::DropDatabase => {
@@ -64,13 +64,13 @@ impl World {
 
     /// Nobody is told to hold nothing any more, and nobody speaks in another's name.
     pub(crate) fn heal_fleet(&mut self) {
-        if !self.fleet.is_there() {
+        if !self.fleet.is_enabled() {
             return;
         }
         self.fleet.twins.clear();
         self.fleet.calm_since = Some(self.now);
         for id in std::mem::take(&mut self.fleet.draining) {
-            self.tell(id, Input::Drain(false));
+            self.queue_input(id, Input::Drain(false));
         }
     }
 
@@ -94,7 +94,7 @@ impl World {
             self.fleet.members.insert(id);
             self.fleet.added.insert(id);
             let token = self.fleet.number();
-            self.tell(
+            self.queue_input(
                 up,
                 Input::AddMember {
                     token,
@@ -113,7 +113,7 @@ impl World {
             self.fleet.draining.remove(&id)
         };
         if changes {
-            self.tell(id, Input::Drain(draining));
+            self.queue_input(id, Input::Drain(draining));
         }
         changes
     }
@@ -123,7 +123,7 @@ impl World {
         if self.member(id).is_none() {
             return false;
         }
-        self.tell(id, Input::Leave);
+        self.queue_input(id, Input::Leave);
         let incarnation = self.incarnation(id);
         self.after(
             Time::ms(100),
@@ -144,8 +144,8 @@ impl World {
             return false;
         };
         let token = self.fleet.number();
-        self.observe_fleet(&FleetSeen::Holders { database, holders });
-        self.tell(
+        self.observe_fleet(&FleetObservation::Holders { database, holders });
+        self.queue_input(
             id,
             Input::SetHolders {
                 token,
@@ -171,8 +171,8 @@ impl World {
         let quorum = quorum.min(live.settings.holders);
         let (token, durability) = (self.fleet.number(), Durability::Require(quorum));
         self.count("quorum_changes");
-        self.observe_fleet(&FleetSeen::Quorum { database, quorum });
-        self.tell(
+        self.observe_fleet(&FleetObservation::Quorum { database, quorum });
+        self.queue_input(
             id,
             Input::SetDurability {
                 token,
@@ -196,8 +196,8 @@ impl World {
             return false;
         };
         let token = self.fleet.number();
-        self.observe_fleet(&FleetSeen::Drops { database });
-        self.tell(
+        self.observe_fleet(&FleetObservation::Drops { database });
+        self.queue_input(
             id,
             Input::Drop {
                 token,
@@ -209,7 +209,7 @@ impl World {
     }
 
     /// Beats that a node did not make: unsigned ones that say it leaves, and signed ones of another start.
-    pub(crate) fn forge_beats(&mut self, of: NodeId, boot: u64) -> bool {
+    pub(crate) fn forge_heartbeats(&mut self, of: NodeId, boot: u64) -> bool {
         let Some(key) = self.nodes.get(of).map(|node| node.signer.0) else {
             return false;
         };

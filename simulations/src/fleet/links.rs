@@ -1,4 +1,4 @@
-//! Streams between members: each side opens one for what it has to say, on a connection that stands anyway.
+//! One-way frame streams between members, over their replication connections.
 
 use bytes::Bytes;
 use hoarder::Input;
@@ -167,7 +167,7 @@ impl World {
         let deaf = self
             .nodes
             .get(to)
-            .map_or(Time::ZERO, |node| node.deaf_until);
+            .map_or(Time::ZERO, |node| node.reads_blocked_until);
         if deaf > self.now {
             return self.at(
                 deaf,
@@ -232,7 +232,7 @@ impl World {
 
     /// A connection is gone at one end, and with it that end of the streams on it.
     pub(crate) fn member_conn_down(&mut self, conn: ConnId, me: NodeId) {
-        if !self.fleet.is_there() {
+        if !self.fleet.is_enabled() {
             return;
         }
         let on_it = self

@@ -1,5 +1,4 @@
-//! The fleet in the world: on each member a [`hoarder::Controller`] beside the engine and the replication machine, and what
-//! is around it in a process. The rules are the controller's; here is only what its driver does at the edge.
+//! Simulated fleets: each member runs a [`Controller`] beside its engine and replication machine.
 
 mod clients;
 mod directives;
@@ -27,9 +26,12 @@ use crate::time::Time;
 pub use clients::Asked;
 pub(crate) use clients::FleetClient;
 pub(crate) use directives::{Directives, Expectations};
-pub use observation::FleetSeen;
+pub use observation::FleetObservation;
 pub use script::{FleetAct, is_number, who};
 pub use store::FleetWork;
+
+#[doc(hidden)]
+pub use crate::compat::FleetSeen;
 
 /// Something that happens to a member, or to a client of the fleet. What names an incarnation is for that process only.
 #[derive(Debug)]
@@ -124,7 +126,7 @@ pub(crate) struct Member {
     accepted: BTreeMap<NodeId, u64>,
     /// Databases of which something may be new on a disk.
     dirty: BTreeSet<DatabaseId>,
-    look_due: bool,
+    poll_due: bool,
     /// When the timer for the controller's deadline fires.
     wake_at: Option<Time>,
     /// When its controller last heard anything, be it that time passes.
@@ -188,7 +190,7 @@ impl Fleet {
     }
 
     /// Whether there is one.
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         !self.members.is_empty()
     }
 

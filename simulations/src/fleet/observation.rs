@@ -1,4 +1,4 @@
-//! What checkers see of a fleet.
+//! The fleet events that checkers receive.
 
 use bytes::Bytes;
 use crdt::{DatabaseId, Dot, Key};
@@ -12,7 +12,7 @@ use crate::time::Time;
 /// Something that happened in the fleet.
 #[derive(Debug)]
 #[non_exhaustive]
-pub enum FleetSeen<'a> {
+pub enum FleetObservation<'a> {
     /// A client has asked a member; also for each retry.
     Asked {
         /// The member.
@@ -143,7 +143,7 @@ pub enum FleetSeen<'a> {
     },
 }
 
-impl FleetSeen<'_> {
+impl FleetObservation<'_> {
     /// The node that it is about, and what it is, for a reader.
     #[must_use]
     pub fn described(&self) -> (Option<NodeId>, String) {

@@ -241,7 +241,7 @@ impl World {
             FleetAct::Add(node) => self.add_member(node),
             FleetAct::Forge(node) => {
                 let (node, boot) = (self.meant(node), self.random.next());
-                self.forge_beats(node, boot);
+                self.forge_heartbeats(node, boot);
             }
             FleetAct::Twin(node, seconds) => {
                 let (node, boot) = (self.meant(node), self.random.next());

@@ -1,4 +1,4 @@
-//! What a member asks of its engine and of its disk.
+//! Executes a controller's reads, writes and database operations on the node's engine.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use kvdb::engine::machine::{Reply, Work};
 use kvdb::engine::port::WriteError;
 
 use super::listing::{self, Version};
-use super::{FleetEvent, FleetSeen};
+use super::{FleetEvent, FleetObservation};
 use crate::node::Sender;
 use crate::observe::{NodeId, Observation};
 use crate::time::Time;
@@ -187,7 +187,7 @@ impl World {
             versions.first().map(|version| &version.value),
             self.caught_up(id, &database),
         );
-        self.observe_fleet(&FleetSeen::Read {
+        self.observe_fleet(&FleetObservation::Read {
             node: id,
             database,
             key: &key,
@@ -294,7 +294,7 @@ impl World {
                 if let Some(node) = self.nodes.get_mut(id) {
                     node.databases.insert(database);
                 }
-                self.soil(id, database);
+                self.mark_dirty(id, database);
             }
             (FleetWork::Synced(database, number), Reply::Done(Ok(()))) => {
                 // What is on disk is told before nothing more is said of it.
@@ -420,7 +420,7 @@ impl World {
             member.frozen.remove(&database);
         }
         self.count("databases_deleted");
-        self.observe_fleet(&FleetSeen::Released { node: id, database });
+        self.observe_fleet(&FleetObservation::Released { node: id, database });
         self.fleet_input(id, Input::Destroyed(database));
     }
 }

@@ -1,4 +1,4 @@
-//! The figures of a run, gathered beside the checkers.
+//! Collects the metrics of a run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use crdt::RequestId;
 
-use super::report::Figures;
+use super::report::Samples;
 use crate::observe::{Checker, ClientId, Observation, WorldView};
 use crate::time::Time;
 
@@ -19,7 +19,7 @@ struct Gathered {
     most_waiting: u64,
 }
 
-/// A checker that finds nothing and measures. Keep a clone to ask it for the figures.
+/// A checker that finds nothing and measures. Keep a clone to ask it for the samples.
 #[derive(Debug, Clone, Default)]
 pub struct Measure(Rc<RefCell<Gathered>>);
 
@@ -75,14 +75,14 @@ impl Checker for Measure {
 }
 
 impl Measure {
-    /// The figures of a run that has ended.
+    /// The samples of a run that has ended.
     #[must_use]
     #[expect(clippy::cast_precision_loss, reason = "figures for the eye")]
-    pub fn figures(&self, equal_after: Option<Time>) -> Figures {
+    pub fn samples(&self, equal_after: Option<Time>) -> Samples {
         let mut gathered = self.0.borrow_mut();
         // Each node that merges a block has had it replicated to it, but for its maker.
         let per_block = gathered.sent_bytes as f64 / gathered.blocks.max(1) as f64;
-        Figures::from([
+        Samples::from([
             (
                 "time_to_equality",
                 equal_after.map(milliseconds).into_iter().collect(),

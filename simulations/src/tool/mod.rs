@@ -1,4 +1,4 @@
-//! What makes a simulation a tool: many seeds side by side, making a failing run small, reports, diagrams.
+//! Parallel runs, shrinking, reports and diagrams.
 
 pub mod diagram;
 pub mod measure;

@@ -1,4 +1,4 @@
-//! A run as a reader wants to see it: what was asked, written, sent, lost, and where.
+//! Records and filters a readable trace.
 
 use std::cell::RefCell;
 use std::fmt::Write as _;

@@ -1,4 +1,4 @@
-//! What many runs of one scenario add up to: as JSON, as one HTML page that needs nothing else, and against an earlier report.
+//! Aggregates runs into JSON and HTML reports, and compares them with a baseline.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,11 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use super::plot::{Line, distribution, escape, quantile, short, svg};
 
+#[doc(hidden)]
+pub use crate::compat::{Figures, Gathering};
+
 /// A figure that got worse by more than this is pointed out.
 pub const TOLERANCE: f64 = 1.25;
 
-/// The figures of one run, by the name that they have in the report.
-pub type Figures = BTreeMap<&'static str, Vec<f64>>;
+/// The samples of one run, by the name that they have in the report.
+pub type Samples = BTreeMap<&'static str, Vec<f64>>;
 
 /// What is measured: name, unit, heading. Of all of them less is better.
 pub const METRICS: &[(&str, &str, &str)] = &[
@@ -44,7 +47,7 @@ pub struct Report {
     pub violations: Vec<(u64, String, String)>,
     /// How often each interesting path was taken.
     pub marks: BTreeMap<String, u64>,
-    /// The figures.
+    /// The samples.
     pub metrics: BTreeMap<String, Metric>,
 }
 
@@ -63,17 +66,17 @@ pub struct Metric {
     pub curve: Vec<(f64, f64)>,
 }
 
-/// Gathers the figures of runs.
+/// Gathers the samples of runs.
 #[derive(Debug, Default)]
-pub struct Gathering(BTreeMap<&'static str, Vec<f64>>);
+pub struct SampleSet(BTreeMap<&'static str, Vec<f64>>);
 
-impl Gathering {
+impl SampleSet {
     /// Most samples kept per figure; of more every other one goes.
     const SAMPLES: usize = 100_000;
 
     /// Takes in one run.
-    pub fn add(&mut self, figures: Figures) {
-        for (name, samples) in figures {
+    pub fn add(&mut self, samples: Samples) {
+        for (name, samples) in samples {
             let all = self.0.entry(name).or_default();
             all.extend(samples);
             if all.len() > Self::SAMPLES {
@@ -86,7 +89,7 @@ impl Gathering {
         }
     }
 
-    /// The figures of all runs.
+    /// The samples of all runs.
     #[must_use]
     pub fn metrics(&self) -> BTreeMap<String, Metric> {
         let metric = |samples: &Vec<f64>| {
@@ -264,7 +267,7 @@ mod tests {
     use super::*;
 
     fn report(samples: Vec<f64>) -> Report {
-        let mut gathering = Gathering::default();
+        let mut gathering = SampleSet::default();
         gathering.add(BTreeMap::from([("ack_latency", samples)]));
         Report {
             scenario: "a<b".to_owned(),

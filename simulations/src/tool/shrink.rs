@@ -1,4 +1,4 @@
-//! Making a failing run small: items are left out as long as it still fails.
+//! Minimizes a failing run by removing items while it still fails.
 
 /// The smallest list that could be found: halves are left out first, then smaller parts, down to single items, until no
 /// single item can go or `tries` runs were made. `fails` is never asked about the list as it is.

@@ -1,10 +1,10 @@
-//! Nobody claims or lets go on a partial view: not right after its start, not while fewer than half of the members can be
-//! reached, and once everything is calm only what somebody who sees all would claim.
+//! A member changes no claim on a partial view: neither right after its start nor while in a minority. Once faults have
+//! healed, it claims only databases that placement assigns to it.
 
 use std::collections::BTreeSet;
 
-use super::super::{Check, Truth, Verdict};
-use crate::fleet::FleetSeen;
+use super::super::{Check, Model, Verdict};
+use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 
@@ -35,17 +35,17 @@ impl Check for Claims {
         "claims on a whole view"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
         match seen {
             Observation::Booted { node } => drop(self.complete.remove(node)),
-            Observation::Fleet(FleetSeen::ViewChanged { node, live })
+            Observation::Fleet(FleetObservation::ViewChanged { node, live })
                 if (0..self.members).all(|member| live.contains(&member)) =>
             {
                 self.complete.insert(*node);
             }
             _ => {}
         }
-        let Observation::Fleet(FleetSeen::Claims {
+        let Observation::Fleet(FleetObservation::Claims {
             node,
             database,
             joins,

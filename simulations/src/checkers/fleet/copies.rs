@@ -4,9 +4,9 @@
 use crdt::DatabaseId;
 use hoarder::wire::Code;
 
-use super::super::{Check, Copy, Truth, Verdict};
+use super::super::{Check, Copy, Model, Verdict};
 use super::Ledger;
-use crate::fleet::FleetSeen;
+use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation, WorldView};
 
 /// See the module.
@@ -18,10 +18,10 @@ impl Check for Copies {
         "confirmed on k disks"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
-        self.0.seen(truth.now, seen, truth);
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
+        self.0.seen(model.now, seen, model);
         match seen {
-            Observation::Fleet(FleetSeen::Served {
+            Observation::Fleet(FleetObservation::Served {
                 node,
                 database,
                 dot,
@@ -32,7 +32,7 @@ impl Check for Copies {
             }) => {
                 if let Some(other) = named
                     .iter()
-                    .find(|other| !self.0.ever_had(**other, *database, dot, truth))
+                    .find(|other| !self.0.ever_had(**other, *database, dot, model))
                 {
                     return Err(format!(
                         "n{node} reports {dot} as durable on n{other}, which never had it"
@@ -50,7 +50,7 @@ impl Check for Copies {
                 Ok(())
             }
             // Whatever another attempt with the same request was content with.
-            Observation::Fleet(FleetSeen::Answered {
+            Observation::Fleet(FleetObservation::Answered {
                 node,
                 asked,
                 code: Code::Done,
@@ -69,10 +69,10 @@ impl Check for Copies {
                 }
                 Ok(())
             }
-            Observation::Fleet(FleetSeen::Released { node, database }) => {
-                self.count(*database, Some(*node), truth)
+            Observation::Fleet(FleetObservation::Released { node, database }) => {
+                self.count(*database, Some(*node), model)
             }
-            Observation::Ended { .. } => self.count_all(truth),
+            Observation::Ended { .. } => self.count_all(model),
             _ => Ok(()),
         }
     }
@@ -83,14 +83,14 @@ impl Check for Copies {
         database: DatabaseId,
         before: &Copy,
         image: bool,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
-        self.0.started(node, database, before, image, truth);
-        self.count(database, None, truth)
+        self.0.started(node, database, before, image, model);
+        self.count(database, None, model)
     }
 
-    fn finish(&mut self, world: &WorldView<'_>, truth: &Truth) -> Verdict {
-        self.count_all(truth)?;
+    fn finish(&mut self, world: &WorldView<'_>, model: &Model) -> Verdict {
+        self.count_all(model)?;
         // By now each is wherever its database is.
         for (database, writes) in self
             .0
@@ -105,7 +105,7 @@ impl Check for Copies {
                 let keeps = |node: &NodeId| world.is_up(*node) && world.keeps(*node, database);
                 if let Some(node) = (0..world.nodes())
                     .filter(keeps)
-                    .find(|node| !truth.copy(*node, *database).covers(&write.dot))
+                    .find(|node| !model.copy(*node, *database).covers(&write.dot))
                 {
                     return Err(format!(
                         "{} was confirmed, but n{node} lacks it at the end of the run",
@@ -119,19 +119,19 @@ impl Check for Copies {
 }
 
 impl Copies {
-    fn count_all(&mut self, truth: &Truth) -> Verdict {
+    fn count_all(&mut self, model: &Model) -> Verdict {
         let databases: Vec<DatabaseId> = self.0.writes.keys().copied().collect();
         databases
             .into_iter()
-            .try_for_each(|database| self.count(database, None, truth))
+            .try_for_each(|database| self.count(database, None, model))
     }
 
     /// Counts the disks that have each write; of one node not, if named.
-    fn count(&mut self, database: DatabaseId, but: Option<NodeId>, truth: &Truth) -> Verdict {
+    fn count(&mut self, database: DatabaseId, but: Option<NodeId>, model: &Model) -> Verdict {
         if self.0.dropped.contains(&database) {
             return Ok(());
         }
-        let disks = self.0.disks(database, but, truth);
+        let disks = self.0.disks(database, but, model);
         for write in self.0.writes.get_mut(&database).into_iter().flatten() {
             let copies = disks
                 .iter()

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::WriteRefusal;
 use hoarder::wire::{Answer, Code, Refusal};
 
-use super::super::{Check, Truth, Verdict};
-use crate::fleet::{Asked, Directives, Expectations, FleetSeen};
+use super::super::{Check, Model, Verdict};
+use crate::fleet::{Asked, Directives, Expectations, FleetObservation};
 use crate::observe::{NodeId, Observation};
 use crate::scenario::Scenario;
 use crate::time::Time;
@@ -100,8 +100,8 @@ impl Check for Liveness {
         "service continues"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
-        let now = truth.now;
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
+        let now = model.now;
         if now < self.clients_start {
             return Ok(());
         }
@@ -122,16 +122,16 @@ impl Check for Liveness {
         match seen {
             Observation::Ended { node, .. } => self.fault(Some(*node)),
             Observation::Fault { node, .. } => self.fault(*node),
-            Observation::Fleet(FleetSeen::Asked { node, asked, .. }) if !self.healed => {
+            Observation::Fleet(FleetObservation::Asked { node, asked, .. }) if !self.healed => {
                 self.request(*node, asked, now)
             }
-            Observation::Fleet(FleetSeen::Answered {
+            Observation::Fleet(FleetObservation::Answered {
                 asked,
                 code,
                 answer,
                 ..
             }) => self.response(asked, *code, answer),
-            Observation::Fleet(FleetSeen::Claims {
+            Observation::Fleet(FleetObservation::Claims {
                 node,
                 database,
                 joins: true,
@@ -140,7 +140,7 @@ impl Check for Liveness {
                 return Err(format!("n{node} starts to copy {database}"));
             }
             Observation::Fleet(
-                FleetSeen::Ready { node, .. } | FleetSeen::ViewChanged { node, .. },
+                FleetObservation::Ready { node, .. } | FleetObservation::ViewChanged { node, .. },
             ) if self.expect.stable => {
                 return Err(format!("n{node} flaps: its view or its readiness changed"));
             }

@@ -1,4 +1,4 @@
-//! Rules of fleets.
+//! Fleet checkers and their shared ledger of confirmed writes.
 
 mod claims;
 mod copies;
@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, Dot};
 use hoarder::Durability;
 
-use super::{Check, Copy, Truth};
-use crate::fleet::{Directives, FleetSeen};
+use super::{Check, Copy, Model};
+use crate::fleet::{Directives, FleetObservation};
 use crate::observe::{End, NodeId, Observation};
 use crate::scenario::Scenario;
 use crate::time::Time;
@@ -73,8 +73,8 @@ pub(super) fn synced(copy: &Copy) -> BTreeSet<Dot> {
 }
 
 impl Ledger {
-    /// Takes in what was seen. Called before the truth forgets what a node has let go of.
-    pub(super) fn seen(&mut self, at: Time, seen: &Observation<'_>, truth: &Truth) {
+    /// Takes in what was seen. Called before the model forgets what a node has let go of.
+    pub(super) fn seen(&mut self, at: Time, seen: &Observation<'_>, model: &Model) {
         match seen {
             Observation::Booted { node } => drop(self.nodes.insert(*node)),
             Observation::Ended {
@@ -84,27 +84,27 @@ impl Ledger {
             } => {
                 self.gone.insert(*node);
                 for database in self.writes.keys().copied().collect::<Vec<_>>() {
-                    let had = synced(truth.copy(*node, database));
+                    let had = synced(model.copy(*node, database));
                     self.lost(*node, database, had);
                 }
             }
-            Observation::Fleet(FleetSeen::Released { node, database }) => {
+            Observation::Fleet(FleetObservation::Released { node, database }) => {
                 self.former
                     .entry((*node, *database))
                     .or_default()
-                    .extend(synced(truth.copy(*node, *database)));
+                    .extend(synced(model.copy(*node, *database)));
             }
-            Observation::Fleet(FleetSeen::Drops { database }) => {
+            Observation::Fleet(FleetObservation::Drops { database }) => {
                 drop(self.dropped.insert(*database))
             }
-            Observation::Fleet(FleetSeen::Holders { database, holders }) => {
+            Observation::Fleet(FleetObservation::Holders { database, holders }) => {
                 self.wanted.insert(*database, *holders);
                 for write in self.writes.entry(*database).or_default() {
                     write.k = write.k.min(*holders);
                     write.full = false;
                 }
             }
-            Observation::Fleet(FleetSeen::Served {
+            Observation::Fleet(FleetObservation::Served {
                 database,
                 asked,
                 dot,
@@ -149,10 +149,10 @@ impl Ledger {
         database: DatabaseId,
         before: &Copy,
         image: bool,
-        truth: &Truth,
+        model: &Model,
     ) {
         if image {
-            let now = truth.copy(node, database);
+            let now = model.copy(node, database);
             let lost = synced(before)
                 .into_iter()
                 .filter(|dot| !now.covers(dot))
@@ -181,9 +181,9 @@ impl Ledger {
         node: NodeId,
         database: DatabaseId,
         dot: &Dot,
-        truth: &Truth,
+        model: &Model,
     ) -> bool {
-        let copy = truth.copy(node, database);
+        let copy = model.copy(node, database);
         copy.order
             .iter()
             .take(copy.synced)
@@ -199,14 +199,14 @@ impl Ledger {
         &self,
         database: DatabaseId,
         but: Option<NodeId>,
-        truth: &Truth,
+        model: &Model,
     ) -> Vec<(NodeId, BTreeSet<Dot>)> {
         let there = self
             .nodes
             .iter()
             .filter(|node| !self.gone.contains(node) && Some(**node) != but);
         there
-            .map(|node| (*node, synced(truth.copy(*node, database))))
+            .map(|node| (*node, synced(model.copy(*node, database))))
             .collect()
     }
 }

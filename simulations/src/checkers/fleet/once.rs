@@ -1,13 +1,12 @@
-//! A request is answered by its first outcome: once a client knows it, nobody is told another one by a holder that had it; and
-//! where nothing went wrong there is only one.
+//! A holder that knows a request's outcome responds to retries with it. Without faults, each request has one outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, RequestId};
 use hoarder::wire::Code;
 
-use super::super::{Check, Truth, Verdict};
-use crate::fleet::FleetSeen;
+use super::super::{Check, Model, Verdict};
+use crate::fleet::FleetObservation;
 use crate::observe::{Observation, WorldView};
 
 /// See the module.
@@ -23,10 +22,10 @@ impl Check for Once {
         "calls applied once"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
             Observation::Fault { .. } | Observation::Ended { .. } => self.faults = true,
-            Observation::Fleet(FleetSeen::Served {
+            Observation::Fleet(FleetObservation::Served {
                 node,
                 database,
                 asked,
@@ -34,12 +33,12 @@ impl Check for Once {
                 done,
                 ..
             }) => {
-                let copy = truth.copy(*node, *database);
+                let copy = model.copy(*node, *database);
                 let first = copy.answers.get(&asked.request);
                 // Of two outcomes that one snapshot brings, from both sides of a partition, the one that its sender had first is
                 // told here too. Which that was does not follow from what is merged here; that it is one of them does.
                 let one_of_them = copy.unsure.contains(&asked.request)
-                    && answers(truth, *database, dot, &asked.request);
+                    && answers(model, *database, dot, &asked.request);
                 if !one_of_them
                     && (first.is_some_and(|first| first != dot) || (first.is_none() && *done))
                 {
@@ -49,7 +48,7 @@ impl Check for Once {
                     ));
                 }
             }
-            Observation::Fleet(FleetSeen::Answered {
+            Observation::Fleet(FleetObservation::Answered {
                 asked,
                 code: Code::Done,
                 answer,
@@ -73,14 +72,14 @@ impl Check for Once {
         Ok(())
     }
 
-    fn finish(&mut self, _: &WorldView<'_>, truth: &Truth) -> Verdict {
+    fn finish(&mut self, _: &WorldView<'_>, model: &Model) -> Verdict {
         // One holder never has two answers to a request of its own making: `answers` looks at each merge. Here: no request is
         // answered twice at all where nobody failed.
         if self.faults {
             return Ok(());
         }
         let mut answers: BTreeMap<RequestId, Dot> = BTreeMap::new();
-        for block in truth.blocks.values() {
+        for block in model.blocks.values() {
             for answer in block.answers() {
                 if let Some(other) = answers.insert(answer.request, block.dot()) {
                     return Err(format!(
@@ -95,8 +94,8 @@ impl Check for Once {
 }
 
 /// Whether a block answers a request.
-fn answers(truth: &Truth, database: DatabaseId, dot: &Dot, request: &RequestId) -> bool {
-    truth.blocks.get(&(database, *dot)).is_some_and(|block| {
+fn answers(model: &Model, database: DatabaseId, dot: &Dot, request: &RequestId) -> bool {
+    model.blocks.get(&(database, *dot)).is_some_and(|block| {
         block
             .answers()
             .iter()

@@ -1,14 +1,13 @@
-//! A reader is never told "not there" of what was confirmed before the holder that answers began to catch up, and is told
-//! what is on that holder's disk and nothing else.
+//! A holder never reports a key as absent that was confirmed before it began to catch up, and serves stale reads only on request.
 
 use std::collections::BTreeMap;
 
 use crdt::{Change, DatabaseId, Dot, Key};
 use hoarder::wire::Code;
 
-use super::super::{Check, Copy, Truth, Verdict};
+use super::super::{Check, Copy, Model, Verdict};
 use super::Ledger;
-use crate::fleet::FleetSeen;
+use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
 
 /// See the module.
@@ -24,10 +23,10 @@ impl Check for Reads {
         "never not found"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
-        self.ledger.seen(truth.now, seen, truth);
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
+        self.ledger.seen(model.now, seen, model);
         match seen {
-            Observation::Fleet(FleetSeen::Served {
+            Observation::Fleet(FleetObservation::Served {
                 database,
                 asked,
                 dot,
@@ -44,7 +43,7 @@ impl Check for Reads {
                 }
                 Ok(())
             }
-            Observation::Fleet(FleetSeen::Read {
+            Observation::Fleet(FleetObservation::Read {
                 node,
                 database,
                 key,
@@ -68,7 +67,7 @@ impl Check for Reads {
                     _ => Ok(()),
                 }
             }
-            Observation::Fleet(FleetSeen::Answered {
+            Observation::Fleet(FleetObservation::Answered {
                 node,
                 asked,
                 code: Code::Done | Code::Absent,
@@ -87,9 +86,9 @@ impl Check for Reads {
         database: DatabaseId,
         before: &Copy,
         image: bool,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
-        self.ledger.started(node, database, before, image, truth);
+        self.ledger.started(node, database, before, image, model);
         Ok(())
     }
 }

@@ -1,10 +1,10 @@
-//! Whoever becomes a ready holder has all that was confirmed before it began to catch up.
+//! A holder that becomes ready has every write confirmed before it began to catch up.
 
 use crdt::DatabaseId;
 
-use super::super::{Check, Copy, Truth, Verdict};
+use super::super::{Check, Copy, Model, Verdict};
 use super::Ledger;
-use crate::fleet::FleetSeen;
+use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
 
 /// See the module.
@@ -16,9 +16,9 @@ impl Check for Ready {
         "ready with all that was confirmed"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
-        self.0.seen(truth.now, seen, truth);
-        let Observation::Fleet(FleetSeen::Ready {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
+        self.0.seen(model.now, seen, model);
+        let Observation::Fleet(FleetObservation::Ready {
             node,
             database,
             since,
@@ -29,7 +29,7 @@ impl Check for Ready {
         if self.0.dropped.contains(database) {
             return Ok(());
         }
-        let copy = truth.copy(*node, *database);
+        let copy = model.copy(*node, *database);
         let writes = self.0.writes.get(database).into_iter().flatten();
         let mut due = writes
             .filter(|write| write.full && write.at < *since && write.losses < usize::from(write.k));
@@ -50,9 +50,9 @@ impl Check for Ready {
         database: DatabaseId,
         before: &Copy,
         image: bool,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
-        self.0.started(node, database, before, image, truth);
+        self.0.started(node, database, before, image, model);
         Ok(())
     }
 }

@@ -18,9 +18,9 @@ use bytes::Bytes;
 use crdt::{Change, Condition, DatabaseId, Dot, Key, RequestId, WriteRefusal};
 use hoarder::wire::{Answer, Code, Refusal};
 
-use super::super::{Check, Truth, Verdict};
+use super::super::{Check, Model, Verdict};
 use crate::fleet::listing::{self, Version};
-use crate::fleet::{Asked, FleetSeen};
+use crate::fleet::{Asked, FleetObservation};
 use crate::observe::Observation;
 
 /// A position in the order of all requests and responses.
@@ -308,16 +308,16 @@ impl Check for Recency {
         "confirmed writes are observed"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
         let Observation::Fleet(seen) = seen else {
             return Ok(());
         };
         self.position += 1;
         match seen {
-            FleetSeen::Asked {
+            FleetObservation::Asked {
                 database, asked, ..
             } => self.request(*database, asked),
-            FleetSeen::Answered {
+            FleetObservation::Answered {
                 node,
                 asked,
                 code,
@@ -327,7 +327,7 @@ impl Check for Recency {
                 self.response(asked, *code, answer)
                     .map_err(|what| format!("{} through n{node} {what}", asked.text()))?;
             }
-            FleetSeen::Drops { database } => drop(self.dropped.insert(*database)),
+            FleetObservation::Drops { database } => drop(self.dropped.insert(*database)),
             _ => {}
         }
         Ok(())

@@ -1,10 +1,10 @@
-//! What is let go of is on the disks of as many others as the database has holders, or as there were.
+//! A holder deletes its copy only when enough other holders have all of it on disk.
 
 use crdt::DatabaseId;
 
-use super::super::{Check, Copy, Truth, Verdict};
+use super::super::{Check, Copy, Model, Verdict};
 use super::{Ledger, synced};
-use crate::fleet::FleetSeen;
+use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 
@@ -25,27 +25,27 @@ impl Check for Releases {
         "nothing is let go of too early"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, truth: &Truth) -> Verdict {
-        self.ledger.seen(truth.now, seen, truth);
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
+        self.ledger.seen(model.now, seen, model);
         match seen {
-            Observation::Fleet(FleetSeen::Holders { database, holders }) => {
+            Observation::Fleet(FleetObservation::Holders { database, holders }) => {
                 let lowest = self.lowest.entry(*database).or_insert(*holders);
                 *lowest = (*lowest).min(*holders);
                 Ok(())
             }
-            Observation::Fleet(FleetSeen::Releases {
+            Observation::Fleet(FleetObservation::Releases {
                 node,
                 database,
                 dropped: false,
                 holders,
             }) => {
-                let own = synced(truth.copy(*node, *database));
-                let covering = self.ledger.disks(*database, Some(*node), truth);
+                let own = synced(model.copy(*node, *database));
+                let covering = self.ledger.disks(*database, Some(*node), model);
                 let covering = covering
                     .iter()
                     .filter(|(_, dots)| dots.is_superset(&own))
                     .count();
-                let since = Time(truth.now.0.saturating_sub(LATELY.0));
+                let since = Time(model.now.0.saturating_sub(LATELY.0));
                 let lately = self.losses.iter().filter(|at| **at >= since).count();
                 let holders =
                     (*holders).min(self.lowest.get(database).copied().unwrap_or(*holders));
@@ -66,11 +66,11 @@ impl Check for Releases {
         database: DatabaseId,
         before: &Copy,
         image: bool,
-        truth: &Truth,
+        model: &Model,
     ) -> Verdict {
-        self.ledger.started(node, database, before, image, truth);
+        self.ledger.started(node, database, before, image, model);
         if image {
-            self.losses.push(truth.now);
+            self.losses.push(model.now);
         }
         Ok(())
     }

@@ -1,13 +1,13 @@
-//! Rules that hardly any fault of the fleet breaks in a run are fed with wrong histories here.
+//! Feeds invalid histories to the fleet checkers that faults rarely trigger.
 
 use bytes::Bytes;
 use crdt::{Change, DatabaseId, Dot, Key, LocalOp, ReplicaId};
 use hoarder::wire::{Answer, Code};
 use hoarder::{Durability, Epoch, PeerId};
 
-use super::super::{Check, Truth, Verdict};
+use super::super::{Check, Model, Verdict};
 use super::{once, reads, winner};
-use crate::fleet::{Asked, FleetSeen};
+use crate::fleet::{Asked, FleetObservation};
 use crate::observe::Observation;
 use crate::time::Time;
 
@@ -49,8 +49,8 @@ fn read(key: &str) -> Asked {
     }
 }
 
-fn served(check: &mut dyn Check, truth: &Truth, asked: &Asked, dot: Dot, epoch: u8) -> Verdict {
-    let seen = FleetSeen::Served {
+fn served(check: &mut dyn Check, model: &Model, asked: &Asked, dot: Dot, epoch: u8) -> Verdict {
+    let seen = FleetObservation::Served {
         node: NODE,
         database: DATABASE,
         asked,
@@ -62,7 +62,7 @@ fn served(check: &mut dyn Check, truth: &Truth, asked: &Asked, dot: Dot, epoch: 
         lowest: 2,
         epoch: Epoch([epoch; 16]),
     };
-    check.seen(&Observation::Fleet(&seen), truth)
+    check.seen(&Observation::Fleet(&seen), model)
 }
 
 fn answered(check: &mut dyn Check, asked: &Asked, dot: Option<Dot>, stale: bool) -> Verdict {
@@ -74,31 +74,31 @@ fn answered(check: &mut dyn Check, asked: &Asked, dot: Option<Dot>, stale: bool)
         reason: None,
         payload: Bytes::new(),
     };
-    let seen = FleetSeen::Answered {
+    let seen = FleetObservation::Answered {
         node: NODE,
         asked,
         since: Time::ZERO,
         code: Code::Done,
         answer: &answer,
     };
-    check.seen(&Observation::Fleet(&seen), &Truth::default())
+    check.seen(&Observation::Fleet(&seen), &Model::default())
 }
 
 #[test]
 fn two_winners_of_one_key_are_noticed_and_a_retry_of_the_first_is_none() {
-    let (truth, mut check) = (Truth::default(), winner::Winner::default());
+    let (model, mut check) = (Model::default(), winner::Winner::default());
     let (one, other) = (put(1, "/once/1"), put(2, "/once/1"));
-    assert!(served(&mut check, &truth, &one, dot(1), 1).is_ok());
+    assert!(served(&mut check, &model, &one, dot(1), 1).is_ok());
     assert!(
-        served(&mut check, &truth, &one, dot(1), 1).is_ok(),
+        served(&mut check, &model, &one, dot(1), 1).is_ok(),
         "the same again"
     );
     assert!(
-        served(&mut check, &truth, &put(3, "/once/2"), dot(2), 1).is_ok(),
+        served(&mut check, &model, &put(3, "/once/2"), dot(2), 1).is_ok(),
         "another key"
     );
     assert!(
-        served(&mut check, &truth, &other, dot(3), 1)
+        served(&mut check, &model, &other, dot(3), 1)
             .unwrap_err()
             .contains("has won")
     );
@@ -110,14 +110,14 @@ fn two_winners_of_one_key_are_noticed_and_a_retry_of_the_first_is_none() {
                 number: 0,
                 node: None,
             },
-            &truth,
+            &model,
         )
         .unwrap();
     assert!(
-        served(&mut check, &truth, &one, dot(1), 1).is_ok()
-            && served(&mut check, &truth, &other, dot(3), 2).is_ok()
+        served(&mut check, &model, &one, dot(1), 1).is_ok()
+            && served(&mut check, &model, &other, dot(3), 2).is_ok()
     );
-    assert!(served(&mut check, &truth, &put(4, "/once/1"), dot(4), 2).is_err());
+    assert!(served(&mut check, &model, &put(4, "/once/1"), dot(4), 2).is_err());
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn a_request_with_two_outcomes_is_noticed() {
     );
     // A holder that confirms what no block of its own answers.
     assert!(
-        served(&mut check, &Truth::default(), &asked, dot(5), 1)
+        served(&mut check, &Model::default(), &asked, dot(5), 1)
             .unwrap_err()
             .contains("its first outcome was")
     );
@@ -144,20 +144,20 @@ fn a_request_with_two_outcomes_is_noticed() {
 
 #[test]
 fn a_confirmed_value_that_is_not_there_is_noticed_and_so_is_a_stale_answer_that_nobody_allowed() {
-    let (mut truth, mut check) = (Truth::default(), reads::Reads::default());
+    let (mut model, mut check) = (Model::default(), reads::Reads::default());
     let key = Key::parse("/kept/1").unwrap();
-    truth.now = Time::secs(10);
-    assert!(served(&mut check, &truth, &put(1, "/kept/1"), dot(1), 1).is_ok());
-    truth.now = Time::secs(20);
+    model.now = Time::secs(10);
+    assert!(served(&mut check, &model, &put(1, "/kept/1"), dot(1), 1).is_ok());
+    model.now = Time::secs(20);
     let looks = |check: &mut reads::Reads, since| {
-        let seen = FleetSeen::Read {
+        let seen = FleetObservation::Read {
             node: NODE,
             database: DATABASE,
             key: &key,
             value: None,
             since,
         };
-        check.seen(&Observation::Fleet(&seen), &truth)
+        check.seen(&Observation::Fleet(&seen), &model)
     };
     assert!(
         looks(&mut check, None).is_ok(),

@@ -1,12 +1,12 @@
-//! Of writes that are to happen only if nothing is there one wins, where the holders see the same fleet.
+//! At most one if-absent put of a key succeeds among holders with the same view.
 
 use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, Dot, Key, RequestId};
 use hoarder::Epoch;
 
-use super::super::{Check, Truth, Verdict};
-use crate::fleet::FleetSeen;
+use super::super::{Check, Model, Verdict};
+use crate::fleet::FleetObservation;
 use crate::observe::Observation;
 
 /// A write that won: its block, its request, and the view under which it did.
@@ -35,10 +35,10 @@ impl Check for Winner {
         "one winner"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, _: &Truth) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
         match seen {
             Observation::Fault { .. } => self.faults = true,
-            Observation::Fleet(FleetSeen::Served {
+            Observation::Fleet(FleetObservation::Served {
                 node,
                 database,
                 asked,

@@ -72,12 +72,12 @@ impl Recency {
     }
 
     fn start(&mut self, asked: &Asked) -> &mut Self {
-        let seen = FleetSeen::Asked {
+        let seen = FleetObservation::Asked {
             node: 0,
             database: DatabaseId([7; 32]),
             asked,
         };
-        self.seen(&Observation::Fleet(&seen), &Truth::default())
+        self.seen(&Observation::Fleet(&seen), &Model::default())
             .unwrap();
         self
     }
@@ -87,14 +87,14 @@ impl Recency {
             dot,
             ..Answer::plain(PeerId::random(), payload)
         };
-        let seen = FleetSeen::Answered {
+        let seen = FleetObservation::Answered {
             node: 0,
             asked,
             since: Time::ZERO,
             code,
             answer,
         };
-        self.seen(&Observation::Fleet(&seen), &Truth::default())
+        self.seen(&Observation::Fleet(&seen), &Model::default())
     }
 
     fn confirm(&mut self, asked: &Asked) -> Verdict {
