@@ -24,14 +24,6 @@ fn a_few_seeds_of_chaos_and_of_swarms() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run_and_another_one_another() {
-    let scenario = load("chaos").unwrap();
-    let trace = |seed| run(&scenario, seed, Extras::default()).trace;
-    assert_eq!(trace(5), trace(5));
-    assert_ne!(trace(5), trace(6));
-}
-
-#[test]
 fn a_run_without_its_faults_and_writes_still_ends_well() {
     let scenario = load("chaos").unwrap();
     let plan = simulations::faults::Plan::default();

@@ -14,14 +14,6 @@ fn a_few_seeds_of_fleets() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_fleet() {
-    let scenario = load("chaos-fleet").unwrap();
-    let trace = |seed| run(&scenario, seed, Extras::default()).trace;
-    assert_eq!(trace(5), trace(5));
-    assert_ne!(trace(5), trace(6));
-}
-
-#[test]
 fn a_member_that_stands_still_in_the_middle_of_its_good_bye_comes_back() {
     let script = "40 freeze 1 100\n40.01 farewell 1 2".to_owned();
     let scenario = Scenario {

@@ -9,8 +9,8 @@
 mod cases;
 mod cases_wide;
 mod chaos;
+mod determinism;
 mod fleet;
-mod golden;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
