@@ -3,49 +3,27 @@
 use super::Failure;
 use super::args::MutationArgs;
 
-/// Builds this program with the faults in it, and calls it.
+/// Reruns this command through cargo with the `mutations` feature.
 #[cfg(not(feature = "mutations"))]
 pub(super) fn mutations(_: &MutationArgs) -> Result<(), Failure> {
-    use std::process::Command;
+    const CARGO_ARGS: &str = "run --release -p simulations --features mutations";
 
-    let program = std::env::current_exe()
-        .map_err(|error| Failure::Input(format!("cannot locate this executable: {error}")))?;
-    // By the environment that everything here is built with: in another one RocksDB and libp2p are built anew.
-    let workspace = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    // The whole workspace, as everywhere, so that nothing but its own crates is built a second time.
-    let build = [
-        "build",
-        "--release",
-        "--workspace",
-        "--features",
-        "simulations/mutations",
-        "--bin",
-        "simulations",
-    ];
-    let failed = |what: &str| {
+    let failed = |cause: String| {
         Failure::Input(format!(
-            "{what}; build manually with `--features simulations/mutations`"
+            "{cause}; run `cargo {CARGO_ARGS} -- mutations` in the source tree"
         ))
     };
-    let ended = Command::new(format!("{workspace}/scripts/cargo"))
-        .args(build)
-        .current_dir(workspace)
-        .status()
-        .map_err(|error| failed(&format!("cannot run cargo: {error}")))?;
-    if !ended.success() {
-        return Err(failed("the build failed"));
-    }
-    let ran = Command::new(program)
+    let status = std::process::Command::new("cargo")
+        .args(CARGO_ARGS.split(' '))
+        .args(["--manifest-path", env!("CARGO_MANIFEST_PATH"), "--"])
         .args(std::env::args_os().skip(1))
-        .env("SIMULATIONS_REBUILT", "1")
-        .status();
-    match ran {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) if std::env::var_os("SIMULATIONS_REBUILT").is_some() => {
-            Err(failed("cannot find the built executable"))
-        }
-        Ok(_) => Err(Failure::Found("see above".to_owned())),
-        Err(error) => Err(failed(&format!("cannot run the built executable: {error}"))),
+        .status()
+        .map_err(|error| failed(format!("cannot run cargo: {error}")))?;
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(1) => Err(Failure::Found("see above".to_owned())),
+        Some(2) => Err(Failure::Input("see above".to_owned())),
+        _ => Err(failed(format!("cargo failed ({status})"))),
     }
 }
 
