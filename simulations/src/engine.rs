@@ -66,6 +66,10 @@ impl World {
 
     /// Hands work to the engine; waits in the lobby when the inbox is full.
     pub(crate) fn submit(&mut self, id: NodeId, work: Work, sender: Sender) {
+        #[cfg(test)]
+        let Some((work, sender)) = self.intercept_work(id, work, sender) else {
+            return;
+        };
         let deadline = self.now + Time::from_duration(INBOX_WAIT);
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;

@@ -437,6 +437,11 @@ impl World {
         });
     }
 
+    #[cfg(test)]
+    pub(crate) fn cancel_events(&mut self) {
+        self.heap.clear();
+    }
+
     pub(crate) fn after(&mut self, delay: Time, event: Event) {
         self.at(self.now + delay, event);
     }

@@ -1,4 +1,4 @@
-//! The fleet as a whole: controllers on a small network with toy replicas, under faults.
+//! Fleets of real nodes on loopback sockets. Cases under virtual time are in `simulations`.
 
 #![expect(
     clippy::unwrap_used,
@@ -8,18 +8,6 @@
 )]
 
 mod api;
-mod disk;
-mod forged;
-mod forgotten;
-mod lost;
 mod names;
-mod picture;
 mod readings;
-mod reads;
-mod recovery;
-mod room;
-mod runs;
-mod situations;
 mod sockets;
-mod twins;
-mod world;

@@ -102,7 +102,15 @@ impl World {
             .get(id)
             .map(|node| node.disk().databases().clone())
             .unwrap_or_default();
-        let known = registry.ids().filter(|database| here.contains(database));
+        let offers = self
+            .peer_of(id)
+            .into_iter()
+            .flat_map(|peer| registry.offers_by(peer));
+        let offered = offers.map(|(name, offer)| DatabaseId::of(name, offer.generation));
+        let known = registry
+            .ids()
+            .chain(offered)
+            .filter(|database| here.contains(database));
         std::iter::once(registry_id()).chain(known).collect()
     }
 
@@ -212,12 +220,9 @@ impl World {
             .fleet
             .members
             .difference(&self.fleet.added)
-            .filter_map(|id| self.peer_of(*id))
-            .collect();
-        let mut options = Options {
-            members,
-            ..Options::default()
-        };
+            .filter_map(|id| self.peer_of(*id));
+        let mut options = self.fleet.options.clone();
+        options.members.extend(members);
         options.claims.quiet_time = Time::ms(spec.quiet_ms).duration();
         options.claims.dead_claim_grace = Time::ms(spec.grace_ms).duration();
         options
@@ -253,6 +258,10 @@ impl World {
             .and_then(|node| node.process())
             .is_some_and(|process| process.engine.poison().is_some());
         self.fleet_input(id, Input::Refuses(refuses));
+        let joining = self.controller(id).map(Controller::cramped);
+        for database in joining.unwrap_or_default() {
+            self.fleet_input(id, Input::Room(database, u64::MAX));
+        }
         self.tick_controller(id);
         self.after(
             TICK_INTERVAL,
@@ -344,18 +353,13 @@ impl World {
                 .get(other)
                 .is_some_and(|(_, until)| *until + lately > self.now)
         };
-        // Of those whom it knows: one that was just added it may not have heard of.
-        // An added member counts only once its start is recorded.
-        let votes = |controller: &Controller, peer: &PeerId| {
-            controller.membership().is_member(peer) && controller.registry().store(peer).is_some()
-        };
+        // Forgotten members do not count, and an added member counts only once its start is recorded.
         let known = |other: &&NodeId| {
-            let peer = self
-                .peer_of(**other)
-                .filter(|_| self.fleet.added.contains(*other));
-            peer.is_none_or(|peer| {
-                self.controller(id)
-                    .is_some_and(|controller| votes(controller, &peer))
+            let view = self.controller(id).zip(self.peer_of(**other));
+            view.is_some_and(|(controller, peer)| {
+                controller.membership().is_member(&peer)
+                    && (!self.fleet.added.contains(*other)
+                        || controller.registry().store(&peer).is_some())
             })
         };
         let members: Vec<&NodeId> = self.fleet.members.iter().filter(known).collect();
@@ -474,6 +478,10 @@ impl World {
     }
 
     pub(crate) fn fleet_input(&mut self, id: NodeId, input: Input) {
+        #[cfg(test)]
+        let Some(input) = self.intercept_input(id, input) else {
+            return;
+        };
         let (at, now) = (self.now, self.since_start(id).duration());
         let Some(member) = self.member_mut(id) else {
             return;
@@ -535,6 +543,10 @@ impl World {
     }
 
     fn fleet_output(&mut self, id: NodeId, output: Output) {
+        #[cfg(test)]
+        if self.intercept_output(id, &output) {
+            return;
+        }
         match output {
             Output::Publish(beat) => {
                 let frame = Frame::Beat(beat).encode();

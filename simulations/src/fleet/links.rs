@@ -33,6 +33,10 @@ impl Link {
 impl World {
     /// Queues a frame for another member.
     pub(crate) fn member_send(&mut self, from: NodeId, to: NodeId, bytes: Bytes) {
+        #[cfg(test)]
+        if self.intercept_frame(from, to, &bytes) {
+            return;
+        }
         let now = self.now;
         let Some(member) = self.member_mut(from) else {
             return;

@@ -10,11 +10,14 @@ pub(crate) mod listing;
 mod observation;
 mod script;
 mod store;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Dot, Key, RequestId, VersionVector};
+use hoarder::controller::Options;
 use hoarder::registry::registry_id;
 use hoarder::{Controller, Durability, Input, PeerId};
 
@@ -143,6 +146,10 @@ pub(crate) struct Fleet {
     /// The allow-list; empty when there is no fleet.
     pub(crate) members: BTreeSet<NodeId>,
     pub(crate) directives: Directives,
+    /// The controllers' options, before the scenario's settings are applied.
+    options: Options,
+    #[cfg(test)]
+    interceptor: Option<tests::Interceptor>,
     pub(crate) names: Vec<DatabaseName>,
     pub(crate) streams: BTreeMap<u64, MemberStream>,
     pub(crate) clients: Vec<FleetClient>,

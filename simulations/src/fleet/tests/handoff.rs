@@ -1,0 +1,108 @@
+//! Holders that hand a database off and delete their copy.
+
+use hoarder::Input;
+use hoarder::wire::{Code, Frame};
+
+use super::harness::{Harness, SECOND, Write, seeds};
+use super::interceptor::STATE_REQUEST;
+
+fn assert_no_call_failed(fleet: &Harness) {
+    let mut replies = fleet.recorded().replies.values();
+    assert_eq!(replies.find(|(code, _)| *code != Code::Done), None);
+}
+
+#[test]
+fn draining_both_holders_keeps_two_ready_and_fails_no_write() {
+    for seed in seeds(3) {
+        let (mut fleet, db) = Harness::with_database(seed, 5, 2);
+        let drained = fleet.ready(db);
+        for node in &drained {
+            fleet.confirm(*node, db, 2);
+            fleet.drain(*node);
+        }
+        for node in (0..5).cycle().take(200) {
+            fleet.write(node, db, Write::require(2));
+            for _ in 0..10 {
+                fleet.run(100);
+                assert!(fleet.ready(db).len() >= 2);
+            }
+        }
+        fleet.until_placed(db, 60);
+        assert!(!drained.iter().any(|node| fleet.has_copy(*node, db)));
+        assert_no_call_failed(&fleet);
+    }
+}
+
+#[test]
+fn drained_holder_hands_off_under_continuous_writes() {
+    let (mut fleet, db) = Harness::with_database(1, 4, 2);
+    let [drained, _] = fleet.holders(db);
+    fleet.drain(drained);
+    let mut writes = 0;
+    while fleet.has_copy(drained, db) {
+        // Each write starts before the previous one is confirmed.
+        fleet.write(drained, db, Write::require(2));
+        fleet.run(5);
+        writes += 1;
+        assert!(writes < 9_900);
+    }
+    fleet.run(10 * SECOND);
+    assert_no_call_failed(&fleet);
+}
+
+#[test]
+fn handoff_survives_a_crash_right_after_the_copy_is_deleted() {
+    for seed in seeds(8) {
+        let (mut fleet, db) = Harness::with_database(seed, 3, 1);
+        let [holder] = fleet.holders(db);
+        fleet.drain(holder);
+        fleet.until_exactly(90, |fleet| !fleet.has_copy(holder, db));
+        fleet.restart(holder);
+        fleet.until_placed(db, 90);
+    }
+}
+
+#[test]
+fn completion_of_an_earlier_freeze_is_ignored() {
+    let (mut fleet, db) = Harness::with_database(1, 4, 2);
+    let [away, other] = fleet.holders(db);
+    fleet.crash(away);
+    fleet.until(120, |fleet| {
+        !fleet.has_claim(other, away, db) && fleet.ready(db).len() == 2
+    });
+    fleet.faults().delayed_freezes = Some((away, Vec::new()));
+    fleet.start(away);
+    fleet.drain(away);
+    // The first freeze times out, so the controller thaws the database and tries again.
+    fleet.until(120, |fleet| {
+        fleet.recorded().delayed_freezes.as_ref().unwrap().1.len() == 2
+    });
+    let (_, completions) = fleet.faults().delayed_freezes.take().unwrap();
+    fleet.input(away, completions[0].clone());
+    fleet.run(3 * SECOND);
+    assert!(fleet.has_copy(away, db) && fleet.deleted_copies() == 0);
+    fleet.input(away, completions[1].clone());
+    fleet.until(60, |fleet| fleet.deleted_copies() == 1);
+}
+
+#[test]
+fn leaving_holder_never_reports_a_smaller_version_vector() {
+    let (mut fleet, database) = Harness::with_database(4, 4, 2);
+    fleet.confirm(0, database, 2);
+    let [leaving, other] = fleet.holders(database);
+    let had = fleet.vv(leaving, database);
+    fleet.drain(leaving);
+    while fleet.controller(leaving).has_data(&database)
+        || fleet.recorded().reports.last() != Some(&None)
+    {
+        assert!(fleet.uptime(leaving).as_secs() < 600, "no handoff");
+        fleet.run(1);
+        let request = Frame::State {
+            id: STATE_REQUEST,
+            database,
+        };
+        fleet.input(leaving, Input::Frame(fleet.peer(other), request));
+    }
+    let mut reports = fleet.recorded().reports.iter().flatten();
+    assert_eq!(reports.find(|report| !report.vv.dominates(&had)), None);
+}

@@ -1,0 +1,208 @@
+//! Records what controllers output, and injects faults between a controller and its driver.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use crdt::{DatabaseId, Store as _, View as _};
+use hoarder::controller::{RecordDone, RegistryError};
+use hoarder::registry::registry_id;
+use hoarder::wire::{Answer, Code, Frame, Report};
+use hoarder::{Input, Output};
+use kvdb::engine::machine::Work;
+
+use crate::fleet::FleetEvent;
+use crate::node::Sender;
+use crate::observe::NodeId;
+use crate::time::Time;
+use crate::world::{Event, World};
+
+/// The id of a `State` request that a test sends.
+pub(super) const STATE_REQUEST: u64 = u64::MAX >> 1;
+
+pub(super) type RegistryResult = Result<RecordDone, RegistryError>;
+
+/// Injects no fault by default.
+#[derive(Debug, Default)]
+pub(crate) struct Interceptor {
+    pub(super) replies: BTreeMap<u64, (Code, Answer)>,
+    pub(super) records: BTreeMap<u64, RegistryResult>,
+    /// Responses to [`STATE_REQUEST`].
+    pub(super) reports: Vec<Option<Report>>,
+    /// The percentage of heartbeats and fleet frames that are dropped.
+    pub(super) loss: u64,
+    /// Nodes that merge no blocks from peers.
+    pub(super) lagging: BTreeSet<NodeId>,
+    /// Nodes whose store refuses all writes.
+    pub(super) full: BTreeSet<NodeId>,
+    /// Disk sizes in blocks, excluding the registry.
+    pub(super) capacity: BTreeMap<NodeId, u64>,
+    /// Nodes whose registry writes fail, with the number of attempts.
+    pub(super) failing_registry: BTreeMap<NodeId, usize>,
+    /// A node whose `Frozen` inputs are collected instead of delivered.
+    pub(super) delayed_freezes: Option<(NodeId, Vec<Input>)>,
+    /// Two processes with one identity. A frame for that identity reaches either.
+    pub(super) twins: Option<[NodeId; 2]>,
+    frozen: BTreeSet<(NodeId, DatabaseId)>,
+    withheld: Vec<(NodeId, Work, Sender)>,
+}
+
+impl Interceptor {
+    pub(super) fn process_ended(&mut self, id: NodeId) {
+        self.frozen.retain(|(node, _)| *node != id);
+        self.withheld.retain(|(node, ..)| *node != id);
+    }
+}
+
+impl World {
+    pub(crate) fn intercept_input(&mut self, id: NodeId, input: Input) -> Option<Input> {
+        let Some(faults) = &mut self.fleet.interceptor else {
+            return Some(input);
+        };
+        match (&input, &mut faults.delayed_freezes) {
+            (Input::Refuses(_), _) if faults.full.contains(&id) => Some(Input::Refuses(true)),
+            (Input::Room(database, _), _) => Some(Input::Room(*database, self.free_blocks(id))),
+            (Input::Frozen(..), Some((node, delayed))) if *node == id => {
+                delayed.push(input);
+                None
+            }
+            _ => Some(input),
+        }
+    }
+
+    /// Returns whether the driver must skip the output.
+    pub(crate) fn intercept_output(&mut self, id: NodeId, output: &Output) -> bool {
+        let Some(faults) = &mut self.fleet.interceptor else {
+            return false;
+        };
+        let full = faults.full.contains(&id);
+        match output {
+            Output::Reply(token, code, answer) => {
+                faults.replies.insert(*token, (*code, answer.clone()));
+            }
+            Output::Record(token, result) => _ = faults.records.insert(*token, *result),
+            Output::Freeze(database, _) => _ = faults.frozen.insert((id, *database)),
+            Output::Thaw(database) | Output::Destroy(database) => {
+                faults.frozen.remove(&(id, *database));
+            }
+            Output::WriteRegistry(token, _)
+                if full || faults.failing_registry.contains_key(&id) =>
+            {
+                faults
+                    .failing_registry
+                    .entry(id)
+                    .and_modify(|attempts| *attempts += 1);
+                self.input_soon(id, Input::RegistryWritten(*token, None));
+                return true;
+            }
+            Output::Commit(call, database, ..) => {
+                assert!(
+                    !faults.frozen.contains(&(id, *database)),
+                    "n{id} writes to a frozen database"
+                );
+                if full {
+                    self.input_soon(id, Input::Answered(*call, Code::NotReady, Bytes::new()));
+                }
+                return full;
+            }
+            Output::Send(_, frame) => {
+                assert_eq!(Frame::decode(frame.encode()).as_ref(), Ok(frame));
+                if let Frame::StateIs {
+                    id: STATE_REQUEST,
+                    report,
+                    ..
+                } = frame
+                {
+                    faults.reports.push(report.clone());
+                }
+            }
+            _ => {}
+        }
+        false
+    }
+
+    /// Returns whether the frame was dropped or rerouted.
+    pub(crate) fn intercept_frame(&mut self, from: NodeId, to: NodeId, bytes: &Bytes) -> bool {
+        let Some(faults) = &self.fleet.interceptor else {
+            return false;
+        };
+        if self.random.below(100) < faults.loss {
+            return true;
+        }
+        let Some(twins) = faults.twins else {
+            return false;
+        };
+        let frame = Frame::decode(bytes.clone()).unwrap();
+        let to = match (twins.contains(&from), twins.contains(&to)) {
+            (false, false) => return false,
+            // A node does not connect to its own identity.
+            (true, true) => return true,
+            (false, true) if !matches!(frame, Frame::Beat(_)) => twins[self.random.index(2)],
+            _ => to,
+        };
+        self.input_soon(to, Input::Frame(self.nodes[from].peer, frame));
+        true
+    }
+
+    /// Withholds replicated data from a node that lags or has no space for it.
+    pub(crate) fn intercept_work(
+        &mut self,
+        id: NodeId,
+        work: Work,
+        sender: Sender,
+    ) -> Option<(Work, Sender)> {
+        let fits = self.new_blocks(id, &work) <= self.free_blocks(id);
+        if let Some(faults) = &mut self.fleet.interceptor
+            && matches!(work, Work::Blocks { .. } | Work::Stage { .. })
+            && (!fits || faults.lagging.contains(&id) || faults.full.contains(&id))
+        {
+            faults.withheld.push((id, work, sender));
+            return None;
+        }
+        Some((work, sender))
+    }
+
+    pub(super) fn retry_withheld_work(&mut self) {
+        let faults = self.fleet.interceptor.as_mut().unwrap();
+        for (id, work, sender) in std::mem::take(&mut faults.withheld) {
+            self.submit(id, work, sender);
+        }
+    }
+
+    /// Withheld blocks count as used, like a transfer that has filled the disk.
+    fn free_blocks(&self, id: NodeId) -> u64 {
+        let Some(faults) = &self.fleet.interceptor else {
+            return u64::MAX;
+        };
+        let Some(capacity) = faults.capacity.get(&id) else {
+            return u64::MAX;
+        };
+        let disk = self.nodes[id].disk();
+        let databases = disk.databases().iter().filter(|id| **id != registry_id());
+        let stored = databases.map(|id| {
+            disk.contents()
+                .view(id)
+                .unwrap()
+                .state()
+                .unwrap()
+                .meta
+                .revision
+        });
+        let withheld = faults.withheld.iter().filter(|(node, ..)| *node == id);
+        let arriving = withheld.map(|(_, work, _)| self.new_blocks(id, work));
+        capacity.saturating_sub(stored.chain(arriving).sum())
+    }
+
+    fn new_blocks(&self, id: NodeId, work: &Work) -> u64 {
+        match work {
+            Work::Blocks {
+                database, blocks, ..
+            } if *database != registry_id() && self.has(id, database) => blocks.len() as u64,
+            _ => 0,
+        }
+    }
+
+    fn input_soon(&mut self, id: NodeId, input: Input) {
+        let event = FleetEvent::Input(id, self.incarnation(id), Box::new(input));
+        self.after(Time::ms(2), Event::Fleet(event));
+    }
+}

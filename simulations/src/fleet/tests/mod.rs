@@ -1,0 +1,18 @@
+//! Fleet cases that control a simulated world step by step, with every checker enabled.
+
+mod confirmation;
+mod databases;
+mod disk_loss;
+mod disk_space;
+mod handoff;
+mod harness;
+mod interceptor;
+mod membership;
+mod pauses;
+mod placement;
+mod protocol;
+mod random_faults;
+mod reads;
+mod recovery;
+
+pub(crate) use interceptor::Interceptor;
