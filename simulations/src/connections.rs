@@ -1,10 +1,10 @@
 //! Dials, connections, pings, and gossip, which runs beside the sync streams on the same connections.
 
 use bytes::Bytes;
-use kvdb::net::ConnectionId;
-use kvdb::net::gossip::Verdict;
-use kvdb::net::machine::{Input, StreamEvent};
-use kvdb::{Multiaddr, PeerId};
+use kvdb_proto::ConnectionId;
+use kvdb_proto::replication::gossip::Verdict;
+use kvdb_proto::replication::machine::{Input, StreamEvent};
+use kvdb_proto::{Multiaddr, PeerId};
 
 use crate::net::{Both, Conn, ConnId, DIAL_TIMEOUT, PING_INTERVAL, PING_TIMEOUT, Side, message_id};
 use crate::observe::{NodeId, Observation};

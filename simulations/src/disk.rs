@@ -11,7 +11,7 @@ use crdt::{
     ReplicaState, RequestId, RequestRecord, Row, Staged, Stamp, Store, StoredBlock, VersionVector,
     View, WallTime, WriteSet,
 };
-use hoarder::StoreId;
+use hoarder_proto::StoreId;
 use thiserror::Error;
 
 /// What the disk answers when it does not do what it should.

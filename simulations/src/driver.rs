@@ -1,9 +1,9 @@
 //! Drives a node's replication machine with simulated events in place of libp2p and tasks.
 
 use crdt::{Store as _, View as _};
-use kvdb::net::machine::{Input, Output, Ticket};
-use kvdb::net::port::{PlainView, StandingView as _, read_view};
-use kvdb::net::ranges::read_range;
+use kvdb_proto::replication::backend::{PlainView, SnapshotView as _, read_view};
+use kvdb_proto::replication::machine::{Input, Output, Ticket};
+use kvdb_proto::replication::ranges::read_range;
 
 use crate::net::Side;
 use crate::node::{Reservation, Sender};
@@ -11,8 +11,8 @@ use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 use crate::world::{Event, ReadJob, World};
 
-use kvdb::engine::machine::Work;
-use kvdb::{Multiaddr, PeerId};
+use kvdb_proto::engine::machine::Work;
+use kvdb_proto::{Multiaddr, PeerId};
 
 impl World {
     pub(crate) fn input_to(&mut self, id: NodeId, incarnation: u64, input: Input<Reservation>) {
@@ -128,7 +128,7 @@ impl World {
             | Output::ReadView { .. }
             | Output::CloseView(_)
             | Output::ReadRange { .. } => {
-                self.standing_view(id, &output);
+                self.snapshot_view(id, &output);
             }
             Output::Stage {
                 database,
@@ -217,7 +217,7 @@ impl World {
     }
 
     /// Views of snapshots: what is seen is of now, the answer comes a little later.
-    fn standing_view(&mut self, id: NodeId, output: &Output<Reservation>) {
+    fn snapshot_view(&mut self, id: NodeId, output: &Output<Reservation>) {
         let chunk_bytes = self.scenario.history.chunk_bytes;
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;

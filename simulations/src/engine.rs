@@ -1,12 +1,12 @@
 //! Drives a node's engine: its inbox, the duration of turns and syncs, and its replies.
 
-use kvdb::engine::machine::{Entries, Reply, TurnEnv, Work};
-use kvdb::engine::port::{SnapshotOutcome, WriteError};
-use kvdb::engine::queue::{inbox_cost, work_bytes};
-use kvdb::limits::{INBOX_WAIT, MAX_INBOX_BYTES};
-use kvdb::net::lanes;
-use kvdb::net::machine::Input;
-use kvdb::net::port::{PlainLog, read};
+use kvdb_proto::engine::machine::{Entries, Reply, TurnEnv, Work};
+use kvdb_proto::engine::queue::{inbox_cost, work_bytes};
+use kvdb_proto::engine::types::{SnapshotOutcome, WriteError};
+use kvdb_proto::limits::{INBOX_WAIT, MAX_INBOX_BYTES};
+use kvdb_proto::replication::backend::{PlainLog, read};
+use kvdb_proto::replication::lanes;
+use kvdb_proto::replication::machine::Input;
 
 use crdt::{Durability, Store as _};
 
@@ -196,7 +196,7 @@ impl World {
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;
         };
-        process.gathering.turn(&process.engine, &outcome);
+        process.events.turn(&process.engine, &outcome);
         process.notify_watchers(&outcome);
         for (_, joined) in &outcome.snapshots {
             *self.counters.entry(snapshot_mark(joined)).or_default() += 1;
@@ -222,8 +222,7 @@ impl World {
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;
         };
-        let news =
-            !process.gathering.is_empty() && !std::mem::replace(&mut process.events_due, true);
+        let news = !process.events.is_empty() && !std::mem::replace(&mut process.events_due, true);
         let poisoned =
             process.engine.poison().is_some() && !std::mem::replace(&mut process.poisoned, true);
         if news {
@@ -300,11 +299,11 @@ impl World {
     fn session_delivered(
         &mut self,
         id: NodeId,
-        session: kvdb::net::sync::SessionId,
+        session: kvdb_proto::replication::sync::SessionId,
         (bytes, count): (u64, usize),
         room: Vec<crate::node::Reservation>,
         database: crdt::DatabaseId,
-        answer: Result<kvdb::engine::port::Delivery, WriteError>,
+        answer: Result<kvdb_proto::engine::types::Delivery, WriteError>,
     ) {
         if let Ok(delivery) = &answer {
             self.observe(&Observation::Delivered {
@@ -378,7 +377,9 @@ impl World {
         let Some(process) = self.nodes.get(id).and_then(|node| node.process()) else {
             return;
         };
-        let wait = process.pace.wait(now.since(process.started).duration());
+        let wait = process
+            .sync_schedule
+            .wait(now.since(process.started).duration());
         self.after(Time::from_duration(wait), Event::BeginSync(id, incarnation));
     }
 
@@ -430,14 +431,14 @@ impl World {
         };
         if let Some((began, commits)) = process.sync_began.take() {
             let beside = process.engine.commits() != commits;
-            process.pace.synced(
+            process.sync_schedule.synced(
                 began.since(process.started).duration(),
                 now.since(began).duration(),
                 beside,
             );
         }
         if let Some(synced) = synced {
-            process.gathering.synced(&synced);
+            process.events.synced(&synced);
             self.say_synced(id, said);
         }
         if owes {
@@ -469,7 +470,7 @@ impl World {
             return;
         };
         process.events_due = false;
-        for news in process.gathering.take() {
+        for news in process.events.take() {
             self.input(id, Input::News(news));
         }
     }

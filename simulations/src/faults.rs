@@ -220,7 +220,7 @@ impl World {
 
     fn heal_node(&mut self, id: NodeId) {
         let now = self.now;
-        let usual = kvdb::net::wire::PROTOCOL_VERSION;
+        let usual = kvdb_proto::replication::wire::PROTOCOL_VERSION;
         let Some(node) = self.nodes.get_mut(id).filter(|node| !node.gone) else {
             return;
         };

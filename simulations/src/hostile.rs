@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use crdt::DatabaseId;
-use kvdb::net::wire::{Frame, HaveKind};
+use kvdb_proto::replication::wire::{Frame, HaveKind};
 
 use crate::observe::NodeId;
 use crate::random::Random;

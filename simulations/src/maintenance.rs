@@ -1,10 +1,10 @@
 //! Schedules compaction, expiry and cleanup of request outcomes. The decisions are production code.
 
 use crdt::{DatabaseId, Durability, RequestId, Stamp, Store as _, VersionVector, View as _};
-use kvdb::engine::history::{Known, plan};
-use kvdb::engine::machine::{Reply, Work};
-use kvdb::expiry;
-use kvdb::limits::{COMPACT_PIECE_BLOCKS, UPKEEP_REQUESTS};
+use kvdb_proto::engine::history::{RetentionInputs, plan};
+use kvdb_proto::engine::machine::{Reply, Work};
+use kvdb_proto::expiry;
+use kvdb_proto::limits::{COMPACT_PIECE_BLOCKS, UPKEEP_REQUESTS};
 
 use crate::node::Sender;
 use crate::observe::{NodeId, Observation};
@@ -114,7 +114,7 @@ impl World {
             .collect();
         let pinned = process.machine.pinned(&compaction.database);
         let (history_bytes, max_bytes) = (meta.history_bytes, compaction.max_bytes);
-        let known = Known {
+        let known = RetentionInputs {
             peers: &peers,
             holders,
             aged,

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use kvdb::net::ConnectionId;
-use kvdb::net::wire::Frame;
+use kvdb_proto::ConnectionId;
+use kvdb_proto::replication::wire::Frame;
 
 use crate::observe::NodeId;
 use crate::random::Random;

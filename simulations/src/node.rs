@@ -6,17 +6,18 @@ use std::rc::Rc;
 
 use crdt::testing::{FakeSigner, FakeVerifier, MemoryStore};
 use crdt::{DatabaseId, Ed25519Signer, Signer as _, SnapshotId, SnapshotWrite};
-use kvdb::engine::Gathering;
-use kvdb::engine::history::Ages;
-use kvdb::engine::machine::{Engine, Work};
-use kvdb::engine::pace::SyncPace;
-use kvdb::engine::queue::WorkQueue;
-use kvdb::net::gossip::{GossipOptions, peer_of};
-use kvdb::net::machine::{NetMachine, NetMachineOptions};
-use kvdb::net::port::PlainView;
-use kvdb::net::sync::SessionId;
-use kvdb::watch::Recent;
-use kvdb::{Multiaddr, PeerId};
+use kvdb_proto::engine::events::EventBuffer;
+use kvdb_proto::engine::history::Ages;
+use kvdb_proto::engine::machine::{Engine, Work};
+use kvdb_proto::engine::queue::WorkQueue;
+use kvdb_proto::engine::sync_schedule::SyncSchedule;
+use kvdb_proto::identity::peer_of;
+use kvdb_proto::replication::backend::PlainView;
+use kvdb_proto::replication::gossip::GossipOptions;
+use kvdb_proto::replication::machine::{NetMachine, NetMachineOptions};
+use kvdb_proto::replication::sync::SessionId;
+use kvdb_proto::watch::Recent;
+use kvdb_proto::{Multiaddr, PeerId};
 
 use crate::clock::NodeClock;
 use crate::disk::SimDisk;
@@ -104,13 +105,13 @@ pub struct Process {
     /// Writes and deliveries that wait for room in the inbox, with their deadlines.
     pub(crate) lobby: VecDeque<(Time, Work, usize, Sender)>,
     pub(crate) inbox_used: usize,
-    pub(crate) gathering: Gathering,
+    pub(crate) events: EventBuffer,
     pub(crate) started: Time,
     pub(crate) busy: bool,
     pub(crate) sync_due: bool,
     /// When the sync that is under way began, and after how many commits.
     pub(crate) sync_began: Option<(Time, u64)>,
-    pub(crate) pace: SyncPace,
+    pub(crate) sync_schedule: SyncSchedule,
     pub(crate) events_due: bool,
     pub(crate) wake_at: Option<Time>,
     pub(crate) links: BTreeMap<NodeId, (StreamId, Side)>,
@@ -212,7 +213,7 @@ impl Node {
             stalled: VecDeque::new(),
             reads_blocked_until: Time::ZERO,
             sync_factor: 1,
-            wire_version: kvdb::net::wire::PROTOCOL_VERSION,
+            wire_version: kvdb_proto::replication::wire::PROTOCOL_VERSION,
             end_after_turn: None,
             end_in_commit: None,
         }
@@ -286,12 +287,12 @@ impl Node {
             queue: WorkQueue::default(),
             lobby: VecDeque::new(),
             inbox_used: 0,
-            gathering: Gathering::default(),
+            events: EventBuffer::default(),
             started: now,
             busy: false,
             sync_due: false,
             sync_began: None,
-            pace: SyncPace::default(),
+            sync_schedule: SyncSchedule::default(),
             events_due: false,
             wake_at: None,
             links: BTreeMap::new(),

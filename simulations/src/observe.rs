@@ -7,8 +7,8 @@ use crdt::{
     Block, DatabaseId, Dot, Durability, Key, LocalOp, Prefix, Replica, ReplicaId, RequestId, Stamp,
     WallTime, WriteSet,
 };
-use kvdb::engine::port::{Delivery, WriteError, Written};
-use kvdb::watch::{WatchEvent, WatchToken};
+use kvdb_proto::engine::types::{Delivery, WriteError, Written};
+use kvdb_proto::watch::{WatchEvent, WatchToken};
 
 use crate::node::Node;
 use crate::time::Time;
@@ -198,7 +198,7 @@ pub enum Observation<'a> {
         /// The node.
         node: NodeId,
         /// The address.
-        address: &'a kvdb::Multiaddr,
+        address: &'a kvdb_proto::Multiaddr,
         /// Where it leads.
         stray: crate::stray::Stray,
     },

@@ -82,8 +82,8 @@ fn parse(name: &str, text: &str) -> Result<Scenario, String> {
     let FleetSpec {
         members, holders, ..
     } = scenario.fleet;
-    if members > scenario.nodes || !(1..=hoarder::limits::MAX_HOLDERS).contains(&holders) {
-        let most = hoarder::limits::MAX_HOLDERS;
+    if members > scenario.nodes || !(1..=hoarder_proto::limits::MAX_HOLDERS).contains(&holders) {
+        let most = hoarder_proto::limits::MAX_HOLDERS;
         return Err(format!(
             "{name}: invalid fleet of {members} members and {holders} holders; members must not exceed nodes, and holders must be 1 to {most}"
         ));
@@ -204,7 +204,7 @@ fn draw_fleet(drawn: &mut Scenario, random: &mut Random) {
     fleet.lost_percent = percent(20);
     fleet.databases = random.index(5) + 1;
     fleet.holders = u8::try_from(random.index(members) + 1).unwrap_or(2);
-    if fleet.holders > hoarder::limits::MAX_HOLDERS {
+    if fleet.holders > hoarder_proto::limits::MAX_HOLDERS {
         fleet.holders = 3;
     }
     drawn.script = format!(

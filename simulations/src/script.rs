@@ -28,7 +28,7 @@
 //! said once, when a line first names it. What else there is in a fleet is in [`crate::fleet`].
 
 use crdt::{Change, Durability, Key, LocalOp, RequestId};
-use kvdb::engine::machine::Work;
+use kvdb_proto::engine::machine::Work;
 
 use crate::fleet::{Directives, FleetAct};
 use crate::node::Sender;

@@ -1,9 +1,9 @@
 //! Addresses that lead nowhere, as private ones do that spread through a network: a node's own, one where another peer
 //! answers, and one where nobody listens.
 
-use kvdb::net::ConnectionId;
-use kvdb::net::machine::Input;
-use kvdb::{Multiaddr, PeerId};
+use kvdb_proto::ConnectionId;
+use kvdb_proto::replication::machine::Input;
+use kvdb_proto::{Multiaddr, PeerId};
 
 use crate::net::DIAL_TIMEOUT;
 use crate::node::Node;

@@ -7,10 +7,12 @@ use bytes::Bytes;
 use crdt::snapshot::Chunk;
 use crdt::testing::FakeVerifier;
 use crdt::{Block, BlockError};
-use kvdb::PeerId;
-use kvdb::net::limits::{FAREWELL, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT};
-use kvdb::net::machine::{Input, StreamEvent};
-use kvdb::net::wire::{ErrorCode, Frame, SnapshotFrame};
+use kvdb_proto::PeerId;
+use kvdb_proto::replication::limits::{
+    FAREWELL, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
+};
+use kvdb_proto::replication::machine::{Input, StreamEvent};
+use kvdb_proto::replication::wire::{ErrorCode, Frame, SnapshotFrame};
 use rustc_hash::FxHashMap;
 
 use crate::fleet::FleetEvent;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crdt::{DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, Store as _, View as _};
-use kvdb::engine::machine::{Advance, TurnOutcome};
-use kvdb::watch::{Position, Recent, VvSum, WatchChange, WatchEvent, WatchToken, Watcher};
+use kvdb_proto::engine::machine::{Advance, TurnOutcome};
+use kvdb_proto::watch::{Position, Recent, VvSum, WatchChange, WatchEvent, WatchToken, Watcher};
 
 use crate::node::Process;
 use crate::observe::{NodeId, Observation, Watched};

@@ -6,8 +6,8 @@ use crdt::{
     Change, Condition, DatabaseId, Durability, Expiry, Key, LocalOp, RequestId, Store as _, Terms,
     View as _, WallTime, WriteRefusal,
 };
-use kvdb::engine::machine::Work;
-use kvdb::engine::port::{WriteError, Written};
+use kvdb_proto::engine::machine::Work;
+use kvdb_proto::engine::types::{WriteError, Written};
 
 use crate::node::Sender;
 use crate::observe::{ClientId, NodeId, Observation};

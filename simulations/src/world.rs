@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName};
-use kvdb::PeerId;
-use kvdb::engine::machine::{Entries, Work};
-use kvdb::engine::port::LogChunk;
-use kvdb::net::gossip::{Verdict, topic};
-use kvdb::net::machine::Input;
-use kvdb::net::sync::{ReadFrom, SessionId};
+use kvdb_proto::PeerId;
+use kvdb_proto::engine::machine::{Entries, Work};
+use kvdb_proto::engine::types::LogChunk;
+use kvdb_proto::replication::gossip::{Verdict, topic};
+use kvdb_proto::replication::machine::Input;
+use kvdb_proto::replication::sync::{ReadFrom, SessionId};
 
 use crate::fleet::{Fleet, FleetEvent};
 use crate::net::{ConnId, Net, Side, StreamId};
@@ -85,7 +85,7 @@ pub struct GossipMessage {
     pub(crate) again: bool,
 }
 
-/// What [`kvdb::net::machine::Output::ReadLog`] asks for.
+/// What [`kvdb_proto::replication::machine::Output::ReadLog`] asks for.
 #[derive(Debug)]
 pub struct ReadJob {
     pub(crate) session: SessionId,

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{Condition, DatabaseId, Dot, Key, OpOutcome, RequestId, WallTime, WriteRefusal};
-use kvdb::engine::port::WriteError;
+use kvdb_proto::engine::types::WriteError;
 
 use super::{Check, Merging, Model, Verdict};
 use crate::observe::{ClientId, NodeId, Observation};

@@ -8,7 +8,7 @@ use crate::stray::Stray;
 use crate::time::Time;
 
 /// The distance between two dials grows up to this.
-const MOST: Time = Time(kvdb::net::limits::MAX_REDIAL.as_secs() * 1_000_000);
+const MOST: Time = Time(kvdb_proto::replication::limits::MAX_REDIAL.as_secs() * 1_000_000);
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ impl Check for Dials {
                 stray,
             } => {
                 let now = model.now;
-                let first = Time::secs(kvdb::net::limits::MIN_REDIAL.as_secs());
+                let first = Time::secs(kvdb_proto::replication::limits::MIN_REDIAL.as_secs());
                 let place = (*node, address.to_string());
                 let Some((_, before, wait)) = self.last.insert(place.clone(), (*stray, now, first))
                 else {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, Key, RequestId, Stamp, WallTime, WriteSet};
-use kvdb::limits::{EXPIRY_PATIENCE, UPKEEP_KEYS};
+use kvdb_proto::limits::{EXPIRY_PATIENCE, UPKEEP_KEYS};
 
 use super::{Check, Copy, Model, Verdict};
 use crate::observe::{NodeId, Observation};

@@ -8,7 +8,7 @@ use crdt::{
     Op, OpOutcome, ReplicaId, RequestId, RequestRecord, Row, RowWrite, Stamp, Truncation, WallTime,
     WriteSet,
 };
-use kvdb::engine::port::Written;
+use kvdb_proto::engine::types::Written;
 
 use super::*;
 use crate::observe::Watched;
@@ -78,7 +78,7 @@ fn truth_of(blocks: &[&Block]) -> Model {
 }
 
 fn answered<'a>(
-    answer: &'a Result<Written, kvdb::WriteError>,
+    answer: &'a Result<Written, kvdb_proto::WriteError>,
     ops: &'a [LocalOp],
 ) -> Observation<'a> {
     let (request, durability) = (RequestId([1; 16]), Durability::Buffered);
@@ -210,7 +210,7 @@ fn an_outcome_that_is_forgotten_before_an_older_one_is_noticed_and_one_that_is_o
 
 #[test]
 fn a_node_that_dials_in_vain_without_a_pause_is_noticed() {
-    let address: kvdb::Multiaddr = "/ip4/172.17.0.2/tcp/4001".parse().unwrap();
+    let address: kvdb_proto::Multiaddr = "/ip4/172.17.0.2/tcp/4001".parse().unwrap();
     let (mut model, mut check) = (Model::default(), dials::Dials::default());
     let mut dial = |at, stray| {
         model.now = Time::ms(at);
@@ -349,7 +349,7 @@ fn watchers_that_are_told_less_or_go_on_from_nowhere_are_noticed() {
         .is_err()
     );
     assert!(says(&model, Watched::CaughtUp { map: &right }, &mut check).is_ok());
-    let token = |text: String| text.parse::<kvdb::WatchToken>().unwrap();
+    let token = |text: String| text.parse::<kvdb_proto::WatchToken>().unwrap();
     let good = token(format!("1-{}-0000000000000000", one.dot()));
     assert!(says(&model, Watched::Resumed(good), &mut check).is_ok());
     assert!(says(&model, Watched::CaughtUp { map: &wrong }, &mut check).is_err());

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, Key, WallTime};
-use kvdb::watch::{WatchChange, WatchEvent};
+use kvdb_proto::watch::{WatchChange, WatchEvent};
 
 use super::{Check, Copy, Model, Verdict};
 use crate::observe::{NodeId, Observation, Watched};

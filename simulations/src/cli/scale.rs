@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use crdt::{DatabaseId, DatabaseName};
-use hoarder::placement::desired;
-use hoarder::registry::registry_id;
+use hoarder_proto::placement::desired;
+use hoarder_proto::registry::registry_id;
 use serde::Serialize;
 
 use super::args::ScaleArgs;

@@ -436,7 +436,7 @@ pub(super) fn mend(world: &mut World, kind: Kind, strike: &Strike) {
         | Kind::SilentMesh => restore(world, kind, strike),
         Kind::PlacementChange => _ = world.drain(node, false),
         Kind::HostilePeer => _ = world.set_hostile(node, None),
-        Kind::VersionSkew => _ = roll(world, node, kvdb::net::wire::PROTOCOL_VERSION),
+        Kind::VersionSkew => _ = roll(world, node, kvdb_proto::replication::wire::PROTOCOL_VERSION),
         Kind::ClockJump | Kind::DriftAndFreeze => {
             let now = world.now;
             if let Some(node) = world.nodes.get_mut(node) {

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use crdt::{Change, Condition, Key, LocalOp, RequestId, Terms};
-use hoarder::controller::{RecordDone, RegistryError};
-use hoarder::wire::{Answer, Code, Operation};
-use hoarder::{Durability, Input};
+use hoarder_proto::controller::{RecordDone, RegistryError};
+use hoarder_proto::wire::{Answer, Code, Operation};
+use hoarder_proto::{Durability, Input};
 
 use super::listing::{self, Version};
 use super::{FleetEvent, FleetObservation, request};
@@ -24,7 +24,7 @@ const TRIES: u32 = 30;
 const PROBE_AGAIN: Time = Time::secs(2);
 /// How long a call is told to wait.
 const CALL_TIMEOUT: Time = Time::secs(8);
-/// The pause before a retry in [`hoarder::Fleet`], which pinned clients imitate.
+/// The pause before a retry in the real driver, which pinned clients imitate.
 const RETRY_PAUSE: Time = Time::ms(100);
 /// One read in this many is a `confirmed` read.
 const CONFIRMED_EVERY: u64 = 8;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use crdt::DatabaseId;
 use crdt::testing::{FakeSigner, FakeVerifier};
-use hoarder::claims::Readiness;
-use hoarder::controller::{Options, Start};
-use hoarder::registry::{Registry, registry_id};
-use hoarder::wire::{Answer, Code, Frame};
-use hoarder::{Controller, Durability, Input, Output, PeerId, StoreId};
+use hoarder_proto::claims::Readiness;
+use hoarder_proto::controller::{Options, Start};
+use hoarder_proto::registry::{Registry, registry_id};
+use hoarder_proto::wire::{Answer, Code, Frame};
+use hoarder_proto::{Controller, Durability, Input, Output, PeerId, StoreId};
 
 use super::{FleetEvent, FleetObservation, Member, store};
 use crate::observe::{NodeId, Observation};
@@ -22,9 +22,10 @@ const TICK_INTERVAL: Time = Time::ms(500);
 /// Within this time it is looked at when something has changed.
 const MAX_POLL_DELAY_US: u64 = 10_000;
 /// A member whose controller heard nothing for so long was taken for dead by the others.
-const LONG_PAUSE: Time = Time(hoarder::limits::DEAD_AFTER.as_secs() * 1_000_000);
+const LONG_PAUSE: Time = Time(hoarder_proto::limits::DEAD_AFTER.as_secs() * 1_000_000);
 /// So long after the last fault somebody may be dialled again, by the longest wait and its jitter; then it is heard soon.
-const VIEWS_DIFFER: Time = Time(kvdb::net::limits::MAX_REDIAL.as_secs() * 1_250_000 + LONG_PAUSE.0);
+const VIEWS_DIFFER: Time =
+    Time(kvdb_proto::replication::limits::MAX_REDIAL.as_secs() * 1_250_000 + LONG_PAUSE.0);
 
 impl World {
     pub(crate) fn member(&self, id: NodeId) -> Option<&Member> {
@@ -346,7 +347,7 @@ impl World {
                 .any(|via| up(via) && hears(*other, *via) && hears(*via, id))
         };
         // Another process of that identity beats and answers wherever it is.
-        let lately = Time::from_duration(hoarder::limits::DEAD_AFTER);
+        let lately = Time::from_duration(hoarder_proto::limits::DEAD_AFTER);
         let twin = |other: &NodeId| {
             self.fleet
                 .twins
@@ -791,7 +792,7 @@ impl World {
             )
         });
         let holders = settings.next()?;
-        let desired = hoarder::placement::desired(database, &candidates, holders);
+        let desired = hoarder_proto::placement::desired(database, &candidates, holders);
         settings.all(|other| other == holders).then(|| {
             desired
                 .iter()
@@ -920,7 +921,7 @@ impl World {
 
 /// Bytes of a beat in another's name: signed by nobody, or of a start that was.
 pub(crate) fn forged(member: [u8; 32], boot: u64, counter: u64, signed: bool) -> Bytes {
-    let beat = hoarder::wire::Beat {
+    let beat = hoarder_proto::wire::Heartbeat {
         member,
         boot,
         counter,
@@ -928,7 +929,7 @@ pub(crate) fn forged(member: [u8; 32], boot: u64, counter: u64, signed: bool) ->
         draining: false,
         stuck: false,
         leaving: !signed,
-        view: hoarder::Epoch([0; 16]),
+        view: hoarder_proto::Epoch([0; 16]),
         clock_ms: 0,
         signature: [0; 64],
     };

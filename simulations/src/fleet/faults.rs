@@ -1,6 +1,6 @@
 //! Faults and operator actions specific to fleets.
 
-use hoarder::{Durability, Input};
+use hoarder_proto::{Durability, Input};
 
 use super::{FleetEvent, FleetObservation};
 use crate::faults::{Kind, Strike};
@@ -299,12 +299,13 @@ impl World {
                 node != victim
                     && claim.was_ready
                     && same
-                    && claim.state != hoarder::registry::ClaimState::Leaving
+                    && claim.state != hoarder_proto::registry::ClaimState::Leaving
             });
             let sources = sources.count();
             let ready = self.fleet.members.iter().filter(|id| {
-                self.controller(**id)
-                    .is_some_and(|it| it.readiness(&database) == hoarder::claims::Readiness::Ready)
+                self.controller(**id).is_some_and(|it| {
+                    it.readiness(&database) == hoarder_proto::claims::Readiness::Ready
+                })
             });
             sources > 0
                 && sources + usize::from(live.least) > ever

@@ -1,8 +1,8 @@
 //! One-way frame streams between members, over their replication connections.
 
 use bytes::Bytes;
-use hoarder::Input;
-use hoarder::wire::Frame;
+use hoarder_proto::Input;
+use hoarder_proto::wire::Frame;
 
 use super::{FleetEvent, Link, MemberStream};
 use crate::net::{ConnId, STREAM_WINDOW_BYTES, Side};

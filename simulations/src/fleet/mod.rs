@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Dot, Key, RequestId, VersionVector};
-use hoarder::controller::Options;
-use hoarder::registry::registry_id;
-use hoarder::{Controller, Durability, Input, PeerId};
+use hoarder_proto::controller::Options;
+use hoarder_proto::registry::registry_id;
+use hoarder_proto::{Controller, Durability, Input, PeerId};
 
 use crate::net::ConnId;
 use crate::observe::NodeId;

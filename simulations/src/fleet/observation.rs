@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use crdt::{DatabaseId, Dot, Key};
-use hoarder::wire::{Answer, Code};
-use hoarder::{Durability, Epoch};
+use hoarder_proto::wire::{Answer, Code};
+use hoarder_proto::{Durability, Epoch};
 
 use super::Asked;
 use crate::observe::NodeId;

@@ -22,9 +22,9 @@
 
 use bytes::Bytes;
 use crdt::{Change, Condition, Key, LocalOp};
-use hoarder::Durability;
-use hoarder::claims::Readiness;
-use hoarder::registry::registry_id;
+use hoarder_proto::Durability;
+use hoarder_proto::claims::Readiness;
+use hoarder_proto::registry::registry_id;
 
 use super::clients::{SCRIPTED, put_if};
 use super::directives::Step;

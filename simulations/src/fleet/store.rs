@@ -7,11 +7,11 @@ use crdt::{
     Change, DatabaseId, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection, RequestId,
     Store as _, VersionVector, View as _, WriteRefusal,
 };
-use hoarder::registry::registry_id;
-use hoarder::wire::{Code, Refusal};
-use hoarder::{Input, replay};
-use kvdb::engine::machine::{Reply, Work};
-use kvdb::engine::port::WriteError;
+use hoarder_proto::registry::registry_id;
+use hoarder_proto::wire::{Code, Refusal};
+use hoarder_proto::{Input, replay};
+use kvdb_proto::engine::machine::{Reply, Work};
+use kvdb_proto::engine::types::WriteError;
 
 use super::listing::{self, Version};
 use super::{FleetEvent, FleetObservation};
@@ -353,7 +353,7 @@ impl World {
         &mut self,
         id: NodeId,
         question: &Question,
-        answer: &Result<kvdb::engine::port::Written, WriteError>,
+        answer: &Result<kvdb_proto::engine::types::Written, WriteError>,
     ) {
         let Question {
             client,

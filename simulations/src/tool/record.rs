@@ -8,7 +8,7 @@ use crdt::{Block, Change, Durability, LocalOp, SnapshotWrite};
 
 use super::diagram::Entry;
 use crate::faults::FAULTS;
-use kvdb::watch::WatchChange;
+use kvdb_proto::watch::WatchChange;
 
 use crate::observe::{Checker, NodeId, Observation, Watched, WorldView};
 use crate::script::SCRIPT_CLIENT;

@@ -9,7 +9,7 @@ use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 
 /// So long after its start a member makes no claim, unless it has seen every member.
-const SETTLE: Time = Time(hoarder::limits::SETTLE_WINDOW.as_secs() * 1_000_000);
+const SETTLE: Time = Time(hoarder_proto::limits::SETTLE_WINDOW.as_secs() * 1_000_000);
 /// By then a member knows that the others are out of reach, also if their last words were long under way.
 const KNOWS: Time = Time::secs(20);
 

@@ -2,7 +2,7 @@
 //! less those that faults have destroyed since it was last on as many. So no loss of any k − 1 disks loses it.
 
 use crdt::DatabaseId;
-use hoarder::wire::Code;
+use hoarder_proto::wire::Code;
 
 use super::super::{Check, Copy, Model, Verdict};
 use super::Ledger;
@@ -38,7 +38,7 @@ impl Check for Copies {
                         "n{node} reports {dot} as durable on n{other}, which never had it"
                     ));
                 }
-                let hoarder::Durability::Require(k) = durability else {
+                let hoarder_proto::Durability::Require(k) = durability else {
                     return Ok(());
                 };
                 if *done && named.len() < usize::from(*k) {
@@ -57,7 +57,7 @@ impl Check for Copies {
                 answer,
                 ..
             }) if answer.dot.is_some() => {
-                let Some(hoarder::Durability::Require(k)) = asked.durability else {
+                let Some(hoarder_proto::Durability::Require(k)) = asked.durability else {
                     return Ok(());
                 };
                 let named = answer.holders.len();

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::WriteRefusal;
-use hoarder::wire::{Answer, Code, Refusal};
+use hoarder_proto::wire::{Answer, Code, Refusal};
 
 use super::super::{Check, Model, Verdict};
 use crate::fleet::{Asked, Directives, Expectations, FleetObservation};

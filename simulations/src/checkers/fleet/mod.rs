@@ -15,7 +15,7 @@ mod winner;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot};
-use hoarder::Durability;
+use hoarder_proto::Durability;
 
 use super::{Check, Copy, Model};
 use crate::fleet::{Directives, FleetObservation};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, RequestId};
-use hoarder::wire::Code;
+use hoarder_proto::wire::Code;
 
 use super::super::{Check, Model, Verdict};
 use crate::fleet::FleetObservation;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crdt::{Change, DatabaseId, Dot, Key};
-use hoarder::wire::Code;
+use hoarder_proto::wire::Code;
 
 use super::super::{Check, Copy, Model, Verdict};
 use super::Ledger;

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::{Change, Condition, DatabaseId, Dot, Key, RequestId, WriteRefusal};
-use hoarder::wire::{Answer, Code, Refusal};
+use hoarder_proto::wire::{Answer, Code, Refusal};
 
 use super::super::{Check, Model, Verdict};
 use crate::fleet::listing::{self, Version};

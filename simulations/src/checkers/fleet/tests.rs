@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use crdt::{Change, DatabaseId, Dot, Key, LocalOp, ReplicaId};
-use hoarder::wire::{Answer, Code};
-use hoarder::{Durability, Epoch, PeerId};
+use hoarder_proto::wire::{Answer, Code};
+use hoarder_proto::{Durability, Epoch, PeerId};
 
 use super::super::{Check, Model, Verdict};
 use super::{once, reads, winner};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, Dot, Key, RequestId};
-use hoarder::Epoch;
+use hoarder_proto::Epoch;
 
 use super::super::{Check, Model, Verdict};
 use crate::fleet::FleetObservation;
@@ -47,7 +47,9 @@ impl Check for Winner {
                 epoch,
                 durability,
                 ..
-            }) if asked.conditional && matches!(durability, hoarder::Durability::Require(2..)) => {
+            }) if asked.conditional
+                && matches!(durability, hoarder_proto::Durability::Require(2..)) =>
+            {
                 for op in asked
                     .ops
                     .iter()

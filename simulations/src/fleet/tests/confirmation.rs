@@ -1,7 +1,7 @@
 //! When writes are confirmed, and what happens to them when holders fail.
 
-use hoarder::wire::Code;
-use hoarder::{Durability, Input};
+use hoarder_proto::wire::Code;
+use hoarder_proto::{Durability, Input};
 
 use super::harness::{Harness, SECOND, Write, seeds};
 

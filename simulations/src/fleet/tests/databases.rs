@@ -1,10 +1,10 @@
 //! Creating and dropping databases, and when a registry change counts as done.
 
-use hoarder::controller::{RecordDone, RegistryError};
-use hoarder::limits::MAX_DATABASES;
-use hoarder::registry::{Settings, database_key, dropped_key, encode_number};
-use hoarder::wire::Code;
-use hoarder::{Durability, Input};
+use hoarder_proto::controller::{RecordDone, RegistryError};
+use hoarder_proto::limits::MAX_DATABASES;
+use hoarder_proto::registry::{Settings, database_key, dropped_key, encode_number};
+use hoarder_proto::wire::Code;
+use hoarder_proto::{Durability, Input};
 
 use super::harness::{Harness, SECOND, TIMEOUT, Token, Write, name, seeds};
 

@@ -1,6 +1,6 @@
 //! Disks that are wiped, rolled back or lose power together.
 
-use hoarder::claims::Readiness;
+use hoarder_proto::claims::Readiness;
 
 use super::harness::{Harness, SECOND, seeds};
 

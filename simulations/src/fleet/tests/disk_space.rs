@@ -1,7 +1,7 @@
 //! Full disks, and databases that do not fit on a replacement holder.
 
 use crdt::DatabaseId;
-use hoarder::claims::Readiness;
+use hoarder_proto::claims::Readiness;
 
 use super::harness::{Harness, SECOND, Write};
 use crate::observe::NodeId;

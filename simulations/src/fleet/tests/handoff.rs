@@ -1,7 +1,7 @@
 //! Holders that hand a database off and delete their copy.
 
-use hoarder::Input;
-use hoarder::wire::{Code, Frame};
+use hoarder_proto::Input;
+use hoarder_proto::wire::{Code, Frame};
 
 use super::harness::{Harness, SECOND, Write, seeds};
 use super::interceptor::STATE_REQUEST;

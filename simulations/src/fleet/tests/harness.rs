@@ -7,12 +7,12 @@ use bytes::Bytes;
 use crdt::{
     Change, DatabaseId, DatabaseName, Dot, Key, LocalOp, Store as _, VersionVector, View as _,
 };
-use hoarder::claims::Readiness;
-use hoarder::controller::RecordDone;
-use hoarder::registry::ClaimState;
-use hoarder::wire::{Answer, Code, Operation};
-use hoarder::{Controller, Durability, Input, PeerId, StoreId};
-use kvdb::net::gossip::topic;
+use hoarder_proto::claims::Readiness;
+use hoarder_proto::controller::RecordDone;
+use hoarder_proto::registry::ClaimState;
+use hoarder_proto::wire::{Answer, Code, Operation};
+use hoarder_proto::{Controller, Durability, Input, PeerId, StoreId};
+use kvdb_proto::replication::gossip::topic;
 
 use super::interceptor::{Interceptor, RegistryResult};
 use crate::checkers;

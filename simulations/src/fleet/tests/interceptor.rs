@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::{DatabaseId, Store as _, View as _};
-use hoarder::controller::{RecordDone, RegistryError};
-use hoarder::registry::registry_id;
-use hoarder::wire::{Answer, Code, Frame, Report};
-use hoarder::{Input, Output};
-use kvdb::engine::machine::Work;
+use hoarder_proto::controller::{RecordDone, RegistryError};
+use hoarder_proto::registry::registry_id;
+use hoarder_proto::wire::{Answer, Code, Frame, Report};
+use hoarder_proto::{Input, Output};
+use kvdb_proto::engine::machine::Work;
 
 use crate::fleet::FleetEvent;
 use crate::node::Sender;

@@ -1,12 +1,12 @@
 //! Added, forgotten and duplicated members.
 
-use hoarder::claims::Readiness;
-use hoarder::controller::{RecordDone, RegistryError};
-use hoarder::limits::MAX_MEMBERS;
-use hoarder::membership::Standing;
-use hoarder::registry::registry_id;
-use hoarder::wire::Code;
-use hoarder::{Durability, PeerId};
+use hoarder_proto::claims::Readiness;
+use hoarder_proto::controller::{RecordDone, RegistryError};
+use hoarder_proto::limits::MAX_MEMBERS;
+use hoarder_proto::membership::MemberState;
+use hoarder_proto::registry::registry_id;
+use hoarder_proto::wire::Code;
+use hoarder_proto::{Durability, PeerId};
 
 use super::harness::{Harness, SECOND, Write};
 use crate::disk::SimDisk;
@@ -137,7 +137,7 @@ fn duplicate_identity_serves_nothing_until_one_process_is_gone() {
 
         let second = start_twin(&mut fleet, first, disk.unwrap_or_default());
         let excluded = |fleet: &Harness| {
-            others_see(fleet, Standing::Twice)
+            others_see(fleet, MemberState::Twice)
                 && !fleet.is_ready(first, db)
                 && !fleet.is_ready(second, db)
         };
@@ -170,7 +170,7 @@ fn duplicate_identity_serves_nothing_until_one_process_is_gone() {
         fleet.wipe(gone);
         fleet.faults().twins = None;
         fleet.until(120, |fleet| {
-            others_see(fleet, Standing::Live)
+            others_see(fleet, MemberState::Live)
                 && fleet.is_ready(left, db)
                 && fleet.has_writes(left, db, &fleet.confirmed())
         });

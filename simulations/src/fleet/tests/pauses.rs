@@ -1,7 +1,7 @@
 //! Paused processes and wall clock steps.
 
-use hoarder::registry::registry_id;
-use hoarder::wire::Code;
+use hoarder_proto::registry::registry_id;
+use hoarder_proto::wire::Code;
 
 use super::harness::{Harness, Read, SECOND, Write};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crdt::DatabaseId;
-use hoarder::controller::{RecordDone, RegistryError};
+use hoarder_proto::controller::{RecordDone, RegistryError};
 
 use super::harness::{Harness, SECOND, seeds};
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use crdt::{ReplicaId, VersionVector};
-use hoarder::limits::MAX_WAITING_QUESTIONS;
-use hoarder::membership::Heard;
-use hoarder::registry::{Claim, ClaimState, claim_key, registry_id};
-use hoarder::wire::{Beat, Code, Cover, Frame, Purpose, Report};
-use hoarder::{Epoch, Input, Output, StoreId};
+use hoarder_proto::limits::MAX_WAITING_QUESTIONS;
+use hoarder_proto::membership::Heard;
+use hoarder_proto::registry::{Claim, ClaimState, claim_key, registry_id};
+use hoarder_proto::wire::{Code, Cover, Frame, Heartbeat, Purpose, Report};
+use hoarder_proto::{Epoch, Input, Output, StoreId};
 
 use super::harness::{Harness, SECOND, Write};
 use crate::node::Node;
@@ -24,7 +24,7 @@ fn forged_heartbeats_claims_and_frames_have_no_effect() {
     let store = fleet.store(server);
     let stranger = Node::new(0, 99);
     for counter in 1..=FLOOD {
-        let leaving = Beat {
+        let leaving = Heartbeat {
             member: [0; 32],
             boot: 5,
             counter: counter + 1_000_000,
@@ -37,7 +37,7 @@ fn forged_heartbeats_claims_and_frames_have_no_effect() {
             signature: [0; 64],
         };
         let own = leaving.signed(&stranger.signer);
-        let forged = Beat {
+        let forged = Heartbeat {
             member: fleet.world.nodes[other].signer.0,
             ..own.clone()
         };

@@ -1,7 +1,7 @@
 //! Random faults under load. Unlike the `chaos-fleet` scenario, these runs drop single fleet frames and limit disk sizes.
 
 use crdt::DatabaseId;
-use hoarder::{Durability, Input};
+use hoarder_proto::{Durability, Input};
 
 use super::harness::{Harness, Read, SECOND, Token, Write, seeds};
 use crate::disk::SimDisk;

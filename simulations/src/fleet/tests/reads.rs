@@ -1,7 +1,7 @@
 //! Reads at holders that lag or have just joined.
 
 use crdt::{Change, LocalOp, Store as _, View as _};
-use hoarder::wire::Code;
+use hoarder_proto::wire::Code;
 
 use super::harness::{Harness, Read, SECOND, Write, key, put};
 

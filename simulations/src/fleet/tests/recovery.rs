@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use crdt::{DatabaseId, Dot, Durability, LocalOp};
-use hoarder::recovery::{CopyKind, Offer, Origin, Plan, RecoveryError, Risk, offer_key};
-use hoarder::registry::registry_id;
-use hoarder::{Controller, PeerId, StoreId};
-use kvdb::engine::machine::{Engine, Reply, TurnEnv, Work};
+use hoarder_proto::recovery::{CopyKind, Offer, Origin, Plan, RecoveryError, Risk, offer_key};
+use hoarder_proto::registry::registry_id;
+use hoarder_proto::{Controller, PeerId, StoreId};
+use kvdb_proto::engine::machine::{Engine, Reply, TurnEnv, Work};
 
 use super::harness::{Harness, SECOND, key, name, put, seeds};
 use crate::disk::SimDisk;

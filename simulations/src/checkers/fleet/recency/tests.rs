@@ -1,7 +1,7 @@
 //! Hand-written histories of one key. Write `n` has the value `n` and the dot `n`.
 
 use crdt::{LocalOp, ReplicaId, Terms};
-use hoarder::{Durability, PeerId};
+use hoarder_proto::{Durability, PeerId};
 
 use super::*;
 use crate::time::Time;
