@@ -239,7 +239,7 @@ impl World {
     fn replied(&mut self, id: NodeId, sender: Sender, reply: Reply) {
         match (sender, reply) {
             (Sender::Client(client, attempt), Reply::Written(answer)) => {
-                self.answered(client, attempt, id, &answer)
+                self.answered(client, attempt, id, &answer);
             }
             (Sender::Crowd(client, database, request, ops), Reply::Written(answer)) => {
                 self.crowd_answered(id, (client, database, request), &ops, &answer);

@@ -140,7 +140,7 @@ impl Script {
         match words {
             ["end", key, "absent"] => self.end.push((Key::parse(key).ok()?, None)),
             [at, "burst", node, below, count] => {
-                self.burst(time(at)?, node.parse().ok()?, below, count.parse().ok()?)?
+                self.burst(time(at)?, node.parse().ok()?, below, count.parse().ok()?)?;
             }
             [at, "scatters", node, below, count, times] => {
                 let (at, node, count) = (time(at)?, node.parse().ok()?, count.parse().ok()?);

@@ -397,7 +397,7 @@ impl Attempt {
                         .into_iter()
                         .filter(|_| random.below(2) == 0)
                         .collect(),
-                )
+                );
             }
             _ => {
                 terms.condition = Some(winner.map_or(Condition::IfAbsent, Condition::IfMatch));

@@ -523,11 +523,11 @@ impl World {
             Event::Thaw(node) => self.thaw(node),
             Event::Tick(node, incarnation) => self.tick(node, incarnation),
             Event::Turn(node, incarnation, works, senders) => {
-                self.turn(node, incarnation, works, senders)
+                self.turn(node, incarnation, works, senders);
             }
             Event::BeginSync(node, incarnation) => self.begin_sync(node, incarnation),
             Event::EndSync(node, incarnation, entries, mark) => {
-                self.end_sync(node, incarnation, &entries, mark)
+                self.end_sync(node, incarnation, &entries, mark);
             }
             Event::News(node, incarnation) => self.news(node, incarnation),
             Event::Read(node, incarnation, job) => self.read_log(node, incarnation, &job),

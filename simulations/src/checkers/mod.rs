@@ -376,10 +376,10 @@ impl Checker for Checkers {
         self.model.now = at;
         match seen {
             Observation::Committed { node, writes, .. } => {
-                self.committed(at, *node, writes, world)?
+                self.committed(at, *node, writes, world)?;
             }
             Observation::Synced { node, batches, .. } => {
-                self.model.synced(*node, *batches, world.history(*node).1)
+                self.model.synced(*node, *batches, world.history(*node).1);
             }
             Observation::Ended {
                 node,

@@ -237,7 +237,7 @@ mod switched {
                 let without = many(&scenario, seed..seed + 1, args.jobs, false);
                 match without.violations.first() {
                     Some((_, checker, what)) => {
-                        baseline_failures.push(format!("{name}, seed {seed}: {checker}: {what}"))
+                        baseline_failures.push(format!("{name}, seed {seed}: {checker}: {what}"));
                     }
                     None => {
                         return Ok(Some(Found {

@@ -385,8 +385,10 @@ pub(super) fn strike(world: &mut World, kind: Kind, strike: &Strike) -> bool {
         | Kind::Reorder
         | Kind::DelaySpike
         | Kind::CorruptFrame
-        | Kind::StreamCut => impair(world, kind, strike),
-        Kind::NoDial | Kind::Bandwidth | Kind::SilentMesh => impair(world, kind, strike),
+        | Kind::StreamCut
+        | Kind::NoDial
+        | Kind::Bandwidth
+        | Kind::SilentMesh => impair(world, kind, strike),
         Kind::Partition => partition(world, size, true),
         Kind::OneWay => node != other && cut(world, &[(node, other)], true),
         Kind::Flapping => flap(world, strike),

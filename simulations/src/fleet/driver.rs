@@ -48,14 +48,14 @@ impl World {
     pub(crate) fn fleet_event(&mut self, event: FleetEvent) {
         match event {
             FleetEvent::Start(id, incarnation) if self.lives(id, incarnation) => {
-                self.start_member(id, incarnation)
+                self.start_member(id, incarnation);
             }
             FleetEvent::Tick(id, incarnation) if self.lives(id, incarnation) => {
-                self.tick_member(id, incarnation)
+                self.tick_member(id, incarnation);
             }
             FleetEvent::Look(id, incarnation) if self.lives(id, incarnation) => self.look(id),
             FleetEvent::Input(id, incarnation, input) if self.lives(id, incarnation) => {
-                self.fleet_event_input(id, *input)
+                self.fleet_event_input(id, *input);
             }
             FleetEvent::Read(id, incarnation, call, database, payload)
                 if self.lives(id, incarnation) =>
@@ -63,7 +63,7 @@ impl World {
                 self.member_read(id, call, database, &payload);
             }
             FleetEvent::Pump(id, incarnation, to) if self.lives(id, incarnation) => {
-                self.pump(id, to)
+                self.pump(id, to);
             }
             FleetEvent::Arrive {
                 stream,
@@ -593,7 +593,7 @@ impl World {
                 }
             }
             Output::Commit(call, database, request, payload) => {
-                self.member_commit(id, call, database, request, &payload)
+                self.member_commit(id, call, database, request, &payload);
             }
             Output::Read(call, database, payload) => {
                 let incarnation = self.incarnation(id);

@@ -118,6 +118,7 @@ impl Checker for Recorder {
 
 type Described = (Option<NodeId>, Option<NodeId>, &'static str, String);
 
+#[expect(clippy::too_many_lines, reason = "one arm per observation")]
 fn describe(seen: &Observation<'_>) -> Described {
     match seen {
         Observation::Booted { node } => (Some(*node), None, "boot", "starts".to_owned()),

@@ -123,7 +123,7 @@ impl Check for Liveness {
             Observation::Ended { node, .. } => self.fault(Some(*node)),
             Observation::Fault { node, .. } => self.fault(*node),
             Observation::Fleet(FleetObservation::Asked { node, asked, .. }) if !self.healed => {
-                self.request(*node, asked, now)
+                self.request(*node, asked, now);
             }
             Observation::Fleet(FleetObservation::Answered {
                 asked,

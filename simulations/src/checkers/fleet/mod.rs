@@ -95,7 +95,7 @@ impl Ledger {
                     .extend(synced(model.copy(*node, *database)));
             }
             Observation::Fleet(FleetObservation::Drops { database }) => {
-                drop(self.dropped.insert(*database))
+                self.dropped.insert(*database);
             }
             Observation::Fleet(FleetObservation::Holders { database, holders }) => {
                 self.wanted.insert(*database, *holders);

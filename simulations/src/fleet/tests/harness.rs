@@ -136,7 +136,7 @@ impl Harness {
         }
         if std::env::var_os("TRACE").is_some() {
             world.trace_to(Box::new(|line| {
-                eprintln!("{} {:?} {} {}", line.at, line.node, line.kind, line.text)
+                eprintln!("{} {:?} {} {}", line.at, line.node, line.kind, line.text);
             }));
         }
         Self { world, seed }

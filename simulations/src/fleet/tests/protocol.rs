@@ -105,7 +105,7 @@ fn report_overtaken_by_an_acknowledgement_is_not_a_rollback() {
                 Output::Send(to, Frame::State { id, database })
                     if (to, database) == (peer, registry) =>
                 {
-                    request = request.or(Some(id))
+                    request = request.or(Some(id));
                 }
                 _ => {}
             }
