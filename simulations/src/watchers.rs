@@ -1,8 +1,9 @@
 //! Clients that watch a prefix at one node, disconnect and resume by token. Each applies its events to a map for the checkers.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 
-use crdt::{DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, Store as _, View as _};
+use crdt::{DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, Store as _, View};
 use kvdb_proto::engine::machine::{Advance, TurnOutcome};
 use kvdb_proto::watch::{Position, Recent, VvSum, WatchChange, WatchEvent, WatchToken, Watcher};
 
@@ -36,6 +37,21 @@ struct Watch {
     ready: VecDeque<WatchEvent>,
 }
 
+/// The position of a listing of this view.
+pub(crate) fn end_position<V: View>(view: &V) -> Result<Position, V::Error> {
+    let state = view.state()?;
+    let revision = state.meta.revision;
+    let vv = state.vv.iter().map(|(id, entry)| (*id, entry.seq));
+    let last = view.log(revision).next().transpose()?;
+    Ok(Position {
+        revision,
+        dot: last
+            .filter(|entry| entry.revision == revision)
+            .map(|entry| entry.dot),
+        sum: VvSum::of(&vv.collect()),
+    })
+}
+
 impl Process {
     /// Tells those who watch what a turn has changed.
     pub(crate) fn notify_watchers(&mut self, outcome: &TurnOutcome) {
@@ -64,13 +80,16 @@ impl Process {
     }
 
     /// The memory for watchers of an open database.
-    fn recent_of(&mut self, database: DatabaseId) -> Option<&Recent> {
+    pub(crate) fn recent_of(&mut self, database: DatabaseId) -> Option<&Recent> {
         let replica = self.engine.replica(&database)?;
-        self.recent
-            .entry(database)
-            .or_insert_with(|| Recent::new(replica.meta().revision, VvSum::of(&replica.vv())));
-        let watched: BTreeSet<DatabaseId> = self.recent.keys().copied().collect();
-        self.engine.set_watched(watched);
+        if let Entry::Vacant(entry) = self.recent.entry(database) {
+            entry.insert(Recent::new(
+                replica.meta().revision,
+                VvSum::of(&replica.vv()),
+            ));
+            self.engine
+                .set_watched(self.recent.keys().copied().collect());
+        }
         self.recent.get(&database)
     }
 }
@@ -239,26 +258,7 @@ impl World {
                 None,
             )
         } else {
-            let state = view.state().ok()?;
-            let revision = state.meta.revision;
-            let sum = VvSum::of(
-                &state
-                    .vv
-                    .iter()
-                    .map(|(replica, entry)| (*replica, entry.seq))
-                    .collect(),
-            );
-            let entry = view
-                .log(revision)
-                .next()
-                .transpose()
-                .ok()?
-                .filter(|entry| entry.revision == revision);
-            let at = Position {
-                revision,
-                dot: entry.map(|entry| entry.dot),
-                sum,
-            };
+            let at = end_position(&view).ok()?;
             let range = KeyRange::of(&follower.prefix);
             let mut rows = BTreeMap::new();
             for row in view.scan(range, Order::Ascending, Projection::Keys) {

@@ -30,7 +30,7 @@ fn assert_reproducible(scenario: &str, seed: u64) {
 
 #[test]
 fn same_seed_gives_the_same_run_in_another_process() {
-    for scenario in ["chaos", "snapshots", "chaos-fleet"] {
+    for scenario in ["chaos", "snapshots", "chaos-fleet", "readers-freeze"] {
         assert_reproducible(scenario, 5);
     }
 }

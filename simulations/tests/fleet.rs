@@ -88,6 +88,11 @@ fn what_takes_a_fleet_to_the_brink_of_its_rules() {
 const SEEDS: u64 = 2;
 
 cases! {
+    listings_and_siblings_observe_confirmed_writes "readers-recency"
+    reads_and_watches_survive_a_killed_holder "readers-kill"
+    reads_and_watches_survive_a_frozen_holder "readers-freeze"
+    reads_and_watches_survive_a_cut_link "readers-cut"
+    watches_converge_after_random_faults "readers-swarm"
     default_calls_observe_confirmed_writes "quorum-recency"
     confirmed_writes_stay_visible_while_quorums_change "quorum-changes"
     lagging_holder_confirms_no_second_if_absent_put "quorum-two-winners"

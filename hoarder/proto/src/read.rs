@@ -12,6 +12,7 @@ mod tests;
 
 use std::time::Duration;
 
+use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Dot, Expiry, Key, LocalOp};
 use kvdb_proto::purge::{PurgeState, Selection};
 use kvdb_proto::{
@@ -117,7 +118,9 @@ impl Request {
 
     /// Whether the holder must first catch up with a read quorum. A wait names the write it needs.
     pub fn needs_quorum_check(&self) -> bool {
-        !self.allows_stale() && !matches!(self.query, Query::Wait { .. })
+        !self.allows_stale()
+            && !matches!(self.query, Query::Wait { .. })
+            && !Defect::ListingSkipsQuorum.is_active()
     }
 
     /// The request to send to a member of this version; `None` if it cannot serve the query.

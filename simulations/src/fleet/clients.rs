@@ -27,7 +27,7 @@ const CALL_TIMEOUT: Time = Time::secs(8);
 /// The pause before a retry in the real driver, which pinned clients imitate.
 const RETRY_PAUSE: Time = Time::ms(100);
 /// One read in this many is a `confirmed` read.
-const CONFIRMED_EVERY: u64 = 8;
+pub(super) const CONFIRMED_EVERY: u64 = 8;
 
 /// What a client wants.
 #[derive(Debug, Clone)]

@@ -5,6 +5,8 @@
 //! drill kill 12           # in a swarm: one fault shortly after 12 s; kill, freeze, cut or restart
 //! expect plain 0.3        # plain reads and writes succeed within 0.3 s through every member that has not failed
 //! expect conditional 2    # the same for conditional writes
+//! readers                 # every member also lists, reads siblings and watches through the typed read path
+//! expect watch 3          # those watches deliver each confirmed write within 3 s; implies `readers`
 //! expect no-copy          # no member claims a database after the clients have started
 //! expect stable           # no member changes its view or its readiness after the clients have started
 //! expect one-winner       # no two if-absent puts of a key are confirmed, even in different views
@@ -32,6 +34,7 @@ pub(crate) enum Step {
 pub(crate) struct Expectations {
     pub(crate) plain: Option<Time>,
     pub(crate) conditional: Option<Time>,
+    pub(crate) watch: Option<Time>,
     pub(crate) no_copy: bool,
     pub(crate) stable: bool,
     pub(crate) one_winner: bool,
@@ -49,6 +52,7 @@ impl Expectations {
 #[derive(Debug, Default)]
 pub(crate) struct Directives {
     pub(crate) quorum: Option<u8>,
+    pub(crate) readers: bool,
     pub(crate) drill: Option<(Drill, Time)>,
     pub(crate) expect: Expectations,
     pub(crate) steps: Vec<(Time, Step)>,
@@ -74,6 +78,11 @@ impl Directives {
             ["drill", fault, at] => self.drill = Some((Drill::named(fault)?, time(at)?)),
             ["expect", "plain", limit] => self.expect.plain = Some(time(limit)?),
             ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
+            ["readers"] => self.readers = true,
+            ["expect", "watch", limit] => {
+                self.expect.watch = Some(time(limit)?);
+                self.readers = true;
+            }
             ["expect", "no-copy"] => self.expect.no_copy = true,
             ["expect", "one-winner"] => self.expect.one_winner = true,
             ["expect", "stable"] => self.expect.stable = true,

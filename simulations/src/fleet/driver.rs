@@ -53,7 +53,10 @@ impl World {
             FleetEvent::Tick(id, incarnation) if self.lives(id, incarnation) => {
                 self.tick_member(id, incarnation);
             }
-            FleetEvent::Look(id, incarnation) if self.lives(id, incarnation) => self.look(id),
+            FleetEvent::Look(id, incarnation) if self.lives(id, incarnation) => {
+                self.look(id);
+                self.poll_reads(id);
+            }
             FleetEvent::Input(id, incarnation, input) if self.lives(id, incarnation) => {
                 self.fleet_event_input(id, *input);
             }
@@ -194,6 +197,7 @@ impl World {
             heard: self.now,
             ready: BTreeSet::new(),
             frozen: BTreeSet::new(),
+            reads: super::reads::Reads::default(),
         };
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;
@@ -212,6 +216,7 @@ impl World {
         if self.fleet.draining.contains(&id) {
             self.fleet_input(id, Input::Drain(true));
         }
+        self.start_reads(id);
         self.tick_member(id, incarnation);
     }
 
@@ -483,13 +488,20 @@ impl World {
         let Some(input) = self.intercept_input(id, input) else {
             return;
         };
+        self.run_controller(id, |controller, now| ((), controller.handle(input, now)));
+    }
+
+    /// Calls a member's controller and executes its outputs. Returns `None` if the member is down.
+    pub(super) fn run_controller<T>(
+        &mut self,
+        id: NodeId,
+        call: impl FnOnce(&mut Controller, hoarder_proto::Moment) -> (T, Vec<Output>),
+    ) -> Option<T> {
         let (at, now) = (self.now, self.since_start(id).duration());
-        let Some(member) = self.member_mut(id) else {
-            return;
-        };
+        let member = self.member_mut(id)?;
         let was_paused = at >= std::mem::replace(&mut member.heard, at) + LONG_PAUSE;
         let epoch = member.controller.membership().epoch();
-        let outputs = member.controller.handle(input, now);
+        let (result, outputs) = call(&mut member.controller, now);
         if member.controller.membership().epoch() != epoch {
             let live = member.controller.membership().live().clone();
             let live = live.iter().filter_map(|peer| self.node_of(peer)).collect();
@@ -500,6 +512,7 @@ impl World {
             self.fleet_output(id, output);
         }
         self.arm_member(id);
+        Some(result)
     }
 
     /// While the node is a ready holder: since when it has all that was confirmed before, in the world's time.
@@ -604,6 +617,7 @@ impl World {
                 );
             }
             Output::Reply(token, code, answer) => {
+                self.read_checked(id, token, code);
                 self.served(id, code, &answer);
                 self.fleet_answer(id, token, code, &answer);
             }
@@ -817,7 +831,7 @@ impl World {
             .iter()
             .filter_map(|id| Some((*id, self.controller(*id)?)))
             .collect();
-        if controllers.len() < members.len() {
+        if controllers.len() < members.len() || self.diverged_watch().is_some() {
             return false;
         }
         let Some((_, first)) = controllers.first() else {
@@ -915,7 +929,7 @@ impl World {
                 );
             }
         }
-        text
+        text + &self.diverged_watch().unwrap_or_default()
     }
 }
 

@@ -10,6 +10,8 @@ pub(crate) struct Version {
     pub(crate) key: Key,
     pub(crate) dot: Dot,
     pub(crate) value: Bytes,
+    /// The key may have other values that the response omits.
+    pub(crate) hides_siblings: bool,
 }
 
 /// Whether a read of `path` returns `key`.
@@ -21,9 +23,14 @@ pub(crate) fn covers(path: &Key, key: &Key) -> bool {
 
 /// One line per version. Simulated clients write text without whitespace.
 pub(crate) fn encode(versions: &[Version]) -> Bytes {
-    let line = |Version { key, dot, value }: &Version| {
+    let line = |Version {
+                    key,
+                    dot,
+                    value,
+                    hides_siblings,
+                }: &Version| {
         format!(
-            "{} {:x} {} {}",
+            "{} {:x} {} {} {hides_siblings}",
             key.as_str(),
             u128::from_be_bytes(dot.replica.0),
             dot.seq,
@@ -51,6 +58,7 @@ pub(crate) fn decode(payload: &[u8]) -> Option<Vec<Version>> {
             key,
             dot,
             value: fields.next()?.to_owned().into(),
+            hides_siblings: fields.next()?.parse().ok()?,
         })
     };
     std::str::from_utf8(payload)

@@ -8,6 +8,7 @@ mod faults;
 mod links;
 pub(crate) mod listing;
 mod observation;
+mod reads;
 mod script;
 mod store;
 #[cfg(test)]
@@ -30,6 +31,7 @@ pub use clients::Asked;
 pub(crate) use clients::FleetClient;
 pub(crate) use directives::{Directives, Expectations};
 pub use observation::FleetObservation;
+pub(crate) use reads::WATCH_CLIENT;
 pub use script::{FleetAct, is_number, who};
 pub use store::FleetWork;
 
@@ -43,7 +45,7 @@ pub enum FleetEvent {
     /// The databases on disk are open: the controller begins.
     Start(NodeId, u64),
     Tick(NodeId, u64),
-    /// What is on disk, here or elsewhere, may have changed.
+    /// Polls the member for newly durable blocks, and its read tasks.
     Look(NodeId, u64),
     Input(NodeId, u64, Box<Input>),
     /// A key is read at this moment.
@@ -138,6 +140,7 @@ pub(crate) struct Member {
     ready: BTreeSet<DatabaseId>,
     /// Databases that are closed to be let go of.
     frozen: BTreeSet<DatabaseId>,
+    reads: reads::Reads,
 }
 
 /// What the world knows of its fleet.

@@ -208,7 +208,12 @@ impl World {
     }
 
     /// The siblings at and below `path`, each key's winner first. Fleet clients write no values that expire.
-    fn versions(&self, id: NodeId, database: &DatabaseId, path: &Key) -> Option<Vec<Version>> {
+    pub(super) fn versions(
+        &self,
+        id: NodeId,
+        database: &DatabaseId,
+        path: &Key,
+    ) -> Option<Vec<Version>> {
         let view = self.nodes.get(id)?.disk().contents().view(database).ok()?;
         let mut rows = BTreeMap::from([(path.clone(), view.row(path).ok()?)]);
         for row in view.scan(
@@ -227,6 +232,7 @@ impl World {
                     key: key.clone(),
                     dot: put.dot,
                     value: put.value.clone()?,
+                    hides_siblings: false,
                 })
             })
             .collect()
@@ -315,6 +321,7 @@ impl World {
                 if let Some(node) = self.nodes.get_mut(id) {
                     node.databases.remove(&database);
                 }
+                self.close_reads(id, database);
                 match freeze {
                     None => self.delete_database(id, database),
                     Some(number) => self.submit(

@@ -1,6 +1,7 @@
 //! The controller's decisions for reads that use a replica directly; see [`crate::read`].
 
 use crdt::DatabaseId;
+use crdt::mutation::Defect;
 use kvdb_proto::PeerId;
 
 use super::{Controller, Output};
@@ -46,7 +47,9 @@ impl Controller {
         holders: &[PeerId],
         now: Moment,
     ) -> (bool, Vec<Output>) {
-        let due = !self.monitor(&[holder], now) && self.monitor(holders, now);
+        let due = !self.monitor(&[holder], now)
+            && self.monitor(holders, now)
+            && !Defect::ListingNoFailover.is_active();
         (due, std::mem::take(&mut self.out))
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crdt::mutation::Defect;
 use kvdb_proto::{WatchChange, WatchCursor, WatchFrom, WatchOptions};
 
 use super::{FailureKind, Query, ReadFailure, WatchUpdate};
@@ -39,6 +40,9 @@ impl WatchResume {
     pub fn query(&self) -> Query {
         let mut options = self.restart.clone();
         if let Some(cursor) = &self.position {
+            if Defect::WatchResumesFromNow.is_active() {
+                return Query::Watch(options.from(WatchFrom::Now), None);
+            }
             options.from = WatchFrom::Token(cursor.token());
         }
         Query::Watch(options, self.position.clone())

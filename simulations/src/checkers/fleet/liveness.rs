@@ -7,7 +7,7 @@ use crdt::WriteRefusal;
 use hoarder_proto::wire::{Answer, Code, Refusal};
 
 use super::super::{Check, Model, Verdict};
-use crate::fleet::{Asked, Directives, Expectations, FleetObservation};
+use crate::fleet::{Asked, Directives, Expectations, FleetObservation, WATCH_CLIENT};
 use crate::observe::{NodeId, Observation};
 use crate::scenario::Scenario;
 use crate::time::Time;
@@ -47,7 +47,10 @@ impl Liveness {
     }
 
     fn request(&mut self, node: NodeId, asked: &Asked, started: Time) {
-        let limit = if asked.conditional {
+        let limit = if asked.client == WATCH_CLIENT {
+            // A watch is sampled after its allowed lag, or when the listing then in progress ends.
+            self.expect.watch.map(|lag| lag + lag)
+        } else if asked.conditional {
             self.expect.conditional
         } else {
             self.expect.plain

@@ -120,7 +120,9 @@ impl Register {
             present.push(write.ok_or_else(|| format!("sees {value:?}, which no client wrote"))?);
             self.check_not_obsolete(*dot, start)?;
         }
-        self.check_nothing_lost(&present, caller, start)?;
+        if !siblings.iter().any(|version| version.hides_siblings) {
+            self.check_nothing_lost(&present, caller, start)?;
+        }
         Ok(present
             .iter()
             .filter(|write| self.successor(write, start).is_some())

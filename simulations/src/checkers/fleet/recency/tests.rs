@@ -113,6 +113,7 @@ impl Recency {
                 let version = |number: &u64| Version {
                     key: key(),
                     dot: dot(*number),
+                    hides_siblings: false,
                     value: number.to_string().into(),
                 };
                 let payload = listing::encode(&result.iter().map(version).collect::<Vec<_>>());

@@ -1,0 +1,408 @@
+//! The holder's end of a read: the quorum check, the query on the replica, and the feed of a watch.
+//!
+//! Unlike a real holder, it sends watch events without waiting for them to replicate, so more failovers end in a reset.
+
+use std::time::Duration;
+
+use crdt::{DatabaseId, Store as _, View as _, WallTime};
+use hoarder_proto::limits::{WATCH_CATCH_UP, WATCH_CHECK_FAILURES, WATCH_CHECK_INTERVAL};
+use hoarder_proto::read::{
+    FailureKind, Location, Query, ReadFailure, Record, Request, Response, Version, WatchUpdate,
+    needs_recheck,
+};
+use hoarder_proto::wire::Code;
+use kvdb_proto::error::read_error;
+use kvdb_proto::watch::{Recent, RecentWriters, Watcher};
+use kvdb_proto::{
+    ListItem, ListOptions, ReadError, WatchChange, WatchCursor, WatchFrom, WatchOptions, WatchPut,
+    WatchToken, list,
+};
+
+use super::stream::StreamEnd;
+use crate::disk::SimView;
+use crate::observe::NodeId;
+use crate::time::Time;
+use crate::watchers::end_position;
+use crate::world::World;
+
+#[derive(Debug)]
+pub(super) struct ServedRead {
+    stream: StreamEnd,
+    phase: Phase,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Accepted,
+    Checking {
+        request: Request,
+        replica: Replica,
+        check: QuorumCheck,
+    },
+    /// A resumed watch waits here for the blocks that its cursor names.
+    Located {
+        request: Request,
+        replica: Replica,
+        stale: bool,
+        at: Time,
+    },
+    Watching(Replica, Box<Feed>),
+    ReplicaClosed,
+    Ended,
+}
+
+impl ServedRead {
+    pub(super) fn new(stream: StreamEnd) -> Self {
+        Self {
+            stream,
+            phase: Phase::Accepted,
+        }
+    }
+
+    pub(super) fn replica_closed(&mut self, database: DatabaseId) {
+        if matches!(&self.phase, Phase::Watching(replica, _) if replica.database == database) {
+            self.phase = Phase::ReplicaClosed;
+        }
+    }
+
+    /// Returns whether the read continues.
+    pub(super) fn poll(&mut self, world: &mut World) -> bool {
+        if self.stream.is_abandoned() || self.stream.is_broken(world) {
+            return false;
+        }
+        let phase = std::mem::replace(&mut self.phase, Phase::Ended);
+        match self.advance(world, phase) {
+            Ok(phase) => self.phase = phase,
+            Err(failure) => self.send(world, [Response::Failed(failure)]),
+        }
+        !matches!(self.phase, Phase::Ended)
+    }
+
+    fn advance(&self, world: &mut World, mut phase: Phase) -> Result<Phase, ReadFailure> {
+        match phase {
+            Phase::Accepted => match self.stream.receive(world).map(Request::decode) {
+                Some(Ok(request)) => return self.begin(world, request),
+                Some(Err(error)) => world.note_violation("read codec", Err(error.to_string())),
+                None => {}
+            },
+            Phase::Checking {
+                ref request,
+                replica,
+                check,
+            } => match check.passed(world) {
+                Some(true) => return self.locate(world, request.clone(), replica),
+                Some(false) => {
+                    let holders = world
+                        .controller(replica.node)
+                        .map(|it| it.other_holders(&replica.database));
+                    return Err(ReadFailure::not_holder(holders.unwrap_or_default()));
+                }
+                None => {}
+            },
+            Phase::Located {
+                ref request,
+                replica,
+                stale,
+                at,
+            } => {
+                let elapsed = world.now.since(at).duration();
+                if replica.covers(world, &request.query)
+                    || elapsed >= WATCH_CATCH_UP.min(request.timeout)
+                {
+                    let (records, feed) = replica.snapshot(world)?.run(&request.query)?;
+                    if needs_recheck(stale, elapsed)
+                        && replica.locate(world, false) != Location::Ready
+                    {
+                        return Err(ReadFailure::not_holder(Vec::new()));
+                    }
+                    self.send(world, [Response::Started { stale }]);
+                    self.send(world, records.into_iter().map(Response::Record));
+                    self.send(world, feed.is_none().then_some(Response::End));
+                    return Ok(
+                        feed.map_or(Phase::Ended, |feed| Phase::Watching(replica, feed.into()))
+                    );
+                }
+            }
+            Phase::Watching(replica, ref mut feed) => {
+                let records = feed.changes(&replica.snapshot(world)?)?;
+                self.send(world, records.into_iter().map(Response::Record));
+                if feed.is_cut_off(world, replica) {
+                    world.count("watches_cut_off");
+                    return Err(FailureKind::Interrupted.because("the holder is cut off"));
+                }
+            }
+            Phase::ReplicaClosed | Phase::Ended => return Err(ReadError::Closed.into()),
+        }
+        Ok(phase)
+    }
+
+    fn begin(&self, world: &mut World, request: Request) -> Result<Phase, ReadFailure> {
+        let node = self.stream.node;
+        let current = world
+            .controller(node)
+            .and_then(|it| it.registry().current(&request.database));
+        let (database, _) =
+            current.ok_or_else(|| FailureKind::RegistryNotReady.because("unknown database"))?;
+        let replica = Replica { node, database };
+        if !request.needs_quorum_check() {
+            return self.locate(world, request, replica);
+        }
+        let check = replica.check(world, request.confirmed, request.timeout);
+        Ok(Phase::Checking {
+            request,
+            replica,
+            check,
+        })
+    }
+
+    fn locate(
+        &self,
+        world: &mut World,
+        request: Request,
+        replica: Replica,
+    ) -> Result<Phase, ReadFailure> {
+        let stale = match replica.locate(world, request.allows_stale()) {
+            Location::Ready => false,
+            Location::Stale => true,
+            Location::Elsewhere(holders) => return Err(ReadFailure::not_holder(holders)),
+        };
+        let at = world.now;
+        self.advance(
+            world,
+            Phase::Located {
+                request,
+                replica,
+                stale,
+                at,
+            },
+        )
+    }
+
+    fn send(&self, world: &mut World, responses: impl IntoIterator<Item = Response>) {
+        for response in responses {
+            self.stream.send(world, response.encode(Version::V2));
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Replica {
+    node: NodeId,
+    database: DatabaseId,
+}
+
+impl Replica {
+    fn check(self, world: &mut World, confirmed: bool, timeout: Duration) -> QuorumCheck {
+        let Self { node, database } = self;
+        let token = world.fleet.number();
+        if let Some(reads) = world.reads(node) {
+            reads.checks.insert(token, None);
+        }
+        world.run_controller(node, |it, now| {
+            (
+                (),
+                it.check_read(token, database, confirmed, now + timeout, now),
+            )
+        });
+        QuorumCheck { node, token }
+    }
+
+    fn locate(self, world: &mut World, allow_stale: bool) -> Location {
+        let location = world.run_controller(self.node, |controller, now| {
+            controller.notice_pause(now);
+            (
+                controller.locate_read(&self.database, allow_stale),
+                Vec::new(),
+            )
+        });
+        location.unwrap_or(Location::Elsewhere(Vec::new()))
+    }
+
+    fn covers(self, world: &World, query: &Query) -> bool {
+        match (query, world.view().replica(self.node, &self.database)) {
+            (Query::Watch(_, Some(cursor)), Some(open)) => {
+                cursor.dots().all(|dot| open.vv().covers(&dot))
+            }
+            _ => true,
+        }
+    }
+
+    fn snapshot(self, world: &mut World) -> Result<Snapshot<'_>, ReadFailure> {
+        let snapshot = world.nodes.get_mut(self.node).and_then(|node| {
+            let now = node.clock.read(world.now);
+            let process = node.process_mut()?;
+            process.recent_of(self.database)?;
+            Some(Snapshot {
+                view: process.engine.store().view(&self.database).ok()?,
+                recent: process.recent.get(&self.database)?,
+                now,
+            })
+        });
+        snapshot.ok_or_else(|| ReadFailure::not_holder(Vec::new()))
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct QuorumCheck {
+    node: NodeId,
+    token: u64,
+}
+
+impl QuorumCheck {
+    /// `None` while the check is in progress.
+    fn passed(self, world: &mut World) -> Option<bool> {
+        let checks = &mut world.reads(self.node)?.checks;
+        let code = (*checks.get(&self.token)?)?;
+        checks.remove(&self.token);
+        Some(code == Code::Done)
+    }
+}
+
+struct Snapshot<'a> {
+    view: SimView<'a>,
+    recent: &'a Recent,
+    now: WallTime,
+}
+
+impl Snapshot<'_> {
+    fn run(&self, query: &Query) -> Result<(Vec<Record>, Option<Feed>), ReadFailure> {
+        let items = match query {
+            Query::List(options) => self.list(options)?,
+            Query::Siblings { key, .. } => {
+                let row = self.view.row(key).map_err(|error| read_error(&error))?;
+                let entries = list::visible(&self.view, key, &row, self.now)?;
+                entries.into_iter().map(ListItem::Entry).collect()
+            }
+            Query::Watch(options, cursor) => {
+                let (records, feed) = self.watch(options, cursor.as_ref())?;
+                return Ok((records, Some(feed)));
+            }
+            _ => return Err(FailureKind::Internal.because("the query is not simulated")),
+        };
+        Ok((items.into_iter().map(Record::Item).collect(), None))
+    }
+
+    fn list(&self, options: &ListOptions) -> Result<Vec<ListItem>, ReadError> {
+        let mut items = Vec::new();
+        let mut take = |item| {
+            items.push(item);
+            true
+        };
+        list::walk(&self.view, options, self.now, &mut take, &|| true)?;
+        Ok(items)
+    }
+
+    fn watch(
+        &self,
+        options: &WatchOptions,
+        cursor: Option<&WatchCursor>,
+    ) -> Result<(Vec<Record>, Feed), ReadFailure> {
+        let prefix = options.prefix.clone();
+        let watcher = match cursor {
+            Some(cursor) => Watcher::resume(prefix, false, self.translate(cursor)?, self.recent),
+            None => {
+                let end = end_position(&self.view).map_err(|error| read_error(&error))?;
+                Watcher::new(prefix, false, end, self.recent)
+            }
+        };
+        let token = watcher.token();
+        let mut feed = Feed {
+            watcher,
+            writers: RecentWriters::default(),
+            next_check: None,
+            check: None,
+            failed_checks: 0,
+        };
+        if options.from != WatchFrom::List {
+            return Ok((vec![feed.update(self, None, token)?], feed));
+        }
+        let mut records = Vec::new();
+        for item in self.list(&ListOptions::new(options.prefix.clone()))? {
+            if let ListItem::Entry(entry) = item {
+                let put = WatchPut {
+                    key: entry.key,
+                    dot: entry.dot,
+                    stamp: entry.stamp,
+                    siblings: entry.siblings,
+                    len: entry.len,
+                    value: Some(entry.value),
+                };
+                records.push(feed.update(self, Some(WatchChange::Put(put)), None)?);
+            }
+        }
+        records.push(feed.update(self, Some(WatchChange::Listed), token)?);
+        Ok((records, feed))
+    }
+
+    fn translate(&self, cursor: &WatchCursor) -> Result<WatchToken, ReadFailure> {
+        let latest = self.recent.latest();
+        if Watcher::can_resume(&cursor.token(), latest, &self.view)? {
+            return Ok(cursor.token());
+        }
+        let token = cursor.translate(latest, &self.view)?;
+        token.ok_or_else(|| FailureKind::TooOld.because("the log does not cover the cursor"))
+    }
+}
+
+/// An open watch.
+#[derive(Debug)]
+struct Feed {
+    watcher: Watcher,
+    writers: RecentWriters,
+    next_check: Option<Time>,
+    check: Option<QuorumCheck>,
+    failed_checks: u32,
+}
+
+impl Feed {
+    fn changes(&mut self, snapshot: &Snapshot<'_>) -> Result<Vec<Record>, ReadError> {
+        let mut records = Vec::new();
+        if self.watcher.look(snapshot.recent) {
+            for event in self.watcher.read(&snapshot.view, snapshot.now)? {
+                records.push(self.update(snapshot, Some(event.change), event.token)?);
+            }
+        }
+        Ok(records)
+    }
+
+    fn update(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        change: Option<WatchChange>,
+        token: Option<WatchToken>,
+    ) -> Result<Record, ReadError> {
+        let cursor = token.map(|token| self.writers.cursor(token, &snapshot.view));
+        Ok(Record::Update(WatchUpdate {
+            change,
+            expiry: None,
+            cursor: cursor.transpose()?,
+        }))
+    }
+
+    /// Whether confirmed writes may no longer reach the replica.
+    fn is_cut_off(&mut self, world: &mut World, replica: Replica) -> bool {
+        if let Some(receives) = self.receives_writes(world, replica) {
+            self.check = None;
+            self.next_check = None;
+            self.failed_checks = if receives { 0 } else { self.failed_checks + 1 };
+        }
+        self.failed_checks >= WATCH_CHECK_FAILURES
+    }
+
+    /// The result of the periodic check, when one ends.
+    fn receives_writes(&mut self, world: &mut World, replica: Replica) -> Option<bool> {
+        if let Some(check) = self.check {
+            return check.passed(world);
+        }
+        let interval = Time::from_duration(WATCH_CHECK_INTERVAL);
+        if world.now >= *self.next_check.get_or_insert(world.now + interval) {
+            if world.run_controller(replica.node, |it, now| {
+                it.is_replicating(&replica.database, now)
+            })? {
+                return Some(true);
+            }
+            self.check = Some(replica.check(world, false, WATCH_CHECK_INTERVAL));
+        }
+        None
+    }
+}
