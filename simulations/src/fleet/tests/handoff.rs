@@ -18,6 +18,8 @@ fn draining_both_holders_keeps_two_ready_and_fails_no_write() {
         let drained = fleet.ready(db);
         for node in &drained {
             fleet.confirm(*node, db, 2);
+        }
+        for node in &drained {
             fleet.drain(*node);
         }
         for node in (0..5).cycle().take(200) {
@@ -29,6 +31,28 @@ fn draining_both_holders_keeps_two_ready_and_fails_no_write() {
         }
         fleet.until_placed(db, 60);
         assert!(!drained.iter().any(|node| fleet.has_copy(*node, db)));
+        assert_no_call_failed(&fleet);
+    }
+}
+
+/// The second holder may start to leave before the first learns that it drains. Both then stop serving for a moment.
+#[test]
+fn overlapping_handoffs_fail_no_write() {
+    for seed in seeds(6) {
+        let (mut fleet, db) = Harness::with_database(seed, 5, 2);
+        let drained = fleet.ready(db);
+        for node in &drained {
+            fleet.confirm(*node, db, 2);
+            fleet.drain(*node);
+        }
+        for node in (0..5).cycle().take(30) {
+            fleet.write(node, db, Write::require(2));
+            fleet.run(100);
+        }
+        fleet.until(60, |fleet| {
+            !drained.iter().any(|node| fleet.has_copy(*node, db))
+        });
+        fleet.run(10 * SECOND);
         assert_no_call_failed(&fleet);
     }
 }
@@ -70,6 +94,7 @@ fn completion_of_an_earlier_freeze_is_ignored() {
     fleet.until(120, |fleet| {
         !fleet.has_claim(other, away, db) && fleet.ready(db).len() == 2
     });
+    let deleted = fleet.deleted_copies();
     fleet.faults().delayed_freezes = Some((away, Vec::new()));
     fleet.start(away);
     fleet.drain(away);
@@ -80,9 +105,9 @@ fn completion_of_an_earlier_freeze_is_ignored() {
     let (_, completions) = fleet.faults().delayed_freezes.take().unwrap();
     fleet.input(away, completions[0].clone());
     fleet.run(3 * SECOND);
-    assert!(fleet.has_copy(away, db) && fleet.deleted_copies() == 0);
+    assert!(fleet.has_copy(away, db) && fleet.deleted_copies() == deleted);
     fleet.input(away, completions[1].clone());
-    fleet.until(60, |fleet| fleet.deleted_copies() == 1);
+    fleet.until(60, |fleet| fleet.deleted_copies() == deleted + 1);
 }
 
 #[test]

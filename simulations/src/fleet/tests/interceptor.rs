@@ -40,7 +40,7 @@ pub(crate) struct Interceptor {
     pub(super) failing_registry: BTreeMap<NodeId, usize>,
     /// A node whose `Frozen` inputs are collected instead of delivered.
     pub(super) delayed_freezes: Option<(NodeId, Vec<Input>)>,
-    /// Two processes with one identity. A frame for that identity reaches either.
+    /// Two processes with one identity. Heartbeats reach both, and other frames either.
     pub(super) twins: Option<[NodeId; 2]>,
     frozen: BTreeSet<(NodeId, DatabaseId)>,
     withheld: Vec<(NodeId, Work, Sender)>,
@@ -132,14 +132,17 @@ impl World {
             return false;
         };
         let frame = Frame::decode(bytes.clone()).unwrap();
-        let to = match (twins.contains(&from), twins.contains(&to)) {
+        let recipients = match (twins.contains(&from), twins.contains(&to)) {
             (false, false) => return false,
             // A node does not connect to its own identity.
             (true, true) => return true,
-            (false, true) if !matches!(frame, Frame::Beat(_)) => twins[self.random.index(2)],
-            _ => to,
+            (true, false) => vec![to],
+            (false, true) if matches!(frame, Frame::Beat(_)) => twins.to_vec(),
+            (false, true) => vec![twins[self.random.index(2)]],
         };
-        self.input_soon(to, Input::Frame(self.nodes[from].peer, frame));
+        for to in recipients {
+            self.input_soon(to, Input::Frame(self.nodes[from].peer, frame.clone()));
+        }
         true
     }
 

@@ -12,6 +12,12 @@ fn least_quorum(fleet: &Harness, db: DatabaseId) -> u8 {
     fleet.controller(0).registry().live(&db).unwrap().least
 }
 
+fn all_want(fleet: &Harness, db: DatabaseId, holders: u8) -> bool {
+    fleet
+        .controllers()
+        .all(|it| it.registry().live(&db).unwrap().settings.holders == holders)
+}
+
 fn place_many(fleet: &mut Harness, count: usize, seconds: u64) -> Vec<DatabaseId> {
     let all: Vec<_> = (0..count)
         .map(|n| fleet.create(0, &format!("db{n}"), 2).0)
@@ -49,7 +55,9 @@ fn confirmed_writes_survive_holder_changes_and_replacement_of_every_disk() {
         fleet.wipe(node);
         fleet.run(2 * SECOND);
         fleet.start(node);
-        fleet.until_placed(db, 150);
+        fleet.until(150, |fleet| {
+            fleet.is_placed(db) && fleet.controller(node).serving(&db).len() == 2
+        });
         fleet.confirm(node, db, 2);
     }
     fleet.assert_ready_holders_have(db, &fleet.confirmed());
@@ -60,6 +68,7 @@ fn holder_count_set_during_an_earlier_change_is_kept() {
     let raise = || {
         let (mut fleet, db) = Harness::with_database(28, 3, 2);
         fleet.set_holders(0, "a", 3);
+        fleet.until_exactly(10, |fleet| all_want(fleet, db, 3));
         (fleet, db)
     };
     let (mut fleet, db) = raise();
@@ -67,16 +76,13 @@ fn holder_count_set_during_an_earlier_change_is_kept() {
     fleet.until_exactly(90, |fleet| least_quorum(fleet, db) == 3);
     let raise_ms = fleet.world.now.since(started).0 / 1_000;
     for node in 0..3 {
-        for early_ms in (0..600).step_by(10) {
+        for delay in (0..60).map(|step| raise_ms * step / 59) {
             let (mut fleet, db) = raise();
-            fleet.run(raise_ms.saturating_sub(early_ms));
+            fleet.run(delay);
             let lower = fleet.set_holders(node, "a", 2);
             assert_eq!(fleet.await_record(lower, 10), Ok(RecordDone::Changed));
             fleet.run(5 * SECOND);
-            for controller in fleet.controllers() {
-                let live = controller.registry().live(&db).unwrap();
-                assert_eq!(live.settings.holders, 2, "n{node}, {early_ms} ms early");
-            }
+            assert!(all_want(&fleet, db, 2), "n{node} after {delay} ms");
         }
     }
 }

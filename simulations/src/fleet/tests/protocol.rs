@@ -175,24 +175,18 @@ fn pending_cover_requests_are_limited_per_member() {
 fn response_for_an_earlier_process_does_not_complete_a_new_call() {
     let (mut fleet, db) = Harness::with_database(35, 3, 2);
     let caller = fleet.non_holder(db);
-    // A write must outlast the caller's restart and reconnection.
-    for holder in fleet.ready(db) {
-        fleet.world.nodes[holder].sync_factor = 100;
+    let holders = fleet.ready(db);
+    for _ in 0..10 {
+        // Neither write can be confirmed until both are pending. Each is the first call of its process.
+        fleet.faults().lagging.extend(&holders);
+        let [_, write] = [(); 2].map(|()| {
+            fleet.restart(caller);
+            fleet.until(5, |fleet| fleet.controller(caller).serving(&db).len() == 2);
+            let write = fleet.write(caller, db, Write::require(2));
+            fleet.run(50);
+            write
+        });
+        fleet.faults().lagging.clear();
+        assert_eq!(fleet.await_done(write, 15).payload[..], write.to_be_bytes());
     }
-    let first_call = |fleet: &mut Harness| {
-        fleet.restart(caller);
-        fleet.run(25);
-        fleet.write(caller, db, Write::require(2))
-    };
-    for round in 0..40 {
-        first_call(&mut fleet);
-        fleet.run(round * 10);
-        let write = first_call(&mut fleet);
-        let (code, answer) = fleet.await_reply(write, 15);
-        assert!(
-            code != Code::Done || answer.payload[..] == write.to_be_bytes(),
-            "round {round}: {answer:?}"
-        );
-    }
-    assert!(!fleet.confirmed().is_empty());
 }

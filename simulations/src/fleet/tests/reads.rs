@@ -8,13 +8,17 @@ use super::harness::{Harness, Read, SECOND, Write, key, put};
 #[test]
 fn reads_wait_for_a_quorum_unless_they_are_stale() {
     let (mut fleet, db) = Harness::with_database(1, 3, 2);
-    let [lagging, other] = fleet.holders(db);
-    // A drained holder that lingers makes three, so two can confirm a write without it.
+    let [away, other] = fleet.holders(db);
+    let lagging = fleet.non_holder(db);
+    // A replacement that lingers makes three holders, so two can confirm a write without it.
     fleet.world.scenario.fleet.quiet_ms = 3_600 * SECOND;
     (0..3).for_each(|node| fleet.restart(node));
     fleet.until_ready(db, 2, 60);
-    fleet.drain(lagging);
+    fleet.crash(away);
+    fleet.until(60, |fleet| fleet.is_ready(lagging, db));
+    fleet.start(away);
     fleet.until_ready(db, 3, 60);
+    fleet.run(10 * SECOND);
     fleet.faults().lagging.insert(lagging);
     fleet.confirm(other, db, 2);
     let stale = fleet.read(lagging, db, Read::Stale);
