@@ -20,7 +20,7 @@ built_in! {
     "d14" "d18" "d19" "d20" "d22" "g05" "g06" "m01"
     "m06" "m07" "m08" "m09" "m10" "r01" "r09" "r18"
     "r19" "r20" "r10" "r11" "r12" "r13" "d11" "d21" "d23" "t02" "t06"
-    "readers-recency" "readers-kill" "readers-freeze" "readers-cut" "readers-swarm"
+    "readers-recency" "readers-failover" "readers-kill" "readers-freeze" "readers-cut" "readers-swarm"
 }
 
 /// All that come with the program. Those that cannot be read are a fault of the build, which a test finds.

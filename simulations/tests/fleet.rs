@@ -89,6 +89,7 @@ const SEEDS: u64 = 2;
 
 cases! {
     listings_and_siblings_observe_confirmed_writes "readers-recency"
+    watch_misses_nothing_when_it_fails_over "readers-failover"
     reads_and_watches_survive_a_killed_holder "readers-kill"
     reads_and_watches_survive_a_frozen_holder "readers-freeze"
     reads_and_watches_survive_a_cut_link "readers-cut"

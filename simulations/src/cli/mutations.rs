@@ -73,8 +73,8 @@ mod switched {
     /// Where some are found soonest.
     const FIRST: &[(&str, &str)] = &[
         ("fleet-listing-skips-quorum", "readers-recency"),
-        ("fleet-listing-no-failover", "readers-freeze"),
-        ("fleet-watch-resumes-from-now", "readers-freeze"),
+        ("fleet-listing-no-failover", "readers-failover"),
+        ("fleet-watch-resumes-from-now", "readers-failover"),
         ("fleet-read-skips-quorum", "quorum-recency"),
         ("fleet-write-skips-quorum", "quorum-recency"),
         ("fleet-quorum-from-holders", "quorum-recency"),
