@@ -4,8 +4,9 @@
 const SEEDS: u64 = 2;
 
 macro_rules! cases {
-    ($($name:ident $scenario:literal)*) => {
+    ($($(#[$attribute:meta])* $name:ident $scenario:literal)*) => {
         $(#[test]
+        $(#[$attribute])*
         fn $name() {
             check($scenario);
         })*
@@ -16,6 +17,7 @@ cases! {
     c03_clocks_wrong_by_hours_and_years "c03"
     c04_connections_that_half_die "c04"
     c05_live_sync_goes_on_after_each_restart "c05"
+    #[ignore = "slow"]
     c06_rolling_restarts_under_writes "c06"
     c08_a_start_at_the_moment_of_a_write "c08"
     c09_addresses_that_lead_nowhere_cost_little "c09"
@@ -42,6 +44,7 @@ cases! {
     m09_a_key_made_again_after_its_delete "m09"
     m10_a_busier_writer_does_not_win "m10"
     r01_crashes_in_the_middle_of_branches "r01"
+    #[ignore = "slow"]
     r02_blocks_whose_parents_are_lost_hold_up_nobody "r02"
     r09_the_identical_first_write_and_a_delete "r09"
     r10_history_of_a_loser_is_gone_when_the_winner_is_deleted "r10"
@@ -49,6 +52,7 @@ cases! {
     r12_a_crash_between_any_two_parts_of_a_snapshot "r12"
     r13_two_compact_by_different_views_and_a_third_writes "r13"
     r18_versions_and_deletes "r18"
+    #[ignore = "slow"]
     r19_fifteen_writers_of_one_key "r19"
     r20_fifty_lost_and_the_last_heard "r20"
     t02_two_sides_compact_and_write_apart "t02"

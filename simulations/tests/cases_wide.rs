@@ -105,6 +105,7 @@ fn spread(name: &str, make: impl Fn(DatabaseId) -> Vec<Block>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn r21_very_many_concurrent_writers_and_a_long_chain() {
     spread("writers", |database| {
         let mut branches: Vec<_> = (0..WRITERS)

@@ -4,7 +4,7 @@ use simulations::runner::{Extras, run};
 use simulations::scenarios::load;
 
 #[test]
-fn a_few_seeds_of_chaos_and_of_swarms() {
+fn invariants_hold_under_random_faults() {
     for (name, seeds) in [
         ("chaos", 0..1),
         ("swarm", 0..4),

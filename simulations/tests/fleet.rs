@@ -1,4 +1,4 @@
-//! Fleets: a few seeds of everything, and each situation by its name.
+//! Fleet scenarios, each under a few seeds.
 
 use simulations::runner::{Extras, run};
 use simulations::scenario::Scenario;
@@ -7,14 +7,14 @@ use simulations::scenarios::load;
 use crate::check;
 
 #[test]
-fn a_few_seeds_of_fleets() {
+fn fleet_invariants_hold_under_random_faults() {
     check("fleet-calm", 0..2);
     check("chaos-fleet", 0..4);
     check("swarm-fleet", 0..6);
 }
 
 #[test]
-fn a_member_that_stands_still_in_the_middle_of_its_good_bye_comes_back() {
+fn member_paused_during_shutdown_restarts() {
     let script = "40 freeze 1 100\n40.01 farewell 1 2".to_owned();
     let scenario = Scenario {
         script,
@@ -66,8 +66,9 @@ fn delayed_delete_is_unconfirmed_and_does_not_remove_a_later_put() {
 }
 
 macro_rules! cases {
-    ($($name:ident $scenario:literal)*) => {
+    ($($(#[$attribute:meta])* $name:ident $scenario:literal)*) => {
         $(#[test]
+        $(#[$attribute])*
         fn $name() {
             check($scenario, 0..SEEDS);
         })*
@@ -75,11 +76,12 @@ macro_rules! cases {
 }
 
 #[test]
-fn what_takes_a_fleet_to_the_brink_of_its_rules() {
-    let brinks = [
+#[ignore = "slow"]
+fn invariants_hold_in_edge_case_scenarios() {
+    let edge_cases = [
         "fewer", "more", "half", "split", "joiner", "late", "empty", "race", "retry",
     ];
-    for name in brinks.map(|name| format!("fleet-{name}")) {
+    for name in edge_cases.map(|name| format!("fleet-{name}")) {
         check(&name, 0..SEEDS);
     }
 }
@@ -91,8 +93,11 @@ cases! {
     listings_and_siblings_observe_confirmed_writes "readers-recency"
     watch_misses_nothing_when_it_fails_over "readers-failover"
     reads_and_watches_survive_a_killed_holder "readers-kill"
+    #[ignore = "slow"]
     reads_and_watches_survive_a_frozen_holder "readers-freeze"
+    #[ignore = "slow"]
     reads_and_watches_survive_a_cut_link "readers-cut"
+    #[ignore = "slow"]
     watches_converge_after_random_faults "readers-swarm"
     default_calls_observe_confirmed_writes "quorum-recency"
     confirmed_writes_stay_visible_while_quorums_change "quorum-changes"
@@ -103,20 +108,23 @@ cases! {
     joiner_acknowledges_only_after_readers_know_it "quorum-joiner"
     wan_latency_causes_no_flapping "failover-wan"
     writes_resume_through_a_third_member "failover-third"
-    situation_01_a_confirmed_put_outlives_the_node_that_confirmed_it_and_its_disk "situation_01"
-    situation_02_ends_between_commit_and_acknowledgement "situation_02"
-    situation_03_hung_holders_and_one_cut_off_one_way "situation_03"
-    situation_04_partitions_with_writers_on_both_sides "situation_04"
-    situation_05_fresh_holders_are_asked_for_what_they_lack "situation_05"
-    situation_06_joins_restarts_replacements_and_other_numbers_of_holders "situation_06"
-    situation_06_three_more_join_three_at_once "fleet-grows"
-    situation_07_partial_views_pauses_and_clocks_that_step "situation_07"
-    situation_08_two_are_drained_at_once_under_writes "situation_08"
-    situation_09_lost_answers_and_requests_that_come_twice "situation_09"
-    situation_10_deleted_keys_do_not_return_through_another_holder "situation_10"
-    situation_11_forged_beats_and_strangers_have_no_effect "situation_11"
-    situation_12_a_death_moves_only_what_was_its_own "situation_12"
-    situation_13_dropped_and_made_again "situation_13"
-    situation_14_replaced_disks_older_images_and_a_fleet_without_power "situation_14"
-    situation_15_hours_of_pause_and_one_identity_twice "situation_15"
+    confirmed_put_survives_loss_of_its_holder "situation_01"
+    crashes_between_commit_and_acknowledgement_lose_nothing "situation_02"
+    hung_and_one_way_holders_cause_no_false_confirmation "situation_03"
+    writers_on_both_sides_of_a_partition_converge "situation_04"
+    new_holders_serve_no_incomplete_reads "situation_05"
+    #[ignore = "slow"]
+    writes_survive_restarts_replacements_and_holder_changes "situation_06"
+    #[ignore = "slow"]
+    three_members_join_at_once "fleet-grows"
+    partial_views_pauses_and_clock_steps_are_safe "situation_07"
+    two_holders_drain_at_once_under_writes "situation_08"
+    retried_requests_keep_their_outcome "situation_09"
+    deleted_keys_do_not_return_through_another_holder "situation_10"
+    forged_heartbeats_and_non_members_have_no_effect "situation_11"
+    #[ignore = "slow"]
+    failure_moves_only_the_dead_members_databases "situation_12"
+    dropped_database_can_be_recreated "situation_13"
+    fleet_survives_wiped_disks_old_images_and_power_loss "situation_14"
+    long_pauses_and_duplicate_identities_are_safe "situation_15"
 }

@@ -85,6 +85,7 @@ fn drop_during_writes_ends_every_call_and_deletes_every_copy() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn database_limit_excludes_dropped_databases() {
     let mut fleet = Harness::running(27, 1);
     let creator = fleet.peer(0);

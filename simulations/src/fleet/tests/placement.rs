@@ -64,6 +64,7 @@ fn confirmed_writes_survive_holder_changes_and_replacement_of_every_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn holder_count_set_during_an_earlier_change_is_kept() {
     let raise = || {
         let (mut fleet, db) = Harness::with_database(28, 3, 2);

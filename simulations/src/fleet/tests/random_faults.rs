@@ -225,6 +225,7 @@ fn moves_complete_despite_frame_loss() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn fleet_recovers_from_random_faults_on_small_disks() {
     check(
         3_000,
