@@ -611,7 +611,10 @@ impl Controller {
     /// When an extra tick is due: at the deadline of a waiting write, and frequently while a failover may be needed.
     #[must_use]
     pub fn deadline(&self) -> Option<Moment> {
-        let busy = !self.calls.is_empty()
+        // Until the others know of a drain, another holder may start to leave at the same time.
+        let announces_drain = self.draining && !self.leaving && self.next_heartbeat <= self.last;
+        let busy = announces_drain
+            || !self.calls.is_empty()
             || self.links.awaited().next().is_some()
             || self.membership.awaits_verdict();
         self.barrier
