@@ -1,11 +1,6 @@
 //! Fleets of real nodes on loopback sockets. Cases under virtual time are in `simulations`.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    reason = "a test"
-)]
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
 mod api;
 mod names;
