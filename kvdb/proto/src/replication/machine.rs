@@ -455,7 +455,7 @@ impl<R> NetMachine<R> {
                 self.out.push(Output::Disconnect(peer));
                 self.end_link(peer);
             }
-            Input::News(engine_event) => self.engine_event(engine_event),
+            Input::News(event) => self.engine_event(event),
             Input::LogRead(session, chunk) => self.sync(sync::Input::LogRead(session, chunk)),
             Input::ViewOpened(id, opened) => self.sync(sync::Input::ViewOpened(id, opened)),
             Input::ViewRead(id, at, chunk) => self.sync(sync::Input::ViewRead(id, at, chunk)),

@@ -5,9 +5,9 @@ use crate::replication::limits::{LAST_WORDS, MAX_GOSSIP_DELIVERIES, MAX_REMEMBER
 use crate::replication::sync::{DisconnectReason, Report};
 
 impl<R> NetMachine<R> {
-    pub(super) fn engine_event(&mut self, engine_event: EngineEvent) {
-        let (database, input) = match &engine_event {
-            EngineEvent::Snapshot(..) => return self.sync(sync::Input::News(engine_event)),
+    pub(super) fn engine_event(&mut self, event: EngineEvent) {
+        let (database, input) = match &event {
+            EngineEvent::Snapshot(..) => return self.sync(sync::Input::News(event)),
             EngineEvent::Opened(database, _) => {
                 self.topics.insert(gossip::topic(database), *database);
                 (*database, gossip::Input::Opened(*database))
@@ -33,8 +33,8 @@ impl<R> NetMachine<R> {
             }
         };
         let outputs = self.gossip.handle(input, self.sync.locals(), self.now);
-        let opened = matches!(engine_event, EngineEvent::Opened(..));
-        self.sync(sync::Input::News(engine_event));
+        let opened = matches!(event, EngineEvent::Opened(..));
+        self.sync(sync::Input::News(event));
         self.gossip_outputs(outputs, None);
         if opened {
             let topic = gossip::topic(&database);

@@ -109,13 +109,13 @@ impl SyncMachine {
         let Some(state) = self.peers.get_mut(&peer) else {
             return false;
         };
-        let request_counts = state.request_counts(database, self.now);
-        request_counts.requests += 1;
-        let few = request_counts.requests <= MAX_QUESTIONS_PER_SECOND;
-        if !few {
+        let counts = state.request_counts(database, self.now);
+        counts.requests += 1;
+        let allowed = counts.requests <= MAX_QUESTIONS_PER_SECOND;
+        if !allowed {
             self.misbehaved(peer, Misbehaviour::Questions);
         }
-        few
+        allowed
     }
 
     fn compared(&mut self, id: SessionId, ours: &Summary, theirs: &Summary) {

@@ -348,7 +348,7 @@ impl SyncMachine {
             Input::Frame(peer, frame) => self.frame(peer, frame),
             Input::Blocks(peer, database, blocks) => self.blocks(peer, database, blocks),
             Input::Garbage(peer, what) => self.misbehaved(peer, Misbehaviour::Garbage(what)),
-            Input::News(engine_event) => self.engine_event(&engine_event),
+            Input::News(event) => self.engine_event(&event),
             Input::LogRead(session, chunk) => self.log_read(session, chunk),
             Input::Delivered(session, bytes, delivery) => self.delivered(session, bytes, delivery),
             Input::Written(peer, bytes) => self.written(peer, bytes),
@@ -452,8 +452,8 @@ impl SyncMachine {
         ranks.flat_map(BTreeMap::values).copied().collect()
     }
 
-    fn engine_event(&mut self, engine_event: &EngineEvent) {
-        match engine_event {
+    fn engine_event(&mut self, event: &EngineEvent) {
+        match event {
             EngineEvent::Opened(database, progress) => self.opened(*database, progress),
             EngineEvent::Advanced(database, progress) => self.advanced(*database, progress),
             EngineEvent::Snapshot(database, outcome) => self.snapshot_outcome(*database, outcome),

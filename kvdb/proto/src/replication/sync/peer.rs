@@ -50,14 +50,14 @@ impl Peer {
         database: DatabaseId,
         now: Moment,
     ) -> &mut RequestCounts {
-        let request_counts = self.request_counts.entry(database).or_default();
-        if request_counts.since + Moment::from_secs(1) <= now {
-            *request_counts = RequestCounts {
+        let counts = self.request_counts.entry(database).or_default();
+        if counts.since + Moment::from_secs(1) <= now {
+            *counts = RequestCounts {
                 since: now,
                 ..RequestCounts::default()
             };
         }
-        request_counts
+        counts
     }
 
     /// Counts a new session. Above the rate limit, returns when it may start.
@@ -65,10 +65,9 @@ impl Peer {
         if !self.offered.contains(&database) || self.sessions.contains_key(&database) {
             return None;
         }
-        let request_counts = self.request_counts(database, now);
-        request_counts.sessions += 1;
-        (request_counts.sessions > MAX_SESSIONS_PER_SECOND)
-            .then_some(request_counts.since + Moment::from_secs(1))
+        let counts = self.request_counts(database, now);
+        counts.sessions += 1;
+        (counts.sessions > MAX_SESSIONS_PER_SECOND).then_some(counts.since + Moment::from_secs(1))
     }
 }
 
