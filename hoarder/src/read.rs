@@ -19,7 +19,10 @@ use crdt::{DatabaseName, Dot, Key};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, WatchResume};
 use kvdb::Streams;
-use kvdb::{Database, Entry, ListItem, ListOptions, PeerId, WatchCursor, WatchOptions};
+use kvdb::{
+    BlockInfo, Database, Entry, HistoryItem, ListItem, ListOptions, PeerId, WatchCursor,
+    WatchOptions,
+};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -271,6 +274,29 @@ impl Reader {
             _ => None,
         };
         self.open(query).await?.collect(sibling).await
+    }
+
+    /// As [`Database::heads`], on the serving replica. Needs an upgraded holder.
+    pub async fn heads(&self) -> Result<Served<Vec<BlockInfo>>, ReadFailure> {
+        let head = |record| match record {
+            Record::Head(head) => Some(head),
+            _ => None,
+        };
+        self.open(Query::Heads).await?.collect(head).await
+    }
+
+    /// The first `limit` items of [`Database::history`] on the serving replica. Needs an upgraded holder.
+    pub async fn history(
+        &self,
+        key: &Key,
+        limit: usize,
+    ) -> Result<Served<Vec<HistoryItem>>, ReadFailure> {
+        let item = |record| match record {
+            Record::History(item) => Some(item),
+            _ => None,
+        };
+        let query = Query::History(key.clone(), limit);
+        self.open(query).await?.collect(item).await
     }
 
     /// The statistics of the serving replica.

@@ -55,6 +55,8 @@ pub use crdt::{
 #[doc(inline)]
 pub use error::{CloseError, DropError, OpenDatabaseError, OpenError, ReadAtError, WaitError};
 #[doc(inline)]
+pub use kvdb_proto::dag::{BlockInfo, HistoryItem};
+#[doc(inline)]
 pub use kvdb_proto::engine::history::HistoryOptions;
 #[doc(inline)]
 pub use kvdb_proto::engine::types::{WriteError, Written};

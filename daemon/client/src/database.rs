@@ -10,7 +10,7 @@ use ureq::Body;
 use ureq::http::{Method, Response};
 
 use crate::admin::Document;
-use crate::api::{BatchOp, BatchRequest, Siblings, Waited};
+use crate::api::{BatchOp, BatchRequest, Heads, KeyHistory, Siblings, Waited};
 use crate::client::{Client, read_body, read_json};
 use crate::encoding::Encoding;
 use crate::error::ClientError;
@@ -393,6 +393,32 @@ impl Database {
         options: &ReadOptions,
     ) -> Result<Document<Siblings>, ClientError> {
         let url = self.url("/siblings").with("key", key);
+        self.client.get_json(&url.query(&options.query()))
+    }
+
+    /// Returns the blocks that no other block builds on.
+    ///
+    /// # Errors
+    /// If no server completes the read.
+    pub fn heads(&self, options: &ReadOptions) -> Result<Document<Heads>, ClientError> {
+        self.client
+            .get_json(&self.url("/heads").query(&options.query()))
+    }
+
+    /// Returns the latest changes of a key. The server may scan the database's whole retained history.
+    ///
+    /// # Errors
+    /// If no server completes the read.
+    pub fn history(
+        &self,
+        key: &Key,
+        limit: Option<u32>,
+        options: &ReadOptions,
+    ) -> Result<Document<KeyHistory>, ClientError> {
+        let url = self
+            .url("/history")
+            .with("key", key)
+            .optional("limit", limit);
         self.client.get_json(&url.query(&options.query()))
     }
 

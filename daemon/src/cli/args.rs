@@ -59,6 +59,10 @@ pub(super) enum Command {
     Conflicts(ConflictsArgs),
     /// Replace a key's concurrent values with one
     Resolve(super::siblings::ResolveArgs),
+    /// Show which node changed a key and when, as far as history is retained
+    History(super::dag::HistoryArgs),
+    /// Show a database's latest blocks; concurrent writers leave several
+    Heads(super::dag::HeadsArgs),
     /// Show the node's addresses, databases and peers
     Status(ShowArgs),
     /// List peers or connect to one

@@ -7,6 +7,7 @@ mod args;
 mod backup;
 mod batch;
 mod compact;
+mod dag;
 mod database;
 mod export;
 mod failure;
@@ -78,6 +79,8 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Batch(args) => batch::batch(&args),
         Command::Siblings(args) => siblings::siblings(&args),
         Command::Resolve(args) => siblings::resolve(&args),
+        Command::History(args) => dag::history(&args),
+        Command::Heads(args) => dag::heads(&args),
         Command::Conflicts(args) => list::conflicts(&args),
         Command::Status(args) => node::status(&args),
         Command::Peers(args) => node::peers(&args),

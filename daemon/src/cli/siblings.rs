@@ -85,7 +85,7 @@ fn table(siblings: &[Sibling]) -> Result<(), Failure> {
 }
 
 /// The end of a peer id. All ids start alike.
-fn short_id(peer: &str) -> String {
+pub(super) fn short_id(peer: &str) -> String {
     format!(
         "…{}",
         peer.get(peer.len().saturating_sub(8)..).unwrap_or(peer)

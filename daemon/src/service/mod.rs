@@ -6,6 +6,7 @@
 
 mod auth;
 mod backend;
+mod dag;
 pub(crate) mod databases;
 mod errors;
 pub(crate) mod fleet;

@@ -10,6 +10,7 @@
 mod admin;
 mod cli;
 mod client;
+mod dag;
 mod docs;
 mod errors;
 mod fleet;

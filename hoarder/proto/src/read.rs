@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Dot, Expiry, Key, LocalOp};
+use kvdb_proto::dag::{BlockInfo, HistoryItem};
 use kvdb_proto::purge::{PurgeState, Selection};
 use kvdb_proto::{
     DatabaseStats, Entry, ListItem, ListOptions, PeerId, WatchChange, WatchCursor, WatchOptions,
@@ -52,6 +53,10 @@ pub enum Query {
     Watch(WatchOptions, Option<WatchCursor>),
     /// The replica's statistics.
     Stats,
+    /// The replica's heads.
+    Heads,
+    /// At most this many items of a key's history.
+    History(Key, usize),
     /// Waits until the holder has merged a write.
     Wait {
         /// The write.
@@ -169,6 +174,10 @@ pub enum Record {
     Update(WatchUpdate),
     /// The replica's statistics.
     Stats(Box<ReplicaStats>),
+    /// One of the replica's heads.
+    Head(BlockInfo),
+    /// An item of a key's history.
+    History(HistoryItem),
     /// A node that has the awaited write on disk.
     Holder(PeerId),
     /// One batch of deletes.

@@ -59,6 +59,14 @@ pub(super) async fn open(
         Query::Siblings { key, authors } => {
             blocking(move || siblings(&database, &key, authors)).await?
         }
+        Query::Heads => {
+            let heads = blocking(move || Ok(database.heads()?)).await?;
+            heads.into_iter().map(Record::Head).collect()
+        }
+        Query::History(key, limit) => {
+            let items = database.history(&key).take(limit);
+            return Ok(items.map(|item| Ok(Record::History(item?))).boxed());
+        }
         Query::Stats => vec![blocking(move || stats(&database)).await?],
         Query::Wait {
             dot,

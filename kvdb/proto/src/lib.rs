@@ -7,6 +7,7 @@
 
 #[cfg(test)]
 mod corpus;
+pub mod dag;
 pub mod engine;
 pub mod error;
 pub mod expiry;

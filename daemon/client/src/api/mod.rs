@@ -10,6 +10,7 @@
 #![expect(clippy::struct_excessive_bools, reason = "the structs mirror JSON")]
 
 mod batch;
+mod dag;
 mod data;
 mod databases;
 mod fleet;
@@ -19,6 +20,7 @@ mod node;
 use serde::{Deserialize, Deserializer};
 
 pub use batch::*;
+pub use dag::*;
 pub use data::*;
 pub use databases::*;
 pub use fleet::*;

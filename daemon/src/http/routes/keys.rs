@@ -1,4 +1,4 @@
-//! Gets, puts, deletes, batches and siblings.
+//! Gets, puts, deletes, batches, siblings, history and heads.
 
 use std::time::UNIX_EPOCH;
 
@@ -26,6 +26,9 @@ use crate::service::write::parse_durability;
 
 const SEEN: Param = param("seen", Text, "Comma-separated dots to replace");
 const TTL: Param = param("ttl_ms", Number(1, MAX_TTL_MS), "Time to live").or_header("kvdb-ttl-ms");
+const DEFAULT_CHANGES: usize = 100;
+const MAX_CHANGES: u64 = 10_000;
+const CHANGES: Param = param("limit", Number(1, MAX_CHANGES), "Changes to return");
 const DOT: HeaderName = HeaderName::from_static("kvdb-dot");
 
 pub(super) fn all() -> Vec<Route> {
@@ -43,6 +46,10 @@ pub(super) fn all() -> Vec<Route> {
             .with(CONDITIONS)
             .with(&[SEEN]),
         route("batch", Write, routes!(batch)).with(WRITE),
+        route("history", Read, routes!(history))
+            .with(READ)
+            .with(&[KEY, CHANGES]),
+        route("heads", Read, routes!(heads)).with(READ),
         route("siblings", Read, routes!(siblings))
             .with(READ)
             .with(&[KEY])
@@ -150,6 +157,21 @@ async fn batch(call: Call) -> Result<Response, Problem> {
         }
     }
     write.batch(batch).await.map(written)
+}
+
+/// Lists the retained changes of a key, without their values.
+#[utoipa::path(get, path = "/v1/databases/{db}/history",
+    responses((status = 200, body = api::KeyHistory)))]
+async fn history(call: Call) -> ReadResult<Json<api::KeyHistory>> {
+    let limit = call.params.number(CHANGES).unwrap_or(DEFAULT_CHANGES);
+    Ok(read(&call)?.history(&key(&call)?, limit).await?.map(Json))
+}
+
+/// Lists the blocks that no other block builds on.
+#[utoipa::path(get, path = "/v1/databases/{db}/heads",
+    responses((status = 200, body = api::Heads)))]
+async fn heads(call: Call) -> ReadResult<Json<api::Heads>> {
+    Ok(read(&call)?.heads().await?.map(Json))
 }
 
 /// Reads all live values of a key.

@@ -226,6 +226,8 @@ fn requests_round_trip_in_both_versions() {
         Query::Watch(from_list().keys_only(), None),
         Query::Watch(resumed, Some(cursor())),
         Query::Stats,
+        Query::Heads,
+        Query::History(key(), 7),
         wait(None),
         wait(Some(2)),
         Query::Drain(true),
@@ -277,6 +279,12 @@ fn responses_round_trip() {
         unsafe_bytes: 14,
         log_floor: 15,
     };
+    let block = BlockInfo {
+        dot: DOT,
+        hash: crdt::BlockHash([3; 32]),
+        stamp: Stamp(4),
+        author: Some(member(1)),
+    };
     let records = [
         Record::Item(ListItem::Entry(entry.clone())),
         Record::Item(ListItem::CommonPrefix(Prefix::parse("/a").unwrap())),
@@ -289,6 +297,10 @@ fn responses_round_trip() {
             stats,
             ahead_author: Some(member(2)),
         })),
+        Record::Head(block),
+        Record::History(HistoryItem::Put(block, 5)),
+        Record::History(HistoryItem::Delete(block)),
+        Record::History(HistoryItem::Gap),
         Record::Holder(member(1)),
         Record::Deletes(vec![LocalOp::new(
             "/a".parse().unwrap(),

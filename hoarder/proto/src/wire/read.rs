@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
 use crdt::limits::{MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_UINT, MAX_VALUE_BYTES};
-use crdt::{DatabaseName, Digest, Expiry, Order, Prefix, ReplicaId, Stamp};
+use crdt::{BlockHash, DatabaseName, Digest, Expiry, Order, Prefix, ReplicaId, Stamp};
+use kvdb_proto::dag::{BlockInfo, HistoryItem};
 use kvdb_proto::limits::{MAX_CURSOR_WRITERS, MAX_LIST_STREAMS, MAX_PATTERN_BYTES, MAX_PATTERNS};
 use kvdb_proto::purge::{PurgeState, Selection};
 use kvdb_proto::{
@@ -70,6 +71,11 @@ impl Request {
             Query::Get(key) => {
                 head(&mut writer, 4, 1);
                 writer.text(key.as_str());
+            }
+            Query::Heads => head(&mut writer, 11, 0),
+            Query::History(key, limit) => {
+                head(&mut writer, 12, 2);
+                writer.text(key.as_str()).uint(MAX_UINT.min(*limit as u64));
             }
             Query::Stats => head(&mut writer, 5, 0),
             Query::Wait {
@@ -149,6 +155,8 @@ impl Request {
                 let wait = duration(reader)?;
                 (Query::Purge { start, wait }, 2)
             }
+            27 => (Query::Heads, 0),
+            28 => (Query::History(key(reader)?, size(reader, "a limit")?), 2),
             kind => return Err(WireError::UnknownKind { kind }),
         };
         fields(count, 7 + usize::from(v2) + more)?;
@@ -185,6 +193,15 @@ impl Response {
                     write_entry(writer.array(10).uint(11), entry);
                     write_optional_peer(writer, author.as_ref());
                 }
+                Record::Head(block) => write_block(writer.array(6).uint(17), block),
+                Record::History(HistoryItem::Put(block, length)) => {
+                    write_block(writer.array(7).uint(18), block);
+                    writer.uint(*length as u64);
+                }
+                Record::History(HistoryItem::Delete(block)) => {
+                    write_block(writer.array(6).uint(19), block);
+                }
+                Record::History(HistoryItem::Gap) => drop(writer.array(1).uint(20)),
                 Record::Stats(stats) => write_stats(writer.array(7).uint(12), stats),
                 Record::Deletes(ops) => drop(writer.array(2).uint(15).bytes(&encode_ops(ops))),
                 Record::Purge(peer, state) => {
@@ -227,7 +244,14 @@ impl Response {
                 Self::Record(Record::Deletes(ops))
             }
             (16, 3) => Self::Record(Record::Purge(peer(reader)?, purge_state(reader)?)),
-            (..=16, _) => {
+            (17, 6) => Self::Record(Record::Head(block(reader)?)),
+            (18, 7) => Self::Record(Record::History(HistoryItem::Put(
+                block(reader)?,
+                size(reader, "a length")?,
+            ))),
+            (19, 6) => Self::Record(Record::History(HistoryItem::Delete(block(reader)?))),
+            (20, 1) => Self::Record(Record::History(HistoryItem::Gap)),
+            (..=20, _) => {
                 return Err(WireError::Value {
                     what: "the number of fields",
                 });
@@ -244,6 +268,24 @@ fn purge_state(reader: &mut Reader) -> Result<PurgeState, WireError> {
     let code = u8::try_from(reader.uint(what)?).ok();
     code.and_then(PurgeState::from_code)
         .ok_or(WireError::Value { what })
+}
+
+fn write_block(writer: &mut Writer, block: &BlockInfo) {
+    write_optional_dot(writer, Some(block.dot));
+    writer.bytes(&block.hash.0).uint(block.stamp.0);
+    write_optional_peer(writer, block.author.as_ref());
+}
+
+fn block(reader: &mut Reader) -> Result<BlockInfo, WireError> {
+    let what = "a block hash";
+    let dot = dot(reader)?;
+    let hash = <[u8; 32]>::try_from(reader.bytes(what, 32)?.as_ref());
+    Ok(BlockInfo {
+        dot,
+        hash: BlockHash(hash.map_err(|_| WireError::Value { what })?),
+        stamp: Stamp(reader.uint("a stamp")?),
+        author: optional_peer(reader)?,
+    })
 }
 
 fn write_update(writer: &mut Writer, update: &WatchUpdate, version: Version) {

@@ -1,0 +1,109 @@
+//! The `history` and `heads` commands.
+
+use clap::Args;
+use kvdb_client::api::BlockInfo;
+
+use super::args::{ClientArgs, ReadArgs};
+use super::failure::{Exit, Failure};
+use super::output::{is_terminal, note, or, print_json, print_lines};
+use super::siblings::short_id;
+use super::table::{Size, Table, stamp_date};
+use crate::limits::WORK_TIMEOUT;
+
+#[derive(Args)]
+pub(super) struct HeadsArgs {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    read: ReadArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(super) struct HistoryArgs {
+    /// The key, a path such as /rack/7
+    key: String,
+    /// Show at most this many changes, up to 10000 [default: 100]
+    #[arg(long)]
+    limit: Option<u32>,
+    #[command(flatten)]
+    common: HeadsArgs,
+}
+
+/// `kvdb heads`
+pub(super) fn heads(args: &HeadsArgs) -> Result<(), Failure> {
+    let found = args.client.database()?.heads(&args.read.options())?;
+    if args.json {
+        return print_json(&found);
+    }
+    if !is_terminal() {
+        return print_lines(found.heads.iter().map(line));
+    }
+    let mut table = Table::new(["WRITTEN", "AUTHOR", "DOT", "CID"]);
+    for head in &found.heads {
+        let written = stamp_date(&head.stamp);
+        table.row([&written, &author(head), &head.dot, &head.cid])?;
+    }
+    table.flush()
+}
+
+/// `kvdb history`
+pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
+    let key = super::key::parse(&args.key)?;
+    let HeadsArgs { json, read, client } = &args.common;
+    let database = client
+        .server
+        .client()?
+        .with_timeouts(WORK_TIMEOUT, WORK_TIMEOUT)
+        .database(&client.db);
+    let history = database.history(&key, args.limit, &read.options())?;
+    if history.changes.is_empty() && !history.more {
+        let cause = if history.compacted {
+            "has no changes in the retained history; older history was compacted"
+        } else {
+            "has no history"
+        };
+        return Err(Failure::new(Exit::Absent, format!("key {key} {cause}")));
+    }
+    if *json {
+        return print_json(&history);
+    }
+    if is_terminal() {
+        let mut table = Table::new(["WRITTEN", "OP", ">SIZE", "AUTHOR", "CID"]);
+        for change in &history.changes {
+            let block = &change.block;
+            let written = stamp_date(&block.stamp);
+            let size = or(change.length.map(Size), "-");
+            table.row([&written, &change.op, &size, &author(block), &block.cid])?;
+        }
+        table.flush()?;
+    } else {
+        print_lines(history.changes.iter().map(|change| {
+            let length = or(change.length.map(|bytes| format!(" length={bytes}")), "");
+            format!("{} {}{length}", change.op, line(&change.block))
+        }))?;
+    }
+    if history.compacted {
+        note("part of the history was compacted, so changes may be missing");
+    }
+    if history.more {
+        note("there may be older changes; raise --limit");
+    }
+    Ok(())
+}
+
+fn author(block: &BlockInfo) -> String {
+    or(block.author.as_deref().map(short_id), "-")
+}
+
+fn line(block: &BlockInfo) -> String {
+    format!(
+        "{} stamp={} author={} cid={}",
+        block.dot,
+        block.stamp,
+        or(block.author.as_ref(), "-"),
+        block.cid
+    )
+}

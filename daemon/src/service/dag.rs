@@ -1,0 +1,48 @@
+//! Heads and key history. Neither includes values, so deleted data stays unreadable.
+
+use kvdb::{BlockInfo, HistoryItem, Key};
+use kvdb_client::api;
+
+use super::read::{Read, ReadResult};
+
+impl Read<'_> {
+    pub(crate) async fn heads(&self) -> ReadResult<api::Heads> {
+        let (service, reader) = self.open().await?;
+        let heads = self.served(service, reader.heads().await)?;
+        Ok(heads.map(|heads| api::Heads {
+            heads: heads.iter().map(describe).collect(),
+        }))
+    }
+
+    pub(crate) async fn history(&self, key: &Key, limit: usize) -> ReadResult<api::KeyHistory> {
+        let (service, reader) = self.open().await?;
+        let items = self.served(service, reader.history(key, limit).await)?;
+        Ok(items.map(|items| api::KeyHistory {
+            changes: items.iter().filter_map(change).collect(),
+            compacted: items.contains(&HistoryItem::Gap),
+            more: items.len() == limit,
+        }))
+    }
+}
+
+fn change(item: &HistoryItem) -> Option<api::KeyChange> {
+    let (op, block, length) = match item {
+        HistoryItem::Put(block, length) => ("put", block, Some(*length as u64)),
+        HistoryItem::Delete(block) => ("delete", block, None),
+        HistoryItem::Gap => return None,
+    };
+    Some(api::KeyChange {
+        block: describe(block),
+        length,
+        op: op.to_owned(),
+    })
+}
+
+fn describe(block: &BlockInfo) -> api::BlockInfo {
+    api::BlockInfo {
+        author: block.author.map(|peer| peer.to_string()),
+        cid: block.hash.cid().to_string(),
+        dot: block.dot.to_string(),
+        stamp: block.stamp.to_string(),
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads a replica's heads, and a key's changes from the retained blocks.
+
+use crdt::{Block, BlockHash, Change, Dot, Key, Stamp, View};
+
+use crate::error::read_error;
+use crate::identity::peer_of;
+use crate::{PeerId, ReadError};
+
+/// Log entries that one step of a history scan reads. Blocks are decoded one at a time.
+const STEP_ENTRIES: u16 = 256;
+
+/// The identity and origin of a block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockInfo {
+    /// The block's dot.
+    pub dot: Dot,
+    /// The block's hash; see [`BlockHash::cid`].
+    pub hash: BlockHash,
+    /// The writer's clock.
+    pub stamp: Stamp,
+    /// The node that signed the block, if known.
+    pub author: Option<PeerId>,
+}
+
+/// An item of a key's history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HistoryItem {
+    /// A value of this length was written.
+    Put(BlockInfo, usize),
+    /// Values were deleted, by a client or after they expired.
+    Delete(BlockInfo),
+    /// Changes may be missing here, because blocks were compacted or replaced by a snapshot.
+    Gap,
+}
+
+/// The replica's heads, latest stamp first.
+///
+/// # Errors
+/// If the store cannot be read.
+pub fn heads(view: &impl View) -> Result<Vec<BlockInfo>, ReadError> {
+    let state = view.state().map_err(|error| read_error(&error))?;
+    let heads = state.heads.iter().map(|(dot, head)| BlockInfo {
+        dot: *dot,
+        hash: head.hash,
+        stamp: head.stamp,
+        author: state
+            .vv
+            .get(&dot.replica)
+            .and_then(|entry| peer_of(&entry.author.public_key)),
+    });
+    let mut heads: Vec<_> = heads.collect();
+    heads.sort_by_key(|head| std::cmp::Reverse(head.stamp));
+    Ok(heads)
+}
+
+/// Scans part of the log backwards from revision `last`. Returns the key's changes and the revision to continue from,
+/// which is zero at the end. Each step may use a newer view.
+///
+/// # Errors
+/// If the store cannot be read or a block is corrupt.
+pub fn history_step(
+    view: &impl View,
+    key: &Key,
+    last: u64,
+) -> Result<(Vec<HistoryItem>, u64), ReadError> {
+    let mut next = last.saturating_sub(STEP_ENTRIES.into());
+    let entries: Result<Vec<_>, _> = view.log(next + 1).take(STEP_ENTRIES.into()).collect();
+    let mut entries = entries.map_err(|error| read_error(&error))?;
+    entries.retain(|entry| entry.revision <= last);
+    let mut items = Vec::new();
+    for entry in entries.iter().rev() {
+        let Some(stored) = view.block(&entry.dot).map_err(|error| read_error(&error))? else {
+            items.push(HistoryItem::Gap);
+            continue;
+        };
+        let block = Block::from_store(stored.bytes).map_err(|error| read_error(&error))?;
+        if let Some(op) = block.ops().iter().find(|op| op.key == *key) {
+            let info = BlockInfo {
+                dot: block.dot(),
+                hash: block.hash(),
+                stamp: block.stamp(),
+                author: peer_of(&block.author().public_key),
+            };
+            items.push(match &op.change {
+                Change::Put { value, .. } => HistoryItem::Put(info, value.len()),
+                Change::Tombstone => HistoryItem::Delete(info),
+            });
+        }
+    }
+    // Revisions are consecutive, so missing entries mean that the scan has reached the log's floor.
+    if (entries.len() as u64) < last - next {
+        items.push(HistoryItem::Gap);
+        next = 0;
+    }
+    items.dedup();
+    Ok((items, next))
+}

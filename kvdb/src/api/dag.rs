@@ -1,0 +1,42 @@
+//! A database's heads and the history of its keys.
+
+use crdt::Key;
+use futures::stream::{self, Stream, TryStreamExt as _};
+use kvdb_proto::dag::{self, BlockInfo, HistoryItem};
+use kvdb_proto::error::{ReadError, read_error};
+
+use crate::api::database::Database;
+
+impl Database {
+    /// The merged blocks that no other block builds on, latest first. Several heads come from concurrent writers.
+    ///
+    /// # Errors
+    /// As [`Database::get`].
+    pub fn heads(&self) -> Result<Vec<BlockInfo>, ReadError> {
+        self.with_view(|view| dag::heads(view))
+    }
+
+    /// The retained changes of a key, most recently merged first. Replicas may order concurrent changes differently.
+    ///
+    /// Keys have no history index, so the stream scans the database's log until it is dropped. It needs a tokio runtime.
+    pub fn history(
+        &self,
+        key: &Key,
+    ) -> impl Stream<Item = Result<HistoryItem, ReadError>> + Send + use<> {
+        let last = self.shared().stats().meta.revision;
+        let source = (self.clone(), key.clone());
+        let steps = stream::try_unfold(last, move |last| {
+            let (database, key) = source.clone();
+            async move {
+                if last == 0 {
+                    return Ok::<_, ReadError>(None);
+                }
+                let step = move || database.with_view(|view| dag::history_step(view, &key, last));
+                let step = tokio::task::spawn_blocking(step).await;
+                let (items, next) = step.map_err(|error| read_error(&error))??;
+                Ok(Some((stream::iter(items.into_iter().map(Ok)), next)))
+            }
+        });
+        steps.try_flatten()
+    }
+}
