@@ -86,7 +86,11 @@ impl Daemon {
         Self::start_with(config.into()).await
     }
 
-    pub(crate) async fn start_with(config: DaemonConfig) -> Result<Self, StartError> {
+    /// As [`Self::start`], with the result of [`config::Settings::resolve`].
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_with(config: DaemonConfig) -> Result<Self, StartError> {
         let DaemonConfig {
             base: config,
             database_defaults: defaults,
