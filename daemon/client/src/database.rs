@@ -234,29 +234,29 @@ impl Op {
 /// The result of a successful write.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Written {
+    /// Fleet only: whether the requested number of holders acknowledged the write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirmed: Option<bool>,
     /// The dot of the write, or `None` if nothing was written, as when deleting an absent key.
     pub dot: Option<String>,
+    /// Fleet only: the holders that have the write on disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holders: Option<Vec<String>>,
     /// The effect, such as `put`, `deleted`, `absent` or `repeated`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub op: Option<String>,
     /// The effect of each op of a batch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ops: Option<Vec<String>>,
-    /// Fleet only: the holders that have the write on disk.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub holders: Option<Vec<String>>,
-    /// Fleet only: whether the requested number of holders acknowledged the write.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub confirmed: Option<bool>,
-    /// Fleet only: whether the holder that evaluated the condition may have been out of date.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stale: Option<bool>,
-    /// Fleet only: the holder that accepted the write.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub served_by: Option<String>,
     /// Fleet only: the request id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<String>,
+    /// Fleet only: the holder that accepted the write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub served_by: Option<String>,
+    /// Fleet only: whether the holder that evaluated the condition may have been out of date.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale: Option<bool>,
     /// Fleet only: the write's latency in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took_ms: Option<f64>,
