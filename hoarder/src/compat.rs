@@ -25,3 +25,7 @@ pub mod membership {
 pub mod wire {
     pub use hoarder_proto::wire::{Heartbeat as Beat, *};
 }
+
+// `Fleet` was unwind safe through `std`'s locks; `parking_lot`'s do not implement these traits.
+impl std::panic::UnwindSafe for crate::Fleet {}
+impl std::panic::RefUnwindSafe for crate::Fleet {}
