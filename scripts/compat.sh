@@ -10,7 +10,7 @@
 set -euo pipefail
 
 readonly RELEASE=d7badaa
-readonly CRATES=(crdt kvdb hoarder kvdb_client daemon)
+readonly CRATES=(crdt kvdb hoarder kvdb_client daemon simulations)
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$ROOT/target}")
 export CARGO_TARGET_DIR
