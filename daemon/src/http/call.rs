@@ -10,6 +10,7 @@ use kvdb::DatabaseName;
 use serde::de::DeserializeOwned;
 
 use super::body::Upload;
+use super::conditions;
 use super::params::{Param, Params, decode};
 use crate::config::Scope;
 use crate::limits::MAX_JSON_BODY_BYTES;
@@ -28,6 +29,8 @@ pub(super) struct Endpoint {
     pub(super) params: Vec<Param>,
     /// Whether other members may forward requests to this route.
     pub(super) forwarded: bool,
+    /// Whether the handler evaluates preconditions.
+    pub(super) conditional: bool,
 }
 
 /// The state of a request that the dispatcher and the handler share.
@@ -70,6 +73,9 @@ impl FromRequest<Arc<Endpoint>> for Call {
         if caller.is_member() && !endpoint.forwarded {
             let detail = "only reads and drain requests can be forwarded";
             return Err(Problem::new(Code::Forbidden, detail));
+        }
+        if !endpoint.conditional {
+            conditions::reject(&head.method, &head.headers)?;
         }
         let query = head.uri.query().unwrap_or_default();
         Ok(Self {

@@ -1,8 +1,9 @@
 //! Conditional request headers. An unsupported condition is an error, since ignoring it could lose
 //! an update.
 
+use axum::http::Method;
 use axum::http::header::{self, HeaderMap, HeaderName};
-use crdt::Condition;
+use crdt::{Condition, Dot};
 
 use super::params::{Kind, Param, param, parse};
 use crate::problem::{Code, Problem};
@@ -15,6 +16,27 @@ pub(super) const CONDITIONS: &[Param] = &[
         "Cached ETags; `*` to write only if absent",
     ),
 ];
+
+/// Rejects preconditions on a route that cannot evaluate them. `If-None-Match` on a read only asks
+/// to save bandwidth, so the full response satisfies it.
+pub(super) fn reject(method: &Method, headers: &HeaderMap) -> Result<(), Problem> {
+    let on_write = (!method.is_safe()).then_some(header::IF_NONE_MATCH);
+    let names = [header::IF_MATCH, header::IF_UNMODIFIED_SINCE];
+    let advice = "applies only to a single key; in a batch, set if_match or if_absent on an op";
+    let mut names = names.into_iter().chain(on_write);
+    let found = names.find(|name| headers.contains_key(name));
+    found.map_or(Ok(()), |name| Err(unsupported(&name, advice)))
+}
+
+/// Evaluates `If-Match` on a get.
+pub(super) fn check_read(headers: &HeaderMap, dot: Dot) -> Result<(), Problem> {
+    let mut tags = tags(headers, header::IF_MATCH).peekable();
+    if tags.peek().is_none() || tags.any(|tag| tag == "*" || tag == format!("\"{dot}\"")) {
+        return Ok(());
+    }
+    let detail = format!("if-match does not name the current ETag \"{dot}\"");
+    Err(Problem::new(Code::ConditionFailed, detail).with_current(Some(dot)))
+}
 
 /// Whether `If-None-Match` names this dot. Weak tags match too.
 pub(super) fn is_cached(headers: &HeaderMap, dot: &str) -> bool {
@@ -48,6 +70,11 @@ pub(super) fn of_write(headers: &HeaderMap) -> Result<Option<Condition>, Problem
         )),
         (None, Some("*")) => Ok(Some(Condition::IfAbsent)),
         (None, Some(_)) => Err(unsupported(&header::IF_NONE_MATCH, "must be * on a write")),
+        (Some(tag), None) if tag.starts_with("W/") && !tag.contains(',') => Err(Problem::new(
+            Code::ConditionFailed,
+            "a weak ETag, as sent by a compressing proxy, never satisfies if-match; \
+             send the value of the kvdb-dot header in quotes",
+        )),
         (Some(tag), None) => match tag.strip_prefix('"').and_then(|tag| tag.strip_suffix('"')) {
             Some(tag) if !tag.contains('"') => {
                 Ok(Some(Condition::IfMatch(parse("if-match", tag)?)))
@@ -114,7 +141,7 @@ mod tests {
             (&[("if-match", &dot)], Code::ConditionUnsupported),
             (
                 &[("if-match", &format!("W/\"{dot}\""))],
-                Code::ConditionUnsupported,
+                Code::ConditionFailed,
             ),
             (
                 &[("if-match", &format!("\"{dot}\", \"{dot}\""))],

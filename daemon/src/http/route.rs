@@ -10,6 +10,7 @@ use utoipa::{OpenApi, PartialSchema as _};
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 
 use super::call::Endpoint;
+use super::conditions::CONDITIONS;
 use super::params::{Kind, Param, param};
 use super::response::PROBLEM_JSON;
 use crate::config::Scope;
@@ -44,6 +45,12 @@ impl Route {
     pub(super) fn with(mut self, params: &[Param]) -> Self {
         self.endpoint.params.extend(params);
         self
+    }
+
+    /// Accepts preconditions, which the handler must evaluate.
+    pub(super) fn conditional(mut self) -> Self {
+        self.endpoint.conditional = true;
+        self.with(CONDITIONS)
     }
 
     /// Accepts requests that other members forward.

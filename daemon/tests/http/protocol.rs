@@ -54,3 +54,32 @@ fn metrics_use_the_classic_text_format() {
         assert!(metrics.text().lines().any(|found| found == line), "{line}");
     }
 }
+
+in_both_modes!(preconditions_are_evaluated_or_rejected);
+fn preconditions_are_evaluated_or_rejected(mode: Mode) {
+    let node = mode.start();
+    let put = node.db("PUT", "keys/a", b"v");
+    let current = put.header("etag").unwrap();
+    let other = &*format!("\"{}-1\"", "0".repeat(32));
+    let weak = &*format!("W/{current}");
+    let either = &*format!("{other}, {current}");
+    for (method, route, header, status) in [
+        ("POST", "/batch", ("if-match", other), 501),
+        ("POST", "/batch", ("if-none-match", "*"), 501),
+        ("DELETE", "", ("if-match", other), 501),
+        ("PUT", "/keys/a", ("if-match", weak), 412),
+        ("GET", "/keys/a", ("if-match", other), 412),
+        ("GET", "/keys/a", ("if-match", either), 200),
+        ("GET", "/keys/a", ("if-match", "*"), 200),
+        ("GET", "/list", ("if-none-match", other), 200),
+    ] {
+        let body = match method {
+            "POST" => r#"{"ops": [{"delete": "/a"}]}"#,
+            _ => "",
+        };
+        let path = format!("/v1/databases/d{route}");
+        let response = node.send(method, &path, &[header], body.as_bytes());
+        assert_eq!(response.status, status, "{method} {path} {header:?}");
+    }
+    assert_eq!(node.db("GET", "keys/a", b"").body, b"v");
+}

@@ -13,7 +13,7 @@ use utoipa_axum::routes;
 use super::options::{READ, WRITE, read, write};
 use crate::config::Scope::{Read, Write};
 use crate::http::call::Call;
-use crate::http::conditions::{self, CONDITIONS};
+use crate::http::conditions;
 use crate::http::params::Kind::{Number, Text};
 use crate::http::params::{Param, param, parse};
 use crate::http::response::{NDJSON, SERVED_BY, etag, text_header};
@@ -35,15 +35,15 @@ pub(super) fn all() -> Vec<Route> {
     vec![
         route("get", Read, routes!(get))
             .with(READ)
-            .with(CONDITIONS)
+            .conditional()
             .forwarded(),
         route("put", Write, routes!(put))
             .with(WRITE)
-            .with(CONDITIONS)
+            .conditional()
             .with(&[SEEN, TTL]),
         route("delete", Write, routes!(delete))
             .with(WRITE)
-            .with(CONDITIONS)
+            .conditional()
             .with(&[SEEN]),
         route("batch", Write, routes!(batch)).with(WRITE),
         route("history", Read, routes!(history))
@@ -69,6 +69,7 @@ async fn get(call: Call) -> ReadResult<Result<Response, Problem>> {
     Ok(found.map(|entry| {
         let absent = || Problem::new(Code::KeyNotFound, format!("key {key} not found"));
         let entry = entry.ok_or_else(absent)?;
+        conditions::check_read(&call.headers, entry.dot)?;
         Ok(value(entry, &call.headers))
     }))
 }
