@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::{FromRequest, Request};
-use axum::http::{HeaderMap, Uri};
+use axum::http::{HeaderMap, Uri, header};
 use bytes::Bytes;
 use kvdb::DatabaseName;
 use serde::de::DeserializeOwned;
@@ -106,6 +106,14 @@ impl Call {
 
     /// Reads the body, or fails with `code` if it exceeds `limit` bytes.
     pub(super) async fn body(&self, limit: usize, code: Code) -> Result<Bytes, Problem> {
+        for coding in self.headers.get_all(header::CONTENT_ENCODING) {
+            if !coding.is_empty() && !coding.as_bytes().eq_ignore_ascii_case(b"identity") {
+                return Err(Problem::bad_request(format!(
+                    "content-encoding {coding:?} is not supported; send the body uncompressed, \
+                     or omit the header to store the bytes as they are"
+                )));
+            }
+        }
         self.exchange.body.read(limit, code).await
     }
 

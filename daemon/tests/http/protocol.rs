@@ -83,3 +83,14 @@ fn preconditions_are_evaluated_or_rejected(mode: Mode) {
     }
     assert_eq!(node.db("GET", "keys/a", b"").body, b"v");
 }
+
+#[test]
+fn encoded_body_is_rejected() {
+    let node = TestNode::start();
+    for (coding, put, get) in [("gzip", 400, 404), ("identity", 200, 200)] {
+        let headers = [("content-encoding", coding)];
+        let response = node.send("PUT", "/v1/databases/d/keys/a", &headers, b"v");
+        assert_eq!(response.status, put, "{coding}");
+        assert_eq!(node.db("GET", "keys/a", b"").status, get, "{coding}");
+    }
+}
