@@ -94,3 +94,11 @@ fn encoded_body_is_rejected() {
         assert_eq!(node.db("GET", "keys/a", b"").status, get, "{coding}");
     }
 }
+
+#[test]
+fn flags_accept_python_booleans() {
+    let node = TestNode::start();
+    node.db("PUT", "keys/a", b"v");
+    assert_eq!(node.list("keys_only=True").0[0].get("value"), None);
+    assert_eq!(node.list("keys_only=False").0[0]["value"], "v");
+}
