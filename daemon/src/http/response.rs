@@ -19,6 +19,9 @@ pub(super) const NDJSON: &str = "application/x-ndjson";
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 pub(super) const SERVED_BY: HeaderName = HeaderName::from_static("kvdb-served-by");
 
+/// Tells nginx to relay a stream as it arrives.
+pub(super) const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
+
 pub(super) type Reply<T> = Result<Json<T>, Problem>;
 
 /// A header value from ids and numbers, which are always ASCII.
@@ -90,7 +93,8 @@ pub(super) fn ndjson<T: Serialize + Send + 'static>(
         }
         serde_json::Result::Ok((!chunk.is_empty()).then_some((chunk, lines)))
     });
-    ([(header::CONTENT_TYPE, NDJSON)], Body::from_stream(chunks)).into_response()
+    let body = Body::from_stream(chunks);
+    ([(header::CONTENT_TYPE, NDJSON)], UNBUFFERED, body).into_response()
 }
 
 #[cfg(test)]

@@ -102,3 +102,12 @@ fn flags_accept_python_booleans() {
     assert_eq!(node.list("keys_only=True").0[0].get("value"), None);
     assert_eq!(node.list("keys_only=False").0[0]["value"], "v");
 }
+
+#[test]
+fn streams_disable_proxy_buffering() {
+    let node = TestNode::start();
+    for (method, route) in [("HEAD", "watch"), ("GET", "list"), ("POST", "compact")] {
+        let response = node.db(method, route, b"");
+        assert_eq!(response.header("x-accel-buffering"), Some("no"), "{route}");
+    }
+}

@@ -12,7 +12,7 @@ use crate::config::Scope::Read;
 use crate::http::call::Call;
 use crate::http::params::Kind::{Flag, Header, Number, OneOf, RepeatedText, Text};
 use crate::http::params::{Param, Params, param};
-use crate::http::response::ndjson;
+use crate::http::response::{UNBUFFERED, ndjson};
 use crate::http::route::{Route, route};
 use crate::limits::STREAM_REST;
 use crate::service::read::{ReadResult, Values};
@@ -91,7 +91,7 @@ async fn watch(call: Call) -> ReadResult<Response> {
         resume: last_event.or(resume),
     };
     let events = watch::open(&read(&call)?, watch).await?;
-    Ok(events.map(|events| Sse::new(events.map(render)).into_response()))
+    Ok(events.map(|events| (UNBUFFERED, Sse::new(events.map(render))).into_response()))
 }
 
 fn render(Event { data, id }: Event) -> Result<sse::Event, serde_json::Error> {
