@@ -37,6 +37,8 @@ pub const CROWDED_STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 pub const CROWDED_WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new listing or watch waits for a stalled client's slot.
 pub const PLACE_WAIT: Duration = Duration::from_secs(2);
+/// How long a stream may be idle after its client has closed the sending side of the connection.
+pub(crate) const HALF_CLOSED_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stall timeout of all other responses.
 pub const ANSWER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between keep-alive comments on an idle watch.

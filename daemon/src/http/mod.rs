@@ -6,6 +6,7 @@ mod call;
 mod conditions;
 mod dispatch;
 mod guard;
+mod hangup;
 mod member;
 mod params;
 mod response;

@@ -158,6 +158,7 @@ async fn serve(
     drop(stream.set_nodelay(true));
     let (stream, timeouts) = StallGuard::new(stream, app.service.demand.clone());
     let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
+        *timeouts.lock() = Timeouts::DEFAULT;
         let response = app.answer(request.map(Body::new)).await;
         *timeouts.lock() = policy(response.headers());
         Ok::<_, Infallible>(response)
@@ -166,6 +167,7 @@ async fn serve(
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(MAX_HEAD_BYTES)
+        .half_close(true)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
     let ended = tokio::select! {

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{sleep, timeout};
 
+use super::hangup::HangupDetector;
 use crate::limits::{
     ANSWER_STALL_TIMEOUT, CROWDED_STREAM_STALL_TIMEOUT, CROWDED_WATCH_STALL_TIMEOUT,
     STREAM_STALL_TIMEOUT, WATCH_STALL_TIMEOUT,
@@ -68,6 +69,7 @@ pub(super) struct StallGuard<S> {
     stream: S,
     timeouts: Arc<Mutex<Timeouts>>,
     demand: StreamDemand,
+    hangup: HangupDetector,
     /// Runs while a write is blocked.
     stalled: Option<BoxFuture<'static, ()>>,
 }
@@ -80,6 +82,7 @@ impl<S> StallGuard<S> {
             stream,
             timeouts: Arc::clone(&timeouts),
             demand,
+            hangup: HangupDetector::default(),
             stalled: None,
         };
         (guard, timeouts)
@@ -92,6 +95,7 @@ impl<S> StallGuard<S> {
     ) -> Poll<io::Result<usize>> {
         if written.is_ready() {
             self.stalled = None;
+            self.hangup.wrote();
             return written;
         }
         let timeouts = *self.timeouts.lock();
@@ -111,11 +115,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for StallGuard<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Some(byte) = self.hangup.peeked.take_if(|_| buffer.remaining() > 0) {
+            buffer.put_slice(&[byte]);
+            return Poll::Ready(Ok(()));
+        }
         Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -139,6 +147,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // hyper flushes whenever it has nothing left to write.
+        if self.timeouts.lock().stream.is_some() {
+            let Self { stream, hangup, .. } = &mut *self;
+            hangup.probe(Pin::new(stream), context)?;
+        }
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
@@ -210,6 +223,19 @@ mod tests {
             let expired = timeout(Duration::from_millis(50), expired).await;
             assert_eq!(expired.is_ok(), closed, "{timeouts:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn probing_for_a_hangup_loses_no_input() {
+        let (mut server, mut client) = connection(EVER);
+        server.timeouts.lock().stream = Some(StreamKind::Listing);
+        client.write_all(b"GET").await.unwrap();
+        drop(client);
+        server.flush().await.unwrap();
+        server.flush().await.unwrap();
+        let mut request = String::new();
+        server.read_to_string(&mut request).await.unwrap();
+        assert_eq!(request, "GET");
     }
 
     #[test]

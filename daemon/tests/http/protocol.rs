@@ -1,5 +1,10 @@
 //! HTTP behaviour that proxies, scrapers and generic clients rely on.
 
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
+
+use daemon::limits::WATCH_KEEP_ALIVE;
+
 use crate::support::{Mode, TestNode, in_both_modes};
 
 in_both_modes!(every_read_accepts_consistency_options);
@@ -109,5 +114,28 @@ fn streams_disable_proxy_buffering() {
     for (method, route) in [("HEAD", "watch"), ("GET", "list"), ("POST", "compact")] {
         let response = node.db(method, route, b"");
         assert_eq!(response.header("x-accel-buffering"), Some("no"), "{route}");
+    }
+}
+
+#[test]
+fn half_closed_client_gets_its_response_and_its_idle_watch_ends() {
+    let node = TestNode::start();
+    for (request, expected) in [
+        (
+            "PUT /v1/databases/d/keys/a?durability=sync",
+            r#""op":"put""#,
+        ),
+        ("GET /v1/databases/d/list", r#""count":1"#),
+        ("GET /v1/databases/d/watch", ": alive"),
+    ] {
+        let mut client = TcpStream::connect(node.url().trim_start_matches("http://")).unwrap();
+        client
+            .set_read_timeout(Some(WATCH_KEEP_ALIVE * 9 / 10))
+            .unwrap();
+        write!(client, "{request} HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
+        client.shutdown(Shutdown::Write).unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).unwrap();
+        assert!(response.contains(expected), "{request}: {response}");
     }
 }
