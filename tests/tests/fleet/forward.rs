@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
 
 use futures::{AsyncReadExt as _, AsyncWriteExt as _};
 use kvdb::{NetworkOptions, NodeOptions, PeerId};
@@ -89,7 +88,8 @@ fn r24_every_operation_works_at_a_node_that_holds_nothing_and_names_who_served()
         ask("GET", &format!("/keys/k/0007?at={dot}&confirmed=true")).body,
         "value 7"
     );
-    assert_eq!(ask("GET", "/list?limit=x").code(), "bad_request");
+    let invalid = fleet.ask(at, "GET", "/v1/databases/demo/list?limit=x", &[]);
+    assert_eq!(invalid.unwrap().code(), "bad_request");
     // The command line, and what is done on one node only.
     let exported = fleet.nodes[at].client(&["export", "/k"], "");
     assert_eq!(
@@ -331,9 +331,6 @@ async fn an_old_view_is_answered_with_the_right_one_and_members_pass_on_reads_on
     assert!(strings(&fleet.placement(asked).unwrap()["ready"]).len() == 2);
 }
 
-/// Requests of other members that a member serves at once.
-const MAX_MEMBER_REQUESTS: usize = 512;
-
 /// How many requests of others a node has counted so.
 fn counted(fleet: &Fleet, at: usize, outcome: &str) -> usize {
     let metrics = fleet.ask(at, "GET", "/metrics", &[]).unwrap().body;
@@ -348,35 +345,24 @@ fn counted(fleet: &Fleet, at: usize, outcome: &str) -> usize {
 
 #[test]
 fn so_many_requests_of_members_are_served_at_once_and_the_next_finds_no_place() {
-    let fleet = Fleet::start(3, 1, STILL);
+    let fleet = Fleet::start(4, 1, STILL);
     let holder = fleet.wait_settled(1)[0];
-    let others = [1, 2].map(|step| fleet.nodes[(holder + step) % 3].http);
+    let others = [1, 2, 3].map(|step| fleet.nodes[(holder + step) % 4].http);
     // Each waits for a write that never comes.
     let path = format!(
         "/v1/databases/demo/wait?dot={}-1&timeout_ms=60000",
         "7".repeat(32)
     );
-    let wait = |n: usize| Watching::start(others[n % 2], &path, "");
-    // Not all at once: one that is not let in within 3 s is sent again, and counted twice. After such a pause all begins anew.
-    let (before, mut waiting) = wait_for("no pause", || {
-        let (before, mut waiting) = (counted(&fleet, holder, "member"), Vec::<Watching>::new());
-        // Requests of an abandoned attempt may still be arriving.
-        std::thread::sleep(Duration::from_secs(1));
-        if counted(&fleet, holder, "member") != before {
-            return None;
-        }
-        while waiting.len() < MAX_MEMBER_REQUESTS {
-            let begun = Instant::now();
-            waiting.extend((0..64).map(wait));
-            wait_for("all have a place", || {
-                (counted(&fleet, holder, "member") >= before + waiting.len()).then_some(())
-            });
-            if begun.elapsed() > Duration::from_secs(2) {
-                return None;
-            }
-        }
-        Some((before, waiting))
-    });
+    let wait = |n: usize| Watching::start(others[n % 3], &path, "");
+    // A wait is not resent before its own timeout, so each is counted once.
+    let before = counted(&fleet, holder, "member");
+    let mut waiting: Vec<Watching> = Vec::new();
+    while waiting.len() < hoarder::limits::MAX_READERS {
+        waiting.extend((0..64).map(wait));
+        wait_for("all have a slot", || {
+            (counted(&fleet, holder, "member") >= before + waiting.len()).then_some(())
+        });
+    }
     assert_eq!(counted(&fleet, holder, "no_place"), 0);
     waiting.push(wait(0));
     wait_for("the next has none", || {
@@ -384,7 +370,7 @@ fn so_many_requests_of_members_are_served_at_once_and_the_next_finds_no_place() 
     });
     assert_eq!(
         counted(&fleet, holder, "member"),
-        before + MAX_MEMBER_REQUESTS
+        before + hoarder::limits::MAX_READERS
     );
     // Whoever goes makes room.
     drop(waiting);
