@@ -5,6 +5,22 @@ use tracing_subscriber::filter::LevelFilter;
 /// Prefixes of the modules that an operator may want to see on their own.
 const MODULES: [&str; 4] = ["kvdb", "hoarder", "daemon", "libp2p"];
 
+/// Log targets of release 0.1.0, and where their messages come from now.
+const MOVED: &[(&str, &str)] = &[
+    ("daemon::http", "daemon::service"),
+    ("hoarder::fleet", "hoarder::read"),
+    ("kvdb::compact", "kvdb::maintenance::compaction"),
+    ("kvdb::engine", "kvdb_proto::engine"),
+    ("kvdb::heal", "kvdb::maintenance::reopen"),
+    ("kvdb::known", "kvdb::maintenance::peer_progress"),
+    ("kvdb::net", "kvdb::transport"),
+    ("kvdb::net", "kvdb_proto::replication"),
+    ("kvdb::node", "kvdb::api::node"),
+    ("kvdb::remembered", "kvdb::maintenance::peer_addresses"),
+    ("kvdb::repair", "kvdb::api::repair"),
+    ("kvdb::upkeep", "kvdb::maintenance::cleanup"),
+];
+
 /// Returns the filter to use, and a warning if the given one would have hidden the node's whole log.
 pub(super) fn normalize(filter: &str) -> (String, Option<String>) {
     let directives: Vec<String> = filter
@@ -15,6 +31,7 @@ pub(super) fn normalize(filter: &str) -> (String, Option<String>) {
             Some((module, name)) => format!("{module}={}", level(name)),
             None => level(directive).to_owned(),
         })
+        .flat_map(with_moved_targets)
         .collect();
     let is_known = |directive: &String| {
         directive.parse::<LevelFilter>().is_ok()
@@ -39,5 +56,23 @@ fn level(name: &str) -> &str {
         "err" | "fatal" | "critical" => "error",
         "none" => "off",
         _ => name,
+    }
+}
+
+fn with_moved_targets(directive: String) -> Vec<String> {
+    let moved = |(old, new): &(&str, &str)| Some(format!("{new}{}", directive.strip_prefix(old)?));
+    let mut directives: Vec<String> = MOVED.iter().filter_map(moved).collect();
+    directives.push(directive);
+    directives
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_released_target_also_selects_the_modules_that_replace_it() {
+        assert_eq!(
+            super::normalize("warn,kvdb::net=debug").0,
+            "warn,kvdb::transport=debug,kvdb_proto::replication=debug,kvdb::net=debug"
+        );
     }
 }
