@@ -5,6 +5,7 @@ mod forward;
 mod growth;
 mod opening;
 mod operator;
+mod purge;
 mod quorums;
 mod reach;
 mod readers;
