@@ -76,7 +76,7 @@ impl World {
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm per output")]
-    fn output(&mut self, id: NodeId, output: Output<Reservation>) {
+    pub(crate) fn output(&mut self, id: NodeId, output: Output<Reservation>) {
         match output {
             Output::Dial {
                 target,

@@ -1,7 +1,8 @@
 //! Schedules compaction, expiry and cleanup of request outcomes. The decisions are production code.
 
 use crdt::{DatabaseId, Durability, RequestId, Stamp, Store as _, VersionVector, View as _};
-use kvdb_proto::engine::history::{RetentionInputs, plan};
+use kvdb_proto::engine::growth::Retention;
+use kvdb_proto::engine::history::{HistoryOptions, RetentionInputs, plan};
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::expiry;
 use kvdb_proto::limits::{COMPACT_PIECE_BLOCKS, UPKEEP_REQUESTS};
@@ -114,9 +115,13 @@ impl World {
             .collect();
         let pinned = process.machine.pinned(&compaction.database);
         let (history_bytes, max_bytes) = (meta.history_bytes, compaction.max_bytes);
+        let options = HistoryOptions {
+            holders,
+            ..HistoryOptions::default()
+        };
         let known = RetentionInputs {
             peers: &peers,
-            holders,
+            holders: Retention::new(&options, peers.len(), 0).holders,
             aged,
             history_bytes,
             max_bytes,
@@ -129,6 +134,13 @@ impl World {
             .view(&compaction.database)
             .ok()?;
         let plan = plan(view.log(0), &known).ok()?;
+        if peers.is_empty() && plan.blocks > 0 {
+            self.count("compacted_alone");
+            self.observe(&Observation::CompactsAlone {
+                node: id,
+                database: compaction.database,
+            });
+        }
         (plan.blocks > 0).then_some(plan.through)
     }
 

@@ -64,6 +64,13 @@ pub enum Watched<'a> {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Observation<'a> {
+    /// A node plans a compaction while it knows no peer of the database.
+    CompactsAlone {
+        /// The node.
+        node: NodeId,
+        /// The database.
+        database: DatabaseId,
+    },
     /// A process began.
     Booted {
         /// Its node.

@@ -1,4 +1,4 @@
-//! History is dropped only once enough other nodes have it on disk.
+//! History is dropped only once enough other nodes have it on disk, or by a node without known peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +18,8 @@ pub(super) struct History {
     /// What members had on disk of databases that they let go of, which another rule judges. A block was held elsewhere all the
     /// same, and no copy is lost that the fleet wants: with one holder no other is left.
     let_go: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
+    /// The blocks that each node had when it last compacted without known peers.
+    alone: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
     dropped: u64,
 }
 
@@ -28,6 +30,7 @@ impl History {
             holders,
             unsure: BTreeSet::new(),
             let_go: BTreeMap::new(),
+            alone: BTreeMap::new(),
             dropped: 0,
         }
     }
@@ -40,6 +43,10 @@ impl Check for History {
 
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
+            Observation::CompactsAlone { node, database } => {
+                let had = model.copy(*node, *database).order.iter().copied();
+                self.alone.insert((*node, *database), had.collect());
+            }
             Observation::Fleet(FleetObservation::Released { node, database }) => {
                 let copy = model.copy(*node, *database);
                 let had = copy.order.iter().filter(|dot| on_disk(copy, dot));
@@ -65,11 +72,13 @@ impl Check for History {
 
     fn trimming(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
         let others = || (0..self.nodes).filter(|other| *other != node);
+        let alone = self.alone.get(&(node, set.database));
         for entry in set
             .truncation
             .entries
             .iter()
             .filter(|entry| entry.names_block())
+            .filter(|entry| alone.is_none_or(|had| !had.contains(&entry.dot)))
         {
             let let_go = |other| {
                 self.let_go

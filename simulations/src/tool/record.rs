@@ -159,6 +159,9 @@ fn describe(seen: &Observation<'_>) -> Described {
             "commit",
             "switches to a snapshot's rows".to_owned(),
         ),
+        Observation::CompactsAlone { node, .. } => {
+            (Some(*node), None, "ask", "compacts alone".to_owned())
+        }
         Observation::Tidies { node, ops, .. } => (
             Some(*node),
             None,
