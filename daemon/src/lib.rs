@@ -1,6 +1,7 @@
 //! The kvdb daemon and CLI: configuration, the HTTP API, signal handling and exit codes.
 
 pub mod cli;
+mod compat;
 pub mod config;
 pub mod http;
 mod legacy;

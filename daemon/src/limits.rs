@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use crate::compat::{FORWARD_AGAIN, FORWARD_SILENCE, MAX_FORWARDS, PLACE_WAIT};
 pub use crdt::limits::{
     MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_KEY_BYTES, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES,
     MAX_WRITER_SIBLINGS,
@@ -35,14 +37,12 @@ pub const WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 pub const CROWDED_STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Stall timeout of a watch while others are rejected for lack of slots.
 pub const CROWDED_WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a new listing or watch waits for a stalled client's slot.
-pub const PLACE_WAIT: Duration = Duration::from_secs(2);
 /// How long a stream may be idle after its client has closed the sending side of the connection.
 pub(crate) const HALF_CLOSED_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stall timeout of all other responses.
 pub const ANSWER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between keep-alive comments on an idle watch.
-pub const WATCH_KEEP_ALIVE: Duration = Duration::from_secs(15);
+pub const WATCH_KEEP_ALIVE: Duration = hoarder::limits::WATCH_POSITION_INTERVAL;
 /// Bytes of a listing that are gathered before they are sent.
 pub const STREAM_CHUNK_BYTES: usize = 32 << 10;
 /// Longest delay before a slow listing flushes a partial chunk.
@@ -104,14 +104,8 @@ pub const MAX_DEAD_CLAIM_SECONDS: u64 = 31_536_000;
 pub const MAX_FORWARDED: usize = 512;
 /// Maximum concurrent requests served for other members.
 pub const MAX_MEMBER_REQUESTS: usize = 512;
-/// Number of members a read tries before looking up the holders again.
-pub const MAX_FORWARDS: usize = 4;
-/// Delay before looking up the holders again.
-pub const FORWARD_AGAIN: Duration = Duration::from_millis(100);
 /// Timeout for the start of a forwarded response, in addition to the request's own wait.
 pub const FORWARD_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
-/// Idle timeout within a forwarded response. A listing with few matches can be idle for long periods.
-pub const FORWARD_SILENCE: Duration = Duration::from_secs(300);
 /// Delay between attempts to create the configured databases.
 pub const CREATE_AGAIN: Duration = Duration::from_millis(500);
 /// How long shutdown waits to notify the other members.
