@@ -143,7 +143,7 @@ fn init_run_stop_and_run_again() {
 }
 
 #[test]
-fn what_keeps_a_daemon_from_starting_is_one_line_and_changes_nothing() {
+fn busy_directory_or_port_fails_startup_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let node = run(&["--data-dir", text(&data)], &[]);
@@ -190,6 +190,15 @@ fn what_keeps_a_daemon_from_starting_is_one_line_and_changes_nothing() {
         "{code} {line}"
     );
     first.stop();
+    assert!(!other.exists());
+    assert_eq!(send(&node.url, "GET", "/healthz", &[], b"").status, 200);
+    node.stop();
+}
+
+#[test]
+fn bad_settings_fail_startup_and_change_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let other = dir.path().join("other");
     let file = dir.path().join("file");
     std::fs::write(&file, "not a directory").unwrap();
     for (args, said) in [
@@ -250,8 +259,6 @@ fn what_keeps_a_daemon_from_starting_is_one_line_and_changes_nothing() {
     }
     assert!(!other.exists());
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "not a directory");
-    assert_eq!(send(&node.url, "GET", "/healthz", &[], b"").status, 200);
-    node.stop();
 }
 
 #[test]
