@@ -7,6 +7,7 @@
 
 mod backoff;
 pub mod block;
+mod claims;
 pub mod clock;
 pub mod codec;
 pub mod database;
@@ -16,6 +17,7 @@ mod group;
 pub mod heads;
 pub mod input;
 pub mod key;
+mod key_builder;
 pub mod limits;
 pub mod mutation;
 mod pending;
@@ -32,6 +34,7 @@ pub use backoff::Backoff;
 pub use block::{
     Answer, Block, BlockError, BlockHash, Change, Draft, Expiry, Op, Parent, RequestId, Rule,
 };
+pub use claims::{Claims, InvalidClaim};
 pub use clock::{Clock, Stamp, WallTime};
 pub use database::{DatabaseId, DatabaseName, DatabaseNameError};
 pub use dot::{Author, Dot, DotParseError, ReplicaId, VersionVector};
@@ -39,6 +42,7 @@ pub use effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
 pub use heads::{Head, Heads, HeadsChange};
 pub use input::{Condition, Input, LocalOp, LocalWrite, Terms, Token};
 pub use key::{Key, KeyError, KeyRange, Prefix};
+pub use key_builder::KeyBuilder;
 pub use mutation::Mutation;
 pub use pending::{PendingLimits, Source};
 pub use quarantine::{QuarantineReason, Quarantined};

@@ -36,6 +36,7 @@ mod shards;
 pub mod store;
 mod transport;
 
+pub use api::claims::ClaimError;
 pub use api::database::Database;
 pub use api::holders::{HoldersError, KnownPeer};
 pub use api::list_stream::ListStream;
@@ -48,9 +49,9 @@ pub use batch::{Batch, Op};
 pub use compat::*;
 #[doc(inline)]
 pub use crdt::{
-    BlockHash, DatabaseId, DatabaseName, DatabaseNameError, Digest, Dot, Durability, Expiry, Key,
-    KeyError, OpOutcome, Order, Prefix, QuarantineReason, Quarantined, ReplicaId, RequestId, Stamp,
-    WriteRefusal,
+    BlockHash, Claims, DatabaseId, DatabaseName, DatabaseNameError, Digest, Dot, Durability,
+    Expiry, InvalidClaim, Key, KeyBuilder, KeyError, OpOutcome, Order, Prefix, QuarantineReason,
+    Quarantined, ReplicaId, RequestId, Stamp, WriteRefusal,
 };
 #[doc(inline)]
 pub use error::{CloseError, DropError, OpenDatabaseError, OpenError, ReadAtError, WaitError};

@@ -1,5 +1,6 @@
 //! The handles that applications use: [`node::Node`], [`database::Database`] and their streams.
 
+pub(crate) mod claims;
 mod dag;
 pub(crate) mod database;
 pub(crate) mod holders;
