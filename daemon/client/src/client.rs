@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crdt::DatabaseName;
+use crdt::{Backoff, DatabaseName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::http::{Method, Request, Response};
@@ -18,6 +18,8 @@ use crate::limits::{
 use crate::problem::{Outcome, Problem};
 use crate::transport::{Timeouts, agent, unsent_cause};
 
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+
 /// A blocking HTTP client for one node or several interchangeable nodes. Clones are cheap and share the current server.
 #[derive(Debug, Clone)]
 pub struct Client {
@@ -27,6 +29,7 @@ pub struct Client {
     /// Index of the current server.
     at: Arc<AtomicUsize>,
     token: Option<Arc<str>>,
+    retry_for: Duration,
 }
 
 /// A request that can be sent to any server.
@@ -74,6 +77,7 @@ impl Client {
             servers,
             at: Arc::default(),
             token: None,
+            retry_for: Duration::ZERO,
         })
     }
 
@@ -117,6 +121,13 @@ impl Client {
             timeouts,
             ..self
         }
+    }
+
+    /// Retries temporary failures with backoff, until `retry_for` has passed since the call began. A write keeps its request
+    /// id. A response that breaks off midway is not retried. By default, the client tries each server at most once.
+    #[must_use]
+    pub fn with_retries(self, retry_for: Duration) -> Self {
+        Self { retry_for, ..self }
     }
 
     /// Index of the server that requests go to.
@@ -176,6 +187,7 @@ impl Client {
         };
         let mut others = self.servers.len() - 1;
         let mut unknown = false;
+        let (started, mut backoff) = (Instant::now(), RETRY_BACKOFF);
         loop {
             let at = self.current_server();
             match self.attempt(at, &call) {
@@ -187,6 +199,15 @@ impl Client {
                     unknown |= error.outcome != Outcome::NotWritten;
                     others -= 1;
                     self.fail_over(at);
+                }
+                Err(error)
+                    if error.retry
+                        && (repeatable || error.outcome == Outcome::NotWritten)
+                        && started.elapsed() + backoff.delay() < self.retry_for =>
+                {
+                    unknown |= error.outcome != Outcome::NotWritten;
+                    others = self.servers.len() - 1;
+                    std::thread::sleep(backoff.next_delay());
                 }
                 Err(error) if unknown => return Err(error.after_unknown()),
                 answered => return answered,

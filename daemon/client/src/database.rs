@@ -15,7 +15,7 @@ use crate::client::{Client, read_body, read_json};
 use crate::encoding::Encoding;
 use crate::error::ClientError;
 use crate::problem::Code;
-use crate::records::{Listing, Records};
+use crate::records::{Listing, Next, Records};
 use crate::url::Url;
 use crate::watch::Watch;
 
@@ -278,6 +278,15 @@ impl Database {
         }
     }
 
+    /// As [`Client::with_retries`], for this handle only.
+    #[must_use]
+    pub fn with_retries(self, retry_for: Duration) -> Self {
+        Self {
+            client: self.client.with_retries(retry_for),
+            ..self
+        }
+    }
+
     /// Returns a key's value, or `None` if the key is absent.
     ///
     /// # Errors
@@ -486,6 +495,33 @@ impl Database {
             ..ListOptions::default()
         };
         self.scan(&options).map(Listing::new)
+    }
+
+    /// As [`Self::list_with`], without transferring the values.
+    ///
+    /// # Errors
+    /// As [`Self::list`].
+    pub fn keys(
+        &self,
+        prefix: &str,
+        options: &ReadOptions,
+    ) -> Result<impl Iterator<Item = Result<Key, ClientError>> + use<>, ClientError> {
+        let mut open = Some(self.scan(&ListOptions {
+            prefix: prefix.to_owned(),
+            keys_only: true,
+            read: options.clone(),
+            ..ListOptions::default()
+        })?);
+        Ok(std::iter::from_fn(move || {
+            let mut records = open.take()?;
+            let key = match records.next() {
+                Ok(Next::Record(record, _)) => record.key.unwrap_or_default(),
+                Ok(Next::End(_)) => return None,
+                Err(error) => return Some(Err(error)),
+            };
+            open = Some(records);
+            Some(Key::parse(&key).map_err(ClientError::retry))
+        }))
     }
 
     /// Streams a filtered or paged listing.

@@ -24,6 +24,7 @@ mod admin;
 pub mod api;
 mod client;
 mod compat;
+mod conflicts;
 mod database;
 pub mod encoding;
 mod error;
@@ -39,7 +40,8 @@ pub use admin::{CompactOptions, Document};
 pub use client::{Client, read_body, read_json};
 #[doc(hidden)]
 pub use compat::Told;
-pub use crdt::{DatabaseName, Dot, Key};
+pub use conflicts::Version;
+pub use crdt::{Claims, DatabaseName, Dot, InvalidClaim, Key, KeyBuilder, KeyError};
 pub use database::{
     Condition, Database, Durability, ListOptions, Op, ReadOptions, Value, WriteOptions, Written,
     encode, new_request,

@@ -1,0 +1,89 @@
+//! Helpers for concurrent writers: decoded siblings, and [`Claims`].
+
+use crdt::{Claims, Dot, Key};
+
+use crate::api::Sibling;
+use crate::problem::{Code, Outcome};
+use crate::{ClientError, Database, ReadOptions, WriteOptions};
+
+/// One of a key's concurrent values.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Version {
+    /// Identifies the value in [`WriteOptions::seen`] and in conditions.
+    pub dot: Dot,
+    /// The value.
+    pub value: Vec<u8>,
+}
+
+impl Database {
+    /// As [`Self::siblings`], decoded. The result is empty if the key is absent.
+    ///
+    /// # Errors
+    /// If no server completes the read.
+    pub fn versions(&self, key: &Key, options: &ReadOptions) -> Result<Vec<Version>, ClientError> {
+        let found = match self.siblings(key, options) {
+            Err(error) if error.code() == Some(Code::KeyNotFound) => return Ok(Vec::new()),
+            found => found?,
+        };
+        let decode = |sibling: &Sibling| {
+            Some(Version {
+                dot: sibling.dot.parse().ok()?,
+                value: sibling.encoding.decode(sibling.value.clone()).ok()?,
+            })
+        };
+        let versions: Option<_> = found.siblings.iter().map(decode).collect();
+        versions.ok_or_else(|| ClientError::retry("the response contains an invalid sibling"))
+    }
+
+    /// Claims a resource, then reads its claims. Claiming again keeps the claimant's place and renews a TTL.
+    ///
+    /// # Errors
+    /// As [`Self::put`] and [`Self::resolve_claims`]. Repeating the call is safe.
+    pub fn claim(
+        &self,
+        resource: &Key,
+        claimant: &str,
+        options: &WriteOptions,
+    ) -> Result<Claims, ClientError> {
+        let mut read = ReadOptions {
+            deadline: options.deadline,
+            ..ReadOptions::default()
+        };
+        let key = self.resolve_claims(resource, &read)?.key_for(claimant);
+        let written = self.put(&key.map_err(ClientError::bad_input)?, b"", options)?;
+        read.at = written.dot.and_then(|dot| dot.parse().ok());
+        self.resolve_claims(resource, &read).map_err(|mut error| {
+            error.outcome = Outcome::Written;
+            error
+        })
+    }
+
+    /// Reads the claims to a resource from one snapshot.
+    ///
+    /// # Errors
+    /// If the listing fails, or contains other keys or more than [`Claims::MAX`].
+    pub fn resolve_claims(
+        &self,
+        resource: &Key,
+        options: &ReadOptions,
+    ) -> Result<Claims, ClientError> {
+        let mut claims = Claims::new(resource);
+        for key in self.keys(resource.as_str(), options)? {
+            claims.insert(key?).map_err(ClientError::bad_input)?;
+        }
+        Ok(claims)
+    }
+
+    /// Withdraws a claim, if it exists. The next claimant succeeds a withdrawn winner.
+    ///
+    /// # Errors
+    /// As [`Self::claim`].
+    pub fn release_claim(&self, resource: &Key, claimant: &str) -> Result<(), ClientError> {
+        let claims = self.resolve_claims(resource, &ReadOptions::default())?;
+        for key in claims.keys_of(claimant) {
+            self.delete(&key, &WriteOptions::default())?;
+        }
+        Ok(())
+    }
+}
