@@ -47,6 +47,8 @@ pub(super) enum Command {
     Tree(super::tree::TreeArgs),
     /// Count the keys below a prefix
     Count(CountArgs),
+    /// Find key layouts that can lose or hide data
+    Lint(super::lint::LintArgs),
     /// Stream changes below a prefix, one per line
     #[command(after_help = help::WATCH)]
     Watch(WatchArgs),

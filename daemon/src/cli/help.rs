@@ -14,6 +14,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "ls",
             "tree",
             "count",
+            "lint",
             "watch",
             "batch",
             "history",

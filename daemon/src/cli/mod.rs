@@ -15,6 +15,7 @@ mod fleet;
 mod help;
 mod import;
 mod key;
+mod lint;
 mod list;
 mod node;
 mod offline;
@@ -75,6 +76,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Ls(args) => list::ls(&args),
         Command::Tree(args) => tree::tree(&args),
         Command::Count(args) => list::count(&args),
+        Command::Lint(args) => lint::lint(&args),
         Command::Watch(args) => watch::watch(&args),
         Command::Batch(args) => batch::batch(&args),
         Command::Siblings(args) => siblings::siblings(&args),
