@@ -9,5 +9,11 @@ pub mod limits;
 pub mod problem;
 pub mod run;
 mod service;
+pub mod testing;
 
 pub use kvdb_client::encoding;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/examples.md")]
+#[doc = include_str!("../../docs/concepts/key-design.md")]
+struct Manual;

@@ -8,6 +8,7 @@
 )]
 
 mod admin;
+mod apps;
 mod cli;
 mod client;
 mod dag;

@@ -1,0 +1,292 @@
+//! Version-control metadata in the manner of lakeFS. `docs/examples.md` explains why no acknowledged write is lost.
+//!
+//! ```text
+//! /repos/<name>/<ticket>/<id>                      a claim to the name
+//! /deleted/<id>                                    permanent, so that a delayed write cannot restore the repository
+//! /instances/<id>/active                           written last on creation
+//! /instances/<id>/branches/<branch>                head commit and open staging token
+//! /instances/<id>/staged/<branch>/<token>/<write>  one staged change
+//! /instances/<id>/commits/<sha256>
+//! /instances/<id>/tags/<tag>
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kvdb_client::problem::Code;
+use kvdb_client::{
+    Client, Condition, Database, Dot, Key, KeyBuilder, ReadOptions, WriteOptions, new_request,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{from_slice, to_vec};
+use sha2::{Digest as _, Sha256};
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+const MAX_ATTEMPTS: usize = 100;
+const CONTENDED: &str = "the branch is contended or unavailable; retry";
+
+/// Each path's revision and object address; `None` marks a deletion. The greater entry wins a merge.
+pub(crate) type Tree = BTreeMap<String, (u64, Option<String>)>;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Commit {
+    pub(crate) parents: BTreeSet<String>,
+    pub(crate) message: String,
+    pub(crate) tree: Tree,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Branch {
+    /// Several only after an unconfirmed update has surfaced; the next commit merges them.
+    heads: BTreeSet<String>,
+    /// The open staging token. All lower tokens are sealed.
+    token: u64,
+}
+
+pub(crate) struct Repository {
+    pub(crate) db: Database,
+    /// Unique, so a recreated repository shares no keys with its predecessor.
+    pub(crate) id: String,
+}
+
+impl Repository {
+    /// Of concurrent creators, at most one succeeds. [`Self::delete`] clears an interrupted creation.
+    pub(crate) fn create(db: &Database, name: &str) -> Result<Self> {
+        let repo = Self::instance(db, &new_request());
+        let options = WriteOptions::default();
+        for id in db.claim(&link(name)?, &repo.id, &options)?.claimants() {
+            if id != repo.id && !exists(db, &deleted(id))? {
+                repo.destroy(name)?;
+                return Err(format!("repository {name} exists or is being created").into());
+            }
+        }
+        repo.create_branch("main", None)?;
+        db.put(&repo.path(&["active"]).key()?, b"", &options)?;
+        Ok(repo)
+    }
+
+    pub(crate) fn open(db: &Database, name: &str) -> Result<Option<Self>> {
+        let claims = db.resolve_claims(&link(name)?, &ReadOptions::default())?;
+        for repo in claims.claimants().map(|id| Self::instance(db, id)) {
+            if exists(db, &repo.path(&["active"]))? && !exists(db, &deleted(&repo.id))? {
+                return Ok(Some(repo));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Repeat it after a failure.
+    pub(crate) fn delete(db: &Database, name: &str) -> Result<()> {
+        let claims = db.resolve_claims(&link(name)?, &ReadOptions::default())?;
+        claims
+            .claimants()
+            .try_for_each(|id| Self::instance(db, id).destroy(name))
+    }
+
+    /// Unlinks first, so that a partly deleted repository cannot be opened.
+    fn destroy(&self, name: &str) -> Result<()> {
+        let options = WriteOptions::default();
+        self.db.put(&deleted(&self.id).key()?, b"", &options)?;
+        self.delete_below(&self.path(&[]), |_| true)?;
+        Ok(self.db.release_claim(&link(name)?, &self.id)?)
+    }
+
+    pub(crate) fn create_branch(&self, name: &str, from: Option<&str>) -> Result<()> {
+        from.map(|id| self.read_commit(id)).transpose()?;
+        let heads = from.into_iter().map(String::from).collect();
+        self.insert(&["branches", name], &to_vec(&Branch { heads, token: 0 })?)
+    }
+
+    pub(crate) fn create_tag(&self, name: &str, commit: &str) -> Result<()> {
+        self.read_commit(commit)?;
+        self.insert(&["tags", name], commit.as_bytes())
+    }
+
+    /// Fails if an unconfirmed rival has surfaced, so that a tag never moves silently.
+    pub(crate) fn read_tag(&self, name: &str) -> Result<Commit> {
+        let key = self.path(&["tags", name]).key()?;
+        let mut versions = self.db.versions(&key, &ReadOptions::default())?;
+        versions.dedup_by(|a, b| a.value == b.value);
+        match versions.as_slice() {
+            [] => Err(format!("no tag {name}").into()),
+            [only] => self.read_commit(str::from_utf8(&only.value)?),
+            _ => Err(format!("tag {name} is ambiguous; run `kvdb resolve {key}`").into()),
+        }
+    }
+
+    pub(crate) fn read_commit(&self, id: &str) -> Result<Commit> {
+        let key = self.path(&["commits", id]).key()?;
+        let value = self.db.get(&key, &ReadOptions::default())?;
+        Ok(from_slice(&value.ok_or(format!("no commit {id}"))?.bytes)?)
+    }
+
+    /// Reads a path, including staged changes.
+    pub(crate) fn get(&self, branch: &str, path: &str) -> Result<Option<String>> {
+        let (mut tree, ..) = self.working_tree(branch)?;
+        Ok(tree.remove(path).and_then(|(_, object)| object))
+    }
+
+    /// Stages an object address, or a deletion. After an error, the change may still take effect.
+    pub(crate) fn stage(&self, branch: &str, path: &str, object: Option<&str>) -> Result<()> {
+        let (tree, Branch { mut token, .. }, _) = self.working_tree(branch)?;
+        let revision = tree.get(path).map_or(0, |(revision, _)| revision + 1);
+        let change = to_vec(&BTreeMap::from([(path, (revision, object))]))?;
+        let staged = self.path(&["staged", branch]);
+        for _ in 0..MAX_ATTEMPTS {
+            let key = staged.number(token).segment(&new_request()).key()?;
+            self.db.put(&key, &change, &WriteOptions::default())?;
+            // If the token was sealed meanwhile, its commit may have missed this write.
+            let open = self.read_branch(branch)?.0.token;
+            if open <= token {
+                return Ok(());
+            }
+            token = open;
+        }
+        Err(CONTENDED.into())
+    }
+
+    /// Commits every change that was acknowledged before the call, and returns the commit's id.
+    pub(crate) fn commit(&self, branch: &str, message: &str) -> Result<String> {
+        let sealed = self.update_branch(branch, || {
+            let (mut state, seen) = self.read_branch(branch)?;
+            state.token += 1;
+            Ok((state, seen))
+        })?;
+        let mut id = String::new();
+        self.update_branch(branch, || {
+            let (tree, Branch { heads, token }, seen) = self.working_tree(branch)?;
+            let commit = to_vec(&Commit {
+                parents: heads,
+                message: message.into(),
+                tree,
+            })?;
+            id = hex::encode(Sha256::digest(&commit));
+            let key = self.path(&["commits", &id]).key()?;
+            self.db.put(&key, &commit, &WriteOptions::default())?;
+            let heads = [id.clone()].into();
+            Ok((Branch { heads, token }, seen))
+        })?;
+        let staged = self.path(&["staged", branch]);
+        let open = staged.number(sealed.token).key()?;
+        self.delete_below(&staged, |key| *key < open)?;
+        Ok(id)
+    }
+
+    /// Lists staged changes before reading the head, because a commit moves them in that direction.
+    fn working_tree(&self, branch: &str) -> Result<(Tree, Branch, Vec<Dot>)> {
+        let mut entries = BTreeSet::new();
+        for change in self.db.list(self.path(&["staged", branch]).as_str())? {
+            entries.extend(from_slice::<Tree>(&change?.value)?);
+        }
+        let (state, seen) = self.read_branch(branch)?;
+        for head in &state.heads {
+            entries.extend(self.read_commit(head)?.tree);
+        }
+        let mut tree = Tree::new();
+        // In ascending order, so each path keeps its greatest entry.
+        tree.extend(entries);
+        Ok((tree, state, seen))
+    }
+
+    /// Merges all siblings, because the winner may be an old, unconfirmed update.
+    fn read_branch(&self, name: &str) -> Result<(Branch, Vec<Dot>)> {
+        let key = self.path(&["branches", name]).key()?;
+        let (mut merged, mut seen) = (Branch::default(), Vec::new());
+        for version in self.db.versions(&key, &ReadOptions::default())? {
+            let sibling: Branch = from_slice(&version.value)?;
+            merged.heads.extend(sibling.heads);
+            merged.token = merged.token.max(sibling.token);
+            seen.push(version.dot);
+        }
+        if seen.is_empty() {
+            return Err(format!("no branch {name}").into());
+        }
+        Ok((merged, seen))
+    }
+
+    /// Repeats a conditional put until one is confirmed. It replaces only the siblings that `next` merged.
+    fn update_branch(
+        &self,
+        name: &str,
+        mut next: impl FnMut() -> Result<(Branch, Vec<Dot>)>,
+    ) -> Result<Branch> {
+        let key = self.path(&["branches", name]).key()?;
+        // An attempt that lost to a rival is never confirmed, so read again instead of resending it.
+        let db = self.db.clone().with_retries(Duration::ZERO);
+        for _ in 0..MAX_ATTEMPTS {
+            let (state, seen) = next()?;
+            let condition = seen.first().copied().map(Condition::IfMatch);
+            let options = WriteOptions {
+                condition,
+                seen,
+                ..WriteOptions::default()
+            };
+            match db.put(&key, &to_vec(&state)?, &options) {
+                Ok(_) => return Ok(state),
+                Err(error) if error.code() == Some(Code::ConditionFailed) => {}
+                Err(error) if error.retry => std::thread::sleep(Duration::from_millis(200)),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(CONTENDED.into())
+    }
+
+    fn insert(&self, path: &[&str], value: &[u8]) -> Result<()> {
+        let options = WriteOptions {
+            condition: Some(Condition::IfAbsent),
+            ..WriteOptions::default()
+        };
+        self.db.put(&self.path(path).key()?, value, &options)?;
+        Ok(())
+    }
+
+    fn delete_below(&self, path: &KeyBuilder, selected: impl Fn(&Key) -> bool) -> Result<()> {
+        for key in self.db.keys(path.as_str(), &ReadOptions::default())? {
+            let key = key?;
+            if selected(&key) {
+                self.db.delete(&key, &WriteOptions::default())?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn instance(db: &Database, id: &str) -> Self {
+        Self {
+            db: db.clone(),
+            id: id.into(),
+        }
+    }
+
+    fn path(&self, segments: &[&str]) -> KeyBuilder {
+        let root = KeyBuilder::new("instances").segment(&self.id);
+        segments.iter().fold(root, |path, next| path.segment(next))
+    }
+}
+
+fn link(name: &str) -> Result<Key> {
+    Ok(KeyBuilder::new("repos").folded(name).key()?)
+}
+
+fn deleted(id: &str) -> KeyBuilder {
+    KeyBuilder::new("deleted").segment(id)
+}
+
+fn exists(db: &Database, path: &KeyBuilder) -> Result<bool> {
+    Ok(db.get(&path.key()?, &ReadOptions::default())?.is_some())
+}
+
+fn main() -> Result<()> {
+    let client = Client::new(std::env::args().skip(1))?.with_retries(Duration::from_secs(30));
+    let db = client.database(&"default".parse()?);
+    let repo = match Repository::open(&db, "lake")? {
+        Some(repo) => repo,
+        None => Repository::create(&db, "lake")?,
+    };
+    repo.stage("main", "sales.csv", Some("s3://lake/1"))?;
+    repo.create_tag("v1", &repo.commit("main", "Add sales")?)?;
+    repo.stage("main", "sales.csv", Some("s3://lake/2"))?;
+    println!("v1: {:?}", repo.read_tag("v1")?.tree);
+    println!("main: {:?}", repo.get("main", "sales.csv")?);
+    Repository::delete(&db, "lake")
+}
