@@ -25,7 +25,8 @@ fn relative_links_and_anchors_resolve() {
 
 #[test]
 fn pages_with_rust_examples_are_doctests() {
-    let doctests = std::fs::read_to_string(root().join("tests/src/lib.rs")).unwrap();
+    let doctests = std::fs::read_to_string(root().join("tests/src/lib.rs")).unwrap()
+        + &std::fs::read_to_string(root().join("daemon/src/lib.rs")).unwrap();
     for page in Page::all().iter().filter(|page| {
         page.blocks
             .iter()
