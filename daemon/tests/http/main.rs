@@ -6,6 +6,7 @@
     clippy::indexing_slicing,
     reason = "a test that cannot go on panics"
 )]
+#![allow(clippy::too_many_lines, reason = "a scenario reads best in one piece")]
 
 mod admin;
 mod apps;

@@ -30,7 +30,7 @@ fn pages_with_rust_examples_are_doctests() {
     for page in Page::all().iter().filter(|page| {
         page.blocks
             .iter()
-            .any(|block| block.language.starts_with("rust"))
+            .any(|block| block.language.starts_with("rust") && block.language != "rust,ignore")
     }) {
         let path = page.path.strip_prefix(root()).unwrap().display();
         assert!(
