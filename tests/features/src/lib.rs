@@ -1,1 +1,0 @@
-//! Selecting this package too makes `cargo -p` reuse the dependencies of a workspace build.
