@@ -128,6 +128,12 @@ impl Compactor {
         }
     }
 
+    /// Whether a repair or compaction of the database is running.
+    fn is_busy(&self, id: &DatabaseId) -> bool {
+        let replica = self.shards.of(id).and_then(|shard| shard.engine.shared(id));
+        replica.is_some_and(|replica| replica.compacting.try_lock().is_err())
+    }
+
     async fn compact_if_due(&self, id: DatabaseId, periodic: bool) {
         let Some(shard) = self.shards.of(&id) else {
             return;
@@ -323,12 +329,48 @@ async fn schedule(
         };
         let databases = compactor.upgrade()?.shards.open_databases();
         for id in databases {
-            compactor.upgrade()?.compact_if_due(id, periodic).await;
+            let compactor = compactor.upgrade()?;
+            // Waiting for one database would stall all the others.
+            if !compactor.is_busy(&id) {
+                compactor.compact_if_due(id, periodic).await;
+            }
         }
         if periodic {
             timer.set(next_interval());
         } else {
             tokio::time::sleep(PASS_PAUSE).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Key, Node, NodeOptions};
+
+    #[tokio::test]
+    async fn busy_database_does_not_stall_compaction_of_others() {
+        let directory = tempfile::tempdir().unwrap();
+        let options = NodeOptions::new(directory.path()).history(HistoryOptions {
+            min_age: Duration::ZERO,
+            interval: Some(Duration::from_millis(20)),
+            ..HistoryOptions::default()
+        });
+        let node = Node::open(options).await.unwrap();
+        let busy = node.database(&"busy".parse().unwrap()).await.unwrap();
+        let _repair = busy.shared().compacting.lock().await;
+        let other = node.database(&"other".parse().unwrap()).await.unwrap();
+        // Two passes, since the first may reach `other` before `busy`.
+        for revision in 1..=2 {
+            other.put(&Key::parse("/a").unwrap(), "1").await.unwrap();
+            let compacted = async {
+                while other.stats().unwrap().log_floor < revision {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            };
+            tokio::time::timeout(Duration::from_secs(30), compacted)
+                .await
+                .unwrap();
         }
     }
 }
