@@ -519,12 +519,7 @@ fn check(draft: &Draft, own: ReplicaId) -> Result<(), BlockError> {
         check_dot(&parent.dot, own, draft.seq)?;
     }
     let position = |dot: &Dot| codec::index_order(dot, own);
-    if !ascending(
-        draft
-            .parents
-            .iter()
-            .map(|parent| codec::index_order(&parent.dot, own).0),
-    ) {
+    if !ascending(draft.parents.iter().map(|parent| position(&parent.dot).0)) {
         return Err(Rule::ParentOrder.into());
     }
     if draft.ops.is_empty() {
@@ -569,16 +564,9 @@ fn check(draft: &Draft, own: ReplicaId) -> Result<(), BlockError> {
 
 fn check_kept(op: &Op, own: ReplicaId, seq: u64) -> Result<(), BlockError> {
     count("kept seqs", op.kept.len(), MAX_WRITER_SIBLINGS - 1)?;
-    op.kept.iter().try_for_each(|kept| {
-        check_dot(
-            &Dot {
-                replica: own,
-                seq: *kept,
-            },
-            own,
-            seq,
-        )
-    })?;
+    for dot in op.kept.iter().map(|&seq| Dot { replica: own, seq }) {
+        check_dot(&dot, own, seq)?;
+    }
     if !ascending(op.kept.iter()) {
         return Err(Rule::KeptOrder.into());
     }

@@ -228,21 +228,11 @@ impl Group {
                 },
             );
             // Whoever put the value that is replaced must not take the dot for its own value's.
-            if let Some(Joined {
-                op:
-                    Op {
-                        change: Change::Put { .. },
-                        ..
-                    },
-                caller,
-                index,
-                ..
-            }) = before
+            if let Some(before) = before
                 && puts
-                && let Some(outcome) = self
-                    .callers
-                    .get_mut(caller)
-                    .and_then(|caller| caller.ops.get_mut(index))
+                && matches!(before.op.change, Change::Put { .. })
+                && let Some(caller) = self.callers.get_mut(before.caller)
+                && let Some(outcome) = caller.ops.get_mut(before.index)
             {
                 *outcome = OpOutcome::Replaced;
             }

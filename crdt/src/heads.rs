@@ -73,14 +73,10 @@ impl Heads {
                 dot: *dot,
                 hash: head.hash,
             };
-            newest
-                .entry(dot.replica)
-                .and_modify(|kept| {
-                    if kept.dot < *dot {
-                        *kept = parent;
-                    }
-                })
-                .or_insert(parent);
+            let kept = newest.entry(dot.replica).or_insert(parent);
+            if kept.dot < *dot {
+                *kept = parent;
+            }
         }
         newest.into_values().collect()
     }
@@ -132,13 +128,6 @@ impl Heads {
         if self == before {
             return HeadsChange::None;
         }
-        let gone = |from: &Self, to: &Self| {
-            from.0
-                .keys()
-                .filter(|dot| !to.0.contains_key(dot))
-                .copied()
-                .collect()
-        };
         if self.packed() {
             let all = self.0.iter().map(|(dot, head)| (*dot, *head)).collect();
             let unspill = if before.packed() {
@@ -160,9 +149,10 @@ impl Heads {
                 .filter(|(dot, _)| !before.0.contains_key(dot))
                 .map(|(dot, head)| (*dot, *head))
                 .collect();
+            let removed = before.0.keys().filter(|dot| !self.0.contains_key(dot));
             HeadsChange::Spilled {
                 added,
-                removed: gone(before, self),
+                removed: removed.copied().collect(),
                 unpack: false,
             }
         }

@@ -157,25 +157,15 @@ impl Pending {
 
     /// What waits, by name.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Quarantined> + '_ {
-        self.blocks.values().map(
-            |Held {
-                 block,
-                 missing,
-                 since,
-                 ..
-             }| {
-                let reason = QuarantineReason::Waits {
-                    missing: *missing,
-                    bytes: block.bytes().len(),
-                };
-                Quarantined {
-                    hash: block.hash(),
-                    dot: block.dot(),
-                    since: *since,
-                    reason,
-                }
+        self.blocks.values().map(|held| Quarantined {
+            hash: held.block.hash(),
+            dot: held.block.dot(),
+            since: held.since,
+            reason: QuarantineReason::Waits {
+                missing: held.missing,
+                bytes: held.block.bytes().len(),
             },
-        )
+        })
     }
 
     /// Drops one block, or all. Tells how many.

@@ -21,7 +21,7 @@ use crate::row::Row;
 use crate::sign::Signer;
 use crate::snapshot::Joined;
 use crate::step::{Step, Turn};
-use crate::store::{Meta, ReplicaState, RequestRecord, SnapshotWrite, View, VvEntry};
+use crate::store::{Meta, ReplicaState, RequestRecord, SnapshotWrite, View, VvEntry, seqs};
 
 /// The replica's external dependencies: time, the node's key and randomness.
 pub struct Env<'a> {
@@ -151,10 +151,7 @@ impl Replica {
     /// The merged set.
     #[must_use]
     pub fn vv(&self) -> VersionVector {
-        self.vv
-            .iter()
-            .map(|(replica, entry)| (*replica, entry.seq))
-            .collect()
+        seqs(&self.vv)
     }
 
     /// The number of blocks merged since the replica was resumed that were stamped over two minutes ahead of the local clock, and
@@ -309,6 +306,7 @@ impl Replica {
     ) -> Result<(), V::Error> {
         let mut group = Group::default();
         for write in writes {
+            let token = write.token;
             if let Some(request) = write.request {
                 if group.answers(&request) {
                     self.seal(&mut group, env, view, turn)?;
@@ -329,16 +327,10 @@ impl Replica {
                         dot: None,
                         ops: plan.into_outcomes(),
                     };
-                    turn.effect(Effect::Written {
-                        token: write.token,
-                        outcome,
-                    });
+                    turn.effect(Effect::Written { token, outcome });
                 }
-                Judged::Joins(plan) => group.join(plan, write.token, write.request),
-                Judged::Refused(refusal) => turn.effect(Effect::Refused {
-                    token: write.token,
-                    refusal,
-                }),
+                Judged::Joins(plan) => group.join(plan, token, write.request),
+                Judged::Refused(refusal) => turn.effect(Effect::Refused { token, refusal }),
                 // An empty group closes for nothing: there is no op in the way, a tombstone over an empty row is absent, a
                 // size is refused.
                 Judged::Closes => unreachable!("a write closed an empty group"),
@@ -757,13 +749,10 @@ impl Replica {
         let mut turn = self.begin();
         if active(Mutation::SnapshotUnstaged) {
             for write in &writes {
-                let rows = if let SnapshotWrite::Append(rows) = write {
-                    rows.as_slice()
-                } else {
-                    &[]
-                };
-                for (key, row) in rows {
-                    turn.show(key, row);
+                if let SnapshotWrite::Append(rows) = write {
+                    for (key, row) in rows {
+                        turn.show(key, row);
+                    }
                 }
             }
         }
@@ -781,15 +770,7 @@ impl Replica {
             return self.replace(joined, writes);
         }
         let mut turn = self.begin();
-        let (mine, theirs) = (
-            self.vv(),
-            joined
-                .vv
-                .iter()
-                .map(|(replica, entry)| (*replica, entry.seq))
-                .collect(),
-        );
-        self.heads = Heads::join(&self.heads, &mine, &joined.heads, &theirs);
+        self.heads = Heads::join(&self.heads, &self.vv(), &joined.heads, &seqs(&joined.vv));
         for (replica, entry) in joined.vv {
             if entry.seq > self.seq(&replica) {
                 // Blocks under our own id that we do not know: somebody has a copy of this disk.
@@ -819,11 +800,7 @@ impl Replica {
         let mut turn = self.begin();
         self.heads = joined.heads;
         self.writer = None;
-        self.floors = joined
-            .vv
-            .iter()
-            .map(|(replica, entry)| (*replica, entry.seq))
-            .collect();
+        self.floors = seqs(&joined.vv);
         turn.floors = self.floors.iter().collect();
         turn.vv = joined.vv.clone();
         self.vv = joined.vv;

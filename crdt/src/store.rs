@@ -1,5 +1,7 @@
 //! The storage interface: the reads that merging needs and the write sets that it produces.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use crate::block::{Block, BlockHash, Expiry, RequestId};
@@ -192,13 +194,25 @@ pub struct VvEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplicaState {
     /// The version vector with its authors.
-    pub vv: std::collections::BTreeMap<ReplicaId, VvEntry>,
+    pub vv: BTreeMap<ReplicaId, VvEntry>,
     /// Blocks that no other merged block has as a parent.
     pub heads: Heads,
     /// For each replica, the seq up to which blocks have been discarded. The log has all later blocks.
     pub floors: VersionVector,
     /// Clock, digest and counters.
     pub meta: Meta,
+}
+
+impl ReplicaState {
+    /// The merged set, without its authors.
+    #[doc(hidden)]
+    pub fn merged(&self) -> VersionVector {
+        seqs(&self.vv)
+    }
+}
+
+pub(crate) fn seqs(entries: &BTreeMap<ReplicaId, VvEntry>) -> VersionVector {
+    entries.iter().map(|(id, entry)| (*id, entry.seq)).collect()
 }
 
 /// The metadata that changes with every commit, stored in one record.

@@ -285,27 +285,9 @@ pub(super) fn decode(database: &DatabaseId, bytes: Bytes) -> Result<Items, Snaps
     let part = input.uint("a part")?;
     let count = input.array("items", MAX_CHUNK_ITEMS)?;
     let items = match part {
-        REPLICAS => {
-            let items = (0..count)
-                .map(|_| replica(database, &mut input))
-                .collect::<Result<Vec<_>, _>>()?;
-            ascend("replicas", items.iter().map(|(replica, _)| replica))?;
-            Items::Replicas(items)
-        }
-        HEADS => {
-            let items = (0..count)
-                .map(|_| head(&mut input))
-                .collect::<Result<Vec<_>, _>>()?;
-            ascend("heads", items.iter().map(|(dot, _)| dot))?;
-            Items::Heads(items)
-        }
-        REQUESTS => {
-            let items = (0..count)
-                .map(|_| request(&mut input))
-                .collect::<Result<Vec<_>, _>>()?;
-            ascend("requests", items.iter().map(|(request, _)| request))?;
-            Items::Requests(items)
-        }
+        REPLICAS => Items::Replicas(sorted("replicas", count, || replica(database, &mut input))?),
+        HEADS => Items::Heads(sorted("heads", count, || head(&mut input))?),
+        REQUESTS => Items::Requests(sorted("requests", count, || request(&mut input))?),
         ROWS => Items::Rows(rows(&mut input, count)?),
         _ => return Err(SnapshotError::Value { what: "a part" }),
     };
@@ -313,16 +295,15 @@ pub(super) fn decode(database: &DatabaseId, bytes: Bytes) -> Result<Items, Snaps
     Ok(items)
 }
 
-pub(super) fn ascend<T: Ord>(
+/// Reads `count` items, whose keys must be strictly ascending.
+fn sorted<K: Ord, V>(
     what: &'static str,
-    items: impl Iterator<Item = T> + Clone,
-) -> Result<(), SnapshotError> {
-    let ordered = items
-        .clone()
-        .zip(items.skip(1))
-        .all(|(one, next)| one < next);
-    if ordered {
-        Ok(())
+    count: usize,
+    mut read: impl FnMut() -> Result<(K, V), SnapshotError>,
+) -> Result<Vec<(K, V)>, SnapshotError> {
+    let items = (0..count).map(|_| read()).collect::<Result<Vec<_>, _>>()?;
+    if items.is_sorted_by(|a, b| a.0 < b.0) {
+        Ok(items)
     } else {
         Err(SnapshotError::Order { what })
     }
@@ -337,25 +318,16 @@ fn replica(
         public_key: input.bytes_of("a public key")?,
         nonce: input.uint("a nonce")?,
     };
-    Ok((
-        author.replica(database),
-        VvEntry {
-            seq: seq(input)?,
-            author,
-        },
-    ))
+    let seq = seq(input)?;
+    Ok((author.replica(database), VvEntry { seq, author }))
 }
 
 fn head(input: &mut Reader) -> Result<(Dot, Head), SnapshotError> {
     input.array_of("a head", 4)?;
     let dot = dot(input)?;
-    Ok((
-        dot,
-        Head {
-            hash: BlockHash(input.bytes_of("a hash")?),
-            stamp: Stamp(input.uint("a stamp")?),
-        },
-    ))
+    let hash = BlockHash(input.bytes_of("a hash")?);
+    let stamp = Stamp(input.uint("a stamp")?);
+    Ok((dot, Head { hash, stamp }))
 }
 
 fn request(input: &mut Reader) -> Result<(RequestId, RequestRecord), SnapshotError> {

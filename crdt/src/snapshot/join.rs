@@ -21,7 +21,7 @@ use crate::limits::{MAX_CATCH_UP_BYTES, MAX_JOIN_BYTES, MAX_JOIN_ROWS, MAX_ROW_V
 use crate::mutation::{Mutation, active};
 use crate::row::{Digest, Row, Sibling};
 use crate::store::{
-    Dropped, Order, Projection, RequestRecord, RowWrite, SnapshotWrite, View, VvEntry,
+    Dropped, Order, Projection, RequestRecord, RowWrite, SnapshotWrite, View, VvEntry, seqs,
 };
 
 /// Why a staged snapshot cannot be joined.
@@ -296,11 +296,7 @@ impl SnapshotJoin {
                 what: "the number of heads",
             });
         }
-        self.their_vv = self
-            .vv
-            .iter()
-            .map(|(replica, entry)| (*replica, entry.seq))
-            .collect();
+        self.their_vv = seqs(&self.vv);
         match self.heads.keys().find(|dot| !self.their_vv.covers(dot)) {
             Some(dot) => Err(SnapshotError::NotCovered {
                 what: "the head",
