@@ -32,6 +32,20 @@ impl Verified {
         self.damages.is_empty()
     }
 
+    fn unreadable(&mut self, part: &'static str, error: &dyn std::error::Error) {
+        let cause = error.to_string();
+        self.damage(Damage::Unreadable { part, cause });
+    }
+
+    fn block(&mut self, dot: Dot, what: impl Into<String>) {
+        let what = what.into();
+        self.damage(Damage::Block { dot, what });
+    }
+
+    fn head(&mut self, dot: Dot, what: &'static str) {
+        self.damage(Damage::Head { dot, what });
+    }
+
     fn damage(&mut self, damage: Damage) {
         if self.damages.len() < MAX_DAMAGES {
             self.damages.push(damage);
@@ -120,10 +134,7 @@ pub fn verify<V: View>(view: &V, database: &DatabaseId, verifier: &mut dyn Verif
     let state = match view.state() {
         Ok(state) => state,
         Err(error) => {
-            found.damage(Damage::Unreadable {
-                part: "the state",
-                cause: error.to_string(),
-            });
+            found.unreadable("the state", &error);
             return found;
         }
     };
@@ -133,10 +144,7 @@ pub fn verify<V: View>(view: &V, database: &DatabaseId, verifier: &mut dyn Verif
         }
     }
     if let Err(error) = rows(view, &state, &mut found) {
-        found.damage(Damage::Unreadable {
-            part: "the rows",
-            cause: error.to_string(),
-        });
+        found.unreadable("the rows", &error);
     }
     let mut history = History {
         state: &state,
@@ -148,12 +156,14 @@ pub fn verify<V: View>(view: &V, database: &DatabaseId, verifier: &mut dyn Verif
     };
     match history.read(view, &mut found) {
         Ok(()) => history.end(&mut found),
-        Err(error) => found.damage(Damage::Unreadable {
-            part: "the log",
-            cause: error.to_string(),
-        }),
+        Err(error) => found.unreadable("the log", &error),
     }
     found
+}
+
+fn is_merged(state: &ReplicaState, dot: &Dot) -> bool {
+    let entry = state.vv.get(&dot.replica);
+    entry.is_some_and(|entry| entry.seq >= dot.seq)
 }
 
 fn rows<V: View>(view: &V, state: &ReplicaState, verified: &mut Verified) -> Result<(), V::Error> {
@@ -193,11 +203,7 @@ fn row<V: View>(
     for sibling in row.siblings() {
         let dot = sibling.dot;
         verified.siblings += 1;
-        if state
-            .vv
-            .get(&dot.replica)
-            .is_none_or(|entry| entry.seq < dot.seq)
-        {
+        if !is_merged(state, &dot) {
             verified.damage(Damage::NotMerged {
                 key: key.clone(),
                 dot,
@@ -254,10 +260,7 @@ impl History<'_> {
                     self.bytes += block.bytes.len();
                     self.batch.push((entry, block.hash, block.bytes));
                 }
-                None => verified.damage(Damage::Block {
-                    dot: entry.dot,
-                    what: "it is missing".to_owned(),
-                }),
+                None => verified.block(entry.dot, "it is missing"),
             }
             if self.batch.len() >= VERIFY_BATCH_BLOCKS || self.bytes >= VERIFY_BATCH_BYTES {
                 self.judge(view, verified)?;
@@ -280,18 +283,12 @@ impl History<'_> {
             let block = match verdict {
                 Ok(block) => block,
                 Err(error) => {
-                    verified.damage(Damage::Block {
-                        dot,
-                        what: error.to_string(),
-                    });
+                    verified.block(dot, error.to_string());
                     continue;
                 }
             };
             if block.hash() != hash || block.dot() != dot {
-                verified.damage(Damage::Block {
-                    dot,
-                    what: "another block is kept in its place".to_owned(),
-                });
+                verified.block(dot, "another block is kept in its place");
                 continue;
             }
             self.place(&block, verified);
@@ -310,18 +307,10 @@ impl History<'_> {
         let last = self.next.insert(dot.replica, dot.seq).unwrap_or(floor);
         if last + 1 != dot.seq {
             let what = format!("it follows {last} in the log");
-            verified.damage(Damage::Block { dot, what });
+            verified.block(dot, what);
         }
-        if self
-            .state
-            .vv
-            .get(&dot.replica)
-            .is_none_or(|entry| entry.seq < dot.seq)
-        {
-            verified.damage(Damage::Block {
-                dot,
-                what: "it does not count as merged".to_owned(),
-            });
+        if !is_merged(self.state, &dot) {
+            verified.block(dot, "it does not count as merged");
         }
     }
 
@@ -341,28 +330,19 @@ impl History<'_> {
         for parent in block.parents() {
             self.ends.remove(&parent.dot);
             if self.state.heads.get(&parent.dot).is_some() {
-                verified.damage(Damage::Head {
-                    dot: parent.dot,
-                    what: "a kept block has it as a parent",
-                });
+                verified.head(parent.dot, "a kept block has it as a parent");
             }
             if view
                 .block_hash(&parent.dot)?
                 .is_some_and(|kept| kept != parent.hash)
             {
                 let what = format!("its parent {} is another block here", parent.dot);
-                verified.damage(Damage::Block {
-                    dot: block.dot(),
-                    what,
-                });
+                verified.block(block.dot(), what);
             }
         }
         let head = self.state.heads.get(&block.dot());
         if head.is_some_and(|head| head.hash != block.hash() || head.stamp != block.stamp()) {
-            verified.damage(Damage::Head {
-                dot: block.dot(),
-                what: "the block of its name is another one",
-            });
+            verified.head(block.dot(), "the block of its name is another one");
         }
         Ok(())
     }
@@ -380,10 +360,7 @@ impl History<'_> {
                     replica: *replica,
                     seq: last + 1,
                 };
-                verified.damage(Damage::Block {
-                    dot,
-                    what: "it counts as merged, but is not in the log".to_owned(),
-                });
+                verified.block(dot, "it counts as merged, but is not in the log");
             }
         }
         // Of a block that is not there nobody knows whose child it is.
@@ -396,23 +373,11 @@ impl History<'_> {
             .iter()
             .filter(|dot| whole && self.state.heads.get(dot).is_none())
         {
-            verified.damage(Damage::Head {
-                dot: *dot,
-                what: "it is missing, though no kept block builds on it",
-            });
+            verified.head(*dot, "it is missing, though no kept block builds on it");
         }
-        let covered = |dot: &Dot| {
-            self.state
-                .vv
-                .get(&dot.replica)
-                .is_some_and(|entry| entry.seq >= dot.seq)
-        };
         let heads: &Heads = &self.state.heads;
-        for (dot, _) in heads.iter().filter(|(dot, _)| !covered(dot)) {
-            verified.damage(Damage::Head {
-                dot: *dot,
-                what: "it does not count as merged",
-            });
+        for (dot, _) in heads.iter().filter(|(dot, _)| !is_merged(self.state, dot)) {
+            verified.head(*dot, "it does not count as merged");
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, Meta, ReplicaId, Store, View as _};
 
-use super::machine::{Advance, Engine, Entries, TurnOutcome, whole_vv};
+use super::machine::{Engine, Entries, TurnOutcome, whole_vv};
 use super::types::{EngineEvent, Progress, SnapshotOutcome};
 use crate::limits::MAX_SEALED_NEWS_BYTES;
 
@@ -54,25 +54,17 @@ impl EventBuffer {
         for database in &outcome.opened {
             self.opened(engine, *database);
         }
-        for Advance {
-            database,
-            vv,
-            floors,
-            meta,
-            sealed,
-            ..
-        } in &outcome.advanced
-        {
+        for advance in &outcome.advanced {
             let progress = Progress {
-                vv: vv.clone(),
-                floors: floors.clone(),
-                revision: meta.revision,
-                digest: meta.digest,
-                heads_hash: heads_hash(engine, database),
-                sealed: sealed.clone(),
+                vv: advance.vv.clone(),
+                floors: advance.floors.clone(),
+                revision: advance.meta.revision,
+                digest: advance.meta.digest,
+                heads_hash: heads_hash(engine, &advance.database),
+                sealed: advance.sealed.clone(),
                 ..Progress::default()
             };
-            self.advanced(*database, progress);
+            self.advanced(advance.database, progress);
         }
         self.synced(&outcome.durable);
         self.events.extend(

@@ -1,7 +1,7 @@
 //! Applies staged snapshots incrementally between turns, so that writes are not blocked.
 
 use crdt::snapshot::{JoinError, SnapshotJoin};
-use crdt::{Committed, DatabaseId, Dot, Durability, SnapshotWrite, Step, Store, View};
+use crdt::{Committed, DatabaseId, Durability, SnapshotWrite, Step, Store, View};
 
 use super::machine::{Advance, Engine, TurnEnv, TurnOutcome};
 use super::types::{SnapshotOutcome, WriteError};
@@ -60,21 +60,10 @@ impl<S: Store> Engine<S> {
             Ok(None) => outcome.snapshots.push((database, SnapshotOutcome::Joined)),
             // From the start: what was built does not know what came meanwhile.
             Err(JoinFailure::Stale) => drop(self.joins.insert(database, None)),
-            Err(JoinFailure::Invalid(cause)) => {
+            Err(JoinFailure::Rejected(why)) => {
                 let discarded = self.discard(database);
-                let failed = SnapshotOutcome::Failed;
-                outcome.snapshots.push((
-                    database,
-                    discarded.map_or(failed, |()| SnapshotOutcome::Invalid { cause }),
-                ));
-            }
-            Err(JoinFailure::Lacking(dot)) => {
-                let discarded = self.discard(database);
-                let failed = SnapshotOutcome::Failed;
-                outcome.snapshots.push((
-                    database,
-                    discarded.map_or(failed, |()| SnapshotOutcome::Lacking { dot }),
-                ));
+                let result = discarded.map_or(SnapshotOutcome::Failed, |()| why);
+                outcome.snapshots.push((database, result));
             }
             Err(JoinFailure::Store) => {
                 if self.replacing.contains(&database) {
@@ -99,6 +88,7 @@ impl<S: Store> Engine<S> {
         env: &TurnEnv<'_>,
         outcome: &mut TurnOutcome,
     ) -> Result<Option<SnapshotJoin>, JoinFailure> {
+        let invalid = |cause| JoinFailure::Rejected(SnapshotOutcome::Invalid { cause });
         let rows = self.join_rows;
         let replica = self.open.get_mut(&database).ok_or(JoinFailure::Store)?;
         let (vv, revision) = (replica.vv(), replica.meta().revision);
@@ -112,15 +102,17 @@ impl<S: Store> Engine<S> {
                         .map_err(|_| JoinFailure::Store)?
                         .ok_or(JoinFailure::Store)?;
                     let join = SnapshotJoin::new(database, staged.head, revision);
-                    join.map_err(|error| JoinFailure::Invalid(error.to_string()))?
+                    join.map_err(|error| invalid(error.to_string()))?
                         .in_pieces_of(rows)
                 }
             };
             let piece = join
                 .piece(&view, &vv, revision)
                 .map_err(|error| match error {
-                    JoinError::Invalid(error) => JoinFailure::Invalid(error.to_string()),
-                    JoinError::Lacking(dot) => JoinFailure::Lacking(dot),
+                    JoinError::Invalid(error) => invalid(error.to_string()),
+                    JoinError::Lacking(dot) => {
+                        JoinFailure::Rejected(SnapshotOutcome::Lacking { dot })
+                    }
                     JoinError::Stale => JoinFailure::Stale,
                     JoinError::Store(_) => JoinFailure::Store,
                 })?;
@@ -148,33 +140,17 @@ impl<S: Store> Engine<S> {
             outcome.replaced.push(database);
             return Ok(None);
         }
-        self.switched(committed, outcome);
+        for step in committed {
+            self.advanced(step, outcome);
+        }
         outcome.durable = self.all_synced();
         self.released(database, env, outcome);
         Ok(None)
     }
 
-    fn switched(&mut self, committed: Vec<Committed>, outcome: &mut TurnOutcome) {
-        for Committed {
-            database,
-            meta,
-            vv,
-            floors,
-            switched,
-            ..
-        } in committed
-        {
-            self.note_unsynced(database, &vv);
-            outcome.advanced.push(Advance {
-                database,
-                vv,
-                floors,
-                meta,
-                sealed: Vec::new(),
-                changes: None,
-                switched,
-            });
-        }
+    fn advanced(&mut self, step: Committed, outcome: &mut TurnOutcome) {
+        self.note_unsynced(step.database, &step.vv);
+        outcome.advanced.push(Advance::of(step, Vec::new()));
     }
 
     /// What waited for blocks that the snapshot brought, in a commit of its own. If it fails, sync brings them again.
@@ -195,29 +171,11 @@ impl<S: Store> Engine<S> {
             return self.read_anew(database);
         }
         let step: Step = replica.finish(turn);
-        for Committed {
-            database,
-            meta,
-            vv,
-            floors,
-            changes,
-            ..
-        } in self
-            .commit(vec![step], Durability::Buffered)
-            .unwrap_or_default()
-        {
-            if !vv.is_empty() {
-                self.note_unsynced(database, &vv);
+        let committed = self.commit(vec![step], Durability::Buffered);
+        for step in committed.unwrap_or_default() {
+            if !step.vv.is_empty() {
                 self.owes_sync = true;
-                outcome.advanced.push(Advance {
-                    database,
-                    vv,
-                    floors,
-                    meta,
-                    sealed: Vec::new(),
-                    changes,
-                    switched: false,
-                });
+                self.advanced(step, outcome);
             }
         }
     }
@@ -245,6 +203,5 @@ impl<S: Store> Engine<S> {
 enum JoinFailure {
     Store,
     Stale,
-    Invalid(String),
-    Lacking(Dot),
+    Rejected(SnapshotOutcome),
 }

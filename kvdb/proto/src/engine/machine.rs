@@ -140,6 +140,20 @@ pub struct Advance {
     pub switched: bool,
 }
 
+impl Advance {
+    pub(super) fn of(step: Committed, sealed: Vec<Block>) -> Self {
+        Self {
+            database: step.database,
+            vv: step.vv,
+            floors: step.floors,
+            meta: step.meta,
+            sealed,
+            changes: step.changes,
+            switched: step.switched,
+        }
+    }
+}
+
 /// The clock, signer and randomness for a turn.
 pub struct TurnEnv<'a> {
     /// The time by this node's clock.
@@ -449,15 +463,8 @@ impl<S: Store> Engine<S> {
                     } else {
                         self.frozen.remove(&database)
                     };
-                    set(
-                        replies,
-                        index,
-                        Reply::Done(if known {
-                            Ok(())
-                        } else {
-                            Err(WriteError::Closed)
-                        }),
-                    );
+                    let result = known.then_some(()).ok_or(WriteError::Closed);
+                    set(replies, index, Reply::Done(result));
                 }
                 Work::Sync => syncs.push(index),
                 Work::Open(database) => {
@@ -565,13 +572,8 @@ impl<S: Store> Engine<S> {
         replies: &mut [Option<Reply>],
     ) {
         let mut part = Part::of(&job);
-        if let Some(cause) = &self.poison {
-            return part.fail(
-                &WriteError::Poisoned {
-                    cause: cause.clone(),
-                },
-                replies,
-            );
+        if let Some(cause) = self.poison.clone() {
+            return part.fail(&WriteError::Poisoned { cause }, replies);
         }
         if let Some(Some(join)) = self.joins.get(&database) {
             // It looks at the end at what came since it began, and would else begin again and again.
@@ -613,10 +615,8 @@ impl<S: Store> Engine<S> {
         steps: Vec<Step>,
         durability: Durability,
     ) -> Result<Vec<Committed>, WriteError> {
-        if let Some(cause) = &self.poison {
-            return Err(WriteError::Poisoned {
-                cause: cause.clone(),
-            });
+        if let Some(cause) = self.poison.clone() {
+            return Err(WriteError::Poisoned { cause });
         }
         let databases: Vec<DatabaseId> = steps.iter().map(Step::database).collect();
         self.commits += 1;
@@ -646,19 +646,10 @@ impl<S: Store> Engine<S> {
     fn release(
         &mut self,
         part: Part,
-        step: Committed,
+        mut step: Committed,
         outcome: &mut TurnOutcome,
         replies: &mut [Option<Reply>],
     ) {
-        let Committed {
-            database,
-            meta,
-            vv,
-            floors,
-            effects,
-            changes,
-            switched,
-        } = step;
         let mut deliveries: Vec<(usize, Range<usize>, Delivery)> = part
             .deliveries
             .into_iter()
@@ -666,7 +657,7 @@ impl<S: Store> Engine<S> {
             .collect();
         let mut current = deliveries.iter_mut().peekable();
         let mut sealed = Vec::new();
-        for (at, effect) in effects.into_iter().enumerate() {
+        for (at, effect) in std::mem::take(&mut step.effects).into_iter().enumerate() {
             while current
                 .next_if(|(_, effects, _)| effects.end <= at)
                 .is_some()
@@ -700,15 +691,12 @@ impl<S: Store> Engine<S> {
                     },
                     _,
                 ) => {
-                    set(
-                        replies,
-                        index_of(token),
-                        Reply::Truncated(Ok(Truncated {
-                            blocks,
-                            bytes,
-                            log_floor,
-                        })),
-                    );
+                    let done = Truncated {
+                        blocks,
+                        bytes,
+                        log_floor,
+                    };
+                    set(replies, index_of(token), Reply::Truncated(Ok(done)));
                 }
                 (Effect::Sealed { block, .. }, _) => sealed.push(block),
                 (Effect::Merged { .. }, Some(delivery)) => {
@@ -730,22 +718,14 @@ impl<S: Store> Engine<S> {
             set(replies, index, Reply::Delivered(Ok(delivery)));
         }
         for (index, staging) in part.stages {
-            self.staged(database, staging);
+            self.staged(step.database, staging);
             set(replies, index, Reply::Done(Ok(())));
         }
-        if !vv.is_empty() {
-            self.note_unsynced(database, &vv);
+        if !step.vv.is_empty() {
+            self.note_unsynced(step.database, &step.vv);
         }
-        if !vv.is_empty() || !floors.is_empty() {
-            outcome.advanced.push(Advance {
-                database,
-                vv,
-                floors,
-                meta,
-                sealed,
-                changes,
-                switched,
-            });
+        if !step.vv.is_empty() || !step.floors.is_empty() {
+            outcome.advanced.push(Advance::of(step, sealed));
         }
     }
 }
@@ -845,16 +825,12 @@ impl Part {
             .into_iter()
             .for_each(|(_, write)| turn.stage(write));
         for (token, through, limit) in job.truncations {
-            replica.handle(
-                Input::Truncate {
-                    token,
-                    through,
-                    limit,
-                },
-                &mut env,
-                view,
-                turn,
-            )?;
+            let input = Input::Truncate {
+                token,
+                through,
+                limit,
+            };
+            replica.handle(input, &mut env, view, turn)?;
         }
         for (_, input) in job.forgets {
             replica.handle(input, &mut env, view, turn)?;

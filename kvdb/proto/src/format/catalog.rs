@@ -210,19 +210,12 @@ pub fn arrival_key(name: &DatabaseName) -> Vec<u8> {
 
 pub fn write_arrival(arrival: &Arrival) -> Writer {
     let mut writer = Writer::default();
-    let Arrival {
-        from,
-        generation,
-        number,
-        whole,
-        ..
-    } = arrival;
     writer
         .version()
-        .put(&[u8::from(*whole)])
-        .put(&from.0)
-        .u64(*generation)
-        .u32(*number);
+        .put(&[u8::from(arrival.whole)])
+        .put(&arrival.from.0)
+        .u64(arrival.generation)
+        .u32(arrival.number);
     writer
 }
 

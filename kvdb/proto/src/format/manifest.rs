@@ -141,15 +141,10 @@ impl Manifest {
         if let Some(shard) = line.strip_prefix("shard ") {
             let (store, rest) = shard.split_once(' ')?;
             let (format, directory) = rest.split_once(' ')?;
-            let (store, format, directory) = (
-                StoreId::parse(store)?,
-                format.parse().ok()?,
-                unescape(directory)?,
-            );
             self.shards.push(StoredShard {
-                store,
-                format,
-                directory,
+                store: StoreId::parse(store)?,
+                format: format.parse().ok()?,
+                directory: unescape(directory)?,
                 files: Vec::new(),
             });
             return Some(());

@@ -114,14 +114,9 @@ impl<S: Store + Send + Sync + 'static> SnapshotView for PlainView<S> {
 /// A replica's state as the start of a snapshot.
 #[must_use]
 pub fn opened_view(id: SnapshotId, state: &ReplicaState) -> OpenedView {
-    let vv = state
-        .vv
-        .iter()
-        .map(|(replica, entry)| (*replica, entry.seq))
-        .collect();
     OpenedView {
         head: snapshot_head(id, state),
-        vv,
+        vv: state.merged(),
         revision: state.meta.revision,
     }
 }

@@ -428,14 +428,11 @@ impl<R> NetMachine<R> {
             Input::Subscribed(peer, topic) => self.subscribed(peer, topic),
             Input::Unsubscribed(peer, topic) => self.unsubscribed(peer, &topic),
             Input::Gossip(from, topic, data) => match self.topics.get(&topic).copied() {
-                Some(database) => self.gossip(
-                    gossip::Input::Message {
-                        database,
-                        from,
-                        data,
-                    },
-                    Some(from),
-                ),
+                Some(database) => self.gossip(gossip::Input::Message {
+                    database,
+                    from,
+                    data,
+                }),
                 None => self.out.push(Output::Verdict(Verdict::Ignore)),
             },
             Input::StreamOpened(peer, outcome) => self.stream_opened(peer, outcome),
@@ -686,19 +683,13 @@ impl<R> NetMachine<R> {
             self.sync(sync::Input::Tick);
         }
         if self.gossip.wake().is_some_and(|at| at <= now) {
-            self.gossip(gossip::Input::Tick, None);
+            self.gossip(gossip::Input::Tick);
         }
         self.dial_due();
         for peer in self.book.due_streams(now) {
             self.out.push(Output::OpenStream(peer));
         }
-        while let Some((at, peer)) = self
-            .pending_disconnects
-            .first()
-            .copied()
-            .filter(|(at, _)| *at <= now)
-        {
-            self.pending_disconnects.remove(&(at, peer));
+        while let Some((_, peer)) = super::pop_due(&mut self.pending_disconnects, now) {
             self.out.push(Output::Disconnect(peer));
         }
     }

@@ -15,7 +15,15 @@ pub mod sync;
 pub mod testing;
 pub mod wire;
 
+use std::collections::BTreeSet;
+
 pub use peers::{DialReason, peer_in};
 
 /// Time elapsed since the driver started.
 pub type Moment = std::time::Duration;
+
+/// Removes and returns the earliest timer, if it is due.
+fn pop_due<T: Ord>(timers: &mut BTreeSet<(Moment, T)>, now: Moment) -> Option<(Moment, T)> {
+    timers.first().filter(|(at, _)| *at <= now)?;
+    timers.pop_first()
+}

@@ -5,7 +5,7 @@
 
 use std::ops::Bound;
 
-use crdt::{Digest, Key, KeyRange, Order, Prefix, Projection, VersionVector, View};
+use crdt::{Digest, Key, KeyRange, Order, Prefix, Projection, View};
 
 use super::limits::{MAX_DIFFERING_KEYS, MAX_RANGE_KEYS, MAX_RANGE_PARTS};
 use super::wire::{Part, Span};
@@ -59,20 +59,12 @@ pub struct Differing {
 /// # Errors
 /// The store cannot be read.
 pub fn read_range<V: View>(view: &V, task: &RangeTask) -> Result<RangeRead, V::Error> {
-    let vv: VersionVector = view
-        .state()?
-        .vv
-        .iter()
-        .map(|(replica, entry)| (*replica, entry.seq))
-        .collect();
+    let vv_hash = view.state()?.merged().hash();
     let found = match task {
         RangeTask::Divide(span) => divide(view, span)?,
         RangeTask::Check(span, parts) => check(view, span, parts)?,
     };
-    Ok(RangeRead {
-        vv_hash: vv.hash(),
-        found,
-    })
+    Ok(RangeRead { vv_hash, found })
 }
 
 fn scan<'a, V: View>(

@@ -86,11 +86,7 @@ fn locate<V: View>(
 ) -> Result<Option<Position>, ReadError> {
     let named: VersionVector = entries.iter().map(|dot| (dot.replica, dot.seq)).collect();
     let state = view.state().map_err(|error| read_error(&error))?;
-    let merged: VersionVector = state
-        .vv
-        .iter()
-        .map(|(replica, entry)| (*replica, entry.seq))
-        .collect();
+    let merged = state.merged();
     if !merged.dominates(&named) {
         return Ok(None);
     }

@@ -28,7 +28,7 @@ impl<R> NetMachine<R> {
         }
         if count == 1 {
             self.count("connections");
-            self.gossip(gossip::Input::Connected(peer), None);
+            self.gossip(gossip::Input::Connected(peer));
             if self.me < peer {
                 self.book.open_stream(peer, Some(Moment::MAX), now);
             }
@@ -54,7 +54,7 @@ impl<R> NetMachine<R> {
         }
         self.count("disconnections");
         self.subscriptions.remove(&peer);
-        self.gossip(gossip::Input::Disconnected(peer), None);
+        self.gossip(gossip::Input::Disconnected(peer));
         self.end_link(peer);
         if let Some(addresses) = self.redial.remove(&peer) {
             // Without an address, reconnecting is left to the peer.
@@ -88,14 +88,14 @@ impl<R> NetMachine<R> {
 
     pub(super) fn subscribed(&mut self, peer: PeerId, topic: String) {
         if let Some(database) = self.topics.get(&topic).copied() {
-            self.gossip(gossip::Input::Subscribed(peer, database), None);
+            self.gossip(gossip::Input::Subscribed(peer, database));
         }
         self.subscriptions.entry(peer).or_default().insert(topic);
     }
 
     pub(super) fn unsubscribed(&mut self, peer: PeerId, topic: &str) {
         if let Some(database) = self.topics.get(topic).copied() {
-            self.gossip(gossip::Input::Unsubscribed(peer, database), None);
+            self.gossip(gossip::Input::Unsubscribed(peer, database));
         }
         if let Some(topics) = self.subscriptions.get_mut(&peer) {
             topics.remove(topic);

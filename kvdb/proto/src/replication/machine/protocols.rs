@@ -44,7 +44,7 @@ impl<R> NetMachine<R> {
                 .filter(|(_, topics)| topics.contains(&topic));
             let subscribed: Vec<PeerId> = subscribed.map(|(peer, _)| *peer).collect();
             for peer in subscribed {
-                self.gossip(gossip::Input::Subscribed(peer, database), None);
+                self.gossip(gossip::Input::Subscribed(peer, database));
             }
         }
     }
@@ -59,15 +59,12 @@ impl<R> NetMachine<R> {
         self.gossip_deliveries = self.gossip_deliveries.saturating_sub(1);
         self.count_dropped(delivery);
         let merged = delivery.is_some_and(|delivery| delivery.held == 0 && delivery.dropped == 0);
-        self.gossip(
-            gossip::Input::Delivered {
-                database,
-                from,
-                author,
-                merged,
-            },
-            None,
-        );
+        self.gossip(gossip::Input::Delivered {
+            database,
+            from,
+            author,
+            merged,
+        });
     }
 
     /// Runs the sync machine and translates its outputs.
@@ -215,9 +212,12 @@ impl<R> NetMachine<R> {
         }
     }
 
-    /// Runs the gossip machine and translates its outputs. A message comes with its forwarding
-    /// peer.
-    pub(super) fn gossip(&mut self, input: gossip::Input<'_>, message: Option<PeerId>) {
+    /// Runs the gossip machine and translates its outputs.
+    pub(super) fn gossip(&mut self, input: gossip::Input<'_>) {
+        let message = match input {
+            gossip::Input::Message { from, .. } => Some(from),
+            _ => None,
+        };
         let outputs = self.gossip.handle(input, self.sync.locals(), self.now);
         self.gossip_outputs(outputs, message);
     }

@@ -13,6 +13,7 @@ use crate::replication::limits::{
     NEW_WRITERS_PER_SECOND, UNREADY_BYTES, UNREADY_BYTES_PER_PEER,
     UNREADY_BYTES_PER_PEER_PER_SECOND, UNREADY_BYTES_PER_SECOND,
 };
+use crate::replication::pop_due;
 
 /// Rate limits for new writers and for blocks with missing dependencies.
 #[derive(Debug)]
@@ -140,14 +141,7 @@ impl SyncMachine {
 
     /// Releases withheld credit that is due.
     pub(super) fn release_credit_tick(&mut self) {
-        while let Some((at, id)) = self
-            .admission
-            .withheld
-            .first()
-            .copied()
-            .filter(|(at, _)| *at <= self.now)
-        {
-            self.admission.withheld.remove(&(at, id));
+        while let Some((_, id)) = pop_due(&mut self.admission.withheld, self.now) {
             if let Some(session) = self.sessions.get_mut(&id) {
                 session.receiver.withheld_until = None;
                 self.give_credit(id);

@@ -1,24 +1,31 @@
 //! Anti-entropy rounds: summary requests and responses, version vector exchange and retry scheduling.
 
 use super::round::Request;
-use super::session::Lag;
+use super::session::{Lag, Session};
 use super::{
-    Block, DatabaseId, Frame, Misbehaviour, Moment, PeerId, ReplicaId, Report, SessionId,
-    SyncMachine,
+    Block, DatabaseId, Frame, Local, Locals, Misbehaviour, Moment, PeerId, ReplicaId, Report,
+    SessionId, SyncMachine,
 };
 use crate::replication::limits::{
     MAX_FRAME_ENTRIES, MAX_QUESTIONS_PER_SECOND, MAX_SYNC_DELAY, MAX_SYNC_GAP, MIN_SYNC_GAP,
     SYNC_GAP_PER_WRITER, SYNC_QUIET,
 };
+use crate::replication::pop_due;
 use crate::replication::wire::{HaveEntry, HaveKind, Summary};
+
+/// A session with its database, unless either has ended.
+fn with_local<'a>(
+    session: Option<&'a mut Session>,
+    locals: &'a Locals,
+) -> Option<(&'a mut Session, &'a Local)> {
+    let local = locals.get(&session.as_ref()?.database);
+    session.zip(local)
+}
 
 impl SyncMachine {
     /// Sends a summary request, or schedules one to follow the outstanding request.
     pub(super) fn start_round(&mut self, id: SessionId) {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        let Some(local) = self.locals.get(&session.database) else {
+        let Some((session, local)) = with_local(self.sessions.get_mut(&id), &self.locals) else {
             return;
         };
         session.round.due = None;
@@ -28,14 +35,12 @@ impl SyncMachine {
             session.round.requested_at = Some(self.now);
             session.round.list_sent = false;
             let (peer, database, summary) = (session.peer, session.database, local.summary());
-            self.send(
-                peer,
-                Frame::Have {
-                    database,
-                    kind: HaveKind::Question,
-                    summary,
-                },
-            );
+            let frame = Frame::Have {
+                database,
+                kind: HaveKind::Question,
+                summary,
+            };
+            self.send(peer, frame);
         } else {
             session.round.request = Request::Outdated;
         }
@@ -76,14 +81,12 @@ impl SyncMachine {
                 if let Some(session) = self.sessions.get_mut(&id) {
                     session.round.list_sent = false;
                 }
-                self.send(
-                    peer,
-                    Frame::Have {
-                        database,
-                        kind: HaveKind::Answer,
-                        summary: ours,
-                    },
-                );
+                let frame = Frame::Have {
+                    database,
+                    kind: HaveKind::Answer,
+                    summary: ours,
+                };
+                self.send(peer, frame);
             }
             HaveKind::Answer if session.round.request == Request::Idle => {
                 self.misbehaved(peer, Misbehaviour::Unasked);
@@ -99,11 +102,7 @@ impl SyncMachine {
 
     /// Counts an expensive request. Above the rate limit, disconnects the peer and returns `false`.
     pub(super) fn count_request(&mut self, id: SessionId) -> bool {
-        let Some((peer, database)) = self
-            .sessions
-            .get(&id)
-            .map(|session| (session.peer, session.database))
-        else {
+        let Some(&Session { peer, database, .. }) = self.sessions.get(&id) else {
             return false;
         };
         let Some(state) = self.peers.get_mut(&peer) else {
@@ -119,10 +118,7 @@ impl SyncMachine {
     }
 
     fn compared(&mut self, id: SessionId, ours: &Summary, theirs: &Summary) {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        let Some(local) = self.locals.get(&session.database) else {
+        let Some((session, local)) = with_local(self.sessions.get_mut(&id), &self.locals) else {
             return;
         };
         let (peer, database) = (session.peer, session.database);
@@ -164,10 +160,7 @@ impl SyncMachine {
 
     /// Sends the local version vector in parts, once per round.
     fn send_list(&mut self, id: SessionId) {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        let Some(local) = self.locals.get(&session.database) else {
+        let Some((session, local)) = with_local(self.sessions.get_mut(&id), &self.locals) else {
             return;
         };
         if std::mem::replace(&mut session.round.list_sent, true) {
@@ -188,22 +181,17 @@ impl SyncMachine {
                 .take(MAX_FRAME_ENTRIES)
                 .copied()
                 .collect();
-            self.send(
-                peer,
-                Frame::HaveList {
-                    database,
-                    entries,
-                    last: part + 1 == parts,
-                },
-            );
+            let frame = Frame::HaveList {
+                database,
+                entries,
+                last: part + 1 == parts,
+            };
+            self.send(peer, frame);
         }
     }
 
     pub(super) fn have_list(&mut self, id: SessionId, entries: &[HaveEntry], last: bool) {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        let Some(local) = self.locals.get(&session.database) else {
+        let Some((session, local)) = with_local(self.sessions.get_mut(&id), &self.locals) else {
             return;
         };
         let peer = session.peer;
@@ -291,13 +279,7 @@ impl SyncMachine {
     }
 
     pub(super) fn tick(&mut self) {
-        while let Some((at, id)) = self
-            .timers
-            .first()
-            .copied()
-            .filter(|(at, _)| *at <= self.now)
-        {
-            self.timers.remove(&(at, id));
+        while let Some((at, id)) = pop_due(&mut self.timers, self.now) {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
@@ -362,10 +344,7 @@ impl SyncMachine {
 
     /// Starts a round if compaction removed blocks that the peer lacks.
     pub(super) fn floors_rose(&mut self, id: SessionId) {
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        let Some(local) = self.locals.get(&session.database) else {
+        let Some((session, local)) = with_local(self.sessions.get_mut(&id), &self.locals) else {
             return;
         };
         if session.sender.check_floor(local) {
@@ -386,10 +365,7 @@ impl SyncMachine {
             return;
         }
         self.update_lag(id);
-        let Some(session) = self.sessions.get_mut(&id) else {
-            return;
-        };
-        let Some(local) = self.locals.get(&session.database) else {
+        let Some((session, local)) = with_local(self.sessions.get_mut(&id), &self.locals) else {
             return;
         };
         session.round.equal = false;

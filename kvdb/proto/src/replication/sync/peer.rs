@@ -110,20 +110,22 @@ impl SyncMachine {
         if matches!(&frame, Frame::Open(database) if peer.closing.contains_key(database)) {
             return;
         }
-        match (frame, peer.hello.is_some()) {
-            (Frame::Hello(_), true) => self.misbehaved(from, Misbehaviour::SecondHello),
-            (Frame::Hello(hello), false) => self.hello(from, hello),
-            (Frame::Error { code, text }, _) => {
+        match frame {
+            Frame::Hello(_) if peer.hello.is_some() => {
+                self.misbehaved(from, Misbehaviour::SecondHello);
+            }
+            Frame::Hello(hello) => self.hello(from, hello),
+            Frame::Error { code, text } => {
                 self.out.push(Output::Disconnect(
                     from,
                     DisconnectReason::Remote { code, text },
                 ));
                 self.peer_down(&from);
             }
-            (_, false) => self.misbehaved(from, Misbehaviour::BeforeHello),
-            (Frame::Open(database), true) => self.remote_opened(from, database),
-            (Frame::Close(database), true) => self.remote_closed(from, database),
-            (Frame::Dropped(database), true) => {
+            _ if peer.hello.is_none() => self.misbehaved(from, Misbehaviour::BeforeHello),
+            Frame::Open(database) => self.remote_opened(from, database),
+            Frame::Close(database) => self.remote_closed(from, database),
+            Frame::Dropped(database) => {
                 if let Some(peer) = self.peers.get_mut(&from) {
                     peer.remote_open.remove(&database);
                 }
@@ -131,46 +133,37 @@ impl SyncMachine {
                 self.offline.forget(&database, &from);
                 self.report(Report::Dropped(from, database));
             }
-            (
-                Frame::Have {
-                    database,
-                    kind,
-                    summary,
-                },
-                true,
-            ) => {
+            Frame::Have {
+                database,
+                kind,
+                summary,
+            } => {
                 if let Some(id) = self.target(from, database) {
                     self.have(id, kind, &summary);
                 }
             }
-            (
-                Frame::HaveList {
-                    database,
-                    entries,
-                    last,
-                },
-                true,
-            ) => {
+            Frame::HaveList {
+                database,
+                entries,
+                last,
+            } => {
                 if let Some(id) = self.target(from, database) {
                     self.have_list(id, &entries, last);
                 }
             }
-            (
-                Frame::Ack {
-                    database,
-                    consumed,
-                    durable,
-                },
-                true,
-            ) => {
+            Frame::Ack {
+                database,
+                consumed,
+                durable,
+            } => {
                 if let Some(id) = self.target(from, database) {
                     self.acked(id, consumed, &durable);
                 }
             }
-            (Frame::Snapshot(database, frame), true) => self.snapshot_frame(from, database, frame),
-            (Frame::Ranges(database, frame), true) => self.range_frame(from, database, frame),
+            Frame::Snapshot(database, frame) => self.snapshot_frame(from, database, frame),
+            Frame::Ranges(database, frame) => self.range_frame(from, database, frame),
             // The driver hands these in as `Input::Blocks`.
-            (Frame::Blocks { .. }, true) => debug_assert!(false, "unverified blocks"),
+            Frame::Blocks { .. } => debug_assert!(false, "unverified blocks"),
         }
     }
 
@@ -191,40 +184,20 @@ impl SyncMachine {
 
     fn hello(&mut self, from: PeerId, hello: Hello) {
         if hello.version != PROTOCOL_VERSION {
-            self.disconnect(
-                from,
-                ErrorCode::Version,
-                DisconnectReason::Version {
-                    theirs: hello.version,
-                },
-            );
-            return;
+            let theirs = hello.version;
+            let reason = DisconnectReason::Version { theirs };
+            return self.disconnect(from, ErrorCode::Version, reason);
         }
-        let frame = (
-            "the largest frame in bytes",
-            hello.max_frame_bytes,
-            MAX_FRAME_BYTES as u64,
-        );
-        let credit = (
-            "the credit in bytes",
-            hello.credit_bytes,
-            MAX_SYNC_CREDIT_BYTES,
-        );
-        for (bad, (what, value, limit)) in [
-            (frame.1 < frame.2, frame),
-            (
-                !(1..=MAX_SYNC_CREDIT_BYTES).contains(&hello.credit_bytes),
-                credit,
-            ),
-        ] {
-            if bad {
-                self.disconnect(
-                    from,
-                    ErrorCode::Limit,
-                    DisconnectReason::Limit { what, value, limit },
-                );
-                return;
-            }
+        let mut refuse = |what, value, limit| {
+            let reason = DisconnectReason::Limit { what, value, limit };
+            self.disconnect(from, ErrorCode::Limit, reason);
+        };
+        let (frame, credit) = (hello.max_frame_bytes, hello.credit_bytes);
+        if frame < MAX_FRAME_BYTES as u64 {
+            return refuse("the largest frame in bytes", frame, MAX_FRAME_BYTES as u64);
+        }
+        if !(1..=MAX_SYNC_CREDIT_BYTES).contains(&credit) {
+            return refuse("the credit in bytes", credit, MAX_SYNC_CREDIT_BYTES);
         }
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.hello = Some(hello);

@@ -163,6 +163,29 @@ impl Snapshots {
         }
     }
 
+    /// The outgoing snapshots that match.
+    fn served(&self, matches: impl Fn(&Serving) -> bool) -> Vec<SnapshotId> {
+        let found = self.serving.iter().filter(|(_, serving)| matches(serving));
+        found.map(|(id, _)| *id).collect()
+    }
+
+    fn open_views(&self, database: DatabaseId) -> impl Iterator<Item = &OpenedView> {
+        self.serving
+            .values()
+            .filter(move |serving| serving.database == database)
+            .filter_map(|serving| serving.opened.as_ref())
+    }
+
+    /// The end of the pause after a failed join, while it lasts.
+    fn backoff(&self, database: &DatabaseId, now: Moment) -> Option<Moment> {
+        let (_, until) = *self.failed.get(database)?;
+        (until > now).then_some(until)
+    }
+
+    fn resume_at(&mut self, database: DatabaseId, id: SnapshotId, index: u64, at: Bytes) {
+        self.staged.insert(database, Resume { id, index, at });
+    }
+
     pub(super) fn wake(&self) -> Option<Moment> {
         let serving = self.serving.values().map(Serving::expires_at);
         let receiving = self
@@ -182,26 +205,14 @@ impl Snapshots {
 impl SyncMachine {
     /// Version vectors of snapshots on their way to peers: blocks that one of them does not cover will be asked for next.
     pub fn snapshot_views(&self, database: &DatabaseId) -> impl Iterator<Item = &VersionVector> {
-        let database = *database;
-        let serving = self
-            .snapshots
-            .serving
-            .values()
-            .filter(move |serving| serving.database == database);
-        serving.filter_map(|serving| serving.opened.as_ref().map(|opened| &opened.vv))
+        self.snapshots.open_views(*database).map(|view| &view.vv)
     }
 
     /// The first log revision that follows a snapshot on its way to a peer: with all after it, it is asked for next.
     #[must_use]
     pub fn pinned(&self, database: &DatabaseId) -> Option<u64> {
-        let serving = self
-            .snapshots
-            .serving
-            .values()
-            .filter(|serving| serving.database == *database);
-        serving
-            .filter_map(|serving| serving.opened.as_ref().map(|opened| opened.revision + 1))
-            .min()
+        let views = self.snapshots.open_views(*database);
+        views.map(|view| view.revision + 1).min()
     }
 
     /// Views opened for snapshots since the start.
@@ -272,24 +283,15 @@ impl SyncMachine {
             if index > serving.taken {
                 serving.progressed_at = now;
             }
-            (
-                serving.next,
-                serving.sent,
-                serving.taken,
-                serving.disconnected,
-            ) = (Some(at), index, index, false);
+            serving.next = Some(at);
+            serving.sent = index;
+            serving.taken = index;
+            serving.disconnected = false;
             self.send_snapshot(peer, database, SnapshotFrame::Head { index, head });
             self.read_next_chunk(id);
             return;
         }
-        let ended: Vec<SnapshotId> = self
-            .snapshots
-            .serving
-            .iter()
-            .filter(|(_, serving)| mine(serving))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in ended {
+        for id in self.snapshots.served(mine) {
             self.stop_serving(id);
         }
         let id = SnapshotId {
@@ -405,15 +407,8 @@ impl SyncMachine {
             next: chunk.next.as_ref().map_or(Bytes::new(), Cursor::encode),
         };
         (serving.next, serving.sent) = (chunk.next, serving.sent + 1);
-        self.send_snapshot(
-            peer,
-            database,
-            SnapshotFrame::Chunk {
-                name,
-                hash: chunk.hash,
-                bytes: chunk.bytes,
-            },
-        );
+        let ReadChunk { hash, bytes, .. } = chunk;
+        self.send_snapshot(peer, database, SnapshotFrame::Chunk { name, hash, bytes });
         self.read_next_chunk(id);
     }
 
@@ -518,10 +513,9 @@ impl SyncMachine {
     /// Requests or schedules a snapshot, because the peer has compacted history that this node
     /// lacks.
     pub(super) fn below_floor(&mut self, session: SessionId) {
-        let Some(of) = self.sessions.get(&session) else {
+        let Some(&Session { peer, database, .. }) = self.sessions.get(&session) else {
             return;
         };
-        let (peer, database) = (of.peer, of.database);
         if self.takes_snapshot(&database) {
             return;
         }
@@ -532,13 +526,8 @@ impl SyncMachine {
                 .joining_from
                 .get(&database)
                 .is_some_and(|(from, _)| *from != peer);
-        if let Some((_, until)) = self
-            .snapshots
-            .failed
-            .get(&database)
-            .filter(|(_, until)| *until > self.now)
-        {
-            self.snapshots.due.insert(database, *until);
+        if let Some(until) = self.snapshots.backoff(&database, self.now) {
+            self.snapshots.due.insert(database, until);
         } else if self.snapshots.writing.contains_key(&database) {
             self.snapshots.due.insert(database, self.now);
         } else if other {
@@ -552,10 +541,9 @@ impl SyncMachine {
     }
 
     fn want_snapshot(&mut self, session: SessionId) {
-        let Some(of) = self.sessions.get(&session) else {
+        let Some(&Session { peer, database, .. }) = self.sessions.get(&session) else {
             return;
         };
-        let (peer, database) = (of.peer, of.database);
         self.snapshots.due.remove(&database);
         let receiving = Receiving {
             session,
@@ -578,10 +566,9 @@ impl SyncMachine {
     }
 
     fn head(&mut self, session: SessionId, index: u64, bytes: Bytes) {
-        let Some(of) = self.sessions.get(&session) else {
+        let Some(&Session { peer, database, .. }) = self.sessions.get(&session) else {
             return;
         };
-        let (peer, database) = (of.peer, of.database);
         let head = SnapshotHead::decode(bytes.clone());
         let receiving = self.snapshots.receiving.get_mut(&database);
         let Some(receiving) = receiving.filter(|one| one.session == session && !one.ended) else {
@@ -615,14 +602,6 @@ impl SyncMachine {
             .joining_from
             .insert(database, (peer, head.id));
         if index == 0 {
-            self.snapshots.staged.insert(
-                database,
-                Resume {
-                    id: head.id,
-                    index: 0,
-                    at: Bytes::new(),
-                },
-            );
             let purpose = self
                 .snapshots
                 .repairs
@@ -632,6 +611,7 @@ impl SyncMachine {
             receiving.queue.push_back(SnapshotWrite::Begin {
                 head: purpose.wrap(bytes),
             });
+            self.snapshots.resume_at(database, head.id, 0, Bytes::new());
             self.stage_next(database);
         }
     }
@@ -738,14 +718,7 @@ impl SyncMachine {
                 self.snapshots.joining.insert(database);
                 return;
             }
-            self.snapshots.staged.insert(
-                database,
-                Resume {
-                    id,
-                    index,
-                    at: next,
-                },
-            );
+            self.snapshots.resume_at(database, id, index, next);
         }
         self.stage_next(database);
     }
@@ -810,10 +783,9 @@ impl SyncMachine {
     // Both.
 
     fn ended(&mut self, session: SessionId, id: SnapshotId, reason: EndReason) {
-        let Some(of) = self.sessions.get(&session) else {
+        let Some(&Session { peer, database, .. }) = self.sessions.get(&session) else {
             return;
         };
-        let (peer, database) = (of.peer, of.database);
         match reason {
             EndReason::Joined | EndReason::Unwanted => {
                 if self
@@ -860,14 +832,8 @@ impl SyncMachine {
         } else if let (Ok(head), Some(at)) =
             (SnapshotHead::decode(staged.head.clone()), &staged.next)
         {
-            self.snapshots.staged.insert(
-                database,
-                Resume {
-                    id: head.id,
-                    index: staged.chunks,
-                    at: at.clone(),
-                },
-            );
+            self.snapshots
+                .resume_at(database, head.id, staged.chunks, at.clone());
         }
     }
 
@@ -901,13 +867,7 @@ impl SyncMachine {
 
     /// The database is closed here.
     pub(super) fn snapshot_closed(&mut self, database: DatabaseId) {
-        let serving = self
-            .snapshots
-            .serving
-            .iter()
-            .filter(|(_, serving)| serving.database == database);
-        let ended: Vec<SnapshotId> = serving.map(|(id, _)| *id).collect();
-        for id in ended {
+        for id in self.snapshots.served(|one| one.database == database) {
             self.stop_serving(id);
         }
         self.repaired(database, Err(RepairFailure::Unable));
@@ -921,13 +881,7 @@ impl SyncMachine {
 
     pub(super) fn snapshot_tick(&mut self) {
         let now = self.now;
-        let expired = self
-            .snapshots
-            .serving
-            .iter()
-            .filter(|(_, serving)| serving.expires_at() <= now);
-        let expired: Vec<SnapshotId> = expired.map(|(id, _)| *id).collect();
-        for id in expired {
+        for id in self.snapshots.served(|one| one.expires_at() <= now) {
             self.abort_serving(id);
         }
         let stalled = self
@@ -962,13 +916,8 @@ impl SyncMachine {
             if self.takes_snapshot(&database) {
                 continue;
             }
-            if let Some((_, until)) = self
-                .snapshots
-                .failed
-                .get(&database)
-                .filter(|(_, until)| *until > now)
-            {
-                self.snapshots.due.insert(database, *until);
+            if let Some(until) = self.snapshots.backoff(&database, now) {
+                self.snapshots.due.insert(database, until);
                 continue;
             }
             // Use the nearest peer that can serve a snapshot; otherwise the next round finds one.

@@ -229,13 +229,11 @@ impl Frame {
             } => {
                 writer.array(4).uint(HAVE_LIST).bytes(&database.0);
                 writer.array(entries.len() * 3);
-                for HaveEntry {
-                    replica,
-                    seq,
-                    floor,
-                } in entries
-                {
-                    writer.bytes(&replica.0).uint(*seq).uint(*floor);
+                for entry in entries {
+                    writer
+                        .bytes(&entry.replica.0)
+                        .uint(entry.seq)
+                        .uint(entry.floor);
                 }
                 writer.uint(u64::from(*last));
             }

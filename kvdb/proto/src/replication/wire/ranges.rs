@@ -96,15 +96,10 @@ impl RangeFrame {
                     .uint(*number)
                     .bytes(vv_hash)
                     .array(parts.len() * 3);
-                for Part {
-                    through,
-                    keys,
-                    digest,
-                } in parts
-                {
-                    out.text(through.as_str())
-                        .uint(*keys)
-                        .bytes(&digest.0.to_be_bytes());
+                for part in parts {
+                    out.text(part.through.as_str())
+                        .uint(part.keys)
+                        .bytes(&part.digest.0.to_be_bytes());
                 }
                 out.text(text(through.as_ref()));
             }
@@ -126,13 +121,12 @@ impl RangeFrame {
         count: usize,
         kind: u64,
     ) -> Result<(DatabaseId, Self), WireError> {
-        items(
-            count,
-            [5, 6, 4]
-                .get(usize::try_from(kind - FIRST).unwrap_or(usize::MAX))
-                .copied()
-                .unwrap_or(0),
-        )?;
+        let fields = match kind {
+            ASK => 5,
+            PARTS => 6,
+            _ => 4,
+        };
+        items(count, fields)?;
         let (database, number) = (database(input)?, input.uint("a number")?);
         let frame = match kind {
             ASK => {
