@@ -41,16 +41,7 @@ fn entry(inner: &Inner, key: &[u8], bytes: &[u8]) -> Result<DatabaseRecord, Malf
 pub(super) fn unlink(inner: &Inner, record: &DatabaseRecord) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
     leave(inner, &mut batch, record);
-    let next = Writer::default()
-        .version()
-        .u64(record.generation + 1)
-        .bytes()
-        .to_vec();
-    batch.put_cf(
-        inner.family(Family::Catalog),
-        generation_key(&record.name),
-        next,
-    );
+    put_generation(inner, &mut batch, &record.name, record.generation + 1);
     inner.write_synced(batch)
 }
 
@@ -62,13 +53,8 @@ pub(super) fn unlink_moved(inner: &Inner, record: &DatabaseRecord) -> Result<(),
 }
 
 fn leave(inner: &Inner, batch: &mut WriteBatch, record: &DatabaseRecord) {
-    let family = inner.family(Family::Catalog);
-    batch.delete_cf(family, database_key(&record.name));
-    batch.put_cf(
-        family,
-        remainder_key(record.number),
-        Writer::default().version().u32(record.row_number).bytes(),
-    );
+    batch.delete_cf(inner.family(Family::Catalog), database_key(&record.name));
+    put_remainder(inner, batch, record.number, record.row_number);
 }
 
 /// Begins a database anew, empty and in the same generation, in one synced write: what was here of it belongs to nobody.
@@ -85,24 +71,14 @@ pub(super) fn begin_anew(
         number,
         StoreId(rand::random()),
     );
-    batch.put_cf(
-        inner.family(Family::Catalog),
-        database_key(&record.name),
-        write_database(&record).bytes(),
-    );
+    put_database(inner, &mut batch, &record);
     inner.write_synced(batch)?;
     Ok(record)
 }
 
 /// Databases that come, or came, from other stores.
 pub(super) fn arrivals(inner: &Inner) -> Result<Vec<Arrival>, StoreError> {
-    inner
-        .scan(
-            Family::Catalog,
-            vec![ARRIVAL]..vec![ARRIVAL + 1],
-            read_arrival,
-        )
-        .collect()
+    tagged(inner, ARRIVAL, read_arrival).collect()
 }
 
 /// Begins an arrival, under a number never used before.
@@ -120,11 +96,7 @@ pub(super) fn begin_arrival(
         number,
         whole: false,
     };
-    batch.put_cf(
-        inner.family(Family::Catalog),
-        arrival_key(&arrival.name),
-        write_arrival(&arrival).bytes(),
-    );
+    put_arrival(inner, &mut batch, &arrival);
     inner.write_synced(batch)?;
     Ok(arrival)
 }
@@ -136,29 +108,16 @@ pub(super) fn arrive(
     store_id: StoreId,
 ) -> Result<DatabaseRecord, StoreError> {
     let record = DatabaseRecord::new(&arrival.name, arrival.generation, arrival.number, store_id);
-    let family = inner.family(Family::Catalog);
     let mut batch = WriteBatch::default();
-    batch.put_cf(
-        family,
-        database_key(&record.name),
-        write_database(&record).bytes(),
-    );
-    batch.put_cf(
-        family,
-        arrival_key(&record.name),
-        write_arrival(&Arrival {
-            whole: true,
-            ..arrival.clone()
-        })
-        .bytes(),
-    );
+    put_database(inner, &mut batch, &record);
+    let whole = Arrival {
+        whole: true,
+        ..arrival.clone()
+    };
+    put_arrival(inner, &mut batch, &whole);
     let next = next_generation(inner, &record.name)?.max(record.generation);
     if next > 0 {
-        batch.put_cf(
-            family,
-            generation_key(&record.name),
-            Writer::default().version().u64(next).bytes(),
-        );
+        put_generation(inner, &mut batch, &record.name, next);
     }
     inner.write_synced(batch)?;
     Ok(record)
@@ -166,28 +125,17 @@ pub(super) fn arrive(
 
 /// An arrival is over: the other store has nothing any more, or, if it did not become whole, what is here is to go.
 pub(super) fn end_arrival(inner: &Inner, arrival: &Arrival) -> Result<(), StoreError> {
-    let family = inner.family(Family::Catalog);
     let mut batch = WriteBatch::default();
-    batch.delete_cf(family, arrival_key(&arrival.name));
+    batch.delete_cf(inner.family(Family::Catalog), arrival_key(&arrival.name));
     if !arrival.whole {
-        batch.put_cf(
-            family,
-            remainder_key(arrival.number),
-            Writer::default().version().u32(arrival.number).bytes(),
-        );
+        put_remainder(inner, &mut batch, arrival.number, arrival.number);
     }
     inner.write_synced(batch)
 }
 
 /// What is left of dropped databases.
 pub(super) fn remainders(inner: &Inner) -> Result<Vec<Numbers>, StoreError> {
-    inner
-        .scan(
-            Family::Catalog,
-            vec![REMAINDER]..vec![REMAINDER + 1],
-            read_remainder,
-        )
-        .collect()
+    tagged(inner, REMAINDER, read_remainder).collect()
 }
 
 /// Nothing is left of it any more.
@@ -201,11 +149,7 @@ pub(super) fn forget_remainder(inner: &Inner, numbers: Numbers) -> Result<(), St
 pub(super) fn generations(
     inner: &Inner,
 ) -> impl Iterator<Item = Result<(DatabaseName, u64), StoreError>> {
-    inner.scan(
-        Family::Catalog,
-        vec![GENERATION]..vec![GENERATION + 1],
-        read_generation,
-    )
+    tagged(inner, GENERATION, read_generation)
 }
 
 /// Removes the generation counters of all dropped names.
@@ -229,11 +173,7 @@ pub(super) fn store_id(inner: &Inner) -> Result<Option<StoreId>, StoreError> {
 /// Writes the store's own record.
 pub(super) fn write_store(inner: &Inner, id: StoreId) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
-    batch.put_cf(
-        inner.family(Family::Catalog),
-        [STORE],
-        Writer::default().version().put(&id.0).bytes(),
-    );
+    put(inner, &mut batch, &[STORE], versioned().put(&id.0));
     inner.write_synced(batch)
 }
 
@@ -285,11 +225,7 @@ pub(super) fn create(
     let number = take_number(inner, &mut batch, name)?;
     let generation = next_generation(inner, name)?.max(at_least);
     let record = DatabaseRecord::new(name, generation, number, store_id);
-    batch.put_cf(
-        inner.family(Family::Catalog),
-        database_key(name),
-        write_database(&record).bytes(),
-    );
+    put_database(inner, &mut batch, &record);
     inner.write_synced(batch)?;
     Ok(record)
 }
@@ -318,11 +254,7 @@ fn take_number(
     let after = number
         .checked_add(1)
         .ok_or_else(|| StoreError::NumbersExhausted(name.clone()))?;
-    batch.put_cf(
-        inner.family(Family::Catalog),
-        [NEXT_NUMBER],
-        Writer::default().version().u32(after).bytes(),
-    );
+    put(inner, batch, &[NEXT_NUMBER], versioned().u32(after));
     Ok(number)
 }
 
@@ -334,11 +266,7 @@ pub(super) fn take_row_number(inner: &Inner) -> Result<u32, StoreError> {
         .checked_add(1)
         .ok_or(StoreError::RowNumbersExhausted)?;
     let mut batch = WriteBatch::default();
-    batch.put_cf(
-        inner.family(Family::Catalog),
-        [NEXT_NUMBER],
-        Writer::default().version().u32(after).bytes(),
-    );
+    put(inner, &mut batch, &[NEXT_NUMBER], versioned().u32(after));
     note_unused(inner, &mut batch, number);
     inner.write_synced(batch)?;
     Ok(number)
@@ -346,11 +274,7 @@ pub(super) fn take_row_number(inner: &Inner) -> Result<u32, StoreError> {
 
 /// Row numbers whose rows are to be removed.
 pub(super) fn unused_rows(inner: &Inner) -> impl Iterator<Item = Result<u32, StoreError>> {
-    inner.scan(
-        Family::Catalog,
-        vec![UNUSED_ROWS]..vec![UNUSED_ROWS + 1],
-        |key, _| read_unused(key),
-    )
+    tagged(inner, UNUSED_ROWS, |key, _| read_unused(key))
 }
 
 /// The rows of this number are gone.
@@ -376,11 +300,7 @@ pub(super) fn switch_rows(
                 store_id,
                 ..record
             };
-            batch.put_cf(
-                inner.family(Family::Catalog),
-                database_key(&record.name),
-                write_database(&record).bytes(),
-            );
+            put_database(inner, batch, &record);
             forget_row_number(inner, batch, rows);
             return Ok(());
         }
@@ -389,9 +309,42 @@ pub(super) fn switch_rows(
 }
 
 fn note_unused(inner: &Inner, batch: &mut WriteBatch, rows: u32) {
-    batch.put_cf(
-        inner.family(Family::Catalog),
-        unused_key(rows),
-        Writer::default().version().bytes(),
-    );
+    put(inner, batch, &unused_key(rows), &versioned());
+}
+
+fn put_database(inner: &Inner, batch: &mut WriteBatch, record: &DatabaseRecord) {
+    let key = database_key(&record.name);
+    put(inner, batch, &key, &write_database(record));
+}
+
+fn put_arrival(inner: &Inner, batch: &mut WriteBatch, arrival: &Arrival) {
+    let key = arrival_key(&arrival.name);
+    put(inner, batch, &key, &write_arrival(arrival));
+}
+
+fn put_generation(inner: &Inner, batch: &mut WriteBatch, name: &DatabaseName, next: u64) {
+    put(inner, batch, &generation_key(name), versioned().u64(next));
+}
+
+fn put_remainder(inner: &Inner, batch: &mut WriteBatch, number: u32, rows: u32) {
+    put(inner, batch, &remainder_key(number), versioned().u32(rows));
+}
+
+fn put(inner: &Inner, batch: &mut WriteBatch, key: &[u8], record: &Writer) {
+    batch.put_cf(inner.family(Family::Catalog), key, record.bytes());
+}
+
+fn versioned() -> Writer {
+    let mut record = Writer::default();
+    record.version();
+    record
+}
+
+/// All records whose key starts with a tag.
+fn tagged<T>(
+    inner: &Inner,
+    tag: u8,
+    decode: fn(&[u8], &[u8]) -> Result<T, Malformed>,
+) -> impl Iterator<Item = Result<T, StoreError>> {
+    inner.scan(Family::Catalog, vec![tag]..vec![tag + 1], decode)
 }

@@ -1,6 +1,6 @@
 //! Turns write sets into one batch.
 
-use crdt::{Expiry, HeadsChange, RowWrite, WriteSet};
+use crdt::{HeadsChange, RowWrite, WriteSet};
 use kvdb_proto::format::layout::{self, Family, Writer};
 use rocksdb::{ColumnFamily, WriteBatch};
 
@@ -17,15 +17,11 @@ pub(super) struct Assembly<'a> {
 
 impl<'a> Assembly<'a> {
     pub(super) fn new(inner: &'a Inner) -> Self {
-        let (key, record) = (
-            Writer::with_capacity(1 << 7),
-            Writer::with_capacity(1 << 10),
-        );
         Self {
             inner,
             batch: WriteBatch::default(),
-            key,
-            record,
+            key: Writer::with_capacity(1 << 7),
+            record: Writer::with_capacity(1 << 10),
         }
     }
 
@@ -37,9 +33,7 @@ impl<'a> Assembly<'a> {
         self.requests(set, numbers.number);
         self.truncation(set, numbers.number);
     }
-}
 
-impl Assembly<'_> {
     pub(super) fn put(&mut self, family: &ColumnFamily) {
         self.batch
             .put_cf(family, self.key.bytes(), self.record.bytes());
@@ -50,10 +44,8 @@ impl Assembly<'_> {
     }
 
     pub(super) fn rows(&mut self, writes: &[RowWrite], number: u32) {
-        let (rows, values) = (
-            self.inner.family(Family::Rows),
-            self.inner.family(Family::Values),
-        );
+        let rows = self.inner.family(Family::Rows);
+        let values = self.inner.family(Family::Values);
         for write in writes {
             self.key.row_key(number, &write.key);
             if write.row.is_empty() {
@@ -89,37 +81,17 @@ impl Assembly<'_> {
 
     /// Keeps the list of what expires in step with a row. Most rows have nothing in it.
     fn expiries(&mut self, write: &RowWrite, number: u32) {
-        let expires = write
-            .row
-            .siblings()
-            .iter()
-            .any(|sibling| sibling.expiry.is_some());
-        if !expires && write.dropped.iter().all(|dropped| dropped.expiry.is_none()) {
+        let kept = || write.row.siblings().iter().filter_map(|one| one.expiry);
+        let dropped = || write.dropped.iter().filter_map(|one| one.expiry);
+        if kept().chain(dropped()).next().is_none() {
             return;
         }
         let list = self.inner.family(Family::Expiries);
-        let left = |expiry: Expiry| {
-            write
-                .row
-                .siblings()
-                .iter()
-                .any(|sibling| sibling.expiry == Some(expiry))
-        };
-        for expiry in write
-            .dropped
-            .iter()
-            .filter_map(|dropped| dropped.expiry)
-            .filter(|expiry| !left(*expiry))
-        {
+        for expiry in dropped().filter(|expiry| kept().all(|kept| kept != *expiry)) {
             self.key.expiry_key(number, expiry, &write.key);
             self.delete(list);
         }
-        for expiry in write
-            .row
-            .siblings()
-            .iter()
-            .filter_map(|sibling| sibling.expiry)
-        {
+        for expiry in kept() {
             self.key.expiry_key(number, expiry, &write.key);
             self.record.version();
             self.put(list);
@@ -127,10 +99,8 @@ impl Assembly<'_> {
     }
 
     fn blocks(&mut self, set: &WriteSet, number: u32) {
-        let (blocks, log) = (
-            self.inner.family(Family::Blocks),
-            self.inner.family(Family::Log),
-        );
+        let blocks = self.inner.family(Family::Blocks);
+        let log = self.inner.family(Family::Log);
         for (revision, block) in &set.blocks {
             let dot = block.dot();
             self.key.block_key(number, &dot);
@@ -186,11 +156,9 @@ impl Assembly<'_> {
     }
 
     fn truncation(&mut self, set: &WriteSet, number: u32) {
-        let (blocks, log, state) = (
-            self.inner.family(Family::Blocks),
-            self.inner.family(Family::Log),
-            self.inner.family(Family::State),
-        );
+        let blocks = self.inner.family(Family::Blocks);
+        let log = self.inner.family(Family::Log);
+        let state = self.inner.family(Family::State);
         // One by one: pieces are small, and many small range tombstones cost every later read.
         for entry in &set.truncation.entries {
             self.key.block_key(number, &entry.dot);
@@ -209,10 +177,8 @@ impl Assembly<'_> {
         if set.requests.is_empty() && set.forgotten.is_empty() {
             return;
         }
-        let (requests, ages) = (
-            self.inner.family(Family::Requests),
-            self.inner.family(Family::Ages),
-        );
+        let requests = self.inner.family(Family::Requests);
+        let ages = self.inner.family(Family::Ages);
         for (request, stamp) in &set.forgotten {
             self.key.request_key(number, request);
             self.delete(requests);

@@ -55,10 +55,7 @@ impl Drop for Directory {
 impl Directory {
     /// Locks the directory, creating it if need be, and tells how far its store has come, and its format.
     pub(super) fn lock(path: &Path) -> Result<(Self, Stage, u32), StoreOpenError> {
-        let unusable = |source| StoreOpenError::Directory {
-            path: path.to_owned(),
-            source,
-        };
+        let unusable = unusable(path);
         crate::fs::create_private_dir(path).map_err(unusable)?;
         // Before the lock file is made: a directory that is not ours must not be touched.
         check(path)?;
@@ -89,10 +86,7 @@ impl Directory {
 
     /// As [`Directory::lock`] for an existing store, without creating or changing any file.
     pub(super) fn lock_shared(path: &Path) -> Result<(Self, Stage, u32), StoreOpenError> {
-        let unusable = |source| StoreOpenError::Directory {
-            path: path.to_owned(),
-            source,
-        };
+        let unusable = unusable(path);
         let lock = match File::open(path.join(LOCK_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             lock => Some(lock.map_err(unusable)?),
@@ -104,14 +98,8 @@ impl Directory {
         let found = check(path)?.filter(|(_, stage)| *stage != Stage::Creating);
         let (format, stage) =
             found.ok_or_else(|| unusable(io::Error::other("it holds no store")))?;
-        Ok((
-            Self {
-                path: path.to_owned(),
-                lock,
-            },
-            stage,
-            format,
-        ))
+        let path = path.to_owned();
+        Ok((Self { path, lock }, stage, format))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -126,6 +114,13 @@ impl Directory {
     /// Writes the format file whole or not at all.
     pub(super) fn set_format(&self, format: u32, stage: Stage) -> Result<(), StoreOpenError> {
         write_format(&self.path, format, stage)
+    }
+}
+
+pub(super) fn unusable(path: &Path) -> impl Fn(io::Error) -> StoreOpenError + Copy {
+    move |source| StoreOpenError::Directory {
+        path: path.to_owned(),
+        source,
     }
 }
 
@@ -147,32 +142,18 @@ pub(super) fn write_format(path: &Path, format: u32, stage: Stage) -> Result<(),
         fs::rename(&draft, path.join(FORMAT_FILE))?;
         File::open(path)?.sync_all()
     };
-    write().map_err(|source| StoreOpenError::Directory {
-        path: path.to_owned(),
-        source,
-    })
+    write().map_err(unusable(path))
 }
 
 /// Whether a directory has a store that was finished; nothing is made or changed.
 pub(super) fn holds_store(path: &Path) -> Result<bool, StoreOpenError> {
-    if path
-        .try_exists()
-        .map_err(|source| StoreOpenError::Directory {
-            path: path.to_owned(),
-            source,
-        })?
-    {
-        return Ok(check(path)?.is_some_and(|(_, stage)| stage != Stage::Creating));
-    }
-    Ok(false)
+    Ok(path.try_exists().map_err(unusable(path))?
+        && check(path)?.is_some_and(|(_, stage)| stage != Stage::Creating))
 }
 
 /// Reads the format file; `None` in a directory in which a store can be created.
 fn check(path: &Path) -> Result<Option<(u32, Stage)>, StoreOpenError> {
-    let unusable = |source| StoreOpenError::Directory {
-        path: path.to_owned(),
-        source,
-    };
+    let unusable = unusable(path);
     let foreign = || StoreOpenError::NotAStore {
         path: path.to_owned(),
     };

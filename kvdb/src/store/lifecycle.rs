@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use rocksdb::FlushOptions;
 use tokio::sync::watch;
 
-use super::directory::{Directory, Stage};
+use super::directory::{Directory, Stage, unusable};
 use super::error::Locate as _;
 use super::migrate::{self, MIGRATIONS, Migration};
 use super::recovery::Recovery;
@@ -72,10 +72,7 @@ impl RocksStore {
         inner
             .watermark()
             .create(path, recovered)
-            .map_err(|source| StoreOpenError::Directory {
-                path: path.to_owned(),
-                source,
-            })?;
+            .map_err(unusable(path))?;
         let stage = if lost.is_some() {
             Stage::Restored
         } else {

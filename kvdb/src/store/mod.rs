@@ -33,7 +33,6 @@ use std::sync::atomic::AtomicBool;
 
 use crdt::{Author, DatabaseId, DatabaseName, Dot, Durability, Meta, ReplicaId, Store, WriteSet};
 use parking_lot::{Mutex, RwLock};
-use rocksdb::Range;
 use tokio::sync::watch;
 
 pub use crate::compat::store_aliases::*;
@@ -59,7 +58,6 @@ use catalog::Numbers;
 use commit::Assembly;
 use directory::Directory;
 use rocks::Inner;
-use staging::Switches;
 
 /// Databases on disk. Cloning is cheap; the files are closed with the last clone.
 ///
@@ -298,19 +296,8 @@ impl RocksStore {
     pub fn stats(&self, database: &DatabaseId) -> Result<StoreStats, StoreError> {
         let numbers = self.numbers(database)?;
         let size = |family: Family| {
-            let number = if family.is_of_rows() {
-                numbers.rows
-            } else {
-                numbers.number
-            };
-            let range = layout::number_range(number);
-            let handle = self.0.inner.family(family);
-            self.0
-                .inner
-                .rocks()
-                .get_approximate_sizes_cf(handle, &[Range::new(&range.start, &range.end)])
-                .iter()
-                .sum::<u64>()
+            let range = layout::number_range(removal::number_of(family, *numbers));
+            self.0.inner.table_bytes(family, &range)
         };
         let other = [
             Family::Values,
@@ -371,7 +358,7 @@ impl Store for RocksStore {
             .collect::<Result<Vec<_>, _>>()?;
         let inner = &self.0.inner;
         let mut assembly = Assembly::new(inner);
-        let mut switches = Switches::default();
+        let mut switches = Vec::new();
         for (set, numbers) in writes.iter().zip(&numbers) {
             if !set.snapshot.is_empty() {
                 let done = inner.staging_area().run(
@@ -392,7 +379,7 @@ impl Store for RocksStore {
             let mut current = self.0.numbers.write();
             inner.write(assembly.batch, durability)?;
             for (set, old) in writes.iter().zip(numbers) {
-                if let Some(new) = switches.of(old.number) {
+                if let Some(&new) = switches.iter().find(|new| new.number == old.number) {
                     current.insert(set.database, Arc::new(new));
                     inner.staging_area().switched(old);
                 }

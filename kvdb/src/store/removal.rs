@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crdt::{DatabaseId, DatabaseName, Durability};
 use kvdb_proto::format::layout::{self, Family};
 use kvdb_proto::limits::{DROP_PIECE_BYTES, DROP_PIECE_RECORDS, MAX_DROPPED_GENERATIONS};
-use rocksdb::{Range, WriteBatch};
+use rocksdb::WriteBatch;
 
 use super::catalog::{self, Numbers};
 use super::error::StoreError;
@@ -158,12 +158,7 @@ impl RocksStore {
     }
 
     fn has_large_tables(&self, family: Family, range: &std::ops::Range<Vec<u8>>) -> bool {
-        let inner = &self.0.inner;
-        let sizes = inner.rocks().get_approximate_sizes_cf(
-            inner.family(family),
-            &[Range::new(&range.start, &range.end)],
-        );
-        sizes.iter().sum::<u64>() > DROP_PIECE_BYTES as u64
+        self.0.inner.table_bytes(family, range) > DROP_PIECE_BYTES as u64
     }
 
     /// Removes a number's records from a family, and returns whether they were large.

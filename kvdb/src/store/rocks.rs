@@ -64,6 +64,14 @@ impl Inner {
             .unwrap_or(0))
     }
 
+    /// The approximate size of a range in tables.
+    pub(super) fn table_bytes(&self, family: Family, range: &Range<Vec<u8>>) -> u64 {
+        let ranges = [rocksdb::Range::new(&range.start, &range.end)];
+        let handle = self.family(family);
+        let sizes = self.rocks.get_approximate_sizes_cf(handle, &ranges);
+        sizes.iter().sum()
+    }
+
     pub(super) fn rocks(&self) -> &Rocks {
         &self.rocks
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, Dot, Durability, Expiry, Key, Order, Projection, Row, Stamp, View as _};
+use crdt::{DatabaseId, Dot, Durability, Expiry, Key, Projection, Row, Stamp, View as _};
 use kvdb_proto::format::layout::{self, Family};
 use rocksdb::{IteratorMode, WriteBatch};
 
@@ -92,16 +92,10 @@ impl RocksStore {
             }
         } else {
             let range = layout::number_range(self.numbers(database)?.rows);
-            let rows = self.0.inner.scan_at(
-                None,
-                Family::Rows,
-                range,
-                Order::Ascending,
-                |key, record| {
-                    Ok(layout::read_row_key(key)
-                        .and_then(|key| Ok((key, layout::read_row(record, Projection::Rows)?))))
-                },
-            );
+            let rows = self.0.inner.scan(Family::Rows, range, |key, record| {
+                Ok(layout::read_row_key(key)
+                    .and_then(|key| Ok((key, layout::read_row(record, Projection::Rows)?))))
+            });
             for found in rows {
                 match found {
                     Ok(Ok((key, row))) => take(&key, &row, &mut unreadable)?,

@@ -35,12 +35,6 @@ pub(super) struct StagingArea {
     garbage: Mutex<Vec<Arc<Numbers>>>,
 }
 
-impl std::fmt::Debug for StagingArea {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Workshop")
-    }
-}
-
 /// The rows of one database as they are built.
 struct Built {
     rows: u32,
@@ -125,32 +119,15 @@ fn write_files(
     Ok(paths)
 }
 
-/// What a commit changes besides the batch, once the batch is written.
-#[derive(Debug, Default)]
-pub(super) struct Switches(Vec<Numbers>);
-
-impl Switches {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// The numbers from now on of the database with this number.
-    pub(super) fn of(&self, number: u32) -> Option<Numbers> {
-        self.0
-            .iter()
-            .find(|numbers| numbers.number == number)
-            .copied()
-    }
-}
-
 impl StagingArea {
     /// Does the steps of one write set: what belongs to the atomic batch is added to it, the rest is done at once.
+    /// `switches` receives the numbers that apply once the batch is written.
     pub(super) fn run(
         &self,
         (numbers, directory): (Numbers, &Path),
         writes: &[SnapshotWrite],
         assembly: &mut Assembly<'_>,
-        switches: &mut Switches,
+        switches: &mut Vec<Numbers>,
     ) -> Result<(), StoreError> {
         let inner = assembly.inner;
         let number = numbers.number;
@@ -213,7 +190,7 @@ impl StagingArea {
                     }
                     let rows = self.rows(number)?;
                     assembly.switch(number, rows, LogEntry::switch(*revision), store)?;
-                    switches.0.push(Numbers { rows, ..numbers });
+                    switches.push(Numbers { rows, ..numbers });
                 }
             }
         }
@@ -246,10 +223,8 @@ impl StagingArea {
     ) -> Result<(), StoreError> {
         let mut all = self.built.lock();
         let built = all.get_mut(&number).ok_or(NOTHING_BUILT)?;
-        let (mut key, mut record) = (
-            Writer::with_capacity(1 << 7),
-            Writer::with_capacity(1 << 10),
-        );
+        let mut key = Writer::with_capacity(1 << 7);
+        let mut record = Writer::with_capacity(1 << 10);
         let mut records = Records::with_capacity(rows.len());
         for (at, row) in rows {
             for expiry in row.siblings().iter().filter_map(|sibling| sibling.expiry) {
@@ -358,33 +333,22 @@ struct Apart<'a> {
 
 impl Apart<'_> {
     fn put(&mut self, rows: u32, key: &Key, dot: &Dot, value: &[u8]) -> Result<(), StoreError> {
-        let (mut at, mut record) = (
-            Writer::with_capacity(1 << 7),
-            Writer::with_capacity(value.len() + 1),
-        );
+        let mut at = Writer::with_capacity(1 << 7);
+        let mut record = Writer::with_capacity(value.len() + 1);
         at.value_key(rows, key, dot);
-        record.value(value);
-        self.batch.put_cf(
-            self.inner.family(Family::Values),
-            at.bytes(),
-            record.bytes(),
-        );
-        if self.batch.size_in_bytes() > BUILD_BATCH_BYTES {
-            self.flush()
-        } else {
-            Ok(())
-        }
+        self.add(Family::Values, &at, record.value(value))
     }
 
     /// Notes where a built row expires.
     fn expires(&mut self, rows: u32, expiry: Expiry, key: &Key) -> Result<(), StoreError> {
         let (mut at, mut record) = (Writer::with_capacity(1 << 7), Writer::with_capacity(1));
         at.expiry_key(rows, expiry, key);
-        self.batch.put_cf(
-            self.inner.family(Family::Expiries),
-            at.bytes(),
-            record.version().bytes(),
-        );
+        self.add(Family::Expiries, &at, record.version())
+    }
+
+    fn add(&mut self, family: Family, key: &Writer, record: &Writer) -> Result<(), StoreError> {
+        self.batch
+            .put_cf(self.inner.family(family), key.bytes(), record.bytes());
         if self.batch.size_in_bytes() > BUILD_BATCH_BYTES {
             self.flush()
         } else {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use crdt::Order::{Ascending, Descending};
 use crdt::{
     Author, BlockHash, Dot, Expiry, Heads, Key, KeyRange, LogEntry, Meta, Order, Projection,
     ReplicaId, ReplicaState, RequestId, RequestRecord, Row, Staged, Stamp, StoredBlock, View,
@@ -54,6 +55,17 @@ impl<'a> RocksView<'a> {
             .get_at(self.snapshot.as_ref(), family, buffer.bytes(), decode)
     }
 
+    fn records<T>(
+        &self,
+        family: Family,
+        range: std::ops::Range<Vec<u8>>,
+        order: Order,
+        decode: impl FnMut(&[u8], &[u8]) -> Result<T, Malformed>,
+    ) -> impl Iterator<Item = Result<T, StoreError>> {
+        self.inner
+            .scan_at(self.snapshot.as_ref(), family, range, order, decode)
+    }
+
     /// The log revision at which a block that is still kept was merged. `None` when it is not merged, or at or below the
     /// floor; a merged block that is missing above it is damage.
     pub(super) fn revision_of(&self, dot: &Dot) -> Result<Option<u64>, StoreError> {
@@ -63,7 +75,7 @@ impl<'a> RocksView<'a> {
         })?;
         // In this order: whoever drops a block raises the floor in the same batch.
         if found.is_none()
-            && self.merged(&dot.replica)? >= dot.seq
+            && self.seq(&dot.replica)? >= dot.seq
             && self.floor(&dot.replica)? < dot.seq
         {
             return Err(self.missing(dot));
@@ -79,40 +91,22 @@ impl<'a> RocksView<'a> {
         )
     }
 
-    /// The highest merged seq of a replica.
-    fn merged(&self, replica: &ReplicaId) -> Result<u64, StoreError> {
-        let record = self.state_record(|key| _ = key.vv_key(self.numbers.number, replica))?;
-        Ok(record.map_or(0, |record| {
-            if let StateRecord::Vv(_, entry) = record {
-                entry.seq
-            } else {
-                0
-            }
-        }))
-    }
-
     /// The seq of a replica up to which no blocks are kept.
     fn floor(&self, replica: &ReplicaId) -> Result<u64, StoreError> {
         let record = self.state_record(|key| _ = key.floor_key(self.numbers.number, replica))?;
-        Ok(record.map_or(0, |record| {
-            if let StateRecord::Floor(_, seq) = record {
-                seq
-            } else {
-                0
-            }
-        }))
+        Ok(match record {
+            Some(StateRecord::Floor(_, seq)) => seq,
+            _ => 0,
+        })
     }
 
     /// The small figures as of the last commit.
     pub(super) fn meta(&self) -> Result<Meta, StoreError> {
         let record = self.state_record(|key| _ = key.meta_key(self.numbers.number))?;
-        Ok(record.map_or_else(Meta::default, |record| {
-            if let StateRecord::Meta(meta) = record {
-                meta
-            } else {
-                Meta::default()
-            }
-        }))
+        Ok(match record {
+            Some(StateRecord::Meta(meta)) => meta,
+            _ => Meta::default(),
+        })
     }
 
     fn state_record(
@@ -143,13 +137,10 @@ impl<'a> RocksView<'a> {
     /// Who writes under a replica id of the version vector.
     pub(super) fn author(&self, replica: &ReplicaId) -> Result<Option<Author>, StoreError> {
         let record = self.state_record(|key| _ = key.vv_key(self.numbers.number, replica))?;
-        Ok(record.and_then(|record| {
-            if let StateRecord::Vv(_, entry) = record {
-                Some(entry.author)
-            } else {
-                None
-            }
-        }))
+        Ok(match record {
+            Some(StateRecord::Vv(_, entry)) => Some(entry.author),
+            _ => None,
+        })
     }
 
     /// Blocks in log order from a revision on, without those that `skip` names, until `max_bytes` are reached.
@@ -239,18 +230,12 @@ impl View for RocksView<'_> {
     ) -> impl Iterator<Item = Result<(Key, Row), StoreError>> {
         let bound = |bytes: &[u8]| [&self.numbers.rows.to_be_bytes(), bytes].concat();
         let range = bound(&range.start)..bound(&range.end);
-        self.inner.scan_at(
-            self.snapshot.as_ref(),
-            Family::Rows,
-            range,
-            order,
-            move |key, record| {
-                Ok((
-                    layout::read_row_key(key)?,
-                    layout::read_row(record, projection)?,
-                ))
-            },
-        )
+        self.records(Family::Rows, range, order, move |key, record| {
+            Ok((
+                layout::read_row_key(key)?,
+                layout::read_row(record, projection)?,
+            ))
+        })
     }
 
     fn expired(&self, until: WallTime) -> impl Iterator<Item = Result<(Expiry, Key), StoreError>> {
@@ -261,13 +246,7 @@ impl View for RocksView<'_> {
             &until.0.saturating_add(1).to_be_bytes(),
         ]
         .concat();
-        self.inner.scan_at(
-            self.snapshot.as_ref(),
-            Family::Expiries,
-            range,
-            Order::Ascending,
-            layout::read_expiry,
-        )
+        self.records(Family::Expiries, range, Ascending, layout::read_expiry)
     }
 
     fn expiring_from(
@@ -278,13 +257,7 @@ impl View for RocksView<'_> {
         let mut range = layout::number_range(self.numbers.rows);
         range.start.extend(time.0.to_be_bytes());
         range.start.extend(key.iter().flat_map(Key::as_bytes));
-        self.inner.scan_at(
-            self.snapshot.as_ref(),
-            Family::Expiries,
-            range,
-            Order::Ascending,
-            layout::read_expiry,
-        )
+        self.records(Family::Expiries, range, Ascending, layout::read_expiry)
     }
 
     fn block_hash(&self, dot: &Dot) -> Result<Option<BlockHash>, StoreError> {
@@ -309,13 +282,7 @@ impl View for RocksView<'_> {
         };
         let mut range = layout::number_range(self.numbers.number);
         range.start.extend_from_slice(&from.to_be_bytes());
-        let entries = self.inner.scan_at(
-            self.snapshot.as_ref(),
-            Family::Log,
-            range,
-            Order::Ascending,
-            layout::read_log,
-        );
+        let entries = self.records(Family::Log, range, Ascending, layout::read_log);
         failed.into_iter().chain(entries)
     }
 
@@ -324,13 +291,7 @@ impl View for RocksView<'_> {
         let mut state = ReplicaState::default();
         let mut heads = Vec::new();
         // One iterator sees one state, even in a live view.
-        for record in self.inner.scan_at(
-            self.snapshot.as_ref(),
-            Family::State,
-            range,
-            Order::Ascending,
-            layout::read_state,
-        ) {
+        for record in self.records(Family::State, range, Ascending, layout::read_state) {
             match record? {
                 StateRecord::Meta(meta) => state.meta = meta,
                 StateRecord::Heads(packed) => heads.extend(packed),
@@ -347,13 +308,7 @@ impl View for RocksView<'_> {
 
     fn oldest_requests(&self) -> impl Iterator<Item = Result<(Stamp, RequestId), StoreError>> {
         let range = layout::number_range(self.numbers.number);
-        self.inner.scan_at(
-            self.snapshot.as_ref(),
-            Family::Ages,
-            range,
-            Order::Ascending,
-            layout::read_age,
-        )
+        self.records(Family::Ages, range, Ascending, layout::read_age)
     }
 
     fn request(&self, request: &RequestId) -> Result<Option<RequestRecord>, StoreError> {
@@ -370,18 +325,12 @@ impl View for RocksView<'_> {
             range.start.extend_from_slice(&after.0);
             range.start.push(0);
         }
-        self.inner.scan_at(
-            self.snapshot.as_ref(),
-            Family::Requests,
-            range,
-            Order::Ascending,
-            |key, record| {
-                Ok((
-                    layout::read_request_key(key)?,
-                    layout::read_request(record)?,
-                ))
-            },
-        )
+        self.records(Family::Requests, range, Ascending, |key, record| {
+            Ok((
+                layout::read_request_key(key)?,
+                layout::read_request(record)?,
+            ))
+        })
     }
 
     fn staged(&self) -> Result<Option<Staged>, StoreError> {
@@ -399,25 +348,10 @@ impl View for RocksView<'_> {
             let next = Bytes::copy_from_slice(layout::read_staging_chunk(record)?.0);
             Ok((layout::read_staging_chunk_key(key)?, next))
         };
-        let mut last = self.inner.scan_at(
-            self.snapshot.as_ref(),
-            Family::Staging,
-            range,
-            Order::Descending,
-            decode,
-        );
-        Ok(Some(match last.next().transpose()? {
-            Some((index, next)) => Staged {
-                head,
-                chunks: index + 1,
-                next: Some(next),
-            },
-            None => Staged {
-                head,
-                chunks: 0,
-                next: None,
-            },
-        }))
+        let mut last = self.records(Family::Staging, range, Descending, decode);
+        let (index, next) = last.next().transpose()?.unzip();
+        let chunks = index.map_or(0, |index| index + 1);
+        Ok(Some(Staged { head, chunks, next }))
     }
 
     fn staged_chunk(&self, index: u64) -> Result<Option<(Bytes, Bytes)>, StoreError> {
