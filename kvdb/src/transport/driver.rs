@@ -329,11 +329,9 @@ impl<B: Backend> Driver<B> {
             }
             Output::DialDone(ticket, outcome) => {
                 // The caller may have stopped waiting.
-                drop(
-                    self.dials
-                        .remove(&ticket)
-                        .map(|caller| caller.send(outcome)),
-                );
+                if let Some(caller) = self.dials.remove(&ticket) {
+                    let _ = caller.send(outcome);
+                }
             }
             Output::Disconnect(peer) => self.network.disconnect(peer),
             Output::CloseConnection(connection) => self.network.close_connection(connection),
@@ -398,11 +396,9 @@ impl<B: Backend> Driver<B> {
             Output::Count(what) => self.count(what),
             Output::Repaired(database, outcome) => {
                 // The caller may have stopped waiting.
-                drop(
-                    self.repairs
-                        .remove(&database)
-                        .map(|caller| caller.send(outcome)),
-                );
+                if let Some(caller) = self.repairs.remove(&database) {
+                    let _ = caller.send(outcome);
+                }
             }
             // The machine already logs it and shows it in the status.
             Output::Disagreement(..) => self.touch_status(),
@@ -589,20 +585,8 @@ impl<B: Backend> Driver<B> {
     fn network_event(&mut self, event: Event) {
         self.touch_status();
         match event {
-            Event::Connected {
-                peer,
-                connection,
-                address,
-                outgoing,
-                count,
-            } => {
-                self.input(Input::Connected {
-                    peer,
-                    connection,
-                    address,
-                    outgoing,
-                    count,
-                });
+            Event::Connected(peer, input) => {
+                self.input(*input);
                 if self.machine.is_configured(&peer) {
                     // A configured address may not include the peer id.
                     self.network.exempt(&peer);
@@ -657,20 +641,8 @@ impl<B: Backend> Driver<B> {
             Command::Durable(database, reply) => {
                 let _ = reply.send(self.machine.durable(&database));
             }
-            Command::Holders(database, reply) => {
-                let _ = reply.send(self.machine.holders(&database));
-            }
-            Command::AllHolders(reply) => {
-                let _ = reply.send(self.machine.all_holders());
-            }
-            Command::Recall(holders) => self.machine.recall(holders),
+            Command::Call(call) => call(&mut self.machine),
             Command::LetIn(peer) => self.network.let_in(peer),
-            Command::ForgetHolder(database, peer, reply) => {
-                let _ = reply.send(self.machine.forget_holder(&database, peer.as_ref()));
-            }
-            Command::Pinned(database, reply) => {
-                let _ = reply.send(self.machine.pinned(&database));
-            }
             Command::DiscardStaged(database) => {
                 let outputs = self.machine.discard_staged(database);
                 self.execute(outputs);
@@ -685,15 +657,6 @@ impl<B: Backend> Driver<B> {
                 let _ = reply.send(begun);
                 self.execute(outputs);
             }
-            Command::Comparisons(database, reply) => {
-                let _ = reply.send(
-                    self.machine
-                        .sync_machine()
-                        .comparisons(&database)
-                        .cloned()
-                        .collect(),
-                );
-            }
             Command::Repair(database, peer, purpose, reply) => {
                 if self.repairs.contains_key(&database) {
                     let _ = reply.send(Err(RepairFailure::Busy));
@@ -702,9 +665,6 @@ impl<B: Backend> Driver<B> {
                 self.repairs.insert(database, reply);
                 let outputs = self.machine.repair(database, peer, purpose, self.now());
                 self.execute(outputs);
-            }
-            Command::HasOpen(database, peer, reply) => {
-                let _ = reply.send(self.machine.sync_machine().has_open(&peer, &database));
             }
             Command::HeldBy(database, dot, reply) => {
                 let _ = reply.send(self.machine.held_by(&database, &dot));

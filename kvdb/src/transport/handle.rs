@@ -9,6 +9,7 @@ use crdt::{DatabaseId, Dot, VersionVector};
 use kvdb_proto::limits::CAUGHT_UP_GRACE;
 use kvdb_proto::replication::DialReason;
 use kvdb_proto::replication::limits::LISTEN_WAIT;
+use kvdb_proto::replication::machine::NetMachine;
 use kvdb_proto::replication::status::PeerStatus;
 use kvdb_proto::replication::sync::{Comparison, Holders, RepairFailure};
 use libp2p::{Multiaddr, PeerId};
@@ -132,9 +133,12 @@ impl DurableChanges {
     }
 }
 
+type Machine = NetMachine<tokio::sync::OwnedSemaphorePermit>;
+
 /// A request from a handle to the driver.
-#[derive(Debug)]
 pub(super) enum Command {
+    /// An infrequent call of the state machine. Frequent queries have variants, which need no box.
+    Call(Box<dyn FnOnce(&mut Machine) + Send>),
     Dial(
         DialReason,
         Multiaddr,
@@ -142,12 +146,6 @@ pub(super) enum Command {
         oneshot::Sender<bool>,
     ),
     Durable(DatabaseId, oneshot::Sender<Vec<(PeerId, VersionVector)>>),
-    Holders(DatabaseId, oneshot::Sender<BTreeMap<PeerId, VersionVector>>),
-    AllHolders(oneshot::Sender<Holders>),
-    Recall(Holders),
-    /// Whether it was known.
-    ForgetHolder(DatabaseId, Option<PeerId>, oneshot::Sender<bool>),
-    Pinned(DatabaseId, oneshot::Sender<Option<u64>>),
     Dropped(Vec<DatabaseId>),
     DiscardStaged(DatabaseId),
     /// The peers that have the block on disk.
@@ -161,15 +159,12 @@ pub(super) enum Command {
     ),
     /// Whether a comparison with the peer was begun.
     Compare(DatabaseId, PeerId, oneshot::Sender<bool>),
-    Comparisons(DatabaseId, oneshot::Sender<Vec<Comparison>>),
     Repair(
         DatabaseId,
         PeerId,
         Purpose,
         oneshot::Sender<Result<(), RepairFailure>>,
     ),
-    /// Whether the peer has the database open.
-    HasOpen(DatabaseId, PeerId, oneshot::Sender<bool>),
     /// Adds a peer to the allow list.
     LetIn(PeerId),
     Close(oneshot::Sender<()>),
@@ -306,8 +301,7 @@ impl NetHandle {
         &self,
         database: DatabaseId,
     ) -> Option<BTreeMap<PeerId, VersionVector>> {
-        self.request(|reply| Command::Holders(database, reply))
-            .await
+        self.call(move |machine| machine.holders(&database)).await
     }
 
     /// Rises when there may be a new peer of a database.
@@ -317,20 +311,19 @@ impl NetHandle {
 
     /// Peer progress for all databases, for persistence; `None` once the network has stopped.
     pub(crate) async fn all_holders(&self) -> Option<Holders> {
-        self.request(Command::AllHolders).await
+        self.call(|machine| machine.all_holders()).await
     }
 
     /// Loads the peer progress saved by an earlier run.
     pub(crate) async fn recall(&self, holders: Holders) {
-        // Fails only if the network has stopped.
-        drop(self.commands.send(Command::Recall(holders)).await);
+        self.call(|machine| machine.recall(holders)).await;
     }
 
     /// Forgets the progress of one or all disconnected peers of a database. Returns whether any was
     /// known.
     pub(crate) async fn forget_holder(&self, database: DatabaseId, peer: Option<PeerId>) -> bool {
-        let command = |reply| Command::ForgetHolder(database, peer, reply);
-        self.request(command).await.unwrap_or_default()
+        let forgotten = self.call(move |machine| machine.forget_holder(&database, peer.as_ref()));
+        forgotten.await.unwrap_or_default()
     }
 
     /// Discards the chunks of an abandoned incoming snapshot.
@@ -340,8 +333,7 @@ impl NetHandle {
 
     /// The first log revision pinned by an outgoing snapshot.
     pub async fn pinned(&self, database: DatabaseId) -> Option<u64> {
-        let command = |reply| Command::Pinned(database, reply);
-        self.request(command).await?
+        self.call(move |machine| machine.pinned(&database)).await?
     }
 
     /// Begins to compare a database with a peer's by ranges; `false` when the peer does not have it open.
@@ -365,14 +357,17 @@ impl NetHandle {
 
     /// Whether a peer has the database open now: with this node, if it is open here too.
     pub(crate) async fn has_open(&self, database: DatabaseId, peer: PeerId) -> bool {
-        let command = |reply| Command::HasOpen(database, peer, reply);
-        self.request(command).await.unwrap_or_default()
+        let open = self.call(move |machine| machine.sync_machine().has_open(&peer, &database));
+        open.await.unwrap_or_default()
     }
 
     /// Known differences from peer replicas that merged the same blocks.
     pub async fn comparisons(&self, database: DatabaseId) -> Vec<Comparison> {
-        let command = |reply| Command::Comparisons(database, reply);
-        self.request(command).await.unwrap_or_default()
+        let all = self.call(move |machine| {
+            let sync = machine.sync_machine();
+            sync.comparisons(&database).cloned().collect()
+        });
+        all.await.unwrap_or_default()
     }
 
     /// Records local drops, which are reported to peers that offer these databases.
@@ -388,12 +383,8 @@ impl NetHandle {
         dot: Dot,
         enough: &mut (dyn FnMut(Vec<PeerId>) -> bool + Send),
     ) -> bool {
-        self.until(
-            &database,
-            |reply| Command::HeldBy(database, dot, reply),
-            enough,
-        )
-        .await
+        let command = |reply| Command::HeldBy(database, dot, reply);
+        self.until(&database, command, enough).await
     }
 
     /// Waits until the peer has all of these blocks on disk; `false` if the network stops.
@@ -404,12 +395,17 @@ impl NetHandle {
         vv: VersionVector,
     ) -> bool {
         let vv = Arc::new(vv);
-        self.until(
-            &database,
-            |reply| Command::Covers(database, peer, Arc::clone(&vv), reply),
-            &mut |covers| covers,
-        )
-        .await
+        let command = |reply| Command::Covers(database, peer, Arc::clone(&vv), reply);
+        self.until(&database, command, &mut |covers| covers).await
+    }
+
+    /// Runs a function on the driver's task; `None` if the network has stopped.
+    async fn call<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut Machine) -> T + Send + 'static,
+    ) -> Option<T> {
+        self.request(|reply| Command::Call(Box::new(|machine| drop(reply.send(call(machine))))))
+            .await
     }
 
     /// Sends a command and waits for its reply; `None` if the network has stopped.

@@ -123,15 +123,8 @@ impl Link {
         let (alive, gone) = oneshot::channel();
         tokio::spawn(writer.run(writing, queue, gone));
         let reader = tokio::spawn(async move {
-            let end = read(
-                BufReader::with_capacity(64 << 10, reading),
-                peer,
-                epoch,
-                &reports,
-                &verifiers,
-            )
-            .await;
-            if let Err(error) = end {
+            let reading = BufReader::with_capacity(64 << 10, reading);
+            if let Err(error) = read(reading, peer, epoch, &reports, &verifiers).await {
                 let event = match error {
                     ReadError::Wire(error) => StreamEvent::Garbage(error.to_string()),
                     error => StreamEvent::Ended(error.to_string()),
@@ -250,16 +243,9 @@ impl Writer {
             let body = frame.encode();
             let header = header(&body).map_err(std::io::Error::other)?;
             // Combine header and body only when the copy is cheap.
-            let small = [
-                &header,
-                body.get(..SMALL_FRAME.min(body.len())).unwrap_or_default(),
-            ]
-            .concat();
-            for part in [
-                small.as_slice(),
-                body.get(SMALL_FRAME..).unwrap_or_default(),
-            ] {
-                let mut left = part;
+            let (start, rest) = body.split_at(SMALL_FRAME.min(body.len()));
+            let small = [&header, start].concat();
+            for mut left in [small.as_slice(), rest] {
                 while !left.is_empty() {
                     let written = patiently(stream.write(left)).await?;
                     if written == 0 {

@@ -75,13 +75,7 @@ type Filter = gossipsub::MaxCountSubscriptionFilter<Topics>;
 #[derive(Debug)]
 pub(super) enum Event {
     /// A connection was established.
-    Connected {
-        peer: PeerId,
-        connection: ConnectionId,
-        address: Multiaddr,
-        outgoing: bool,
-        count: u32,
-    },
+    Connected(PeerId, Box<Input<OwnedSemaphorePermit>>),
     /// A connection is gone.
     Disconnected {
         peer: PeerId,
@@ -386,13 +380,16 @@ fn translate(event: SwarmEvent<BehaviourEvent>) -> Option<Event> {
             endpoint,
             num_established,
             ..
-        } => Event::Connected {
-            peer: peer_id,
-            connection: connection_id,
-            address: endpoint.get_remote_address().clone(),
-            outgoing: matches!(endpoint, ConnectedPoint::Dialer { .. }),
-            count: num_established.get(),
-        },
+        } => {
+            let input = Input::Connected {
+                peer: peer_id,
+                connection: connection_id,
+                address: endpoint.get_remote_address().clone(),
+                outgoing: matches!(endpoint, ConnectedPoint::Dialer { .. }),
+                count: num_established.get(),
+            };
+            Event::Connected(peer_id, Box::new(input))
+        }
         SwarmEvent::ConnectionClosed {
             peer_id,
             num_established,
@@ -476,12 +473,7 @@ fn translate_behaviour(event: BehaviourEvent) -> Option<Event> {
 /// The error with the setting that it likely comes from.
 fn explain_dial(error: &DialError) -> String {
     match error {
-        DialError::Denied { cause } => explain_denied(
-            cause
-                .downcast_ref::<allow_block_list::NotAllowed>()
-                .is_some(),
-            &error.to_string(),
-        ),
+        DialError::Denied { cause } => explain_denied(cause, &error.to_string()),
         DialError::WrongPeerId { obtained, .. } => {
             format!(
                 "found peer {obtained} at this address, but its /p2p part names another node; correct the configured address"
@@ -500,19 +492,15 @@ fn explain_dial(error: &DialError) -> String {
 
 fn explain_listen(error: &ListenError) -> String {
     match error {
-        ListenError::Denied { cause } => explain_denied(
-            cause
-                .downcast_ref::<allow_block_list::NotAllowed>()
-                .is_some(),
-            &error.to_string(),
-        ),
+        ListenError::Denied { cause } => explain_denied(cause, &error.to_string()),
         ListenError::Transport(error) => explain_handshake(&chain(error)),
         error => error.to_string(),
     }
 }
 
-fn explain_denied(not_allowed: bool, text: &str) -> String {
-    if not_allowed {
+fn explain_denied(cause: &libp2p::swarm::ConnectionDenied, text: &str) -> String {
+    let not_allowed = cause.downcast_ref::<allow_block_list::NotAllowed>();
+    if not_allowed.is_some() {
         format!("{text}: the peer is not on this node's allow list (option `allow`)")
     } else {
         format!("{text}: connection limit reached")

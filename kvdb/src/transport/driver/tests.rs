@@ -336,7 +336,7 @@ async fn stranger(than: PeerId, to: Multiaddr) -> (PeerId, Network) {
     let mut network = Network::new(&identity, &options(), &[]).unwrap();
     network.dial(None, vec![to]).unwrap();
     loop {
-        if let Event::Connected { .. } = network.next().await {
+        if let Event::Connected(..) = network.next().await {
             return (identity.public().to_peer_id(), network);
         }
     }

@@ -148,7 +148,7 @@ async fn silent_subscriber_is_reconnected() {
     let fixture = async {
         loop {
             match silent.next().await {
-                Event::Connected { .. } => met += 1,
+                Event::Connected(..) => met += 1,
                 // It comes back, as whoever was configured does.
                 Event::Disconnected { left: 0, .. } if met < 2 => {
                     drop(silent.dial(None, vec![node.address()]));
