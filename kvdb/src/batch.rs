@@ -23,25 +23,13 @@ impl Op {
     /// Puts a value.
     #[must_use]
     pub fn put(key: Key, value: impl Into<Bytes>) -> Self {
-        Self(LocalOp::new(
-            key,
-            Change::Put {
-                value: value.into(),
-                expiry: None,
-            },
-        ))
+        Self::expiring(key, value.into(), None)
     }
 
     /// Puts a value with an expiry time. Each reader hides it from that time by its own clock; it is deleted later.
     #[must_use]
     pub fn put_until(key: Key, value: impl Into<Bytes>, expiry: Expiry) -> Self {
-        Self(LocalOp::new(
-            key,
-            Change::Put {
-                value: value.into(),
-                expiry: Some(expiry),
-            },
-        ))
+        Self::expiring(key, value.into(), Some(expiry))
     }
 
     /// Like [`Op::put_until`], with a time to live in whole milliseconds on the local clock. Zero expires immediately. The
@@ -50,13 +38,7 @@ impl Op {
     pub fn put_for(key: Key, value: impl Into<Bytes>, ttl: Duration) -> Self {
         let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let at = wall_time().0.saturating_add(ttl).clamp(1, MAX_UINT);
-        Self(LocalOp::new(
-            key,
-            Change::Put {
-                value: value.into(),
-                expiry: Expiry::at_unix_ms(at),
-            },
-        ))
+        Self::expiring(key, value.into(), Expiry::at_unix_ms(at))
     }
 
     /// Deletes the key.
@@ -87,6 +69,10 @@ impl Op {
     pub fn seen(mut self, dots: impl IntoIterator<Item = Dot>) -> Self {
         self.terms().seen = Some(dots.into_iter().collect());
         self
+    }
+
+    fn expiring(key: Key, value: Bytes, expiry: Option<Expiry>) -> Self {
+        Self(LocalOp::new(key, Change::Put { value, expiry }))
     }
 
     fn condition(mut self, condition: Condition) -> Self {

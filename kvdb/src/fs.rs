@@ -7,15 +7,19 @@ use std::path::Path;
 /// Atomically replaces a file, readable only by its owner, and syncs it.
 pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let scratch = path.with_extension("new");
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut file = options.open(&scratch)?;
+    let mut file = create_private_file(&scratch)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     std::fs::rename(&scratch, path)?;
     File::open(dir)?.sync_all()
+}
+
+/// Creates or truncates a file. A new one is readable only by its owner.
+pub(crate) fn create_private_file(path: &Path) -> std::io::Result<File> {
+    use std::os::unix::fs::OpenOptionsExt as _;
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    options.open(path)
 }
 
 /// Creates a directory that only its owner can enter, unless it exists. Missing parents follow the umask.

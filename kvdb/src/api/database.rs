@@ -21,8 +21,10 @@ use crate::api::list_stream::ListStream;
 use crate::api::node;
 use crate::batch::Batch;
 use crate::clock::wall_time;
+use crate::engine::EngineHandle;
 use crate::engine::shared::{Shared, WaitEnd};
 use crate::error::{CloseError, ReadAtError, WaitError};
+use crate::maintenance::blocking;
 use crate::shards::Shard;
 use crate::store::{RocksStore, RocksView};
 
@@ -129,9 +131,7 @@ impl Database {
         }
         let durability = batch.durability.unwrap_or(self.0.node.durability);
         let written = self
-            .0
-            .place
-            .engine
+            .engine()
             .write(self.0.id, batch.ops, batch.request, durability)
             .await;
         written.map_err(|error| self.unwritten(error))
@@ -155,7 +155,7 @@ impl Database {
         for batch in &mut batches {
             batch.durability.get_or_insert(self.0.node.durability);
         }
-        let written = self.0.place.engine.write_all(self.0.id, batches).await;
+        let written = self.engine().write_all(self.0.id, batches).await;
         written
             .into_iter()
             .map(|written| written.map_err(|error| self.unwritten(error)))
@@ -199,12 +199,9 @@ impl Database {
     /// # Errors
     /// As [`Database::get`].
     pub fn siblings(&self, key: &Key) -> Result<Vec<Entry>, ReadError> {
-        self.read(|store| {
-            let view = store
-                .snapshot(&self.0.id)
-                .map_err(|error| read_error(&error))?;
+        self.with_view(|view| {
             let row = view.row(key).map_err(|error| read_error(&error))?;
-            visible(&view, key, &row, wall_time())
+            visible(view, key, &row, wall_time())
         })
     }
 
@@ -221,11 +218,7 @@ impl Database {
     ) -> Result<Option<Entry>, ReadAtError> {
         self.wait_for(dot, timeout).await?;
         let (database, key) = (self.clone(), key.clone());
-        let read = tokio::task::spawn_blocking(move || database.get(&key)).await;
-        read.map_err(|error| ReadError::Store {
-            cause: error.to_string(),
-        })?
-        .map_err(ReadAtError::Read)
+        Ok(blocking(move || database.get(&key)).await?)
     }
 
     /// The node that writes under a replica id, as in a dot; `None` when none of its blocks has been merged here.
@@ -254,29 +247,15 @@ impl Database {
         let options = options.clone().limit(limit + 1);
         let mut items: Vec<ListItem> = Vec::new();
         let mut bytes = 0;
-        self.read(|store| {
-            let view = store
-                .snapshot(&self.0.id)
-                .map_err(|error| read_error(&error))?;
-            walk(
-                &view,
-                &options,
-                wall_time(),
-                &mut |item| {
-                    bytes += item.bytes();
-                    items.push(item);
-                    bytes <= MAX_PAGE_BYTES
-                },
-                &|| true,
-            )
-        })?;
+        let mut take = |item: ListItem| {
+            bytes += item.bytes();
+            items.push(item);
+            bytes <= MAX_PAGE_BYTES
+        };
+        self.with_view(|view| walk(view, &options, wall_time(), &mut take, &|| true))?;
         let more = items.len() > limit || bytes > MAX_PAGE_BYTES;
         items.truncate(limit);
-        let next = if more {
-            items.last().map(ListItem::position)
-        } else {
-            None
-        };
+        let next = items.last().filter(|_| more).map(ListItem::position);
         Ok(Page { items, next })
     }
 
@@ -367,9 +346,7 @@ impl Database {
     /// # Errors
     /// When the database is closed.
     pub fn quarantine(&self) -> Result<Vec<Quarantined>, ReadError> {
-        self.0
-            .place
-            .engine
+        self.engine()
             .quarantine(&self.0.id)
             .ok_or_else(|| self.gone())
     }
@@ -380,9 +357,7 @@ impl Database {
     /// # Errors
     /// When the database is closed.
     pub fn forget_quarantined(&self, which: Option<BlockHash>) -> Result<usize, ReadError> {
-        self.0
-            .place
-            .engine
+        self.engine()
             .forget_quarantined(&self.0.id, which)
             .ok_or_else(|| self.gone())
     }
@@ -392,14 +367,14 @@ impl Database {
     /// # Errors
     /// See [`WriteError`].
     pub async fn sync(&self) -> Result<(), WriteError> {
-        self.0.place.engine.sync().await
+        self.engine().sync().await
     }
 
     /// Schedules a sync of all acknowledged writes without waiting, so a `buffered` write can reach local and remote disks
     /// in parallel. [`Node::durable_changes`](crate::Node::durable_changes) signals completion. If the sync fails, no
     /// notification is sent and the store refuses writes.
     pub fn sync_soon(&self) {
-        self.0.place.engine.sync_soon();
+        self.engine().sync_soon();
     }
 
     /// The version vector of all merged blocks, including those not yet durable.
@@ -414,15 +389,8 @@ impl Database {
     /// The final sync failed. The database is still closed.
     pub async fn close(&self) -> Result<(), CloseError> {
         self.0.node.compactor.finish(&[self.0.id]).await;
-        let synced = self.0.place.engine.sync().await;
-        match self
-            .0
-            .place
-            .engine
-            .close_database(self.0.id)
-            .await
-            .and(synced)
-        {
+        let synced = self.engine().sync().await;
+        match self.engine().close_database(self.0.id).await.and(synced) {
             Ok(()) | Err(WriteError::Closed) => Ok(()),
             Err(error) => Err(CloseError::Sync(error)),
         }
@@ -433,9 +401,9 @@ impl Database {
     /// # Errors
     /// The final sync failed. The database is still closed.
     pub async fn close_and_tell(&self) -> Result<crdt::VersionVector, CloseError> {
-        let closed = self.0.place.engine.close_database(self.0.id).await;
+        let closed = self.engine().close_database(self.0.id).await;
         // Nothing is merged from here on, so that this sync covers everything.
-        match self.0.place.engine.sync().await.and(closed) {
+        match self.engine().sync().await.and(closed) {
             Ok(()) => Ok(self.0.shared.vv()),
             Err(error) => Err(CloseError::Sync(error)),
         }
@@ -455,6 +423,10 @@ impl Database {
         &self.0.shared
     }
 
+    fn engine(&self) -> &EngineHandle<RocksStore> {
+        &self.0.place.engine
+    }
+
     pub(crate) fn shard(&self) -> &Arc<Shard> {
         &self.0.place
     }
@@ -469,11 +441,8 @@ impl Database {
         read: impl FnOnce(&RocksView<'_>) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
         self.read(|store| {
-            read(
-                &store
-                    .snapshot(&self.0.id)
-                    .map_err(|error| read_error(&error))?,
-            )
+            let view = store.snapshot(&self.0.id);
+            read(&view.map_err(|error| read_error(&error))?)
         })
     }
 

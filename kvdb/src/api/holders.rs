@@ -170,12 +170,8 @@ impl Database {
             return Err(HoldersError::Closed);
         }
         let net = self.node().net().ok_or(HoldersError::NoNetwork)?;
-        match tokio::time::timeout(
-            timeout,
-            net.until_covered(self.id(), peer, self.shared().vv()),
-        )
-        .await
-        {
+        let covered = net.until_covered(self.id(), peer, self.shared().vv());
+        match tokio::time::timeout(timeout, covered).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(HoldersError::Closed),
             Err(_) => Err(HoldersError::PeerBehind {

@@ -114,16 +114,7 @@ impl ListStream {
 /// Where the snapshot stands in the log.
 fn position(view: &RocksView<'_>) -> Result<Position, ReadError> {
     let state = view.state().map_err(|error| read_error(&error))?;
-    let (revision, sum) = (
-        state.meta.revision,
-        VvSum::of(
-            &state
-                .vv
-                .iter()
-                .map(|(replica, entry)| (*replica, entry.seq))
-                .collect(),
-        ),
-    );
+    let revision = state.meta.revision;
     let entry = view
         .log(revision)
         .next()
@@ -134,7 +125,7 @@ fn position(view: &RocksView<'_>) -> Result<Position, ReadError> {
         dot: entry
             .filter(|entry| entry.revision == revision)
             .map(|entry| entry.dot),
-        sum,
+        sum: VvSum::of(&state.merged()),
     })
 }
 

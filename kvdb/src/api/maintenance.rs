@@ -10,6 +10,7 @@ use kvdb_proto::verify::Verified;
 use super::database::Database;
 use super::node::Node;
 use crate::maintenance::backup::{BackupError, BackupInfo, BackupOptions, BackupProgress, back_up};
+use crate::maintenance::blocking;
 use crate::maintenance::compaction::{CompactError, CompactOptions, CompactProgress, Compacted};
 use crate::store::Reclaim;
 
@@ -53,15 +54,13 @@ impl Database {
     /// Dropping the future discards the result but does not stop the scan.
     pub async fn verify(&self) -> Result<Verified, ReadError> {
         let database = self.clone();
-        let verified = tokio::task::spawn_blocking(move || {
+        blocking(move || {
             let store = database.read(|store| Ok(store.clone()))?;
             store
                 .verify(&database.id())
                 .map_err(|error| read_error(&error))
-        });
-        verified.await.map_err(|error| ReadError::Store {
-            cause: error.to_string(),
-        })?
+        })
+        .await
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crdt::{DatabaseId, DatabaseName, Durability, Store as _, View as _};
 use kvdb_proto::engine::types::WriteError;
-use kvdb_proto::error::ReadError;
+use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::{
     MAX_LIST_STREAMS, MAX_OPEN_DATABASES, MAX_STORE_OPEN_FILES, MAX_WATCHERS,
 };
@@ -19,7 +19,7 @@ use crate::error::{CloseError, DropError, OpenDatabaseError, OpenError};
 use crate::maintenance::cleanup::Cleanup;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::purge::Purger;
-use crate::maintenance::{peer_addresses, peer_progress};
+use crate::maintenance::{blocking, peer_addresses, peer_progress};
 use crate::options::NodeOptions;
 use crate::shards::{
     DatabaseInfo, EngineBackend, MergedEvents, PlaceError, ShardStatus, Shards, Stores, identity,
@@ -219,7 +219,7 @@ impl Node {
 
     /// Streams of other protocols over this node's connections; `None` without a network.
     pub fn streams(&self) -> Option<crate::transport::Streams> {
-        self.0.net.as_ref().map(NetHandle::streams)
+        self.0.net().map(NetHandle::streams)
     }
 
     /// The durable version vectors of this node and, as acknowledged, of each connected peer. Empty if the database is not
@@ -234,7 +234,7 @@ impl Node {
     /// Whether the node has a network without an [allow list](crate::transport::NetworkOptions::allow). A network key, if set,
     /// still applies.
     pub fn is_open_to_all(&self) -> bool {
-        self.0.net.as_ref().is_some_and(NetHandle::is_open_to_all)
+        self.0.net().is_some_and(NetHandle::is_open_to_all)
     }
 
     /// Adds a peer to [`NetworkOptions::allow`](crate::transport::NetworkOptions::allow) until the node closes. Does nothing
@@ -247,7 +247,7 @@ impl Node {
 
     /// Subscribes to possible changes in [`Self::durable`]; `None` without a network.
     pub fn durable_changes(&self) -> Option<crate::transport::DurableChanges> {
-        self.0.net.as_ref().map(NetHandle::durable_changes)
+        self.0.net().map(NetHandle::durable_changes)
     }
 
     /// The data directory, the first one if there are several.
@@ -263,28 +263,19 @@ impl Node {
     /// Addresses at which the node listens; empty without a network.
     pub fn listen_addresses(&self) -> Vec<Multiaddr> {
         self.0
-            .net
-            .as_ref()
+            .net()
             .map(NetHandle::listen_addresses)
             .unwrap_or_default()
     }
 
     /// The peers connected now.
     pub fn peers(&self) -> Vec<PeerStatus> {
-        self.0
-            .net
-            .as_ref()
-            .map(NetHandle::peers)
-            .unwrap_or_default()
+        self.0.net().map(NetHandle::peers).unwrap_or_default()
     }
 
     /// Counters of the network since the start.
     pub fn network_counters(&self) -> std::collections::BTreeMap<&'static str, u64> {
-        self.0
-            .net
-            .as_ref()
-            .map(NetHandle::counters)
-            .unwrap_or_default()
+        self.0.net().map(NetHandle::counters).unwrap_or_default()
     }
 
     /// Connects to a peer and, after the first success, reconnects as needed until the node closes. Bootstrap peers are
@@ -339,11 +330,8 @@ impl Node {
     ) -> Result<Database, OpenDatabaseError> {
         // Nothing is dropped between the look into the catalogue and the opening.
         let _one = self.0.lifecycle.lock().await;
-        let (shards, wanted, open) = (
-            Arc::clone(&self.0.shards),
-            name.clone(),
-            self.0.shards.open_databases(),
-        );
+        let (shards, wanted) = (Arc::clone(&self.0.shards), name.clone());
+        let open = shards.open_databases();
         let found = tokio::task::spawn_blocking(move || {
             let there = shards.find(&wanted)?;
             if which == Wanted::Existing && there.is_none() {
@@ -401,17 +389,7 @@ impl Node {
     /// # Cancel safety
     /// Once polled, the operation continues even if the future is dropped.
     pub async fn drop_database(&self, name: &DatabaseName) -> Result<(), DropError> {
-        let task = tokio::spawn(drop_database(
-            Arc::clone(&self.0),
-            name.clone(),
-            None,
-            Leaves::Generation,
-        ));
-        task.await.unwrap_or_else(|error| {
-            Err(DropError::Store {
-                cause: error.to_string(),
-            })
-        })
+        self.take_out(name, None, Leaves::Generation).await
     }
 
     /// Like [`Node::drop_database`], but only if the generation matches.
@@ -423,7 +401,8 @@ impl Node {
         name: &DatabaseName,
         generation: u64,
     ) -> Result<(), DropError> {
-        self.take_out(name, generation, Leaves::Generation).await
+        self.take_out(name, Some(generation), Leaves::Generation)
+            .await
     }
 
     /// Deletes only the local copy of a database generation. Peers keep theirs and are not notified of a drop. The same
@@ -435,7 +414,7 @@ impl Node {
     /// # Durability
     /// Durable on return.
     pub async fn remove_copy(&self, name: &DatabaseName, generation: u64) -> Result<(), DropError> {
-        self.take_out(name, generation, Leaves::Nothing).await
+        self.take_out(name, Some(generation), Leaves::Nothing).await
     }
 
     /// Forgets which databases this node has dropped, so that [`Node::database_at`] accepts any generation of their names. For
@@ -453,30 +432,17 @@ impl Node {
                 .iter()
                 .try_for_each(|shard| shard.read(RocksStore::forget_drops))
         };
-        tokio::task::spawn_blocking(forget)
-            .await
-            .map_err(|error| ReadError::Store {
-                cause: error.to_string(),
-            })?
+        blocking(forget).await
     }
 
     async fn take_out(
         &self,
         name: &DatabaseName,
-        generation: u64,
+        generation: Option<u64>,
         leaves: Leaves,
     ) -> Result<(), DropError> {
-        let task = tokio::spawn(drop_database(
-            Arc::clone(&self.0),
-            name.clone(),
-            Some(generation),
-            leaves,
-        ));
-        task.await.unwrap_or_else(|error| {
-            Err(DropError::Store {
-                cause: error.to_string(),
-            })
-        })
+        let task = drop_database(Arc::clone(&self.0), name.clone(), generation, leaves);
+        tokio::spawn(task).await.map_err(drop_failed)?
     }
 
     /// All databases in the catalogue, by name.
@@ -534,13 +500,7 @@ impl Node {
             return Ok(None);
         };
         let state = shard.read(|store| store.view(&record.id)?.state())?;
-        Ok(Some(
-            state
-                .vv
-                .iter()
-                .map(|(replica, entry)| (*replica, entry.seq))
-                .collect(),
-        ))
+        Ok(Some(state.merged()))
     }
 
     /// Free bytes available to this process on the database's disk or, for an unknown database, on the disk with the most.
@@ -572,7 +532,7 @@ impl Node {
             waiting_bytes: self.0.shards.waiting_bytes(),
             open_databases: self.0.shards.open_databases().len(),
             watchers: MAX_WATCHERS.saturating_sub(self.0.watchers.available_permits()),
-            caught_up: self.0.net.as_ref().is_none_or(NetHandle::caught_up),
+            caught_up: self.0.net().is_none_or(NetHandle::caught_up),
             shards: self.0.shards.status(),
         }
     }
@@ -666,9 +626,7 @@ async fn drop_database(
     let dropped_for_all = leaves == Leaves::Generation;
     let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
     let found = tokio::task::spawn_blocking(move || shards.find(&wanted)).await;
-    let found = found.map_err(|error| DropError::Store {
-        cause: error.to_string(),
-    })??;
+    let found = found.map_err(drop_failed)??;
     let found =
         found.filter(|(_, record)| generation.is_none_or(|wanted| wanted == record.generation));
     let (place, record) = found.ok_or_else(|| DropError::NotFound(name.clone()))?;
@@ -681,31 +639,16 @@ async fn drop_database(
         }
     }
     // Closed first: no turn may write what is nobody's.
-    let closed = place
-        .engine
-        .close_database(record.id)
-        .await
-        .map_err(|error| match error {
-            WriteError::Closed => DropError::Closed,
-            error => DropError::Store {
-                cause: error.to_string(),
-            },
-        });
-    let dropped = match closed {
+    let dropped = match place.engine.close_database(record.id).await {
         Ok(()) => {
             let shards = Arc::clone(&node.shards);
-            let unlinked =
-                tokio::task::spawn_blocking(move || shards.unlink(&place, &name, dropped_for_all))
-                    .await;
-            let failed = |error: tokio::task::JoinError| {
-                Err(ReadError::Store {
-                    cause: error.to_string(),
-                }
-                .into())
-            };
-            unlinked.unwrap_or_else(failed).map_err(DropError::from)
+            tokio::task::spawn_blocking(move || shards.unlink(&place, &name, dropped_for_all))
+                .await
+                .unwrap_or_else(|error| Err(read_error(&error).into()))
+                .map_err(DropError::from)
         }
-        Err(error) => Err(error),
+        Err(WriteError::Closed) => Err(DropError::Closed),
+        Err(error) => Err(drop_failed(error)),
     };
     if let Err(error) = dropped {
         if let Some(shared) = &shared {
@@ -721,6 +664,12 @@ async fn drop_database(
     }
     remove_dropped(&node);
     Ok(())
+}
+
+fn drop_failed(cause: impl std::fmt::Display) -> DropError {
+    DropError::Store {
+        cause: cause.to_string(),
+    }
 }
 
 /// Removes the data of dropped databases in the background, in each directory on its own.

@@ -17,6 +17,7 @@ use thiserror::Error;
 use crate::api::database::Database;
 use crate::api::node::{Inner, Node, remove_dropped};
 use crate::error::OpenDatabaseError;
+use crate::maintenance::blocking;
 use crate::store::{RocksStore, SalvageError, SavedSibling, Unreadable};
 use crate::transport::NetHandle;
 
@@ -187,12 +188,7 @@ impl Database {
     ) -> Result<Repaired, RepairError> {
         let database = self.clone();
         let task = tokio::spawn(async move { database.repair_now(from, loss, salvage).await });
-        task.await.unwrap_or_else(|error| {
-            Err(ReadError::Store {
-                cause: error.to_string(),
-            }
-            .into())
-        })
+        task.await.map_err(|error| read_error(&error))?
     }
 
     async fn repair_now(
@@ -267,13 +263,8 @@ impl Database {
         };
         let keys = differing(verified, compared);
         let database = self.clone();
-        let saved = save(
-            move || database.read(|store| Ok(store.clone())),
-            self.id(),
-            keys,
-            salvage,
-        )
-        .await?;
+        let store = move || database.read(|store| Ok(store.clone()));
+        let saved = save(store, self.id(), keys, salvage).await?;
         net.repair(self.id(), from, purpose).await?;
         Ok(saved)
     }
@@ -297,9 +288,7 @@ async fn save(
         salvage.finish().map_err(RepairError::Save)?;
         Ok(saved)
     });
-    saved.await.map_err(|error| ReadError::Store {
-        cause: error.to_string(),
-    })?
+    saved.await.map_err(|error| read_error(&error))?
 }
 
 /// The salvage result for a reinitialized database.
@@ -332,19 +321,9 @@ impl Node {
         loss: RepairLoss,
         salvage: Box<dyn Salvage>,
     ) -> Result<BegunAnew, RepairError> {
-        let task = tokio::spawn(begin_anew(
-            Arc::clone(self.inner()),
-            name.clone(),
-            from,
-            loss,
-            salvage,
-        ));
-        task.await.unwrap_or_else(|error| {
-            Err(ReadError::Store {
-                cause: error.to_string(),
-            }
-            .into())
-        })
+        let node = Arc::clone(self.inner());
+        let task = tokio::spawn(begin_anew(node, name.clone(), from, loss, salvage));
+        task.await.map_err(|error| read_error(&error))?
     }
 }
 
@@ -357,11 +336,8 @@ async fn begin_anew(
 ) -> Result<BegunAnew, RepairError> {
     let _one = node.lifecycle.lock().await;
     let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
-    let found = tokio::task::spawn_blocking(move || shards.find(&wanted)).await;
-    let found = found.map_err(|error| ReadError::Store {
-        cause: error.to_string(),
-    })?;
-    let (place, record) = found
+    let (place, record) = blocking(move || Ok(shards.find(&wanted)))
+        .await?
         .map_err(OpenDatabaseError::from)?
         .ok_or(RepairError::NotDamaged)?;
     if place.damage(&record.id).is_none() {
@@ -375,17 +351,9 @@ async fn begin_anew(
         return Err(RepairError::NotKnown);
     }
     let damaged = Arc::clone(&place);
-    let (saved, unreadable) = save(
-        move || damaged.read(|store| Ok(store.clone())),
-        record.id,
-        None,
-        salvage,
-    )
-    .await?;
-    let begun = tokio::task::spawn_blocking(move || place.begin_anew(&record)).await;
-    begun.map_err(|error| ReadError::Store {
-        cause: error.to_string(),
-    })??;
+    let store = move || damaged.read(|store| Ok(store.clone()));
+    let (saved, unreadable) = save(store, record.id, None, salvage).await?;
+    blocking(move || place.begin_anew(&record)).await?;
     remove_dropped(&node);
     tracing::warn!(%name, peer = %from, saved, "corrupt database reinitialized; it will replicate from its peers");
     Ok(BegunAnew { saved, unreadable })

@@ -16,7 +16,7 @@ use crdt::{
 };
 use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
-use kvdb_proto::engine::machine::{Advance, Engine, Reply, TurnEnv, TurnOutcome, Work, whole_vv};
+use kvdb_proto::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work, whole_vv};
 use kvdb_proto::engine::queue::{WorkQueue, inbox_cost, inbox_room, is_received, work_bytes};
 use kvdb_proto::engine::sync_schedule::SyncSchedule;
 use kvdb_proto::engine::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
@@ -207,18 +207,13 @@ where
         let inline = durability == Durability::Buffered
             && alone.others == 0
             && !self.0.slow.load(Ordering::Relaxed);
-        match self
-            .ask(
-                Work::Write {
-                    database,
-                    ops,
-                    request,
-                    durability,
-                },
-                inline,
-            )
-            .await?
-        {
+        let work = Work::Write {
+            database,
+            ops,
+            request,
+            durability,
+        };
+        match self.ask(work, inline).await? {
             Reply::Written(result) => result,
             _ => Err(WriteError::Closed),
         }
@@ -235,22 +230,15 @@ where
     ) -> Vec<Result<Written, WriteError>> {
         // Whoever comes meanwhile joins them.
         let _here = InFlight::enter(&self.0.in_flight);
-        let (mut answers, mut coalesced) = (
-            Vec::with_capacity(writes.len()),
-            Vec::with_capacity(writes.len()),
-        );
-        for Batch {
-            ops,
-            request,
-            durability,
-        } in writes
-        {
-            let admitted = self.0.admit(&database, &ops);
+        let mut answers = Vec::with_capacity(writes.len());
+        let mut coalesced = Vec::with_capacity(writes.len());
+        for batch in writes {
+            let admitted = self.0.admit(&database, &batch.ops);
             let work = Work::Write {
                 database,
-                ops,
-                request,
-                durability: durability.unwrap_or(Durability::Sync),
+                ops: batch.ops,
+                request: batch.request,
+                durability: batch.durability.unwrap_or(Durability::Sync),
             };
             let bytes = work_bytes(&work);
             let room = match admitted {
@@ -295,17 +283,12 @@ where
         blocks: Vec<Block>,
         source: Source,
     ) -> Result<Delivery, WriteError> {
-        match self
-            .ask(
-                Work::Blocks {
-                    database,
-                    blocks,
-                    source,
-                },
-                false,
-            )
-            .await?
-        {
+        let work = Work::Blocks {
+            database,
+            blocks,
+            source,
+        };
+        match self.ask(work, false).await? {
             Reply::Delivered(result) => result,
             _ => Err(WriteError::Closed),
         }
@@ -322,17 +305,12 @@ where
         through: u64,
         limit: usize,
     ) -> Result<Truncated, WriteError> {
-        match self
-            .ask(
-                Work::Truncate {
-                    database,
-                    through,
-                    limit,
-                },
-                false,
-            )
-            .await?
-        {
+        let work = Work::Truncate {
+            database,
+            through,
+            limit,
+        };
+        match self.ask(work, false).await? {
             Reply::Truncated(result) => result,
             _ => Err(WriteError::Closed),
         }
@@ -403,18 +381,13 @@ where
         keep: u64,
         limit: usize,
     ) -> Result<usize, WriteError> {
-        match self
-            .ask(
-                Work::Forget {
-                    database,
-                    before,
-                    keep,
-                    limit,
-                },
-                false,
-            )
-            .await?
-        {
+        let work = Work::Forget {
+            database,
+            before,
+            keep,
+            limit,
+        };
+        match self.ask(work, false).await? {
             Reply::Forgotten(result) => result,
             _ => Err(WriteError::Closed),
         }
@@ -585,13 +558,7 @@ where
                 tracing::error!("engine thread panicked");
             }
         }
-        drop(
-            self.0
-                .engine
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .take(),
-        );
+        *self.0.engine.lock().unwrap_or_else(PoisonError::into_inner) = None;
         drop(self.0.store.lock().take());
     }
 
@@ -645,12 +612,8 @@ impl Inbox {
         if let Some(room) = self.room_now(bytes, received) {
             return Ok(room);
         }
-        match tokio::time::timeout(
-            INBOX_WAIT,
-            Arc::clone(self.rooms(received)).acquire_many_owned(room_of(bytes)),
-        )
-        .await
-        {
+        let room = Arc::clone(self.rooms(received)).acquire_many_owned(room_of(bytes));
+        match tokio::time::timeout(INBOX_WAIT, room).await {
             Ok(Ok(room)) => Ok(room),
             Ok(Err(_)) => Err(WriteError::Closed),
             Err(_) => Err(WriteError::QueueFull {
@@ -894,18 +857,15 @@ impl<S: Store + Clone> Inner<S> {
             let shared = Shared::new(whole_vv(engine, database), stats(engine, database));
             self.open.write().insert(*database, Arc::new(shared));
         }
-        for Advance {
-            database,
-            vv,
-            changes,
-            switched,
-            ..
-        } in &outcome.advanced
-        {
-            if let Some(shared) = self.shared(database).filter(|_| *switched) {
-                shared.reset(whole_vv(engine, database), stats(engine, database));
-            } else if let Some(shared) = self.shared(database) {
-                shared.advance(vv, stats(engine, database), changes.clone());
+        for advance in &outcome.advanced {
+            let database = &advance.database;
+            if let Some(shared) = self.shared(database) {
+                let stats = stats(engine, database);
+                if advance.switched {
+                    shared.reset(whole_vv(engine, database), stats);
+                } else {
+                    shared.advance(&advance.vv, stats, advance.changes.clone());
+                }
             }
         }
         for database in &outcome.replaced {
@@ -972,18 +932,13 @@ impl<S: Store + Clone> Inner<S> {
 fn stats<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> ReplicaStats {
     engine
         .replica(database)
-        .map_or_else(ReplicaStats::default, |replica| {
-            let ((pending_blocks, pending_bytes), conflicts) =
-                (replica.pending(), replica.conflicts());
-            let (meta, heads, ahead) = (*replica.meta(), replica.heads().len(), replica.ahead());
-            ReplicaStats {
-                meta,
-                heads,
-                pending_blocks,
-                pending_bytes,
-                conflicts,
-                ahead,
-            }
+        .map_or_else(ReplicaStats::default, |replica| ReplicaStats {
+            meta: *replica.meta(),
+            heads: replica.heads().len(),
+            pending_blocks: replica.pending().0,
+            pending_bytes: replica.pending().1,
+            conflicts: replica.conflicts(),
+            ahead: replica.ahead(),
         })
 }
 

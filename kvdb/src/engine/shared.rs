@@ -167,7 +167,7 @@ impl Shared {
     }
 
     pub(crate) fn recent<T>(&self, look: impl FnOnce(&Recent) -> T) -> T {
-        self.read(|current| look(&current.recent))
+        look(&self.current.read().recent)
     }
 
     /// Resolves on each change after the call, and on the close.
@@ -219,11 +219,11 @@ impl Shared {
     }
 
     pub(crate) fn stats(&self) -> ReplicaStats {
-        self.read(|current| current.stats)
+        self.current.read().stats
     }
 
     pub(crate) fn vv(&self) -> VersionVector {
-        self.read(|current| current.vv.clone())
+        self.current.read().vv.clone()
     }
 
     /// Waits until the dot is merged here.
@@ -233,7 +233,7 @@ impl Shared {
             loop {
                 changed.mark_unchanged();
                 let closed = self.is_closed();
-                if self.read(|current| current.vv.covers(dot)) {
+                if self.current.read().vv.covers(dot) {
                     return Ok(());
                 }
                 // The sender lives as long as this database.
@@ -245,9 +245,5 @@ impl Shared {
         tokio::time::timeout(timeout, covered)
             .await
             .unwrap_or(Err(WaitEnd::TimedOut))
-    }
-
-    fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.current.read())
     }
 }

@@ -57,14 +57,8 @@ impl Cleanup {
                 let Some(shard) = self.shards.of(&database) else {
                     continue;
                 };
-                match self
-                    .tidy(
-                        shard,
-                        database,
-                        peers.get(&database).map_or(&[], Vec::as_slice),
-                    )
-                    .await
-                {
+                let peers = peers.get(&database).map_or(&[][..], Vec::as_slice);
+                match self.tidy(shard, database, peers).await {
                     Ok((expiry, request)) => {
                         let rest =
                             Rest::new(revision, (expiry, self.grace), (request, REQUEST_RETENTION));
@@ -87,16 +81,8 @@ impl Cleanup {
     /// The open databases with their last revisions.
     fn revisions(&self) -> BTreeMap<DatabaseId, u64> {
         let revision = |id| {
-            Some((
-                id,
-                self.shards
-                    .of(&id)?
-                    .engine
-                    .shared(&id)?
-                    .stats()
-                    .meta
-                    .revision,
-            ))
+            let shared = self.shards.of(&id)?.engine.shared(&id)?;
+            Some((id, shared.stats().meta.revision))
         };
         self.shards
             .open_databases()
@@ -127,22 +113,11 @@ impl Cleanup {
         let mine = expiry::is_mine(&database, &self.me, peers.iter().copied());
         loop {
             let now = wall_time();
-            let before = Stamp(
-                now.0.saturating_sub(
-                    u64::try_from(REQUEST_RETENTION.as_millis()).unwrap_or(u64::MAX),
-                ) << 16,
-            );
-            let Look {
-                due,
-                requests,
-                next,
-            } = look(
-                shard,
-                database,
-                expiry::cutoff(now, self.grace, mine),
-                before,
-            )
-            .await?;
+            let retention = u64::try_from(REQUEST_RETENTION.as_millis()).unwrap_or(u64::MAX);
+            let before = Stamp(now.0.saturating_sub(retention) << 16);
+            let until = expiry::cutoff(now, self.grace, mine);
+            let found = look(shard, database, until, before).await?;
+            let due = found.due;
             let mut more = due.more;
             if !due.ops.is_empty() {
                 let keys = due.ops.len();
@@ -152,7 +127,7 @@ impl Cleanup {
                     .await?;
                 tracing::debug!(%database, keys, "deleted expired values");
             }
-            if requests {
+            if found.requests {
                 more |= shard
                     .engine
                     .forget(database, before, MAX_REQUESTS, UPKEEP_REQUESTS)
@@ -160,7 +135,7 @@ impl Cleanup {
                     == UPKEEP_REQUESTS;
             }
             if !more {
-                return Ok(next);
+                return Ok(found.next);
             }
             tokio::time::sleep(UPKEEP_PAUSE).await;
         }

@@ -9,7 +9,7 @@ pub(crate) mod purge;
 pub(crate) mod removal;
 pub(crate) mod reopen;
 
-use kvdb_proto::ReadError;
+use kvdb_proto::error::{ReadError, read_error};
 
 /// Runs store work on the blocking pool.
 pub(crate) async fn blocking<T: Send + 'static>(
@@ -17,7 +17,5 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> Result<T, ReadError> {
     tokio::task::spawn_blocking(work)
         .await
-        .map_err(|error| ReadError::Store {
-            cause: error.to_string(),
-        })?
+        .map_err(|error| read_error(&error))?
 }

@@ -45,11 +45,7 @@ pub(crate) async fn run(net: NetHandle, data_dir: PathBuf) {
         let dials = futures::future::join_all(
             missing.map(|(peer, addresses)| dial(&net, *peer, addresses)),
         );
-        if dials
-            .await
-            .into_iter()
-            .any(|outcome| outcome == Outcome::Closed)
-        {
+        if dials.await.iter().any(Result::is_err) {
             return;
         }
         tokio::select! {
@@ -69,23 +65,17 @@ pub(crate) async fn run(net: NetHandle, data_dir: PathBuf) {
     }
 }
 
-#[derive(Debug, PartialEq, Eq)]
-enum Outcome {
-    Tried,
-    Closed,
-}
-
-/// Tries a peer's addresses one after the other.
-async fn dial(net: &NetHandle, peer: PeerId, addresses: &[Multiaddr]) -> Outcome {
+/// Tries a peer's addresses in turn. Fails only if the network is closed.
+async fn dial(net: &NetHandle, peer: PeerId, addresses: &[Multiaddr]) -> Result<(), DialError> {
     for address in addresses {
         let address = address.clone().with(Protocol::P2p(peer));
         match net.dial_remembered(address).await {
             Ok(()) => break,
-            Err(DialError::Closed) => return Outcome::Closed,
+            Err(DialError::Closed) => return Err(DialError::Closed),
             Err(error) => tracing::debug!(%peer, %error, "saved peer is unreachable"),
         }
     }
-    Outcome::Tried
+    Ok(())
 }
 
 #[cfg(test)]

@@ -16,11 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crdt::{DatabaseId, DatabaseName, Digest, Meta};
+use crdt::{DatabaseId, DatabaseName, Digest};
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::SHARD_LOAD_BYTES;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::engine::EngineHandle;
 use crate::engine::shared::Shared;
@@ -231,7 +231,7 @@ impl Shards {
         if let Some(found) = self.find(name)? {
             return Ok(found);
         }
-        let mut notes = self.notes();
+        let mut notes = self.notes.lock();
         // Somebody may have made it since, for a caller that did not wait for it.
         if let Some(found) = self.find(name)? {
             return Ok(found);
@@ -272,7 +272,7 @@ impl Shards {
                 store.remove_database(name)
             }
         })?;
-        let mut notes = self.notes();
+        let mut notes = self.notes.lock();
         if let (Some(notes), Some(record)) = (notes.as_mut(), dropped) {
             let place = Place {
                 store: shard.id,
@@ -293,14 +293,11 @@ impl Shards {
 
     /// Drops a name wherever it is and is not served from: the next start would serve it from there.
     fn drop_shadowed(&self, name: &DatabaseName) -> Result<(), ReadError> {
-        for (at, shard) in self
-            .open
-            .iter()
-            .enumerate()
-            .filter(|(at, _)| self.is_shadowed(*at, name))
-        {
-            shard.read(|store| store.drop_database(name))?;
-            self.shadowed().remove(&(at, name.clone()));
+        for (at, shard) in self.open.iter().enumerate() {
+            if self.is_shadowed(at, name) {
+                shard.read(|store| store.drop_database(name))?;
+                self.shadowed.lock().remove(&(at, name.clone()));
+            }
         }
         Ok(())
     }
@@ -333,7 +330,9 @@ impl Shards {
             let later = |name: &&DatabaseName| after.is_none_or(|after| *name > after);
             let live = lost.places.iter().filter(|(_, place)| place.live);
             for (name, place) in live.filter(|(name, _)| later(name)).take(limit) {
-                all.insert(name.clone(), lost.info(name, place));
+                let cause = lost.cause.clone();
+                let info = unread(name, place.generation, &lost.directory, false, cause);
+                all.insert(name.clone(), info);
             }
         }
         for (at, shard) in self.open.iter().enumerate() {
@@ -389,20 +388,14 @@ impl Shards {
     }
 
     fn is_shadowed(&self, at: usize, name: &DatabaseName) -> bool {
-        let shadowed = self.shadowed();
+        let shadowed = self.shadowed.lock();
         !shadowed.is_empty() && shadowed.contains(&(at, name.clone()))
-    }
-
-    fn shadowed(&self) -> MutexGuard<'_, BTreeSet<(usize, DatabaseName)>> {
-        self.shadowed.lock()
     }
 
     /// Free bytes on the disk of a database, or of the emptiest disk if it is nowhere.
     pub(crate) fn free_bytes(&self, name: &DatabaseName) -> Result<u64, ReadError> {
         let free = |shard: &Shard| {
-            let disk = rustix::fs::statvfs(&shard.directory).map_err(|error| ReadError::Store {
-                cause: error.to_string(),
-            })?;
+            let disk = rustix::fs::statvfs(&shard.directory).map_err(|error| read_error(&error))?;
             Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
         };
         for (at, shard) in self.open.iter().enumerate() {
@@ -424,17 +417,11 @@ impl Shards {
         let mut read = 0;
         for shard in &self.open {
             match shard.read(RocksStore::disk_use) {
-                Ok(DiskUse {
-                    live,
-                    history,
-                    engine,
-                }) => {
+                Ok(used) => {
                     read += 1;
-                    sum = DiskUse {
-                        live: sum.live + live,
-                        history: sum.history + history,
-                        engine: sum.engine + engine,
-                    };
+                    sum.live += used.live;
+                    sum.history += used.history;
+                    sum.engine += used.engine;
                 }
                 Err(error) => {
                     shard.note_failure(Some(error.to_string()));
@@ -531,10 +518,6 @@ impl Shards {
         }
     }
 
-    fn notes(&self) -> MutexGuard<'_, Option<IndexFile>> {
-        self.notes.lock()
-    }
-
     /// Writes the notes anew when they have become long, or when a line could not be added.
     fn renew(&self, notes: &mut IndexFile) -> Result<(), PlaceError> {
         if notes.is_long() {
@@ -554,36 +537,23 @@ impl Shard {
         record: DatabaseRecord,
         open: &BTreeSet<DatabaseId>,
     ) -> DatabaseInfo {
-        let DatabaseRecord {
-            name,
-            id,
-            generation,
-            ..
-        } = record;
+        let (name, id, generation) = (record.name, record.id, record.generation);
         let is_open = open.contains(&id);
         match self
             .damage(&id)
             .map_or_else(|| store.meta(&id).map_err(|error| error.to_string()), Err)
         {
-            Ok(Meta {
-                keys,
-                digest,
-                revision,
-                ..
-            }) => {
-                let directory = self.directory.clone();
-                DatabaseInfo {
-                    open: is_open,
-                    name,
-                    id,
-                    generation,
-                    keys,
-                    digest,
-                    revision,
-                    directory,
-                    unavailable: None,
-                }
-            }
+            Ok(meta) => DatabaseInfo {
+                open: is_open,
+                name,
+                id,
+                generation,
+                keys: meta.keys,
+                digest: meta.digest,
+                revision: meta.revision,
+                directory: self.directory.clone(),
+                unavailable: None,
+            },
             Err(cause) => unread(&name, generation, &self.directory, is_open, cause),
         }
     }
@@ -591,18 +561,6 @@ impl Shard {
     /// Remembers why it cannot be read, or that it can.
     fn note_failure(&self, cause: Option<String>) {
         *self.failing.lock() = cause;
-    }
-}
-
-impl Lost {
-    fn info(&self, name: &DatabaseName, place: &Place) -> DatabaseInfo {
-        unread(
-            name,
-            place.generation,
-            &self.directory,
-            false,
-            self.cause.clone(),
-        )
     }
 }
 
@@ -661,31 +619,24 @@ fn index_of_stores<'a>(
     for (directory, opened) in stores.rev() {
         let store = opened.id();
         known.stores.push((store, directory.to_owned()));
+        let place = |generation, live| Place {
+            store,
+            generation,
+            live,
+        };
         for (name, generation) in opened.generations()? {
             let is_known = known
                 .places
                 .get(&name)
                 .is_some_and(|place| place.live || place.generation >= generation);
             if !is_known {
-                known.places.insert(
-                    name,
-                    Place {
-                        store,
-                        generation,
-                        live: false,
-                    },
-                );
+                known.places.insert(name, place(generation, false));
             }
         }
         for record in opened.databases()? {
-            known.places.insert(
-                record.name,
-                Place {
-                    store,
-                    generation: record.generation,
-                    live: true,
-                },
-            );
+            known
+                .places
+                .insert(record.name, place(record.generation, true));
         }
     }
     Ok(known)

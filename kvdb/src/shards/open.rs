@@ -139,19 +139,13 @@ impl Stores {
         for (directory, store) in open {
             let engine = EngineHandle::start(store.clone(), Arc::clone(signer))
                 .map_err(OpenError::Thread)?;
-            let (id, lost_writes, store) = (
-                store.id(),
-                store.accepted_loss().map(str::to_owned),
-                StoreSlot::new(store),
-            );
-            let (failing, damaged) = (Mutex::default(), Mutex::default());
             shards.push(Arc::new(Shard {
                 directory,
-                id,
-                store,
-                failing,
-                lost_writes,
-                damaged,
+                id: store.id(),
+                lost_writes: store.accepted_loss().map(str::to_owned),
+                store: StoreSlot::new(store),
+                failing: Mutex::default(),
+                damaged: Mutex::default(),
                 engine,
             }));
         }

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use crdt::Dot;
-use kvdb_proto::error::ReadError;
 use kvdb_proto::limits::WATCH_CURSOR_WINDOW;
 use kvdb_proto::watch::{Recent, RecentWriters, WatchCursor, WatchError, WatchToken, Watcher};
 
 use crate::api::database::Database;
+use crate::maintenance::blocking;
 
 /// Waits for replication per position. A round of many batches would otherwise cost a round trip for each.
 const MAX_WAITS_PER_POSITION: u32 = 2;
@@ -117,13 +117,9 @@ impl WatchCursors {
         };
         let deadline = tokio::time::sleep(self.replication_timeout).deadline();
         for dot in cursor.dots().filter(is_new).collect::<Vec<_>>() {
-            if tokio::time::timeout_at(
-                deadline,
-                net.until_held(id, dot, &mut |peers| !peers.is_empty()),
-            )
-            .await
-            .is_err()
-            {
+            let mut any = |peers: Vec<_>| !peers.is_empty();
+            let held = net.until_held(id, dot, &mut any);
+            if tokio::time::timeout_at(deadline, held).await.is_err() {
                 return Replication::Awaiting(dot);
             }
         }
@@ -145,7 +141,7 @@ impl Database {
         // The translation below reports a block that did not arrive.
         futures::future::join_all(cursor.dots().map(|dot| self.wait_for(dot, timeout))).await;
         let (database, cursor, token) = (self.clone(), cursor.clone(), cursor.token());
-        let translated = tokio::task::spawn_blocking(move || {
+        let translated = blocking(move || {
             let latest = database.shared().recent(Recent::latest);
             database.with_view(|view| {
                 if Watcher::can_resume(&token, latest, view)? {
@@ -155,11 +151,6 @@ impl Database {
                 }
             })
         });
-        translated
-            .await
-            .map_err(|error| ReadError::Store {
-                cause: error.to_string(),
-            })??
-            .ok_or(WatchError::TooOld { token })
+        translated.await?.ok_or(WatchError::TooOld { token })
     }
 }

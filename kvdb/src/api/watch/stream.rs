@@ -231,34 +231,24 @@ impl WatchStream {
     }
 
     fn listed(&mut self, entry: Entry) {
-        let Entry {
-            key,
-            value,
-            dot,
-            stamp,
-            siblings,
-            len,
-            expiry,
-        } = entry;
-        let short = usize::try_from(len).is_ok_and(|len| len <= MAX_WATCH_VALUE_BYTES);
+        let short = usize::try_from(entry.len).is_ok_and(|len| len <= MAX_WATCH_VALUE_BYTES);
         let wanted = self
             .watcher
             .as_ref()
             .is_some_and(|watcher| !watcher.keys_only());
-        let value = (short && wanted).then_some(value);
         let change = WatchChange::Put(WatchPut {
-            key,
-            dot,
-            stamp,
-            siblings,
-            len,
-            value,
+            key: entry.key,
+            dot: entry.dot,
+            stamp: entry.stamp,
+            siblings: entry.siblings,
+            len: entry.len,
+            value: (short && wanted).then_some(entry.value),
         });
         let event = WatchEvent {
             change,
             token: None,
         };
-        self.ready.push_back((event, expiry));
+        self.ready.push_back((event, entry.expiry));
     }
 
     fn look(&mut self) {
@@ -321,11 +311,7 @@ impl Stream for WatchStream {
                         this.phase = Phase::Look;
                     }
                     Ok((_, Err(error))) => return this.fail(error),
-                    Err(error) => {
-                        return this.fail(ReadError::Store {
-                            cause: error.to_string(),
-                        });
-                    }
+                    Err(error) => return this.fail(read_error(&error)),
                 },
                 Phase::Opening(opened, _) => {
                     // Without a position the listing has failed, and its first item says why.

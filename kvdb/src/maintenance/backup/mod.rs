@@ -292,18 +292,14 @@ struct Before<'a>(BTreeMap<(crate::store::StoreId, &'a str, u64), (Hash, Hash)>)
 
 impl<'a> Before<'a> {
     fn of(manifest: Option<&'a Manifest>) -> Self {
-        let shards = manifest.into_iter().flat_map(|manifest| &manifest.shards);
-        let files = shards.flat_map(|shard| shard.files.iter().map(|file| (shard.store, file)));
-        Self(
-            files
-                .map(|(store, file)| {
-                    (
-                        (store, file.name.as_str(), file.len),
-                        (file.tail, file.hash),
-                    )
-                })
-                .collect(),
-        )
+        let mut files = BTreeMap::new();
+        for shard in manifest.into_iter().flat_map(|manifest| &manifest.shards) {
+            for file in &shard.files {
+                let key = (shard.store, file.name.as_str(), file.len);
+                files.insert(key, (file.tail, file.hash));
+            }
+        }
+        Self(files)
     }
 }
 
@@ -328,37 +324,30 @@ impl Copying<'_> {
     ) -> Result<StoredFile, BackupError> {
         let path = view.join(name);
         let tail = tail(&path, len)?;
-        if let Some((same, hash)) = self.before.0.get(&(shard.id, name, len))
-            && *same == tail
-            && self.target.has(*hash, len)
-        {
-            self.bytes += len;
-            (self.told)(BackupProgress {
-                bytes: self.bytes,
-                of: self.of,
-            })?;
-            return Ok(StoredFile {
-                hash: *hash,
-                len,
-                tail,
-                name: name.to_owned(),
-            });
-        }
-        let from = File::open(&path).map_err(failed(&path))?;
-        let mut each = |piece| {
-            self.bytes += piece;
-            self.copied += piece;
+        let mut advance = |bytes| {
+            self.bytes += bytes;
             (self.told)(BackupProgress {
                 bytes: self.bytes,
                 of: self.of,
             })
         };
-        let (hash, copied) = self.target.take_in(from, &mut each)?;
-        if copied != len {
-            return Err(BackupError::Damaged {
-                what: format!("{name} changed while it was copied"),
-            });
-        }
+        let hash = if let Some((same, hash)) = self.before.0.get(&(shard.id, name, len))
+            && *same == tail
+            && self.target.has(*hash, len)
+        {
+            advance(len)?;
+            *hash
+        } else {
+            let from = File::open(&path).map_err(failed(&path))?;
+            let (hash, copied) = self.target.take_in(from, &mut advance)?;
+            if copied != len {
+                return Err(BackupError::Damaged {
+                    what: format!("{name} changed while it was copied"),
+                });
+            }
+            self.copied += copied;
+            hash
+        };
         Ok(StoredFile {
             hash,
             len,

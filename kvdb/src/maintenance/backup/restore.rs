@@ -57,11 +57,7 @@ pub fn restore(
     let target = Target::read(backup)?;
     let (number, manifest) = choose(&target, options.number)?;
     if manifest.shards.len() != directories.len() {
-        let stored = manifest
-            .shards
-            .iter()
-            .map(|shard| shard.directory.clone())
-            .collect();
+        let stored = super::info(number, &manifest).directories;
         return Err(BackupError::Directories {
             stored,
             given: directories.len(),
@@ -92,27 +88,19 @@ pub fn restore(
                 progress(BackupProgress { bytes, of });
                 Ok(())
             };
-            put_back(
-                &target,
-                (file.hash, file.len),
-                &store.join(&file.name),
-                &mut each,
-            )?;
+            let to = store.join(&file.name);
+            put_back(&target, (file.hash, file.len), &to, &mut each)?;
         }
         // Names and all, and then the word that makes a store of it.
         RocksStore::mark_restored(&store, shard.format).map_err(|source| BackupError::Store {
             cause: source.to_string(),
         })?;
     }
-    if let (true, Some(home)) = (options.keep_identity, directories.first()) {
-        put_back(
-            &target,
-            manifest.identity,
-            &identity::path(home),
-            &mut |_| Ok(()),
-        )?;
-    }
     if let Some(home) = directories.first() {
+        if options.keep_identity {
+            let to = identity::path(home);
+            put_back(&target, manifest.identity, &to, &mut |_| Ok(()))?;
+        }
         let path = home.join(RESTORED);
         fs::write(&path, format!("{}\n", manifest.peer))
             .and_then(|()| File::open(&path)?.sync_all())

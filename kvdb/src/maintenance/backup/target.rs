@@ -10,7 +10,7 @@ use kvdb_proto::limits::{BACKUP_PIECE_BYTES, BACKUP_TAIL_BYTES};
 use sha2::{Digest as _, Sha256};
 
 use super::BackupError;
-use crate::fs::{create_private_dir, write_synced};
+use crate::fs::{create_private_dir, create_private_file, write_synced};
 
 const FORMAT_FILE: &str = "kvdb-backup";
 const LOCK_FILE: &str = "lock";
@@ -81,12 +81,7 @@ impl Target {
                     path: path.to_owned(),
                 });
             }
-            Err(TryLockError::Error(source)) => {
-                return Err(BackupError::Io {
-                    path: lock_path,
-                    source,
-                });
-            }
+            Err(TryLockError::Error(source)) => return Err(failed(&lock_path)(source)),
         }
         for part in [OBJECTS, BACKUPS] {
             let part = path.join(part);
@@ -110,10 +105,7 @@ impl Target {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(BackupError::NotABackup {
                 path: path.to_owned(),
             }),
-            Err(error) => Err(BackupError::Io {
-                path: path.to_owned(),
-                source: error,
-            }),
+            Err(error) => Err(failed(path)(error)),
         }
     }
 
@@ -131,15 +123,8 @@ impl Target {
             else {
                 continue;
             };
-            let text = match fs::read(entry.path()) {
-                Ok(bytes) => String::from_utf8(bytes).ok(),
-                Err(source) => {
-                    return Err(BackupError::Io {
-                        path: entry.path(),
-                        source,
-                    });
-                }
-            };
+            let bytes = fs::read(entry.path()).map_err(failed(&entry.path()))?;
+            let text = String::from_utf8(bytes).ok();
             manifests.insert(number, text.as_deref().and_then(Manifest::decode));
         }
         Ok(manifests)
@@ -224,11 +209,7 @@ pub(super) fn copy(
     to: &Path,
     each: &mut dyn FnMut(u64) -> Result<(), BackupError>,
 ) -> Result<(Hash, u64), BackupError> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut file = options.open(to).map_err(failed(to))?;
+    let mut file = create_private_file(to).map_err(failed(to))?;
     let (mut hasher, mut len) = (Sha256::new(), 0);
     let mut piece = vec![0; BACKUP_PIECE_BYTES];
     loop {
