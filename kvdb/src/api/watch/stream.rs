@@ -256,6 +256,11 @@ impl WatchStream {
             return self.phase = Phase::Ended;
         };
         let mut changed: watch::Receiver<u64> = self.database.shared().changes();
+        // A close just before the subscription sends no further signal.
+        if self.database.is_closed() {
+            self.watcher = Some(watcher);
+            return;
+        }
         let now = wall_time();
         if !self.database.shared().recent(|recent| watcher.look(recent)) && !watcher.is_due(now) {
             let sleep = watcher
@@ -342,5 +347,35 @@ impl Stream for WatchStream {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::StreamExt as _;
+
+    use super::*;
+    use crate::{Node, NodeOptions, Prefix};
+
+    #[tokio::test]
+    async fn watch_does_not_wait_on_a_database_that_just_closed() {
+        let directory = tempfile::tempdir().unwrap();
+        let node = Node::open(NodeOptions::new(directory.path()))
+            .await
+            .unwrap();
+        let database = node.database(&"demo".parse().unwrap()).await.unwrap();
+        let mut watch = database.watch(WatchOptions::new(Prefix::root())).unwrap();
+        // Completes the first expiry scan, after which the watcher is idle.
+        let watcher = watch.watcher.as_mut().unwrap();
+        database
+            .with_view(|view| watcher.read(view, wall_time()))
+            .unwrap();
+
+        // The close falls between the check in `poll_next` and the subscription.
+        database.close().await.unwrap();
+        watch.look();
+        assert!(matches!(watch.phase, Phase::Look));
+        let end = watch.next().await.unwrap();
+        assert!(matches!(end, Err(WatchError::Read(ReadError::Closed))));
     }
 }
