@@ -86,6 +86,17 @@ pub struct Outcome {
     pub short: bool,
 }
 
+impl Outcome {
+    fn new(place: &Place, holders: Vec<PeerId>, unconfirmed: Option<UnconfirmedReason>) -> Self {
+        Self {
+            dot: dot_of(place),
+            holders,
+            unconfirmed,
+            short: false,
+        }
+    }
+}
+
 /// Why a write was refused before its commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[non_exhaustive]
@@ -236,14 +247,8 @@ impl Barrier {
 
     /// Records the version vector that a member, possibly this node, has on disk.
     pub fn ack(&mut self, database: DatabaseId, from: PeerId, durable: &VersionVector) {
-        let known = self
-            .databases
-            .entry(database)
-            .or_default()
-            .durable
-            .entry(from)
-            .or_default();
-        known.merge(durable);
+        let acks = self.databases.entry(database).or_default();
+        acks.durable.entry(from).or_default().merge(durable);
     }
 
     /// Discards a member's acknowledgements because its store changed.
@@ -257,6 +262,12 @@ impl Barrier {
     #[must_use]
     pub fn acked(&self, database: &DatabaseId, peer: &PeerId) -> Option<&VersionVector> {
         self.databases.get(database)?.durable.get(peer)
+    }
+
+    /// Whether a member has acknowledged all of `vv`.
+    pub(crate) fn covers(&self, database: &DatabaseId, peer: &PeerId, vv: &VersionVector) -> bool {
+        self.acked(database, peer)
+            .is_some_and(|acked| acked.dominates(vv))
     }
 
     /// How many writes of a database wait.
@@ -303,26 +314,19 @@ impl Barrier {
             let acked = self.acked(&database, peer).cloned().unwrap_or_default();
             lacking.merge(&merged.beyond(&acked));
         }
-        let all = Some(lacking);
-        self.insert(
-            database,
-            (ReplicaId([0; 16]), 0, token),
-            Wait {
-                all,
-                durability,
-                deadline,
-                agreement: None,
-            },
-        );
+        let wait = Wait {
+            all: Some(lacking),
+            durability,
+            deadline,
+            agreement: None,
+        };
+        self.insert(database, (ReplicaId([0; 16]), 0, token), wait);
     }
 
     fn insert(&mut self, database: DatabaseId, place: Place, wait: Wait) {
         self.deadlines.insert((wait.deadline, database, place));
-        self.databases
-            .entry(database)
-            .or_default()
-            .waits
-            .insert(place, wait);
+        let acks = self.databases.entry(database).or_default();
+        acks.waits.insert(place, wait);
     }
 
     /// Records that a holder has a conditional write, together with that holder's view of the fleet.
@@ -402,15 +406,7 @@ impl Barrier {
                 };
                 if enough || hopeless {
                     let unconfirmed = (!enough).then_some(UnconfirmedReason::Views);
-                    released.push((
-                        *place,
-                        Outcome {
-                            dot: dot_of(place),
-                            holders: have,
-                            unconfirmed,
-                            short: false,
-                        },
-                    ));
+                    released.push((*place, Outcome::new(place, have, unconfirmed)));
                 }
             }
             let after = (
@@ -419,7 +415,11 @@ impl Barrier {
             );
             writer = acks.waits.range(after).next().map(|(place, _)| place.0);
         }
-        self.remove(database, &released);
+        for (place, _) in &released {
+            if let Some(wait) = acks.waits.remove(place) {
+                self.deadlines.remove(&(wait.deadline, *database, *place));
+            }
+        }
         released
             .into_iter()
             .map(|(place, outcome)| (place.2, outcome))
@@ -433,11 +433,8 @@ impl Barrier {
         holders: impl Fn(&DatabaseId) -> BTreeSet<PeerId>,
     ) -> Vec<(DatabaseId, u64, Outcome)> {
         let mut expired = Vec::new();
-        while let Some((_, database, place)) = self
-            .deadlines
-            .first()
-            .copied()
-            .filter(|(at, _, _)| *at <= now)
+        while let Some(&(at, database, place)) = self.deadlines.first()
+            && at <= now
         {
             self.deadlines.pop_first();
             let Some(acks) = self.databases.get_mut(&database) else {
@@ -466,10 +463,8 @@ impl Barrier {
             };
             let unconfirmed = (!done).then_some(reason);
             let outcome = Outcome {
-                dot: dot_of(&place),
-                holders: have,
-                unconfirmed,
                 short: done,
+                ..Outcome::new(&place, have, unconfirmed)
             };
             expired.push((database, place.2, outcome));
         }
@@ -484,15 +479,7 @@ impl Barrier {
         let end = |(place, wait): (Place, Wait)| {
             self.deadlines.remove(&(wait.deadline, *database, place));
             let unconfirmed = Some(UnconfirmedReason::Dropped);
-            (
-                place.2,
-                Outcome {
-                    dot: dot_of(&place),
-                    holders: Vec::new(),
-                    unconfirmed,
-                    short: false,
-                },
-            )
+            (place.2, Outcome::new(&place, Vec::new(), unconfirmed))
         };
         acks.waits.into_iter().map(end).collect()
     }
@@ -501,17 +488,6 @@ impl Barrier {
     #[must_use]
     pub fn wake(&self) -> Option<Moment> {
         self.deadlines.first().map(|(at, _, _)| *at)
-    }
-
-    fn remove(&mut self, database: &DatabaseId, released: &[(Place, Outcome)]) {
-        let Some(acks) = self.databases.get_mut(database) else {
-            return;
-        };
-        for (place, _) in released {
-            if let Some(wait) = acks.waits.remove(place) {
-                self.deadlines.remove(&(wait.deadline, *database, *place));
-            }
-        }
     }
 }
 

@@ -416,9 +416,7 @@ impl Holding {
             return false;
         }
         let served = context.claims.values().any(|claim| claim.ever_ready);
-        let creator = context
-            .settings
-            .is_some_and(|settings| settings.creator == context.me);
+        let creator = context.settings.map(|settings| settings.creator) == Some(context.me);
         if (context.desired && served) || (creator && !served) {
             if context.may_join {
                 self.begin_joining();
@@ -440,6 +438,12 @@ impl Holding {
             wants.push(Want::RoomToLeave);
         }
         context.may_leave
+    }
+
+    /// Whether placement has not selected this node for the whole quiet time.
+    fn is_quiet(&self, context: &Context<'_>) -> bool {
+        self.undesired
+            .is_some_and(|since| context.now >= since + context.options.quiet_time)
     }
 
     fn begin_joining(&mut self) {
@@ -467,9 +471,7 @@ impl Holding {
             }
             return true;
         }
-        let quiet = self
-            .undesired
-            .is_some_and(|since| context.now >= since + context.options.quiet_time);
+        let quiet = self.is_quiet(context);
         let next = quiet && context.may_move && is_next_to_leave(context);
         self.going = next && context.may_leave;
         next && !context.in_use && self.begin_leaving(context, wants)

@@ -43,7 +43,7 @@ use crate::names::MemberName;
 use crate::placement;
 use crate::reconcile::Reconcile;
 use crate::registry::{ClaimState, Registry, half, majority, registry_id};
-use crate::routing::Calls;
+use crate::routing::{Calls, Origin};
 use crate::wire::{Code, Frame, Heartbeat};
 use crate::{Epoch, Moment, StoreId};
 
@@ -138,15 +138,9 @@ impl Controller {
         random: Box<dyn FnMut() -> u64 + Send>,
         now: Moment,
     ) -> Self {
-        let Start {
-            me,
-            boot,
-            store,
-            opening,
-            databases: found,
-        } = start;
+        let Start { me, boot, .. } = start;
         let mut databases = Databases::default();
-        for database in found {
+        for database in start.databases {
             databases.found(database);
         }
         let membership = Membership::new(me, boot, &options.members, options.membership, now);
@@ -156,8 +150,8 @@ impl Controller {
         Self {
             me,
             boot,
-            store,
-            opening,
+            store: start.store,
+            opening: start.opening,
             store_checked: false,
             name: None,
             draining: false,
@@ -248,11 +242,7 @@ impl Controller {
             self.links.stalled(now);
             // A forwarded write may have moved to another holder meanwhile. A new round finds its request id.
             for database in self.calls.databases() {
-                if let Some(check) = self
-                    .databases
-                    .get_mut(&database)
-                    .and_then(|state| state.check.as_mut())
-                {
+                if let Some(check) = self.databases.check_mut(&database) {
                     check.restart();
                 }
             }
@@ -271,10 +261,8 @@ impl Controller {
             Input::Registry(entries) => self.entries(&entries, now),
             Input::Durable(database, peer, vv) => self.durable(database, peer, &vv, now),
             Input::Frozen(database, number) => {
-                if let Some(state) = self
-                    .databases
-                    .get_mut(&database)
-                    .filter(|state| state.merging == Merging::Freezing(number))
+                if let Some(state) = self.databases.get_mut(&database)
+                    && state.merging == Merging::Freezing(number)
                 {
                     state.merging = Merging::Frozen;
                 }
@@ -290,14 +278,8 @@ impl Controller {
                 patience,
             } => {
                 let deadline = now + patience.min(crate::limits::MAX_DEADLINE);
-                self.call(
-                    crate::routing::Origin::Here(token),
-                    request,
-                    database,
-                    operation,
-                    deadline,
-                    now,
-                );
+                let origin = Origin::Here(token);
+                self.call(origin, request, database, operation, deadline, now);
             }
             Input::Committed(call, dot, payload) => self.committed(call, dot, payload, now),
             Input::Needless(call, merged, payload) => self.needless(call, &merged, payload, now),
@@ -422,39 +404,25 @@ impl Controller {
     /// Schedules the joiners that waited for the completed registry sync.
     fn want_compared(&mut self) {
         let done = self.registry_sync.done;
-        let waits = |database: &&DatabaseId| {
-            self.databases
-                .holding(database)
-                .is_some_and(|holding| holding.awaits_comparison(done))
-        };
-        for database in self.databases.joining.iter().filter(waits) {
-            self.reconcile.want(*database);
+        let waits = |holding: &Holding| holding.awaits_comparison(done);
+        for database in &self.databases.joining {
+            if self.databases.holding_is(database, waits) {
+                self.reconcile.want(*database);
+            }
         }
     }
 
     /// Schedules only the joiners whose claims a majority has stored. This runs on every registry
     /// change, and there may be many joiners.
     fn want_claimed(&mut self) {
-        let known =
-            |database: &DatabaseId| match self.databases.get(database).map(|state| &state.claim) {
-                Some(ClaimWrite::Written(mark)) => self.is_durable(mark),
-                _ => true,
-            };
-        let waits = |database: &&DatabaseId| {
-            self.databases
-                .get(database)
-                .is_some_and(|state| state.holding.awaits_claim() && state.admission.is_none())
-                && known(database)
-        };
-        let claimed: Vec<DatabaseId> = self
-            .databases
-            .joining
-            .iter()
-            .filter(waits)
-            .copied()
-            .collect();
-        for database in claimed {
-            self.reconcile.want(database);
+        for database in &self.databases.joining {
+            if let Some(state) = self.databases.get(database)
+                && state.holding.awaits_claim()
+                && state.admission.is_none()
+                && !matches!(&state.claim, ClaimWrite::Written(mark) if !self.is_durable(mark))
+            {
+                self.reconcile.want(*database);
+            }
         }
     }
 
@@ -495,17 +463,13 @@ impl Controller {
     }
 
     fn has_registry(&self, peer: &PeerId, mark: &VersionVector) -> bool {
-        self.barrier
-            .acked(&self.registry_id, peer)
-            .is_some_and(|vv| vv.dominates(mark))
+        self.barrier.covers(&self.registry_id, peer, mark)
     }
 
     /// The merged registry state, which may not be durable yet.
     fn registry_mark(&self) -> VersionVector {
         let mut mark = self.own(&self.registry_id);
-        self.registry_merged
-            .iter()
-            .for_each(|(replica, seq)| mark.raise(replica, seq));
+        mark.merge(&self.registry_merged);
         mark
     }
 
@@ -543,11 +507,8 @@ impl Controller {
         let mut order = self
             .calls
             .order(database, self.serving(database), self.last);
-        let silent = self
-            .ready_holders(database)
-            .into_iter()
-            .filter(|peer| !order.contains(peer))
-            .collect::<Vec<_>>();
+        let mut silent = self.ready_holders(database);
+        silent.retain(|peer| !order.contains(peer));
         order.extend(silent);
         order.sort_by_key(|peer| !self.links.is_responsive(peer));
         order

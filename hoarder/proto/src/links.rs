@@ -130,16 +130,12 @@ impl Links {
     /// Marks and returns the members that have just timed out.
     pub(crate) fn expire(&mut self, now: Moment) -> Vec<PeerId> {
         let late = |link: &Link| matches!(link.state, State::Awaited(since) if now >= since + link.timeout());
-        let late: Vec<PeerId> = self
-            .0
-            .iter()
-            .filter(|(_, link)| late(link))
-            .map(|(peer, _)| *peer)
-            .collect();
-        for peer in &late {
-            self.closed(*peer);
+        let mut expired = Vec::new();
+        for (peer, link) in self.0.iter_mut().filter(|(_, link)| late(link)) {
+            link.state = State::Unresponsive;
+            expired.push(*peer);
         }
-        late
+        expired
     }
 }
 

@@ -149,12 +149,8 @@ pub struct Membership {
 pub fn public_key(peer: &PeerId) -> Option<[u8; 32]> {
     // Multihash "identity" of 36 bytes, protobuf: type ed25519, 32 bytes of key.
     let bytes = peer.to_bytes();
-    let (head, key) = bytes.split_at_checked(6)?;
-    if head == [0x00, 0x24, 0x08, 0x01, 0x12, 0x20] {
-        key.try_into().ok()
-    } else {
-        None
-    }
+    let key = bytes.strip_prefix(&[0x00, 0x24, 0x08, 0x01, 0x12, 0x20])?;
+    key.try_into().ok()
 }
 
 /// The digest of a set of members.
@@ -344,6 +340,11 @@ impl Membership {
         self.members
             .iter()
             .any(|(peer, member)| member.is_disconnected() && self.live.contains(peer))
+    }
+
+    /// Whether a live member reports that its store refuses writes.
+    pub(crate) fn is_stuck(&self, peer: &PeerId, now: Moment) -> bool {
+        self.last_beat(peer, now).is_some_and(|beat| beat.stuck)
     }
 
     pub(crate) fn set_learners(&mut self, learners: BTreeSet<PeerId>) {

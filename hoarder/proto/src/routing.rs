@@ -280,7 +280,7 @@ impl Calls {
         };
         call.stage = Stage::Held;
         // A read may as well be retried at another holder; a write would be applied twice.
-        if matches!(call.operation, Operation::Write { .. }) {
+        if call.is_write() {
             call.waits.get_or_insert(now + UNDERWAY_INTERVAL);
         }
     }
@@ -320,19 +320,14 @@ impl Calls {
 
     /// The forwarder no longer wants the call. It ends unless it has reached the store or another attempt waits for it.
     pub(crate) fn withdrawn(&mut self, origin: Origin, database: DatabaseId, request: RequestId) {
-        let Some(&number) = self.by_request.get(&(database, request)) else {
-            return;
-        };
-        let Some(call) = self
-            .open
-            .get_mut(&number)
-            .filter(|call| call.stage == Stage::Held)
-        else {
-            return;
-        };
-        call.origins.retain(|waiting| *waiting != origin);
-        if call.origins.is_empty() {
-            self.end(number);
+        if let Some(&number) = self.by_request.get(&(database, request))
+            && let Some(call) = self.open.get_mut(&number)
+            && call.stage == Stage::Held
+        {
+            call.origins.retain(|waiting| *waiting != origin);
+            if call.origins.is_empty() {
+                self.end(number);
+            }
         }
     }
 
@@ -382,22 +377,16 @@ impl Calls {
 
     /// Returns the calls to reroute after a forwarding timeout, and the calls past their deadline.
     pub fn late(&mut self, now: Moment) -> (Vec<u64>, Vec<u64>) {
-        let over = |call: &Call| now >= call.deadline;
-        let ended = self
-            .open
-            .iter()
-            .filter(|(_, call)| over(call))
-            .map(|(number, _)| *number)
-            .collect();
-        let late = self
-            .open
-            .iter_mut()
-            .filter(|(_, call)| !over(call) && call.sent.is_some_and(|(_, until)| now >= until));
-        (
-            late.map(|(number, call)| call.timed_out(*number, &mut self.choice))
-                .collect(),
-            ended,
-        )
+        let mut late = Vec::new();
+        let mut ended = Vec::new();
+        for (&number, call) in &mut self.open {
+            if now >= call.deadline {
+                ended.push(number);
+            } else if call.sent.is_some_and(|(_, until)| now >= until) {
+                late.push(call.timed_out(number, &mut self.choice));
+            }
+        }
+        (late, ended)
     }
 
     /// Removes a call and returns its waiting callers.
@@ -433,8 +422,7 @@ impl Calls {
     /// Whether any attempt, including the current one, may have been executed.
     #[must_use]
     pub fn is_unknown(&self, number: u64) -> bool {
-        let writes_here =
-            |call: &Call| call.is_executing() && matches!(call.operation, Operation::Write { .. });
+        let writes_here = |call: &Call| call.is_executing() && call.is_write();
         self.open
             .get(&number)
             .is_some_and(|call| call.unknown || call.sent.is_some() || writes_here(call))
@@ -470,14 +458,12 @@ impl Call {
         self.stage == Stage::CheckOnly
     }
 
+    pub(crate) fn is_write(&self) -> bool {
+        matches!(self.operation, Operation::Write { .. })
+    }
+
     pub(crate) fn is_conditional(&self) -> bool {
-        matches!(
-            self.operation,
-            Operation::Write {
-                conditional: true,
-                ..
-            }
-        )
+        matches!(self.operation, Operation::Write { conditional, .. } if conditional)
     }
 
     pub(crate) fn may_forward(&self) -> bool {
@@ -495,7 +481,7 @@ impl Call {
 
     /// Whether this is a write of which an earlier attempt may still be executed.
     pub(crate) fn may_be_written_late(&self) -> bool {
-        self.silent.is_some() && matches!(self.operation, Operation::Write { .. })
+        self.silent.is_some() && self.is_write()
     }
 
     fn timed_out(&mut self, number: u64, choice: &mut Choice) -> u64 {

@@ -69,12 +69,8 @@ impl Holding {
 
     /// Whether placement no longer selects this joiner and it has never been ready.
     fn gives_up(&self, context: &Context<'_>, own: Option<&Claim>) -> bool {
-        let creator = context
-            .settings
-            .is_some_and(|settings| settings.creator == context.me);
-        let quiet = self
-            .undesired
-            .is_some_and(|since| context.now >= since + context.options.quiet_time);
+        let creator = context.settings.map(|settings| settings.creator) == Some(context.me);
+        let quiet = self.is_quiet(context);
         let served = context
             .claims
             .iter()
@@ -143,7 +139,7 @@ impl Holding {
             *peer != context.me
                 && there
                 && claim.was_ready
-                && !self.is_covered(peer, claim, context.durable)
+                && !covers(&self.reports, peer, claim, context.durable)
         };
         let pending = patient && context.claims.iter().any(awaited);
         if context.healthy && !pending && self.has_enough(context, own) {
@@ -198,10 +194,6 @@ impl Holding {
             &self.reports,
             context.durable,
         )
-    }
-
-    fn is_covered(&self, peer: &PeerId, claim: &Claim, durable: &VersionVector) -> bool {
-        covers(&self.reports, peer, claim, durable)
     }
 
     /// After concurrent creations of one name, only the creator whose settings won may be the first

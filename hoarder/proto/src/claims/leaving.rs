@@ -116,16 +116,13 @@ impl Holding {
                 .into_iter()
                 .filter(|peer| !leaving.yes.contains(peer))
                 .collect();
-            let vv = context.durable.clone();
-            wants.push(Want::Cover(
-                missing,
-                Cover {
-                    attempt,
-                    database: self.database,
-                    purpose: Purpose::HandOver,
-                    vv,
-                },
-            ));
+            let cover = Cover {
+                attempt,
+                database: self.database,
+                purpose: Purpose::HandOver,
+                vv: context.durable.clone(),
+            };
+            wants.push(Want::Cover(missing, cover));
         }
         false
     }

@@ -11,7 +11,7 @@ use crate::barrier::{Agreement, Durability, Outcome, Refused, UnconfirmedReason,
 use crate::claims::{Holding, Readiness};
 use crate::limits::{CHECK_RETRY, MAX_CALLS, WAY_BACK};
 use crate::registry::{Claim, ClaimState};
-use crate::routing::{Begun, Call, NOTHING, Origin, Route};
+use crate::routing::{Begun, NOTHING, Origin, Route};
 use crate::wire::{Answer, Code, Cover, Frame, Operation, Purpose, Refusal};
 use crate::{Epoch, Moment};
 
@@ -111,16 +111,13 @@ impl Controller {
     pub(super) fn route(&mut self, number: u64, now: Moment) {
         if !self.is_member() {
             // The members would reject this node's calls, and its copies are stale.
-            return self.finish(number, Code::NotReady, Answer::plain(self.me, NOTHING));
+            return self.finish_empty(number, Code::NotReady);
         }
         let Some(call) = self.calls.get(number) else {
             return;
         };
         let (database, request) = (call.database, call.request);
-        let going = self
-            .databases
-            .holding(&database)
-            .is_some_and(Holding::is_going);
+        let going = self.databases.holding_is(&database, Holding::is_going);
         let readiness = if going {
             Readiness::Leaving
         } else {
@@ -141,16 +138,10 @@ impl Controller {
             (Vec::new(), None)
         } else {
             // A write sent into silence could never be reported as not written.
-            let holders = self
-                .forwarding_order(&database)
-                .into_iter()
-                .filter(|peer| self.is_reachable(peer))
-                .collect();
-            (
-                holders,
-                self.decider(&database)
-                    .filter(|peer| self.is_reachable(peer)),
-            )
+            let mut holders = self.forwarding_order(&database);
+            holders.retain(|peer| self.is_reachable(peer));
+            let decider = self.decider(&database);
+            (holders, decider.filter(|peer| self.is_reachable(peer)))
         };
         match self
             .calls
@@ -158,7 +149,7 @@ impl Controller {
         {
             Route::End(code) => match self.is_deserted(now).then(|| self.admit(number, now)) {
                 Some(Err(refused)) => self.refuse_write(number, refused),
-                _ => self.finish(number, code, Answer::plain(self.me, NOTHING)),
+                _ => self.finish_empty(number, code),
             },
             Route::Forward(peer) => self.forward(number, peer, request, now),
             Route::Here { stale } => self.serve(number, stale, now),
@@ -182,7 +173,7 @@ impl Controller {
             database: call.database,
             body: call.operation.encode(),
         };
-        self.out.push(Output::Send(peer, frame));
+        self.send(peer, frame);
     }
 
     /// Takes a call through admission, takeover and quorum check, as far as it needs them.
@@ -258,10 +249,10 @@ impl Controller {
         let database = call.database;
         let output = match &call.operation {
             _ if call.is_check_only() => {
-                return self.finish(number, Code::Done, Answer::plain(self.me, NOTHING));
+                return self.finish_empty(number, Code::Done);
             }
             _ if now > call.deadline => {
-                return self.finish(number, Code::NotReady, Answer::plain(self.me, NOTHING));
+                return self.finish_empty(number, Code::NotReady);
             }
             // The view changed during the quorum check.
             _ if call.is_conditional()
@@ -281,19 +272,18 @@ impl Controller {
 
     /// Refuses a write that has no prospect of being confirmed.
     fn admit(&self, number: u64, now: Moment) -> Result<(), Refused> {
-        let Some(Call {
-            database,
-            operation:
-                Operation::Write {
-                    durability,
-                    attempt,
-                    ..
-                },
+        let Some(call) = self.calls.get(number) else {
+            return Ok(());
+        };
+        let Operation::Write {
+            durability,
+            attempt,
             ..
-        }) = self.calls.get(number)
+        } = &call.operation
         else {
             return Ok(());
         };
+        let database = &call.database;
         let durability = self.durability(database, *durability);
         let ready = self.able(database, now);
         let enough = *attempt || ready >= usize::from(durability.needed());
@@ -302,29 +292,20 @@ impl Controller {
         } else {
             self.prospects(database, now)
         };
-        admit(
-            durability,
-            self.holders_of(database),
-            ready,
-            joining,
-            self.barrier.waiting(database),
-        )
+        let holders = self.holders_of(database);
+        let waiting = self.barrier.waiting(database);
+        admit(durability, holders, ready, joining, waiting)
     }
 
     fn refuse_write(&mut self, number: u64, refused: Refused) {
-        self.finish(
-            number,
-            refused.into(),
-            Answer::plain(self.me, Refusal::from(refused).encode()),
-        );
+        let answer = Answer::plain(self.me, Refusal::from(refused).encode());
+        self.finish(number, refused.into(), answer);
     }
 
     /// Whether a claimant has been dead too long to be expected to confirm a write.
     fn is_gone(&self, peer: &PeerId, now: Moment) -> bool {
         let grace = self.options.membership.suspect_after + self.options.beat_interval;
-        self.dead_since
-            .get(peer)
-            .is_some_and(|since| now >= *since + grace)
+        self.is_dead_for(peer, grace, now)
     }
 
     /// Whether this node is isolated, and not merely resuming from a pause. Calls that need a quorum then fail at once.
@@ -354,8 +335,7 @@ impl Controller {
         // A lower quorum that is about to take effect is as good as another holder.
         if self
             .databases
-            .get(database)
-            .is_some_and(|state| state.lowering.is_some())
+            .is(database, |state| state.lowering.is_some())
         {
             return 1;
         }
@@ -463,28 +443,14 @@ impl Controller {
             return;
         };
         if code == Code::Unconfirmed {
-            let (dot, reason) = (
-                crate::replay::contested_dot(&payload),
-                Some(UnconfirmedReason::Views),
-            );
-            return self.finish(
-                number,
-                code,
-                Answer {
-                    dot,
-                    reason,
-                    ..Answer::plain(self.me, NOTHING)
-                },
-            );
+            let answer = Answer {
+                dot: crate::replay::contested_dot(&payload),
+                reason: Some(UnconfirmedReason::Views),
+                ..Answer::plain(self.me, NOTHING)
+            };
+            return self.finish(number, code, answer);
         }
-        let strict = matches!(
-            call.operation,
-            Operation::Read { stale: false, .. }
-                | Operation::Read {
-                    confirmed: true,
-                    ..
-                }
-        );
+        let strict = matches!(call.operation, Operation::Read { stale, confirmed, .. } if !stale || confirmed);
         if strict
             && !code.is_retried()
             && self.readiness(&call.database) != Readiness::Ready
@@ -499,13 +465,10 @@ impl Controller {
     }
 
     fn request_agreement(&mut self, call: u64, cover: Cover, now: Moment) {
-        for peer in self
-            .ready_holders(&cover.database)
-            .into_iter()
-            .filter(|peer| *peer != self.me)
-        {
-            self.out
-                .push(Output::Send(peer, Frame::Cover(cover.clone())));
+        for peer in self.ready_holders(&cover.database) {
+            if peer != self.me {
+                self.send(peer, Frame::Cover(cover.clone()));
+            }
         }
         self.agreeing
             .entry(call)
@@ -560,15 +523,12 @@ impl Controller {
     /// Whether another holder may have decided conditions while this conditional write waited. Agreement does not rule that out:
     /// a view that returns has the same epoch as before.
     fn may_have_rival(&self, number: u64) -> bool {
-        let Some(write) = self
-            .agreeing
-            .get(&number)
-            .filter(|_| !active(Mutation::FleetAllDecide))
-        else {
-            return false;
-        };
-        self.last >= write.committed + self.options.membership.suspect_after
-            || !self.decides(&write.cover.database)
+        let suspect_after = self.options.membership.suspect_after;
+        self.agreeing.get(&number).is_some_and(|write| {
+            !active(Mutation::FleetAllDecide)
+                && (self.last >= write.committed + suspect_after
+                    || !self.decides(&write.cover.database))
+        })
     }
 
     pub(super) fn outcome(&mut self, number: u64, outcome: Outcome) {
@@ -578,7 +538,7 @@ impl Controller {
             && self.may_have_rival(number)
         {
             // The caller's retry passes a new quorum check, and then the check in `replay`.
-            return self.finish(number, Code::Broken, Answer::plain(self.me, NOTHING));
+            return self.finish_empty(number, Code::Broken);
         }
         let payload = self.payloads.remove(&number).unwrap_or_default();
         let code = if outcome.unconfirmed.is_some() {
@@ -617,14 +577,14 @@ impl Controller {
             self.route(call, now);
         }
         for (peer, call) in self.calls.underway(now) {
-            self.out.push(Output::Send(
+            self.send(
                 peer,
                 Frame::Reply {
                     call,
                     code: Code::Underway,
                     body: NOTHING,
                 },
-            ));
+            );
         }
         for call in ended {
             let code = if self.calls.is_unknown(call) {
@@ -632,7 +592,7 @@ impl Controller {
             } else {
                 Code::NotReady
             };
-            self.finish(call, code, Answer::plain(self.me, NOTHING));
+            self.finish_empty(call, code);
         }
         self.advance_changes(now);
     }
@@ -659,14 +619,17 @@ impl Controller {
         }
     }
 
+    /// Ends a call at this node without a result.
+    fn finish_empty(&mut self, number: u64, code: Code) {
+        self.finish(number, code, Answer::plain(self.me, NOTHING));
+    }
+
     pub(super) fn finish(&mut self, number: u64, code: Code, mut answer: Answer) {
         let Some(call) = self.calls.get(number) else {
             return;
         };
         // An unanswered earlier attempt may have committed, so the outcome is unknown.
-        let unknown = code.is_unwritten()
-            && self.calls.was_broken(number)
-            && matches!(call.operation, Operation::Write { .. });
+        let unknown = code.is_unwritten() && self.calls.was_broken(number) && call.is_write();
         let code = if unknown { Code::Broken } else { code };
         if unknown {
             answer.payload = NOTHING;
@@ -700,14 +663,10 @@ impl Controller {
     pub(super) fn reply(&mut self, origin: Origin, code: Code, answer: Answer) {
         self.out.push(match origin {
             Origin::Here(token) => Output::Reply(token, code, answer),
-            Origin::Member(peer, call) => Output::Send(
-                peer,
-                Frame::Reply {
-                    call,
-                    code,
-                    body: answer.encode(),
-                },
-            ),
+            Origin::Member(peer, call) => {
+                let body = answer.encode();
+                Output::Send(peer, Frame::Reply { call, code, body })
+            }
         });
     }
 }

@@ -133,6 +133,31 @@ impl Databases {
         self.get(id).map(|database| &database.holding)
     }
 
+    pub(super) fn holding_mut(&mut self, id: &DatabaseId) -> Option<&mut Holding> {
+        Some(&mut self.get_mut(id)?.holding)
+    }
+
+    pub(super) fn eviction(&self, id: &DatabaseId) -> Option<&Eviction> {
+        self.get(id)?.eviction.as_deref()
+    }
+
+    pub(super) fn eviction_mut(&mut self, id: &DatabaseId) -> Option<&mut Eviction> {
+        self.get_mut(id)?.eviction.as_deref_mut()
+    }
+
+    pub(super) fn check_mut(&mut self, id: &DatabaseId) -> Option<&mut Check> {
+        self.get_mut(id)?.check.as_deref_mut()
+    }
+
+    /// Whether the database is known and passes the test.
+    pub(super) fn is(&self, id: &DatabaseId, test: impl FnOnce(&Database) -> bool) -> bool {
+        self.get(id).is_some_and(test)
+    }
+
+    pub(super) fn holding_is(&self, id: &DatabaseId, test: impl FnOnce(&Holding) -> bool) -> bool {
+        self.holding(id).is_some_and(test)
+    }
+
     pub(super) fn entry(&mut self, id: DatabaseId) -> &mut Database {
         self.all
             .entry(id)
@@ -171,15 +196,13 @@ impl Databases {
         let pending = is(|database| {
             database.claim_retry.is_some() || database.eviction.is_some() || database.blocks_calls()
         });
+        let unsettled = joining || leaving || fenced || surplus || pending;
         for (set, member) in [
             (&mut self.joining, joining),
             (&mut self.leaving, leaving),
             (&mut self.copied, copied),
             (&mut self.fenced, fenced && !copied),
-            (
-                &mut self.unsettled,
-                joining || leaving || fenced || surplus || pending,
-            ),
+            (&mut self.unsettled, unsettled),
         ] {
             if member {
                 set.insert(id);

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
+use super::Controller;
 use super::rpc::Rpc;
-use super::{Controller, Output};
 use crate::claims::is_enough;
 use crate::limits::CHECK_RETRY;
 use crate::wire::{Cover, CoverAnswer, Frame, Purpose, Report};
@@ -149,7 +149,7 @@ impl Controller {
                     purpose: Purpose::Confirm,
                     vv: VersionVector::default(),
                 };
-                self.out.push(Output::Send(peer, Frame::Cover(cover)));
+                self.send(peer, Frame::Cover(cover));
             }
         }
         false
@@ -178,14 +178,11 @@ impl Controller {
             return;
         };
         if endorses {
-            let id = self.begin_rpc(Rpc::Deciding(answer.database, answer.attempt));
-            self.out.push(Output::Send(
+            self.request_report(
                 from,
-                Frame::State {
-                    id,
-                    database: answer.database,
-                },
-            ));
+                answer.database,
+                Rpc::Deciding(answer.database, answer.attempt),
+            );
         } else {
             takeover.dissenters.insert(from);
         }

@@ -152,13 +152,9 @@ impl Controller {
         } else {
             return None;
         };
-        Some(
-            [cause]
-                .into_iter()
-                .chain(self.missing_holders(database))
-                .collect::<Vec<_>>()
-                .join("; "),
-        )
+        let mut parts = vec![cause];
+        parts.extend(self.missing_holders(database));
+        Some(parts.join("; "))
     }
 
     fn missing_holders(&self, database: &DatabaseId) -> impl Iterator<Item = String> {
@@ -193,55 +189,31 @@ impl Controller {
         if std::mem::replace(&mut self.databases.entry(id).logged, readiness) == readiness {
             return;
         }
-        let database = self.name(&id);
-        match readiness {
-            Readiness::Ready => tracing::info!(
-                database,
-                reason = "caught up with a read quorum",
-                "holder is ready"
-            ),
-            Readiness::Leaving => tracing::info!(
-                database,
-                reason = self.why_leaving(&id),
-                "holder is leaving"
-            ),
-            Readiness::None if !self.has_data(&id) => {
-                tracing::info!(
-                    database,
-                    reason = self.why_leaving(&id),
-                    "local copy removed"
-                );
-            }
+        let waiting;
+        let (event, reason) = match readiness {
+            Readiness::Ready => ("holder is ready", "caught up with a read quorum"),
+            Readiness::Leaving => ("holder is leaving", self.why_leaving(&id)),
+            Readiness::None if !self.has_data(&id) => ("local copy removed", self.why_leaving(&id)),
             Readiness::None | Readiness::Stale => {
-                let reason = self.member_problem(now).map(str::to_owned);
-                let reason =
-                    reason.or_else(|| Some(format!("waiting for {}", self.waiting_for(&id, now)?)));
-                tracing::info!(
-                    database,
-                    reason = reason.as_deref().unwrap_or("its claim was removed"),
-                    "holder is not ready"
-                );
+                let problem = self.member_problem(now).map(str::to_owned);
+                waiting = problem
+                    .or_else(|| Some(format!("waiting for {}", self.waiting_for(&id, now)?)));
+                let reason = waiting.as_deref().unwrap_or("its claim was removed");
+                ("holder is not ready", reason)
             }
-        }
+        };
+        tracing::info!(database = self.name(&id), reason, "{event}");
     }
 
     pub(super) fn log_claim(&self, id: &DatabaseId, claim: Option<Claim>) {
         let (state, reason) = match claim {
             None => ("none", self.why_leaving(id)),
-            Some(Claim {
-                state: ClaimState::Leaving,
-                ..
-            }) => ("leaving", self.why_leaving(id)),
-            Some(Claim {
-                state: ClaimState::Ready,
-                ..
-            }) => ("ready", "the fleet knows of this holder"),
-            Some(Claim {
-                was_ready: true, ..
-            }) => ("joining", "this node has a full copy"),
-            Some(Claim {
-                ever_ready: true, ..
-            }) => ("joining", "the store is new or was restored"),
+            Some(claim) if claim.state == ClaimState::Leaving => ("leaving", self.why_leaving(id)),
+            Some(claim) if claim.state == ClaimState::Ready => {
+                ("ready", "the fleet knows of this holder")
+            }
+            Some(claim) if claim.was_ready => ("joining", "this node has a full copy"),
+            Some(claim) if claim.ever_ready => ("joining", "the store is new or was restored"),
             Some(_) if self.registry.claims(id).is_empty() => {
                 ("joining", "this node created the database")
             }

@@ -6,8 +6,8 @@
 
 use crdt::DatabaseId;
 
+use super::Controller;
 use super::database::Merging;
-use super::{Controller, Output};
 use crate::Moment;
 use crate::claims::{Holding, Readiness, Want};
 use crate::limits::DECLINE_TIME;
@@ -41,8 +41,7 @@ impl Controller {
     #[must_use]
     pub fn stands_still(&self, database: &DatabaseId) -> bool {
         self.databases
-            .get(database)
-            .is_some_and(|state| state.merging != Merging::Running)
+            .is(database, |state| state.merging != Merging::Running)
     }
 
     /// Whether this node has declined the database for lack of space.
@@ -53,10 +52,7 @@ impl Controller {
     /// Whether this node is joining a database that it never held and another member serves.
     fn is_first_join(&self, database: &DatabaseId) -> bool {
         let claim = self.registry.claims(database).get(&self.me);
-        let joins = self
-            .databases
-            .holding(database)
-            .is_some_and(Holding::is_joining);
+        let joins = self.databases.holding_is(database, Holding::is_joining);
         joins
             && claim.is_some_and(|claim| !claim.ever_ready)
             && self.serving(database).iter().any(|peer| *peer != self.me)
@@ -64,11 +60,7 @@ impl Controller {
 
     /// Whether the join is paused until space is free.
     pub(super) fn is_paused(&self, database: &DatabaseId) -> bool {
-        self.stands_still(database)
-            && self
-                .databases
-                .holding(database)
-                .is_some_and(Holding::is_joining)
+        self.stands_still(database) && self.databases.holding_is(database, Holding::is_joining)
     }
 
     /// Handles a free-space measurement of the database's disk.
@@ -141,10 +133,6 @@ impl Controller {
         let Some(key) = declined_key(&database, &self.me) else {
             return;
         };
-        let token = self.id();
-        self.out.push(Output::WriteRegistry(
-            token,
-            vec![(key, declined.then(|| encode_number(0)))],
-        ));
+        self.write_registry(vec![(key, declined.then(|| encode_number(0)))]);
     }
 }

@@ -6,9 +6,9 @@ use crdt::DatabaseId;
 use crdt::mutation::{Mutation, active};
 use kvdb_proto::PeerId;
 
+use super::Controller;
 use super::database::Sizes;
 use super::rpc::Rpc;
-use super::{Controller, Output};
 use crate::Moment;
 use crate::claims::Eviction;
 use crate::registry::{claim_key, encode_number, raised_key};
@@ -31,13 +31,8 @@ impl Controller {
             return;
         };
         let claims = self.registry.claims(&database);
-        let gone = |peer: &PeerId| {
-            let dead = self
-                .dead_since
-                .get(peer)
-                .is_some_and(|since| now >= *since + grace);
-            dead || !self.membership.is_member(peer)
-        };
+        let gone =
+            |peer: &PeerId| self.is_dead_for(peer, grace, now) || !self.membership.is_member(peer);
         let gone: BTreeSet<PeerId> = claims
             .keys()
             .copied()
@@ -68,17 +63,10 @@ impl Controller {
             .collect();
         let stale =
             |eviction: &Eviction| now >= eviction.started() + self.options.claims.leave_attempt;
-        if self
-            .databases
-            .get(&database)
-            .and_then(|state| state.eviction.as_deref())
-            .is_none_or(stale)
-        {
+        if self.databases.eviction(&database).is_none_or(stale) {
             let attempt = (self.random)() >> 1;
             for peer in &reachable {
-                let id = self.begin_rpc(Rpc::Eviction(database, attempt));
-                self.out
-                    .push(Output::Send(*peer, Frame::State { id, database }));
+                self.request_report(*peer, database, Rpc::Eviction(database, attempt));
             }
             self.databases.entry(database).eviction = Some(Box::new(Eviction::new(
                 self.me, gone, reachable, change, attempt, now,
@@ -89,17 +77,14 @@ impl Controller {
 
     fn advance_eviction(&mut self, database: DatabaseId, holders: u8, serving: &[PeerId]) {
         let own = self.own(&database);
-        let Some(eviction) = self
-            .databases
-            .get_mut(&database)
-            .and_then(|state| state.eviction.as_mut())
-        else {
+        let Some(eviction) = self.databases.eviction_mut(&database) else {
             return;
         };
         if let Some(cover) = eviction.question(database, &own) {
-            for peer in serving.iter().filter(|peer| **peer != self.me) {
-                self.out
-                    .push(Output::Send(*peer, Frame::Cover(cover.clone())));
+            for &peer in serving {
+                if peer != self.me {
+                    self.send(peer, Frame::Cover(cover.clone()));
+                }
             }
             self.databases
                 .entry(database)
@@ -110,8 +95,7 @@ impl Controller {
         let claims = self.registry.claims(&database);
         let Some(eviction) = self
             .databases
-            .get(&database)
-            .and_then(|state| state.eviction.as_deref())
+            .eviction(&database)
             .filter(|eviction| eviction.is_done(claims, self.membership.live(), holders))
         else {
             return;
@@ -135,16 +119,11 @@ impl Controller {
                 raised_key(&database).map(|key| (key, Some(encode_number(live.settings.change)))),
             );
         }
-        if let Some(eviction) = self
-            .databases
-            .get_mut(&database)
-            .and_then(|state| state.eviction.as_mut())
-        {
+        if let Some(eviction) = self.databases.eviction_mut(&database) {
             eviction.end();
         }
         if !changes.is_empty() {
-            let token = self.id();
-            self.out.push(Output::WriteRegistry(token, changes));
+            self.write_registry(changes);
         }
     }
 }

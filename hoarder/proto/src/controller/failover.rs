@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use kvdb_proto::PeerId;
 
+use super::database::Database;
 use super::{Controller, Output};
 use crate::Moment;
 use crate::limits::MAX_REROUTED_BYTES;
@@ -29,15 +30,10 @@ impl Controller {
 
     /// Lets an idle link recover before the next call needs it.
     pub(super) fn probe_unresponsive(&mut self, now: Moment) {
-        for peer in self
-            .membership
-            .live()
-            .iter()
-            .copied()
-            .filter(|peer| !self.links.is_responsive(peer))
-            .collect::<Vec<_>>()
-        {
-            self.probe_link(peer, now);
+        for peer in self.membership.live().clone() {
+            if !self.links.is_responsive(&peer) {
+                self.probe_link(peer, now);
+            }
         }
     }
 
@@ -55,13 +51,10 @@ impl Controller {
 
     /// The part of a tick that calls wait for.
     pub(super) fn fail_over(&mut self, now: Moment) {
-        for peer in self
-            .links
-            .expire(now)
-            .into_iter()
-            .filter(|peer| self.membership.live().contains(peer))
-        {
-            tracing::warn!(%peer, timeout = ?self.links.timeout(&peer), "member does not respond; routing around it");
+        for peer in self.links.expire(now) {
+            if self.membership.live().contains(&peer) {
+                tracing::warn!(%peer, timeout = ?self.links.timeout(&peer), "member does not respond; routing around it");
+            }
         }
         let mut needed = BTreeSet::new();
         for database in self.calls.databases() {
@@ -71,11 +64,7 @@ impl Controller {
                     .keys()
                     .filter(|peer| self.membership.live().contains(peer)),
             );
-            if self
-                .databases
-                .get(&database)
-                .is_some_and(super::database::Database::blocks_calls)
-            {
+            if self.databases.is(&database, Database::blocks_calls) {
                 self.reconcile.want(database);
             }
         }
@@ -112,11 +101,7 @@ impl Controller {
     /// withdrawal follows on the same stream, and normally arrives while that attempt waits for its quorum check. Members of
     /// protocol level 1 refuse it as malformed, which is harmless.
     pub(super) fn withdraw(&mut self, number: u64) {
-        let Some(call) = self
-            .calls
-            .get(number)
-            .filter(|call| matches!(call.operation, Operation::Write { .. }))
-        else {
+        let Some(call) = self.calls.get(number).filter(|call| call.is_write()) else {
             return;
         };
         let (epoch, request, database) = (self.epoch, call.request.0, call.database);

@@ -1,7 +1,5 @@
 //! Steps each database's claim state machine, performs its actions and releases waiting calls.
 
-use std::collections::BTreeSet;
-
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 
@@ -69,19 +67,8 @@ impl Controller {
         let claims = self.registry.claims(&database);
         let durable = self.own(&database);
         // A member whose store refuses writes can neither join nor hand off.
-        let able = |peer: &&PeerId| {
-            !self
-                .membership
-                .last_beat(peer, now)
-                .is_some_and(|beat| beat.stuck)
-        };
-        let able: BTreeSet<PeerId> = self
-            .membership
-            .live()
-            .iter()
-            .filter(able)
-            .copied()
-            .collect();
+        let mut able = self.membership.live().clone();
+        able.retain(|peer| !self.membership.is_stuck(peer, now));
         let yields = claims.iter().any(|(peer, claim)| {
             let ready = claim.state == ClaimState::Ready && able.contains(peer);
             ready && *peer < self.me && !desired.contains(peer)
@@ -139,8 +126,7 @@ impl Controller {
             durable: &durable,
             frozen: self
                 .databases
-                .get(&database)
-                .is_some_and(|state| state.merging == Merging::Frozen),
+                .is(&database, |state| state.merging == Merging::Frozen),
             random,
         };
         if live.is_none() && !self.registry.is_dropped(&database) {
@@ -192,15 +178,12 @@ impl Controller {
                     .holding(&database)
                     .map_or(0, Holding::generation);
                 for peer in peers {
-                    let id = self.begin_rpc(Rpc::Holding(database, generation));
-                    self.out
-                        .push(Output::Send(peer, Frame::State { id, database }));
+                    self.request_report(peer, database, Rpc::Holding(database, generation));
                 }
             }
             Want::Cover(peers, cover) => {
                 for peer in peers {
-                    self.out
-                        .push(Output::Send(peer, Frame::Cover(cover.clone())));
+                    self.send(peer, Frame::Cover(cover.clone()));
                 }
             }
             Want::Freeze => {
@@ -227,10 +210,7 @@ impl Controller {
 
     /// Updates the indexes that bound and schedule work.
     fn index(&mut self, database: DatabaseId) {
-        if self
-            .databases
-            .holding(&database)
-            .is_some_and(Holding::is_idle)
+        if self.databases.holding_is(&database, Holding::is_idle)
             && self.registry.live(&database).is_none()
         {
             self.databases.all.remove(&database);
@@ -238,20 +218,16 @@ impl Controller {
         let desired = self.desired(&database).contains(&self.me);
         self.databases.index(database, desired);
         // Wake one waiter per step; if it does not take the slot, its step wakes the next.
-        let to_join = if self.databases.joins() < self.options.max_joining {
-            self.databases.to_join.pop_first()
-        } else {
-            None
-        };
-        let to_leave = if self.databases.leaves() < self.options.max_leaving {
-            self.databases.to_leave.pop_first()
-        } else {
-            None
-        };
-        to_join
-            .into_iter()
-            .chain(to_leave)
-            .for_each(|database| self.reconcile.want(database));
+        if self.databases.joins() < self.options.max_joining
+            && let Some(next) = self.databases.to_join.pop_first()
+        {
+            self.reconcile.want(next);
+        }
+        if self.databases.leaves() < self.options.max_leaving
+            && let Some(next) = self.databases.to_leave.pop_first()
+        {
+            self.reconcile.want(next);
+        }
     }
 
     /// Responds to the deferred coverage requests that can now be decided.
@@ -278,16 +254,12 @@ impl Controller {
                         decider,
                     };
                     if peer == self.me {
-                        if let Some(eviction) = self
-                            .databases
-                            .get_mut(&database)
-                            .and_then(|state| state.eviction.as_mut())
-                        {
+                        if let Some(eviction) = self.databases.eviction_mut(&database) {
                             eviction.covered(peer, &answer);
                         }
                         self.reconcile.want(database);
                     } else {
-                        self.out.push(Output::Send(peer, Frame::Covered(answer)));
+                        self.send(peer, Frame::Covered(answer));
                     }
                 }
             }

@@ -114,9 +114,7 @@ impl Controller {
             .filter_map(|(peer, _)| Some((member_key(peer)?, Some(encode_number(1)))))
             .collect();
         if !changes.is_empty() {
-            let token = self.id();
-            self.learners.writing = Some(token);
-            self.out.push(Output::WriteRegistry(token, changes));
+            self.learners.writing = Some(self.write_registry(changes));
         }
     }
 

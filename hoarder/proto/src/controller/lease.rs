@@ -12,12 +12,12 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
+use super::Controller;
 use super::rpc::Rpc;
-use super::{Controller, Output};
 use crate::Moment;
 use crate::limits::{LEASE_EXPIRY, REGISTRY_LEASE};
 use crate::registry::half;
-use crate::wire::{Frame, Report};
+use crate::wire::Report;
 
 /// The registry versions that other members reported.
 #[derive(Debug, Default)]
@@ -117,10 +117,7 @@ impl Controller {
 
     /// A member whose store refuses writes cannot merge the registry: it grants no lease as a holder, and no fence needs it.
     fn follows_registry(&self, peer: &PeerId) -> bool {
-        let stuck = self
-            .membership
-            .last_beat(peer, self.last)
-            .is_some_and(|beat| beat.stuck);
+        let stuck = self.membership.is_stuck(peer, self.last);
         self.membership.is_member(peer) && !stuck && !(*peer == self.me && self.is_stuck())
     }
 
@@ -144,14 +141,7 @@ impl Controller {
 
     fn request_lease(&mut self, peer: PeerId, now: Moment) {
         self.leases.0.entry(peer).or_default().asked = Some(now);
-        let id = self.begin_rpc(Rpc::Lease(now));
-        self.out.push(Output::Send(
-            peer,
-            Frame::State {
-                id,
-                database: self.registry_id,
-            },
-        ));
+        self.request_report(peer, self.registry_id, Rpc::Lease(now));
     }
 
     /// Resumes what waits for a lease or a fence, after a registry version changed or was reported.

@@ -26,8 +26,7 @@ impl Controller {
             && let Some((key, name)) = name_key(&self.me).zip(self.name.as_ref())
         {
             let entries = vec![(key, Some(name.encode()))];
-            let token = self.id();
-            self.out.push(Output::WriteRegistry(token, entries));
+            self.write_registry(entries);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::recovery::{
     Adoption, Changes, FleetView, Origin, Plan, RecoveryError, STALL_TIMEOUT, Survey,
 };
 use crate::registry::{ClaimState, Registry};
-use crate::wire::{Frame, Report};
+use crate::wire::Report;
 use crate::{DatabaseSettings, Durability, Moment, StoreId};
 
 /// The controller's recovery state.
@@ -77,10 +77,8 @@ impl Controller {
 
     /// Tells a running recovery which peers have an open connection. It never takes those for lost.
     pub fn recovery_connections(&mut self, connected: BTreeSet<PeerId>) {
-        if let Some(Run {
-            stage: Stage::Surveying { survey, .. },
-            ..
-        }) = &mut self.recovery.run
+        if let Some(run) = &mut self.recovery.run
+            && let Stage::Surveying { survey, .. } = &mut run.stage
         {
             survey.connected = connected;
         }
@@ -88,16 +86,12 @@ impl Controller {
 
     /// The outcome of [`Self::begin_recovery`], once.
     pub fn take_recovery(&mut self) -> Option<Result<Plan, RecoveryError>> {
-        match self.recovery.run.take()? {
-            Run {
-                stage: Stage::Done(outcome),
-                ..
-            } => Some(outcome),
-            run => {
-                self.recovery.run = Some(run);
-                None
-            }
+        let run = self.recovery.run.take()?;
+        if let Stage::Done(outcome) = run.stage {
+            return Some(outcome);
         }
+        self.recovery.run = Some(run);
+        None
     }
 
     /// Whether calls for this name must wait, because the answer could miss keys that a standalone node has brought.
@@ -236,9 +230,7 @@ impl Controller {
             } => match (survey.step(self, now, timed_out), approved) {
                 (None, approved) => {
                     for (peer, database) in survey.requests(now, self.options.claims.ask_again) {
-                        let id = self.begin_rpc(Rpc::Survey);
-                        self.out
-                            .push(Output::Send(peer, Frame::State { id, database }));
+                        self.request_report(peer, database, Rpc::Survey);
                     }
                     Stage::Surveying { survey, approved }
                 }
@@ -269,26 +261,17 @@ impl Controller {
 
     fn write_recovery(&mut self, changes: Changes) {
         if !changes.is_empty() {
-            let token = self.id();
-            self.recovery.writing = Some(token);
-            self.out.push(Output::WriteRegistry(token, changes));
+            self.recovery.writing = Some(self.write_registry(changes));
         }
     }
 
     pub(super) fn recovery_written(&mut self, token: u64, succeeded: bool, now: Moment) {
-        if self
-            .recovery
-            .writing
-            .take_if(|writing| *writing == token)
-            .is_none()
-        {
+        if self.recovery.writing != Some(token) {
             return;
         }
-        if let Some(run) = self
-            .recovery
-            .run
-            .as_mut()
-            .filter(|run| matches!(run.stage, Stage::Writing(..)))
+        self.recovery.writing = None;
+        if let Some(run) = &mut self.recovery.run
+            && matches!(run.stage, Stage::Writing(..))
         {
             run.progress = now;
             if !succeeded {
@@ -305,10 +288,8 @@ impl Controller {
         report: Option<Report>,
         now: Moment,
     ) {
-        if let Some(Run {
-            progress,
-            stage: Stage::Surveying { survey, .. },
-        }) = &mut self.recovery.run
+        if let Some(Run { progress, stage }) = &mut self.recovery.run
+            && let Stage::Surveying { survey, .. } = stage
             && survey.report(from, database, report)
         {
             *progress = now;
@@ -339,13 +320,7 @@ impl FleetView for Controller {
     }
 
     fn is_replicated(&self, database: &DatabaseId, writes: &VersionVector) -> bool {
-        let has = |peer: &PeerId| {
-            writes.is_empty()
-                || self
-                    .barrier
-                    .acked(database, peer)
-                    .is_some_and(|vv| vv.dominates(writes))
-        };
+        let has = |peer: &PeerId| writes.is_empty() || self.barrier.covers(database, peer, writes);
         let serving = self.intact_holders(database);
         self.registry
             .live(database)

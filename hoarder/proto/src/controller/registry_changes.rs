@@ -108,11 +108,13 @@ pub enum RegistryError {
     Unconfirmed,
 }
 
+type Outcome = Result<RecordDone, RegistryError>;
+
 /// A registry change or response that waits for other members.
 #[derive(Debug)]
 pub(super) struct Change {
     token: u64,
-    outcome: Result<RecordDone, RegistryError>,
+    outcome: Outcome,
     deadline: Moment,
     until: Until,
 }
@@ -234,19 +236,22 @@ impl Controller {
     /// The number of holders N in force at this node.
     #[must_use]
     pub fn holders_of(&self, database: &DatabaseId) -> u8 {
-        self.databases
-            .get(database)
-            .and_then(|state| state.sizes)
-            .map_or(DEFAULT_HOLDERS, |sizes| sizes.holders)
+        let sizes = self.databases.get(database).and_then(|state| state.sizes);
+        sizes.map_or(DEFAULT_HOLDERS, |sizes| sizes.holders)
     }
 
     /// The write quorum W in force at this node.
     #[must_use]
     pub fn write_quorum(&self, database: &DatabaseId) -> u8 {
-        self.databases
-            .get(database)
-            .and_then(|state| state.sizes)
-            .map_or(DEFAULT_HOLDERS, |sizes| sizes.quorum)
+        let sizes = self.databases.get(database).and_then(|state| state.sizes);
+        sizes.map_or(DEFAULT_HOLDERS, |sizes| sizes.quorum)
+    }
+
+    /// Starts a registry write, and returns the token of its completion.
+    pub(super) fn write_registry(&mut self, changes: Vec<(Key, Option<Bytes>)>) -> u64 {
+        let token = self.id();
+        self.out.push(Output::WriteRegistry(token, changes));
+        token
     }
 
     pub(super) fn write_claim(&mut self, database: DatabaseId, claim: Option<Claim>) {
@@ -320,7 +325,25 @@ impl Controller {
         }
     }
 
-    fn end_change(&mut self, number: u64, outcome: Result<RecordDone, RegistryError>) {
+    fn track_change(
+        &mut self,
+        token: u64,
+        outcome: Outcome,
+        deadline: Moment,
+        until: Until,
+    ) -> u64 {
+        let number = self.id();
+        let change = Change {
+            token,
+            outcome,
+            deadline,
+            until,
+        };
+        self.changes.insert(number, change);
+        number
+    }
+
+    fn end_change(&mut self, number: u64, outcome: Outcome) {
         if let Some(change) = self.changes.remove(&number) {
             self.out.push(Output::Record(change.token, outcome));
         }
@@ -346,23 +369,12 @@ impl Controller {
         removed: Vec<Key>,
     ) {
         let Some((key, value)) = entry else {
-            return self
-                .out
-                .push(Output::Record(token, Err(RegistryError::NotThere)));
+            return self.refuse(token, RegistryError::NotThere);
         };
         if !self.is_member() {
             return self.refuse(token, RegistryError::NotReady);
         }
-        let number = self.id();
-        self.changes.insert(
-            number,
-            Change {
-                token,
-                outcome: Ok(done),
-                deadline,
-                until: Until::Written,
-            },
-        );
+        let number = self.track_change(token, Ok(done), deadline, Until::Written);
         let removed = removed.into_iter().map(|key| (key, None));
         self.out.push(Output::WriteRegistry(
             number,
@@ -392,22 +404,9 @@ impl Controller {
         self.answer_known(token, Err(error), deadline);
     }
 
-    pub(super) fn answer_known(
-        &mut self,
-        token: u64,
-        outcome: Result<RecordDone, RegistryError>,
-        deadline: Moment,
-    ) {
-        let (number, until) = (self.id(), Until::Durable(self.registry_merged.clone()));
-        self.changes.insert(
-            number,
-            Change {
-                token,
-                outcome,
-                deadline,
-                until,
-            },
-        );
+    pub(super) fn answer_known(&mut self, token: u64, outcome: Outcome, deadline: Moment) {
+        let until = Until::Durable(self.registry_merged.clone());
+        self.track_change(token, outcome, deadline, until);
         self.advance_changes(self.last);
     }
 
@@ -421,17 +420,9 @@ impl Controller {
     /// Starts a registry sync. Its members intersect every majority, so it finds all confirmed
     /// changes.
     pub(super) fn compare(&mut self, token: u64, deadline: Moment) {
-        let (number, comparison) = (self.id(), self.registry_sync.next());
-        let (outcome, until) = (Ok(RecordDone::Compared), Until::Compared(comparison));
-        self.changes.insert(
-            number,
-            Change {
-                token,
-                outcome,
-                deadline,
-                until,
-            },
-        );
+        let comparison = self.registry_sync.next();
+        let until = Until::Compared(comparison);
+        self.track_change(token, Ok(RecordDone::Compared), deadline, until);
         self.registry_sync.want(comparison);
         self.advance_registry_sync(self.last);
     }
@@ -465,24 +456,17 @@ impl Controller {
         }
         let generation = self.registry.dropped_below(name);
         let change = (self.random)() >> 1;
-        let settings = Settings {
+        let mut settings = Settings {
             holders,
             least: holders,
             durability,
             creator: self.me,
             change,
         };
-        let settings = Settings {
-            least: settings.write_quorum(),
-            ..settings
-        };
+        settings.least = settings.write_quorum();
         let entry = database_key(name, generation).map(|key| (key, settings.encode()));
-        self.change(
-            token,
-            RecordDone::Created(DatabaseId::of(name, generation)),
-            deadline,
-            entry,
-        );
+        let id = DatabaseId::of(name, generation);
+        self.change(token, RecordDone::Created(id), deadline, entry);
     }
 
     pub(super) fn drop_database(&mut self, token: u64, name: &DatabaseName, deadline: Moment) {

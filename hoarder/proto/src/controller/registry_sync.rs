@@ -11,7 +11,7 @@ use super::{Controller, Output};
 use crate::Moment;
 use crate::limits::DEAD_AFTER;
 use crate::registry::{PROTOCOL_LEVEL, StoreRecord, encode_number, half, protocol_key, store_key};
-use crate::wire::{Frame, Report};
+use crate::wire::Report;
 
 /// Registry sync rounds. They are numbered so that a waiter can require a round that starts after
 /// it.
@@ -87,14 +87,7 @@ impl Controller {
                 .collect();
             for peer in missing {
                 self.probe_link(peer, now);
-                let id = self.begin_rpc(Rpc::Comparison(number));
-                self.out.push(Output::Send(
-                    peer,
-                    Frame::State {
-                        id,
-                        database: self.registry_id,
-                    },
-                ));
+                self.request_report(peer, self.registry_id, Rpc::Comparison(number));
             }
         }
         self.finish_registry_sync(now);
@@ -206,10 +199,7 @@ impl Controller {
     pub(super) fn renew_store(&mut self) {
         tracing::warn!("this store was rolled back; every database must catch up before it serves");
         let (high, low) = ((self.random)(), (self.random)());
-        let mut id = [0; 16];
-        id.split_at_mut(8).0.copy_from_slice(&high.to_be_bytes());
-        id.split_at_mut(8).1.copy_from_slice(&low.to_be_bytes());
-        self.store = crate::StoreId(id);
+        self.store = crate::StoreId((u128::from(high) << 64 | u128::from(low)).to_be_bytes());
         self.opening = 1;
         self.out.push(Output::SetStore(self.store));
         self.invalidate_readiness();
@@ -222,7 +212,6 @@ impl Controller {
             store: self.store,
             opening: self.opening,
         };
-        let token = self.id();
         let entries = [
             (store_key(&self.me), record.encode()),
             (protocol_key(&self.me), encode_number(PROTOCOL_LEVEL)),
@@ -230,7 +219,6 @@ impl Controller {
         let entries = entries
             .into_iter()
             .filter_map(|(key, value)| Some((key?, Some(value))));
-        self.out
-            .push(Output::WriteRegistry(token, entries.collect()));
+        self.write_registry(entries.collect());
     }
 }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
+use super::Controller;
 use super::rpc::Rpc;
-use super::{Controller, Output};
 use crate::StoreId;
 use crate::limits::RECONCILE_BATCH;
 use crate::wire::{Frame, Report};
@@ -39,13 +39,11 @@ impl Replicas {
         store: Option<StoreId>,
     ) {
         if let Some(store) = store.filter(|store| self.store(database, peer) != Some(*store)) {
-            self.all.insert(
-                (database, peer),
-                Replica {
-                    store,
-                    suspected: None,
-                },
-            );
+            let replica = Replica {
+                store,
+                suspected: None,
+            };
+            self.all.insert((database, peer), replica);
         }
     }
 
@@ -66,9 +64,7 @@ impl Controller {
             let Some((database, peer)) = self.replicas.restarted.pop_first() else {
                 return;
             };
-            let id = self.begin_rpc(Rpc::Rollback);
-            self.out
-                .push(Output::Send(peer, Frame::State { id, database }));
+            self.request_report(peer, database, Rpc::Rollback);
         }
     }
 
@@ -99,13 +95,8 @@ impl Controller {
             {
                 tracing::warn!(peer = %from, database = self.name(&database), "member has lost writes that it acknowledged");
                 self.barrier.forget(&database, &from);
-                self.out.push(Output::Send(
-                    from,
-                    Frame::Fallen {
-                        database,
-                        store: report.store,
-                    },
-                ));
+                let store = report.store;
+                self.send(from, Frame::Fallen { database, store });
             }
         } else if let Some(acked) = self
             .barrier
@@ -113,16 +104,12 @@ impl Controller {
             .filter(|acked| !report.vv.dominates(acked))
             .cloned()
         {
-            let id = self.begin_rpc(Rpc::ConfirmRollback);
-            self.replicas.all.insert(
-                key,
-                Replica {
-                    store: report.store,
-                    suspected: Some((id, acked)),
-                },
-            );
-            self.out
-                .push(Output::Send(from, Frame::State { id, database }));
+            let id = self.request_report(from, database, Rpc::ConfirmRollback);
+            let replica = Replica {
+                store: report.store,
+                suspected: Some((id, acked)),
+            };
+            self.replicas.all.insert(key, replica);
         }
     }
 }

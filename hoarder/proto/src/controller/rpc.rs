@@ -1,6 +1,6 @@
 //! Handles the frames that members exchange.
 
-use crdt::{DatabaseId, VersionVector};
+use crdt::{DatabaseId, RequestId, VersionVector};
 use kvdb_proto::PeerId;
 
 use super::{Controller, Output};
@@ -42,7 +42,14 @@ pub(super) enum Rpc {
 }
 
 impl Controller {
-    pub(super) fn begin_rpc(&mut self, ask: Rpc) -> u64 {
+    /// Asks a member for its report on a database, and returns the request's id.
+    pub(super) fn request_report(&mut self, peer: PeerId, database: DatabaseId, rpc: Rpc) -> u64 {
+        let id = self.begin_rpc(rpc);
+        self.send(peer, Frame::State { id, database });
+        id
+    }
+
+    fn begin_rpc(&mut self, ask: Rpc) -> u64 {
         let id = self.id();
         if self.rpcs.len() >= MAX_RPCS {
             self.rpcs.pop_first();
@@ -52,28 +59,17 @@ impl Controller {
     }
 
     pub(super) fn probe(&mut self, action: Action, now: Moment) {
-        if let Action::Probe(peer) = action {
-            self.links.probed(peer, now);
+        let id = self.begin_rpc(Rpc::Probe(now));
+        match action {
+            Action::Probe(peer) => {
+                self.links.probed(peer, now);
+                self.send(peer, Frame::Probe { id });
+            }
+            Action::ProbeFor { via, target } => self.send(via, Frame::ProbeFor { id, target }),
         }
-        let (to, frame) = match action {
-            Action::Probe(peer) => (
-                peer,
-                Frame::Probe {
-                    id: self.begin_rpc(Rpc::Probe(now)),
-                },
-            ),
-            Action::ProbeFor { via, target } => (
-                via,
-                Frame::ProbeFor {
-                    id: self.begin_rpc(Rpc::Probe(now)),
-                    target,
-                },
-            ),
-        };
-        self.out.push(Output::Send(to, frame));
     }
 
-    fn send(&mut self, to: PeerId, frame: Frame) {
+    pub(super) fn send(&mut self, to: PeerId, frame: Frame) {
         self.out.push(Output::Send(to, frame));
     }
 
@@ -87,14 +83,10 @@ impl Controller {
             Frame::Beat(beat) => {
                 self.membership.beat(beat, self.verifier.as_mut(), now);
             }
-            Frame::Probe { id } => self.send(
-                from,
-                Frame::Alive {
-                    id,
-                    member: self.me,
-                    boot: self.boot,
-                },
-            ),
+            Frame::Probe { id } => {
+                let (member, boot) = (self.me, self.boot);
+                self.send(from, Frame::Alive { id, member, boot });
+            }
             Frame::Alive { id, member, boot } => self.alive(from, id, member, boot, now),
             Frame::ProbeFor { id, target } => {
                 let id = self.begin_rpc(Rpc::ProbeFor(from, id));
@@ -140,11 +132,8 @@ impl Controller {
                 body,
                 ..
             } if body.is_empty() => {
-                self.calls.withdrawn(
-                    Origin::Member(from, call),
-                    database,
-                    crdt::RequestId(request),
-                );
+                let origin = Origin::Member(from, call);
+                self.calls.withdrawn(origin, database, RequestId(request));
             }
             Frame::Call {
                 call,
@@ -162,17 +151,14 @@ impl Controller {
                 match Operation::decode(body) {
                     Ok(operation) => self.call(
                         origin,
-                        crdt::RequestId(request),
+                        RequestId(request),
                         database,
                         operation,
                         deadline,
                         now,
                     ),
                     Err(error) => {
-                        let refusal = Refusal::Malformed {
-                            cause: error.to_string(),
-                        }
-                        .encode();
+                        let refusal = Refusal::from(error).encode();
                         self.reply(origin, Code::Refused, Answer::plain(self.me, refusal));
                     }
                 }
@@ -200,24 +186,18 @@ impl Controller {
     /// Notifies processes that share an identity. Runs on ticks, because responding to heartbeats
     /// would loop between two duplicated members.
     pub(super) fn notify_duplicates(&mut self, now: Moment) {
-        let told = self.membership.others().flat_map(|peer| {
-            let beats = self.membership.rivals(&peer, now).into_iter();
-            beats.map(move |beat| Output::Send(peer, Frame::Beat(beat.encode())))
-        });
-        let told: Vec<Output> = told.collect();
-        self.out.extend(told);
+        for peer in self.membership.others() {
+            for beat in self.membership.rivals(&peer, now) {
+                self.out
+                    .push(Output::Send(peer, Frame::Beat(beat.encode())));
+            }
+        }
     }
 
     fn send_view(&mut self, to: PeerId, id: u64) {
         let live = self.membership.live().iter().copied().collect();
-        self.send(
-            to,
-            Frame::View {
-                id,
-                epoch: self.epoch,
-                live,
-            },
-        );
+        let epoch = self.epoch;
+        self.send(to, Frame::View { id, epoch, live });
     }
 
     fn alive(&mut self, from: PeerId, id: u64, member: PeerId, boot: u64, now: Moment) {
@@ -228,17 +208,10 @@ impl Controller {
                 }
                 self.is_there(member, boot, now);
             }
-            Some(Rpc::ProbeFor(asker, theirs)) if member == from => {
+            Some(Rpc::ProbeFor(asker, id)) if member == from => {
                 self.is_there(member, boot, now);
                 self.cuts.relayed(asker, member, now);
-                self.send(
-                    asker,
-                    Frame::Alive {
-                        id: theirs,
-                        member,
-                        boot,
-                    },
-                );
+                self.send(asker, Frame::Alive { id, member, boot });
                 // Relay the signed heartbeat, so that an indirectly reachable member still takes
                 // part in placement.
                 if let Some(beat) = self
@@ -259,11 +232,9 @@ impl Controller {
             self.replicas.restarted(member);
             self.ask_restarted();
             // It missed what was sent before it started.
-            self.out.extend(
-                self.heartbeat
-                    .clone()
-                    .map(|beat| Output::Send(member, Frame::Beat(beat))),
-            );
+            if let Some(beat) = self.heartbeat.clone() {
+                self.send(member, Frame::Beat(beat));
+            }
             self.registry_sync.retry();
             self.advance_registry_sync(now);
         }
@@ -314,10 +285,7 @@ impl Controller {
         report: Option<Report>,
         now: Moment,
     ) {
-        let check = self
-            .databases
-            .get_mut(&database)
-            .and_then(|state| state.check.as_mut());
+        let check = self.databases.check_mut(&database);
         if check.is_some_and(|check| check.report(id, from, report.as_ref())) {
             return self.advance_check(database, now);
         }
@@ -339,22 +307,15 @@ impl Controller {
                 self.registry_sync_report(number, from, report, now);
             }
             Rpc::Holding(asked, generation) if asked == database => {
-                let holding = self
-                    .databases
-                    .get_mut(&database)
-                    .map(|state| &mut state.holding)
-                    .filter(|holding| holding.generation() == generation);
-                if let Some(holding) = holding {
+                if let Some(holding) = self.databases.holding_mut(&database)
+                    && holding.generation() == generation
+                {
                     holding.report(from, report);
                 }
                 self.reconcile.want(database);
             }
             Rpc::Eviction(asked, _) if asked == database => {
-                if let Some(eviction) = self
-                    .databases
-                    .get_mut(&database)
-                    .and_then(|state| state.eviction.as_mut())
-                {
+                if let Some(eviction) = self.databases.eviction_mut(&database) {
                     eviction.report(from, report.as_ref());
                 }
                 self.reconcile.want(database);
@@ -391,18 +352,10 @@ impl Controller {
 
     fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
         let database = answer.database;
-        if let Some(holding) = self
-            .databases
-            .get_mut(&database)
-            .map(|state| &mut state.holding)
-        {
+        if let Some(holding) = self.databases.holding_mut(&database) {
             holding.covered(from, answer);
         }
-        if let Some(eviction) = self
-            .databases
-            .get_mut(&database)
-            .and_then(|state| state.eviction.as_mut())
-        {
+        if let Some(eviction) = self.databases.eviction_mut(&database) {
             eviction.covered(from, answer);
         }
         self.endorsement(from, answer);
@@ -460,10 +413,9 @@ impl Controller {
 
     /// Whether anything besides the barrier waits for acknowledgements.
     fn awaits_durable(&self, database: &DatabaseId) -> bool {
-        let asked = self
-            .databases
-            .get(database)
-            .is_some_and(|state| !state.questions.is_empty() || !state.held.is_empty());
+        let asked = self.databases.is(database, |state| {
+            !state.questions.is_empty() || !state.held.is_empty()
+        });
         asked || self.databases.unsettled.contains(database)
     }
 }

@@ -1,6 +1,7 @@
 //! The inputs of placement: which members can hold data, which are only briefly absent, and which cannot reach each other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crdt::DatabaseId;
 use crdt::mutation::Defect;
@@ -65,12 +66,14 @@ impl Controller {
         }
     }
 
+    pub(super) fn is_dead_for(&self, peer: &PeerId, time: Duration, now: Moment) -> bool {
+        let since = self.dead_since.get(peer);
+        since.is_some_and(|since| now >= *since + time)
+    }
+
     fn absence(&self, peer: &PeerId, now: Moment) -> Option<(u64, Absence)> {
         let (heard, beat) = self.membership.last_heard(peer);
-        let expired = self
-            .dead_since
-            .get(peer)
-            .is_some_and(|since| now >= *since + self.options.claims.dead_claim_grace);
+        let expired = self.is_dead_for(peer, self.options.claims.dead_claim_grace, now);
         if expired
             || beat.is_some_and(|beat| beat.draining || beat.stuck)
             || Defect::ReplacesAtOnce.is_active()
@@ -93,18 +96,11 @@ impl Controller {
 
     fn log_changes(&self, new: &Topology, now: Moment) {
         let old = &self.topology;
-        for peer in new
-            .live
-            .difference(&old.live)
-            .filter(|peer| **peer != self.me)
-        {
+        let is_other = |peer: &&PeerId| **peer != self.me;
+        for peer in new.live.difference(&old.live).filter(is_other) {
             tracing::info!(%peer, live = new.live.len(), members = self.membership.known(), "member is up");
         }
-        for peer in old
-            .live
-            .difference(&new.live)
-            .filter(|peer| **peer != self.me)
-        {
+        for peer in old.live.difference(&new.live).filter(is_other) {
             tracing::warn!(%peer, reason = self.membership.why_down(peer, now), live = new.live.len(), "member is down");
         }
         for peer in new.live.intersection(&old.live) {

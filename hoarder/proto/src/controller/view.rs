@@ -125,9 +125,7 @@ impl Controller {
     /// Whether this node has a copy of the database, open or closed.
     #[must_use]
     pub fn has_data(&self, database: &DatabaseId) -> bool {
-        self.databases
-            .holding(database)
-            .is_some_and(Holding::has_data)
+        self.databases.holding_is(database, Holding::has_data)
     }
 
     /// Whether no call or member request on this node is waiting for the database.
@@ -135,8 +133,7 @@ impl Controller {
     pub fn is_unused(&self, database: &DatabaseId) -> bool {
         let asked = self
             .databases
-            .get(database)
-            .is_some_and(|state| !state.questions.is_empty());
+            .is(database, |state| !state.questions.is_empty());
         !asked && !self.calls.uses(database) && self.barrier.waiting(database) == 0
     }
 
@@ -144,18 +141,14 @@ impl Controller {
     #[must_use]
     pub fn is_settled(&self, database: &DatabaseId) -> bool {
         self.readiness(database) == Readiness::Ready
-            && !self
-                .databases
-                .get(database)
-                .is_some_and(Database::blocks_calls)
+            && !self.databases.is(database, Database::blocks_calls)
     }
 
     /// The other claimants that have not acknowledged all of this node's blocks, and whether each is live.
     pub fn lacking(&self, database: &DatabaseId) -> impl Iterator<Item = (PeerId, bool)> {
         let own = self.barrier.acked(database, &self.me);
         let has = move |peer: &PeerId| {
-            let acked = self.barrier.acked(database, peer);
-            own.is_none_or(|own| own.is_empty() || acked.is_some_and(|acked| acked.dominates(own)))
+            own.is_none_or(|own| own.is_empty() || self.barrier.covers(database, peer, own))
         };
         let others = self
             .registry
@@ -172,7 +165,7 @@ impl Controller {
         let blocked = self
             .calls
             .databases()
-            .filter(|id| self.databases.get(id).is_some_and(Database::blocks_calls));
+            .filter(|id| self.databases.is(id, Database::blocks_calls));
         self.databases.joining.iter().copied().chain(blocked)
     }
 

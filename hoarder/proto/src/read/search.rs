@@ -142,10 +142,8 @@ impl HolderSearch {
             FailureKind::NotReady => {}
             FailureKind::Closed | FailureKind::RegistryNotReady if remote.is_some() => {}
             FailureKind::NotCovered | FailureKind::NotHeld => {
-                if let Some(dot) = self
-                    .request
-                    .at
-                    .filter(|_| failure.kind == FailureKind::NotCovered)
+                if let Some(dot) = self.request.at
+                    && failure.kind == FailureKind::NotCovered
                 {
                     failure.message =
                         format!("{dot} has not arrived within {:?}", self.request.wait);
@@ -184,14 +182,10 @@ impl HolderSearch {
             Query::Wait { timeout, .. } => wait + timeout.min(MAX_DEADLINE),
             _ => wait,
         };
-        (
-            Request {
-                wait,
-                timeout,
-                ..self.request.clone()
-            },
-            waits,
-        )
+        let mut request = self.request.clone();
+        request.wait = wait;
+        request.timeout = timeout;
+        (request, waits)
     }
 
     fn failure(&mut self) -> ReadFailure {

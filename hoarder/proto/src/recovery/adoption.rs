@@ -131,12 +131,8 @@ impl Adoption {
             durability,
             copies,
         };
-        Some(trust.changes(
-            registry,
-            me,
-            |peer| fleet.membership().is_member(peer),
-            change,
-        ))
+        let stays = |peer: &PeerId| fleet.membership().is_member(peer);
+        Some(trust.changes(registry, me, stays, change))
     }
 
     fn restore(

@@ -288,14 +288,8 @@ impl Plan {
     pub(crate) fn blocks(&self, registry: &Registry, me: PeerId, change: u64) -> VecDeque<Changes> {
         let (mut blocks, mut block) = (VecDeque::new(), Changes::new());
         for database in self.recovered() {
-            let DatabasePlan {
-                ref name,
-                generation,
-                holders,
-                durability,
-                risk,
-                ..
-            } = *database;
+            let DatabasePlan { name, risk, .. } = database;
+            let holders = database.holders;
             let copies = database
                 .trusted
                 .iter()
@@ -304,9 +298,9 @@ impl Plan {
             tracing::warn!(database = %name, ?copies, lost = ?database.lost, ?risk, holders, "trusting copies at the operator's request");
             let trust = Trust {
                 name,
-                generation,
+                generation: database.generation,
                 holders,
-                durability,
+                durability: database.durability,
                 copies,
             };
             block.extend(trust.changes(registry, me, |peer| self.present.contains(peer), change));

@@ -13,7 +13,7 @@ use crate::registry::{half, majority, registry_id};
 use crate::wire::Report;
 
 /// A roll call that also merges the members' registries, then an inventory of the affected databases.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Survey {
     /// A member that has neither responded nor sent a heartbeat by then is unreachable.
     roll_call_ends: Moment,
@@ -33,11 +33,7 @@ impl Survey {
     pub(crate) fn new(roll_call_ends: Moment) -> Self {
         Self {
             roll_call_ends,
-            connected: BTreeSet::new(),
-            registries: BTreeMap::new(),
-            findings: None,
-            queue: Vec::new(),
-            requests: BTreeMap::new(),
+            ..Self::default()
         }
     }
 

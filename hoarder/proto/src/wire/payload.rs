@@ -197,6 +197,13 @@ fn said(writer: &mut Writer, kind: u64, words: &str) {
     writer.array(2).uint(kind).bytes(cut);
 }
 
+impl From<WireError> for Refusal {
+    fn from(error: WireError) -> Self {
+        let cause = error.to_string();
+        Self::Malformed { cause }
+    }
+}
+
 impl From<Refused> for Refusal {
     fn from(refused: Refused) -> Self {
         match refused {
