@@ -58,12 +58,36 @@ pub enum WireError {
     },
 }
 
-pub(crate) fn flag(reader: &mut Reader, what: &'static str) -> Result<bool, WireError> {
-    match reader.uint(what)? {
-        0 => Ok(false),
-        1 => Ok(true),
-        _ => Err(WireError::Value { what }),
+pub(crate) fn invalid(what: &'static str) -> WireError {
+    WireError::Value { what }
+}
+
+pub(crate) fn check_length(bytes: &[u8], limit: usize) -> Result<(), WireError> {
+    if bytes.len() > limit {
+        let bytes = bytes.len() as u64;
+        return Err(WireError::FrameLength { bytes });
     }
+    Ok(())
+}
+
+/// An unsigned integer that must fit `T`.
+fn number<T: TryFrom<u64>>(reader: &mut Reader, what: &'static str) -> Result<T, WireError> {
+    T::try_from(reader.uint(what)?).map_err(|_| invalid(what))
+}
+
+/// One of `values`, encoded as its index.
+fn one_of<T: Copy>(reader: &mut Reader, what: &'static str, values: &[T]) -> Result<T, WireError> {
+    let index: usize = number(reader, what)?;
+    values.get(index).copied().ok_or(invalid(what))
+}
+
+/// Reverses [`one_of`].
+fn index_of<T: PartialEq>(value: &T, values: &[T]) -> u64 {
+    values.iter().position(|known| known == value).unwrap_or(0) as u64
+}
+
+pub(crate) fn flag(reader: &mut Reader, what: &'static str) -> Result<bool, WireError> {
+    one_of(reader, what, &[false, true])
 }
 
 pub(crate) fn store(reader: &mut Reader) -> Result<StoreId, WireError> {
@@ -71,8 +95,7 @@ pub(crate) fn store(reader: &mut Reader) -> Result<StoreId, WireError> {
 }
 
 pub(crate) fn peer(reader: &mut Reader) -> Result<PeerId, WireError> {
-    let bytes = reader.bytes("a peer id", MAX_PEER_BYTES)?;
-    PeerId::from_bytes(&bytes).map_err(|_| WireError::Value { what: "a peer id" })
+    optional_peer(reader)?.ok_or(invalid("a peer id"))
 }
 
 /// A peer, or the empty string for none.
@@ -83,7 +106,7 @@ pub(crate) fn optional_peer(reader: &mut Reader) -> Result<Option<PeerId>, WireE
     }
     PeerId::from_bytes(&bytes)
         .map(Some)
-        .map_err(|_| WireError::Value { what: "a peer id" })
+        .map_err(|_| invalid("a peer id"))
 }
 
 pub(crate) fn write_optional_peer(writer: &mut Writer, peer: Option<&PeerId>) {
@@ -105,22 +128,26 @@ fn peers(reader: &mut Reader) -> Result<Vec<PeerId>, WireError> {
     for _ in 0..count {
         let peer = peer(reader)?;
         if peers.last().is_some_and(|last| *last >= peer) {
-            return Err(WireError::Value {
-                what: "the order of members",
-            });
+            return Err(invalid("the order of members"));
         }
         peers.push(peer);
     }
     Ok(peers)
 }
 
+fn write_peers<'a>(writer: &'a mut Writer, peers: &[PeerId]) -> &'a mut Writer {
+    writer.array(peers.len());
+    for peer in peers {
+        writer.bytes(&peer.to_bytes());
+    }
+    writer
+}
+
 /// A version vector as `[replica, seq, …]`, ascending, no seq 0.
 fn vv(reader: &mut Reader) -> Result<VersionVector, WireError> {
     let items = reader.array("entries", 2 * MAX_FRAME_ENTRIES)?;
     if items % 2 == 1 {
-        return Err(WireError::Value {
-            what: "the number of entries",
-        });
+        return Err(invalid("the number of entries"));
     }
     let mut vector = VersionVector::default();
     let mut last = None;
@@ -128,7 +155,7 @@ fn vv(reader: &mut Reader) -> Result<VersionVector, WireError> {
         let replica = ReplicaId(reader.bytes_of("a replica")?);
         let seq = reader.uint("a seq")?;
         if seq == 0 || last.is_some_and(|last| last >= replica) {
-            return Err(WireError::Value { what: "an entry" });
+            return Err(invalid("an entry"));
         }
         last = Some(replica);
         vector.raise(replica, seq);
@@ -147,9 +174,7 @@ fn fields(found: usize, wanted: usize) -> Result<(), WireError> {
     if found == wanted {
         Ok(())
     } else {
-        Err(WireError::Value {
-            what: "the number of fields",
-        })
+        Err(invalid("the number of fields"))
     }
 }
 
@@ -158,9 +183,7 @@ fn open(bytes: Bytes) -> Result<(Reader, usize, u64), WireError> {
     let mut reader = Reader::new(bytes);
     let count = reader.array("a frame", 16)?;
     if count == 0 {
-        return Err(WireError::Value {
-            what: "the number of fields",
-        });
+        return Err(invalid("the number of fields"));
     }
     let kind = reader.uint("a kind")?;
     Ok((reader, count, kind))

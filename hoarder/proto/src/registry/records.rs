@@ -9,7 +9,9 @@ use crate::StoreId;
 use crate::barrier::Durability;
 use crate::limits::{MAX_HOLDERS, MAX_RECORD_BYTES};
 use crate::names::MemberName;
-use crate::wire::{WireError, flag, optional_peer, store, write_optional_peer};
+use crate::wire::{
+    WireError, check_length, flag, invalid, optional_peer, store, write_optional_peer,
+};
 
 /// A database's settings record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,19 +62,13 @@ pub struct StoreRecord {
 }
 
 pub(crate) fn open(bytes: &Bytes, items: usize) -> Result<Reader, WireError> {
-    if bytes.len() > MAX_RECORD_BYTES {
-        return Err(WireError::FrameLength {
-            bytes: bytes.len() as u64,
-        });
-    }
+    check_length(bytes, MAX_RECORD_BYTES)?;
     let mut reader = Reader::new(bytes.clone());
     reader.array_of("a record", items)?;
     if reader.uint("a version")? == VERSION {
         Ok(reader)
     } else {
-        Err(WireError::Value {
-            what: "the version",
-        })
+        Err(invalid("the version"))
     }
 }
 
@@ -122,34 +118,22 @@ impl Settings {
 
     pub(super) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
         let mut reader = open(bytes, 7)?;
-        let count = |value: u64| {
-            u8::try_from(value)
-                .ok()
-                .filter(|k| (1..=MAX_HOLDERS).contains(k))
+        let mut count = || match u8::try_from(reader.uint("holders")?) {
+            Ok(count @ 1..=MAX_HOLDERS) => Ok(count),
+            _ => Err(invalid("a number of holders")),
         };
-        let count = |value| {
-            count(value).ok_or(WireError::Value {
-                what: "a number of holders",
-            })
-        };
-        let (holders, least) = (
-            count(reader.uint("holders")?)?,
-            count(reader.uint("holders")?)?,
-        );
+        let holders = count()?;
+        let least = count()?;
         let (mode, k) = (
             reader.uint("a durability")?,
             reader.uint("a number of holders")?,
         );
-        let durability = Durability::from_numbers(mode, k).ok_or(WireError::Value {
-            what: "a durability",
-        })?;
-        let creator = optional_peer(&mut reader)?.ok_or(WireError::Value { what: "a creator" })?;
+        let durability = Durability::from_numbers(mode, k).ok_or(invalid("a durability"))?;
+        let creator = optional_peer(&mut reader)?.ok_or(invalid("a creator"))?;
         let change = reader.uint("a change")?;
         reader.finish()?;
         if least > holders {
-            return Err(WireError::Value {
-                what: "the least number of holders",
-            });
+            return Err(invalid("the least number of holders"));
         }
         Ok(Self {
             holders,
@@ -188,7 +172,7 @@ impl Claim {
             0 => ClaimState::Joining,
             1 => ClaimState::Ready,
             2 => ClaimState::Leaving,
-            _ => return Err(WireError::Value { what: "a state" }),
+            _ => return Err(invalid("a state")),
         };
         let store = store(&mut reader)?;
         let (was_ready, ever_ready) = (
@@ -197,7 +181,7 @@ impl Claim {
         );
         reader.finish()?;
         if (state == ClaimState::Ready && !was_ready) || (was_ready && !ever_ready) {
-            return Err(WireError::Value { what: "a claim" });
+            return Err(invalid("a claim"));
         }
         Ok(Self {
             state,
@@ -220,7 +204,7 @@ impl MemberName {
         let mut reader = open(bytes, 2)?;
         let name = String::from_utf8_lossy(&reader.text(what, MAX_RECORD_BYTES)?).parse();
         reader.finish()?;
-        name.map_err(|_| WireError::Value { what })
+        name.map_err(|_| invalid(what))
     }
 }
 

@@ -6,7 +6,7 @@ use crdt::codec::cbor::Writer;
 use kvdb_proto::PeerId;
 
 use super::payload::{optional_dot, write_optional_dot};
-use super::{WireError, fields, flag, open, peer, peers};
+use super::{WireError, fields, flag, invalid, open, peer, peers, write_peers};
 use crate::barrier::{Durability, UnconfirmedReason};
 use crate::limits::MAX_CALL_BYTES;
 
@@ -84,11 +84,9 @@ impl Operation {
         let operation = match kind {
             0 => {
                 fields(count, 4)?;
-                let (stale, confirmed) =
-                    (flag(&mut reader, "stale")?, flag(&mut reader, "confirmed")?);
                 Self::Read {
-                    stale,
-                    confirmed,
+                    stale: flag(&mut reader, "stale")?,
+                    confirmed: flag(&mut reader, "confirmed")?,
                     payload: reader.bytes("a payload", MAX_CALL_BYTES)?,
                 }
             }
@@ -100,22 +98,14 @@ impl Operation {
                 );
                 let durability = match (mode, k) {
                     (3, 0) => None,
-                    _ => Some(Durability::from_numbers(mode, k).ok_or(WireError::Value {
-                        what: "a durability",
-                    })?),
+                    _ => Some(Durability::from_numbers(mode, k).ok_or(invalid("a durability"))?),
                 };
-                let (conditional, attempt) = (
-                    flag(&mut reader, "conditional")?,
-                    flag(&mut reader, "attempt")?,
-                );
-                let stale = flag(&mut reader, "stale")?;
-                let payload = reader.bytes("a payload", MAX_CALL_BYTES)?;
                 Self::Write {
                     durability,
-                    conditional,
-                    attempt,
-                    stale,
-                    payload,
+                    conditional: flag(&mut reader, "conditional")?,
+                    attempt: flag(&mut reader, "attempt")?,
+                    stale: flag(&mut reader, "stale")?,
+                    payload: reader.bytes("a payload", MAX_CALL_BYTES)?,
                 }
             }
             kind => return Err(WireError::UnknownKind { kind }),
@@ -172,10 +162,7 @@ impl Answer {
             .bytes(&self.served_by.to_bytes())
             .uint(u64::from(self.stale));
         write_optional_dot(&mut writer, self.dot);
-        writer.array(self.holders.len());
-        for holder in &self.holders {
-            writer.bytes(&holder.to_bytes());
-        }
+        write_peers(&mut writer, &self.holders);
         writer.uint(reason).bytes(&self.payload);
         writer.into_bytes()
     }
@@ -190,22 +177,18 @@ impl Answer {
             return Err(WireError::UnknownKind { kind });
         }
         fields(count, 8)?;
-        let (served_by, stale) = (peer(&mut reader)?, flag(&mut reader, "stale")?);
-        let dot = optional_dot(&mut reader)?;
-        let holders = peers(&mut reader)?;
-        let reason = match reader.uint("a reason")? {
-            0 => None,
-            1 => Some(UnconfirmedReason::Deadline),
-            2 => Some(UnconfirmedReason::Dropped),
-            3 => Some(UnconfirmedReason::Views),
-            _ => return Err(WireError::Value { what: "a reason" }),
-        };
         let answer = Self {
-            served_by,
-            stale,
-            dot,
-            holders,
-            reason,
+            served_by: peer(&mut reader)?,
+            stale: flag(&mut reader, "stale")?,
+            dot: optional_dot(&mut reader)?,
+            holders: peers(&mut reader)?,
+            reason: match reader.uint("a reason")? {
+                0 => None,
+                1 => Some(UnconfirmedReason::Deadline),
+                2 => Some(UnconfirmedReason::Dropped),
+                3 => Some(UnconfirmedReason::Views),
+                _ => return Err(invalid("a reason")),
+            },
             payload: reader.bytes("a payload", MAX_CALL_BYTES)?,
         };
         reader.finish()?;

@@ -10,7 +10,7 @@ use crdt::codec::cbor::Writer;
 use crdt::limits::MAX_SNAPSHOT_REPLICAS;
 use crdt::{DatabaseId, VersionVector};
 
-use super::{Frame, WireError, database, fields, flag, open, vv, write_vv};
+use super::{Frame, WireError, database, fields, flag, invalid, open, vv, write_vv};
 use crate::limits::MAX_FRAME_ENTRIES;
 
 /// The kind of the messages that precede a frame and supply its version vector.
@@ -115,9 +115,7 @@ impl DeltaCodec {
         if vector.len() <= MAX_INLINE_ENTRIES
             || self.entries + vector.len() as u64 > MAX_REMEMBERED_ENTRIES
         {
-            return Err(WireError::Value {
-                what: "the size of a version vector",
-            });
+            return Err(invalid("the size of a version vector"));
         }
         self.remember(database, vector);
         self.pending = Some(database);
@@ -133,9 +131,7 @@ impl DeltaCodec {
                 vector.clone_from(whole);
                 Ok(frame)
             }
-            _ => Err(WireError::Value {
-                what: "the frame after a delta",
-            }),
+            _ => Err(invalid("the frame after a delta")),
         }
     }
 

@@ -1,13 +1,13 @@
 //! The request and response frames of `/kvdb/fleet/1`.
 
 use bytes::Bytes;
-use crdt::codec::cbor::Writer;
+use crdt::codec::cbor::{Reader, Writer};
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
 use super::{
-    WireError, database, epoch, fields, flag, open, optional_peer, peer, peers, store, vv,
-    write_optional_peer, write_vv,
+    WireError, check_length, database, epoch, fields, flag, index_of, invalid, number, one_of,
+    open, optional_peer, peer, peers, store, vv, write_optional_peer, write_peers, write_vv,
 };
 use crate::limits::{MAX_BEAT_BYTES, MAX_CALL_BYTES, MAX_FRAME_BYTES};
 use crate::{Epoch, StoreId};
@@ -138,13 +138,6 @@ impl Code {
                 | Self::NotReady
                 | Self::StaleView
         )
-    }
-
-    fn number(self) -> u64 {
-        Self::ALL
-            .iter()
-            .position(|code| *code == self)
-            .unwrap_or_default() as u64
     }
 }
 
@@ -287,15 +280,8 @@ impl Frame {
             Self::ProbeFor { id, target } => w.array(3).uint(2).uint(*id).bytes(&target.to_bytes()),
             Self::Lookup { id, epoch } => w.array(3).uint(3).uint(*id).bytes(&epoch.0),
             Self::View { id, epoch, live } => {
-                w.array(4)
-                    .uint(4)
-                    .uint(*id)
-                    .bytes(&epoch.0)
-                    .array(live.len());
-                for peer in live {
-                    w.bytes(&peer.to_bytes());
-                }
-                &mut w
+                w.array(4).uint(4).uint(*id).bytes(&epoch.0);
+                write_peers(&mut w, live)
             }
             Self::State { id, database } => w.array(3).uint(5).uint(*id).bytes(&database.0),
             Self::StateIs {
@@ -370,7 +356,7 @@ impl Frame {
                 .array(4)
                 .uint(11)
                 .uint(*call)
-                .uint(code.number())
+                .uint(index_of(code, &Code::ALL))
                 .bytes(body),
         };
         w.into_bytes()
@@ -381,24 +367,15 @@ impl Frame {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        if bytes.len() > MAX_FRAME_BYTES {
-            return Err(WireError::FrameLength {
-                bytes: bytes.len() as u64,
-            });
-        }
+        check_length(&bytes, MAX_FRAME_BYTES)?;
         let (mut reader, count, kind) = open(bytes)?;
         let r = &mut reader;
         let wanted = match kind {
             0 | 12 => 2,
             1 | 4 | 11 => 4,
             2 | 3 | 5 | 9 => 3,
-            6 => {
-                if count == 3 {
-                    3
-                } else {
-                    9
-                }
-            }
+            6 if count == 3 => 3,
+            6 => 9,
             7 => 5,
             8 => 6,
             10 => 7,
@@ -431,19 +408,11 @@ impl Frame {
                 id: r.uint("an id")?,
                 database: database(r)?,
             },
-            6 => {
-                let (id, database) = (r.uint("an id")?, database(r)?);
-                let report = if count == 9 {
-                    Some(Report::read(r)?)
-                } else {
-                    None
-                };
-                Self::StateIs {
-                    id,
-                    database,
-                    report,
-                }
-            }
+            6 => Self::StateIs {
+                id: r.uint("an id")?,
+                database: database(r)?,
+                report: (count == 9).then(|| Report::read(r)).transpose()?,
+            },
             7 => Self::Cover(Cover::read(r)?),
             8 => Self::Covered(CoverAnswer::read(r)?),
             12 => Self::Beat(r.bytes("a beat", MAX_BEAT_BYTES)?),
@@ -459,19 +428,11 @@ impl Frame {
                 database: database(r)?,
                 body: r.bytes("an operation", MAX_CALL_BYTES)?,
             },
-            _ => {
-                let (call, number) = (r.uint("a call")?, r.uint("a code")?);
-                let code = usize::try_from(number)
-                    .ok()
-                    .and_then(|at| Code::ALL.get(at))
-                    .copied();
-                let code = code.ok_or(WireError::Value { what: "a code" })?;
-                Self::Reply {
-                    call,
-                    code,
-                    body: r.bytes("an answer", MAX_CALL_BYTES)?,
-                }
-            }
+            _ => Self::Reply {
+                call: r.uint("a call")?,
+                code: one_of(r, "a code", &Code::ALL)?,
+                body: r.bytes("an answer", MAX_CALL_BYTES)?,
+            },
         };
         reader.finish()?;
         Ok(frame)
@@ -479,13 +440,12 @@ impl Frame {
 }
 
 impl Report {
-    fn read(reader: &mut crdt::codec::cbor::Reader) -> Result<Self, WireError> {
+    fn read(reader: &mut Reader) -> Result<Self, WireError> {
         Ok(Self {
             store: store(reader)?,
             was_ready: flag(reader, "was ready")?,
             ready: flag(reader, "ready")?,
-            holders: u8::try_from(reader.uint("holders")?)
-                .map_err(|_| WireError::Value { what: "holders" })?,
+            holders: number(reader, "holders")?,
             creator: optional_peer(reader)?,
             vv: vv(reader)?,
         })
@@ -493,36 +453,32 @@ impl Report {
 }
 
 impl Cover {
-    fn read(reader: &mut crdt::codec::cbor::Reader) -> Result<Self, WireError> {
-        let (attempt, database) = (reader.uint("an attempt")?, database(reader)?);
-        let purpose = match reader.uint("a purpose")? {
-            0 => Purpose::HandOver,
-            1 => Purpose::Confirm,
-            _ => return Err(WireError::Value { what: "a purpose" }),
-        };
+    fn read(reader: &mut Reader) -> Result<Self, WireError> {
         Ok(Self {
-            attempt,
-            database,
-            purpose,
+            attempt: reader.uint("an attempt")?,
+            database: database(reader)?,
+            purpose: match reader.uint("a purpose")? {
+                0 => Purpose::HandOver,
+                1 => Purpose::Confirm,
+                _ => return Err(invalid("a purpose")),
+            },
             vv: vv(reader)?,
         })
     }
 }
 
 impl CoverAnswer {
-    fn read(reader: &mut crdt::codec::cbor::Reader) -> Result<Self, WireError> {
-        let (attempt, database) = (reader.uint("an attempt")?, database(reader)?);
-        let verdict = match reader.uint("a verdict")? {
-            0 => Verdict::Yes,
-            1 => Verdict::NotReady,
-            2 => Verdict::Leaving,
-            3 => Verdict::Unknown,
-            _ => return Err(WireError::Value { what: "a verdict" }),
-        };
+    fn read(reader: &mut Reader) -> Result<Self, WireError> {
         Ok(Self {
-            attempt,
-            database,
-            verdict,
+            attempt: reader.uint("an attempt")?,
+            database: database(reader)?,
+            verdict: match reader.uint("a verdict")? {
+                0 => Verdict::Yes,
+                1 => Verdict::NotReady,
+                2 => Verdict::Leaving,
+                3 => Verdict::Unknown,
+                _ => return Err(invalid("a verdict")),
+            },
             epoch: epoch(reader)?,
             decider: optional_peer(reader)?,
         })

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use crdt::codec::cbor::Writer;
 use crdt::{Signed, Signer, Verifier};
 
-use super::{WireError, fields, flag, open};
+use super::{WireError, check_length, fields, flag, invalid, open};
 use crate::Epoch;
 use crate::limits::{MAX_BEAT_BYTES, MAX_CAPACITY};
 
@@ -70,11 +70,7 @@ impl Heartbeat {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        if bytes.len() > MAX_BEAT_BYTES {
-            return Err(WireError::FrameLength {
-                bytes: bytes.len() as u64,
-            });
-        }
+        check_length(&bytes, MAX_BEAT_BYTES)?;
         let (mut reader, count, kind) = open(bytes)?;
         if kind != BEAT {
             return Err(WireError::UnknownKind { kind });
@@ -84,7 +80,7 @@ impl Heartbeat {
         let (counter, capacity) = (reader.uint("a counter")?, reader.uint("a capacity")?);
         let holds = reader.uint("draining")?;
         if holds > 3 {
-            return Err(WireError::Value { what: "draining" });
+            return Err(invalid("draining"));
         }
         let beat = Self {
             member,
@@ -102,7 +98,7 @@ impl Heartbeat {
         if (1..=MAX_CAPACITY).contains(&beat.capacity) {
             Ok(beat)
         } else {
-            Err(WireError::Value { what: "a capacity" })
+            Err(invalid("a capacity"))
         }
     }
 

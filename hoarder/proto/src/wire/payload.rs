@@ -9,7 +9,7 @@ use crdt::{
 use kvdb_proto::{Entry, WriteError};
 use thiserror::Error;
 
-use super::{WireError, fields, flag, open};
+use super::{WireError, fields, flag, index_of, invalid, number, one_of, open};
 use crate::barrier::Refused;
 use crate::limits::{MAX_HOLDERS, MAX_REASON_BYTES};
 
@@ -103,32 +103,26 @@ impl Refusal {
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let (mut reader, count, kind) = open(bytes)?;
-        fields(
-            count,
-            match kind {
-                0 => 4,
-                3 | 4 => 3,
-                _ => 2,
-            },
-        )?;
+        let wanted = match kind {
+            0 => 4,
+            3 | 4 => 3,
+            _ => 2,
+        };
+        fields(count, wanted)?;
         let holders = |reader: &mut Reader| {
             let number = u8::try_from(reader.uint("a number of holders")?)
                 .ok()
                 .filter(|number| *number <= MAX_HOLDERS);
-            number.ok_or(WireError::Value {
-                what: "a number of holders",
-            })
+            number.ok_or(invalid("a number of holders"))
         };
         let refusal = match kind {
-            0 => WriteRefusal::Condition {
+            0 => Self::Write(WriteRefusal::Condition {
                 key: key(&mut reader)?,
                 current: optional_dot(&mut reader)?,
-            }
-            .into(),
-            1 => WriteRefusal::BatchTooLarge {
-                bytes: number(&mut reader)?,
-            }
-            .into(),
+            }),
+            1 => Self::Write(WriteRefusal::BatchTooLarge {
+                bytes: number(&mut reader, "a size")?,
+            }),
             2 => Self::Busy {
                 cause: cause(&mut reader)?,
             },
@@ -146,22 +140,18 @@ impl Refusal {
             6 => Self::Malformed {
                 cause: cause(&mut reader)?,
             },
-            7 => WriteRefusal::TooManySiblings {
+            7 => Self::Write(WriteRefusal::TooManySiblings {
                 key: key(&mut reader)?,
-            }
-            .into(),
-            8 => WriteRefusal::TooManyOps {
-                ops: number(&mut reader)?,
-            }
-            .into(),
-            9 => WriteRefusal::ValueTooLarge {
-                bytes: number(&mut reader)?,
-            }
-            .into(),
-            10 => WriteRefusal::TooManySeen {
-                dots: number(&mut reader)?,
-            }
-            .into(),
+            }),
+            8 => Self::Write(WriteRefusal::TooManyOps {
+                ops: number(&mut reader, "a size")?,
+            }),
+            9 => Self::Write(WriteRefusal::ValueTooLarge {
+                bytes: number(&mut reader, "a size")?,
+            }),
+            10 => Self::Write(WriteRefusal::TooManySeen {
+                dots: number(&mut reader, "a size")?,
+            }),
             kind => return Err(WireError::UnknownKind { kind }),
         };
         reader.finish()?;
@@ -221,18 +211,13 @@ impl From<Refused> for Refusal {
     }
 }
 
-fn number(reader: &mut Reader) -> Result<usize, WireError> {
-    usize::try_from(reader.uint("a size")?).map_err(|_| WireError::Value { what: "a size" })
-}
-
 fn cause(reader: &mut Reader) -> Result<String, WireError> {
     let bytes = reader.bytes("a cause", MAX_REASON_BYTES)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 pub(super) fn key(reader: &mut Reader) -> Result<Key, WireError> {
-    Key::from_normal(&reader.text("a key", MAX_KEY_BYTES)?)
-        .map_err(|_| WireError::Value { what: "a key" })
+    Key::from_normal(&reader.text("a key", MAX_KEY_BYTES)?).map_err(|_| invalid("a key"))
 }
 
 /// A dot as replica and seq, or the empty string and 0 for none.
@@ -251,21 +236,19 @@ pub(super) fn optional_dot(reader: &mut Reader) -> Result<Option<Dot>, WireError
             replica: ReplicaId(replica),
             seq,
         })),
-        _ => Err(WireError::Value { what: "a dot" }),
+        _ => Err(invalid("a dot")),
     }
 }
 
 pub(super) fn dot(reader: &mut Reader) -> Result<Dot, WireError> {
-    optional_dot(reader)?.ok_or(WireError::Value { what: "a dot" })
+    optional_dot(reader)?.ok_or(invalid("a dot"))
 }
 
 /// In milliseconds since 1970, or 0 for none.
 pub(super) fn expiry(reader: &mut Reader) -> Result<Option<Expiry>, WireError> {
     match reader.uint("an expiry")? {
         0 => Ok(None),
-        at => Expiry::at_unix_ms(at)
-            .map(Some)
-            .ok_or(WireError::Value { what: "an expiry" }),
+        at => Expiry::at_unix_ms(at).map(Some).ok_or(invalid("an expiry")),
     }
 }
 
@@ -317,43 +300,24 @@ pub fn decode_ops(bytes: Bytes) -> Result<Vec<LocalOp>, WireError> {
 fn decode_op(reader: &mut Reader) -> Result<LocalOp, WireError> {
     reader.array_of("an op", 8)?;
     let key = key(reader)?;
-    let (value, expiry) = (
-        reader.bytes_or_null("a value", MAX_VALUE_BYTES)?,
-        reader.uint("an expiry")?,
-    );
-    let change = match (value, expiry) {
-        (Some(value), 0) => Change::Put {
-            value,
-            expiry: None,
-        },
-        (Some(value), at) => {
-            let expiry = Expiry::at_unix_ms(at).ok_or(WireError::Value { what: "an expiry" })?;
-            Change::Put {
-                value,
-                expiry: Some(expiry),
-            }
-        }
-        (None, 0) => Change::Tombstone,
-        (None, _) => return Err(WireError::Value { what: "an expiry" }),
+    let value = reader.bytes_or_null("a value", MAX_VALUE_BYTES)?;
+    let change = match (value, expiry(reader)?) {
+        (Some(value), expiry) => Change::Put { value, expiry },
+        (None, None) => Change::Tombstone,
+        (None, Some(_)) => return Err(invalid("an expiry")),
     };
     let condition = match (reader.uint("a condition")?, optional_dot(reader)?) {
         (0, None) => None,
         (1, None) => Some(Condition::IfAbsent),
         (2, Some(dot)) => Some(Condition::IfMatch(dot)),
-        _ => {
-            return Err(WireError::Value {
-                what: "a condition",
-            });
-        }
+        _ => return Err(invalid("a condition")),
     };
     let (has_seen, items) = (
         flag(reader, "seen")?,
         reader.array("dots seen", 2 * MAX_OP_SUPERSEDED)?,
     );
     if items % 2 == 1 || (!has_seen && items > 0) {
-        return Err(WireError::Value {
-            what: "the number of dots",
-        });
+        return Err(invalid("the number of dots"));
     }
     let seen = (0..items / 2)
         .map(|_| dot(reader))
@@ -380,12 +344,7 @@ pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
     let mut writer = Writer::default();
     writer.array(outcomes.len());
     for outcome in outcomes {
-        writer.uint(
-            OUTCOMES
-                .iter()
-                .position(|known| known == outcome)
-                .unwrap_or_default() as u64,
-        );
+        writer.uint(index_of(outcome, &OUTCOMES));
     }
     writer.into_bytes()
 }
@@ -397,15 +356,8 @@ pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
 pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<OpOutcome>, WireError> {
     let mut reader = Reader::new(bytes);
     let count = reader.array("outcomes", MAX_BLOCK_OPS)?;
-    let mut outcome = || {
-        let at = usize::try_from(reader.uint("an outcome")?).unwrap_or(usize::MAX);
-        OUTCOMES
-            .get(at)
-            .copied()
-            .ok_or(WireError::Value { what: "an outcome" })
-    };
     let outcomes = (0..count)
-        .map(|_| outcome())
+        .map(|_| one_of(&mut reader, "an outcome", &OUTCOMES))
         .collect::<Result<Vec<_>, _>>()?;
     reader.finish()?;
     Ok(outcomes)
@@ -471,11 +423,10 @@ pub fn decode_entry(key: &Key, bytes: Bytes) -> Result<Entry, WireError> {
     reader.array_of("an entry", 6)?;
     let (dot, stamp) = (dot(&mut reader)?, Stamp(reader.uint("a stamp")?));
     let expiry = expiry(&mut reader)?;
-    let siblings = usize::try_from(reader.uint("siblings")?)
-        .map_err(|_| WireError::Value { what: "siblings" })?;
+    let siblings = number(&mut reader, "siblings")?;
     let value = reader.bytes("a value", MAX_VALUE_BYTES)?;
     reader.finish()?;
-    let len = u32::try_from(value.len()).map_err(|_| WireError::Value { what: "a value" })?;
+    let len = u32::try_from(value.len()).map_err(|_| invalid("a value"))?;
     Ok(Entry {
         key: key.clone(),
         value,

@@ -16,7 +16,10 @@ use kvdb_proto::{
 };
 
 use super::payload::{decode_ops, dot, encode_ops, expiry, key, optional_dot, write_optional_dot};
-use super::{WireError, database, fields, flag, open, optional_peer, peer, write_optional_peer};
+use super::{
+    WireError, database, fields, flag, invalid, number, open, optional_peer, peer,
+    write_optional_peer, write_peers,
+};
 use crate::limits::{DOT_PATIENCE, MAX_CALL_BYTES, MAX_MEMBERS, MAX_REASON_BYTES};
 use crate::read::{
     FailureKind, Query, ReadFailure, Record, ReplicaStats, Request, Response, Sibling, Version,
@@ -117,8 +120,7 @@ impl Request {
         let reader = &mut body;
         let v2 = kind >= V2;
         let name = text(reader, "a database", MAX_DATABASE_NAME_BYTES)?;
-        let database =
-            DatabaseName::parse(&name).map_err(|_| WireError::Value { what: "a database" })?;
+        let database = DatabaseName::parse(&name).map_err(|_| invalid("a database"))?;
         let stale = flag(reader, "stale")?;
         let confirmed = flag(reader, "confirmed")?;
         let at = optional_dot(reader)?;
@@ -142,7 +144,7 @@ impl Request {
             22 => {
                 let wait = Query::Wait {
                     dot: dot(reader)?,
-                    holders: size(reader, "holders")?.checked_sub(1),
+                    holders: number::<usize>(reader, "holders")?.checked_sub(1),
                     timeout: duration(reader)?,
                 };
                 (wait, 4)
@@ -156,7 +158,7 @@ impl Request {
                 (Query::Purge { start, wait }, 2)
             }
             27 => (Query::Heads, 0),
-            28 => (Query::History(key(reader)?, size(reader, "a limit")?), 2),
+            28 => (Query::History(key(reader)?, number(reader, "a limit")?), 2),
             kind => return Err(WireError::UnknownKind { kind }),
         };
         fields(count, 7 + usize::from(v2) + more)?;
@@ -247,15 +249,11 @@ impl Response {
             (17, 6) => Self::Record(Record::Head(block(reader)?)),
             (18, 7) => Self::Record(Record::History(HistoryItem::Put(
                 block(reader)?,
-                size(reader, "a length")?,
+                number(reader, "a length")?,
             ))),
             (19, 6) => Self::Record(Record::History(HistoryItem::Delete(block(reader)?))),
             (20, 1) => Self::Record(Record::History(HistoryItem::Gap)),
-            (..=20, _) => {
-                return Err(WireError::Value {
-                    what: "the number of fields",
-                });
-            }
+            (..=20, _) => return Err(invalid("the number of fields")),
             _ => return Err(WireError::UnknownKind { kind }),
         };
         body.finish()?;
@@ -265,9 +263,7 @@ impl Response {
 
 fn purge_state(reader: &mut Reader) -> Result<PurgeState, WireError> {
     let what = "a purge state";
-    let code = u8::try_from(reader.uint(what)?).ok();
-    code.and_then(PurgeState::from_code)
-        .ok_or(WireError::Value { what })
+    PurgeState::from_code(number(reader, what)?).ok_or(invalid(what))
 }
 
 fn write_block(writer: &mut Writer, block: &BlockInfo) {
@@ -277,12 +273,9 @@ fn write_block(writer: &mut Writer, block: &BlockInfo) {
 }
 
 fn block(reader: &mut Reader) -> Result<BlockInfo, WireError> {
-    let what = "a block hash";
-    let dot = dot(reader)?;
-    let hash = <[u8; 32]>::try_from(reader.bytes(what, 32)?.as_ref());
     Ok(BlockInfo {
-        dot,
-        hash: BlockHash(hash.map_err(|_| WireError::Value { what })?),
+        dot: dot(reader)?,
+        hash: BlockHash(reader.bytes_of("a block hash")?),
         stamp: Stamp(reader.uint("a stamp")?),
         author: optional_peer(reader)?,
     })
@@ -329,8 +322,8 @@ fn update(reader: &mut Reader, kind: u64) -> Result<WatchUpdate, WireError> {
                 key: key(reader)?,
                 dot: dot(reader)?,
                 stamp: Stamp(reader.uint("a stamp")?),
-                siblings: size(reader, "siblings")?,
-                len: len(reader)?,
+                siblings: number(reader, "siblings")?,
+                len: number(reader, "a length")?,
                 value: reader.bytes_or_null("a value", MAX_VALUE_BYTES)?,
             })),
             _ => None,
@@ -383,18 +376,15 @@ fn write_failure(writer: &mut Writer, failure: &ReadFailure, version: Version) {
         _ => (0, &[][..]),
     };
     writer.array(5).uint(14).uint(code).bytes(message);
-    writer.uint(limit as u64).array(holders.len());
-    for holder in holders {
-        writer.bytes(&holder.to_bytes());
-    }
+    write_peers(writer.uint(limit as u64), holders);
 }
 
 fn failure(reader: &mut Reader, version: Version) -> Result<ReadFailure, WireError> {
-    let known = FAILURES.into_iter().nth(size(reader, "a failure")?);
-    let (mut kind, _) = known.ok_or(WireError::Value { what: "a failure" })?;
+    let known = FAILURES.into_iter().nth(number(reader, "a failure")?);
+    let (mut kind, _) = known.ok_or(invalid("a failure"))?;
     let message = reader.bytes("a cause", MAX_REASON_BYTES)?;
     if version == Version::V2 {
-        let limit = size(reader, "a limit")?;
+        let limit = number(reader, "a limit")?;
         let holders = (0..reader.array("holders", MAX_MEMBERS)?).map(|_| peer(reader));
         let holders = holders.collect::<Result<_, _>>()?;
         match &mut kind {
@@ -444,9 +434,7 @@ fn stats(reader: &mut Reader) -> Result<ReplicaStats, WireError> {
     let ahead_author = optional_peer(reader)?;
     let ahead_writer = match reader.bytes(what, 16)?.as_ref() {
         [] => None,
-        id => Some(ReplicaId(
-            id.try_into().map_err(|_| WireError::Value { what })?,
-        )),
+        id => Some(ReplicaId(id.try_into().map_err(|_| invalid(what))?)),
     };
     let digest = Digest(u128::from_be_bytes(reader.bytes_of(what)?));
     let vv_hash = reader.bytes_of(what)?;
@@ -456,13 +444,13 @@ fn stats(reader: &mut Reader) -> Result<ReplicaStats, WireError> {
         digest,
         vv_hash,
         keys: reader.uint(what)?,
-        heads: size(reader, what)?,
-        replicas: size(reader, what)?,
+        heads: number(reader, what)?,
+        replicas: number(reader, what)?,
         revision: reader.uint(what)?,
         clock: Stamp(reader.uint(what)?),
-        pending_blocks: size(reader, what)?,
-        pending_bytes: size(reader, what)?,
-        conflicts: size(reader, what)?,
+        pending_blocks: number(reader, what)?,
+        pending_bytes: number(reader, what)?,
+        conflicts: number(reader, what)?,
         ahead_blocks: reader.uint(what)?,
         disk_bytes: reader.uint(what)?,
         history_bytes: reader.uint(what)?,
@@ -526,7 +514,7 @@ fn cursor(reader: &mut Reader) -> Result<Option<WatchCursor>, WireError> {
 }
 
 fn text(reader: &mut Reader, what: &'static str, limit: usize) -> Result<String, WireError> {
-    String::from_utf8(reader.text(what, limit)?.into()).map_err(|_| WireError::Value { what })
+    String::from_utf8(reader.text(what, limit)?.into()).map_err(|_| invalid(what))
 }
 
 /// A text that may be empty, for none.
@@ -539,16 +527,11 @@ fn optional<T: std::str::FromStr>(
     (!text.is_empty())
         .then(|| text.parse())
         .transpose()
-        .map_err(|_| WireError::Value { what })
+        .map_err(|_| invalid(what))
 }
 
 fn prefix(reader: &mut Reader) -> Result<Prefix, WireError> {
-    Prefix::parse(&text(reader, "a prefix", MAX_KEY_BYTES)?)
-        .map_err(|_| WireError::Value { what: "a prefix" })
-}
-
-fn size(reader: &mut Reader, what: &'static str) -> Result<usize, WireError> {
-    usize::try_from(reader.uint(what)?).map_err(|_| WireError::Value { what })
+    Prefix::parse(&text(reader, "a prefix", MAX_KEY_BYTES)?).map_err(|_| invalid("a prefix"))
 }
 
 fn shown(value: Option<&impl ToString>) -> String {
@@ -560,11 +543,7 @@ fn watch(reader: &mut Reader) -> Result<WatchOptions, WireError> {
     let from = match text(reader, "a token", MAX_TOKEN_BYTES)?.as_str() {
         "" => WatchFrom::Now,
         "list" => WatchFrom::List,
-        token => WatchFrom::Token(
-            token
-                .parse()
-                .map_err(|_| WireError::Value { what: "a token" })?,
-        ),
+        token => WatchFrom::Token(token.parse().map_err(|_| invalid("a token"))?),
     };
     Ok(WatchOptions {
         prefix,
@@ -576,7 +555,7 @@ fn watch(reader: &mut Reader) -> Result<WatchOptions, WireError> {
 fn list(reader: &mut Reader) -> Result<ListOptions, WireError> {
     let mut list = ListOptions::new(prefix(reader)?);
     list.after = optional(reader, "a place", MAX_KEY_BYTES + 1)?;
-    list.limit = size(reader, "a limit")?.checked_sub(1);
+    list.limit = number::<usize>(reader, "a limit")?.checked_sub(1);
     if flag(reader, "an order")? {
         list.order = Order::Descending;
     }
@@ -586,27 +565,19 @@ fn list(reader: &mut Reader) -> Result<ListOptions, WireError> {
         .map(|_| text(reader, "a pattern", MAX_PATTERN_BYTES));
     let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
     if !patterns.is_empty() {
-        list.patterns =
-            Some(Patterns::new(patterns).map_err(|_| WireError::Value { what: "a pattern" })?);
+        list.patterns = Some(Patterns::new(patterns).map_err(|_| invalid("a pattern"))?);
     }
     Ok(list)
 }
 
-fn len(reader: &mut Reader) -> Result<u32, WireError> {
-    u32::try_from(reader.uint("a length")?).map_err(|_| WireError::Value { what: "a length" })
-}
-
 fn entry(reader: &mut Reader) -> Result<Entry, WireError> {
-    let (key, dot, stamp) = (key(reader)?, dot(reader)?, Stamp(reader.uint("a stamp")?));
-    let expiry = expiry(reader)?;
-    let (siblings, len) = (size(reader, "siblings")?, len(reader)?);
     Ok(Entry {
-        key,
+        key: key(reader)?,
+        dot: dot(reader)?,
+        stamp: Stamp(reader.uint("a stamp")?),
+        expiry: expiry(reader)?,
+        siblings: number(reader, "siblings")?,
+        len: number(reader, "a length")?,
         value: reader.bytes("a value", MAX_VALUE_BYTES)?,
-        len,
-        dot,
-        stamp,
-        expiry,
-        siblings,
     })
 }
