@@ -19,7 +19,7 @@ mod store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use crdt::{DatabaseId, DatabaseName, RequestId, Signer, VersionVector, Zip215};
@@ -44,6 +44,7 @@ use handle_cache::HandleCache;
 pub(crate) use import::Imports;
 use links::Links;
 pub(crate) use links::{DroppedFrames, put, receive, send};
+use migration::Failure;
 use on_demand::Deferred;
 use registry_reader::{Record, RegistryReader};
 use state::State;
@@ -68,28 +69,20 @@ enum Event {
     Closed(DatabaseId, Option<VersionVector>),
 }
 
-/// The numbers of open databases and of idle databases closed since startup.
-#[derive(Debug, Default)]
-pub(crate) struct CacheStats {
-    open: AtomicUsize,
-    closed: AtomicU64,
+impl From<Input> for Event {
+    fn from(input: Input) -> Self {
+        Self::Input(Box::new(input))
+    }
 }
 
-impl CacheStats {
-    pub(crate) fn counts(&self) -> (usize, u64) {
-        (
-            self.open.load(Ordering::Relaxed),
-            self.closed.load(Ordering::Relaxed),
-        )
-    }
-
-    fn set_open(&self, count: usize) {
-        self.open.store(count, Ordering::Relaxed);
-    }
-
-    fn count_closed(&self) {
-        self.closed.fetch_add(1, Ordering::Relaxed);
-    }
+/// Counters that the driver updates and `Fleet` handles read.
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    /// Open databases.
+    pub(crate) open: AtomicUsize,
+    /// Idle databases closed since startup.
+    pub(crate) closed: AtomicU64,
+    pub(crate) lost: Arc<DroppedFrames>,
 }
 
 /// Starts the driver. Returns its command queue and a future that resolves when it ends.
@@ -98,30 +91,18 @@ pub(crate) async fn start(
     directory: PathBuf,
     options: Options,
     imports: Imports,
-    lost: Arc<DroppedFrames>,
-    cache_stats: Arc<CacheStats>,
-) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), String> {
+    counters: Arc<Counters>,
+) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), Failure> {
     let home = directory.clone();
-    let state = tokio::task::spawn_blocking(move || State::open(&home)).await;
-    let mut state = state
-        .map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())?;
-    disks::check(&node, &directory, &mut state)
-        .await
-        .map_err(|error| error.to_string())?;
-    let registry = import::open_registry(&node, &directory, state.store, imports.exclusive)
-        .await
-        .map_err(|error| error.to_string())?;
+    let mut state = tokio::task::spawn_blocking(move || State::open(&home)).await??;
+    disks::check(&node, &directory, &mut state).await?;
+    let registry = import::open_registry(&node, &directory, state.store, imports.exclusive).await?;
     let (commands, asked) = mpsc::channel(256);
     let (events, happened) = mpsc::channel(1_024);
     let streams = node.streams().ok_or("the node has no network")?;
-    let others = options
-        .members
-        .iter()
-        .copied()
-        .filter(|peer| *peer != node.peer_id())
-        .collect();
-    let links = Links::start(streams, others, events.clone(), &lost)
+    let mut others = options.members.clone();
+    others.remove(&node.peer_id());
+    let links = Links::start(streams, others, events.clone(), &counters.lost)
         .ok_or("a fleet is already running on this node")?;
     let durable_changes = node.durable_changes().ok_or("the node has no network")?;
     let ended = events.clone();
@@ -131,7 +112,7 @@ pub(crate) async fn start(
         links,
         durable_changes,
         events,
-        cache_stats,
+        counters,
     );
     driver.controller.import_with(imports.settings);
     driver.begin().await?;
@@ -190,7 +171,7 @@ struct Driver {
     events: mpsc::Sender<Event>,
     started: std::time::Instant,
     handles: HandleCache<Database>,
-    cache_stats: Arc<CacheStats>,
+    counters: Arc<Counters>,
     commits: Commits,
     /// Work that waits for a database to open, with its deadline.
     waiting: BTreeMap<DatabaseId, Vec<(Moment, Deferred)>>,
@@ -228,7 +209,7 @@ impl Driver {
         links: Links,
         durable_changes: DurableChanges,
         events: mpsc::Sender<Event>,
-        cache_stats: Arc<CacheStats>,
+        counters: Arc<Counters>,
     ) -> Self {
         let (me, limit) = (node.peer_id(), options.max_open_databases);
         let start = Start {
@@ -259,7 +240,7 @@ impl Driver {
             events,
             started: now(),
             handles: HandleCache::new(limit),
-            cache_stats,
+            counters,
             commits: Commits::default(),
             waiting: BTreeMap::new(),
             searched: None,
@@ -280,15 +261,11 @@ impl Driver {
     }
 
     /// Loads the registry and the fleet's local databases.
-    async fn begin(&mut self) -> Result<(), String> {
+    async fn begin(&mut self) -> Result<(), Failure> {
         if self.state.draining {
             self.input(Input::Drain(true)).await;
         }
-        let records = self
-            .records
-            .changes()
-            .await
-            .map_err(|error| error.to_string())?;
+        let records = self.records.changes().await?;
         let mut registry = Registry::default();
         for (key, value) in &records {
             registry.apply(key, value.as_ref());
@@ -296,7 +273,7 @@ impl Driver {
         // The controller must know the local databases before it sees the claims. A database that
         // was dropped in the meantime is deleted without being opened.
         let mut stored = Vec::new();
-        for info in self.node.databases().map_err(|error| error.to_string())? {
+        for info in self.node.databases()? {
             let live = registry.live(&info.id).is_some();
             let offered = registry
                 .offers(&info.name)
@@ -330,7 +307,7 @@ impl Driver {
         }
         let all: Vec<DatabaseId> = self.handles.after(None).chain([registry_id()]).collect();
         self.poll_durable(all).await;
-        self.cache_stats.set_open(self.handles.len());
+        self.counters.open.store(self.handles.len(), Relaxed);
         Ok(())
     }
 
@@ -479,12 +456,8 @@ impl Driver {
     /// Measures free space for the databases that may not fit.
     fn measure(&mut self) {
         let cramped = self.controller.cramped();
-        if cramped.is_empty()
-            || self
-                .measuring
-                .as_ref()
-                .is_some_and(|measuring| !measuring.is_finished())
-        {
+        let idle = self.measuring.as_ref().is_none_or(JoinHandle::is_finished);
+        if cramped.is_empty() || !idle {
             return;
         }
         let registry = self.controller.registry();

@@ -8,6 +8,7 @@ mod recovery;
 mod types;
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use hoarder_proto::{Controller, Moment, Output};
 use kvdb::{Database, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::driver::{self, CacheStats, Command, DroppedFrames, Imports};
+use crate::driver::{self, Command, Counters, Imports};
 use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_DEADLINE, MAX_HOLDERS, RETRY_DELAY};
 use crate::read::Reads;
 use crate::{Durability, Options, RegistryError};
@@ -34,8 +35,7 @@ pub use types::{Placement, ReadDone, ReadOptions, Serving, WriteDone, WriteOptio
 #[derive(Debug, Clone)]
 pub struct Fleet {
     commands: mpsc::Sender<Command>,
-    lost: Arc<DroppedFrames>,
-    cache_stats: Arc<CacheStats>,
+    counters: Arc<Counters>,
     pub(crate) me: PeerId,
     pub(crate) reads: Arc<Reads>,
 }
@@ -69,31 +69,22 @@ impl Fleet {
         options: Options,
         settings: Option<DatabaseSettings>,
     ) -> Result<Self, FleetError> {
-        if let Some(DatabaseSettings {
-            holders,
-            durability,
-        }) = settings
-        {
+        if let Some(settings) = settings {
+            let holders = settings.holders;
             if !(1..=MAX_HOLDERS).contains(&holders) {
                 return Err(RegistryError::Holders { holders }.into());
             }
-            if let Some(needed) = durability
-                .map(Durability::needed)
-                .filter(|needed| !(1..=holders).contains(needed))
+            if let Some(needed) = settings.durability.map(Durability::needed)
+                && !(1..=holders).contains(&needed)
             {
                 return Err(RegistryError::Durability { needed, holders }.into());
             }
         }
-        Self::start_with(
-            node,
-            directory,
-            options,
-            Imports {
-                exclusive: true,
-                settings,
-            },
-        )
-        .await
+        let imports = Imports {
+            exclusive: true,
+            settings,
+        };
+        Self::start_with(node, directory, options, imports).await
     }
 
     async fn start_with(
@@ -108,23 +99,15 @@ impl Fleet {
                 "any peer that connects can write the fleet's registry; restrict `NetworkOptions::allow` to the members"
             );
         }
-        let lost = Arc::new(DroppedFrames::default());
-        let cache_stats = Arc::new(CacheStats::default());
+        let counters = Arc::new(Counters::default());
         let (me, streams) = (node.peer_id(), node.streams());
-        let started = driver::start(
-            node,
-            directory,
-            options,
-            imports,
-            Arc::clone(&lost),
-            Arc::clone(&cache_stats),
-        )
-        .await;
-        let (commands, ended) = started.map_err(|cause| FleetError::Start { cause })?;
+        let started = driver::start(node, directory, options, imports, Arc::clone(&counters)).await;
+        let (commands, ended) = started.map_err(|error| FleetError::Start {
+            cause: error.to_string(),
+        })?;
         let fleet = Self {
             commands,
-            lost,
-            cache_stats,
+            counters,
             me,
             reads: Arc::new(Reads::new(streams)),
         };
@@ -204,13 +187,14 @@ impl Fleet {
     /// The number of open databases, excluding the registry, and the number of idle databases closed since startup.
     #[must_use]
     pub fn open_databases(&self) -> (usize, u64) {
-        self.cache_stats.counts()
+        let Counters { open, closed, .. } = &*self.counters;
+        (open.load(Relaxed), closed.load(Relaxed))
     }
 
     /// Outbound frames dropped since startup: because a queue was full, and because the member was unreachable.
     #[must_use]
     pub fn lost_frames(&self) -> (u64, u64) {
-        self.lost.counts()
+        self.counters.lost.counts()
     }
 
     /// Runs a closure on the controller between two steps, for views such as [`Controller::members_view`]. The closure blocks the
@@ -302,43 +286,26 @@ impl Fleet {
 pub(crate) struct WeakFleet {
     commands: mpsc::WeakSender<Command>,
     reads: Weak<Reads>,
-    lost: Arc<DroppedFrames>,
-    cache_stats: Arc<CacheStats>,
+    counters: Arc<Counters>,
     me: PeerId,
 }
 
 impl WeakFleet {
     pub(crate) fn new(fleet: &Fleet) -> Self {
-        let Fleet {
-            commands,
-            lost,
-            cache_stats,
-            me,
-            reads,
-        } = fleet.clone();
         Self {
-            commands: commands.downgrade(),
-            reads: Arc::downgrade(&reads),
-            lost,
-            cache_stats,
-            me,
+            commands: fleet.commands.downgrade(),
+            reads: Arc::downgrade(&fleet.reads),
+            counters: Arc::clone(&fleet.counters),
+            me: fleet.me,
         }
     }
 
     pub(crate) fn upgrade(&self) -> Option<Fleet> {
-        let Self {
-            commands,
-            reads,
-            lost,
-            cache_stats,
-            me,
-        } = self.clone();
         Some(Fleet {
-            commands: commands.upgrade()?,
-            reads: reads.upgrade()?,
-            lost,
-            cache_stats,
-            me,
+            commands: self.commands.upgrade()?,
+            reads: self.reads.upgrade()?,
+            counters: Arc::clone(&self.counters),
+            me: self.me,
         })
     }
 }
@@ -358,8 +325,7 @@ mod tests {
             let (commands, received) = mpsc::channel(1);
             let fleet = Self {
                 commands,
-                lost: Arc::default(),
-                cache_stats: Arc::default(),
+                counters: Arc::default(),
                 me: PeerId::random(),
                 reads: Arc::new(Reads::new(None)),
             };

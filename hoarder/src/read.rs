@@ -233,10 +233,7 @@ impl Reader {
                 let started = driver::now();
                 let request = self.request(query);
                 match fleet.open_here(&request).await {
-                    Err(ReadFailure {
-                        kind: FailureKind::NotHolder(_),
-                        ..
-                    }) => {
+                    Err(failure) if matches!(failure.kind, FailureKind::NotHolder(_)) => {
                         let deadline = request.timeout.saturating_sub(started.elapsed());
                         if deadline.is_zero() {
                             return Err(request.timed_out());

@@ -92,16 +92,12 @@ pub(super) async fn open_registry(
             imports = true;
         }
         tracing::info!(database = %info.name, keys = info.keys, ?origin, "offering the local copy to the fleet");
-        offers.extend(offer_key(&info.name, &me).map(|key| {
-            (
-                key,
-                Offer {
-                    generation: info.generation,
-                    store,
-                    origin,
-                },
-            )
-        }));
+        let offer = Offer {
+            generation: info.generation,
+            store,
+            origin,
+        };
+        offers.extend(offer_key(&info.name, &me).map(|key| (key, offer)));
     }
     if imports {
         node.forget_drops().await?;

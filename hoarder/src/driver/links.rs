@@ -71,14 +71,12 @@ struct Outbox {
 impl Outbox {
     fn new(lost: Arc<DroppedFrames>) -> (Self, mpsc::Receiver<Waiting>) {
         let (queue, frames) = mpsc::channel(MAX_WAITING_FRAMES);
-        (
-            Self {
-                queue,
-                budget: Arc::new(Semaphore::new(MAX_WAITING_FRAME_BYTES)),
-                lost,
-            },
-            frames,
-        )
+        let outbox = Self {
+            queue,
+            budget: Arc::new(Semaphore::new(MAX_WAITING_FRAME_BYTES)),
+            lost,
+        };
+        (outbox, frames)
     }
 
     fn offer(&self, frame: Payload) {
@@ -148,12 +146,8 @@ impl Links {
     pub(super) fn add(&mut self, peer: PeerId) {
         self.queues.entry(peer).or_insert_with(|| {
             let (outbox, frames) = Outbox::new(Arc::clone(&self.lost));
-            tokio::spawn(write(
-                peer,
-                self.streams.clone(),
-                frames,
-                Arc::clone(&self.lost),
-            ));
+            let lost = Arc::clone(&self.lost);
+            tokio::spawn(write(peer, self.streams.clone(), frames, lost));
             outbox
         });
         self.members.write().insert(peer);
@@ -208,11 +202,7 @@ async fn read(peer: PeerId, mut stream: Stream, events: mpsc::Sender<Event>) {
         match codec.decode(body) {
             Ok(None) => {}
             Ok(Some(frame)) => {
-                if events
-                    .send(Event::Input(Box::new(Input::Frame(peer, frame))))
-                    .await
-                    .is_err()
-                {
+                if events.send(Input::Frame(peer, frame).into()).await.is_err() {
                     return;
                 }
             }
@@ -222,7 +212,7 @@ async fn read(peer: PeerId, mut stream: Stream, events: mpsc::Sender<Event>) {
             }
         }
     }
-    let _ = events.send(Event::Input(Box::new(Input::Down(peer)))).await;
+    let _ = events.send(Input::Down(peer).into()).await;
 }
 
 /// Whether a queued frame has expired. A late call could overwrite what its caller wrote after

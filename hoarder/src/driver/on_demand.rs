@@ -4,6 +4,8 @@
 //! member therefore needs blocks from a closed database. A holder with newer writes keeps its copy open and prompts the others
 //! until they have opened theirs and stored the writes.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use crdt::{DatabaseId, DatabaseName, RequestId, VersionVector};
 use hoarder_proto::claims::Readiness;
 use hoarder_proto::controller::Input;
@@ -130,7 +132,7 @@ impl Driver {
                 missing -= 1;
             }
         }
-        self.cache_stats.set_open(self.handles.len());
+        self.counters.open.store(self.handles.len(), Relaxed);
     }
 
     /// Whether the database is unused and no live member lags in it.
@@ -164,7 +166,7 @@ impl Driver {
 
     pub(super) async fn closed(&mut self, database: DatabaseId, vv: Option<VersionVector>) {
         self.handles.closed(&database);
-        self.cache_stats.count_closed();
+        self.counters.closed.fetch_add(1, Relaxed);
         if let Some(vv) = vv {
             // Blocks may have arrived between the idle check and the close.
             self.stored(database, vv).await;

@@ -53,24 +53,17 @@ impl RegistryReader {
             cause: error.to_string(),
         })??;
         self.follower = Some(follower);
-        let changes = match found {
+        let mut changes: Vec<Record> = match found {
             Found::Changes(changes) => changes,
             Found::All(all) => {
-                let gone: Vec<Record> = self
-                    .told
-                    .keys()
-                    .filter(|key| !all.contains_key(*key))
-                    .map(|key| (key.clone(), None))
-                    .collect();
-                gone.into_iter()
-                    .chain(all.into_iter().map(|(key, value)| (key, Some(value))))
-                    .collect()
+                let gone = self.told.keys().filter(|key| !all.contains_key(*key));
+                let mut changes: Vec<Record> = gone.map(|key| (key.clone(), None)).collect();
+                changes.extend(all.into_iter().map(|(key, value)| (key, Some(value))));
+                changes
             }
         };
-        Ok(changes
-            .into_iter()
-            .filter(|(key, value)| self.tell(key, value.as_ref()))
-            .collect())
+        changes.retain(|(key, value)| self.tell(key, value.as_ref()));
+        Ok(changes)
     }
 
     /// Records a value; returns whether it changed.

@@ -28,30 +28,24 @@ impl State {
     /// When it cannot be read or written, or is damaged: a new name would mean that nothing here can be relied on.
     pub(super) fn open(directory: &Path) -> std::io::Result<Self> {
         let path = directory.join(FILE);
-        let mut state = match File::open(&path) {
+        let (store, opening, draining) = match File::open(&path) {
             Ok(file) => {
                 let mut text = String::new();
                 file.take(MAX_BYTES).read_to_string(&mut text)?;
-                let parsed = parse(&text).ok_or_else(|| {
-                    std::io::Error::other(format!("{} is corrupt", path.display()))
-                })?;
-                let (store, opening, draining) = parsed;
-                Self {
-                    path,
-                    store,
-                    opening,
-                    draining,
-                }
+                let corrupt = || std::io::Error::other(format!("{} is corrupt", path.display()));
+                parse(&text).ok_or_else(corrupt)?
             }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Self {
-                path,
-                store: StoreId(rand::random()),
-                opening: 0,
-                draining: false,
-            },
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                (StoreId(rand::random()), 0, false)
+            }
             Err(error) => return Err(error),
         };
-        state.opening += 1;
+        let state = Self {
+            path,
+            store,
+            opening: opening + 1,
+            draining,
+        };
         state.write()?;
         Ok(state)
     }
@@ -112,11 +106,8 @@ fn parse(text: &str) -> Option<(StoreId, u64, bool)> {
         .strip_suffix(DRAINING)
         .map_or((text, false), |text| (text, true));
     let (id, opening) = text.split_once(' ')?;
-    Some((
-        StoreId(hex::FromHex::from_hex(id).ok()?),
-        opening.parse().ok()?,
-        draining,
-    ))
+    let store = StoreId(hex::FromHex::from_hex(id).ok()?);
+    Some((store, opening.parse().ok()?, draining))
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ fn tell(events: mpsc::Sender<Event>, answer: impl Future<Output = Input> + Send 
     tokio::spawn(async move {
         let input = answer.await;
         // Fails only if the driver has stopped.
-        let _ = events.send(Event::Input(Box::new(input))).await;
+        let _ = events.send(input.into()).await;
     });
 }
 
@@ -109,11 +109,7 @@ pub(super) fn destroy(
             };
             match gone {
                 Ok(()) | Err(DropError::NotFound(_)) => {
-                    return drop(
-                        events
-                            .send(Event::Input(Box::new(Input::Destroyed(database))))
-                            .await,
-                    );
+                    return drop(events.send(Input::Destroyed(database).into()).await);
                 }
                 Err(DropError::Closed) => return,
                 Err(error) => {
@@ -134,9 +130,7 @@ pub(super) fn measure(
     tokio::task::spawn_blocking(move || {
         for (database, name) in databases {
             let told = match node.free_bytes(&name) {
-                Ok(free) => {
-                    events.blocking_send(Event::Input(Box::new(Input::Room(database, free))))
-                }
+                Ok(free) => events.blocking_send(Input::Room(database, free).into()),
                 Err(error) => {
                     tracing::warn!(%name, %error, "cannot determine free disk space");
                     continue;
@@ -163,15 +157,13 @@ pub(super) fn write_registry(
                 Some(value) => batch.put(key, value),
                 None => batch.delete(key),
             });
-        let written: Result<Option<Dot>, WriteError> = registry
+        let written = registry
             .batch(batch.durability(crdt::Durability::Sync))
-            .await
-            .map(|written| written.dot);
-        let dot = written.unwrap_or_else(|error| {
+            .await;
+        if let Err(error) = &written {
             tracing::warn!(%error, "cannot write the fleet's registry");
-            None
-        });
-        Input::RegistryWritten(token, dot)
+        }
+        Input::RegistryWritten(token, written.ok().and_then(|written| written.dot))
     });
 }
 
@@ -195,9 +187,7 @@ pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sende
                     );
                 }
                 Err(error) => {
-                    let refusal = Refusal::Malformed {
-                        cause: error.to_string(),
-                    };
+                    let refusal = Refusal::from(error);
                     answers.push(Input::Answered(call, Code::Refused, refusal.encode()));
                 }
             }
@@ -205,17 +195,16 @@ pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sende
         let written = database.batches(batches).await;
         database.sync_soon();
         for ((call, exclusive), written) in calls.into_iter().zip(written) {
-            let objection = match &written {
-                Ok(Written {
-                    dot: Some(dot),
-                    ops,
-                    ..
-                }) if !exclusive.is_empty() && replay::is_replay(ops) => {
-                    check_replay(database.clone(), call, *dot, exclusive).await
-                }
-                _ => None,
-            };
-            answers.push(objection.unwrap_or_else(|| answer(&database, call, written)));
+            if let Ok(done) = &written
+                && let Some(dot) = done.dot
+                && !exclusive.is_empty()
+                && replay::is_replay(&done.ops)
+                && let Some(objection) = check_replay(database.clone(), call, dot, exclusive).await
+            {
+                answers.push(objection);
+            } else {
+                answers.push(answer(&database, call, written));
+            }
         }
         // Fails only if the driver has stopped.
         let _ = events.send(Event::Committed(database.id(), answers)).await;
@@ -240,12 +229,10 @@ async fn check_replay(database: Database, call: u64, dot: Dot, keys: Vec<Key>) -
 
 fn answer(database: &Database, call: u64, written: Result<Written, WriteError>) -> Input {
     match written {
-        Ok(Written {
-            dot: Some(dot),
-            ops,
-            ..
-        }) => Input::Committed(call, dot, encode_outcomes(&ops)),
-        Ok(Written { ops, .. }) => Input::Needless(call, database.merged(), encode_outcomes(&ops)),
+        Ok(Written { dot, ops, .. }) => match dot {
+            Some(dot) => Input::Committed(call, dot, encode_outcomes(&ops)),
+            None => Input::Needless(call, database.merged(), encode_outcomes(&ops)),
+        },
         Err(error @ WriteError::Unknown { .. }) => {
             tracing::error!(database = %database.name(), %error, "a write failed");
             Input::Answered(call, Code::Broken, Bytes::new())
@@ -271,15 +258,7 @@ pub(super) fn read(
         };
         let get = match Get::decode(payload) {
             Ok(get) => get,
-            Err(error) => {
-                return said(
-                    Code::Refused,
-                    Refusal::Malformed {
-                        cause: error.to_string(),
-                    }
-                    .encode(),
-                );
-            }
+            Err(error) => return said(Code::Refused, Refusal::from(error).encode()),
         };
         if let Some(dot) = get.at {
             let wait = Duration::from_millis(get.wait_ms).min(DOT_PATIENCE);

@@ -30,11 +30,8 @@ impl Fleet {
         name: &DatabaseName,
         settings: DatabaseSettings,
     ) -> Result<DatabaseId, FleetError> {
-        let DatabaseSettings {
-            holders,
-            durability,
-        } = settings;
-        let durability = durability.unwrap_or(Durability::Require(holders));
+        let holders = settings.holders;
+        let durability = settings.durability.unwrap_or(Durability::Require(holders));
         // Sync first, or this could overwrite the settings of a database just created elsewhere.
         if self
             .ask(|reply| Command::Placement(name.clone(), reply))

@@ -76,76 +76,51 @@ impl Fleet {
         }
         let payload = encode_ops(batch.ops());
         if payload.len() > MAX_CALL_BYTES {
-            return Err(FleetError::Refused(
-                WriteRefusal::BatchTooLarge {
-                    bytes: payload.len(),
-                }
-                .into(),
-            ));
+            let bytes = payload.len();
+            let refusal = WriteRefusal::BatchTooLarge { bytes };
+            return Err(FleetError::Refused(refusal.into()));
         }
         let conditional = batch
             .ops()
             .iter()
             .filter_map(|op| op.terms.as_ref())
             .any(|terms| terms.condition.is_some());
-        let WriteOptions {
-            durability,
-            attempt,
-            stale,
-            deadline,
-        } = options;
-        if let Some(needed) = durability
-            .map(Durability::needed)
-            .filter(|needed| !(1..=MAX_HOLDERS).contains(needed))
+        if let Some(needed) = options.durability.map(Durability::needed)
+            && !(1..=MAX_HOLDERS).contains(&needed)
         {
             return Err(FleetError::Durability { needed });
         }
         let operation = |_| Operation::Write {
-            durability,
+            durability: options.durability,
             conditional,
-            attempt,
-            stale,
+            attempt: options.attempt,
+            stale: options.stale,
             payload: payload.clone(),
         };
-        let (code, answer, took) = self.call(database, request, operation, deadline).await?;
-        match (code, answer.dot) {
-            (Code::Done, dot) => {
-                let ops =
-                    decode_outcomes(answer.payload).map_err(|_| FleetError::Unknown { request })?;
-                let Answer {
-                    served_by,
-                    stale,
-                    holders,
-                    reason,
-                    ..
-                } = answer;
-                Ok(WriteDone {
-                    dot,
-                    ops,
-                    holders,
-                    confirmed: reason.is_none(),
-                    served_by,
-                    stale,
-                    request,
-                    took,
-                })
-            }
-            (Code::Unconfirmed, dot) => {
-                let reason = answer.reason.unwrap_or(UnconfirmedReason::Deadline);
-                let Answer {
-                    served_by, holders, ..
-                } = answer;
-                let unconfirmed = Unconfirmed {
-                    dot,
-                    holders,
-                    served_by,
-                    reason,
-                    request,
-                    took,
-                };
-                Err(FleetError::Unconfirmed(Box::new(unconfirmed)))
-            }
-            (code, _) => Err(failure(code, answer).unwrap_or(FleetError::Unknown { request })),
+        let (code, answer, took) = self
+            .call(database, request, operation, options.deadline)
+            .await?;
+        match code {
+            Code::Done => Ok(WriteDone {
+                dot: answer.dot,
+                ops: decode_outcomes(answer.payload)
+                    .map_err(|_| FleetError::Unknown { request })?,
+                holders: answer.holders,
+                confirmed: answer.reason.is_none(),
+                served_by: answer.served_by,
+                stale: answer.stale,
+                request,
+                took,
+            }),
+            Code::Unconfirmed => Err(FleetError::Unconfirmed(Box::new(Unconfirmed {
+                dot: answer.dot,
+                holders: answer.holders,
+                served_by: answer.served_by,
+                reason: answer.reason.unwrap_or(UnconfirmedReason::Deadline),
+                request,
+                took,
+            }))),
+            code => Err(failure(code, answer).unwrap_or(FleetError::Unknown { request })),
         }
     }
 
@@ -159,50 +134,35 @@ impl Fleet {
         key: &Key,
         options: ReadOptions,
     ) -> Result<ReadDone, FleetError> {
-        let ReadOptions {
-            stale,
-            confirmed,
-            at,
-            deadline,
-        } = options;
+        let at = options.at;
         let operation = |left: Duration| {
             // End well before the holder's deadline, so that it can report the missing dot.
             let wait_ms = u64::try_from((left / 2).min(DOT_PATIENCE).as_millis()).unwrap_or(0);
+            let key = key.clone();
             Operation::Read {
-                stale,
-                confirmed,
-                payload: Get {
-                    key: key.clone(),
-                    at,
-                    wait_ms,
-                }
-                .encode(),
+                stale: options.stale,
+                confirmed: options.confirmed,
+                payload: Get { key, at, wait_ms }.encode(),
             }
         };
         let (code, answer, took) = self
-            .call(database, new_request(), operation, deadline)
+            .call(database, new_request(), operation, options.deadline)
             .await?;
-        let (served_by, stale) = (answer.served_by, answer.stale);
-        match (code, at) {
+        let entry = match (code, at) {
             (Code::Done, _) => {
-                let entry = decode_entry(key, answer.payload).map_err(|_| FleetError::NotReady)?;
-                Ok(ReadDone {
-                    entry: Some(entry),
-                    served_by,
-                    stale,
-                    took,
-                })
+                Some(decode_entry(key, answer.payload).map_err(|_| FleetError::NotReady)?)
             }
-            (Code::Absent, _) => Ok(ReadDone {
-                entry: None,
-                served_by,
-                stale,
-                took,
-            }),
-            (Code::Behind, Some(dot)) => Err(FleetError::Behind { dot }),
+            (Code::Absent, _) => None,
+            (Code::Behind, Some(dot)) => return Err(FleetError::Behind { dot }),
             // A read without an answer has done nothing.
-            (code, _) => Err(failure(code, answer).unwrap_or(FleetError::NotReady)),
-        }
+            (code, _) => return Err(failure(code, answer).unwrap_or(FleetError::NotReady)),
+        };
+        Ok(ReadDone {
+            entry,
+            served_by: answer.served_by,
+            stale: answer.stale,
+            took,
+        })
     }
 
     /// Runs a call, retrying with the same request id while no holder is ready. `operation`

@@ -82,12 +82,9 @@ impl Fleet {
         database: &DatabaseName,
         wait: Duration,
     ) -> Result<PurgeReport, ReadFailure> {
-        self.purge_report(
-            database,
-            ReadOptions::default(),
-            Query::Purge { start: false, wait },
-        )
-        .await
+        let query = Query::Purge { start: false, wait };
+        self.purge_report(database, ReadOptions::default(), query)
+            .await
     }
 
     async fn purge_report(

@@ -45,12 +45,10 @@ pub(super) async fn open(
                 options.from = WatchFrom::Token(database.translate(&cursor, catch_up).await?);
             }
             let open = move || Ok(database.watch(options)?);
-            return Ok(updates(
-                demand
-                    .open(StreamKind::Watch, request.timeout, open)
-                    .await?,
-                cursors,
-            ));
+            let events = demand
+                .open(StreamKind::Watch, request.timeout, open)
+                .await?;
+            return Ok(updates(events, cursors));
         }
         Query::Get(key) => {
             let entry = blocking(move || Ok(database.get(&key)?)).await?;

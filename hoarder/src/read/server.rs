@@ -10,7 +10,7 @@ use kvdb::PeerId;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::{FailureKind, StreamDemand, StreamKind, WatchUpdate};
+use super::{FailureKind, Served, StreamDemand, StreamKind, WatchUpdate};
 use crate::driver::{put, receive, send};
 use crate::fleet::WeakFleet;
 use crate::limits::{
@@ -94,12 +94,7 @@ async fn respond(
     // A long read must not keep the member running after its last handle is dropped.
     drop(fleet);
     let (mut response, mut records) = match opened {
-        Ok(opened) => (
-            Response::Started {
-                stale: opened.stale,
-            },
-            opened.value,
-        ),
+        Ok(Served { value, stale, .. }) => (Response::Started { stale }, value),
         Err(mut failure) => {
             // Only this member has stopped, so the requester should keep trying.
             if failure.kind == FailureKind::Closed {
