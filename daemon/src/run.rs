@@ -91,12 +91,9 @@ impl Daemon {
     /// # Errors
     /// As [`Self::start`].
     pub async fn start_with(config: DaemonConfig) -> Result<Self, StartError> {
-        let DaemonConfig {
-            base: config,
-            database_defaults: defaults,
-            member_name,
-            ..
-        } = config;
+        let defaults = config.database_defaults;
+        let member_name = config.member_name;
+        let config = config.base;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
         let address = config.http.listen;
@@ -179,14 +176,12 @@ fn want_files() {
     let most = allowed
         .maximum
         .map_or(WANTED_FILES, |maximum| maximum.min(WANTED_FILES));
+    let raised = Rlimit {
+        current: Some(most),
+        ..allowed
+    };
     if allowed.current.is_some_and(|current| current < most)
-        && let Err(error) = setrlimit(
-            Resource::Nofile,
-            Rlimit {
-                current: Some(most),
-                ..allowed
-            },
-        )
+        && let Err(error) = setrlimit(Resource::Nofile, raised)
     {
         tracing::warn!(%error, "cannot raise the open file limit; fewer connections will be possible");
     }

@@ -93,17 +93,11 @@ impl Client {
     /// Sets the timeouts for the start of a response and for a pause within it. A frozen server is detected sooner: see
     /// [`Self::with_probe_timeout`].
     #[must_use]
-    pub fn with_timeouts(self, response: Duration, idle: Duration) -> Self {
-        let timeouts = Timeouts {
-            response,
-            idle,
-            ..self.timeouts
-        };
-        Self {
-            agent: agent(timeouts),
-            timeouts,
-            ..self
-        }
+    pub fn with_timeouts(mut self, response: Duration, idle: Duration) -> Self {
+        self.timeouts.response = response;
+        self.timeouts.idle = idle;
+        self.agent = agent(self.timeouts);
+        self
     }
 
     /// Sets the timeout of health probes; `None` disables them.
@@ -111,16 +105,10 @@ impl Client {
     /// While a call makes no progress, the client requests `/healthz` on a second connection and abandons the server if that
     /// times out. The default is [`PROBE_TIMEOUT`], or [`SOLE_SERVER_PROBE_TIMEOUT`] with one server.
     #[must_use]
-    pub fn with_probe_timeout(self, probe: Option<Duration>) -> Self {
-        let timeouts = Timeouts {
-            probe,
-            ..self.timeouts
-        };
-        Self {
-            agent: agent(timeouts),
-            timeouts,
-            ..self
-        }
+    pub fn with_probe_timeout(mut self, probe: Option<Duration>) -> Self {
+        self.timeouts.probe = probe;
+        self.agent = agent(self.timeouts);
+        self
     }
 
     /// Retries temporary failures with backoff, until `retry_for` has passed since the call began. A write keeps its request
@@ -190,27 +178,22 @@ impl Client {
         let (started, mut backoff) = (Instant::now(), RETRY_BACKOFF);
         loop {
             let at = self.current_server();
-            match self.attempt(at, &call) {
-                Err(error)
-                    if others > 0
-                        && error.is_server_specific()
-                        && (repeatable || error.outcome == Outcome::NotWritten) =>
-                {
-                    unknown |= error.outcome != Outcome::NotWritten;
-                    others -= 1;
-                    self.fail_over(at);
-                }
-                Err(error)
-                    if error.retry
-                        && (repeatable || error.outcome == Outcome::NotWritten)
-                        && started.elapsed() + backoff.delay() < self.retry_for =>
-                {
-                    unknown |= error.outcome != Outcome::NotWritten;
-                    others = self.servers.len() - 1;
-                    std::thread::sleep(backoff.next_delay());
-                }
-                Err(error) if unknown => return Err(error.after_unknown()),
-                answered => return answered,
+            let error = match self.attempt(at, &call) {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            let safe = repeatable || error.outcome == Outcome::NotWritten;
+            unknown |= error.outcome != Outcome::NotWritten;
+            if safe && others > 0 && error.is_server_specific() {
+                others -= 1;
+                self.fail_over(at);
+            } else if safe && error.retry && started.elapsed() + backoff.delay() < self.retry_for {
+                others = self.servers.len() - 1;
+                std::thread::sleep(backoff.next_delay());
+            } else if unknown {
+                return Err(error.after_unknown());
+            } else {
+                return Err(error);
             }
         }
     }

@@ -100,23 +100,15 @@ impl WriteOptions {
     pub fn query(&self) -> String {
         let request = self.request.clone().unwrap_or_else(new_request);
         let seen: Vec<String> = self.seen.iter().map(ToString::to_string).collect();
-        let pairs = [
-            (
-                "durability",
-                self.durability.map(|durability| durability.to_string()),
-            ),
-            (
-                "deadline_ms",
-                self.deadline.map(|time| time.as_millis().to_string()),
-            ),
-            ("attempt", self.attempt.then(|| "true".to_owned())),
-            ("seen", (!seen.is_empty()).then(|| seen.join(","))),
-            ("ttl_ms", self.ttl.map(|time| time.as_millis().to_string())),
-        ];
-        let pairs = pairs
-            .into_iter()
-            .filter_map(|(name, value)| Some(format!("&{name}={}", value?)));
-        format!("request={request}{}", pairs.collect::<String>())
+        [
+            format!("request={request}"),
+            parameter("durability", self.durability),
+            parameter("deadline_ms", self.deadline.map(|time| time.as_millis())),
+            parameter("attempt", self.attempt.then_some(true)),
+            parameter("seen", (!seen.is_empty()).then(|| seen.join(","))),
+            parameter("ttl_ms", self.ttl.map(|time| time.as_millis())),
+        ]
+        .concat()
     }
 
     /// The header of a condition.
@@ -147,20 +139,14 @@ impl ReadOptions {
     /// Encodes the options as query parameters, each preceded by `&`.
     #[must_use]
     pub fn query(&self) -> String {
-        let pairs = [
-            ("at", self.at.map(|dot| dot.to_string())),
-            ("wait", self.wait.map(|wait| wait.as_millis().to_string())),
-            (
-                "deadline_ms",
-                self.deadline.map(|time| time.as_millis().to_string()),
-            ),
-            ("confirmed", self.confirmed.then(|| "true".to_owned())),
-            ("stale", self.stale.then(|| "true".to_owned())),
-        ];
-        pairs
-            .into_iter()
-            .filter_map(|(name, value)| Some(format!("&{name}={}", value?)))
-            .collect()
+        [
+            parameter("at", self.at),
+            parameter("wait", self.wait.map(|time| time.as_millis())),
+            parameter("deadline_ms", self.deadline.map(|time| time.as_millis())),
+            parameter("confirmed", self.confirmed.then_some(true)),
+            parameter("stale", self.stale.then_some(true)),
+        ]
+        .concat()
     }
 }
 
@@ -232,7 +218,7 @@ impl Op {
 }
 
 /// The result of a successful write.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Written {
     /// Fleet only: whether the requested number of holders acknowledged the write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -292,26 +278,16 @@ impl Database {
     /// # Errors
     /// If no server completes the read. A failure is never reported as `None`.
     pub fn get(&self, key: &Key, options: &ReadOptions) -> Result<Option<Value>, ClientError> {
-        let response = match self.send(
-            Method::GET,
-            &format!("{}?{}", key_path(key), options.query()),
-            "",
-            &[],
-        ) {
-            Ok(response) => response,
+        let path = format!("{}?{}", key_path(key), options.query());
+        let response = match self.send(Method::GET, &path, "", &[]) {
             Err(error) if error.code() == Some(Code::KeyNotFound) => return Ok(None),
-            Err(error) => return Err(error),
+            response => response?,
         };
         let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
-        let (dot, stamp) = (
-            header("kvdb-dot").unwrap_or_default(),
-            header("kvdb-stamp").unwrap_or_default(),
-        );
-        let served_by = header("kvdb-served-by");
         Ok(Some(Value {
-            dot,
-            stamp,
-            served_by,
+            dot: header("kvdb-dot").unwrap_or_default(),
+            stamp: header("kvdb-stamp").unwrap_or_default(),
+            served_by: header("kvdb-served-by"),
             bytes: read_body(response, true)?,
         }))
     }
@@ -343,14 +319,11 @@ impl Database {
     /// # Errors
     /// As [`Self::put`], or if a single-key option is set: `condition`, `seen` or `ttl`.
     pub fn batch(&self, ops: &[Op], options: &WriteOptions) -> Result<Written, ClientError> {
-        let ops = ops.iter().map(Op::document).collect();
-        self.apply(
-            &BatchRequest {
-                ops,
-                durability: None,
-            },
-            options,
-        )
+        let batch = BatchRequest {
+            ops: ops.iter().map(Op::document).collect(),
+            durability: None,
+        };
+        self.apply(&batch, options)
     }
 
     /// As [`Self::batch`], for ops with their own conditions or TTLs.
@@ -550,11 +523,8 @@ impl Database {
     /// # Errors
     /// If no server starts the listing.
     pub fn records(&self, below: &str) -> Result<Records<impl Read + use<>>, ClientError> {
-        Ok(Records::new(
-            self.send(Method::GET, below, "", &[])?
-                .into_body()
-                .into_reader(),
-        ))
+        let response = self.send(Method::GET, below, "", &[])?;
+        Ok(Records::new(response.into_body().into_reader()))
     }
 
     /// Watches the keys below a prefix, reconnecting as needed. `from` is `now`, `list` (current entries first), or the token of
@@ -611,6 +581,11 @@ impl Database {
 fn key_path(key: &Key) -> String {
     let segments: Vec<String> = key.as_str().split('/').skip(1).map(encode).collect();
     format!("keys/{}", segments.join("/"))
+}
+
+/// `&name=value`, or nothing without a value.
+fn parameter(name: &str, value: Option<impl std::fmt::Display>) -> String {
+    value.map_or_else(String::new, |value| format!("&{name}={value}"))
 }
 
 #[cfg(test)]

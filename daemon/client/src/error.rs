@@ -41,15 +41,10 @@ impl ClientError {
 
     /// No complete response arrived, so a write may exist.
     pub(crate) fn unanswered(reads: bool, message: impl Display) -> Self {
-        Self::new(
-            message,
-            if reads {
-                Outcome::NotWritten
-            } else {
-                Outcome::MaybeWritten
-            },
-            true,
-        )
+        if reads {
+            return Self::retry(message);
+        }
+        Self::new(message, Outcome::MaybeWritten, true)
     }
 
     /// The node's error code, if it sent one.

@@ -249,19 +249,13 @@ impl Code {
                 | Self::StaleView
                 | Self::NoAnswer
                 | Self::RegistryUnconfirmed
+                | Self::Closed
+                | Self::Poisoned
+                | Self::DiskFull
+                | Self::HistoryFull
+                | Self::CommitFailed
         );
-        (
-            outcome,
-            retry
-                || matches!(
-                    self,
-                    Self::Closed
-                        | Self::Poisoned
-                        | Self::DiskFull
-                        | Self::HistoryFull
-                        | Self::CommitFailed
-                ),
-        )
+        (outcome, retry)
     }
 }
 

@@ -40,13 +40,8 @@ pub(crate) fn agent(timeouts: Timeouts) -> Agent {
         .timeout_per_write(Some(timeouts.response))
         .timeout_recv_response(Some(timeouts.response))
         .timeout_per_read(Some(timeouts.idle));
-    Agent::with_parts(
-        config.build(),
-        Dialer {
-            probe_timeout: timeouts.probe,
-        },
-        Lookup,
-    )
+    let probe_timeout = timeouts.probe;
+    Agent::with_parts(config.build(), Dialer { probe_timeout }, Lookup)
 }
 
 /// A failure before the whole request was sent, so the server cannot have executed it.

@@ -97,7 +97,7 @@ pub(super) enum Command {
     /// Show the desired and actual holders of databases
     Placement(PlacementArgs),
     /// Show which member claims which database
-    Claims(ClaimsArgs),
+    Claims(ShowArgs),
     /// Move all databases off a member
     #[command(after_help = help::MEMBERS)]
     Drain(DrainArgs),
@@ -216,24 +216,18 @@ pub(super) struct WriteArgs {
 impl WriteArgs {
     /// The options of a write with this request id.
     pub(super) fn options(&self, request: Option<String>) -> WriteOptions {
-        let FleetWriteArgs {
-            require,
-            prefer,
-            local,
-            attempt,
-            deadline,
-        } = &self.fleet;
-        let durability = match (require, prefer, self.durability.as_deref()) {
-            (Some(holders), ..) => Some(Durability::Require(*holders)),
-            (None, Some(holders), _) => Some(Durability::Prefer(*holders)),
-            _ if *local => Some(Durability::Local),
+        let fleet = &self.fleet;
+        let durability = match (fleet.require, fleet.prefer, self.durability.as_deref()) {
+            (Some(holders), ..) => Some(Durability::Require(holders)),
+            (None, Some(holders), _) => Some(Durability::Prefer(holders)),
+            _ if fleet.local => Some(Durability::Local),
             (.., Some("buffered")) => Some(Durability::Buffered),
             (.., given) => given.map(|_| Durability::Sync),
         };
         WriteOptions {
             durability,
-            deadline: *deadline,
-            attempt: *attempt,
+            deadline: fleet.deadline,
+            attempt: fleet.attempt,
             request,
             ..WriteOptions::default()
         }
@@ -622,12 +616,6 @@ pub(super) struct PlacementArgs {
 }
 
 #[derive(Args)]
-pub(super) struct ClaimsArgs {
-    #[command(flatten)]
-    pub(super) show: ShowArgs,
-}
-
-#[derive(Args)]
 pub(super) struct DrainArgs {
     /// The member's peer id or name [default: the node at --server]
     #[arg(value_name = "PEER_ID")]
@@ -697,11 +685,8 @@ pub(super) struct QuarantineArgs {
     /// Discard all quarantined blocks
     #[arg(long)]
     pub(super) all: bool,
-    /// Print JSON
-    #[arg(long)]
-    pub(super) json: bool,
     #[command(flatten)]
-    pub(super) server: ServerArgs,
+    pub(super) show: ShowArgs,
 }
 
 #[derive(Args)]
@@ -711,11 +696,8 @@ pub(super) struct KnownPeersArgs {
     /// Stop keeping history for a peer that will not return
     #[arg(long, value_name = "PEER")]
     pub(super) forget: Option<String>,
-    /// Print JSON
-    #[arg(long)]
-    pub(super) json: bool,
     #[command(flatten)]
-    pub(super) server: ServerArgs,
+    pub(super) show: ShowArgs,
 }
 
 #[derive(Args)]

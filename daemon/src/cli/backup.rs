@@ -72,10 +72,10 @@ fn verify(dir: &Path) -> Result<(), Failure> {
         .try_for_each(|damage| print(format!("  {damage}")))?;
     match verified.damages.len() {
         0 => print(format!("sound: {}", amount(verified.files, verified.bytes))),
-        some => Err(Failure::new(
-            Exit::Absent,
-            format!("{some} of {} files are corrupt", verified.files),
-        )),
+        some => Err(Failure::absent(format!(
+            "{some} of {} files are corrupt",
+            verified.files
+        ))),
     }
 }
 

@@ -4,7 +4,7 @@ use clap::Args;
 use kvdb_client::api::BlockInfo;
 
 use super::args::{ClientArgs, ReadArgs};
-use super::failure::{Exit, Failure};
+use super::failure::Failure;
 use super::output::{is_terminal, note, or, print_json, print_lines};
 use super::siblings::short_id;
 use super::table::{Size, Table, stamp_date};
@@ -65,7 +65,7 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
         } else {
             "has no history"
         };
-        return Err(Failure::new(Exit::Absent, format!("key {key} {cause}")));
+        return Err(Failure::absent(format!("key {key} {cause}")));
     }
     if *json {
         return print_json(&history);

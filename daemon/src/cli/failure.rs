@@ -42,6 +42,10 @@ impl Failure {
         Self { exit, message }
     }
 
+    pub(super) fn absent(message: impl Display) -> Self {
+        Self::new(Exit::Absent, message)
+    }
+
     pub(super) fn bad_input(message: impl Display) -> Self {
         Self::new(Exit::BadInput, message)
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use kvdb_client::api::{Claim, DrainRequest, Member, Placement};
 use kvdb_client::{Client, Document};
 
-use super::args::{ClaimsArgs, DrainArgs, MembersArgs, MembersCommand, PlacementArgs, ShowArgs};
+use super::args::{DrainArgs, MembersArgs, MembersCommand, PlacementArgs, ShowArgs};
 use super::failure::Failure;
 use super::output::{fields, is_terminal, or, print, print_json, print_json_list, print_lines};
 use super::progress::Progress;
@@ -137,9 +137,9 @@ fn placement_lines(database: &Placement) -> Vec<String> {
 }
 
 /// `kvdb claims`
-pub(super) fn claims(args: &ClaimsArgs) -> Result<(), Failure> {
-    let claims = args.show.server.client()?.claims()?;
-    if args.show.json {
+pub(super) fn claims(args: &ShowArgs) -> Result<(), Failure> {
+    let claims = args.server.client()?.claims()?;
+    if args.json {
         return print_json_list("claims", &claims);
     }
     if is_terminal() {

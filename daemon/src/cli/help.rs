@@ -51,21 +51,13 @@ pub(super) fn grouped(root: Command) -> Command {
     for (task, names) in GROUPS {
         lines.push(format!("\n{header}{task} commands:{header:#}"));
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let mut summary: Vec<_> = command
-                .get_about()
-                .iter()
-                .map(ToString::to_string)
-                .collect();
-            summary.extend(
-                command
-                    .get_visible_aliases()
-                    .map(|alias| format!("[alias: {alias}]")),
-            );
-            lines.push(format!(
-                "  {literal}{:width$}{literal:#}  {}",
-                command.get_name(),
-                summary.join(" ")
-            ));
+            let name = command.get_name();
+            let mut summary = Vec::from_iter(command.get_about().map(ToString::to_string));
+            for alias in command.get_visible_aliases() {
+                summary.push(format!("[alias: {alias}]"));
+            }
+            let summary = summary.join(" ");
+            lines.push(format!("  {literal}{name:width$}{literal:#}  {summary}"));
         }
     }
     lines.push(format!(

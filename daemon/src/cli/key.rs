@@ -1,14 +1,15 @@
 //! The `put`, `get` and `rm` commands.
 
-use std::fs::File;
-use std::io::{IsTerminal as _, Read};
+use std::io::IsTerminal as _;
+use std::path::Path;
 
 use kvdb::Key;
-use kvdb_client::{WriteOptions, Written};
+use kvdb_client::Written;
 use serde::Serialize;
 
 use super::args::{GetArgs, PutArgs, RmArgs};
-use super::failure::{Exit, Failure};
+use super::failure::Failure;
+use super::input::read_bounded;
 use super::output::{or, print, print_json, print_value};
 use crate::encoding::Encoding;
 use crate::limits::MAX_VALUE_BYTES;
@@ -23,19 +24,11 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
         )));
     }
     let id = args.conditions.request.id();
-    let options = args.conditions.apply(args.write.options(Some(id.clone())));
-    let written = args.client.database()?.put(
-        &key,
-        &value,
-        &WriteOptions {
-            ttl: args.ttl,
-            ..options
-        },
-    );
-    show(
-        &written.map_err(|error| Failure::from(error).of_request(&id))?,
-        args.json,
-    )
+    let mut options = args.conditions.apply(args.write.options(Some(id.clone())));
+    options.ttl = args.ttl;
+    let written = args.client.database()?.put(&key, &value, &options);
+    let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
+    show(&written, args.json)
 }
 
 /// Prints the result of a write. Without `--json`, only a fleet has anything to report.
@@ -98,7 +91,7 @@ pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
 }
 
 pub(super) fn not_found(key: &Key) -> Failure {
-    Failure::new(Exit::Absent, format!("key {key} not found"))
+    Failure::absent(format!("key {key} not found"))
 }
 
 pub(super) fn parse(text: &str) -> Result<Key, Failure> {
@@ -107,33 +100,14 @@ pub(super) fn parse(text: &str) -> Result<Key, Failure> {
 
 /// Reads the value, stopping one byte past the limit.
 fn value(args: &PutArgs) -> Result<Vec<u8>, Failure> {
-    let stdin = || {
-        if std::io::stdin().is_terminal() {
-            return Err(Failure::bad_input(
-                "no value given; pass it as an argument, with --file, or on standard input",
-            ));
-        }
-        bounded(std::io::stdin().lock(), &"standard input")
-    };
     match (&args.value, &args.file) {
-        (Some(value), _) if value == "-" => stdin(),
-        (Some(value), _) => Ok(value.as_encoded_bytes().to_vec()),
-        (None, Some(path)) if path.as_os_str() == "-" => stdin(),
-        (None, Some(path)) => {
-            let file = File::open(path).map_err(|error| {
-                Failure::bad_input(format!("cannot read {}: {error}", path.display()))
-            })?;
-            bounded(file, &path.display())
+        (Some(value), _) if value != "-" => Ok(value.as_encoded_bytes().to_vec()),
+        (None, Some(path)) if path.as_os_str() != "-" => {
+            read_bounded(path, MAX_VALUE_BYTES, path.display())
         }
-        (None, None) => stdin(),
+        _ if std::io::stdin().is_terminal() => Err(Failure::bad_input(
+            "no value given; pass it as an argument, with --file, or on standard input",
+        )),
+        _ => read_bounded(Path::new("-"), MAX_VALUE_BYTES, "standard input"),
     }
-}
-
-fn bounded(input: impl Read, name: &dyn std::fmt::Display) -> Result<Vec<u8>, Failure> {
-    let mut value = Vec::new();
-    let read = input
-        .take(MAX_VALUE_BYTES as u64 + 1)
-        .read_to_end(&mut value);
-    read.map_err(|error| Failure::bad_input(format!("cannot read {name}: {error}")))?;
-    Ok(value)
 }

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::args::{ClientArgs, ReadArgs};
-use super::failure::{Exit, Failure};
+use super::failure::Failure;
 use super::list;
 use super::output::{escape, note, print, print_json};
 use super::progress::Progress;
@@ -137,8 +137,7 @@ pub(super) fn lint(args: &LintArgs) -> Result<(), Failure> {
     if report.findings.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(
-        Exit::Absent,
+    Err(Failure::absent(
         "found risky keys; fix them, or use --skip RULE if the layout is intended",
     ))
 }

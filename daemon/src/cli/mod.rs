@@ -14,6 +14,7 @@ mod failure;
 mod fleet;
 mod help;
 mod import;
+mod input;
 mod key;
 mod lint;
 mod list;

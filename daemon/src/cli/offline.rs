@@ -8,6 +8,7 @@ use kvdb::{MoveError, MoveStep, OpenError, move_database as move_it};
 
 use super::args::MoveArgs;
 use super::failure::{Exit, Failure};
+use super::output::print_bytes;
 use super::serve::configuration;
 
 /// `kvdb db move`
@@ -22,17 +23,10 @@ pub(super) fn move_database(args: &MoveArgs) -> Result<(), Failure> {
         ControlFlow::Continue(())
     };
     let moved = move_it(&config.node, &args.name, &args.to, &mut step).map_err(failure)?;
-    let (name, from, to, bytes) = (
-        &args.name,
-        moved.from.display(),
-        args.to.display(),
-        moved.bytes,
-    );
-    let said = writeln!(
-        std::io::stdout(),
-        "database {name} moved from {from} to {to} bytes={bytes}"
-    );
-    said.map_err(|error| Failure::output(&error))
+    let (from, to) = (moved.from.display(), args.to.display());
+    let (name, bytes) = (&args.name, moved.bytes);
+    let line = format!("database {name} moved from {from} to {to} bytes={bytes}\n");
+    print_bytes(line.as_bytes())
 }
 
 fn failure(error: MoveError) -> Failure {

@@ -7,7 +7,7 @@ use kvdb::Prefix;
 use kvdb_client::api::PurgeReport;
 
 use super::args::{ClientArgs, RmArgs, duration};
-use super::failure::{Exit, Failure};
+use super::failure::Failure;
 use super::key;
 use super::output::{note, print, print_json};
 
@@ -104,10 +104,7 @@ pub(super) fn rm_recursive(args: &RmArgs) -> Result<(), Failure> {
     let prefix = prefix(&args.key)?;
     let done = args.client.database()?.delete_prefix(&prefix)?;
     match done.deleted {
-        0 => Err(Failure::new(
-            Exit::Absent,
-            format!("no keys below {prefix}"),
-        )),
+        0 => Err(Failure::absent(format!("no keys below {prefix}"))),
         _ if args.json => print_json(&done),
         deleted => print(format!("deleted={deleted}")),
     }

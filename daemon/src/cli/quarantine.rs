@@ -5,15 +5,15 @@ use std::fmt::Display;
 use kvdb_client::api::QuarantinedBlock;
 
 use super::args::{KnownPeersArgs, QuarantineArgs};
-use super::failure::{Exit, Failure};
+use super::failure::Failure;
 use super::output::{is_terminal, or, print, print_json, print_lines};
 use super::table::{Count, Table, date};
 
 /// `kvdb quarantine`
 pub(super) fn quarantine(args: &QuarantineArgs) -> Result<(), Failure> {
-    let database = args.server.client()?.database(&args.name);
+    let database = args.show.server.client()?.database(&args.name);
     if args.forget.is_some() || args.all {
-        args.server.one()?;
+        args.show.server.one()?;
         let done = match &args.forget {
             Some(cid) => database.forget_block(cid)?,
             None => database.clear_quarantine()?,
@@ -21,7 +21,7 @@ pub(super) fn quarantine(args: &QuarantineArgs) -> Result<(), Failure> {
         return forgotten(done.forgotten > 0, done.forgotten);
     }
     let quarantine = database.quarantine()?;
-    if args.json {
+    if args.show.json {
         return print_json(&quarantine);
     }
     if is_terminal() {
@@ -58,13 +58,13 @@ fn reason(block: &QuarantinedBlock) -> String {
 
 /// `kvdb known-peers`
 pub(super) fn known_peers(args: &KnownPeersArgs) -> Result<(), Failure> {
-    let database = args.server.client()?.database(&args.name);
+    let database = args.show.server.client()?.database(&args.name);
     if let Some(peer) = &args.forget {
-        args.server.one()?;
+        args.show.server.one()?;
         return forgotten(database.forget_peer(peer)?.forgotten, true);
     }
     let known = database.known_peers()?;
-    if args.json {
+    if args.show.json {
         return print_json(&known);
     }
     if is_terminal() {
@@ -84,7 +84,7 @@ pub(super) fn known_peers(args: &KnownPeersArgs) -> Result<(), Failure> {
 
 fn forgotten(any: bool, result: impl Display) -> Result<(), Failure> {
     if !any {
-        return Err(Failure::new(Exit::Absent, "there was nothing to forget"));
+        return Err(Failure::absent("there was nothing to forget"));
     }
     print(format!("forgotten={result}"))
 }

@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use kvdb_client::api::{DatabaseRecovery, RecoveryPlan, RecoveryState, Risk};
 
 use super::args::ShowArgs;
-use super::failure::{Exit, Failure};
-use super::output::{print, print_lines};
+use super::failure::Failure;
+use super::output::{fields, print, print_lines};
 
 const HELP: &str = "\
 Start every member that still has data, then run this on one of them. Without --yes it only shows the plan: the members it will
@@ -47,24 +47,20 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
         .count()
     {
         0 => Ok(()),
-        count => Err(Failure::new(
-            Exit::Absent,
-            format!("databases that stay unavailable for lack of a copy: {count}"),
-        )),
+        count => Err(Failure::absent(format!(
+            "databases that stay unavailable for lack of a copy: {count}"
+        ))),
     }
 }
 
 fn describe(plan: &RecoveryPlan) -> Vec<String> {
-    let mut lines: Vec<String> = plan
-        .present
-        .iter()
-        .map(|peer| format!("keep member {peer}"))
-        .collect();
-    lines.extend(
-        plan.forget
-            .iter()
-            .map(|peer| format!("forget member {peer} (unreachable)")),
-    );
+    let mut lines = Vec::new();
+    for peer in &plan.present {
+        lines.push(format!("keep member {peer}"));
+    }
+    for peer in &plan.forget {
+        lines.push(format!("forget member {peer} (unreachable)"));
+    }
     if plan.majority_lost {
         lines.push(
             "no quorum: anything that the unreachable members did without the others may be lost"
@@ -89,28 +85,16 @@ fn describe(plan: &RecoveryPlan) -> Vec<String> {
 }
 
 fn describe_database(database: &DatabaseRecovery) -> Vec<String> {
-    let DatabaseRecovery {
-        name,
-        holders,
-        durability,
-        trusted,
-        lost,
-        risk,
-    } = database;
-    let mut lines = vec![format!(
-        "database {name} holders={holders} durability={durability}"
-    )];
-    lines.extend(trusted.iter().map(|copy| {
-        format!(
-            "  trust {} {} blocks={}",
-            copy.peer_id, copy.kind, copy.blocks
-        )
-    }));
-    lines.extend(
-        lost.iter()
-            .map(|peer| format!("  lost the original copy on {peer}")),
-    );
-    let risk = match risk {
+    let settings = fields!(database => holders, durability);
+    let mut lines = vec![format!("database {} {settings}", database.name)];
+    for copy in &database.trusted {
+        let blocks = fields!(copy => blocks);
+        lines.push(format!("  trust {} {} {blocks}", copy.peer_id, copy.kind));
+    }
+    for peer in &database.lost {
+        lines.push(format!("  lost the original copy on {peer}"));
+    }
+    let risk = match database.risk {
         Risk::UnconfirmedWrites => "may lose: only writes that no write quorum confirmed",
         Risk::ConfirmedWrites => {
             "may lose: CONFIRMED writes that reached none of the trusted copies"

@@ -12,6 +12,7 @@ use tracing_subscriber::EnvFilter;
 
 use super::args::{Cli, InitArgs, RunArgs};
 use super::failure::{Exit, Failure};
+use super::output::print_bytes;
 use crate::config::{DaemonConfig, Settings, default_file};
 use crate::run::{self, Daemon, StartError};
 
@@ -23,13 +24,9 @@ const PEERS_NICE: i32 = 15;
 pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
     let made = runtime()?.block_on(run::init(&args.data_dir, args.config.as_deref()));
     let (peer, file) = made.map_err(Failure::bad_input)?;
-    let mut stdout = std::io::stdout().lock();
-    let written = writeln!(
-        stdout,
-        "peer {peer}\nconfiguration {file}\nnext: kvdb run --config {file}",
-        file = file.display()
-    );
-    written.map_err(|error| Failure::output(&error))
+    let file = file.display();
+    let text = format!("peer {peer}\nconfiguration {file}\nnext: kvdb run --config {file}\n");
+    print_bytes(text.as_bytes())
 }
 
 /// `kvdb run`
@@ -169,12 +166,9 @@ fn stopped_at_once() -> Failure {
 }
 
 fn not_started(error: &StartError) -> Failure {
-    Failure::new(
-        if error.is_taken() {
-            Exit::Retry
-        } else {
-            Exit::BadInput
-        },
-        error,
-    )
+    if error.is_taken() {
+        Failure::retry(error)
+    } else {
+        Failure::bad_input(error)
+    }
 }

@@ -7,7 +7,7 @@ use kvdb_client::ReadOptions;
 use kvdb_client::api::{BatchOp, BatchRequest, Sibling};
 
 use super::args::{ClientArgs, SiblingsArgs, WriteArgs};
-use super::failure::{Exit, Failure};
+use super::failure::Failure;
 use super::key::{not_found, parse, show};
 use super::output::{is_terminal, or, print_bytes, print_json, print_lines};
 use super::table::{Size, Table, date, stamp_date};
@@ -105,10 +105,9 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
     match siblings.len() {
         0 => return Err(not_found(&key)),
         1 => {
-            return Err(Failure::new(
-                Exit::Absent,
-                format!("key {key} has no conflict; nothing was written"),
-            ));
+            return Err(Failure::absent(format!(
+                "key {key} has no conflict; nothing was written"
+            )));
         }
         _ => {}
     }
@@ -156,9 +155,6 @@ fn choose<'a>(siblings: &'a [Sibling], keep: Option<&str>) -> Result<&'a Sibling
         }
     };
     chosen.ok_or_else(|| {
-        Failure::new(
-            Exit::Absent,
-            "no such sibling, so nothing was written; see `kvdb siblings`",
-        )
+        Failure::absent("no such sibling, so nothing was written; see `kvdb siblings`")
     })
 }

@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use kvdb::StoreOptions;
-use kvdb::store::{DatabaseRecord, RocksStore};
+use kvdb::store::RocksStore;
 use kvdb_client::api::{Comparison, Verified};
 
 use super::args::VerifyArgs;
-use super::failure::{Exit, Failure};
+use super::failure::Failure;
 use super::output::{fields, print, print_lines};
 use super::progress::Progress;
 use crate::problem::Code;
+use crate::service::repair::report;
 
 /// `kvdb verify`
 pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
@@ -45,7 +46,7 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let differs = |report: &Verified| report.compared.as_ref().is_some_and(|peer| !peer.equal);
     if let Some((name, _)) = verified.iter().find(|(_, report)| differs(report)) {
         let message = format!("database {name} does not match the peer's replica");
-        return Err(Failure::new(Exit::Absent, message));
+        return Err(Failure::absent(message));
     }
     match verified
         .iter()
@@ -53,10 +54,10 @@ pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         .count()
     {
         0 => failed.map_or(Ok(()), Err),
-        corrupt => Err(Failure::new(
-            Exit::Absent,
-            format!("{corrupt} of {} databases are corrupt", verified.len()),
-        )),
+        corrupt => Err(Failure::absent(format!(
+            "{corrupt} of {} databases are corrupt",
+            verified.len()
+        ))),
     }
 }
 
@@ -109,18 +110,6 @@ fn repair(args: &VerifyArgs) -> Result<(), Failure> {
     ))
 }
 
-fn report(verified: &kvdb::Verified) -> Verified {
-    Verified {
-        keys: verified.keys,
-        values: verified.siblings,
-        blocks: verified.blocks,
-        sound: verified.damages.is_empty(),
-        damages: verified.damages.iter().map(ToString::to_string).collect(),
-        more: verified.more,
-        compared: None,
-    }
-}
-
 /// Without a node: the directory must not be in use.
 fn offline(dir: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
     let path = dir.join("store");
@@ -132,18 +121,10 @@ fn offline(dir: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
     }
     let store =
         RocksStore::open_read_only(&path, &StoreOptions::default()).map_err(Failure::bad_input)?;
-    let wanted = |record: &DatabaseRecord| args.db.as_ref().is_none_or(|name| *name == record.name);
-    let records: Vec<DatabaseRecord> = store
-        .databases()
-        .map_err(Failure::bad_input)?
-        .into_iter()
-        .filter(wanted)
-        .collect();
+    let mut records = store.databases().map_err(Failure::bad_input)?;
+    records.retain(|record| args.db.as_ref().is_none_or(|name| *name == record.name));
     if let (Some(name), true) = (&args.db, records.is_empty()) {
-        return Err(Failure::new(
-            Exit::Absent,
-            format!("there is no database {name}"),
-        ));
+        return Err(Failure::absent(format!("there is no database {name}")));
     }
     let progress = Progress::items("verifying", "databases");
     let mut reports = Reports::new();

@@ -1,6 +1,6 @@
 //! Collects invalid settings, so that all are reported together.
 
-use std::fmt::{self, Display};
+use std::fmt::Display;
 use std::str::FromStr;
 
 use thiserror::Error;
@@ -21,14 +21,8 @@ pub struct Fault {
 
 /// All invalid settings of a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("{}", .0.iter().map(Fault::to_string).collect::<Vec<_>>().join("; "))]
 pub struct ConfigError(pub Vec<Fault>);
-
-impl Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let faults: Vec<String> = self.0.iter().map(ToString::to_string).collect();
-        f.write_str(&faults.join("; "))
-    }
-}
 
 #[derive(Default)]
 pub(super) struct Faults(Vec<Fault>);

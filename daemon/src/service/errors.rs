@@ -177,15 +177,7 @@ impl From<WriteRefusal> for Problem {
 
 impl From<ReadError> for Problem {
     fn from(error: ReadError) -> Self {
-        let detail = error.to_string();
-        match error {
-            ReadError::Dropped => Self::new(Code::Dropped, detail),
-            ReadError::Closed | ReadError::Reopened => Self::new(Code::Closed, detail),
-            ReadError::TooManyStreams { limit } => {
-                Self::new(Code::TooManyStreams, detail).with_limit(limit)
-            }
-            _ => Self::new(Code::ReadFailed, detail),
-        }
+        ReadFailure::from(error).into()
     }
 }
 
@@ -396,15 +388,7 @@ impl From<RecoveryError> for Problem {
 
 impl From<WatchError> for Problem {
     fn from(error: WatchError) -> Self {
-        let detail = error.to_string();
-        match error {
-            WatchError::TooOld { .. } => Self::new(Code::TooOld, detail),
-            WatchError::TooManyWatchers { limit } => {
-                Self::new(Code::TooManyWatchers, detail).with_limit(limit)
-            }
-            WatchError::Read(error) => error.into(),
-            _ => Self::new(Code::Internal, detail),
-        }
+        ReadFailure::from(error).into()
     }
 }
 

@@ -125,7 +125,7 @@ fn remove_if_empty(path: &Path) {
     }
 }
 
-fn report(verified: &Verified) -> api::Verified {
+pub(crate) fn report(verified: &Verified) -> api::Verified {
     api::Verified {
         blocks: verified.blocks,
         compared: None,

@@ -106,14 +106,8 @@ fn written(dot: Option<Dot>, ops: &[OpOutcome]) -> Written {
     });
     Written {
         dot: dot.map(|dot| dot.to_string()),
-        op: None,
         ops: Some(strings(ops)),
-        holders: None,
-        confirmed: None,
-        stale: None,
-        served_by: None,
-        request: None,
-        took_ms: None,
+        ..Written::default()
     }
 }
 

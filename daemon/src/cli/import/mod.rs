@@ -2,7 +2,6 @@
 
 mod writer;
 
-use std::fs::File;
 use std::io::IsTerminal as _;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -15,6 +14,7 @@ use strum::VariantNames as _;
 
 use super::args::{ClientArgs, WriteArgs};
 use super::failure::Failure;
+use super::input::open_file;
 use super::output::note;
 use super::progress::Progress;
 use crate::limits::MAX_TTL_MS;
@@ -170,9 +170,7 @@ fn read(args: &ImportArgs, sink: Sink<'_>) -> Result<Report, Failure> {
             sink(entry)
         })
     } else {
-        let file = File::open(path).map_err(|error| {
-            Failure::bad_input(format!("cannot read {}: {error}", path.display()))
-        })?;
+        let file = open_file(path)?;
         let progress = Progress::bytes(action);
         if let Ok(metadata) = file.metadata()
             && metadata.is_file()
