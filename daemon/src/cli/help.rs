@@ -38,10 +38,8 @@ const GROUPS: &[(&str, &[&str])] = &[
 
 /// Replaces the flat command list with [`GROUPS`]. Clap itself supports only one heading for subcommands.
 pub(super) fn grouped(root: Command) -> Command {
-    let (header, literal) = (
-        root.get_styles().get_header(),
-        root.get_styles().get_literal(),
-    );
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let width = root
         .get_subcommands()
         .map(|command| command.get_name().len())

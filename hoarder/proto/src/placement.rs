@@ -34,10 +34,8 @@ pub fn desired(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>, k: u8)
 
 /// The greatest `weight / ticket` first; equal ones by id.
 fn better(one: &(u64, u64, PeerId), other: &(u64, u64, PeerId)) -> Ordering {
-    let (left, right) = (
-        u128::from(one.0) * u128::from(other.1),
-        u128::from(other.0) * u128::from(one.1),
-    );
+    let left = u128::from(one.0) * u128::from(other.1);
+    let right = u128::from(other.0) * u128::from(one.1);
     right.cmp(&left).then_with(|| one.2.cmp(&other.2))
 }
 

@@ -31,19 +31,15 @@ pub(super) async fn open_registry(
     store: StoreId,
     exclusive: bool,
 ) -> Result<Database, Failure> {
-    let (name, marker, me) = (
-        DatabaseName::parse(REGISTRY_NAME)?,
-        directory.join(JOINING),
-        node.peer_id(),
-    );
+    let name = DatabaseName::parse(REGISTRY_NAME)?;
+    let marker = directory.join(JOINING);
+    let me = node.peer_id();
     if !node.has_database(&name)? {
         File::create(&marker)?;
         File::open(directory)?.sync_all()?;
     }
-    let (joining, source) = (
-        marker.try_exists()?,
-        kvdb::backup::restored_from(node.data_dir())?,
-    );
+    let joining = marker.try_exists()?;
+    let source = kvdb::backup::restored_from(node.data_dir())?;
     let database = node.database(&name).await?;
     let mut registry = Registry::default();
     for (key, value) in &list_all(&database)? {
@@ -55,13 +51,11 @@ pub(super) async fn open_registry(
         migration::resume(node, name, offer.generation, owner).await?;
     }
     let origin = |info: &DatabaseInfo| {
-        let (claims, earlier) = (
-            registry.claims(&info.id),
-            registry
-                .offers(&info.name)
-                .get(&owner)
-                .map(|offer| offer.origin),
-        );
+        let claims = registry.claims(&info.id);
+        let earlier = registry
+            .offers(&info.name)
+            .get(&owner)
+            .map(|offer| offer.origin);
         // A registry without the node's store record is incomplete, and may lack databases of the fleet.
         let unknown = registry.store(&owner).is_some()
             && registry.name_of(&info.id).is_none()

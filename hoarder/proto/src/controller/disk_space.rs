@@ -65,11 +65,9 @@ impl Controller {
 
     /// Handles a free-space measurement of the database's disk.
     pub(super) fn free_space_measured(&mut self, database: DatabaseId, free: u64, now: Moment) {
-        let (short, declines, joins) = (
-            free < self.options.reserve,
-            self.declines(&database),
-            self.is_first_join(&database),
-        );
+        let short = free < self.options.reserve;
+        let declines = self.declines(&database);
+        let joins = self.is_first_join(&database);
         if short && (joins || declines) && self.has_data(&database) && !self.stands_still(&database)
         {
             self.perform(database, Want::Freeze, now);

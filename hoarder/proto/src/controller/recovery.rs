@@ -208,10 +208,8 @@ impl Controller {
         }
         let may_write = self.recovery.writing.is_none() && self.is_compared() && self.is_member();
         if may_write && self.registry.offers_by(self.me).next().is_some() {
-            let (mut adoption, change) = (
-                std::mem::take(&mut self.recovery.adoption),
-                (self.random)() >> 1,
-            );
+            let mut adoption = std::mem::take(&mut self.recovery.adoption);
+            let change = (self.random)() >> 1;
             let step = adoption.step(self, change);
             self.recovery.adoption = adoption;
             self.out.extend(step.open.into_iter().map(Output::Open));

@@ -143,12 +143,10 @@ impl Adoption {
         change: u64,
         open: &mut Vec<DatabaseId>,
     ) -> Option<Changes> {
-        let (me, registry, membership, generation) = (
-            fleet.me(),
-            fleet.registry(),
-            fleet.membership(),
-            offer.generation,
-        );
+        let me = fleet.me();
+        let registry = fleet.registry();
+        let membership = fleet.membership();
+        let generation = offer.generation;
         let id = DatabaseId::of(name, generation);
         let Some(live) = registry.live(&id) else {
             return withdraw(me, name, "the database was dropped after the backup");

@@ -85,11 +85,9 @@ impl Survey {
         {
             return timed_out.then_some(Err(RecoveryError::NoReport { peer }));
         }
-        let (findings, registry, membership) = (
-            self.findings.as_ref()?,
-            fleet.registry(),
-            fleet.membership(),
-        );
+        let findings = self.findings.as_ref()?;
+        let registry = fleet.registry();
+        let membership = fleet.membership();
         let is_present = |peer: &PeerId| findings.stores.contains_key(peer);
         let absent: BTreeSet<PeerId> = membership
             .others()

@@ -124,10 +124,8 @@ impl Settings {
         };
         let holders = count()?;
         let least = count()?;
-        let (mode, k) = (
-            reader.uint("a durability")?,
-            reader.uint("a number of holders")?,
-        );
+        let mode = reader.uint("a durability")?;
+        let k = reader.uint("a number of holders")?;
         let durability = Durability::from_numbers(mode, k).ok_or(invalid("a durability"))?;
         let creator = optional_peer(&mut reader)?.ok_or(invalid("a creator"))?;
         let change = reader.uint("a change")?;
@@ -175,10 +173,8 @@ impl Claim {
             _ => return Err(invalid("a state")),
         };
         let store = store(&mut reader)?;
-        let (was_ready, ever_ready) = (
-            flag(&mut reader, "was ready")?,
-            flag(&mut reader, "ever ready")?,
-        );
+        let was_ready = flag(&mut reader, "was ready")?;
+        let ever_ready = flag(&mut reader, "ever ready")?;
         reader.finish()?;
         if (state == ClaimState::Ready && !was_ready) || (was_ready && !ever_ready) {
             return Err(invalid("a claim"));

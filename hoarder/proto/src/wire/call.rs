@@ -92,10 +92,8 @@ impl Operation {
             }
             1 => {
                 fields(count, 7)?;
-                let (mode, k) = (
-                    reader.uint("a durability")?,
-                    reader.uint("a number of holders")?,
-                );
+                let mode = reader.uint("a durability")?;
+                let k = reader.uint("a number of holders")?;
                 let durability = match (mode, k) {
                     (3, 0) => None,
                     _ => Some(Durability::from_numbers(mode, k).ok_or(invalid("a durability"))?),

@@ -312,10 +312,8 @@ fn decode_op(reader: &mut Reader) -> Result<LocalOp, WireError> {
         (2, Some(dot)) => Some(Condition::IfMatch(dot)),
         _ => return Err(invalid("a condition")),
     };
-    let (has_seen, items) = (
-        flag(reader, "seen")?,
-        reader.array("dots seen", 2 * MAX_OP_SUPERSEDED)?,
-    );
+    let has_seen = flag(reader, "seen")?;
+    let items = reader.array("dots seen", 2 * MAX_OP_SUPERSEDED)?;
     if items % 2 == 1 || (!has_seen && items > 0) {
         return Err(invalid("the number of dots"));
     }
