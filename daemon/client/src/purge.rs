@@ -40,7 +40,7 @@ impl Database {
 
     /// Reports the progress of earlier purges, waiting up to `wait` (at most 60 s).
     pub fn purge_status(&self, wait: Duration) -> Result<PurgeReport, ClientError> {
-        self.client().call(Method::GET, &self.purge_url(wait))
+        self.client().get_json(&self.purge_url(wait))
     }
 
     fn purge_url(&self, wait: Duration) -> Url {

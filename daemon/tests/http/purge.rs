@@ -1,8 +1,11 @@
 //! Prefix deletion and purge over HTTP and the CLI.
 
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+
 use serde_json::json;
 
-use crate::support::{Mode, TestNode, failed, in_both_modes};
+use crate::support::{Mode, TestNode, failed, in_both_modes, kvdb};
 
 fn keys(node: &TestNode) -> Vec<String> {
     let items = node.list("").0;
@@ -62,4 +65,20 @@ fn ambiguous_selections_delete_nothing() {
         assert_eq!(node.kvdb(args, b"").status.code(), Some(2), "{args:?}");
     }
     assert_eq!(keys(&node), ["/a/1"]);
+}
+
+#[test]
+fn interrupted_purge_status_is_not_reported_as_a_write() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let server = std::thread::spawn(move || {
+        let (mut socket, _) = listener.accept().unwrap();
+        let mut head = BufReader::new(&socket).lines();
+        assert!(head.any(|line| line.unwrap().is_empty()));
+        let truncated = b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{";
+        socket.write_all(truncated).unwrap();
+    });
+    let (code, message) = failed(&kvdb(&url, &["purge", "--status"], b""));
+    assert_eq!(code, 3, "{message}");
+    server.join().unwrap();
 }
