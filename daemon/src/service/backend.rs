@@ -1,6 +1,6 @@
 //! The state that operations share, and the lookup of local replicas in either mode.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -138,11 +138,21 @@ impl Service {
         database
     }
 
-    /// The name of a database whose handle is cached.
-    pub(super) fn name_of(&self, id: DatabaseId) -> Option<String> {
-        let handles = self.handles.lock();
-        let database = handles.values().find(|database| database.id() == id)?;
-        Some(database.name().to_string())
+    /// The names of databases, from the fleet's registry or else the cached handles.
+    pub(super) async fn names_of(
+        &self,
+        ids: BTreeSet<DatabaseId>,
+    ) -> Result<BTreeMap<DatabaseId, String>, Problem> {
+        let Some(member) = self.member() else {
+            let handles = self.handles.lock();
+            let named = handles.iter().map(|(name, db)| (db.id(), name.to_string()));
+            return Ok(named.filter(|(id, _)| ids.contains(id)).collect());
+        };
+        let names = member.fleet.look(|fleet, _| {
+            let named = |id| Some((id, fleet.registry().name_of(&id)?.0.to_string()));
+            ids.into_iter().filter_map(named).collect()
+        });
+        Ok(names.await?)
     }
 
     /// The replicas that are open and served.

@@ -1,8 +1,10 @@
 //! Readiness, status and peers of this node.
 
+use std::collections::BTreeMap;
+
 use hoarder::Controller;
 use hoarder::read::Reader;
-use kvdb::{Multiaddr, PeerStatus, ShardStatus};
+use kvdb::{DatabaseId, Multiaddr, PeerStatus, ShardStatus};
 use kvdb_client::api::{self, OpenDatabase};
 
 use super::auth::Caller;
@@ -40,6 +42,7 @@ pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
     let service = caller.authorize(Scope::Read)?;
     let databases = open_databases(service).await?;
     let disk = service.with_node(|node| node.disk_use()).await?;
+    let peers = peers(caller).await?.peers;
     let fleet = match service.member() {
         Some(member) => Some(fleet::status(&member.fleet).await?),
         None => None,
@@ -59,7 +62,7 @@ pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
         listen: strings(service.node.listen_addresses()),
         network: network.map(|(kind, count)| (kind.into(), count)).collect(),
         peer_id: service.id.to_string(),
-        peers: peers(caller)?.peers,
+        peers,
         poisoned: status.poisoned,
         uptime_seconds: service.started.elapsed().as_secs(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -97,21 +100,26 @@ fn directory(shard: ShardStatus) -> api::Directory {
     }
 }
 
-pub(crate) fn peers(caller: &Caller) -> Result<api::Peers, Problem> {
+pub(crate) async fn peers(caller: &Caller) -> Result<api::Peers, Problem> {
     let service = caller.authorize(Scope::Read)?;
-    let peers = service.node.peers().into_iter();
-    let peers = peers.map(|status| peer(service, status)).collect();
+    let peers = service.node.peers();
+    let ids = peers
+        .iter()
+        .flat_map(|peer| peer.databases.iter().map(|status| status.database))
+        .collect();
+    let names = service.names_of(ids).await?;
+    let peers = peers.into_iter().map(|one| peer(&names, one)).collect();
     Ok(api::Peers { peers })
 }
 
-fn peer(service: &Service, peer: PeerStatus) -> api::Peer {
+fn peer(names: &BTreeMap<DatabaseId, String>, peer: PeerStatus) -> api::Peer {
     let databases = peer.databases.iter().map(|status| api::PeerDatabase {
         below_floor: status.below_floor,
         disagrees: status.disagrees,
         feeding: status.feeding,
         id: status.database.to_string(),
         in_flight_bytes: status.in_flight,
-        name: service.name_of(status.database),
+        name: names.get(&status.database).cloned(),
         needs_snapshot: status.needs_snapshot,
         synced: status.synced,
     });

@@ -243,3 +243,18 @@ fn members_on_one_host_get_distinct_names_that_replace_peer_ids() {
     );
     assert_eq!(drain("no-such-member").status, 400);
 }
+
+#[test]
+fn peers_name_the_fleet_databases_that_they_replicate() {
+    let fleet = TestNode::fleet(2);
+    let create = || fleet[0].send("PUT", "/v1/databases/both", &[], br#"{"holders": 2}"#);
+    let id = until(create, |answer| answer.status < 300).json()["id"].clone();
+    let shared = |answer: &Answer| {
+        let document = answer.json();
+        let databases = document["peers"][0]["databases"].as_array()?;
+        databases.iter().find(|one| one["id"] == id).cloned()
+    };
+    let peers = || fleet[0].send("GET", "/v1/peers", &[], b"");
+    let listed = until(peers, |answer| shared(answer).is_some());
+    assert_eq!(shared(&listed).unwrap()["name"], "both");
+}

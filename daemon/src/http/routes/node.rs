@@ -52,7 +52,7 @@ async fn status(call: Call) -> Reply<api::Status> {
 /// Lists the connected peers.
 #[utoipa::path(get, path = "/v1/peers", responses((status = 200, body = api::Peers)))]
 async fn peers(call: Call) -> Reply<api::Peers> {
-    node::peers(&call.caller).map(Json)
+    node::peers(&call.caller).await.map(Json)
 }
 
 /// Connects to a peer, and redials it until shutdown.
