@@ -5,8 +5,8 @@ use kvdb_client::api::BlockInfo;
 
 use super::args::{ClientArgs, ReadArgs};
 use super::failure::Failure;
+use super::names::Names;
 use super::output::{is_terminal, note, or, print_json, print_lines};
-use super::siblings::short_id;
 use super::table::{Size, Table, stamp_date};
 use crate::limits::WORK_TIMEOUT;
 
@@ -42,9 +42,11 @@ pub(super) fn heads(args: &HeadsArgs) -> Result<(), Failure> {
         return print_lines(found.heads.iter().map(line));
     }
     let mut table = Table::new(["WRITTEN", "AUTHOR", "DOT", "CID"]);
+    let names = Names::fetch(&args.client.server);
     for head in &found.heads {
         let written = stamp_date(&head.stamp);
-        table.row([&written, &author(head), &head.dot, &head.cid])?;
+        let author = names.author(head.author.as_deref());
+        table.row([&written, &author, &head.dot, &head.cid])?;
     }
     table.flush()
 }
@@ -72,11 +74,13 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
     }
     if is_terminal() {
         let mut table = Table::new(["WRITTEN", "OP", ">SIZE", "AUTHOR", "CID"]);
+        let names = Names::fetch(&client.server);
         for change in &history.changes {
             let block = &change.block;
             let written = stamp_date(&block.stamp);
             let size = or(change.length.map(Size), "-");
-            table.row([&written, &change.op, &size, &author(block), &block.cid])?;
+            let author = names.author(block.author.as_deref());
+            table.row([&written, &change.op, &size, &author, &block.cid])?;
         }
         table.flush()?;
     } else {
@@ -92,10 +96,6 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
         note("there may be older changes; raise --limit");
     }
     Ok(())
-}
-
-fn author(block: &BlockInfo) -> String {
-    or(block.author.as_deref().map(short_id), "-")
 }
 
 fn line(block: &BlockInfo) -> String {

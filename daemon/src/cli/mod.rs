@@ -18,6 +18,7 @@ mod input;
 mod key;
 mod lint;
 mod list;
+mod names;
 mod node;
 mod offline;
 mod output;

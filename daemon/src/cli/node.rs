@@ -2,8 +2,9 @@
 
 use kvdb_client::api::{Directory, OpenDatabase, Peer, PeerDatabase, Status};
 
-use super::args::{PeersArgs, ShowArgs, WaitArgs};
+use super::args::{PeersArgs, ServerArgs, ShowArgs, WaitArgs};
 use super::failure::Failure;
+use super::names::Names;
 use super::output::{fields, is_terminal, or, print, print_json, print_lines};
 use super::table::{Count, Size, Table, age};
 
@@ -16,7 +17,7 @@ pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {
     print_lines(summary(&status))?;
     if !is_terminal() {
         print_lines(status.databases.iter().map(database_line))?;
-        return print_peers(&status.peers);
+        return print_peers(&status.peers, &args.server);
     }
     if !status.databases.is_empty() {
         print("")?;
@@ -24,7 +25,7 @@ pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {
     }
     if !status.peers.is_empty() {
         print("")?;
-        print_peers(&status.peers)?;
+        print_peers(&status.peers, &args.server)?;
     }
     Ok(())
 }
@@ -154,10 +155,10 @@ pub(super) fn peers(args: &PeersArgs) -> Result<(), Failure> {
     if args.show.json {
         return print_json(&peers);
     }
-    print_peers(&peers.peers)
+    print_peers(&peers.peers, &args.show.server)
 }
 
-fn print_peers(peers: &[Peer]) -> Result<(), Failure> {
+fn print_peers(peers: &[Peer], server: &ServerArgs) -> Result<(), Failure> {
     if !is_terminal() {
         return print_lines(peers.iter().map(peer_line));
     }
@@ -169,13 +170,14 @@ fn print_peers(peers: &[Peer]) -> Result<(), Failure> {
         ">PENALTY",
         "SYNCED",
     ]);
+    let names = Names::fetch(server);
     for peer in peers {
         let address = peer
             .addresses
             .first()
             .and_then(|address| address.split("/p2p/").next());
         table.row([
-            &peer.peer_id,
+            &names.peer(&peer.peer_id),
             &or(address, "-"),
             &age(peer.connected_seconds),
             &or(peer.round_trip_ms.map(|ms| format!("{ms:.1} ms")), "-"),

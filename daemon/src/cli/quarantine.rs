@@ -6,6 +6,7 @@ use kvdb_client::api::QuarantinedBlock;
 
 use super::args::{KnownPeersArgs, QuarantineArgs};
 use super::failure::Failure;
+use super::names::Names;
 use super::output::{is_terminal, or, print, print_json, print_lines};
 use super::table::{Count, Table, date};
 
@@ -69,8 +70,9 @@ pub(super) fn known_peers(args: &KnownPeersArgs) -> Result<(), Failure> {
     }
     if is_terminal() {
         let mut table = Table::new(["PEER", ">MISSING BLOCKS"]);
+        let names = Names::fetch(&args.show.server);
         for peer in &known.peers {
-            table.row([&peer.peer_id, &Count(peer.lacks_blocks)])?;
+            table.row([&names.peer(&peer.peer_id), &Count(peer.lacks_blocks)])?;
         }
         return table.flush();
     }

@@ -9,6 +9,7 @@ use kvdb_client::api::{BatchOp, BatchRequest, Sibling};
 use super::args::{ClientArgs, SiblingsArgs, WriteArgs};
 use super::failure::Failure;
 use super::key::{not_found, parse, show};
+use super::names::Names;
 use super::output::{is_terminal, or, print_bytes, print_json, print_lines};
 use super::table::{Size, Table, date, stamp_date};
 use crate::encoding::Encoding;
@@ -47,7 +48,7 @@ pub(super) fn siblings(args: &SiblingsArgs) -> Result<(), Failure> {
         return print_json(&found);
     }
     if is_terminal() {
-        return table(&found.siblings);
+        return table(&found.siblings, &args.client);
     }
     print_lines(found.siblings.iter().map(|sibling| {
         format!(
@@ -60,7 +61,8 @@ pub(super) fn siblings(args: &SiblingsArgs) -> Result<(), Failure> {
     }))
 }
 
-fn table(siblings: &[Sibling]) -> Result<(), Failure> {
+fn table(siblings: &[Sibling], client: &ClientArgs) -> Result<(), Failure> {
+    let names = Names::fetch(&client.server);
     let mut table = Table::new([
         ">#", "DOT", "WRITTEN", "AUTHOR", "EXPIRES", ">SIZE", "VALUE",
     ]);
@@ -75,21 +77,13 @@ fn table(siblings: &[Sibling]) -> Result<(), Failure> {
             &number,
             &sibling.dot,
             &stamp_date(&sibling.stamp),
-            &or(sibling.author.as_deref().map(short_id), "-"),
+            &names.author(sibling.author.as_deref()),
             &date(sibling.expires_ms),
             &Size(bytes.map_err(Failure::retry)?.len() as u64),
             &preview,
         ])?;
     }
     table.flush()
-}
-
-/// The end of a peer id. All ids start alike.
-pub(super) fn short_id(peer: &str) -> String {
-    format!(
-        "…{}",
-        peer.get(peer.len().saturating_sub(8)..).unwrap_or(peer)
-    )
 }
 
 /// `kvdb resolve`
@@ -119,7 +113,7 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
         ..BatchOp::default()
     };
     if op.value.is_none() {
-        let kept = choose(siblings, args.keep.as_deref())?;
+        let kept = choose(siblings, args)?;
         op.encoding = Some(kept.encoding);
         op.value = Some(kept.value.clone());
         op.ttl_ms = kept
@@ -133,13 +127,13 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
     show(&database.apply(&batch, &options)?, args.json)
 }
 
-fn choose<'a>(siblings: &'a [Sibling], keep: Option<&str>) -> Result<&'a Sibling, Failure> {
+fn choose<'a>(siblings: &'a [Sibling], args: &ResolveArgs) -> Result<&'a Sibling, Failure> {
     let count = siblings.len();
-    let chosen = match keep {
+    let chosen = match args.keep.as_deref() {
         Some("winner") => siblings.first(),
         Some(dot) => siblings.iter().find(|sibling| sibling.dot == dot),
         None if is_terminal() && std::io::stdin().is_terminal() => {
-            table(siblings)?;
+            table(siblings, &args.client)?;
             print_bytes(format!("Keep which value (1-{count})? ").as_bytes())?;
             let mut reply = String::new();
             std::io::stdin()
