@@ -109,8 +109,9 @@ impl StoreOptions {
         options.set_bytes_per_sync(MIB as u64);
         options.set_wal_bytes_per_sync(MIB as u64);
         options.set_track_and_verify_wals_in_manifest(logs == Logs::Tracked);
-        // RocksDB's own log of what it does: not more than a small database.
-        options.set_max_log_file_size(MIB / 4);
+        // The info log rotates only at opening. Rotation by size crashes RocksDB if it cannot create
+        // the next file, as on a full or read-only disk.
+        options.set_log_level(rocksdb::LogLevel::Warn);
         options.set_keep_log_file_num(4);
         options
     }

@@ -229,3 +229,18 @@ fn read_only_store_changes_no_file() {
         StoreOpenError::Locked { .. }
     ));
 }
+
+#[test]
+fn store_survives_being_unable_to_create_an_info_log() {
+    let fixture = super::Fixture::new();
+    std::fs::remove_dir_all(fixture.dir.path()).unwrap();
+    // At the info level, these attempts log enough for a rotation.
+    for _ in 0..100 {
+        let rocks = fixture.store.0.inner.rocks();
+        assert!(
+            rocks
+                .set_options(&[("unknown", &"x".repeat(10_000))])
+                .is_err()
+        );
+    }
+}
