@@ -54,6 +54,8 @@ pub struct Replica {
     /// This node's key, as of the last input.
     public_key: [u8; 32],
     vv: BTreeMap<ReplicaId, VvEntry>,
+    /// The sequence numbers of `vv`, in a form that is cheap to clone.
+    merged: VersionVector,
     heads: Heads,
     floors: VersionVector,
     clock: Clock,
@@ -82,6 +84,7 @@ impl Replica {
             named_at: None,
             now: WallTime::default(),
             public_key: [0; 32],
+            merged: seqs(&state.vv),
             vv: state.vv,
             heads: state.heads,
             floors: state.floors,
@@ -151,7 +154,7 @@ impl Replica {
     /// The merged set.
     #[must_use]
     pub fn vv(&self) -> VersionVector {
-        seqs(&self.vv)
+        self.merged.clone()
     }
 
     /// The number of blocks merged since the replica was resumed that were stamped over two minutes ahead of the local clock, and
@@ -775,6 +778,7 @@ impl Replica {
             if entry.seq > self.seq(&replica) {
                 // Blocks under our own id that we do not know: somebody has a copy of this disk.
                 self.leave_writer(replica);
+                self.merged.raise(replica, entry.seq);
                 self.vv.insert(replica, entry);
                 self.floors.raise(replica, entry.seq);
                 turn.vv.insert(replica, entry);
@@ -803,6 +807,7 @@ impl Replica {
         self.floors = seqs(&joined.vv);
         turn.floors = self.floors.iter().collect();
         turn.vv = joined.vv.clone();
+        self.merged = seqs(&joined.vv);
         self.vv = joined.vv;
         self.clock.observe(joined.head.clock);
         self.meta.digest = joined.digest;
@@ -948,6 +953,7 @@ impl Replica {
             seq: dot.seq,
             author: block.author(),
         };
+        self.merged.raise(dot.replica, entry.seq);
         self.vv.insert(dot.replica, entry);
         self.heads.merge(block);
         turn.vv.insert(dot.replica, entry);
