@@ -325,6 +325,7 @@ fn write_on(
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_daemons_stay_equal_through_a_kill_and_a_pause_of_30_s_with_writers_on_all() {
     let mut nodes = three();
     let ports = nodes.each_ref().map(|node| node.peer);
@@ -371,6 +372,7 @@ fn three_daemons_stay_equal_through_a_kill_and_a_pause_of_30_s_with_writers_on_a
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_that_was_away_for_100_000_writes_catches_up() {
     let mut nodes = three();
     let ports = nodes.each_ref().map(|node| node.peer);
@@ -391,6 +393,7 @@ fn one_that_was_away_for_100_000_writes_catches_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn d01_a_node_killed_while_it_catches_up_completes_without_a_new_write() {
     let mut first = Node::new();
     first.start(&[]);

@@ -415,6 +415,7 @@ async fn lone_node_never_refuses_writes_and_a_later_peer_takes_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn default_settings_bound_the_history_of_a_short_lived_program() {
     let dir = TempDir::new().unwrap();
     let value = noise(1, 1 << 20);

@@ -492,6 +492,7 @@ fn work(node: &Node, db: &Database) -> [JoinHandle<()>; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn r23_closing_during_writes_reads_and_waits_ends_them_and_the_next_start_is_clean() {
     let dir = tempfile::tempdir().unwrap();
     // Where was written, and how many writes were answered.

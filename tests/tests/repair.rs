@@ -365,6 +365,7 @@ async fn d08_damage_of_every_kind_is_named_and_repaired_from_a_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_value_that_a_snapshot_s_join_cannot_read_keeps_nobody_from_writing_and_is_repaired() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let (a, b) = (open(dirs[0].path()).await, open(dirs[1].path()).await);

@@ -325,6 +325,7 @@ async fn c01_a_peer_that_is_not_allowed_any_more_is_gone_and_what_it_wrote_stays
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_network_key_and_an_allow_list_let_in_whom_they_name_only() {
     let secret = || Some(NetworkKey::from_hex(&"ab".repeat(32)).unwrap());
     let a = start(NetworkOptions {

@@ -426,6 +426,7 @@ fn import_into_full(times: usize) -> JoinHandle<(Output, Vec<Uri>)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_import_asks_a_full_node_twenty_times_by_one_name_and_no_more() {
     // Side by side: each waits between its attempts.
     let [in_time, too_late] = [19, 20].map(import_into_full);

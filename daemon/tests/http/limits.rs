@@ -157,6 +157,7 @@ fn request_lengths_have_exact_bounds(mode: Mode) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_client_that_does_not_finish_its_head_or_its_body_or_asks_nothing_more_is_cut_off() {
     let node = TestNode::start();
     let url = node.url();

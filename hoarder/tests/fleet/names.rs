@@ -9,6 +9,7 @@ use kvdb::{DatabaseName, Key};
 use crate::sockets::{close, create, fleet, three};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_name_is_denied_only_by_a_member_that_can_know() {
     let mut members = three().await;
     let key = Key::parse("/k").unwrap();

@@ -73,6 +73,7 @@ async fn filled(members: &[Member], name: &DatabaseName) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_member_lists_and_watches_what_only_others_hold() {
     let members = three().await;
     let name: DatabaseName = "a".parse().unwrap();

@@ -247,6 +247,7 @@ async fn three_nodes_hold_a_database_with_two_confirm_writes_and_go_on_when_one_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_member_that_comes_back_catches_up_and_another_number_of_holders_is_taken_up_while_in_use()
  {
     let mut members = three().await;

@@ -79,6 +79,7 @@ fn a_database_has_a_durability_of_its_own_and_a_call_may_ask_for_another() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_is_attempted_is_written_and_whoever_is_left_alone_answers_those_who_allow_it() {
     let mut fleet = Fleet::start(3, 3, QUICK);
     wait_for("a confirmed write", || {

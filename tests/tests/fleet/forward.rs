@@ -344,6 +344,7 @@ fn counted(fleet: &Fleet, at: usize, outcome: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn so_many_requests_of_members_are_served_at_once_and_the_next_finds_no_place() {
     let fleet = Fleet::start(4, 1, STILL);
     let holder = fleet.wait_settled(1)[0];

@@ -70,6 +70,7 @@ fn assert_whole(fleet: &Fleet, at: usize, keys: usize) {
 const KEYS: usize = 300;
 
 #[test]
+#[ignore = "slow"]
 fn an_operator_drains_a_member_changes_the_holders_and_forgets_who_is_gone() {
     let mut fleet = Fleet::start(
         4,

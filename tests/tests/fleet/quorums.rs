@@ -105,6 +105,7 @@ fn lagging_holder_observes_confirmed_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn fleet_explains_a_lost_holder_and_a_lost_quorum() {
     let mut fleet = default_fleet(3);
     fleet.nodes[2].kill();

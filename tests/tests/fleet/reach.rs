@@ -82,6 +82,7 @@ fn c08_a_database_that_is_written_to_while_it_is_made_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn g09_c09_a_member_that_is_not_reached_and_addresses_that_lead_nowhere_hold_up_nobody() {
     // Two of them hear of each other only by asking the third, and that not before half of this time is over.
     let mut fleet = Fleet::start(

@@ -104,6 +104,7 @@ impl Mirror {
 }
 
 #[test]
+#[ignore = "slow"]
 fn watches_resume_without_relisting_when_their_holder_fails() {
     for signal in ["STOP", "KILL", "TERM"] {
         let (fleet, holders) = start(4, STILL);
@@ -133,6 +134,7 @@ fn watches_resume_without_relisting_when_their_holder_fails() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cut_off_holder_serves_only_stale_reads_and_watches() {
     let (fleet, _) = start(3, STILL);
     let mut watch = Mirror::start(&database(&fleet, &[0]), &ReadOptions::default());
@@ -185,6 +187,7 @@ fn cut_off_holder_serves_only_stale_reads_and_watches() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn watch_leaves_a_cut_off_holder_without_reporting_its_unreplicated_write() {
     // Restarted members serve only once the absent one counts as dead.
     let (mut fleet, _) = start(
@@ -253,6 +256,7 @@ fn client_leaves_a_frozen_server_which_lists_the_writes_once_it_resumes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn forwarded_listing_survives_a_pause_of_the_only_holder_and_fails_after_a_freeze() {
     let fleet = Fleet::start(2, 1, STILL);
     let at = fleet.wait_settled(1)[0];

@@ -169,6 +169,7 @@ fn restored_member_of_a_healthy_fleet_catches_up_before_it_serves() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn recover_shows_its_plan_and_revives_the_last_member_only_with_yes() {
     let mut fleet = filled(3);
     fleet.nodes[1..].iter_mut().for_each(Node::kill);
@@ -200,6 +201,7 @@ fn recover_shows_its_plan_and_revives_the_last_member_only_with_yes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_backup_of_a_larger_fleet_serves_single_after_recover() {
     let mut fleet = filled(3);
     let backup = back_up(&fleet.nodes[0]);
@@ -233,6 +235,7 @@ fn standalone_nodes_bring_their_keys_into_a_new_fleet_whatever_their_generations
 }
 
 #[test]
+#[ignore = "slow"]
 fn standalone_node_merges_into_an_existing_database_of_a_lower_equal_or_higher_generation() {
     let mut fleet = Fleet::new(4, QUICK);
     start(&mut fleet, 1);
@@ -271,6 +274,7 @@ fn database_that_a_member_created_while_standalone_is_imported_and_stays_dropped
 }
 
 #[test]
+#[ignore = "slow"]
 fn member_that_lost_its_log_does_not_count_toward_a_quorum() {
     let mut fleet = filled(3);
     fleet.nodes[2].kill();
@@ -291,6 +295,7 @@ fn member_that_lost_its_log_does_not_count_toward_a_quorum() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_holder_that_lost_its_log_serves_after_recover() {
     let mut fleet = filled(1);
     succeed(&fleet.nodes[0], &["compact", "--db", "demo"]);

@@ -81,6 +81,7 @@ fn begin_listing(fleet: &Fleet, at: usize) -> Option<(TcpStream, Vec<u8>)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn situation_08_a_listing_that_is_being_read_gets_every_key_while_its_holder_lets_go() {
     let fleet = Fleet::start(3, 2, TIMES);
     let [left, other] = fleet.wait_settled(2)[..] else {

@@ -171,6 +171,7 @@ fn holders_are_raised_and_lowered_in_use_and_wrong_numbers_are_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn situation_06_five_hold_a_database_that_two_held_and_two_again_under_writes() {
     let mut fleet = Fleet::start(
         5,

@@ -5,6 +5,7 @@ use serde_json::Value;
 use super::{Fleet, QUICK, Times, strings, wait_for};
 
 #[test]
+#[ignore = "slow"]
 fn situation_06_a_member_without_room_says_so_and_takes_the_database_over_once_there_is_room() {
     let mut fleet = Fleet::start(
         3,

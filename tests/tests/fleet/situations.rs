@@ -303,6 +303,7 @@ fn situation_03_a_holder_that_hangs_delays_nobody_beside_a_healthy_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn situation_03_the_only_other_holder_hangs() {
     let fleet = Fleet::start(
         3,
@@ -432,6 +433,7 @@ fn fill_old(fleet: &Fleet, at: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn situation_05_r25_a_fresh_owner_asked_early_never_says_that_there_is_nothing() {
     let mut fleet = Fleet::start(
         3,

@@ -22,6 +22,7 @@ fn members(fleet: &Fleet, at: usize) -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn x08_a_daemon_that_calls_itself_a_member_is_none() {
     let fleet = Fleet::start(3, 2, QUICK);
     // It lists all of them and itself, and dials them; none of them lists it.

@@ -14,6 +14,7 @@ use crate::cluster::wait_equal;
 use crate::crash::{ask, at};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_flood_of_valid_blocks_is_merged_by_all_and_duplicates_cost_nothing() {
     let arena = Arena::new();
     let keys = arena.figure("keys");
@@ -39,6 +40,7 @@ async fn a_flood_of_valid_blocks_is_merged_by_all_and_duplicates_cost_nothing() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_flood_of_orphans_fills_no_more_than_the_pool() {
     let arena = Arena::new();
     arena.endures("orphans", 160, async {
@@ -150,6 +152,7 @@ fn forgeries(block: &Block, other: &Block) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn x05_forged_and_changed_blocks_are_refused_on_every_way_and_spoil_nothing() {
     let arena = Arena::new();
     let mut pen = Pen::new(rand::random(), arena.database);

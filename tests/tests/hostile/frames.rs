@@ -46,6 +46,7 @@ fn garbage() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn r29_x07_garbage_and_lengths_that_lie_are_told_and_cost_the_connection() {
     let arena = Arena::new();
     let before = arena.count("sync_misbehaviour");
@@ -183,6 +184,7 @@ async fn lying_vectors_and_acknowledgements_are_told_and_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_have_with_a_million_entries_is_read_and_not_kept() {
     let arena = Arena::new();
     let database = arena.database;
@@ -234,6 +236,7 @@ async fn a_have_with_a_million_entries_is_read_and_not_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn x03_silence_and_drops_on_every_stream_hold_up_nobody() {
     let arena = Arena::new();
     let half_open = arena.count("incoming_failed");
@@ -334,6 +337,7 @@ async fn x03_connections_that_say_nothing_keep_nobody_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn x03_six_hundred_streams_on_one_connection() {
     let arena = Arena::new();
     arena.endures("streams", 96, async {

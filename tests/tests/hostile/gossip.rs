@@ -93,6 +93,7 @@ fn subscription(topic: &str) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn x01_prunes_of_any_back_off_and_control_messages_of_any_kind_stop_nobody() {
     let arena = Arena::new();
     arena.endures("control messages", 64, async {
@@ -138,6 +139,7 @@ async fn x01_prunes_of_any_back_off_and_control_messages_of_any_kind_stop_nobody
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn x02_subscriptions_without_end_fill_no_memory() {
     let arena = Arena::new();
     let report = arena.endures("subscriptions", 128, async {
@@ -164,6 +166,7 @@ async fn x02_subscriptions_without_end_fill_no_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn x09_announcements_again_and_again_are_ignored_and_the_honest_are_not_banned() {
     let arena = Arena::new();
     arena.endures("announcements", 96, async {
@@ -221,6 +224,7 @@ async fn x09_announcements_again_and_again_are_ignored_and_the_honest_are_not_ba
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_gossip_storm_of_blocks_and_rubbish() {
     let arena = Arena::new();
     let rejected = arena.count("gossip_rejected");

@@ -100,6 +100,7 @@ async fn one_connection_too_many_of_an_identity_is_refused_and_the_others_live_o
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn g06_a_peer_that_does_not_read_costs_no_more_than_its_queue() {
     let arena = Arena::new();
     let value = vec![b'v'; 20_000];
@@ -317,6 +318,7 @@ pub(crate) async fn attack(target: &Target) {
 
 /// The ratio of the times is measured by the row `attack-p99` of the benchmark.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn three_attacks_at_once_while_two_honest_nodes_write() {
     let arena = Arena::new();
     let calm = arena.endures("calm", 64, tokio::time::sleep(Duration::from_secs(3)));

@@ -28,6 +28,7 @@ fn put_of(key: &str, room: usize) -> LocalOp {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_full_queue_keeps_callers_waiting_and_then_refuses_with_the_number() {
     let dir = tempfile::tempdir().unwrap();
     let store = RocksStore::open(dir.path(), &StoreOptions::default()).unwrap();

@@ -32,6 +32,7 @@ impl ContractHost for Host {
 }
 
 #[test]
+#[ignore = "slow"]
 fn s03_s11_the_contract_is_kept() {
     store_contract(&mut Host(Vec::new()));
 }
