@@ -250,3 +250,53 @@ async fn puts_during_a_purge_survive() {
         node.close().await.unwrap();
     }
 }
+
+async fn open_two_directories(dir: &TempDir) -> (Node, Database) {
+    let node = Node::open(crate::shards::options(dir.path(), 2))
+        .await
+        .unwrap();
+    let db = node.database(&"demo".parse().unwrap()).await.unwrap();
+    (node, db)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn duplicate_in_another_directory_keeps_a_purge_pending() {
+    let [dir] = directories();
+    let [home, second, foreign] = ["disk0", "disk1", "foreign"].map(|name| dir.path().join(name));
+    for path in [&home, &foreign] {
+        let (node, db) = open(path, HistoryOptions::default(), None).await;
+        db.put(&key("/secret"), "v").await.unwrap();
+        node.close().await.unwrap();
+    }
+    std::fs::create_dir(&second).unwrap();
+    std::fs::rename(foreign.join("store"), second.join("store")).unwrap();
+
+    let (node, db) = open_two_directories(&dir).await;
+    let report = db.purge(key("/secret"), PATIENCE).await.unwrap();
+    assert_eq!(report.nodes, [(node.peer_id(), PurgeState::Failed)]);
+    node.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn purge_is_pending_until_an_unavailable_directory_returns() {
+    let [dir] = directories();
+    let [second, unmounted] = ["disk1", "unmounted"].map(|name| dir.path().join(name));
+    let secret = noise(1, 5_000);
+    let (node, db) = open_two_directories(&dir).await;
+    db.put(&key("/secret"), secret.clone()).await.unwrap();
+    node.close().await.unwrap();
+
+    std::fs::rename(&second, &unmounted).unwrap();
+    std::fs::create_dir(&second).unwrap();
+    let (node, db) = open_two_directories(&dir).await;
+    let report = db.purge(key("/secret"), PATIENCE).await.unwrap();
+    assert_eq!(report.nodes, [(node.peer_id(), PurgeState::Failed)]);
+    node.close().await.unwrap();
+
+    std::fs::remove_dir_all(&second).unwrap();
+    std::fs::rename(&unmounted, &second).unwrap();
+    let (node, db) = open_two_directories(&dir).await;
+    until_complete(&db, 1).await;
+    assert!(!on_disk(dir.path(), &secret));
+    node.close().await.unwrap();
+}

@@ -387,6 +387,31 @@ impl Shards {
         Ok(live.map(|(name, place)| info(name, place)).collect())
     }
 
+    /// Fails if a purge cannot reach every copy: a directory is unavailable, or has an unserved
+    /// duplicate of the database.
+    pub(crate) fn check_erasable(&self, database: Option<DatabaseId>) -> Result<(), ReadError> {
+        if let Some(lost) = self.lost.first() {
+            let cause = format!(
+                "data directory {} is unavailable; mount it and restart, or abandon it",
+                lost.directory.display()
+            );
+            return Err(ReadError::Store { cause });
+        }
+        let shadowed = self.shadowed.lock().clone();
+        for (at, name) in shadowed {
+            let shard = self.open.get(at).ok_or(ReadError::Closed)?;
+            let duplicate = shard.read(|store| store.find_database(&name))?;
+            if duplicate.is_some_and(|record| Some(record.id) == database) {
+                let cause = format!(
+                    "data directory {} has a duplicate of {name}; abandon and wipe that directory, or drop the database",
+                    shard.directory.display()
+                );
+                return Err(ReadError::Store { cause });
+            }
+        }
+        Ok(())
+    }
+
     fn is_shadowed(&self, at: usize, name: &DatabaseName) -> bool {
         let shadowed = self.shadowed.lock();
         !shadowed.is_empty() && shadowed.contains(&(at, name.clone()))

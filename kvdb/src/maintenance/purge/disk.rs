@@ -158,6 +158,9 @@ impl Disk {
 
     /// Covers every directory, since the database may have moved between them.
     async fn erase_files(&self, database: Option<DatabaseId>) -> Result<bool, CompactError> {
+        // Checked first, so that the retries do not rewrite the other directories each time.
+        let shards = Arc::clone(&self.shards);
+        blocking(move || shards.check_erasable(database)).await?;
         let mut erased = true;
         for shard in self.shards.all() {
             let shard = Arc::clone(shard);

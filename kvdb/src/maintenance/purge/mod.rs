@@ -248,7 +248,12 @@ fn accept(
     now: Duration,
 ) -> Result<PurgeState, ReadError> {
     let stored = inspect(machine, disk, request)?;
-    Ok(machine.accept(request, &stored, now))
+    let state = machine.accept(request, &stored, now);
+    // A node can be done without running a job, for example if it serves no replica.
+    if state == PurgeState::Done && disk.shards.check_erasable(Some(request.database)).is_err() {
+        return Ok(PurgeState::Failed);
+    }
+    Ok(state)
 }
 
 fn links(peers: &[PeerStatus], database: &DatabaseId) -> BTreeMap<PeerId, Link> {
