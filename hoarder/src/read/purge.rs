@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use crdt::{DatabaseName, Dot, OpOutcome, Prefix};
+use crdt::{DatabaseName, Dot, OpOutcome, Prefix, VersionVector};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request};
-use kvdb::{Batch, Database, Deletion, PurgeReport, Selection};
+use kvdb::{Batch, Database, Deletion, PeerId, PurgeReport, Selection};
 use thiserror::Error;
 
 use super::{FailureKind, ReadFailure, ReadStream, replica};
@@ -59,17 +59,35 @@ impl Fleet {
         wait: Duration,
     ) -> Result<PurgeReport, DeleteFailure> {
         let options = options.into();
-        let (deleted, at) = self
+        let (deleted, written) = self
             .delete_selection(database, selection.into(), options)
             .await?;
-        let read = ReadOptions {
+        let read = |at| ReadOptions {
             at,
             deadline: options.deadline,
             ..ReadOptions::default()
         };
-        let report = self
-            .purge_report(database, read, Query::Purge { start: true, wait })
+        // After a failover the deletes have several writers, and the holder that starts the purge
+        // must have merged them all. A request waits for only one dot.
+        let mut dots: Vec<Dot> = written
+            .iter()
+            .map(|(replica, seq)| Dot { replica, seq })
+            .collect();
+        let last = dots.pop();
+        let mut merged_by = Vec::new();
+        for dot in dots {
+            let query = Query::Purge {
+                start: false,
+                wait: Duration::ZERO,
+            };
+            merged_by.push(self.purge_report(database, read(Some(dot)), query).await?.0);
+        }
+        let (holder, report) = self
+            .purge_report(database, read(last), Query::Purge { start: true, wait })
             .await?;
+        if merged_by.iter().any(|other| *other != holder) {
+            return Err(holder_changed());
+        }
         Ok(PurgeReport { deleted, ..report })
     }
 
@@ -83,34 +101,34 @@ impl Fleet {
         wait: Duration,
     ) -> Result<PurgeReport, ReadFailure> {
         let query = Query::Purge { start: false, wait };
-        self.purge_report(database, ReadOptions::default(), query)
-            .await
+        let report = self.purge_report(database, ReadOptions::default(), query);
+        Ok(report.await?.1)
     }
 
+    /// Returns the serving holder and its report.
     async fn purge_report(
         &self,
         database: &DatabaseName,
         options: ReadOptions,
         query: Query,
-    ) -> Result<PurgeReport, ReadFailure> {
+    ) -> Result<(PeerId, PurgeReport), ReadFailure> {
         let node = |record| match record {
             Record::Purge(peer, state) => Some((peer, state)),
             _ => None,
         };
         let records = self.reader(database, options).open(query).await?;
-        Ok(PurgeReport {
-            deleted: 0,
-            nodes: records.collect(node).await?.value,
-        })
+        let holder = records.served_by;
+        let nodes = records.collect(node).await?.value;
+        Ok((holder, PurgeReport { deleted: 0, nodes }))
     }
 
-    /// Returns the number of deleted keys and the last write.
+    /// Returns the number of deleted keys and each writer's last delete.
     async fn delete_selection(
         &self,
         database: &DatabaseName,
         selection: Selection,
         options: WriteOptions,
-    ) -> Result<(u64, Option<Dot>), DeleteFailure> {
+    ) -> Result<(u64, VersionVector), DeleteFailure> {
         let read = ReadOptions {
             deadline: options.deadline,
             ..ReadOptions::default()
@@ -121,7 +139,7 @@ impl Fleet {
             .await;
         let mut listing = listing.map_err(DeleteFailure::NotStarted)?;
         let mut deleted = 0;
-        let mut last = None;
+        let mut written = VersionVector::default();
         while let Some(Record::Deletes(ops)) = listing.value.try_next().await? {
             let batch = ops
                 .into_iter()
@@ -129,18 +147,18 @@ impl Fleet {
             let done = self.batch(database, batch, options).await?;
             // On another holder, `Absent` can mean that the listed value has not arrived yet.
             if done.served_by != listing.served_by && done.ops.contains(&OpOutcome::Absent) {
-                return Err(FailureKind::Interrupted
-                    .because("the serving holder changed")
-                    .into());
+                return Err(holder_changed());
             }
             deleted += done
                 .ops
                 .iter()
                 .filter(|op| **op != OpOutcome::Absent)
                 .count() as u64;
-            last = done.dot.or(last);
+            if let Some(dot) = done.dot {
+                written.raise(dot.replica, dot.seq);
+            }
         }
-        Ok((deleted, last))
+        Ok((deleted, written))
     }
 
     /// Serves [`Query::Purge`]. The wait is part of the stream, so it does not cause a failover.
@@ -174,6 +192,12 @@ impl Fleet {
         };
         Ok(stream::once(progress).try_flatten().boxed())
     }
+}
+
+fn holder_changed() -> DeleteFailure {
+    FailureKind::Interrupted
+        .because("the serving holder changed")
+        .into()
 }
 
 /// Serves [`Query::Deletes`].
