@@ -9,7 +9,7 @@ use kvdb_client::api::PurgeReport;
 use super::args::{ClientArgs, RmArgs, duration};
 use super::failure::Failure;
 use super::key;
-use super::output::{note, print, print_json};
+use super::output::{print, print_json};
 
 /// The longest wait in one request, well below the client's timeout.
 const WAIT_PER_REQUEST: Duration = Duration::from_secs(20);
@@ -71,8 +71,6 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
     }
     if args.json {
         print_json(&report)?;
-    } else if report.nodes.is_empty() {
-        note("no purge of this database is known");
     } else {
         if !args.status {
             print(format!("deleted={}", report.deleted))?;
@@ -80,6 +78,11 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
         for node in &report.nodes {
             print(format!("{} {}", node.peer_id, node.state))?;
         }
+    }
+    if report.nodes.is_empty() {
+        return Err(Failure::retry(
+            "the node knows of no purge of this database; if one was started, check again or repeat it",
+        ));
     }
     if report.complete {
         return Ok(());

@@ -82,3 +82,13 @@ fn interrupted_purge_status_is_not_reported_as_a_write() {
     assert_eq!(code, 3, "{message}");
     server.join().unwrap();
 }
+
+in_both_modes!(unknown_purge_is_not_complete);
+fn unknown_purge_is_not_complete(mode: Mode) {
+    let node = mode.start();
+    assert_eq!(node.db("PUT", "keys/a", b"v").status, 200);
+    assert_eq!(node.db("GET", "purge", b"").json()["complete"], false);
+    let (code, message) = failed(&node.kvdb(&["purge", "--status"], b""));
+    assert_eq!(code, 3, "{message}");
+    assert!(message.contains("knows of no purge"), "{message}");
+}

@@ -175,7 +175,7 @@ pub struct PrefixDeleted {
 /// The progress of a database's purges.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PurgeReport {
-    /// No node is pending.
+    /// A purge is known and no node is pending.
     pub complete: bool,
     /// Keys that this request deleted.
     pub deleted: u64,

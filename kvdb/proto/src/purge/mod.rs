@@ -105,10 +105,12 @@ pub struct PurgeReport {
 }
 
 impl PurgeReport {
-    /// Whether no node is pending.
+    /// Whether a purge is known and no node is pending.
     pub fn is_complete(&self) -> bool {
-        self.nodes
-            .iter()
-            .all(|(_, state)| *state == PurgeState::Done)
+        !self.nodes.is_empty()
+            && self
+                .nodes
+                .iter()
+                .all(|(_, state)| *state == PurgeState::Done)
     }
 }
