@@ -201,6 +201,14 @@ impl ClientArgs {
     pub(super) fn database(&self) -> Result<Database, Failure> {
         Ok(self.server.client()?.database(&self.db))
     }
+
+    /// As [`Self::database`], for long-running operations.
+    pub(super) fn work_database(&self) -> Result<Database, Failure> {
+        let client = self.server.client()?;
+        Ok(client
+            .with_timeouts(WORK_TIMEOUT, WORK_TIMEOUT)
+            .database(&self.db))
+    }
 }
 
 /// How to write.

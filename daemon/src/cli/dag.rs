@@ -8,7 +8,6 @@ use super::failure::Failure;
 use super::names::Names;
 use super::output::{is_terminal, note, or, print_json, print_lines};
 use super::table::{Size, Table, stamp_date};
-use crate::limits::WORK_TIMEOUT;
 
 #[derive(Args)]
 pub(super) struct HeadsArgs {
@@ -55,11 +54,7 @@ pub(super) fn heads(args: &HeadsArgs) -> Result<(), Failure> {
 pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
     let key = super::key::parse(&args.key)?;
     let HeadsArgs { json, read, client } = &args.common;
-    let database = client
-        .server
-        .client()?
-        .with_timeouts(WORK_TIMEOUT, WORK_TIMEOUT)
-        .database(&client.db);
+    let database = client.work_database()?;
     let history = database.history(&key, args.limit, &read.options())?;
     if history.changes.is_empty() && !history.more {
         let cause = if history.compacted {

@@ -11,7 +11,7 @@ use super::failure::Failure;
 use super::key;
 use super::output::{print, print_json};
 
-/// The longest wait in one request, well below the client's timeout.
+/// The longest wait in one request, within the server's limit.
 const WAIT_PER_REQUEST: Duration = Duration::from_secs(20);
 
 pub(super) const EXAMPLES: &str = "\
@@ -46,7 +46,7 @@ pub(super) struct PurgeArgs {
 
 /// `kvdb purge`
 pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
-    let database = args.client.database()?;
+    let database = args.client.work_database()?;
     let began = Instant::now();
     let wait = || {
         args.wait
@@ -105,7 +105,7 @@ fn is_in_progress(report: &PurgeReport) -> bool {
 /// `kvdb rm -r`
 pub(super) fn rm_recursive(args: &RmArgs) -> Result<(), Failure> {
     let prefix = prefix(&args.key)?;
-    let done = args.client.database()?.delete_prefix(&prefix)?;
+    let done = args.client.work_database()?.delete_prefix(&prefix)?;
     match done.deleted {
         0 => Err(Failure::absent(format!("no keys below {prefix}"))),
         _ if args.json => print_json(&done),
