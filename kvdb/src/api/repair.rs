@@ -145,8 +145,10 @@ pub enum RepairError {
     /// The engine rejected the operation.
     #[error(transparent)]
     Engine(#[from] WriteError),
-    /// Another repair of this database is in progress.
-    #[error("another repair of this database is in progress; wait for it to finish")]
+    /// A compaction or another repair of this database is in progress.
+    #[error(
+        "a compaction or another repair of this database is in progress; wait for it to finish"
+    )]
     UnderWay,
     /// The database cannot be opened.
     #[error(transparent)]
