@@ -6,7 +6,7 @@ use clap::Args;
 use kvdb_client::ReadOptions;
 use kvdb_client::api::{BatchOp, BatchRequest, Sibling};
 
-use super::args::{ClientArgs, SiblingsArgs, WriteArgs};
+use super::args::{ClientArgs, RequestArgs, SiblingsArgs, WriteArgs};
 use super::failure::Failure;
 use super::key::{not_found, parse, show};
 use super::names::Names;
@@ -30,6 +30,8 @@ pub(super) struct ResolveArgs {
     /// Print the response as JSON, including the dot
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    request: RequestArgs,
     #[command(flatten)]
     write: WriteArgs,
     #[command(flatten)]
@@ -90,7 +92,8 @@ fn table(siblings: &[Sibling], client: &ClientArgs) -> Result<(), Failure> {
 pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
     let database = args.client.database()?;
-    let options = args.write.options(None);
+    let id = args.request.id();
+    let options = args.write.options(Some(id.clone()));
     let read = ReadOptions {
         deadline: options.deadline,
         ..ReadOptions::default()
@@ -124,7 +127,9 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
         ops: vec![op],
         durability: None,
     };
-    show(&database.apply(&batch, &options)?, args.json)
+    let written = database.apply(&batch, &options);
+    let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
+    show(&written, args.json)
 }
 
 fn choose<'a>(siblings: &'a [Sibling], args: &ResolveArgs) -> Result<&'a Sibling, Failure> {
