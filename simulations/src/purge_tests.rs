@@ -41,6 +41,7 @@ struct Host {
     requests: Vec<(NodeId, Request)>,
     copy: u64,
     rows: u64,
+    last_chunk: u64,
     files: Values,
     /// Whether the files contain snapshot chunks, which count as containing every value.
     chunks: bool,
@@ -52,6 +53,7 @@ impl Host {
             .extend(set.blocks.iter().flat_map(|(_, block)| puts(block)));
         for write in &set.snapshot {
             self.chunks |= matches!(write, SnapshotWrite::Chunk { .. });
+            self.last_chunk += u64::from(matches!(write, SnapshotWrite::Chunk { .. }));
             self.rows += u64::from(matches!(write, SnapshotWrite::Switch { .. }));
         }
     }
@@ -125,6 +127,7 @@ impl Checker for Hosts {
                 host.machine = PurgeMachine::decode(&host.saved).unwrap_or_default();
                 host.job = None;
                 host.requests.clear();
+                host.last_chunk = 0;
             }
             _ => {}
         }
@@ -199,6 +202,7 @@ impl Cluster {
         let stored = Stored::Replica(StoredReplica {
             copy: host.copy,
             rows: host.rows,
+            last_chunk: host.last_chunk,
             revision: view.state().unwrap().meta.revision,
             merged: self.merged(node),
             staged: view.staged().unwrap().is_some(),

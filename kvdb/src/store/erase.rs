@@ -34,6 +34,15 @@ impl RocksStore {
         self.erase(None)
     }
 
+    /// Identifies the last snapshot chunk written for the database with this number; 0 if there
+    /// was none since the store was opened.
+    pub(crate) fn last_chunk(&self, number: u32) -> u64 {
+        // Waits for a commit that has recorded a chunk but not yet written it.
+        let _creating = self.0.creating.lock();
+        let chunks = self.0.inner.staging_area().last_chunks.lock();
+        chunks.get(&number).copied().unwrap_or(0)
+    }
+
     fn erase(&self, number: Option<u32>) -> Result<bool, StoreError> {
         let inner = &self.0.inner;
         let property = |name| inner.property(Family::Values, name);

@@ -33,6 +33,8 @@ pub(super) struct StagingArea {
     built: Mutex<BTreeMap<u32, Built>>,
     /// Row numbers to be emptied once nobody reads them.
     garbage: Mutex<Vec<Arc<Numbers>>>,
+    /// The sequence number at each database's last chunk since the store was opened.
+    pub(super) last_chunks: Mutex<BTreeMap<u32, u64>>,
 }
 
 /// The rows of one database as they are built.
@@ -148,6 +150,8 @@ impl StagingArea {
                 }
                 SnapshotWrite::Chunk { index, next, bytes } => {
                     assembly.staging_chunk(number, *index, next, bytes);
+                    let sequence = inner.rocks().latest_sequence_number();
+                    self.last_chunks.lock().insert(number, sequence);
                 }
                 SnapshotWrite::Build => {
                     self.forget(number, directory);
@@ -195,6 +199,12 @@ impl StagingArea {
             }
         }
         apart.flush()
+    }
+
+    /// Drops all state of a removed database.
+    pub(super) fn forget_database(&self, number: u32, directory: &Path) {
+        self.forget(number, directory);
+        self.last_chunks.lock().remove(&number);
     }
 
     /// The number under which a database's rows are being built.

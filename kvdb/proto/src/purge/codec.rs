@@ -96,6 +96,7 @@ impl PurgeMachine {
                     copy,
                     rows,
                     through,
+                    ..
                 }) => writer
                     .array(3)
                     .bytes(&copy.to_be_bytes())
@@ -146,6 +147,7 @@ fn read_purge(reader: &mut Reader) -> Option<Purge> {
         3 => Phase::Erased(Target {
             copy: u64::from_be_bytes(reader.bytes_of("a copy").ok()?),
             rows: reader.uint("a row number").ok()?,
+            last_chunk: 0,
             through: reader.uint("a revision").ok()?,
         }),
         _ => return None,

@@ -31,6 +31,8 @@ pub struct StoredReplica {
     pub copy: u64,
     /// Changes when a snapshot is joined.
     pub rows: u64,
+    /// Changes when a snapshot chunk is stored, even if it is then discarded; 0 after a restart.
+    pub last_chunk: u64,
     /// The last log revision.
     pub revision: u64,
     /// The version vector, at least for the writers in the current and the requested horizon.
@@ -44,6 +46,7 @@ pub struct StoredReplica {
 pub struct Target {
     pub(super) copy: u64,
     pub(super) rows: u64,
+    pub(super) last_chunk: u64,
     /// The last log revision that may contain a purged value.
     pub through: u64,
 }
@@ -148,6 +151,7 @@ impl Purge {
         let target = Target {
             copy: replica.copy,
             rows: replica.rows,
+            last_chunk: replica.last_chunk,
             through,
         };
         if replica.staged {

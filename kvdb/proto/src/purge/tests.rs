@@ -25,6 +25,7 @@ fn replica(seq: u64) -> StoredReplica {
     StoredReplica {
         copy: 1,
         rows: 1,
+        last_chunk: 0,
         revision: seq,
         merged: through(seq),
         staged: false,
@@ -136,6 +137,23 @@ fn abandoned_snapshot_is_discarded_and_then_erased() {
     assert_eq!(job(&mut machine, LATER), Some(Job::DiscardStaged(DATABASE)));
     machine.finished(Done, LATER);
     assert_eq!(accept(&mut machine, 5, replica(5)), Erasing);
+}
+
+#[test]
+fn snapshot_discarded_between_polls_or_during_a_job_is_erased() {
+    let after = |last_chunk| StoredReplica {
+        last_chunk,
+        ..replica(9)
+    };
+    let mut machine = erased(5);
+    assert_eq!(accept(&mut machine, 5, after(1)), Erasing);
+    assert!(job(&mut machine, LATER).is_some());
+    machine.finished(Done, LATER);
+    assert_eq!(accept(&mut machine, 5, after(2)), Erasing);
+    assert_eq!(erase(&mut machine), 5);
+    assert_eq!(accept(&mut machine, 5, after(2)), Done);
+    let mut restarted = PurgeMachine::decode(&machine.encode()).unwrap();
+    assert_eq!(accept(&mut restarted, 5, after(0)), Done);
 }
 
 #[test]

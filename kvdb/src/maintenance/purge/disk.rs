@@ -40,6 +40,8 @@ impl Disk {
                 return self.removals().map(|removals| Stored::Absent { removals });
             };
             let replica = shard.read(|store| {
+                // Read before the view, in which that chunk is then either staged or deleted.
+                let last_chunk = store.last_chunk(record.number);
                 let view = store.snapshot(&record.id)?;
                 let mut merged = VersionVector::default();
                 for request in accepted.into_iter().chain([request]) {
@@ -54,6 +56,7 @@ impl Disk {
                         &record.number.to_be_bytes(),
                     ]),
                     rows: record.row_number.into(),
+                    last_chunk,
                     // Read after the version vector, so that it includes those blocks.
                     revision: store.meta(&record.id)?.revision,
                     merged,
