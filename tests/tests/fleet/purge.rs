@@ -69,7 +69,14 @@ fn purge_survives_kills_and_reaches_a_holder_that_was_offline() {
 
 #[test]
 fn former_holder_is_not_waited_for_but_is_purged() {
-    let fleet = Fleet::start(2, 1, QUICK);
+    let fleet = Fleet::start(
+        2,
+        1,
+        super::Times {
+            quiet: 500,
+            ..QUICK
+        },
+    );
     let former = fleet.wait_settled(1)[0];
     let secret = noise(2, 5_000);
     put_secret(&fleet, &secret);
