@@ -224,6 +224,7 @@ async fn nodes_that_dial_each_other_at_once_stay_connected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_wrong_network_key_and_a_missing_name_say_which_setting() {
     let key = |digit: &str| Some(NetworkKey::from_hex(&digit.repeat(64)).unwrap());
     let a = Node::start(

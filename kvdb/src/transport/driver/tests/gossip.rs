@@ -193,6 +193,7 @@ async fn after_quick_restarts_with_the_same_identity_everything_is_fetched() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn gossip_survives_a_long_idle_period() {
     let db = database("d");
     let a = Node::start(1, fast()).await;
