@@ -1,4 +1,5 @@
-//! A holder that knows a request's outcome responds to retries with it. Without faults, each request has one outcome.
+//! A holder that knows a request's outcome responds to retries with it. Without faults, each request has one outcome,
+//! unless it waited for a single disk: its retry can then reach another holder before its block does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +14,7 @@ use crate::observe::{Observation, WorldView};
 #[derive(Debug, Default)]
 pub(super) struct Once {
     outcomes: BTreeMap<RequestId, BTreeSet<Dot>>,
+    single_disk: BTreeSet<RequestId>,
     faults: bool,
     twice: u64,
 }
@@ -25,6 +27,13 @@ impl Check for Once {
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
             Observation::Fault { .. } | Observation::Ended { .. } => self.faults = true,
+            Observation::Fleet(FleetObservation::Asked { asked, .. })
+                if asked
+                    .durability
+                    .is_some_and(|durability| durability.needed() == 1) =>
+            {
+                self.single_disk.insert(asked.request);
+            }
             Observation::Fleet(FleetObservation::Served {
                 node,
                 database,
@@ -59,7 +68,7 @@ impl Check for Once {
                 outcomes.insert(dot);
                 if outcomes.len() > 1 {
                     self.twice += 1;
-                    if !self.faults {
+                    if !self.faults && !self.single_disk.contains(&asked.request) {
                         return Err(format!(
                             "client {} received {outcomes:?} for one request",
                             asked.client
@@ -81,7 +90,9 @@ impl Check for Once {
         let mut answers: BTreeMap<RequestId, Dot> = BTreeMap::new();
         for block in model.blocks.values() {
             for answer in block.answers() {
-                if let Some(other) = answers.insert(answer.request, block.dot()) {
+                if let Some(other) = answers.insert(answer.request, block.dot())
+                    && !self.single_disk.contains(&answer.request)
+                {
                     return Err(format!(
                         "{other} and {} apply the same request",
                         block.dot()
