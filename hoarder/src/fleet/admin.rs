@@ -137,7 +137,7 @@ impl Fleet {
 
     /// Adds a member to the running fleet. The call is idempotent, and additions may be concurrent. Returns once a majority of
     /// the existing members has stored the change. Then start the new member with the existing members and itself in
-    /// [`Options::members`]; it counts in majorities only from its first start.
+    /// `Options::members`; it counts in majorities only from its first start.
     ///
     /// # Errors
     /// [`FleetError::Registry`].

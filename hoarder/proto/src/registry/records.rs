@@ -18,7 +18,7 @@ use crate::wire::{
 pub struct Settings {
     /// The holder count N, from 1 to [`MAX_HOLDERS`].
     pub holders: u8,
-    /// The lowest write quorum used so far; protocol level 1 stored the lowest `holders`. What counts is [`Live::least`].
+    /// The lowest write quorum used so far; protocol level 1 stored the lowest `holders`. What counts is [`Live::least`](super::Live::least).
     pub least: u8,
     /// The default durability of writes, which sets the write quorum.
     pub durability: Durability,
