@@ -193,7 +193,8 @@ impl Node {
         }
         // A real public key, from which a peer id follows; the signatures are hashes.
         let public_key = Ed25519Signer::from_seed(bytes).public_key();
-        let peer = peer_of(&public_key).unwrap_or_else(PeerId::random);
+        #[expect(clippy::expect_used, reason = "the key is derived from a seed")]
+        let peer = peer_of(&public_key).expect("a valid public key");
         let address = address(id, &peer);
         Self {
             id,
