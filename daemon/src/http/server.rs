@@ -251,7 +251,7 @@ mod tests {
         let mut next = connect().await.unwrap();
         assert!(
             timeout(HEAD_TIMEOUT / 2, ask(&mut next)).await.unwrap(),
-            "an idle connection makes room"
+            "an idle connection is evicted"
         );
         assert!(!ask(&mut idle).await, "it is closed");
         // Half a request is one.

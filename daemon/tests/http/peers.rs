@@ -32,7 +32,7 @@ fn d15_joining_is_no_wait_for_data_and_a_wait_for_the_peer_is() {
     let help = String::from_utf8(new.kvdb(&["peers", "--help"], b"").stdout).unwrap();
     assert!(
         help.contains("kvdb wait"),
-        "whoever joins is told that this does not wait: {help}"
+        "the help must point to `kvdb wait`: {help}"
     );
     assert!(
         new.kvdb(&["peers", "--dial", &address(&old)], b"")

@@ -263,7 +263,7 @@ fn r26_a_conditional_write_counts_only_those_that_agree_on_who_decides() {
         answer(&mut barrier, 2, 2, false, 2),
         [(2, Some(UnconfirmedReason::Views))]
     );
-    // Whoever saw it otherwise may have confirmed what another decided, whatever it sees later.
+    // A holder that named another decider may have confirmed its write, so later agreement is ignored.
     assert_eq!(answer(&mut barrier, 2, 3, false, 3), []);
     assert_eq!(answer(&mut barrier, 2, 3, true, 3), []);
     assert_eq!(
