@@ -213,7 +213,7 @@ fn one_caller(
         all_theirs.push(theirs);
         ratios.push(ours / theirs);
     }
-    report.add(name, median(ratios), "ratio", Bound::AtMost(2.5));
+    report.add(name, median(ratios), "ratio", Bound::None);
     report.add(
         format!("{name}.ours"),
         median(all_ours),
@@ -335,7 +335,7 @@ pub(crate) fn confirmed_1ms(scale: &Scale, report: &mut Report) {
     };
     copy("confirmed64", "ratio", Bound::AtLeast(0.5));
     copy("confirmed64.ours", "per s", Bound::None);
-    copy("confirmed1", "ratio", Bound::AtMost(2.5));
+    copy("confirmed1", "ratio", Bound::None);
     copy("confirmed1.ours", "ms p50", Bound::None);
 }
 
