@@ -1,0 +1,1 @@
+//! Select this package beside another to build dependencies with the features of the whole workspace.
