@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use kvdb::PeerId;
+use kvdb::{DatabaseName, PeerId, RequestId};
+use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::backend::Service;
-use crate::config::{Scope, Token};
+use super::grant::{Grant, Target};
+use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
 /// The sender of a request. Operations reach the service through [`Caller::authorize`].
@@ -21,7 +23,7 @@ pub(crate) struct Caller {
 enum Identity {
     /// No tokens are configured.
     Unrestricted,
-    Token(Arc<Token>),
+    Token(Arc<Grant>),
     MissingToken,
     UnknownToken,
     /// Another member, which has authorized its own client. Its requests are not forwarded again.
@@ -41,7 +43,7 @@ impl Caller {
                 let mut identity = Identity::UnknownToken;
                 for token in &service.tokens {
                     if token.secret.as_bytes().ct_eq(secret.as_bytes()).into() {
-                        identity = Identity::Token(Arc::clone(token));
+                        identity = Identity::Token(Grant::unlimited(token.scopes.clone()).into());
                     }
                 }
                 identity
@@ -74,8 +76,49 @@ impl Caller {
         matches!(self.identity, Identity::Member { .. })
     }
 
-    /// Grants access to the service if the caller has the scope.
+    /// Authorizes an operation on the whole node or fleet. Refuses every limited token.
     pub(crate) fn authorize(&self, scope: Scope) -> Result<&Service, Problem> {
+        let service = self.check_scope(scope)?;
+        self.limits()
+            .map_or(Ok(service), |grant| Err(grant.exceeded()))
+    }
+
+    /// Authorizes an operation on a part of one database.
+    pub(crate) fn authorize_in(
+        &self,
+        scope: Scope,
+        database: &DatabaseName,
+        target: Target<'_>,
+    ) -> Result<&Service, Problem> {
+        let service = self.check_scope(scope)?;
+        match self.limits() {
+            Some(grant) if !grant.covers(database, target) => Err(grant.exceeded()),
+            _ => Ok(service),
+        }
+    }
+
+    /// The id under which a database remembers the caller's request. Each prefix has its own ids, so that a token cannot
+    /// detect, suppress or displace a write outside its prefix by reusing that write's id.
+    pub(super) fn request_id(&self, mut id: RequestId) -> RequestId {
+        if let Some(prefix) = self.limits().and_then(|grant| grant.prefix.as_ref()) {
+            let hash = Sha256::new()
+                .chain_update(id.0)
+                .chain_update(prefix.as_str());
+            for (byte, hashed) in id.0.iter_mut().zip(hash.finalize()) {
+                *byte = hashed;
+            }
+        }
+        id
+    }
+
+    fn limits(&self) -> Option<&Grant> {
+        match &self.identity {
+            Identity::Token(grant) if grant.is_limited() => Some(grant),
+            _ => None,
+        }
+    }
+
+    fn check_scope(&self, scope: Scope) -> Result<&Service, Problem> {
         match &self.identity {
             Identity::Unrestricted => Ok(&self.service),
             Identity::Token(token) if token.scopes.contains(&scope) => Ok(&self.service),

@@ -11,6 +11,7 @@ use kvdb_client::{Durability, api};
 use super::auth::Caller;
 use super::backend::{Member, Service};
 use super::errors::{in_database, no_database};
+use super::grant::Target;
 use super::write::{durability_name, fleet_durability, parse_durability};
 use crate::config::{DatabaseDefaults, Scope};
 use crate::limits::CREATE_AGAIN;
@@ -104,7 +105,7 @@ pub(crate) async fn create(
     name: &DatabaseName,
     settings: Option<api::DatabaseSettings>,
 ) -> Result<(api::DatabaseCreated, bool), Problem> {
-    let service = caller.authorize(Scope::Admin)?;
+    let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
     let (id, holders, is_new) = if let Some(member) = service.member() {
         let (view, is_new) = create_in_fleet(member, name, settings.unwrap_or_default()).await?;
         (view.database, Some(view.holders), is_new)
@@ -160,7 +161,9 @@ pub(crate) async fn change(
     name: &DatabaseName,
     settings: api::DatabaseSettings,
 ) -> Result<api::DatabaseChanged, Problem> {
-    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let fleet = caller
+        .authorize_in(Scope::Admin, name, Target::Database)?
+        .fleet()?;
     let durability = match (settings.holders, default_durability(&settings)?) {
         (Some(holders), durability) => {
             check_holders(fleet, holders).await?;
@@ -188,7 +191,7 @@ pub(crate) async fn drop(
     caller: &Caller,
     name: &DatabaseName,
 ) -> Result<api::DatabaseDropped, Problem> {
-    let service = caller.authorize(Scope::Admin)?;
+    let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
     match service.member() {
         Some(member) => member.fleet.drop_database(name).await?,
         None => service.node.drop_database(name).await?,

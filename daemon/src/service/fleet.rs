@@ -13,6 +13,7 @@ use kvdb_client::api::{self, RecoveryState};
 
 use super::auth::Caller;
 use super::databases::{Page, view};
+use super::grant::Target;
 use super::read::legacy_members;
 use super::strings;
 use super::write::durability_name;
@@ -176,7 +177,9 @@ pub(crate) async fn placement(
     caller: &Caller,
     name: &DatabaseName,
 ) -> Result<api::Placement, Problem> {
-    let fleet = caller.authorize(Scope::Read)?.fleet()?;
+    let fleet = caller
+        .authorize_in(Scope::Read, name, Target::Database)?
+        .fleet()?;
     let view = view(fleet, name).await?;
     Ok(describe_placement(&view, &fleet.member_names().await?))
 }

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 
 use super::auth::Caller;
 use super::errors::blocking;
+use super::grant::Target;
 use crate::config::Scope;
 use crate::limits::STREAM_CHUNKS;
 use crate::problem::Problem;
@@ -65,7 +66,10 @@ pub(crate) async fn compact(
     name: &DatabaseName,
     options: CompactOptions,
 ) -> Result<BoxStream<'static, CompactLine>, Problem> {
-    let database = caller.authorize(Scope::Admin)?.replica(name).await?;
+    let database = caller
+        .authorize_in(Scope::Admin, name, Target::Database)?
+        .replica(name)
+        .await?;
     Ok(with_progress(|lines| async move {
         let report = |progress| {
             drop(lines.try_send(match progress {
@@ -90,7 +94,10 @@ pub(crate) async fn quarantine(
     caller: &Caller,
     name: &DatabaseName,
 ) -> Result<api::Quarantine, Problem> {
-    let database = caller.authorize(Scope::Read)?.replica(name).await?;
+    let database = caller
+        .authorize_in(Scope::Read, name, Target::Database)?
+        .replica(name)
+        .await?;
     let blocks = blocking(move || Ok(database.quarantine()?)).await?;
     let blocks = blocks.iter().map(describe_block).collect();
     Ok(api::Quarantine { blocks })
@@ -128,7 +135,10 @@ pub(crate) async fn forget_blocks(
     name: &DatabaseName,
     block: Option<BlockHash>,
 ) -> Result<api::BlocksForgotten, Problem> {
-    let database = caller.authorize(Scope::Admin)?.replica(name).await?;
+    let database = caller
+        .authorize_in(Scope::Admin, name, Target::Database)?
+        .replica(name)
+        .await?;
     let forgotten = blocking(move || Ok(database.forget_quarantined(block)?)).await?;
     Ok(api::BlocksForgotten { forgotten })
 }
@@ -137,7 +147,10 @@ pub(crate) async fn known_peers(
     caller: &Caller,
     name: &DatabaseName,
 ) -> Result<api::KnownPeers, Problem> {
-    let database = caller.authorize(Scope::Read)?.replica(name).await?;
+    let database = caller
+        .authorize_in(Scope::Read, name, Target::Database)?
+        .replica(name)
+        .await?;
     let describe = |known: &kvdb::KnownPeer| api::KnownPeer {
         lacks_blocks: known.lacks,
         peer_id: known.peer.to_string(),
@@ -151,7 +164,10 @@ pub(crate) async fn forget_peer(
     name: &DatabaseName,
     peer: PeerId,
 ) -> Result<api::PeerForgotten, Problem> {
-    let database = caller.authorize(Scope::Admin)?.replica(name).await?;
+    let database = caller
+        .authorize_in(Scope::Admin, name, Target::Database)?
+        .replica(name)
+        .await?;
     let forgotten = database.forget_peer(peer).await;
     Ok(api::PeerForgotten { forgotten })
 }

@@ -10,6 +10,7 @@ mod dag;
 pub(crate) mod databases;
 mod errors;
 pub(crate) mod fleet;
+pub(crate) mod grant;
 pub(crate) mod maintenance;
 mod metrics;
 pub(crate) mod node;

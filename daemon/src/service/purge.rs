@@ -10,6 +10,7 @@ use kvdb_client::api;
 use super::auth::Caller;
 use super::backend::Member;
 use super::errors::ReadProblem;
+use super::grant::Target;
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
@@ -18,7 +19,7 @@ pub(crate) async fn delete_prefix(
     name: &DatabaseName,
     prefix: &Prefix,
 ) -> Result<api::PrefixDeleted, Problem> {
-    let service = caller.authorize(Scope::Write)?;
+    let service = caller.authorize_in(Scope::Write, name, Target::Prefix(prefix))?;
     let deleted = match service.member() {
         Some(member) => {
             let deleted = member.fleet.delete_prefix(name, prefix, options(member));
@@ -35,7 +36,8 @@ pub(crate) async fn purge(
     selection: Selection,
     wait: Duration,
 ) -> Result<api::PurgeReport, Problem> {
-    let service = caller.authorize(Scope::Admin)?;
+    // A purge discards the history of all keys, whichever it selects.
+    let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
     Ok(describe(&match service.member() {
         Some(member) => {
             let report = member.fleet.purge(name, selection, options(member), wait);
@@ -50,7 +52,7 @@ pub(crate) async fn status(
     name: &DatabaseName,
     wait: Duration,
 ) -> Result<api::PurgeReport, Problem> {
-    let service = caller.authorize(Scope::Admin)?;
+    let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
     Ok(describe(&match service.member() {
         Some(member) => {
             let report = member.fleet.purge_status(name, wait);

@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use super::auth::Caller;
 use super::backend::Service;
 use super::errors::ReadProblem;
+use super::grant::Target;
 use super::strings;
 use crate::config::Scope;
 use crate::encoding::Encoding;
@@ -69,7 +70,7 @@ pub(crate) struct Read<'a> {
 
 impl Read<'_> {
     pub(crate) async fn get(&self, key: &Key) -> ReadResult<Option<Entry>> {
-        let (service, reader) = self.open().await?;
+        let (service, reader) = self.open_for(Target::Key(key)).await?;
         self.served(service, reader.get(key).await)
     }
 
@@ -78,7 +79,7 @@ impl Read<'_> {
         mut options: ListOptions,
         values: Values,
     ) -> ReadResult<BoxStream<'static, ListLine>> {
-        let (service, reader) = self.open().await?;
+        let (service, reader) = self.open_for(Target::Prefix(&options.prefix)).await?;
         let limit = options.limit;
         // One extra item shows whether there is another page.
         options.limit = limit.map(|limit| limit.saturating_add(1));
@@ -88,7 +89,9 @@ impl Read<'_> {
     }
 
     pub(crate) async fn siblings(&self, key: &Key) -> ReadResult<api::Siblings> {
-        let (service, reader) = self.open().await?;
+        let (service, reader) = self
+            .open_for(Target::Keys(std::slice::from_ref(key)))
+            .await?;
         let found = reader.siblings(key).await;
         if let Some(holders) = legacy_members(&found) {
             let route = format!("/siblings?key={}", encode(key.as_str()));
@@ -118,7 +121,7 @@ impl Read<'_> {
         copies: Option<usize>,
         timeout: Duration,
     ) -> ReadResult<api::Waited> {
-        let (service, reader) = self.open().await?;
+        let (service, reader) = self.open_for(Target::NoKeys).await?;
         let found = reader.wait(dot, copies, timeout).await;
         if let Some(holders) = legacy_members(&found) {
             let copies = copies.map_or(String::new(), |count| format!("&holders={count}"));
@@ -139,7 +142,9 @@ impl Read<'_> {
         peer: PeerId,
         timeout: Duration,
     ) -> Result<api::Waited, Problem> {
-        let service = self.caller.authorize(Scope::Read)?;
+        let service = self
+            .caller
+            .authorize_in(Scope::Read, &self.database, Target::Database)?;
         let database = service.replica(&self.database).await?;
         if peer == service.id {
             return Err(Problem::bad_request(format!(
@@ -155,8 +160,15 @@ impl Read<'_> {
         })
     }
 
+    /// Opens the database for a read that may reveal any part of it.
     pub(super) async fn open(&self) -> Result<(&Service, Reader), Problem> {
-        let service = self.caller.authorize(Scope::Read)?;
+        self.open_for(Target::Database).await
+    }
+
+    pub(super) async fn open_for(&self, target: Target<'_>) -> Result<(&Service, Reader), Problem> {
+        let service = self
+            .caller
+            .authorize_in(Scope::Read, &self.database, target)?;
         let mut reader = match service.member() {
             Some(member) => {
                 let options = hoarder::ReadOptions {

@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use super::auth::Caller;
 use super::backend::Service;
+use super::grant::Target;
 use super::strings;
 use crate::config::Scope;
 use crate::encoding::Encoding;
@@ -40,7 +41,10 @@ pub(crate) async fn disagreements(
     caller: &Caller,
     name: &DatabaseName,
 ) -> Result<api::Disagreements, Problem> {
-    let database = caller.authorize(Scope::Read)?.replica(name).await?;
+    let database = caller
+        .authorize_in(Scope::Read, name, Target::Database)?
+        .replica(name)
+        .await?;
     let comparisons = database.disagreements().await;
     let disagreements = comparisons.iter().map(comparison).collect();
     Ok(api::Disagreements { disagreements })
@@ -52,7 +56,12 @@ pub(crate) async fn verify(
     name: &DatabaseName,
     peer: Option<PeerId>,
 ) -> Result<api::Verified, Problem> {
-    match replica(caller.authorize(Scope::Admin)?, name).await? {
+    match replica(
+        caller.authorize_in(Scope::Admin, name, Target::Database)?,
+        name,
+    )
+    .await?
+    {
         Replica::Open(database) => {
             let mut report = report(&database.verify().await?);
             if let Some(peer) = peer {
@@ -77,7 +86,7 @@ pub(crate) async fn repair(
     from: PeerId,
     loss: RepairLoss,
 ) -> Result<api::Repaired, Problem> {
-    let service = caller.authorize(Scope::Admin)?;
+    let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
     let in_fleet = service.member().is_some();
     let replica = replica(service, name).await?;
     if in_fleet && loss == RepairLoss::Accept && matches!(replica, Replica::Open(_)) {

@@ -6,6 +6,7 @@ use kvdb::{Expiry, Prefix, WatchChange, WatchCursor, WatchFrom, WatchOptions};
 use kvdb_client::api::{DeletedKey, KeyRecord, Reason, WatchData};
 use tokio::sync::watch;
 
+use super::grant::Target;
 use super::read::{Read, ReadResult, Values};
 use crate::problem::Problem;
 
@@ -48,7 +49,7 @@ impl EventId {
 }
 
 pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<'static, Event>> {
-    let (service, reader) = read.open().await?;
+    let (service, reader) = read.open_for(Target::Prefix(&watch.prefix)).await?;
     let in_fleet = service.member().is_some();
     let options = WatchOptions {
         prefix: watch.prefix,

@@ -9,6 +9,7 @@ use kvdb_client::{Durability, Written};
 use super::auth::Caller;
 use super::backend::{Member, Service};
 use super::errors::in_database;
+use super::grant::Target;
 use super::strings;
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
@@ -34,7 +35,9 @@ impl Write<'_> {
 
     /// Writes a batch atomically.
     pub(crate) async fn batch(&self, batch: Batch) -> Result<Written, Problem> {
-        let service = self.caller.authorize(Scope::Write)?;
+        let service =
+            self.caller
+                .authorize_in(Scope::Write, &self.database, Target::Ops(batch.ops()))?;
         match service.member() {
             Some(member) => self.in_fleet(service, member, batch).await,
             None => self.standalone(service, batch).await,
@@ -54,7 +57,7 @@ impl Write<'_> {
             }
         };
         if let Some(request) = self.request {
-            batch = batch.request(request);
+            batch = batch.request(self.caller.request_id(request));
         }
         let done = database.batch(batch).await?;
         Ok(written(done.dot, &done.ops))
@@ -75,7 +78,7 @@ impl Write<'_> {
             deadline: self.deadline.unwrap_or(member.deadline),
             ..Default::default()
         };
-        let batch = batch.request(request);
+        let batch = batch.request(self.caller.request_id(request));
         let outcome = member.fleet.batch(&self.database, batch, options).await;
         let took = began.elapsed();
         service.metrics.fleet_write(outcome.as_ref().err(), took);

@@ -1,0 +1,67 @@
+//! What a token permits: scopes, optionally limited to one database and one key prefix.
+
+use std::collections::BTreeSet;
+
+use crdt::LocalOp;
+use kvdb::{DatabaseName, Key, Prefix};
+
+use crate::config::Scope;
+use crate::problem::{Code, Problem};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Grant {
+    pub(super) scopes: BTreeSet<Scope>,
+    pub(super) database: Option<DatabaseName>,
+    /// Never the root. As in a listing, `/a` covers `/a/b`, but not `/a` or `/ab`.
+    pub(super) prefix: Option<Prefix>,
+}
+
+/// The part of a database that an operation reveals or changes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Target<'a> {
+    /// All keys, or anything derived from them, such as stats and heads.
+    Database,
+    Prefix(&'a Prefix),
+    Key(&'a Key),
+    Keys(&'a [Key]),
+    Ops(&'a [LocalOp]),
+    NoKeys,
+}
+
+impl Grant {
+    pub(super) fn unlimited(scopes: impl IntoIterator<Item = Scope>) -> Self {
+        Self {
+            scopes: scopes.into_iter().collect(),
+            database: None,
+            prefix: None,
+        }
+    }
+
+    pub(super) fn is_limited(&self) -> bool {
+        self.database.is_some() || self.prefix.is_some()
+    }
+
+    pub(super) fn covers(&self, database: &DatabaseName, target: Target<'_>) -> bool {
+        self.database.as_ref().is_none_or(|own| own == database) && self.covers_keys(target)
+    }
+
+    fn covers_keys(&self, target: Target<'_>) -> bool {
+        self.prefix.as_ref().is_none_or(|own| match target {
+            Target::Database => false,
+            Target::Prefix(prefix) => prefix.start().starts_with(&own.start()),
+            Target::Key(key) => own.covers(key),
+            Target::Keys(keys) => keys.iter().all(|key| own.covers(key)),
+            Target::Ops(ops) => ops.iter().all(|op| own.covers(&op.key)),
+            Target::NoKeys => true,
+        })
+    }
+
+    /// The error for a request beyond the limits. It does not depend on what exists there.
+    pub(super) fn exceeded(&self) -> Problem {
+        let keys = self.prefix.iter().map(|path| format!("keys below {path}"));
+        let database = self.database.iter().map(|name| format!("database {name}"));
+        let limits = keys.chain(database).collect::<Vec<_>>().join(" in ");
+        let detail = format!("the token is limited to {limits}; this request needs a wider token");
+        Problem::new(Code::Forbidden, detail)
+    }
+}
