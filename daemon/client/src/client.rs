@@ -16,6 +16,7 @@ use crate::limits::{
     IDLE_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, RESPONSE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT,
 };
 use crate::problem::{Outcome, Problem};
+use crate::tls::{TlsOptions, rejection};
 use crate::transport::{Timeouts, agent, unsent_cause};
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
@@ -25,6 +26,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 pub struct Client {
     agent: Agent,
     timeouts: Timeouts,
+    tls: TlsOptions,
     servers: Arc<[String]>,
     /// Index of the current server.
     at: Arc<AtomicUsize>,
@@ -45,15 +47,18 @@ impl Client {
     /// Creates a client for the given URLs, such as `http://127.0.0.1:7070`. Connections open on first use.
     ///
     /// # Errors
-    /// If `servers` is empty or a URL does not start with `http://`.
+    /// If `servers` is empty or a URL does not start with `http://` or `https://`.
     pub fn new<S: AsRef<str>>(servers: impl IntoIterator<Item = S>) -> Result<Self, ClientError> {
         let servers: Arc<[String]> = servers
             .into_iter()
             .map(|server| server.as_ref().trim().trim_end_matches('/').to_owned())
             .collect();
-        if let Some(server) = servers.iter().find(|server| !server.starts_with("http://")) {
+        if let Some(server) = servers
+            .iter()
+            .find(|server| !server.starts_with("http://") && !server.starts_with("https://"))
+        {
             return Err(ClientError::bad_input(format!(
-                "the server {server:?} must start with http://"
+                "the server {server:?} must start with http:// or https://"
             )));
         }
         if servers.is_empty() {
@@ -71,9 +76,11 @@ impl Client {
             idle: IDLE_TIMEOUT,
             probe,
         };
+        let tls = TlsOptions::default();
         Ok(Self {
-            agent: agent(timeouts),
+            agent: agent(timeouts, &tls),
             timeouts,
+            tls,
             servers,
             at: Arc::default(),
             token: None,
@@ -90,13 +97,20 @@ impl Client {
         }
     }
 
+    /// Sets the certificate authorities and the client certificate for `https://` servers.
+    #[must_use]
+    pub fn with_tls(self, tls: TlsOptions) -> Self {
+        let agent = agent(self.timeouts, &tls);
+        Self { agent, tls, ..self }
+    }
+
     /// Sets the timeouts for the start of a response and for a pause within it. A frozen server is detected sooner: see
     /// [`Self::with_probe_timeout`].
     #[must_use]
     pub fn with_timeouts(mut self, response: Duration, idle: Duration) -> Self {
         self.timeouts.response = response;
         self.timeouts.idle = idle;
-        self.agent = agent(self.timeouts);
+        self.agent = agent(self.timeouts, &self.tls);
         self
     }
 
@@ -107,7 +121,7 @@ impl Client {
     #[must_use]
     pub fn with_probe_timeout(mut self, probe: Option<Duration>) -> Self {
         self.timeouts.probe = probe;
-        self.agent = agent(self.timeouts);
+        self.agent = agent(self.timeouts, &self.tls);
         self
     }
 
@@ -288,6 +302,12 @@ fn unreached(server: &str, error: &Error, reads: bool) -> ClientError {
         return ClientError::bad_input(format!(
             "the server's address {server:?} is malformed: {error}"
         ));
+    }
+    if let Error::Io(error) = error
+        && let Some(cause) = rejection(error)
+    {
+        // Retryable, so that one server's expired certificate causes a failover.
+        return ClientError::retry(format!("cannot connect to {server}: {cause}"));
     }
     if reads || unsent.is_some() {
         let outcome = if reads {

@@ -32,6 +32,8 @@ pub mod limits;
 pub mod problem;
 mod purge;
 mod records;
+mod socket;
+mod tls;
 mod transport;
 mod url;
 mod watch;
@@ -48,6 +50,7 @@ pub use database::{
 };
 pub use error::ClientError;
 pub use records::{End, Entry, Lines, Listing, Next, Record, Records};
+pub use tls::{TlsOptions, read_identity, read_roots};
 pub use ureq::Body;
 pub use ureq::http::{Method, Response};
 pub use watch::{Watch, WatchEvent};

@@ -4,7 +4,7 @@
 //! requests `/healthz` from the same address on a second connection, and gives up only if that goes unanswered too.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use ureq::config::Config;
@@ -16,6 +16,8 @@ use ureq::unversioned::transport::{
 use ureq::{Agent, Error};
 
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER, PROBE_INTERVAL};
+use crate::socket::{Endpoint, Socket};
+use crate::tls::{TlsOptions, rejection, server_name};
 
 /// Longest single blocking socket call; timeouts are checked between calls.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -30,7 +32,7 @@ pub(crate) struct Timeouts {
     pub(crate) probe: Option<Duration>,
 }
 
-pub(crate) fn agent(timeouts: Timeouts) -> Agent {
+pub(crate) fn agent(timeouts: Timeouts, tls: &TlsOptions) -> Agent {
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
@@ -40,8 +42,11 @@ pub(crate) fn agent(timeouts: Timeouts) -> Agent {
         .timeout_per_write(Some(timeouts.response))
         .timeout_recv_response(Some(timeouts.response))
         .timeout_per_read(Some(timeouts.idle));
-    let probe_timeout = timeouts.probe;
-    Agent::with_parts(config.build(), Dialer { probe_timeout }, Lookup)
+    let dialer = Dialer {
+        probe_timeout: timeouts.probe,
+        tls: tls.clone(),
+    };
+    Agent::with_parts(config.build(), dialer, Lookup)
 }
 
 /// A failure before the whole request was sent, so the server cannot have executed it.
@@ -87,6 +92,7 @@ impl Resolver for Lookup {
 #[derive(Debug)]
 struct Dialer {
     probe_timeout: Option<Duration>,
+    tls: TlsOptions,
 }
 
 impl Dialer {
@@ -96,8 +102,12 @@ impl Dialer {
         timeout: Duration,
         details: &ConnectionDetails<'_>,
     ) -> io::Result<Connection> {
-        let socket = TcpStream::connect_timeout(&address, timeout)?;
-        socket.set_nodelay(true)?;
+        let mut endpoint = Endpoint { address, tls: None };
+        if details.needs_tls() {
+            let name = server_name(details.uri.host().unwrap_or_default())?;
+            endpoint.tls = Some((self.tls.config()?, name));
+        }
+        let socket = endpoint.connect(timeout)?;
         let configured = [
             details.config.timeout_per_read(),
             details.config.timeout_per_write(),
@@ -107,8 +117,8 @@ impl Dialer {
             .flatten()
             .fold(POLL_INTERVAL, Duration::min)
             .max(Duration::from_millis(1));
-        socket.set_read_timeout(Some(poll))?;
-        socket.set_write_timeout(Some(poll))?;
+        socket.tcp.set_read_timeout(Some(poll))?;
+        socket.tcp.set_write_timeout(Some(poll))?;
         let buffers = LazyBuffers::new(
             details.config.input_buffer_size(),
             details.config.output_buffer_size(),
@@ -118,7 +128,7 @@ impl Dialer {
             buffers,
             probe: self
                 .probe_timeout
-                .map(|timeout| Probe::new(address, details.uri, timeout)),
+                .map(|timeout| Probe::new(endpoint, details.uri, timeout)),
         })
     }
 }
@@ -139,6 +149,8 @@ impl Connector for Dialer {
         for address in &details.addrs {
             match self.dial(*address, share, details) {
                 Ok(connection) => return Ok(Some(connection)),
+                // A later address that is merely unreachable must not hide this cause.
+                Err(_) if matches!(&failure, Error::Io(error) if rejection(error).is_some()) => {}
                 Err(error) => failure = Error::Io(error),
             }
         }
@@ -148,13 +160,13 @@ impl Connector for Dialer {
 
 #[derive(Debug)]
 struct Probe {
-    address: SocketAddr,
+    endpoint: Endpoint,
     request: String,
     timeout: Duration,
 }
 
 impl Probe {
-    fn new(address: SocketAddr, uri: &Uri, timeout: Duration) -> Self {
+    fn new(endpoint: Endpoint, uri: &Uri, timeout: Duration) -> Self {
         let host = uri
             .authority()
             .and_then(|authority| authority.as_str().rsplit('@').next())
@@ -162,7 +174,7 @@ impl Probe {
         // A reverse proxy may serve the node below a path.
         let base = uri.path().split_once("/v1/").map_or("", |(base, _)| base);
         Self {
-            address,
+            endpoint,
             request: format!(
                 "GET {base}/healthz HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n"
             ),
@@ -173,8 +185,7 @@ impl Probe {
     /// Any response is a sign of life, and so is a refusal: a server that shuts down stops listening but finishes its requests.
     fn check(&self) -> io::Result<()> {
         let exchange = || {
-            let mut socket = TcpStream::connect_timeout(&self.address, self.timeout)?;
-            socket.set_read_timeout(Some(self.timeout))?;
+            let mut socket = self.endpoint.connect(self.timeout)?;
             socket.write_all(self.request.as_bytes())?;
             socket.read(&mut [0; 1_024])
         };
@@ -229,7 +240,7 @@ fn complete(
 
 #[derive(Debug)]
 struct Connection {
-    socket: TcpStream,
+    socket: Socket,
     buffers: LazyBuffers,
     probe: Option<Probe>,
 }
@@ -251,6 +262,10 @@ impl Transport for Connection {
                 written => rest = rest.get(written..).unwrap_or_default(),
             }
         }
+        if self.socket.is_tls() {
+            let flush = || self.socket.flush().map(|()| 0);
+            complete(self.probe.as_ref(), timeout.for_write(), flush).map_err(not_sent)??;
+        }
         Ok(())
     }
 
@@ -264,19 +279,17 @@ impl Transport for Connection {
     }
 
     fn is_open(&mut self) -> bool {
-        // An idle connection has nothing to read, not even the end of the stream.
-        self.socket.set_nonblocking(true).is_ok()
-            && self
-                .socket
-                .peek(&mut [0])
-                .is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
-            && self.socket.set_nonblocking(false).is_ok()
+        self.socket.is_idle()
+    }
+
+    fn is_tls(&self) -> bool {
+        self.socket.is_tls()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::net::{TcpListener, TcpStream};
 
     use super::*;
     use crate::problem::Outcome;

@@ -148,6 +148,8 @@ pub(super) struct ServerArgs {
     /// Bearer token; prefer the variable, because other local users can see flags
     #[arg(long, env = "KVDB_TOKEN", hide_env_values = true)]
     pub(super) token: Option<String>,
+    #[command(flatten)]
+    pub(super) tls: super::tls::TlsArgs,
 }
 
 impl ServerArgs {
@@ -166,12 +168,13 @@ impl ServerArgs {
         let client = Client::new(self.server.split(',').map(|server| {
             let has_scheme = server.contains(":/");
             let scheme = if server.contains(':') && !has_scheme {
-                "http://"
+                self.tls.scheme()
             } else {
                 ""
             };
             format!("{scheme}{}", server.trim())
-        }))?;
+        }))?
+        .with_tls(self.tls.options()?);
         Ok(self
             .token
             .iter()

@@ -29,6 +29,7 @@ mod recover;
 mod serve;
 mod siblings;
 mod table;
+mod tls;
 mod tree;
 mod verify;
 mod watch;

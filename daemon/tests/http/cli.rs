@@ -30,7 +30,7 @@ fn exit_codes_tell_absent_from_bad_from_unreachable() {
         &["ls", "--after", ".."],
         &["get", "/a", "--db", ".bad"],
         &["get", "/a", "--db", "none"],
-        &["get", "/a", "--server", "https://localhost"],
+        &["get", "/a", "--server", "ftp://localhost"],
         &["get", "/a", "--server", "http://"],
         &["get"],
         &["frobnicate"],

@@ -112,5 +112,5 @@ fn a_node_that_is_not_reached_is_an_error_and_never_an_absence() {
         "{error}"
     );
     assert!(database.list("").is_err() && database.watch("", "now", true).next().is_err());
-    assert!(Client::new(["https://localhost"]).is_err() && Client::new([""; 0]).is_err());
+    assert!(Client::new(["ftp://localhost"]).is_err() && Client::new([""; 0]).is_err());
 }
