@@ -6,6 +6,7 @@ pub mod config;
 pub mod http;
 mod legacy;
 pub mod limits;
+pub mod logging;
 pub mod problem;
 pub mod run;
 mod service;

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::io::{IsTerminal as _, Write as _};
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::CommandFactory as _;
 use tokio::signal::unix::{SignalKind, signal};
-use tracing_subscriber::EnvFilter;
 
 use super::args::{Cli, InitArgs, RunArgs};
 use super::failure::{Exit, Failure};
@@ -32,7 +31,7 @@ pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
 /// `kvdb run`
 pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
     let mut config = configuration(args)?;
-    start_log(&config.base.log);
+    crate::logging::init(&config);
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
@@ -87,18 +86,6 @@ pub(super) fn configuration(args: RunArgs) -> Result<DaemonConfig, Failure> {
         .over(file)
         .resolve()
         .map_err(|error| Failure::bad_input(format!("configuration: {error}")))
-}
-
-fn start_log(filter: &str) {
-    let subscriber = tracing_subscriber::fmt()
-        // Checked when the configuration was.
-        .with_env_filter(EnvFilter::try_new(filter).unwrap_or_default())
-        .with_ansi(std::io::stderr().is_terminal())
-        .with_writer(std::io::stderr)
-        // It would report those to standard error, and panic if that is what has failed.
-        .log_internal_errors(false);
-    // Fails only when there is a subscriber already, which is as good.
-    drop(subscriber.try_init());
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime, Failure> {

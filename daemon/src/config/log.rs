@@ -2,6 +2,15 @@
 
 use tracing_subscriber::filter::LevelFilter;
 
+/// How log lines are written.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum LogFormat {
+    #[default]
+    Text,
+    Json,
+}
+
 /// Prefixes of the modules that an operator may want to see on their own.
 const MODULES: [&str; 4] = ["kvdb", "hoarder", "daemon", "libp2p"];
 

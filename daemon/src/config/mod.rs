@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 pub use compat::{Raw, RawFleet, RawHistory, RawHttp, RawP2p, RawStore, RunFlags};
 pub use faults::{ConfigError, Fault};
+pub(crate) use log::LogFormat;
 pub use schema::Settings;
 pub use setting::RawToken;
 pub use template::template;

@@ -49,6 +49,11 @@ impl Settings {
             let problem = format!("not a log filter ({error})");
             faults.add(&node.log, format!("{:?}", node.log.get()), problem);
         }
+        let log_format = node.log_format.get().parse().unwrap_or_else(|_| {
+            let given = format!("{:?}", node.log_format.get());
+            faults.add(&node.log_format, given, "must be \"text\" or \"json\"");
+            log::LogFormat::Text
+        });
         let http = http(&self.http, &mut faults);
         let fleet = fleet::resolve(self, &mut faults);
         let node = NodeOptions {
@@ -69,6 +74,7 @@ impl Settings {
                 fleet,
             },
             warnings: warning.into_iter().collect(),
+            log_format,
             member_name: self
                 .fleet
                 .name

@@ -35,6 +35,8 @@ settings! {
         /// Log filter: error, warn, info, debug, trace, or per module, as in info,kvdb=debug.
         /// Values are never logged.
         log: String, default("info".into()), value_name("FILTER");
+        /// Log format: text, or json for one object per line.
+        log_format: String, default("text".into()), value_name("FORMAT");
     }
 
     http: Http = "http." {

@@ -16,6 +16,7 @@ pub struct DaemonConfig {
     pub base: Config,
     /// Doubtful settings, to be logged at startup.
     pub warnings: Vec<String>,
+    pub(crate) log_format: super::LogFormat,
     /// This member's name; `None` uses the host name.
     pub(crate) member_name: Option<hoarder::MemberName>,
     pub(crate) database_defaults: DatabaseDefaults,
@@ -26,6 +27,7 @@ impl From<Config> for DaemonConfig {
         Self {
             base,
             warnings: Vec::new(),
+            log_format: super::LogFormat::default(),
             member_name: None,
             database_defaults: DatabaseDefaults::Configured,
         }

@@ -1,0 +1,44 @@
+//! Sets up the process's log on standard error, with a filter that can change at runtime.
+
+use std::io::IsTerminal as _;
+
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
+
+use crate::config::{DaemonConfig, LogFormat};
+
+/// Controls the log that [`init`] installed.
+#[derive(Debug, Clone)]
+pub struct LogHandle(reload::Handle<EnvFilter, Registry>);
+
+impl LogHandle {
+    /// Replaces the log filter.
+    ///
+    /// # Errors
+    /// The filter is invalid, or the process uses another subscriber. The old filter stays.
+    pub fn set_filter(&self, filter: &str) -> Result<(), String> {
+        let failed = |cause| format!("cannot set the log filter {filter:?}: {cause}");
+        let parsed = EnvFilter::try_new(filter).map_err(|error| failed(error.to_string()))?;
+        self.0
+            .reload(parsed)
+            .map_err(|error| failed(error.to_string()))
+    }
+}
+
+/// Installs the global subscriber, unless the process already has one.
+pub fn init(config: &DaemonConfig) -> LogHandle {
+    // The filter was validated with the configuration.
+    let filter = EnvFilter::try_new(&config.base.log).unwrap_or_default();
+    let (filter, handle) = reload::Layer::new(filter);
+    // Reporting a failed write to standard error would panic.
+    let output = fmt::layer()
+        .with_writer(std::io::stderr)
+        .log_internal_errors(false);
+    let output = match config.log_format {
+        LogFormat::Text => output.with_ansi(std::io::stderr().is_terminal()).boxed(),
+        LogFormat::Json => output.json().with_span_list(false).boxed(),
+    };
+    drop(Registry::default().with(filter).with(output).try_init());
+    LogHandle(handle)
+}
