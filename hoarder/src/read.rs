@@ -6,6 +6,7 @@
 mod demand;
 mod holder;
 mod liveness;
+mod many;
 mod purge;
 mod remote;
 mod replica;

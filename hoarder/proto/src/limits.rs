@@ -22,6 +22,10 @@ pub const MAX_BEAT_BYTES: usize = 512;
 pub const MAX_FRAME_ENTRIES: usize = 65_536;
 /// Maximum size of a forwarded operation or its response.
 pub const MAX_CALL_BYTES: usize = crdt::limits::MAX_BLOCK_BYTES;
+/// Maximum number of keys in a multi-key get.
+pub const MAX_GET_KEYS: usize = 256;
+/// Total value size at which a multi-key get reads no more keys.
+pub const MAX_GET_BYTES: usize = 1 << 20;
 /// Maximum size of a peer id.
 pub const MAX_PEER_BYTES: usize = 64;
 /// Maximum size of a refusal message; longer messages are truncated.

@@ -10,6 +10,7 @@ mod search;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::mutation::Defect;
@@ -40,6 +41,9 @@ pub enum Version {
 pub enum Query {
     /// The winning value, as at most one [`Record::Item`].
     Get(Key),
+    /// A [`Record::Item`] or [`Record::Absent`] per key, until the values reach
+    /// [`crate::limits::MAX_GET_BYTES`].
+    GetMany(Arc<[Key]>),
     /// Every live value at a key, winner first.
     Siblings {
         /// The key.
@@ -168,6 +172,8 @@ pub enum Response {
 pub enum Record {
     /// An entry or a common prefix.
     Item(ListItem),
+    /// A requested key has no value.
+    Absent,
     /// A value with its author.
     Sibling(Sibling),
     /// A watch event or position.

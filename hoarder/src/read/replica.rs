@@ -57,6 +57,7 @@ pub(super) async fn open(
         Query::Siblings { key, authors } => {
             blocking(move || siblings(&database, &key, authors)).await?
         }
+        Query::GetMany(keys) => super::many::read(database, keys).await?,
         Query::Heads => {
             let heads = blocking(move || Ok(database.heads()?)).await?;
             heads.into_iter().map(Record::Head).collect()

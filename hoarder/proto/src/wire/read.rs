@@ -20,7 +20,7 @@ use super::{
     WireError, database, fields, flag, invalid, number, open, optional_peer, peer,
     write_optional_peer, write_peers,
 };
-use crate::limits::{DOT_PATIENCE, MAX_CALL_BYTES, MAX_MEMBERS, MAX_REASON_BYTES};
+use crate::limits::{DOT_PATIENCE, MAX_CALL_BYTES, MAX_GET_KEYS, MAX_MEMBERS, MAX_REASON_BYTES};
 use crate::read::{
     FailureKind, Query, ReadFailure, Record, ReplicaStats, Request, Response, Sibling, Version,
     WatchUpdate,
@@ -74,6 +74,13 @@ impl Request {
             Query::Get(key) => {
                 head(&mut writer, 4, 1);
                 writer.text(key.as_str());
+            }
+            Query::GetMany(keys) => {
+                head(&mut writer, 13, 1);
+                writer.array(keys.len());
+                for key in keys.iter() {
+                    writer.text(key.as_str());
+                }
             }
             Query::Heads => head(&mut writer, 11, 0),
             Query::History(key, limit) => {
@@ -159,6 +166,10 @@ impl Request {
             }
             27 => (Query::Heads, 0),
             28 => (Query::History(key(reader)?, number(reader, "a limit")?), 2),
+            29 => {
+                let keys = (0..reader.array("keys", MAX_GET_KEYS)?).map(|_| key(reader));
+                (Query::GetMany(keys.collect::<Result<_, _>>()?), 1)
+            }
             kind => return Err(WireError::UnknownKind { kind }),
         };
         fields(count, 7 + usize::from(v2) + more)?;
@@ -204,6 +215,7 @@ impl Response {
                     write_block(writer.array(6).uint(19), block);
                 }
                 Record::History(HistoryItem::Gap) => drop(writer.array(1).uint(20)),
+                Record::Absent => drop(writer.array(1).uint(21)),
                 Record::Stats(stats) => write_stats(writer.array(7).uint(12), stats),
                 Record::Deletes(ops) => drop(writer.array(2).uint(15).bytes(&encode_ops(ops))),
                 Record::Purge(peer, state) => {
@@ -253,7 +265,8 @@ impl Response {
             ))),
             (19, 6) => Self::Record(Record::History(HistoryItem::Delete(block(reader)?))),
             (20, 1) => Self::Record(Record::History(HistoryItem::Gap)),
-            (..=20, _) => return Err(invalid("the number of fields")),
+            (21, 1) => Self::Record(Record::Absent),
+            (..=21, _) => return Err(invalid("the number of fields")),
             _ => return Err(WireError::UnknownKind { kind }),
         };
         body.finish()?;
