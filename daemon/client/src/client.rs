@@ -1,10 +1,9 @@
 //! HTTP requests and failover between servers.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crdt::{Backoff, DatabaseName};
+use crdt::DatabaseName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::http::{Method, Request, Response};
@@ -15,27 +14,26 @@ use crate::error::ClientError;
 use crate::limits::{
     IDLE_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, RESPONSE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT,
 };
-use crate::problem::{Outcome, Problem};
-use crate::tls::{TlsOptions, rejection};
+use crate::retry::{Attempts, CurrentServer, Retry};
+use crate::tls::TlsOptions;
 use crate::transport::{Timeouts, agent, unsent_cause};
-
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// A blocking HTTP client for one node or several interchangeable nodes. Clones are cheap and share the current server.
 #[derive(Debug, Clone)]
 pub struct Client {
     agent: Agent,
-    timeouts: Timeouts,
-    tls: TlsOptions,
-    servers: Arc<[String]>,
-    /// Index of the current server.
-    at: Arc<AtomicUsize>,
-    token: Option<Arc<str>>,
+    pub(crate) timeouts: Timeouts,
+    pub(crate) tls: TlsOptions,
+    pub(crate) servers: Arc<[String]>,
+    at: Arc<CurrentServer>,
+    pub(crate) token: Option<Arc<str>>,
     retry_for: Duration,
 }
 
 /// A request that can be sent to any server.
 struct Call<'a> {
+    /// The request changes nothing.
+    reads: bool,
     method: Method,
     path: &'a str,
     kind: &'a str,
@@ -81,8 +79,8 @@ impl Client {
             agent: agent(timeouts, &tls),
             timeouts,
             tls,
+            at: Arc::new(CurrentServer::new(0, servers.len())),
             servers,
-            at: Arc::default(),
             token: None,
             retry_for: Duration::ZERO,
         })
@@ -134,17 +132,12 @@ impl Client {
 
     /// Index of the server that requests go to.
     pub(crate) fn current_server(&self) -> usize {
-        self.at.load(Ordering::Relaxed)
+        self.at.get()
     }
 
     /// Moves on from a failed server, unless another caller already has.
     pub(crate) fn fail_over(&self, failed: usize) {
-        let _ = self.at.compare_exchange(
-            failed,
-            (failed + 1) % self.servers.len(),
-            Ordering::Relaxed,
-            Ordering::Relaxed,
-        );
+        self.at.fail_over(failed);
     }
 
     /// Returns a handle to a database without contacting a server.
@@ -179,42 +172,49 @@ impl Client {
         header: Option<(&str, &str)>,
         body: &[u8],
     ) -> Result<Response<Body>, ClientError> {
-        let repeatable = method == Method::GET || path.contains("request=");
-        let call = Call {
+        self.run(&Call {
+            reads: method == Method::GET,
             method,
             path,
             kind,
             header,
             body,
-        };
-        let mut others = self.servers.len() - 1;
-        let mut unknown = false;
-        let (started, mut backoff) = (Instant::now(), RETRY_BACKOFF);
+        })
+    }
+
+    /// Sends a read whose arguments are a JSON body.
+    pub(crate) fn post_read(&self, path: &str, body: &[u8]) -> Result<Response<Body>, ClientError> {
+        self.run(&Call {
+            reads: true,
+            method: Method::POST,
+            path,
+            kind: "application/json",
+            header: None,
+            body,
+        })
+    }
+
+    pub(crate) fn attempts(&self, idempotent: bool) -> Attempts {
+        Attempts::new(idempotent, self.servers.len(), self.retry_for)
+    }
+
+    fn run(&self, call: &Call<'_>) -> Result<Response<Body>, ClientError> {
+        let mut attempts = self.attempts(call.reads || call.path.contains("request="));
         loop {
             let at = self.current_server();
-            let error = match self.attempt(at, &call) {
+            match self.attempt(at, call) {
                 Ok(response) => return Ok(response),
-                Err(error) => error,
-            };
-            let safe = repeatable || error.outcome == Outcome::NotWritten;
-            unknown |= error.outcome != Outcome::NotWritten;
-            if safe && others > 0 && error.is_server_specific() {
-                others -= 1;
-                self.fail_over(at);
-            } else if safe && error.retry && started.elapsed() + backoff.delay() < self.retry_for {
-                others = self.servers.len() - 1;
-                std::thread::sleep(backoff.next_delay());
-            } else if unknown {
-                return Err(error.after_unknown());
-            } else {
-                return Err(error);
+                Err(error) => match attempts.failed(error)? {
+                    Retry::FailOver => self.fail_over(at),
+                    Retry::After(delay) => std::thread::sleep(delay),
+                },
             }
         }
     }
 
     fn attempt(&self, at: usize, call: &Call<'_>) -> Result<Response<Body>, ClientError> {
         let server = self.servers.get(at).map_or("", String::as_str);
-        let reads = call.method == Method::GET;
+        let reads = call.reads;
         let mut request = Request::builder()
             .method(call.method.clone())
             .uri(format!("{server}{}", call.path));
@@ -232,7 +232,7 @@ impl Client {
                 "the server's address or the token is malformed: {error}"
             ))
         };
-        let sent = if reads {
+        let sent = if call.method == Method::GET {
             self.agent.run(request.body(()).map_err(bad)?)
         } else {
             self.agent.run(request.body(call.body).map_err(bad)?)
@@ -304,42 +304,17 @@ fn unreached(server: &str, error: &Error, reads: bool) -> ClientError {
         ));
     }
     if let Error::Io(error) = error
-        && let Some(cause) = rejection(error)
+        && let Some(rejected) = ClientError::tls_rejection(server, error)
     {
-        // Retryable, so that one server's expired certificate causes a failover.
-        return ClientError::retry(format!("cannot connect to {server}: {cause}"));
+        return rejected;
     }
-    if reads || unsent.is_some() {
-        let outcome = if reads {
-            ""
-        } else {
-            "; the request was not sent"
-        };
-        return ClientError::retry(format!("cannot reach {server}: {error}{outcome}"));
-    }
-    ClientError::unanswered(
-        false,
-        format!("no response from {server}, so the write may or may not have happened: {error}"),
-    )
+    ClientError::unreached(server, error, reads, unsent.is_none())
 }
 
 fn refused(response: Response<Body>, reads: bool) -> ClientError {
     let status = response.status();
     let body = response.into_body().read_to_vec().unwrap_or_default();
-    match serde_json::from_slice::<Problem>(&body) {
-        Ok(problem) => problem.into(),
-        // A proxy may have forwarded the request.
-        Err(_) if status.is_server_error() && !reads => ClientError::unanswered(
-            false,
-            format!("a proxy returned {status}, so the write may or may not have happened"),
-        ),
-        Err(_) if matches!(status.as_u16(), 413 | 414 | 431) => ClientError::bad_input(format!(
-            "the request was rejected with {status}; raise the proxy's size limit or connect to the node directly"
-        )),
-        Err(_) => ClientError::retry(format!(
-            "unexpected HTTP status {status}; check that the server is a kvdb node"
-        )),
-    }
+    ClientError::refused(status, &body, reads)
 }
 
 /// Reads a small response body into memory. Set `reads` if the request was read-only.
@@ -365,12 +340,9 @@ pub fn read_json<T: DeserializeOwned>(
     response: Response<Body>,
     reads: bool,
 ) -> Result<T, ClientError> {
-    let body = read_body(response, reads)?;
-    let none = |error| {
-        ClientError::unanswered(
-            reads,
-            format!("invalid response ({error}); check that the server is a kvdb node"),
-        )
-    };
-    serde_json::from_slice(&body).map_err(none)
+    parse_json(&read_body(response, reads)?, reads)
+}
+
+pub(crate) fn parse_json<T: DeserializeOwned>(body: &[u8], reads: bool) -> Result<T, ClientError> {
+    serde_json::from_slice(body).map_err(|error| ClientError::invalid(reads, error))
 }

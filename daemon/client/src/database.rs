@@ -1,13 +1,13 @@
 //! One database: reads, writes and listings.
 
 use std::io::Read;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crdt::{DatabaseName, Dot, Key};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use ureq::Body;
-use ureq::http::{Method, Response};
+use ureq::http::{HeaderMap, Method, Response};
 
 use crate::admin::Document;
 use crate::api::{BatchOp, BatchRequest, Heads, KeyHistory, Siblings, Waited};
@@ -17,7 +17,9 @@ use crate::error::ClientError;
 use crate::problem::Code;
 use crate::records::{Listing, Next, Records};
 use crate::url::Url;
-use crate::watch::Watch;
+use crate::watch::{Watch, WatchState};
+
+pub(crate) const SERVED_BY: &str = "kvdb-served-by";
 
 /// Everything but what RFC 3986 calls unreserved.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
@@ -35,7 +37,9 @@ pub fn encode(text: &str) -> String {
 /// Generates a request id, which lets the server deduplicate retries of a write.
 #[must_use]
 pub fn new_request() -> String {
-    format!("{:032x}", rand::random::<u128>())
+    // Ids that begin with the time are much cheaper for the server to index than random ones.
+    let micros = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
+    format!("{:032x}", micros << 64 | u128::from(rand::random::<u64>()))
 }
 
 /// How durable a write must be before the server acknowledges it.
@@ -102,17 +106,35 @@ impl WriteOptions {
         let seen: Vec<String> = self.seen.iter().map(ToString::to_string).collect();
         [
             format!("request={request}"),
-            parameter("durability", self.durability),
-            parameter("deadline_ms", self.deadline.map(|time| time.as_millis())),
-            parameter("attempt", self.attempt.then_some(true)),
+            self.confirmation_query(),
             parameter("seen", (!seen.is_empty()).then(|| seen.join(","))),
             parameter("ttl_ms", self.ttl.map(|time| time.as_millis())),
         ]
         .concat()
     }
 
+    /// The parameters that the writes of one `write-many` request share.
+    pub(crate) fn confirmation_query(&self) -> String {
+        [
+            parameter("durability", self.durability),
+            parameter("deadline_ms", self.deadline.map(|time| time.as_millis())),
+            parameter("attempt", self.attempt.then_some(true)),
+        ]
+        .concat()
+    }
+
+    pub(crate) fn batch_query(&self) -> Result<String, ClientError> {
+        // Older servers ignore it. They reject the other single-key options.
+        if self.condition.is_some() {
+            return Err(ClientError::bad_input(
+                "a condition applies to one key and cannot be set on a batch",
+            ));
+        }
+        Ok(self.query())
+    }
+
     /// The header of a condition.
-    fn header(&self) -> Option<(&'static str, String)> {
+    pub(crate) fn header(&self) -> Option<(&'static str, String)> {
         self.condition.map(|condition| match condition {
             Condition::IfAbsent => ("if-none-match", "*".to_owned()),
             Condition::IfMatch(dot) => ("if-match", format!("\"{dot}\"")),
@@ -175,6 +197,22 @@ pub struct ListOptions {
     pub read: ReadOptions,
 }
 
+impl ListOptions {
+    /// The route and query, relative to the database.
+    pub(crate) fn url(&self) -> Url {
+        let route = if self.conflicts { "conflicts" } else { "list" };
+        Url::new(route)
+            .with("prefix", &self.prefix)
+            .optional("after", &self.after)
+            .optional("limit", self.limit)
+            .optional("regex", &self.regex)
+            .optional("delimiter", self.delimiter.then_some('/'))
+            .optional("reverse", self.reverse.then_some(true))
+            .optional("keys_only", self.keys_only.then_some(true))
+            .query(&self.read.query())
+    }
+}
+
 /// A key's value and its metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
@@ -188,6 +226,21 @@ pub struct Value {
     pub served_by: Option<String>,
 }
 
+impl Value {
+    pub(crate) fn new(headers: &HeaderMap, bytes: Vec<u8>) -> Self {
+        Self {
+            bytes,
+            dot: header(headers, "kvdb-dot").unwrap_or_default(),
+            stamp: header(headers, "kvdb-stamp").unwrap_or_default(),
+            served_by: header(headers, SERVED_BY),
+        }
+    }
+}
+
+pub(crate) fn header(headers: &HeaderMap, name: &str) -> Option<String> {
+    Some(headers.get(name)?.to_str().ok()?.to_owned())
+}
+
 /// One op of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
@@ -198,7 +251,7 @@ pub enum Op {
 }
 
 impl Op {
-    fn document(&self) -> BatchOp {
+    pub(crate) fn document(&self) -> BatchOp {
         match self {
             Self::Put(key, value) => {
                 let (encoding, value) = Encoding::encode(value);
@@ -283,13 +336,9 @@ impl Database {
             Err(error) if error.code() == Some(Code::KeyNotFound) => return Ok(None),
             response => response?,
         };
-        let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
-        Ok(Some(Value {
-            dot: header("kvdb-dot").unwrap_or_default(),
-            stamp: header("kvdb-stamp").unwrap_or_default(),
-            served_by: header("kvdb-served-by"),
-            bytes: read_body(response, true)?,
-        }))
+        let metadata = Value::new(response.headers(), Vec::new());
+        let bytes = read_body(response, true)?;
+        Ok(Some(Value { bytes, ..metadata }))
     }
 
     /// Puts a value.
@@ -356,13 +405,7 @@ impl Database {
     }
 
     fn batch_url(&self, options: &WriteOptions) -> Result<Url, ClientError> {
-        // Older servers ignore it. They reject the other single-key options.
-        if options.condition.is_some() {
-            return Err(ClientError::bad_input(
-                "a condition applies to one key and cannot be set on a batch",
-            ));
-        }
-        Ok(self.url("/batch").query(&options.query()))
+        Ok(self.url("/batch").query(&options.batch_query()?))
     }
 
     /// Returns all live values of a key, winner first.
@@ -502,20 +545,7 @@ impl Database {
     /// # Errors
     /// If no server starts the listing.
     pub fn scan(&self, options: &ListOptions) -> Result<Records<impl Read + use<>>, ClientError> {
-        let route = if options.conflicts {
-            "conflicts"
-        } else {
-            "list"
-        };
-        let url = Url::new(route)
-            .with("prefix", &options.prefix)
-            .optional("after", &options.after)
-            .optional("limit", options.limit)
-            .optional("regex", &options.regex)
-            .optional("delimiter", options.delimiter.then_some('/'))
-            .optional("reverse", options.reverse.then_some(true))
-            .optional("keys_only", options.keys_only.then_some(true));
-        self.records(&url.query(&options.read.query()))
+        self.records(&options.url())
     }
 
     /// Streams a listing from a route relative to the database, such as `list?prefix=%2Frack&keys_only=true`.
@@ -543,7 +573,8 @@ impl Database {
         keys_only: bool,
         options: &ReadOptions,
     ) -> Watch {
-        Watch::new(self.clone(), prefix, from, keys_only, options)
+        let state = WatchState::new(prefix, from, keys_only, options);
+        Watch::new(self.clone(), state)
     }
 
     /// Sends a request to a route relative to the database.
@@ -578,7 +609,7 @@ impl Database {
 }
 
 /// The path of a key below its database: each segment encoded, so that nothing on the way can change it.
-fn key_path(key: &Key) -> String {
+pub(crate) fn key_path(key: &Key) -> String {
     let segments: Vec<String> = key.as_str().split('/').skip(1).map(encode).collect();
     format!("keys/{}", segments.join("/"))
 }

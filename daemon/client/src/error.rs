@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use thiserror::Error;
+use ureq::http::StatusCode;
 
 use crate::problem::{Code, Outcome, Problem};
 
@@ -45,6 +46,54 @@ impl ClientError {
             return Self::retry(message);
         }
         Self::new(message, Outcome::MaybeWritten, true)
+    }
+
+    /// The connection failed. `sent` says whether the server may have received the whole request.
+    pub(crate) fn unreached(server: &str, error: impl Display, reads: bool, sent: bool) -> Self {
+        if reads || !sent {
+            let outcome = if reads {
+                ""
+            } else {
+                "; the request was not sent"
+            };
+            return Self::retry(format!("cannot reach {server}: {error}{outcome}"));
+        }
+        Self::unanswered(
+            false,
+            format!(
+                "no response from {server}, so the write may or may not have happened: {error}"
+            ),
+        )
+    }
+
+    /// A refused TLS handshake. It is retryable, so that one server's expired certificate causes a failover.
+    pub(crate) fn tls_rejection(server: &str, error: &std::io::Error) -> Option<Self> {
+        let cause = crate::tls::rejection(error)?;
+        Some(Self::retry(format!("cannot connect to {server}: {cause}")))
+    }
+
+    /// The server or a proxy responded with an error status.
+    pub(crate) fn refused(status: StatusCode, body: &[u8], reads: bool) -> Self {
+        match serde_json::from_slice::<Problem>(body) {
+            Ok(problem) => problem.into(),
+            // A proxy may have forwarded the request.
+            Err(_) if status.is_server_error() && !reads => Self::unanswered(
+                false,
+                format!("a proxy returned {status}, so the write may or may not have happened"),
+            ),
+            Err(_) if matches!(status.as_u16(), 413 | 414 | 431) => Self::bad_input(format!(
+                "the request was rejected with {status}; raise the proxy's size limit or connect to the node directly"
+            )),
+            Err(_) => Self::retry(format!(
+                "unexpected HTTP status {status}; check that the server is a kvdb node"
+            )),
+        }
+    }
+
+    /// A successful response could not be parsed.
+    pub(crate) fn invalid(reads: bool, cause: impl Display) -> Self {
+        let message = format!("invalid response ({cause}); check that the server is a kvdb node");
+        Self::unanswered(reads, message)
     }
 
     /// The node's error code, if it sent one.

@@ -92,20 +92,29 @@ pub enum Next<'a> {
     End(End),
 }
 
+impl Next<'_> {
+    /// The entry, or `None` at the end.
+    pub(crate) fn entry(self) -> Result<Option<Entry>, ClientError> {
+        let Self::Record(record, _) = self else {
+            return Ok(None);
+        };
+        let invalid = || ClientError::retry("the listing contains an invalid entry");
+        record.entry().map(Some).ok_or_else(invalid)
+    }
+}
+
 /// The records of a listing.
 #[derive(Debug)]
 pub struct Records<R> {
     lines: Lines<R>,
-    count: usize,
-    done: bool,
+    parser: ListParser,
 }
 
 impl<R: Read> Records<R> {
     pub(crate) fn new(input: R) -> Self {
         Self {
             lines: Lines::new(input),
-            count: 0,
-            done: false,
+            parser: ListParser::default(),
         }
     }
 
@@ -115,6 +124,22 @@ impl<R: Read> Records<R> {
     /// If the end record is missing or its count is wrong. A truncated listing is never reported as complete.
     #[expect(clippy::should_implement_trait, reason = "it lends what it has read")]
     pub fn next(&mut self) -> Result<Next<'_>, ClientError> {
+        self.parser.parse(self.lines.next())
+    }
+}
+
+/// Parses the lines of a listing and checks that it is complete.
+#[derive(Debug, Default)]
+pub(crate) struct ListParser {
+    count: usize,
+    done: bool,
+}
+
+impl ListParser {
+    pub(crate) fn parse<'a>(
+        &mut self,
+        line: std::io::Result<Option<&'a [u8]>>,
+    ) -> Result<Next<'a>, ClientError> {
         if self.done {
             return Err(ClientError::retry("the listing has ended"));
         }
@@ -123,9 +148,7 @@ impl<R: Read> Records<R> {
                 "the listing was cut short ({why}); the output is incomplete, so retry"
             ))
         };
-        let text = self
-            .lines
-            .next()
+        let text = line
             .map_err(|error| cut(&error))?
             .ok_or_else(|| cut(&"no end record"))?;
         let line: Line = serde_json::from_slice(text).map_err(|_| cut(&"truncated record"))?;
@@ -189,20 +212,11 @@ impl<R: Read> Iterator for Listing<R> {
     type Item = Result<Entry, ClientError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let item = match self.0.as_mut()?.next() {
-            Ok(Next::Record(record, _)) => record
-                .entry()
-                .ok_or_else(|| ClientError::retry("the listing contains an invalid entry")),
-            Ok(Next::End(_)) => {
-                self.0 = None;
-                return None;
-            }
-            Err(error) => Err(error),
-        };
-        if item.is_err() {
+        let item = self.0.as_mut()?.next().and_then(Next::entry).transpose();
+        if !matches!(item, Some(Ok(_))) {
             self.0 = None;
         }
-        Some(item)
+        item
     }
 }
 

@@ -182,28 +182,31 @@ impl Probe {
         }
     }
 
-    /// Any response is a sign of life, and so is a refusal: a server that shuts down stops listening but finishes its requests.
     fn check(&self) -> io::Result<()> {
         let exchange = || {
             let mut socket = self.endpoint.connect(self.timeout)?;
             socket.write_all(self.request.as_bytes())?;
             socket.read(&mut [0; 1_024])
         };
-        let unreachable = |error: &io::Error| {
-            matches!(
-                error.kind(),
-                ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
-            )
-        };
-        if exchange().is_err_and(|error| is_timeout(&error) || unreachable(&error)) {
-            let cause = format!(
-                "the server stopped responding (no response to a health check within {:?})",
-                self.timeout
-            );
-            return Err(io::Error::new(ErrorKind::TimedOut, cause));
-        }
-        Ok(())
+        judge_probe(exchange(), self.timeout)
     }
+}
+
+/// Any response is a sign of life, and so is a refusal: a server that shuts down stops listening but finishes its requests.
+pub(crate) fn judge_probe<T>(result: io::Result<T>, timeout: Duration) -> io::Result<()> {
+    let unreachable = |error: &io::Error| {
+        matches!(
+            error.kind(),
+            ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
+        )
+    };
+    if result.is_err_and(|error| is_timeout(&error) || unreachable(&error)) {
+        let cause = format!(
+            "the server stopped responding (no response to a health check within {timeout:?})"
+        );
+        return Err(io::Error::new(ErrorKind::TimedOut, cause));
+    }
+    Ok(())
 }
 
 fn is_timeout(error: &io::Error) -> bool {

@@ -1,6 +1,7 @@
 //! Watches over server-sent events, with automatic reconnection.
 
-use std::io::{ErrorKind, Read};
+use std::io::{self, ErrorKind};
+use std::time::{Duration, Instant};
 
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -20,49 +21,35 @@ struct Sent {
     data: String,
 }
 
-/// Reads server-sent events, and keeps the last id.
-struct Events<R> {
-    lines: Lines<R>,
-    /// Where to resume; empty when nowhere.
+/// Assembles server-sent events from lines.
+#[derive(Default)]
+struct Events {
+    /// The id of the last complete event; empty if there is none to resume from.
     id: String,
+    partial: Sent,
+    partial_id: Option<String>,
 }
 
-impl<R: Read> Events<R> {
-    fn new(input: R) -> Self {
-        Self {
-            lines: Lines::new(input),
-            id: String::new(),
-        }
-    }
-
-    /// The next event that has data; `None` when the connection has ended between two.
-    fn next(&mut self) -> std::io::Result<Option<Sent>> {
-        let mut event = Sent::default();
-        // Counts once its event is whole.
-        let mut id: Option<String> = None;
-        while let Some(line) = self.lines.next()? {
-            let line = String::from_utf8_lossy(line);
-            let line = line.strip_suffix('\r').unwrap_or(&line);
-            if line.is_empty() {
-                if let Some(id) = id.take() {
-                    self.id = id;
-                }
-                if !event.data.is_empty() {
-                    return Ok(Some(event));
-                }
-                event = Sent::default();
-                continue;
+impl Events {
+    /// Returns the event that this line completes, if it has data.
+    fn push(&mut self, line: &[u8]) -> Option<Sent> {
+        let line = String::from_utf8_lossy(line);
+        let line = line.strip_suffix('\r').unwrap_or(&line);
+        if line.is_empty() {
+            if let Some(id) = self.partial_id.take() {
+                self.id = id;
             }
-            let (field, value) = line.split_once(':').unwrap_or((line, ""));
-            let value = value.strip_prefix(' ').unwrap_or(value);
-            match field {
-                "event" => value.clone_into(&mut event.kind),
-                "data" => event.data.push_str(value),
-                "id" => id = Some(value.to_owned()),
-                _ => {}
-            }
+            return Some(std::mem::take(&mut self.partial)).filter(|event| !event.data.is_empty());
         }
-        Ok(None)
+        let (field, value) = line.split_once(':').unwrap_or((line, ""));
+        let value = value.strip_prefix(' ').unwrap_or(value);
+        match field {
+            "event" => value.clone_into(&mut self.partial.kind),
+            "data" => self.partial.data.push_str(value),
+            "id" => self.partial_id = Some(value.to_owned()),
+            _ => {}
+        }
+        None
     }
 }
 
@@ -107,39 +94,17 @@ impl WatchEvent {
 /// A blocking stream of changes that reconnects as needed.
 pub struct Watch {
     database: Database,
-    query: String,
-    from: String,
-    events: Option<Events<BodyReader<'static>>>,
-    /// Index of the server that sends `events`.
-    server: usize,
-    connected: bool,
-    /// Whether to wait before reconnecting.
-    pause: bool,
-    /// The cause of a reset that is still to be reported.
-    reset: Option<String>,
+    state: WatchState,
+    /// The response, and the index of the server that sends it.
+    connection: Option<(Lines<BodyReader<'static>>, usize)>,
 }
 
 impl Watch {
-    pub(crate) fn new(
-        database: Database,
-        prefix: &str,
-        from: &str,
-        keys_only: bool,
-        options: &ReadOptions,
-    ) -> Self {
-        let values = if keys_only { "&keys_only=true" } else { "" };
-        let query = format!("watch?prefix={}{values}{}", encode(prefix), options.query());
-        let database = database.with_timeouts(RESPONSE_TIMEOUT, WATCH_IDLE_TIMEOUT);
-        let from = from.to_owned();
+    pub(crate) fn new(database: Database, state: WatchState) -> Self {
         Self {
-            database,
-            query,
-            from,
-            events: None,
-            server: 0,
-            connected: false,
-            pause: false,
-            reset: None,
+            database: database.with_timeouts(RESPONSE_TIMEOUT, WATCH_IDLE_TIMEOUT),
+            state,
+            connection: None,
         }
     }
 
@@ -149,26 +114,104 @@ impl Watch {
     /// If no server was ever reached, or a server rejects the watch permanently.
     #[expect(clippy::should_implement_trait, reason = "it has no end but errors")]
     pub fn next(&mut self) -> Result<WatchEvent, ClientError> {
-        if let Some(cause) = self.reset.take() {
-            return Ok(WatchEvent::Reset { cause });
+        if let Some(reset) = self.state.take_reset() {
+            return Ok(reset);
         }
-        if std::mem::take(&mut self.pause) {
-            std::thread::sleep(WATCH_PAUSE);
+        let client = self.database.client();
+        loop {
+            let Some((lines, server)) = &mut self.connection else {
+                std::thread::sleep(self.state.pause());
+                let body = match self.database.send(Method::GET, &self.state.url(), "", &[]) {
+                    Ok(response) => response.into_body().into_reader(),
+                    Err(error) => return self.state.refused(error),
+                };
+                self.connection = Some((Lines::new(body), client.current_server()));
+                continue;
+            };
+            if let Some(event) = self.state.read(lines.next(), || client.fail_over(*server)) {
+                self.connection.take_if(|_| !self.state.is_open());
+                return event;
+            }
         }
-        let Some(events) = &mut self.events else {
-            return self.connect();
-        };
-        let event = match events.next() {
-            Ok(Some(event)) => event,
-            Ok(None) => return Ok(self.broke_off("the watch was interrupted".to_owned())),
+    }
+}
+
+/// The position and reconnection rules of a blocking or async watch.
+pub(crate) struct WatchState {
+    query: String,
+    from: String,
+    /// `None` between connections.
+    events: Option<Events>,
+    was_connected: bool,
+    failed_at: Option<Instant>,
+    /// The cause of a reset that is still to be reported.
+    reset: Option<String>,
+}
+
+impl WatchState {
+    pub(crate) fn new(prefix: &str, from: &str, keys_only: bool, options: &ReadOptions) -> Self {
+        let values = if keys_only { "&keys_only=true" } else { "" };
+        Self {
+            query: format!("watch?prefix={}{values}{}", encode(prefix), options.query()),
+            from: from.to_owned(),
+            events: None,
+            was_connected: false,
+            failed_at: None,
+            reset: None,
+        }
+    }
+
+    /// The route and query to connect to, relative to the database.
+    pub(crate) fn url(&self) -> String {
+        format!("{}&from={}", self.query, encode(&self.from))
+    }
+
+    /// How long to wait before connecting.
+    pub(crate) fn pause(&self) -> Duration {
+        self.failed_at.map_or(Duration::ZERO, |at| {
+            WATCH_PAUSE.saturating_sub(at.elapsed())
+        })
+    }
+
+    pub(crate) fn take_reset(&mut self) -> Option<WatchEvent> {
+        self.reset.take().map(|cause| WatchEvent::Reset { cause })
+    }
+
+    /// Whether the connection is still usable after [`Self::read`].
+    pub(crate) fn is_open(&self) -> bool {
+        self.events.is_some()
+    }
+
+    /// Handles the result of reading a line. Returns `None` if it needs more lines.
+    pub(crate) fn read(
+        &mut self,
+        line: io::Result<Option<&[u8]>>,
+        fail_over: impl FnOnce(),
+    ) -> Option<Result<WatchEvent, ClientError>> {
+        self.was_connected = true;
+        let cause = match line {
+            Ok(Some(line)) => {
+                let events = self.events.get_or_insert_default();
+                let (event, token) = (events.push(line)?, events.id.clone());
+                return Some(self.received(event, token, fail_over));
+            }
+            Ok(None) => "the watch was interrupted".to_owned(),
             Err(error) => {
                 if error.kind() == ErrorKind::TimedOut {
-                    self.database.client().fail_over(self.server);
+                    fail_over();
                 }
-                return Ok(self.broke_off(format!("the watch was interrupted: {error}")));
+                format!("the watch was interrupted: {error}")
             }
         };
-        let token = events.id.clone();
+        Some(Ok(self.broke_off(cause)))
+    }
+
+    fn received(
+        &mut self,
+        event: Sent,
+        token: String,
+        fail_over: impl FnOnce(),
+    ) -> Result<WatchEvent, ClientError> {
         let data: Value = serde_json::from_str(&event.data).map_err(|_| {
             ClientError::retry("the event is not JSON; check that the server is a kvdb node")
         })?;
@@ -184,7 +227,7 @@ impl Watch {
                     .as_ref()
                     .is_some_and(|problem| problem.code == Code::NotReady)
                 {
-                    self.database.client().fail_over(self.server);
+                    fail_over();
                 }
                 Ok(self.broke_off(problem.map_or(event.data, |problem| problem.detail)))
             }
@@ -196,28 +239,20 @@ impl Watch {
         }
     }
 
-    fn connect(&mut self) -> Result<WatchEvent, ClientError> {
-        let query = format!("{}&from={}", self.query, encode(&self.from));
-        match self.database.send(Method::GET, &query, "", &[]) {
-            Ok(response) => {
-                self.connected = true;
-                self.server = self.database.client().current_server();
-                self.events = Some(Events::new(response.into_body().into_reader()));
-                self.next()
-            }
-            Err(error) if error.code() == Some(Code::TooOld) => {
-                Ok(self.list_again(error.to_string()))
-            }
-            // A server that was never reached is probably misconfigured.
-            Err(error) if !self.connected || !error.retry => Err(error),
-            Err(error) => {
-                self.pause = true;
-                Ok(WatchEvent::BrokeOff {
-                    cause: error.to_string(),
-                    from: self.from.clone(),
-                })
-            }
+    /// Handles a failure to connect.
+    pub(crate) fn refused(&mut self, error: ClientError) -> Result<WatchEvent, ClientError> {
+        if error.code() == Some(Code::TooOld) {
+            return Ok(self.list_again(error.to_string()));
         }
+        // A server that was never reached is probably misconfigured.
+        if !self.was_connected || !error.retry {
+            return Err(error);
+        }
+        self.failed_at = Some(Instant::now());
+        Ok(WatchEvent::BrokeOff {
+            cause: error.to_string(),
+            from: self.from.clone(),
+        })
     }
 
     fn broke_off(&mut self, cause: String) -> WatchEvent {
@@ -226,7 +261,7 @@ impl Watch {
             .take()
             .map(|events| events.id)
             .unwrap_or_default();
-        self.pause = true;
+        self.failed_at = Some(Instant::now());
         if !id.is_empty() {
             self.from = id;
         } else if ["now", "list"].contains(&self.from.as_str()) {
@@ -249,7 +284,7 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
+    use std::io::{Read as _, Write as _};
 
     use super::*;
     use crate::Client;
@@ -283,18 +318,19 @@ mod tests {
     #[test]
     fn events_are_read_as_the_standard_says() {
         let text = ": alive\nid: 1-a\n\nevent: put\r\ndata: {\"key\":\"/a\"}\r\nid: 2-b\r\n\r\nevent:delete\ndata:x\n\nid: 9-z\nevent: put\ndata: cut";
-        let mut events = Events::new(text.as_bytes());
-        let event = events.next().unwrap().unwrap();
+        let mut events = Events::default();
+        let mut lines = text.split('\n').map(str::as_bytes);
+        let event = lines.find_map(|line| events.push(line)).unwrap();
         assert_eq!(
             (event.kind.as_str(), event.data.as_str(), events.id.as_str()),
             ("put", "{\"key\":\"/a\"}", "2-b")
         );
-        let event = events.next().unwrap().unwrap();
+        let event = lines.find_map(|line| events.push(line)).unwrap();
         assert_eq!(
             (event.kind.as_str(), event.data.as_str(), events.id.as_str()),
             ("delete", "x", "2-b")
         );
-        assert_eq!(events.next().unwrap(), None);
+        assert_eq!(lines.find_map(|line| events.push(line)), None);
         assert_eq!(events.id, "2-b", "half an event moves nothing");
     }
 }

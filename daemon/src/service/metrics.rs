@@ -15,6 +15,7 @@ const WRITE_BUCKETS_SECONDS: [f64; 12] = [
 pub(crate) struct Metrics {
     pub(crate) connections_waited: Counter,
     pub(super) requests: Family<RequestLabels, Counter>,
+    pub(super) items: Family<RequestLabels, Counter>,
     pub(super) writes: WriteCounts,
     pub(super) write_seconds: Histogram,
 }
@@ -40,6 +41,7 @@ impl Metrics {
         Self {
             connections_waited: Counter::default(),
             requests: Family::default(),
+            items: Family::default(),
             writes: WriteCounts::default(),
             write_seconds: Histogram::new(WRITE_BUCKETS_SECONDS),
         }
@@ -48,6 +50,15 @@ impl Metrics {
     pub(crate) fn request(&self, route: &'static str, status: u16) {
         let labels = RequestLabels { route, status };
         self.requests.get_or_create(&labels).inc();
+    }
+
+    /// Counts the results of a multi-key request by the status that each would have had alone.
+    pub(super) fn items<T>(&self, route: &'static str, results: &[T], status: fn(&T) -> u16) {
+        for run in results.chunk_by(|a, b| status(a) == status(b)) {
+            let status = run.first().map_or(0, status);
+            let labels = RequestLabels { route, status };
+            self.items.get_or_create(&labels).inc_by(run.len() as u64);
+        }
     }
 
     pub(super) fn fleet_write(&self, error: Option<&FleetError>, took: Duration) {

@@ -12,6 +12,7 @@ mod errors;
 pub(crate) mod fleet;
 pub(crate) mod grant;
 pub(crate) mod maintenance;
+mod many;
 mod metrics;
 pub(crate) mod node;
 pub(crate) mod purge;

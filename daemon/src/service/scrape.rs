@@ -44,6 +44,8 @@ fn node(service: &Service, out: &mut Scrape) {
     let directories = |fault: fn(&ShardStatus) -> bool| status.shards.iter().map(fault).enumerate();
     out.metric("http_requests_total", "HTTP responses, by route and status")
         .encode(service.metrics.requests.clone());
+    out.metric("http_items_total", "Results within multi-key requests")
+        .encode(service.metrics.items.clone());
     out.metric("http_connections_waited_total", "Connections queued")
         .encode(service.metrics.connections_waited.clone());
     out.metric("peers", "Peers connected").value(peers.len());

@@ -59,7 +59,8 @@ fn every_operation_needs_exactly_its_documented_scope() {
             assert!(["/healthz", "/readyz"].contains(&path.as_str()), "{path}");
             continue;
         };
-        assert!(method == "GET" || needed != "read", "{method} {path}");
+        let reads = method == "GET" || path.ends_with("/get-many");
+        assert!(reads || needed != "read", "{method} {path}");
         assert_eq!(send("unknown", &method, &path).status, 401, "{path}");
         // The body of a watch never ends.
         let brief = method.replace("GET", "HEAD");

@@ -1,6 +1,7 @@
 //! Batch requests: one JSON document, or NDJSON with one op per line.
 
 use std::fmt;
+use std::marker::PhantomData;
 
 use crdt::limits::{MAX_BLOCK_OPS, MAX_UINT};
 use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, WallTime};
@@ -14,11 +15,13 @@ use crate::problem::{Code, Problem};
 /// Longest time to live of a put, in milliseconds: a hundred years.
 pub const MAX_TTL_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
+const SHAPE: &str = r#"a batch: {"ops": [{"put": key, "encoding": "utf8" or "base64", "value": text}, {"delete": key}]}"#;
+
 /// Ops that are written atomically.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BatchRequest {
-    #[serde(deserialize_with = "bounded")]
+    #[serde(deserialize_with = "bounded::<_, _, MAX_BLOCK_OPS>")]
     pub ops: Vec<BatchOp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub durability: Option<String>,
@@ -53,7 +56,7 @@ impl BatchRequest {
     /// # Errors
     /// If it is malformed. The problem never quotes the body.
     pub fn read(json: &[u8]) -> Result<Self, Problem> {
-        parse(json, "")
+        parse(json, "", SHAPE)
     }
 
     /// Parses NDJSON.
@@ -66,7 +69,7 @@ impl BatchRequest {
             .zip(1..)
             .filter(|(line, _)| !line.trim_ascii().is_empty())
             .take(MAX_BLOCK_OPS + 1)
-            .map(|(line, number)| parse(line, &format!("line {number}: ")))
+            .map(|(line, number)| parse(line, &format!("line {number}: "), SHAPE))
             .collect::<Result<_, _>>()?;
         Ok(Self {
             ops,
@@ -97,7 +100,11 @@ impl BatchRequest {
 }
 
 impl BatchOp {
-    fn decode(self, now: WallTime) -> Result<LocalOp, Problem> {
+    /// Validates and decodes the op. Its time to live counts from `now`.
+    ///
+    /// # Errors
+    /// If the op is invalid.
+    pub fn decode(self, now: WallTime) -> Result<LocalOp, Problem> {
         let mut op = match (self.put, self.delete, self.value) {
             (Some(key), None, Some(value)) => {
                 let value = self.encoding.unwrap_or(Encoding::Utf8).decode(value);
@@ -148,43 +155,52 @@ fn bad(detail: impl Into<String>) -> Problem {
     Problem::new(Code::BadRequest, detail)
 }
 
-/// Keeps at most one op over the limit, since a parsed op can be fifty times the size of its JSON.
-fn bounded<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<BatchOp>, D::Error> {
-    struct Ops;
+/// Keeps at most one item over the limit, since a parsed op can be fifty times the size of its JSON.
+pub(super) fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>, const LIMIT: usize>(
+    list: D,
+) -> Result<Vec<T>, D::Error> {
+    struct Items<T>(usize, PhantomData<T>);
 
-    impl<'de> Visitor<'de> for Ops {
-        type Value = Vec<BatchOp>;
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for Items<T> {
+        type Value = Vec<T>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a list of ops")
+            f.write_str("a list")
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
-            let mut ops = Vec::new();
-            while ops.len() <= MAX_BLOCK_OPS {
+            let mut items = Vec::new();
+            while items.len() <= self.0 {
                 match list.next_element()? {
-                    Some(op) => ops.push(op),
-                    None => return Ok(ops),
+                    Some(item) => items.push(item),
+                    None => return Ok(items),
                 }
             }
             // serde_json rejects a sequence that is not read to its end.
             while list.next_element::<IgnoredAny>()?.is_some() {}
-            Ok(ops)
+            Ok(items)
         }
     }
 
-    list.deserialize_seq(Ops)
+    list.deserialize_seq(Items(LIMIT, PhantomData))
 }
 
-fn parse<T: for<'de> Deserialize<'de>>(json: &[u8], place: &str) -> Result<T, Problem> {
+pub(super) fn parse<T: for<'de> Deserialize<'de>>(
+    json: &[u8],
+    place: &str,
+    shape: &str,
+) -> Result<T, Problem> {
     serde_json::from_slice(json).map_err(|error| {
         // The parser's message quotes a mistyped value, which may be a secret: say where, and the kind of error.
         let what = match error.classify() {
             serde_json::error::Category::Syntax => "is not JSON",
             serde_json::error::Category::Eof => "is truncated",
-            _ => "is not a batch: {\"ops\": [{\"put\": key, \"encoding\": \"utf8\" or \"base64\", \"value\": text}, {\"delete\": key}]}",
+            _ => &format!("is not {shape}"),
         };
-        Problem::new(Code::BadRequest, format!("{place}the body {what} (line {}, column {})", error.line(), error.column()))
+        let (line, column) = (error.line(), error.column());
+        bad(format!(
+            "{place}the body {what} (line {line}, column {column})"
+        ))
     })
 }
 

@@ -15,6 +15,7 @@ mod data;
 mod databases;
 mod fleet;
 mod maintenance;
+mod many;
 mod node;
 
 use serde::{Deserialize, Deserializer};
@@ -25,6 +26,7 @@ pub use data::*;
 pub use databases::*;
 pub use fleet::*;
 pub use maintenance::*;
+pub use many::*;
 pub use node::*;
 
 /// Distinguishes a null field, `Some(None)`, from an absent one.

@@ -1,16 +1,14 @@
 //! Gets, puts, deletes, batches, siblings, history and heads.
 
-use std::time::UNIX_EPOCH;
-
 use axum::Json;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use crdt::{Condition, WallTime};
+use crdt::Condition;
 use kvdb::{Batch, Dot, Entry, Key, Op};
 use kvdb_client::{Written, api};
 use utoipa_axum::routes;
 
-use super::options::{READ, WRITE, read, write};
+use super::options::{READ, WRITE, read, wall_time, write};
 use crate::config::Scope::{Read, Write};
 use crate::http::call::Call;
 use crate::http::conditions;
@@ -143,8 +141,7 @@ async fn batch(call: Call) -> Result<Response, Problem> {
     let decoded = blocking(move || {
         let mut request = parse(&body).map_err(Problem)?;
         let durability = request.durability.take();
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-        let ops = request.into_ops(WallTime(now.try_into().unwrap_or(u64::MAX)));
+        let ops = request.into_ops(wall_time());
         let ops = ops.map_err(Problem)?.into_iter().map(Op::from);
         Ok((ops.fold(Batch::new(), Batch::op), durability))
     });

@@ -4,6 +4,7 @@ mod databases;
 mod fleet;
 mod keys;
 mod maintenance;
+mod many;
 mod node;
 mod options;
 mod purge;
@@ -23,6 +24,7 @@ use crate::config::Scope::Read;
 pub(super) fn all() -> OpenApiRouter {
     let groups = [
         keys::all(),
+        many::all(),
         streams::all(),
         databases::all(),
         maintenance::all(),

@@ -1,5 +1,8 @@
 //! Parameters that several routes share.
 
+use std::time::UNIX_EPOCH;
+
+use crdt::WallTime;
 use kvdb::{DatabaseName, RequestId};
 use kvdb_client::ReadOptions;
 
@@ -54,6 +57,7 @@ const REQUEST: Param =
     param("request", Text, "Idempotency key of 32 hex digits").or_header("kvdb-request");
 const ATTEMPT: Param = param("attempt", Flag, "Write even if too few holders are ready");
 
+pub(super) const CONFIRMATION: &[Param] = &[DURABILITY, DEADLINE, ATTEMPT];
 pub(super) const WRITE: &[Param] = &[DURABILITY, REQUEST, DEADLINE, ATTEMPT];
 
 pub(super) fn write(call: &Call) -> Result<Write<'_>, Problem> {
@@ -68,7 +72,13 @@ pub(super) fn write(call: &Call) -> Result<Write<'_>, Problem> {
     })
 }
 
-fn request_id(text: &str) -> Result<RequestId, Problem> {
+/// The time from which the TTLs in a request body count.
+pub(super) fn wall_time() -> WallTime {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+    WallTime(now.try_into().unwrap_or(u64::MAX))
+}
+
+pub(super) fn request_id(text: &str) -> Result<RequestId, Problem> {
     match hex::FromHex::from_hex(text) {
         Ok(id) if !text.contains(char::is_uppercase) => Ok(RequestId(id)),
         _ => Err(Problem::bad_request(format!(

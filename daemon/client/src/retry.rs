@@ -1,0 +1,90 @@
+//! The retry and failover rules of the blocking and async clients.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use crdt::Backoff;
+
+use crate::error::ClientError;
+use crate::problem::Outcome;
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+
+/// The index of the server that concurrent calls use.
+#[derive(Debug)]
+pub(crate) struct CurrentServer {
+    index: AtomicUsize,
+    count: usize,
+}
+
+impl CurrentServer {
+    pub(crate) fn new(index: usize, count: usize) -> Self {
+        let index = index.into();
+        Self { index, count }
+    }
+
+    pub(crate) fn get(&self) -> usize {
+        self.index.load(Relaxed)
+    }
+
+    /// Changes the server, unless another call has already left `from`.
+    pub(crate) fn switch(&self, from: usize, to: usize) {
+        let _ = self.index.compare_exchange(from, to, Relaxed, Relaxed);
+    }
+
+    pub(crate) fn fail_over(&self, failed: usize) {
+        self.switch(failed, (failed + 1) % self.count);
+    }
+}
+
+/// What precedes a call's next attempt.
+pub(crate) enum Retry {
+    FailOver,
+    After(Duration),
+}
+
+/// The retry state of one call.
+pub(crate) struct Attempts {
+    /// The call is a read or has a request id.
+    idempotent: bool,
+    servers: usize,
+    /// Servers that have failed since the last pause.
+    tried: usize,
+    /// An earlier attempt may have been written.
+    unknown: bool,
+    started: Instant,
+    retry_for: Duration,
+    backoff: Backoff,
+}
+
+impl Attempts {
+    pub(crate) fn new(idempotent: bool, servers: usize, retry_for: Duration) -> Self {
+        Self {
+            idempotent,
+            servers,
+            tried: 0,
+            unknown: false,
+            started: Instant::now(),
+            retry_for,
+            backoff: BACKOFF,
+        }
+    }
+
+    /// Decides how to continue after a failed attempt, or returns the call's final error.
+    pub(crate) fn failed(&mut self, error: ClientError) -> Result<Retry, ClientError> {
+        let safe = self.idempotent || error.outcome == Outcome::NotWritten;
+        let has_time = self.started.elapsed() + self.backoff.delay() < self.retry_for;
+        self.unknown |= error.outcome != Outcome::NotWritten;
+        self.tried += 1;
+        if safe && self.tried < self.servers && error.is_server_specific() {
+            Ok(Retry::FailOver)
+        } else if safe && error.retry && has_time {
+            self.tried = 0;
+            Ok(Retry::After(self.backoff.next_delay()))
+        } else if self.unknown {
+            Err(error.after_unknown())
+        } else {
+            Err(error)
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Many independent gets or writes, each with its own authorization and result.
+
+use futures::future::join_all;
+use kvdb::{Entry, Expiry, Key, Op, RequestId};
+use kvdb_client::api::{FoundValue, GetResult, GetResults, WriteResult, WriteResults};
+
+use super::grant::Target;
+use super::read::{Read, ReadResult};
+use super::write::Write;
+use crate::config::Scope;
+use crate::encoding::Encoding;
+use crate::problem::Problem;
+
+impl Read<'_> {
+    /// Reads as many of the keys as fit in one response.
+    pub(crate) async fn many(&self, keys: &[String]) -> ReadResult<GetResults> {
+        let (service, reader) = self.open_for(Target::NoKeys).await?;
+        let admit = |text: &String| -> Result<Key, Problem> {
+            let key = Key::parse(text)?;
+            self.caller
+                .authorize_in(Scope::Read, &self.database, Target::Key(&key))?;
+            Ok(key)
+        };
+        let keys: Vec<_> = keys.iter().map(admit).collect();
+        let admitted: Vec<_> = keys.iter().flatten().cloned().collect();
+        let found = self.served(service, reader.get_many(&admitted).await)?;
+        Ok(found.map(|entries| {
+            let mut entries = entries.into_iter();
+            let results = keys.into_iter().map_while(|key| match key {
+                Ok(_) => entries.next().map(get_result),
+                Err(problem) => Some(GetResult::Error(problem.0.into())),
+            });
+            let results: Vec<_> = results.collect();
+            let status = |result: &GetResult| match result {
+                GetResult::Found(_) => 200,
+                GetResult::Absent {} => 404,
+                GetResult::Error(problem) => problem.status,
+            };
+            service.metrics.items("get_many", &results, status);
+            GetResults { results }
+        }))
+    }
+}
+
+fn get_result(entry: Option<Entry>) -> GetResult {
+    let Some(entry) = entry else {
+        return GetResult::Absent {};
+    };
+    let (encoding, value) = Encoding::encode(&entry.value);
+    GetResult::Found(FoundValue {
+        dot: entry.dot.to_string(),
+        encoding,
+        expires_ms: entry.expiry.map(Expiry::unix_ms),
+        siblings: entry.siblings,
+        stamp: entry.stamp.to_string(),
+        value,
+    })
+}
+
+impl Write<'_> {
+    /// Submits all valid writes before waiting for any, so that they share group commits.
+    pub(crate) async fn many(
+        &self,
+        writes: Vec<Result<(Op, Option<RequestId>), Problem>>,
+    ) -> Result<WriteResults, Problem> {
+        let service = self
+            .caller
+            .authorize_in(Scope::Write, &self.database, Target::NoKeys)?;
+        let calls = writes.into_iter().map(|write| async move {
+            let (op, request) = write?;
+            let write = Write {
+                database: self.database.clone(),
+                request,
+                ..*self
+            };
+            write.one(op).await
+        });
+        // The scheduler's budget would otherwise interrupt the submission of a large request.
+        let results = tokio::task::unconstrained(join_all(calls)).await;
+        let results = results.into_iter().map(|result| match result {
+            Ok(written) => WriteResult::Written(written),
+            Err(problem) => WriteResult::Error(problem.0.into()),
+        });
+        let results: Vec<_> = results.collect();
+        let status = |result: &WriteResult| match result {
+            WriteResult::Written(_) => 200,
+            WriteResult::Error(problem) => problem.status,
+        };
+        service.metrics.items("write_many", &results, status);
+        Ok(WriteResults { results })
+    }
+}
