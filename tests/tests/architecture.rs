@@ -56,8 +56,10 @@ fn crates_have_no_forbidden_dependencies() {
         let text = fs::read_to_string(Path::new(ROOT).join(dir).join("Cargo.toml")).unwrap();
         let manifest: toml::Table = text.parse().unwrap();
         for name in *forbidden {
+            let dependency = manifest["dependencies"].get(name);
+            let opt_in = (*dir, *name) == ("daemon/client", "tokio");
             assert!(
-                manifest["dependencies"].get(name).is_none(),
+                dependency.is_none_or(|entry| opt_in && entry.get("optional").is_some()),
                 "{dir} depends on {name}"
             );
         }

@@ -17,11 +17,13 @@
 //! # }
 //! ```
 //!
-//! In an async program, run calls on a blocking thread, for example with `spawn_blocking`. The types in
+//! The `async` feature adds `AsyncClient` for tokio, which coalesces concurrent calls. The types in
 //! [`api`], [`problem`] and [`encoding`] are shared with the daemon.
 
 mod admin;
 pub mod api;
+#[cfg(feature = "async")]
+mod asynchronous;
 mod client;
 mod compat;
 mod conflicts;
@@ -41,6 +43,8 @@ mod url;
 mod watch;
 
 pub use admin::{CompactOptions, Document};
+#[cfg(feature = "async")]
+pub use asynchronous::{AsyncClient, AsyncDatabase, AsyncListing, AsyncWatch};
 pub use client::{Client, read_body, read_json};
 #[doc(hidden)]
 pub use compat::Told;

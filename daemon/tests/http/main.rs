@@ -10,6 +10,7 @@
 
 mod admin;
 mod apps;
+mod async_client;
 mod cli;
 mod client;
 mod dag;
@@ -19,6 +20,7 @@ mod fleet;
 mod keys;
 mod limits;
 mod list;
+mod many;
 mod openapi;
 mod peers;
 mod process;

@@ -1,0 +1,254 @@
+//! Async reads and writes of one database.
+
+#![expect(clippy::missing_errors_doc, reason = "documented on the type")]
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use crdt::Key;
+use futures::future::try_join_all;
+use hyper::Method;
+
+use super::coalesce::{Coalescer, LaneId, MAX_ITEM_BYTES};
+use super::router::{Attempt, Router};
+use super::server::Call;
+use super::streams::{AsyncListing, AsyncWatch};
+use crate::api::{BatchOp, BatchRequest, SingleWrite};
+use crate::client::parse_json;
+use crate::database::key_path;
+use crate::encoding::Encoding;
+use crate::limits::MAX_MANY_ITEMS;
+use crate::problem::Code;
+use crate::watch::WatchState;
+use crate::{
+    ClientError, Condition, ListOptions, Op, ReadOptions, Value, WriteOptions, Written, new_request,
+};
+
+/// An async handle to a database. Its methods have the results and errors of [`crate::Database`].
+///
+/// Concurrent calls run in no particular order. A deadline counts from when the server receives
+/// the call; use `tokio::time::timeout` to include the time in the client's queue.
+///
+/// # Cancel safety
+/// Dropping a call affects no other call. A dropped write is not retried, but may be committed.
+#[derive(Clone)]
+pub struct AsyncDatabase {
+    router: Arc<Router>,
+    gets: Arc<Coalescer<Option<Value>>>,
+    writes: Arc<Coalescer<Written>>,
+}
+
+impl AsyncDatabase {
+    pub(super) fn new(router: Arc<Router>) -> Self {
+        Self {
+            gets: Coalescer::new(&router),
+            writes: Coalescer::new(&router),
+            router,
+        }
+    }
+
+    pub(super) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.gets) > 1
+    }
+
+    /// Returns a key's value, or `None` if the key is absent.
+    pub async fn get(
+        &self,
+        key: &Key,
+        options: &ReadOptions,
+    ) -> Result<Option<Value>, ClientError> {
+        self.router.retry(|| self.attempt_get(key, options)).await
+    }
+
+    /// Returns the value of each key, in order. The values do not form a snapshot.
+    pub async fn get_many(
+        &self,
+        keys: &[Key],
+        options: &ReadOptions,
+    ) -> Result<Vec<Option<Value>>, ClientError> {
+        let mut values = Vec::with_capacity(keys.len());
+        for page in keys.chunks(MAX_MANY_ITEMS) {
+            let gets = try_join_all(page.iter().map(|key| self.get(key, options)));
+            // The scheduler's budget would otherwise split the page into several requests.
+            values.extend(tokio::task::unconstrained(gets).await?);
+        }
+        Ok(values)
+    }
+
+    /// Puts a value.
+    pub async fn put(
+        &self,
+        key: &Key,
+        value: &[u8],
+        options: &WriteOptions,
+    ) -> Result<Written, ClientError> {
+        self.write(key, Some(value), options).await
+    }
+
+    /// Deletes a key. Deleting an absent key succeeds and writes nothing.
+    pub async fn delete(&self, key: &Key, options: &WriteOptions) -> Result<Written, ClientError> {
+        self.write(key, None, options).await
+    }
+
+    /// Applies ops atomically, in a request of their own.
+    pub async fn batch(&self, ops: &[Op], options: &WriteOptions) -> Result<Written, ClientError> {
+        let batch = BatchRequest {
+            ops: ops.iter().map(Op::document).collect(),
+            durability: None,
+        };
+        self.apply(&batch, options).await
+    }
+
+    /// As [`Self::batch`], for ops with their own conditions or TTLs.
+    pub async fn apply(
+        &self,
+        batch: &BatchRequest,
+        options: &WriteOptions,
+    ) -> Result<Written, ClientError> {
+        let body = serde_json::to_vec(batch).map_err(ClientError::bad_input)?;
+        let path = self.router.path("batch?") + &options.batch_query()?;
+        let call = Call::post(path, body, false);
+        self.router.retry(|| self.send_write(&call)).await
+    }
+
+    /// Lists the entries below a prefix from one snapshot. An empty prefix lists all entries.
+    pub async fn list(&self, prefix: &str) -> Result<AsyncListing, ClientError> {
+        let options = ListOptions {
+            prefix: prefix.to_owned(),
+            ..ListOptions::default()
+        };
+        self.scan(&options).await
+    }
+
+    /// Streams a filtered or paged listing.
+    pub async fn scan(&self, options: &ListOptions) -> Result<AsyncListing, ClientError> {
+        self.router
+            .stream(&options.url())
+            .await
+            .map(AsyncListing::new)
+    }
+
+    /// Watches the keys below a prefix, connecting on the first [`AsyncWatch::next`]. `from` is
+    /// `now`, `list` (current entries first), or the token of an earlier event.
+    pub fn watch(&self, prefix: &str, from: &str, keys_only: bool) -> AsyncWatch {
+        self.watch_with(prefix, from, keys_only, &ReadOptions::default())
+    }
+
+    /// As [`Self::watch`], with read options that apply each time the watch connects.
+    pub fn watch_with(
+        &self,
+        prefix: &str,
+        from: &str,
+        keys_only: bool,
+        options: &ReadOptions,
+    ) -> AsyncWatch {
+        let state = WatchState::new(prefix, from, keys_only, options);
+        AsyncWatch::new(Arc::clone(&self.router), state)
+    }
+
+    async fn attempt_get(&self, key: &Key, options: &ReadOptions) -> Attempt<Option<Value>> {
+        let lane = LaneId {
+            query: options.query(),
+            conditional: false,
+        };
+        if let Ok(json) = serde_json::to_vec(key.as_str())
+            && let Some(attempt) = self.gets.attempt(lane, json).await
+        {
+            return attempt;
+        }
+        let call = Call::get(self.key_url(key, &options.query()));
+        match self.router.fetch(&call).await {
+            (server, Ok((headers, body))) => (server, Ok(Some(Value::new(&headers, body)))),
+            (server, Err(error)) if error.code() == Some(Code::KeyNotFound) => (server, Ok(None)),
+            (server, Err(error)) => (server, Err(error)),
+        }
+    }
+
+    async fn write(
+        &self,
+        key: &Key,
+        value: Option<&[u8]>,
+        options: &WriteOptions,
+    ) -> Result<Written, ClientError> {
+        let mut options = options.clone();
+        options.request.get_or_insert_with(new_request);
+        self.router
+            .retry(|| self.attempt_write(key, value, &options))
+            .await
+    }
+
+    async fn attempt_write(
+        &self,
+        key: &Key,
+        value: Option<&[u8]>,
+        options: &WriteOptions,
+    ) -> Attempt<Written> {
+        let lane = LaneId {
+            query: options.confirmation_query(),
+            conditional: options.condition.is_some(),
+        };
+        if let Some(json) = encode_write(key, value, options)
+            && let Some(attempt) = self.writes.attempt(lane, json).await
+        {
+            return attempt;
+        }
+        let call = Call {
+            reads: false,
+            method: value.map_or(Method::DELETE, |_| Method::PUT),
+            path: self.key_url(key, &options.query()),
+            header: options.header(),
+            body: Bytes::copy_from_slice(value.unwrap_or_default()),
+        };
+        self.send_write(&call).await
+    }
+
+    async fn send_write(&self, call: &Call) -> Attempt<Written> {
+        let (server, response) = self.router.fetch(call).await;
+        (
+            server,
+            response.and_then(|(_, body)| parse_json(&body, false)),
+        )
+    }
+
+    fn key_url(&self, key: &Key, query: &str) -> String {
+        self.router.path(&key_path(key)) + "?" + query
+    }
+}
+
+/// The write as an item of a multi-key request, unless it is too large for one.
+fn encode_write(key: &Key, value: Option<&[u8]>, options: &WriteOptions) -> Option<Vec<u8>> {
+    const USUAL_ENVELOPE_BYTES: usize = 192;
+    if value.is_some_and(|value| value.len() > MAX_ITEM_BYTES) {
+        return None;
+    }
+    let (encoding, value) = value.map(Encoding::encode).unzip();
+    let mut json = Vec::with_capacity(value.as_ref().map_or(0, String::len) + USUAL_ENVELOPE_BYTES);
+    let seen = &options.seen;
+    let op = BatchOp {
+        put: value.is_some().then(|| key.as_str().to_owned()),
+        delete: value.is_none().then(|| key.as_str().to_owned()),
+        encoding,
+        value,
+        ttl_ms: options
+            .ttl
+            .map(|ttl| ttl.as_millis().try_into().unwrap_or(u64::MAX)),
+        if_absent: options.condition == Some(Condition::IfAbsent),
+        if_match: match options.condition {
+            Some(Condition::IfMatch(dot)) => Some(dot.to_string()),
+            _ => None,
+        },
+        seen: (!seen.is_empty()).then(|| seen.iter().map(ToString::to_string).collect()),
+    };
+    let request = options.request.clone();
+    serde_json::to_writer(&mut json, &SingleWrite { op, request }).ok()?;
+    Some(json)
+}
+
+impl fmt::Debug for AsyncDatabase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("AsyncDatabase")
+            .field(&self.router.name)
+            .finish()
+    }
+}

@@ -1,0 +1,77 @@
+//! The async client. Each call runs its own retry loop; only single attempts share requests.
+
+mod coalesce;
+mod database;
+mod response;
+mod router;
+mod server;
+mod streams;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use crdt::DatabaseName;
+use parking_lot::Mutex;
+
+use crate::{Client, ClientError};
+use router::{Router, Servers};
+
+pub use database::AsyncDatabase;
+pub use streams::{AsyncListing, AsyncWatch};
+
+/// Beyond this many databases, the client forgets the placement of unused ones.
+const MAX_CACHED_DATABASES: usize = 4_096;
+
+/// A client for tokio that coalesces concurrent calls and sends them to a holder of the database.
+/// Clones are cheap and share connections and queues.
+#[derive(Clone)]
+pub struct AsyncClient {
+    servers: Arc<Servers>,
+    databases: Arc<Mutex<BTreeMap<DatabaseName, AsyncDatabase>>>,
+}
+
+impl Client {
+    /// Creates an async client with this client's servers, token, TLS options, timeouts and retries.
+    ///
+    /// # Errors
+    /// If a URL or the token is malformed, or the TLS options are unusable.
+    pub fn to_async(&self) -> Result<AsyncClient, ClientError> {
+        Ok(AsyncClient {
+            servers: Arc::new(Servers::new(self)?),
+            databases: Arc::default(),
+        })
+    }
+}
+
+impl AsyncClient {
+    /// Creates a client with default settings; [`Client::to_async`] takes others.
+    ///
+    /// # Errors
+    /// As [`Client::new`] and [`Client::to_async`].
+    pub fn new<S: AsRef<str>>(servers: impl IntoIterator<Item = S>) -> Result<Self, ClientError> {
+        Client::new(servers)?.to_async()
+    }
+
+    /// Returns a handle to a database without contacting a server.
+    pub fn database(&self, name: &DatabaseName) -> AsyncDatabase {
+        let mut databases = self.databases.lock();
+        if let Some(database) = databases.get(name) {
+            return database.clone();
+        }
+        if databases.len() >= MAX_CACHED_DATABASES {
+            databases.retain(|_, database| database.is_shared());
+        }
+        let database = AsyncDatabase::new(Router::new(Arc::clone(&self.servers), name));
+        databases.insert(name.clone(), database.clone());
+        database
+    }
+}
+
+impl fmt::Debug for AsyncClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AsyncClient")
+            .field("servers", &self.servers.settings.servers)
+            .finish_non_exhaustive()
+    }
+}

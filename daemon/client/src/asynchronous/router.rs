@@ -1,0 +1,171 @@
+//! Chooses the server for one database: fails over, and moves to a holder when calls are forwarded.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crdt::DatabaseName;
+use futures::future::join_all;
+use hyper::HeaderMap;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+use super::response::Response;
+use super::server::{Call, Server};
+use crate::api::Placement;
+use crate::database::{SERVED_BY, header};
+use crate::limits::{MAX_ASYNC_REQUESTS, MAX_QUEUED_BYTES, PROBE_TIMEOUT};
+use crate::retry::{CurrentServer, Retry};
+use crate::{Client, ClientError};
+
+/// The shortest time between two searches for a database's holder.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The state that all databases of a client share.
+pub(super) struct Servers {
+    pub(super) settings: Client,
+    pub(super) requests: Semaphore,
+    pub(super) queued_bytes: Arc<Semaphore>,
+    all: Vec<Arc<Server>>,
+}
+
+impl Servers {
+    pub(super) fn new(settings: &Client) -> Result<Self, ClientError> {
+        let urls = settings.servers.iter().enumerate();
+        let all = urls.map(|(index, url)| Server::new(index, url, settings).map(Arc::new));
+        Ok(Self {
+            settings: settings.clone(),
+            requests: Semaphore::new(MAX_ASYNC_REQUESTS),
+            queued_bytes: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+            all: all.collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+/// The index of the server that an attempt used, and its result.
+pub(super) type Attempt<T> = (usize, Result<T, ClientError>);
+
+pub(super) struct Router {
+    pub(super) servers: Arc<Servers>,
+    pub(super) name: DatabaseName,
+    current: CurrentServer,
+    discovered: Mutex<Option<Instant>>,
+}
+
+impl Router {
+    pub(super) fn new(servers: Arc<Servers>, name: &DatabaseName) -> Arc<Self> {
+        Arc::new(Self {
+            current: CurrentServer::new(servers.settings.current_server(), servers.all.len()),
+            servers,
+            name: name.clone(),
+            discovered: Mutex::default(),
+        })
+    }
+
+    pub(super) fn path(&self, below: &str) -> String {
+        format!("/v1/databases/{}/{below}", self.name)
+    }
+
+    #[expect(
+        clippy::indexing_slicing,
+        reason = "the index wraps at the number of servers"
+    )]
+    pub(super) fn server(&self) -> &Arc<Server> {
+        &self.servers.all[self.current.get()]
+    }
+
+    pub(super) fn fail_over(&self, failed: usize) {
+        self.current.fail_over(failed);
+        // Databases opened later skip the server too.
+        self.servers.settings.fail_over(failed);
+    }
+
+    /// Repeats a read, or a write with a request id, as the retry rules allow.
+    pub(super) async fn retry<T, F: Future<Output = Attempt<T>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, ClientError> {
+        let mut attempts = self.servers.settings.attempts(true);
+        loop {
+            match attempt().await {
+                (_, Ok(value)) => return Ok(value),
+                (server, Err(error)) => match attempts.failed(error)? {
+                    Retry::FailOver => self.fail_over(server),
+                    Retry::After(delay) => sleep(delay).await,
+                },
+            }
+        }
+    }
+
+    /// Makes one attempt in a request of its own.
+    pub(super) async fn fetch(self: &Arc<Self>, call: &Call) -> Attempt<(HeaderMap, Vec<u8>)> {
+        let _slot = self.servers.requests.acquire().await;
+        let server = self.server();
+        let response = Box::pin(server.fetch(call)).await;
+        if let Ok((headers, _)) = &response {
+            self.observe(server, header(headers, SERVED_BY).as_deref());
+        }
+        (server.index, response)
+    }
+
+    /// Opens a listing or watch, with retries.
+    pub(super) async fn stream(&self, below: &str) -> Result<Response, ClientError> {
+        let call = Call::get(self.path(below));
+        let attempt = || async {
+            let _slot = self.servers.requests.acquire().await;
+            let server = self.server();
+            (server.index, Box::pin(server.open(&call)).await)
+        };
+        self.retry(attempt).await
+    }
+
+    /// Looks for a holder in the background, unless the server executed the call itself.
+    pub(super) fn observe(self: &Arc<Self>, server: &Arc<Server>, served_by: Option<&str>) {
+        let Some(holder) = served_by else { return };
+        if self.servers.all.len() == 1 || server.peer.lock().as_deref() == served_by {
+            return;
+        }
+        let mut discovered = self.discovered.lock();
+        if discovered.is_none_or(|at| at.elapsed() >= DISCOVERY_INTERVAL) {
+            *discovered = Some(Instant::now());
+            tokio::spawn(Arc::clone(self).discover(Arc::clone(server), holder.to_owned()));
+        }
+    }
+
+    /// Prefers the holder that served a call, since learning of it needs no permission.
+    async fn discover(self: Arc<Self>, from: Arc<Server>, holder: String) {
+        if identify(&from).await.as_ref() == Some(&holder) {
+            return;
+        }
+        let peers = join_all(self.servers.all.iter().map(identify)).await;
+        let find = |holder: &String| peers.iter().position(|peer| peer.as_ref() == Some(holder));
+        let found = match find(&holder) {
+            None => self.holders(&from).await.iter().flatten().find_map(find),
+            found => found,
+        };
+        if let Some(index) = found {
+            self.current.switch(from.index, index);
+        }
+    }
+
+    async fn holders(&self, server: &Arc<Server>) -> Option<Vec<String>> {
+        let call = Call::get(format!("/v1/fleet/placement/{}", self.name));
+        let (_, body) = timeout(PROBE_TIMEOUT, server.fetch(&call))
+            .await
+            .ok()?
+            .ok()?;
+        Some(serde_json::from_slice::<Placement>(&body).ok()?.ready)
+    }
+}
+
+/// The peer id of a server that is a ready fleet member.
+async fn identify(server: &Arc<Server>) -> Option<String> {
+    let call = Call::get("/readyz".to_owned());
+    let (headers, _) = timeout(PROBE_TIMEOUT, server.fetch(&call))
+        .await
+        .ok()?
+        .ok()?;
+    let peer = header(&headers, SERVED_BY);
+    server.peer.lock().clone_from(&peer);
+    peer
+}

@@ -1,0 +1,289 @@
+//! Pooled HTTP/1.1 connections to one server, with detection of a frozen server.
+
+use std::error::Error as _;
+use std::fmt::Display;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::client::conn::http1;
+use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::{Method, Request, Uri};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::response::Response;
+use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER, PROBE_INTERVAL};
+use crate::transport::{Timeouts, judge_probe};
+use crate::{Client, ClientError, tls};
+
+/// Well below the time after which a node closes an idle connection.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
+/// How long a server without the multi-key routes is assumed not to have been upgraded.
+const LEGACY_RECHECK: Duration = Duration::from_secs(60);
+
+pub(super) type Connection = http1::SendRequest<Full<Bytes>>;
+
+/// A request that can be sent to any server.
+#[derive(Default)]
+pub(super) struct Call {
+    /// The request changes nothing.
+    pub(super) reads: bool,
+    pub(super) method: Method,
+    pub(super) path: String,
+    pub(super) header: Option<(&'static str, String)>,
+    pub(super) body: Bytes,
+}
+
+impl Call {
+    pub(super) fn get(path: String) -> Self {
+        Self {
+            reads: true,
+            path,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn post(path: String, json: Vec<u8>, reads: bool) -> Self {
+        Self {
+            reads,
+            method: Method::POST,
+            path,
+            header: Some(("content-type", "application/json".to_owned())),
+            body: json.into(),
+        }
+    }
+}
+
+pub(super) struct Server {
+    /// The position among the client's servers.
+    pub(super) index: usize,
+    pub(super) timeouts: Timeouts,
+    /// The member's peer id, once known.
+    pub(super) peer: Mutex<Option<String>>,
+    url: String,
+    host: String,
+    port: u16,
+    /// A reverse proxy may serve the node below a path.
+    base: String,
+    headers: HeaderMap,
+    tls: Option<TlsConnector>,
+    idle: Mutex<Vec<(Connection, Instant)>>,
+    legacy_since: Mutex<Option<Instant>>,
+}
+
+impl Server {
+    pub(super) fn new(index: usize, url: &str, settings: &Client) -> Result<Self, ClientError> {
+        let uri: Uri = url.parse().map_err(malformed)?;
+        let authority = uri.authority().ok_or_else(|| malformed("no host"))?;
+        if authority.as_str().contains('@') {
+            return Err(malformed(
+                "credentials in the URL are not supported; use a token",
+            ));
+        }
+        let secure = uri.scheme_str() == Some("https");
+        let port = match authority.port_u16() {
+            Some(port) => port,
+            None if authority.as_str() != authority.host() => {
+                return Err(malformed("invalid port"));
+            }
+            None if secure => 443,
+            None => 80,
+        };
+        let mut headers = HeaderMap::new();
+        headers.insert(header::HOST, authority.as_str().parse().map_err(malformed)?);
+        if let Some(token) = &settings.token {
+            let bearer = HeaderValue::try_from(format!("Bearer {token}"));
+            headers.insert(header::AUTHORIZATION, bearer.map_err(malformed)?);
+        }
+        let tls = secure.then(|| settings.tls.config()).transpose();
+        Ok(Self {
+            index,
+            timeouts: settings.timeouts,
+            peer: Mutex::default(),
+            url: url.to_owned(),
+            host: authority.host().trim_matches(['[', ']']).to_owned(),
+            port,
+            base: uri.path().trim_end_matches('/').to_owned(),
+            headers,
+            tls: tls.map_err(ClientError::bad_input)?.map(Into::into),
+            idle: Mutex::default(),
+            legacy_since: Mutex::default(),
+        })
+    }
+
+    /// Whether the server recently lacked the multi-key routes.
+    pub(super) fn is_legacy(&self) -> bool {
+        let since = *self.legacy_since.lock();
+        since.is_some_and(|since| since.elapsed() < LEGACY_RECHECK)
+    }
+
+    pub(super) fn mark_legacy(&self) {
+        *self.legacy_since.lock() = Some(Instant::now());
+    }
+
+    /// Sends a request once and reads the whole response.
+    pub(super) async fn fetch(
+        self: &Arc<Self>,
+        call: &Call,
+    ) -> Result<(HeaderMap, Vec<u8>), ClientError> {
+        let response = self.open(call).await?.collect().await;
+        response.map_err(|error| self.unreached(&error, call, true))
+    }
+
+    /// Sends a request once and waits for the start of a successful response.
+    pub(super) async fn open(self: &Arc<Self>, call: &Call) -> Result<Response, ClientError> {
+        let (response, connection) = loop {
+            let request = self.request(call).map_err(malformed)?;
+            let checkout = self.guard(CONNECT_TIMEOUT, self.checkout()).await;
+            let (mut connection, reused) = checkout
+                .flatten()
+                .map_err(|error| self.unreached(&error, call, false))?;
+            let sent = self.guard(self.timeouts.response, connection.try_send_request(request));
+            let mut failure = match sent.await {
+                Ok(Ok(response)) => break (response, connection),
+                Ok(Err(failure)) => failure,
+                Err(stall) => return Err(self.unreached(&stall, call, true)),
+            };
+            let sent = failure.take_message().is_none();
+            // The server may have closed a pooled connection just before the request.
+            if !reused || (sent && !call.reads) {
+                return Err(self.unreached(&io_error(failure.into_error()), call, sent));
+            }
+        };
+        let status = response.status();
+        let response = Response::new(response, connection, Arc::clone(self));
+        if status.is_success() {
+            return Ok(response);
+        }
+        let (_, body) = response.collect().await.unwrap_or_default();
+        Err(ClientError::refused(status, &body, call.reads))
+    }
+
+    fn request(&self, call: &Call) -> hyper::http::Result<Request<Full<Bytes>>> {
+        let mut request = Request::new(Full::new(call.body.clone()));
+        *request.method_mut() = call.method.clone();
+        *request.uri_mut() = [&*self.base, &call.path].concat().try_into()?;
+        *request.headers_mut() = self.headers.clone();
+        if let Some((name, value)) = &call.header {
+            request.headers_mut().insert(*name, value.parse()?);
+        }
+        Ok(request)
+    }
+
+    fn unreached(&self, error: &io::Error, call: &Call, sent: bool) -> ClientError {
+        ClientError::tls_rejection(&self.url, error)
+            .unwrap_or_else(|| ClientError::unreached(&self.url, error, call.reads, sent))
+    }
+
+    /// Returns a connection, and whether it comes from the pool.
+    async fn checkout(&self) -> io::Result<(Connection, bool)> {
+        loop {
+            let Some((mut connection, since)) = self.idle.lock().pop() else {
+                return Ok((Box::pin(self.connect()).await?, false));
+            };
+            if since.elapsed() < MAX_IDLE_TIME && connection.ready().await.is_ok() {
+                return Ok((connection, true));
+            }
+        }
+    }
+
+    pub(super) fn release(&self, connection: Connection) {
+        self.idle.lock().push((connection, Instant::now()));
+    }
+
+    async fn connect(&self) -> io::Result<Connection> {
+        let socket = TcpStream::connect((self.host.as_str(), self.port)).await?;
+        socket.set_nodelay(true)?;
+        match &self.tls {
+            Some(connector) => {
+                handshake(
+                    connector
+                        .connect(tls::server_name(&self.host)?, socket)
+                        .await?,
+                )
+                .await
+            }
+            None => handshake(socket).await,
+        }
+    }
+
+    /// Waits for `work`, unless the limit expires or the server fails a health probe first.
+    pub(super) async fn guard<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = T>,
+    ) -> io::Result<T> {
+        let stalled = async {
+            sleep(PROBE_AFTER.min(limit)).await;
+            let frozen = Box::pin(timeout(limit.saturating_sub(PROBE_AFTER), self.frozen()));
+            let expired =
+                |_| io::Error::new(ErrorKind::TimedOut, format!("timeout after {limit:?}"));
+            frozen.await.unwrap_or_else(expired)
+        };
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            error = stalled => Err(error),
+        }
+    }
+
+    async fn frozen(&self) -> io::Error {
+        let Some(limit) = self.timeouts.probe else {
+            return std::future::pending().await;
+        };
+        let call = Call::get("/healthz".to_owned());
+        loop {
+            let probe = timeout(limit, async {
+                let request = self.request(&call).map_err(io::Error::other)?;
+                self.connect()
+                    .await?
+                    .send_request(request)
+                    .await
+                    .map_err(io_error)
+            });
+            if let Err(error) = judge_probe(probe.await.map_err(Into::into).flatten(), limit) {
+                return error;
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+}
+
+async fn handshake(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+) -> io::Result<Connection> {
+    let (connection, driver) = http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(io_error)?;
+    // The task ends when the connection and its response are dropped.
+    tokio::spawn(driver);
+    Ok(connection)
+}
+
+/// Recovers the socket or TLS error, which hyper's message omits.
+pub(super) fn io_error(error: hyper::Error) -> io::Error {
+    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+    let Some(cause) = causes.find_map(|cause| cause.downcast_ref::<io::Error>()) else {
+        return io::Error::other(error);
+    };
+    match cause
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<rustls::Error>())
+    {
+        Some(tls) => io::Error::new(cause.kind(), tls.clone()),
+        None => io::Error::new(cause.kind(), cause.to_string()),
+    }
+}
+
+fn malformed(cause: impl Display) -> ClientError {
+    ClientError::bad_input(format!(
+        "the server's address, the token or an option is malformed: {cause}"
+    ))
+}

@@ -1,0 +1,169 @@
+//! The async client against real nodes.
+
+mod scripted;
+
+use std::time::Duration;
+
+use daemon::testing::Cluster;
+use futures::FutureExt as _;
+use futures::future::join_all;
+use kvdb_client::problem::Code;
+use kvdb_client::{
+    AsyncDatabase, AsyncWatch, Client, Condition, Key, Op, ReadOptions, WatchEvent, WriteOptions,
+};
+
+use crate::support::{Mode, TestNode, holder_and_other, in_both_modes};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs a test on one thread, so that the client's tasks advance only while the test waits.
+fn run<T>(test: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    runtime.block_on(async { tokio::time::timeout(TIMEOUT, test).await.unwrap() })
+}
+
+fn open(client: &Client) -> AsyncDatabase {
+    client.to_async().unwrap().database(&"d".parse().unwrap())
+}
+
+fn key(name: impl std::fmt::Display) -> Key {
+    name.to_string().parse().unwrap()
+}
+
+/// The kind and key of the next event. Cancels `next` whenever it would wait.
+async fn event(watch: &mut AsyncWatch) -> String {
+    loop {
+        if let Some(WatchEvent::Event { kind, data, .. }) =
+            watch.next().now_or_never().map(Result::unwrap)
+        {
+            return kind + data["key"].as_str().unwrap_or_default();
+        }
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
+in_both_modes!(every_call_works);
+fn every_call_works(mode: Mode) {
+    let node = mode.start();
+    let database = open(&Client::new([node.url()]).unwrap());
+    let (read, write) = (ReadOptions::default(), WriteOptions::default());
+    let only = |condition| WriteOptions {
+        condition: Some(condition),
+        ..WriteOptions::default()
+    };
+    run(async {
+        let mut watch = database.watch("/rack", "list", false);
+        assert_eq!(event(&mut watch).await, "listed");
+        let odd = key("/a \"b\"/%2F?é");
+        // The last value is too large to be coalesced.
+        for value in [vec![], vec![0, 0xff], vec![7; 100_000]] {
+            let create = only(Condition::IfAbsent);
+            let rivals = join_all((0..4).map(|_| database.put(&odd, &value, &create))).await;
+            let (won, lost): (Vec<_>, Vec<_>) = rivals.into_iter().partition(Result::is_ok);
+            let lost: Vec<_> = lost
+                .into_iter()
+                .map(|lost| lost.unwrap_err().code())
+                .collect();
+            assert_eq!(lost, [Some(Code::ConditionFailed); 3]);
+            let found = database.get(&odd, &read).await.unwrap().unwrap();
+            assert_eq!(
+                (found.bytes, Some(&found.dot)),
+                (value, won[0].as_ref().unwrap().dot.as_ref())
+            );
+            let unchanged = only(Condition::IfMatch(found.dot.parse().unwrap()));
+            database.delete(&odd, &unchanged).await.unwrap();
+            let error = database.put(&odd, b"", &unchanged).await.unwrap_err();
+            assert_eq!(error.code(), Some(Code::ConditionFailed));
+            assert_eq!(database.get(&odd, &read).await.unwrap(), None);
+        }
+        let ops = [Op::Put(key("/rack/1"), vec![b'x'; 200_000])];
+        database.batch(&ops, &write).await.unwrap();
+        assert_eq!(event(&mut watch).await, "put/rack/1");
+        let mut listing = database.list("/rack").await.unwrap();
+        assert_eq!(listing.next().await.unwrap().unwrap().value.len(), 200_000);
+        assert_eq!(listing.next().await.unwrap(), None);
+        let brief = WriteOptions {
+            ttl: Some(TIMEOUT),
+            ..write
+        };
+        database.put(&key("/brief"), b"", &brief).await.unwrap();
+    });
+    assert!(
+        node.db("GET", "keys/brief", b"")
+            .header("kvdb-expires-ms")
+            .is_some()
+    );
+}
+
+#[test]
+fn calls_move_to_the_holder() {
+    let [holder, other] = holder_and_other();
+    let database = open(&Client::new([other.url(), holder.url()]).unwrap());
+    let was_called = |node: &TestNode| {
+        node.send("GET", "/metrics", &[], b"")
+            .text()
+            .contains("route=\"write_many\",status=\"200\"")
+    };
+    run(async {
+        while !was_called(&holder) {
+            database
+                .put(&key("/a"), b"", &WriteOptions::default())
+                .await
+                .unwrap();
+        }
+    });
+    assert!(was_called(&other));
+}
+
+#[test]
+fn writes_and_watch_survive_the_death_of_their_server() {
+    let mut cluster = Cluster::start(3).unwrap();
+    cluster.database("d").unwrap();
+    let database = open(&Client::new(cluster.urls()).unwrap().with_retries(TIMEOUT));
+    let keys: Vec<_> = (0..40).map(key).collect();
+    let options = WriteOptions::default();
+    run(async {
+        let mut watch = database.watch("", "list", true);
+        assert_eq!(event(&mut watch).await, "listed");
+        let put_all = || {
+            join_all(
+                keys.iter()
+                    .map(|key| database.put(key, key.as_bytes(), &options)),
+            )
+        };
+        let mut puts = Box::pin(put_all());
+        assert!((&mut puts).now_or_never().is_none());
+        std::thread::scope(|scope| drop(scope.spawn(|| cluster.kill(0).unwrap())));
+        for written in puts.await {
+            assert_eq!(written.unwrap().confirmed, Some(true));
+        }
+        let values = database
+            .get_many(&keys, &ReadOptions::default())
+            .await
+            .unwrap();
+        assert!(
+            values
+                .iter()
+                .flatten()
+                .map(|value| &value.bytes[..])
+                .eq(keys.iter().map(Key::as_bytes))
+        );
+        let mut unseen: Vec<_> = keys.iter().map(|key| format!("put{key}")).collect();
+        while !unseen.is_empty() {
+            let event = event(&mut watch).await;
+            unseen.retain(|expected| *expected != event);
+        }
+    });
+}
+
+#[test]
+fn client_outlives_a_runtime() {
+    let node = TestNode::start();
+    let database = open(&Client::new([node.url()]).unwrap());
+    let (keys, options) = ([key(1), key(2), key(3)], ReadOptions::default());
+    run(async { assert!(database.get_many(&keys, &options).now_or_never().is_none()) });
+    assert_eq!(run(database.get(&keys[0], &options)).unwrap(), None);
+}
