@@ -72,6 +72,8 @@ pub use kvdb_proto::purge::Deletion;
 #[doc(inline)]
 pub use kvdb_proto::purge::{PurgeReport, PurgeState, Selection};
 #[doc(inline)]
+pub use kvdb_proto::replication::access::{Access, AccessRules, LocalRole};
+#[doc(inline)]
 pub use kvdb_proto::replication::status::{DatabaseStatus, PeerStatus};
 #[doc(inline)]
 pub use kvdb_proto::replication::sync::{CompareState, Comparison, RepairFailure, Side};
@@ -93,4 +95,6 @@ pub use options::{NetworkKey, NetworkOptions, NodeOptions, StoreOptions};
 pub use shards::{DatabaseInfo, MoveError, MoveStep, Moved, ShardStatus, move_database};
 #[doc(inline)]
 pub use store::{DiskUse, SavedSibling, StoreId, StoreOpenError, Unreadable};
-pub use transport::{DialError, DurableChange, DurableChanges, NetworkError, Streams};
+pub use transport::{
+    ConnectionPin, DialError, DurableChange, DurableChanges, NetworkError, Streams,
+};

@@ -1,8 +1,8 @@
 //! Schedules compaction, expiry and cleanup of request outcomes. The decisions are production code.
 
-use crdt::{DatabaseId, Durability, RequestId, Stamp, Store as _, VersionVector, View as _};
+use crdt::{DatabaseId, Durability, RequestId, Stamp, Store as _, View as _};
 use kvdb_proto::engine::growth::Retention;
-use kvdb_proto::engine::history::{HistoryOptions, RetentionInputs, plan};
+use kvdb_proto::engine::history::{HistoryOptions, RetentionInputs, plan_with_replicas};
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::expiry;
 use kvdb_proto::limits::{COMPACT_PIECE_BLOCKS, UPKEEP_REQUESTS};
@@ -108,11 +108,7 @@ impl World {
         let marks = process.ages.entry(compaction.database).or_default();
         marks.note(uptime, meta.revision, min_age);
         let aged = marks.older_than(uptime, min_age);
-        let peers: Vec<VersionVector> = process
-            .machine
-            .holders(&compaction.database)
-            .into_values()
-            .collect();
+        let [peers, replicas] = process.machine.copies_and_replicas(&compaction.database);
         let pinned = process.machine.pinned(&compaction.database);
         let (history_bytes, max_bytes) = (meta.history_bytes, compaction.max_bytes);
         let options = HistoryOptions {
@@ -133,7 +129,7 @@ impl World {
             .contents()
             .view(&compaction.database)
             .ok()?;
-        let plan = plan(view.log(0), &known).ok()?;
+        let plan = plan_with_replicas(view.log(0), &known, &replicas).ok()?;
         if peers.is_empty() && plan.blocks > 0 {
             self.count("compacted_alone");
             self.observe(&Observation::CompactsAlone {

@@ -126,9 +126,7 @@ impl Database {
     /// Once polled, the batch may commit even if the future is dropped. It is always atomic.
     pub async fn batch(&self, batch: impl Into<Batch>) -> Result<Written, WriteError> {
         let batch = batch.into();
-        if self.0.shared.is_closed() {
-            return Err(self.unwritten(WriteError::Closed));
-        }
+        self.check_writable()?;
         let durability = batch.durability.unwrap_or(self.0.node.durability);
         let written = self
             .engine()
@@ -146,11 +144,8 @@ impl Database {
         if let [one] = batches.as_mut_slice() {
             return vec![self.batch(std::mem::take(one)).await];
         }
-        if self.0.shared.is_closed() {
-            return batches
-                .iter()
-                .map(|_| Err(self.unwritten(WriteError::Closed)))
-                .collect();
+        if let Err(error) = self.check_writable() {
+            return batches.iter().map(|_| Err(error.clone())).collect();
         }
         for batch in &mut batches {
             batch.durability.get_or_insert(self.0.node.durability);
@@ -421,6 +416,16 @@ impl Database {
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.0.shared
+    }
+
+    pub(super) fn check_writable(&self) -> Result<(), WriteError> {
+        if self.is_closed() {
+            return Err(self.unwritten(WriteError::Closed));
+        }
+        match self.node().net() {
+            Some(net) if net.gate.is_read_only() => Err(WriteError::ReadOnly),
+            _ => Ok(()),
+        }
     }
 
     fn engine(&self) -> &EngineHandle<RocksStore> {

@@ -1,5 +1,6 @@
 //! The handles that applications use: [`node::Node`], [`database::Database`] and their streams.
 
+mod access;
 pub(crate) mod claims;
 mod dag;
 pub(crate) mod database;

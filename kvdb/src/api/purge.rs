@@ -76,6 +76,7 @@ impl Database {
     /// # Durability
     /// After the return, the purge resumes at each start until it is complete.
     pub async fn purge_deleted(&self) -> Result<(), DeleteError> {
+        self.check_writable()?;
         let database = self.clone();
         let read =
             move || database.with_view(|view| view.state().map_err(|error| read_error(&error)));
@@ -108,6 +109,7 @@ impl Database {
         if let Some(net) = self.node().net() {
             let known = net.try_holders(self.id()).await.ok_or(ReadError::Closed)?;
             nodes.extend(known.into_keys());
+            nodes.extend(net.gate.policy().replicas_of(self.id()));
         }
         loop {
             let nodes = nodes.iter().copied().collect();
@@ -138,6 +140,7 @@ impl Database {
     }
 
     async fn delete_selection(&self, selection: &Selection) -> Result<u64, DeleteError> {
+        self.check_writable()?;
         let mut deletion = Deletion::new(selection);
         let mut deleted = 0;
         while let Some(batch) = self.next_deletes(&mut deletion).await? {

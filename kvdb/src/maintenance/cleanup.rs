@@ -11,6 +11,7 @@ use kvdb_proto::expiry::{self, Due, Rest};
 use kvdb_proto::limits::{
     MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
 };
+use kvdb_proto::replication::access::{LocalRole, Policy};
 use libp2p::PeerId;
 
 use crate::clock::wall_time;
@@ -91,10 +92,22 @@ impl Cleanup {
             .collect()
     }
 
-    /// The connected peers that have a database open.
+    fn access(&self) -> Arc<Policy> {
+        self.net
+            .as_ref()
+            .map(|net| net.gate.policy())
+            .unwrap_or_default()
+    }
+
+    /// The connected peers that have a database open, excluding edge replicas.
     fn peers(&self) -> BTreeMap<DatabaseId, Vec<PeerId>> {
         let mut open: BTreeMap<DatabaseId, Vec<PeerId>> = BTreeMap::new();
-        for peer in self.net.as_ref().map(NetHandle::peers).unwrap_or_default() {
+        let access = self.access();
+        let peers = self.net.as_ref().map(NetHandle::peers).unwrap_or_default();
+        for peer in peers
+            .iter()
+            .filter(|peer| access.counts_as_copy(&peer.peer))
+        {
             for session in &peer.databases {
                 open.entry(session.database).or_default().push(peer.peer);
             }
@@ -110,12 +123,19 @@ impl Cleanup {
         database: DatabaseId,
         peers: &[PeerId],
     ) -> Result<(Option<Expiry>, Option<Stamp>), WriteError> {
-        let mine = expiry::is_mine(&database, &self.me, peers.iter().copied());
+        let access = self.access();
+        let mine = access.rules.role == LocalRole::Full
+            && expiry::is_mine(&database, &self.me, peers.iter().copied());
         loop {
             let now = wall_time();
             let retention = u64::try_from(REQUEST_RETENTION.as_millis()).unwrap_or(u64::MAX);
             let before = Stamp(now.0.saturating_sub(retention) << 16);
-            let until = expiry::cutoff(now, self.grace, mine);
+            let until = if access.is_read_only() {
+                // The members would refuse the deletes. Reads hide the values until theirs arrive.
+                WallTime(0)
+            } else {
+                expiry::cutoff(now, self.grace, mine)
+            };
             let found = look(shard, database, until, before).await?;
             let due = found.due;
             let mut more = due.more;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crdt::{DatabaseId, Store as _, View as _};
 use kvdb_proto::engine::growth::{Pressure, Retention};
-use kvdb_proto::engine::history::{HistoryOptions, Plan, RetentionInputs, plan};
+use kvdb_proto::engine::history::{HistoryOptions, Plan, RetentionInputs, plan_with_replicas};
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::ReadError;
 use kvdb_proto::limits::{COMPACT_PIECE_BLOCKS, RECLAIM_BYTES};
@@ -236,13 +236,13 @@ impl Compactor {
             ages.note(now, meta.revision, limits.min_age);
             ages.older_than(now, options.min_age.unwrap_or(limits.min_age))
         };
-        let (peers, pinned) = match &self.net {
+        let ([peers, replicas], pinned) = match &self.net {
             Some(net) => {
                 // A stopped network must not pass for a node without peers.
-                let peers = net.try_holders(id).await.ok_or(ReadError::Closed)?;
-                (peers.into_values().collect(), net.pinned(id).await)
+                let peers = net.copies_and_replicas(id).await.ok_or(ReadError::Closed)?;
+                (peers, net.pinned(id).await)
             }
-            None => (Vec::new(), None),
+            None => Default::default(),
         };
         let shard = Arc::clone(shard);
         let options = options.clone();
@@ -257,7 +257,7 @@ impl Compactor {
                     max_bytes: options.max_bytes.unwrap_or(retention.max_bytes),
                     pinned,
                 };
-                let plan = plan(store.view(&id)?.log(0), &inputs)?;
+                let plan = plan_with_replicas(store.view(&id)?.log(0), &inputs, &replicas)?;
                 Ok((plan, retention))
             })
         })

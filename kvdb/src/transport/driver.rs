@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use crdt::{DatabaseId, SnapshotId, Zip215};
 use futures::StreamExt as _;
+use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
@@ -84,7 +85,7 @@ pub fn spawn<B: Backend, N: EventSource>(
     let (durable, _) = broadcast::channel(MAX_DURABLE_CHANGES);
     let handle = NetHandle {
         peer: me,
-        open_to_all: options.allow.is_none(),
+        gate: network.gate(),
         shared: Arc::clone(&shared),
         commands,
         streams,
@@ -105,7 +106,7 @@ pub fn spawn<B: Backend, N: EventSource>(
     let (reports, stream_events) = mpsc::channel(EVENT_QUEUE);
     let (done, finished) = mpsc::channel(EVENT_QUEUE);
     accept(&network, done.clone())?;
-    let driver = Driver {
+    let mut driver = Driver {
         backend,
         network,
         machine,
@@ -126,6 +127,7 @@ pub fn spawn<B: Backend, N: EventSource>(
         queued: Arc::default(),
         done,
     };
+    driver.change_access(|policy| policy.allow.clone_from(&options.allow));
     tokio::spawn(driver.run(events, command_queue, stream_events, finished));
     Ok(handle)
 }
@@ -625,6 +627,22 @@ impl<B: Backend> Driver<B> {
         }
     }
 
+    /// Updates the gate and the machine in one step.
+    fn change_access(&mut self, change: impl FnOnce(&mut Policy)) {
+        let mut policy = self.machine.access().clone();
+        change(&mut policy);
+        for (peer, access) in &policy.rules.peers {
+            if *access == Access::Member {
+                self.network.exempt(peer);
+            }
+        }
+        let policy = Arc::new(policy);
+        self.network.gate().set_policy(Arc::clone(&policy));
+        let outputs = self.machine.set_access(policy, self.now());
+        self.execute(outputs);
+        self.touch_status();
+    }
+
     fn command(&mut self, command: Command) {
         match command {
             Command::Dial(reason, address, reply, taken) => {
@@ -642,7 +660,11 @@ impl<B: Backend> Driver<B> {
                 let _ = reply.send(self.machine.durable(&database));
             }
             Command::Call(call) => call(&mut self.machine),
-            Command::LetIn(peer) => self.network.let_in(peer),
+            Command::Access(change, reply) => {
+                self.change_access(change);
+                let _ = reply.send(());
+            }
+            Command::Probe(address, reply) => self.network.probe(address, reply),
             Command::DiscardStaged(database) => {
                 let outputs = self.machine.discard_staged(database);
                 self.execute(outputs);

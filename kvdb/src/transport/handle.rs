@@ -8,6 +8,7 @@ use crdt::snapshot::Purpose;
 use crdt::{DatabaseId, Dot, VersionVector};
 use kvdb_proto::limits::CAUGHT_UP_GRACE;
 use kvdb_proto::replication::DialReason;
+use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::limits::LISTEN_WAIT;
 use kvdb_proto::replication::machine::NetMachine;
 use kvdb_proto::replication::status::PeerStatus;
@@ -18,6 +19,7 @@ use thiserror::Error;
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::app_streams::Streams;
+use super::gate::{GateControl, ProbeReply};
 
 /// Why a dial did not lead to a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -165,8 +167,8 @@ pub(super) enum Command {
         Purpose,
         oneshot::Sender<Result<(), RepairFailure>>,
     ),
-    /// Adds a peer to the allow list.
-    LetIn(PeerId),
+    Access(Box<dyn FnOnce(&mut Policy) + Send>, oneshot::Sender<()>),
+    Probe(Multiaddr, ProbeReply),
     Close(oneshot::Sender<()>),
 }
 
@@ -174,7 +176,7 @@ pub(super) enum Command {
 #[derive(Debug, Clone)]
 pub struct NetHandle {
     pub(super) peer: PeerId,
-    pub(super) open_to_all: bool,
+    pub(crate) gate: Arc<GateControl>,
     pub(super) shared: Arc<Mutex<Shared>>,
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) streams: Streams,
@@ -270,13 +272,30 @@ impl NetHandle {
     /// Whether there is no allow list. A network key, if set, still applies.
     #[must_use]
     pub fn is_open_to_all(&self) -> bool {
-        self.open_to_all
+        self.gate.policy().is_open_to_all()
     }
 
     /// Adds a peer to [`allow`](super::NetworkOptions::allow) at runtime.
     pub async fn let_in(&self, peer: PeerId) {
-        // Fails only if the network has stopped.
-        let _ = self.commands.send(Command::LetIn(peer)).await;
+        self.change_access(move |policy| {
+            if let Some(allow) = &mut policy.allow {
+                allow.insert(peer);
+            }
+        })
+        .await;
+    }
+
+    /// Changes the access policy and waits until it is in force.
+    pub(crate) async fn change_access(&self, change: impl FnOnce(&mut Policy) + Send + 'static) {
+        self.request(|reply| Command::Access(Box::new(change), reply))
+            .await;
+    }
+
+    /// Dials an address once and returns the id of the node there.
+    pub(crate) async fn probe(&self, address: Multiaddr) -> Result<PeerId, DialError> {
+        let outcome = self.request(|reply| Command::Probe(address.clone(), reply));
+        let outcome = outcome.await.ok_or(DialError::Closed)?;
+        outcome.map_err(|cause| DialError::Failed { address, cause })
     }
 
     /// Subscribes to possible changes in [`Self::durable`].
@@ -302,6 +321,15 @@ impl NetHandle {
         database: DatabaseId,
     ) -> Option<BTreeMap<PeerId, VersionVector>> {
         self.call(move |machine| machine.holders(&database)).await
+    }
+
+    /// See [`NetMachine::copies_and_replicas`]; `None` once the network has ended.
+    pub(crate) async fn copies_and_replicas(
+        &self,
+        database: DatabaseId,
+    ) -> Option<[Vec<VersionVector>; 2]> {
+        self.call(move |machine| machine.copies_and_replicas(&database))
+            .await
     }
 
     /// Rises when there may be a new peer of a database.

@@ -3,6 +3,7 @@
 mod app_streams;
 mod driver;
 mod event_source;
+mod gate;
 mod handle;
 mod handshakes;
 mod options;
@@ -16,5 +17,6 @@ mod throttle;
 pub use app_streams::Streams;
 pub use driver::spawn;
 pub use event_source::EventSource;
+pub use gate::ConnectionPin;
 pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
 pub use options::{NetworkError, NetworkKey, NetworkOptions};

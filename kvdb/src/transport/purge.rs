@@ -33,10 +33,10 @@ pub(crate) async fn send(mut streams: Streams, peer: PeerId, request: &Request) 
         .unwrap_or(PurgeState::Unreachable)
 }
 
-/// Registers the protocol and returns the future that serves it.
+/// Registers the protocol and returns the future that serves it. The handler refuses a request with `None`.
 pub(crate) fn serve<F: Future<Output = PurgeState>>(
     mut streams: Streams,
-    handler: impl Fn(Request) -> F,
+    handler: impl Fn(PeerId, Request) -> Option<F>,
 ) -> impl Future<Output = ()> {
     let incoming = streams.accept(PROTOCOL);
     async move {
@@ -44,8 +44,8 @@ pub(crate) fn serve<F: Future<Output = PurgeState>>(
         let handler = &handler;
         incoming
             .for_each_concurrent(MAX_REQUESTS, |(peer, stream)| async move {
-                if timeout(TIMEOUT, respond(stream, handler)).await != Ok(Some(())) {
-                    tracing::debug!(%peer, "dropping an invalid or interrupted purge request");
+                if timeout(TIMEOUT, respond(stream, |request| handler(peer, request))).await != Ok(Some(())) {
+                    tracing::debug!(%peer, "dropping an invalid, refused or interrupted purge request");
                 }
             })
             .await;
@@ -54,7 +54,7 @@ pub(crate) fn serve<F: Future<Output = PurgeState>>(
 
 async fn respond<F: Future<Output = PurgeState>>(
     mut stream: Stream,
-    handler: impl Fn(Request) -> F,
+    handler: impl Fn(Request) -> Option<F>,
 ) -> Option<()> {
     let mut bytes = Vec::new();
     (&mut stream)
@@ -62,7 +62,7 @@ async fn respond<F: Future<Output = PurgeState>>(
         .read_to_end(&mut bytes)
         .await
         .ok()?;
-    let state = handler(Request::decode(bytes.into())?).await;
+    let state = handler(Request::decode(bytes.into())?)?.await;
     stream.write_all(&[state.code()]).await.ok()?;
     stream.close().await.ok()
 }

@@ -1,6 +1,7 @@
 //! The libp2p swarm. Other modules see only [`Event`]s and peers.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,12 +23,13 @@ use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::swarm::{ConnectionId, DialError, ListenError, NetworkBehaviour, Swarm, SwarmEvent};
 use libp2p::{
-    Multiaddr, PeerId, Transport as _, allow_block_list, connection_limits, identify, mdns, noise,
-    ping, pnet, tcp, yamux,
+    Multiaddr, PeerId, Transport as _, connection_limits, identify, mdns, noise, ping, pnet, tcp,
+    yamux,
 };
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::gate::{Gate, GateControl, NotAllowed, ProbeReply};
 use super::handshakes::Handshakes;
 use super::options::{NetworkError, NetworkOptions, is_quic};
 use super::throttle::Throttled;
@@ -43,8 +45,6 @@ const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 
 #[derive(NetworkBehaviour)]
 struct Behaviour {
-    // First, so that a denied connection reaches no other behaviour.
-    allow: Toggle<allow_block_list::Behaviour<allow_block_list::AllowedPeers>>,
     limits: connection_limits::Behaviour,
     gossipsub: Throttled<gossipsub::Behaviour<gossipsub::IdentityTransform, Filter>>,
     identify: identify::Behaviour,
@@ -107,7 +107,7 @@ impl From<Input<OwnedSemaphorePermit>> for Event {
 
 /// The swarm.
 pub(super) struct Network {
-    swarm: Swarm<Behaviour>,
+    swarm: Swarm<Gate<Behaviour>>,
 }
 
 impl Network {
@@ -119,14 +119,6 @@ impl Network {
         let setup = |cause: String| NetworkError::Setup { cause };
         let peer = identity.public().to_peer_id();
         let transport = transport(identity, options).map_err(setup)?;
-        let allow = options.allow.as_ref().map(|allowed| {
-            let mut behaviour =
-                allow_block_list::Behaviour::<allow_block_list::AllowedPeers>::default();
-            for peer in allowed {
-                behaviour.allow_peer(*peer);
-            }
-            behaviour
-        });
         let mut limits = connection_limits::Behaviour::new(
             connection_limits::ConnectionLimits::default()
                 .with_max_pending_outgoing(Some(MAX_PENDING_OUTGOING))
@@ -145,7 +137,6 @@ impl Network {
         let about_us =
             identify::Config::new(FAMILY.to_owned(), identity.public()).with_agent_version(agent);
         let behaviour = Behaviour {
-            allow: Toggle::from(allow),
             limits,
             gossipsub: Throttled::new(gossipsub().map_err(setup)?),
             identify: identify::Behaviour::new(about_us),
@@ -155,7 +146,7 @@ impl Network {
         };
         let config =
             libp2p::swarm::Config::with_tokio_executor().with_idle_connection_timeout(NEVER);
-        let mut swarm = Swarm::new(transport, behaviour, peer, config);
+        let mut swarm = Swarm::new(transport, Gate::new(behaviour, peer), peer, config);
         for address in &options.listen {
             if options.network_key.is_some() && is_quic(address) {
                 tracing::warn!(%address, "not listening on QUIC: the network key protects TCP only");
@@ -232,11 +223,12 @@ impl Network {
             .map_err(|error| explain_dial(&error))
     }
 
-    /// Adds a peer to the allow list, if there is one.
-    pub(super) fn let_in(&mut self, peer: PeerId) {
-        if let Some(allow) = self.swarm.behaviour_mut().allow.as_mut() {
-            allow.allow_peer(peer);
-        }
+    pub(super) fn gate(&self) -> Arc<GateControl> {
+        self.swarm.behaviour().control()
+    }
+
+    pub(super) fn probe(&mut self, address: Multiaddr, reply: ProbeReply) {
+        self.swarm.behaviour_mut().probe(address, reply);
     }
 
     pub(super) fn disconnect(&mut self, peer: PeerId) {
@@ -471,7 +463,7 @@ fn translate_behaviour(event: BehaviourEvent) -> Option<Event> {
 }
 
 /// The error with the setting that it likely comes from.
-fn explain_dial(error: &DialError) -> String {
+pub(super) fn explain_dial(error: &DialError) -> String {
     match error {
         DialError::Denied { cause } => explain_denied(cause, &error.to_string()),
         DialError::WrongPeerId { obtained, .. } => {
@@ -499,7 +491,7 @@ fn explain_listen(error: &ListenError) -> String {
 }
 
 fn explain_denied(cause: &libp2p::swarm::ConnectionDenied, text: &str) -> String {
-    let not_allowed = cause.downcast_ref::<allow_block_list::NotAllowed>();
+    let not_allowed = cause.downcast_ref::<NotAllowed>();
     if not_allowed.is_some() {
         format!("{text}: the peer is not on this node's allow list (option `allow`)")
     } else {

@@ -80,6 +80,18 @@ pub fn plan<E>(
     log: impl Iterator<Item = Result<LogEntry, E>>,
     known: &RetentionInputs<'_>,
 ) -> Result<Plan, E> {
+    plan_with_replicas(log, known, &[])
+}
+
+/// As [`plan`], and retains history for edge replicas without counting them as copies.
+///
+/// # Errors
+/// When the log cannot be read.
+pub fn plan_with_replicas<E>(
+    log: impl Iterator<Item = Result<LogEntry, E>>,
+    known: &RetentionInputs<'_>,
+    replicas: &[VersionVector],
+) -> Result<Plan, E> {
     let mut plan = Plan::default();
     let (mut wanted, mut stopped) = (false, false);
     for entry in log {
@@ -94,6 +106,7 @@ pub fn plan<E>(
         }
         plan.safe_bytes += u64::from(entry.bytes);
         wanted |= holders < known.peers.len() || entry.revision > known.aged;
+        wanted |= replicas.iter().any(|durable| !durable.covers(&entry.dot));
         let over = known.history_bytes.saturating_sub(plan.bytes) > known.max_bytes;
         stopped |= (wanted && !over) || known.pinned.is_some_and(|pinned| entry.revision >= pinned);
         if !stopped {
@@ -262,6 +275,22 @@ mod tests {
             (expected, expected, expected * 10),
             "{known:?}"
         );
+    }
+
+    #[test]
+    fn replica_retains_history_but_never_permits_discarding_it() {
+        for (copy, replica, max_bytes, expected) in
+            [(30, 100, 0, 30), (100, 30, 1_000, 30), (100, 30, 0, 100)]
+        {
+            let copies = [up_to(copy)];
+            let known = RetentionInputs {
+                max_bytes,
+                ..known(&copies)
+            };
+            let log = log(100).into_iter().map(Ok::<_, ()>);
+            let plan = plan_with_replicas(log, &known, &[up_to(replica)]).unwrap();
+            assert_eq!(plan.through, expected);
+        }
     }
 
     #[test]

@@ -43,6 +43,11 @@ pub enum WriteError {
         /// The limit.
         limit: u64,
     },
+    /// Nothing was written: this node is a read-only edge replica.
+    #[error(
+        "this node is a read-only replica; nothing was written; send writes to a member of the fleet"
+    )]
+    ReadOnly,
     /// Nothing was written: the database was dropped on this node.
     #[error("the database was dropped; nothing was written")]
     Dropped,

@@ -124,6 +124,12 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const MAX_CONNECTIONS_PER_PEER: u32 = 2;
 /// Connections in all; bootstrap peers are exempt.
 pub const MAX_CONNECTIONS: u32 = 512;
+/// Connected guests. Beyond it, the oldest is evicted.
+pub const MAX_GUESTS: usize = 32;
+/// How long a guest may stay connected.
+pub const GUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a guest may stay connected while an exchange is in progress.
+pub const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum pending inbound handshakes. Beyond it, the oldest from the address with the most is evicted.
 pub const MAX_PENDING_INCOMING: usize = 64;
 /// Connections being dialled at once.

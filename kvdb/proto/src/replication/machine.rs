@@ -1,6 +1,7 @@
 //! The replication state machine: connections, dials, streams, gossip, sync and pending deliveries. Sockets and tasks belong
 //! to the driver, so the simulator can run this code without them.
 
+mod access;
 mod connections;
 mod protocols;
 
@@ -595,12 +596,13 @@ impl<R> NetMachine<R> {
         self.links.keys().copied()
     }
 
-    /// The durable version vector that each peer has acknowledged for this database.
+    /// The durable version vector that each peer has acknowledged for this database, excluding edge replicas.
     #[must_use]
     pub fn durable(&self, database: &DatabaseId) -> Vec<(PeerId, VersionVector)> {
         let peers = self
             .links
             .keys()
+            .filter(|peer| self.access().counts_as_copy(peer))
             .filter_map(|peer| Some((*peer, self.sync.durable(peer, database)?.clone())));
         let own = self
             .sync
@@ -632,13 +634,13 @@ impl<R> NetMachine<R> {
         self.sync.forget_holder(database, peer)
     }
 
-    /// The peers that have a block on disk, by their acks.
+    /// The peers that have a block on disk, by their acks, excluding edge replicas.
     #[must_use]
     pub fn held_by(&self, database: &DatabaseId, dot: &Dot) -> Vec<PeerId> {
         let holds = |peer: &&PeerId| {
             self.sync
                 .durable(peer, database)
-                .is_some_and(|vv| vv.covers(dot))
+                .is_some_and(|vv| vv.covers(dot) && self.access().counts_as_copy(peer))
         };
         self.links.keys().filter(holds).copied().collect()
     }

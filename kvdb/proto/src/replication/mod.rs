@@ -1,5 +1,6 @@
 //! The replication protocol: gossip, sync and peer management, combined in [`machine::NetMachine`].
 
+pub mod access;
 pub mod backend;
 mod budget;
 pub mod gossip;

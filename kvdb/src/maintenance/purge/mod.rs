@@ -107,7 +107,7 @@ impl Purger {
         me: PeerId,
         nodes: Vec<PeerId>,
     ) -> Result<Vec<(PeerId, PurgeState)>, ReadError> {
-        let connected = links(&self.peers(), &database);
+        let connected = self.links(&self.peers(), &database);
         let status = self.update(move |machine, disk, now| {
             let Some(request) = machine.request(&database).cloned() else {
                 return Ok(Vec::new());
@@ -125,9 +125,10 @@ impl Purger {
     /// Serves peers and polls the machine until dropped. Accepts streams from the call on.
     pub(crate) fn run(self: Arc<Self>) -> impl Future<Output = ()> {
         let server = self.disk.net.as_ref().map(|net| {
-            let purger = Arc::clone(&self);
-            transport::serve(net.streams(), move |request| {
-                Arc::clone(&purger).respond(request)
+            let (purger, gate) = (Arc::clone(&self), Arc::clone(&net.gate));
+            transport::serve(net.streams(), move |peer, request: Request| {
+                let permitted = gate.policy().may_write(&peer, &request.database);
+                permitted.then(|| Arc::clone(&purger).respond(request))
             })
         });
         async move {
@@ -167,7 +168,7 @@ impl Purger {
                     }
                 }
                 let peers = std::cell::LazyCell::new(|| purger.peers());
-                Ok(machine.poll(|database| links(&peers, database), now))
+                Ok(machine.poll(|database| purger.links(&peers, database), now))
             });
             let Ok((actions, saved)) = polled.await else {
                 return;
@@ -213,6 +214,15 @@ impl Purger {
             .as_ref()
             .map(NetHandle::peers)
             .unwrap_or_default()
+    }
+
+    /// The peers to send a database's purge to.
+    fn links(&self, peers: &[PeerStatus], database: &DatabaseId) -> BTreeMap<PeerId, Link> {
+        let mut links = links(peers, database);
+        if let Some(access) = self.disk.net.as_ref().map(|net| net.gate.policy()) {
+            links.retain(|peer, _| access.may_read(peer, database) && !access.is_read_only());
+        }
+        links
     }
 
     /// Runs one step on the blocking pool, and then saves any unsaved state.

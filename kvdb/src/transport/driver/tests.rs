@@ -1,3 +1,4 @@
+mod access;
 mod gossip;
 
 use std::time::Duration;

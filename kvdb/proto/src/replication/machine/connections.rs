@@ -29,7 +29,7 @@ impl<R> NetMachine<R> {
         if count == 1 {
             self.count("connections");
             self.gossip(gossip::Input::Connected(peer));
-            if self.me < peer {
+            if self.me < peer && self.access().of(&peer).replicates() {
                 self.book.open_stream(peer, Some(Moment::MAX), now);
             }
         }
@@ -174,7 +174,7 @@ impl<R> NetMachine<R> {
         }
     }
 
-    /// The sync status of every connected peer.
+    /// The sync status of every connected peer, excluding guests.
     #[must_use]
     pub fn peers(&self, now: Moment) -> Vec<PeerStatus> {
         let peers = self.book.connected_peers().map(|(peer, known)| PeerStatus {
@@ -201,6 +201,8 @@ impl<R> NetMachine<R> {
             round_trip: known.round_trip,
             misbehaviour: known.misbehaviour,
         });
-        peers.collect()
+        peers
+            .filter(|status| self.access().of(&status.peer).replicates())
+            .collect()
     }
 }

@@ -215,6 +215,17 @@ impl<R> NetMachine<R> {
     /// Runs the gossip machine and translates its outputs.
     pub(super) fn gossip(&mut self, input: gossip::Input<'_>) {
         let message = match input {
+            gossip::Input::Subscribed(peer, database)
+                if !self.access().may_gossip(&peer, &database) =>
+            {
+                return;
+            }
+            // An ignored message is not forwarded either.
+            gossip::Input::Message { from, database, .. }
+                if !self.access().may_gossip(&from, &database) =>
+            {
+                return self.gossip_output(gossip::Output::Verdict(Verdict::Ignore), Some(from));
+            }
             gossip::Input::Message { from, .. } => Some(from),
             _ => None,
         };

@@ -206,17 +206,22 @@ impl SyncMachine {
         }
         let theirs = std::mem::take(&mut session.round.incoming);
         let before = session.status();
-        session.lag = Lag::between(local, &theirs.vector);
-        session.below_floor = theirs.below_floor;
+        // This node needs neither blocks nor a snapshot from a read-only peer.
+        (session.lag, session.below_floor) = if self.access.may_write(&peer, &session.database) {
+            (Lag::between(local, &theirs.vector), theirs.below_floor)
+        } else {
+            (Lag::Synced, false)
+        };
+        let below_floor = session.below_floor;
         session
             .sender
             .restart(theirs.vector.entries, local, self.now);
-        session.sender.catching_up |= !session.sender.at_end();
+        session.sender.catching_up |= !session.sender.at_end() && !self.access.is_read_only();
         let database = session.database;
         if session.sender.needs_snapshot() && !before.needs_snapshot {
             self.report(Report::NeedsSnapshot(peer, database));
         }
-        if theirs.below_floor && !before.below_floor {
+        if below_floor && !before.below_floor {
             self.report(Report::BelowFloor(peer, database));
         }
         // If the replicas diverged after the summaries matched, the peer still needs this list.
@@ -311,7 +316,7 @@ impl SyncMachine {
                 .receiver
                 .received_at
                 .is_none_or(|at| at + SYNC_QUIET <= self.now)
-                && session.sender.is_drained();
+                && (session.sender.is_drained() || self.access.is_read_only());
             if quiet || due + MAX_SYNC_DELAY <= self.now {
                 self.start_round(id);
             } else {

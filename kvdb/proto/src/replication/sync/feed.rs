@@ -155,6 +155,10 @@ impl SyncMachine {
             self.misbehaved(from, how);
             return;
         }
+        if !self.access.may_write(&from, &database) {
+            // Not misbehaviour: the peer may not know yet that it is read-only.
+            blocks.clear();
+        }
         let came = blocks.len();
         blocks.retain(|block| {
             self.admission

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, VersionVector};
 use libp2p_identity::PeerId;
 
-use super::{Frame, Local, Moment, Output, SyncMachine};
+use super::{Frame, Local, Moment, Output, Policy, SyncMachine};
 use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 
 /// The last durable version vectors of disconnected peers, per database.
@@ -14,13 +14,14 @@ pub(super) struct OfflinePeers(BTreeMap<DatabaseId, BTreeMap<PeerId, (Moment, Ve
 
 impl OfflinePeers {
     /// Records a peer's progress, capped at the local version vector. At the limit, evicts the peer
-    /// that has been offline longest.
+    /// that has been offline longest, edge replicas first.
     pub(super) fn remember(
         &mut self,
         database: DatabaseId,
         peer: PeerId,
         durable: &VersionVector,
         local: &Local,
+        access: &Policy,
         now: Moment,
     ) {
         let known = durable
@@ -32,7 +33,7 @@ impl OfflinePeers {
         if peers.len() > MAX_KNOWN_HOLDERS
             && let Some(oldest) = peers
                 .iter()
-                .min_by_key(|(_, (at, _))| *at)
+                .min_by_key(|(peer, (at, _))| (access.counts_as_copy(peer), *at))
                 .map(|(peer, _)| *peer)
         {
             peers.remove(&oldest);
@@ -72,7 +73,17 @@ impl SyncMachine {
             .collect();
         databases
             .into_iter()
-            .map(|database| (database, self.holders(&database)))
+            .map(|database| {
+                // Edge replicas must not displace a copy when `recall` applies its limit.
+                let mut holders = self.holders(&database);
+                let mut excess = holders.len().saturating_sub(MAX_KNOWN_HOLDERS);
+                holders.retain(|peer, _| {
+                    let keep = excess == 0 || self.access.counts_as_copy(peer);
+                    excess -= usize::from(!keep);
+                    keep
+                });
+                (database, holders)
+            })
             .collect()
     }
 

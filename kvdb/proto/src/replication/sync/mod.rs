@@ -7,6 +7,7 @@
 //! A sent block is never assumed to be merged, because the receiver may drop blocks that arrive before their parents. Later
 //! anti-entropy rounds resend whatever the receiver reports as missing.
 
+mod access;
 mod admission;
 mod credit;
 mod exchange;
@@ -22,6 +23,7 @@ mod snapshot;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
@@ -32,6 +34,7 @@ use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use super::Moment;
+use super::access::Policy;
 use super::limits::{MAX_QUESTIONS_PER_SECOND, SYNC_CREDIT_BYTES};
 use super::local::{Local, Locals};
 use super::ranges::{RangeRead, RangeTask};
@@ -311,6 +314,7 @@ pub struct SyncMachine {
     snapshots: Snapshots,
     comparisons: Comparisons,
     admission: Admission,
+    access: Arc<Policy>,
     now: Moment,
     out: Vec<Output>,
 }
@@ -334,6 +338,7 @@ impl SyncMachine {
             snapshots: Snapshots::new(boot),
             comparisons: Comparisons::default(),
             admission: Admission::default(),
+            access: Arc::default(),
             now: Moment::ZERO,
             out: Vec::new(),
         }
@@ -522,6 +527,7 @@ impl SyncMachine {
                     session.peer,
                     &session.durable.entries,
                     &local,
+                    &self.access,
                     self.now,
                 );
             }

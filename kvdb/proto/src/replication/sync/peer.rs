@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
+use crate::replication::access::LocalRole;
 use crate::replication::limits::{
     FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_SESSIONS_PER_SECOND,
     MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES,
@@ -213,6 +214,9 @@ impl SyncMachine {
 
     /// Sends `Open` if needed, and starts a session if the peer also has the database open.
     pub(super) fn offer(&mut self, to: PeerId, database: DatabaseId) {
+        if !self.access.may_read(&to, &database) {
+            return;
+        }
         let Some(peer) = self.peers.get_mut(&to) else {
             return;
         };
@@ -238,7 +242,7 @@ impl SyncMachine {
     }
 
     fn remote_opened(&mut self, from: PeerId, database: DatabaseId) {
-        if self.dropped.contains(&database) {
+        if self.dropped.contains(&database) && self.access.may_read(&from, &database) {
             self.send(from, Frame::Dropped(database));
             return;
         }
@@ -327,6 +331,9 @@ impl SyncMachine {
 
     /// Restarts the session, so that both sides resend their state.
     pub(super) fn restart_session(&mut self, with: PeerId, database: DatabaseId) {
+        if !self.access.may_read(&with, &database) {
+            return;
+        }
         self.close_first(with, database);
         self.offer(with, database);
     }
@@ -387,8 +394,14 @@ impl SyncMachine {
                 .get(&database)
                 .filter(|_| session.sender.knows_peer())
             {
-                self.offline
-                    .remember(database, with, &session.durable.entries, local, self.now);
+                self.offline.remember(
+                    database,
+                    with,
+                    &session.durable.entries,
+                    local,
+                    &self.access,
+                    self.now,
+                );
             }
         }
         if let Some(ranks) = self.ranks.get_mut(&database) {
@@ -400,13 +413,21 @@ impl SyncMachine {
         self.rank(database);
     }
 
-    /// Chooses the live feeds: the peers nearest to this one.
+    /// Chooses the live feeds: the peers nearest to this one, and all sessions of edge replicas, which have no gossip.
     fn rank(&mut self, database: DatabaseId) {
-        for (place, id) in self.ranked_sessions(&database).into_iter().enumerate() {
+        let mut feeds = 0;
+        for id in self.ranked_sessions(&database) {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
-            let live = place < MAX_FEEDS_PER_DATABASE;
+            let live = match self.access.rules.role {
+                LocalRole::Full if self.access.may_gossip(&session.peer, &database) => {
+                    feeds += 1;
+                    feeds <= MAX_FEEDS_PER_DATABASE
+                }
+                LocalRole::Full | LocalRole::Replica => true,
+                LocalRole::ReadOnlyReplica => false,
+            };
             if std::mem::replace(&mut session.sender.live, live) != live {
                 self.make_ready(id);
             }

@@ -48,6 +48,9 @@ pub enum RepairFailure {
         "the peer is not connected, disconnected during the repair, or does not have this generation of the database open"
     )]
     NotConnected,
+    /// This node accepts no data from the peer.
+    #[error("the peer is a read-only replica; repair from a member")]
+    ReadOnlyPeer,
     /// Another snapshot is being received or joined.
     #[error("another snapshot is being received; try again once it is applied")]
     Busy,
@@ -490,6 +493,9 @@ impl SyncMachine {
             None => self
                 .out
                 .push(Output::Repaired(database, Err(RepairFailure::NotConnected))),
+            Some(_) if !self.access.may_write(&peer, &database) => self
+                .out
+                .push(Output::Repaired(database, Err(RepairFailure::ReadOnlyPeer))),
             Some(session) => {
                 // A repair cannot resume an earlier transfer.
                 self.snapshots.staged.remove(&database);

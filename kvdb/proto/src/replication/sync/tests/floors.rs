@@ -334,7 +334,14 @@ fn longest_offline_peer_is_evicted() {
     for (count, first) in [(MAX_KNOWN_HOLDERS, true), (MAX_KNOWN_HOLDERS + 1, false)] {
         let mut offline = OfflinePeers::default();
         for (id, second) in peers.iter().zip(0..).take(count) {
-            offline.remember(db, *id, &durable, &local, Duration::from_secs(second));
+            offline.remember(
+                db,
+                *id,
+                &durable,
+                &local,
+                &Policy::default(),
+                Duration::from_secs(second),
+            );
         }
         let known: Vec<bool> = peers.iter().map(|id| offline.forget(&db, id)).collect();
         assert_eq!(known[0], first);

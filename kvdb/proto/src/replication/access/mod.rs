@@ -1,0 +1,153 @@
+//! Per-peer access control. [`Gatekeeper`] applies a [`Policy`] to connections and protocols, and the replication state
+//! machine applies it to databases.
+
+mod gatekeeper;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::DatabaseId;
+use libp2p_identity::PeerId;
+
+pub use gatekeeper::{Gatekeeper, Tier};
+
+/// A peer's rights on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Access {
+    /// Every protocol and database.
+    Member,
+    /// Every protocol, and every database that is not [reserved](AccessRules::reserved).
+    Peer,
+    /// Sync of the named databases. The peer never counts as a copy of them.
+    Replica {
+        /// The databases.
+        databases: BTreeSet<DatabaseId>,
+        /// This node accepts no blocks, snapshots or purges from the peer.
+        read_only: bool,
+    },
+    /// A short connection on which the peer can only ask for admission.
+    Guest,
+    /// No connection.
+    Refused,
+}
+
+impl Access {
+    /// Whether the peer may open a sync stream.
+    #[must_use]
+    pub fn replicates(&self) -> bool {
+        self.tier() >= Some(Tier::Replica)
+    }
+
+    /// The protocols that the peer may speak; `None` if it may not connect.
+    #[must_use]
+    pub fn tier(&self) -> Option<Tier> {
+        match self {
+            Self::Member | Self::Peer => Some(Tier::Full),
+            Self::Replica { .. } => Some(Tier::Replica),
+            Self::Guest => Some(Tier::Guest),
+            Self::Refused => None,
+        }
+    }
+}
+
+/// How this node's peers have admitted it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LocalRole {
+    /// As a member or an ordinary peer.
+    #[default]
+    Full,
+    /// As an edge replica, which connects only to the peers that its rules name.
+    Replica,
+    /// As an edge replica that also refuses local writes and sends no blocks.
+    ReadOnlyReplica,
+}
+
+/// Rules that take precedence over a node's allow list.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AccessRules {
+    /// The rights of individual peers.
+    pub peers: BTreeMap<PeerId, Access>,
+    /// Databases that only members may replicate.
+    pub reserved: BTreeSet<DatabaseId>,
+    /// This node's own role.
+    pub role: LocalRole,
+}
+
+/// Everything that determines a peer's rights. The default admits anyone.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Policy {
+    /// The allow list, if there is one.
+    pub allow: Option<BTreeSet<PeerId>>,
+    /// Whether peers that are not on the allow list are admitted as guests.
+    pub guests: bool,
+    /// The rules that override both.
+    pub rules: AccessRules,
+}
+
+impl Policy {
+    /// A peer's rights.
+    #[must_use]
+    pub fn of(&self, peer: &PeerId) -> &Access {
+        match self.rules.peers.get(peer) {
+            Some(access) => access,
+            None if self.rules.role != LocalRole::Full => &Access::Refused,
+            None if self.allow.as_ref().is_none_or(|allow| allow.contains(peer)) => &Access::Peer,
+            None if self.guests => &Access::Guest,
+            None => &Access::Refused,
+        }
+    }
+
+    /// Whether unknown peers may replicate.
+    #[must_use]
+    pub fn is_open_to_all(&self) -> bool {
+        self.allow.is_none() && self.rules.role == LocalRole::Full
+    }
+
+    /// Whether this node is a read-only replica.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.rules.role == LocalRole::ReadOnlyReplica
+    }
+
+    /// Whether the peer may receive a database, or learn that it exists.
+    #[must_use]
+    pub fn may_read(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        match self.of(peer) {
+            Access::Member => true,
+            _ if self.rules.reserved.contains(database) => false,
+            Access::Peer => true,
+            Access::Replica { databases, .. } => databases.contains(database),
+            Access::Guest | Access::Refused => false,
+        }
+    }
+
+    /// Whether this node accepts a database's blocks, snapshots and purges from the peer.
+    #[must_use]
+    pub fn may_write(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        self.may_read(peer, database)
+            && !matches!(self.of(peer), Access::Replica { read_only, .. } if *read_only)
+    }
+
+    /// Whether the peer takes part in a database's gossip. Replicas do not, because subscriptions reveal every database.
+    #[must_use]
+    pub fn may_gossip(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        self.of(peer).tier() == Some(Tier::Full) && self.may_read(peer, database)
+    }
+
+    /// Whether the peer's acknowledgements count toward durability. Those of replicas and removed nodes do not.
+    #[must_use]
+    pub fn counts_as_copy(&self, peer: &PeerId) -> bool {
+        let rule = self.rules.peers.get(peer);
+        rule.is_none_or(|access| access.tier() == Some(Tier::Full))
+    }
+
+    /// The edge replicas of a database, connected or not.
+    pub fn replicas_of(&self, database: DatabaseId) -> impl Iterator<Item = PeerId> {
+        let named = self.rules.peers.keys().copied();
+        named.filter(move |peer| !self.counts_as_copy(peer) && self.may_read(peer, &database))
+    }
+}

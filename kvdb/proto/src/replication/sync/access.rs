@@ -1,0 +1,47 @@
+//! Applies a new access policy to sync sessions. A session needs an offer, so a peer can neither read nor write a database
+//! that it is not offered.
+
+use std::sync::Arc;
+
+use super::{Moment, Output, SyncMachine};
+use crate::replication::access::Policy;
+
+impl SyncMachine {
+    /// The policy in force.
+    #[must_use]
+    pub fn access(&self) -> &Policy {
+        &self.access
+    }
+
+    /// Replaces the policy. Sessions whose rights change are restarted, which also ends their snapshot transfers.
+    pub fn set_access(&mut self, policy: Arc<Policy>, now: Moment) -> Vec<Output> {
+        self.now = self.now.max(now);
+        let before = std::mem::replace(&mut self.access, policy);
+        let same_role = before.rules.role == self.access.rules.role;
+        let same_reserved = before.rules.reserved == self.access.rules.reserved;
+        let mut changed = Vec::new();
+        for (peer, state) in &self.peers {
+            if state.hello.is_none()
+                || (same_role && same_reserved && before.of(peer) == self.access.of(peer))
+            {
+                continue;
+            }
+            for database in self.locals.keys() {
+                let rights = |policy: &Policy| {
+                    (
+                        policy.may_read(peer, database),
+                        policy.may_write(peer, database),
+                    )
+                };
+                if !same_role || rights(&before) != rights(&self.access) {
+                    changed.push((*peer, *database));
+                }
+            }
+        }
+        for (peer, database) in changed {
+            self.withdraw_offer(peer, database);
+            self.offer_new(peer, database);
+        }
+        std::mem::take(&mut self.out)
+    }
+}

@@ -1,0 +1,134 @@
+//! Sync under an access policy. Node 0 enforces it; its peers ignore their restrictions unless a test says otherwise.
+
+use super::*;
+use crate::replication::access::{Access, LocalRole};
+use crate::replication::limits::{MAX_FEEDS_PER_DATABASE, MAX_KNOWN_HOLDERS};
+
+impl World {
+    fn change_access(&mut self, n: usize, change: impl FnOnce(&mut Policy)) {
+        let machine = &mut self.nodes[n].machine;
+        let mut policy = machine.access().clone();
+        change(&mut policy);
+        machine.out = machine.set_access(Arc::new(policy), self.now);
+        self.input(n, Input::Tick);
+    }
+
+    fn grant(&mut self, to: usize, db: DatabaseId, read_only: bool) {
+        let (peer, databases) = (self.nodes[to].id, [db].into());
+        let access = Access::Replica {
+            databases,
+            read_only,
+        };
+        self.change_access(0, |policy| drop(policy.rules.peers.insert(peer, access)));
+    }
+
+    fn block_counts(&self, db: &DatabaseId) -> Vec<u64> {
+        let count = |node: &Node| {
+            node.engine
+                .replica(db)
+                .vv()
+                .iter()
+                .map(|(_, seq)| seq)
+                .sum()
+        };
+        self.nodes.iter().map(count).collect()
+    }
+
+    fn write_everywhere(&mut self, db: DatabaseId) {
+        (0..self.nodes.len()).for_each(|n| self.put(n, db, "/k", 1));
+        self.settle();
+    }
+}
+
+fn opened(nodes: u8) -> (World, DatabaseId) {
+    let (mut world, db) = (World::of(nodes), database("d"));
+    (0..nodes).for_each(|n| world.open(n.into(), db));
+    (world, db)
+}
+
+#[test]
+fn replica_syncs_exactly_the_databases_of_its_current_grant() {
+    let ((mut world, db), other) = (opened(2), database("other"));
+    (0..2).for_each(|n| world.open(n, other));
+    world.grant(1, db, false);
+    world.connect(0, 1);
+    world.write_everywhere(db);
+    world.write_everywhere(other);
+    world.assert_equal(&db);
+    assert_eq!(world.block_counts(&other), [1, 1]);
+    world.grant(1, other, false);
+    world.write_everywhere(db);
+    world.assert_equal(&other);
+    assert_eq!(world.block_counts(&db), [3, 3]);
+}
+
+#[test]
+fn replica_receives_no_frame_about_another_database() {
+    let ((mut world, db), other) = (opened(2), database("other"));
+    world.grant(1, db, false);
+    world.connect(0, 1);
+    world.settle();
+    let before = world.nodes[0].sent.clone();
+    assert!(world.nodes[0].machine.drop_databases(&[other]).is_empty());
+    world.open(1, other);
+    world.settle();
+    world.open(0, other);
+    world.write_everywhere(other);
+    assert_eq!(world.nodes[0].sent, before);
+}
+
+#[test]
+fn blocks_snapshots_and_repairs_from_a_read_only_replica_are_refused() {
+    for compacted in [false, true] {
+        let (mut world, db) = opened(2);
+        world.grant(1, db, true);
+        world.write_everywhere(db);
+        if compacted {
+            world.truncate(1, db, u64::MAX);
+            world.settle();
+        }
+        world.connect(0, 1);
+        world.write_everywhere(db);
+        assert_eq!(world.block_counts(&db), [2, 4]);
+        let machine = &mut world.nodes[0].machine;
+        assert!(machine.sessions(&peer(2)).next().unwrap().1.synced);
+        let repair = machine.repair(db, peer(2), crdt::snapshot::Purpose::default());
+        assert!(matches!(
+            repair[..],
+            [Output::Repaired(_, Err(RepairFailure::ReadOnlyPeer))]
+        ));
+    }
+}
+
+#[test]
+fn read_only_replica_uploads_nothing_until_it_becomes_writable() {
+    let (mut world, db) = opened(2);
+    world.change_access(1, |policy| {
+        policy.rules.role = LocalRole::ReadOnlyReplica;
+        policy.rules.peers.insert(peer(1), Access::Member);
+    });
+    world.write_everywhere(db);
+    world.connect(0, 1);
+    world.write_everywhere(db);
+    assert_eq!(world.block_counts(&db), [2, 4]);
+    world.change_access(1, |policy| policy.rules.role = LocalRole::Replica);
+    world.settle();
+    world.assert_equal(&db);
+}
+
+#[test]
+fn replicas_take_neither_the_feed_nor_the_offline_record_of_a_full_peer() {
+    let nodes = MAX_KNOWN_HOLDERS.max(MAX_FEEDS_PER_DATABASE) + 3;
+    let (mut world, db) = opened(u8::try_from(nodes).unwrap());
+    (2..nodes).for_each(|n| world.grant(n, db, true));
+    (1..nodes).for_each(|n| world.connect(0, n));
+    world.settle();
+    let saved = &world.nodes[0].machine.all_holders()[&db];
+    assert!(saved.len() == MAX_KNOWN_HOLDERS && saved.contains_key(&peer(2)));
+    for n in 1..nodes {
+        assert!(world.nodes[0].machine.feeds(&world.nodes[n].id, &db));
+        world.disconnect(0, n);
+        world.pass(Duration::from_secs(1));
+    }
+    assert!(world.nodes[0].machine.holders(&db).contains_key(&peer(2)));
+}
