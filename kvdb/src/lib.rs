@@ -36,6 +36,14 @@ mod shards;
 pub mod store;
 mod transport;
 
+/// The types of [`Node::health`] and [`Node::disk_stats`].
+pub mod health {
+    #[doc(inline)]
+    pub use kvdb_proto::health::{Condition, Health, PeerHealth, Reason, Severity, Subject};
+    #[doc(inline)]
+    pub use kvdb_proto::histogram::Histogram;
+}
+
 pub use api::claims::ClaimError;
 pub use api::database::Database;
 pub use api::holders::{HoldersError, KnownPeer};
@@ -92,7 +100,7 @@ pub use maintenance::backup::{self, BackupError, BackupInfo, BackupOptions, Back
 pub use maintenance::compaction::{CompactError, CompactOptions, CompactProgress, Compacted};
 #[doc(inline)]
 pub use options::{NetworkKey, NetworkOptions, NodeOptions, StoreOptions};
-pub use shards::{DatabaseInfo, MoveError, MoveStep, Moved, ShardStatus, move_database};
+pub use shards::{DatabaseInfo, DiskStats, MoveError, MoveStep, Moved, ShardStatus, move_database};
 #[doc(inline)]
 pub use store::{DiskUse, SavedSibling, StoreId, StoreOpenError, Unreadable};
 pub use transport::{

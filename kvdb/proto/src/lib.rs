@@ -12,6 +12,8 @@ pub mod engine;
 pub mod error;
 pub mod expiry;
 pub mod format;
+pub mod health;
+pub mod histogram;
 pub mod identity;
 pub mod limits;
 pub mod list;

@@ -170,6 +170,19 @@ pub const MAX_SHARD_NOTES: usize = 65_536;
 /// A node whose bootstrap peers do not answer counts as caught up after this time.
 pub const CAUGHT_UP_GRACE: Duration = Duration::from_secs(10);
 
+/// Interval between health samples.
+pub const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between health samples with ten thousand databases or more.
+pub const MAX_HEALTH_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a health sample waits for the replication task.
+pub const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Health conditions listed and logged per reason; the rest are only counted.
+pub const MAX_LISTED_CONDITIONS: usize = 16;
+/// Time without sync progress after which the peer is asked for its version vector.
+pub const SYNC_STALL_PROBE: Duration = Duration::from_secs(10);
+/// Time without sync progress after which a stall is reported.
+pub const SYNC_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Maximum problems that verification lists individually.
 pub const MAX_DAMAGES: usize = 1_000;
 /// Blocks whose signatures are verified together.

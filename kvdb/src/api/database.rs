@@ -52,6 +52,7 @@ impl Database {
         place: Arc<Shard>,
         node: Arc<node::Inner>,
     ) -> Self {
+        shared.name.get_or_init(|| name.clone());
         Self(Arc::new(Inner {
             name,
             id,

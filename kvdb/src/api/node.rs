@@ -18,6 +18,7 @@ use crate::api::database::Database;
 use crate::error::{CloseError, DropError, OpenDatabaseError, OpenError};
 use crate::maintenance::cleanup::Cleanup;
 use crate::maintenance::compaction::Compactor;
+use crate::maintenance::health::{HealthHandle, HealthOptions, HealthTask};
 use crate::maintenance::purge::Purger;
 use crate::maintenance::{blocking, peer_addresses, peer_progress};
 use crate::options::NodeOptions;
@@ -43,6 +44,7 @@ pub(crate) struct Inner {
     pub(crate) durability: Durability,
     pub(crate) compactor: Arc<Compactor>,
     pub(crate) purger: Arc<Purger>,
+    pub(crate) health: HealthHandle,
     /// Held while a database is opened, dropped or begun anew.
     pub(crate) lifecycle: Arc<tokio::sync::Mutex<()>>,
     /// Ends with the node.
@@ -124,6 +126,7 @@ impl Node {
         if let Some(network) = &network {
             network.check()?;
         }
+        let health = HealthOptions::new(network.as_ref(), history.clone());
         let (home, stores) = (data_dir.clone(), directories.len() + 1);
         let opened = tokio::task::spawn_blocking(move || {
             let directory = |source| OpenError::Directory {
@@ -180,8 +183,11 @@ impl Node {
         let lifecycle = Arc::default();
         let purger = Purger::load(Arc::clone(&shards), net.clone(), Arc::clone(&lifecycle)).await;
         let purging = Arc::clone(&purger).run();
-        let upkeep = tokio::spawn(async { tokio::join!(upkeep.run(), heal, removal, purging) })
-            .abort_handle();
+        let (monitor, health) = HealthTask::new(Arc::clone(&shards), net.clone(), health).await;
+        let upkeep = tokio::spawn(async {
+            tokio::join!(upkeep.run(), heal, removal, purging, monitor.run())
+        })
+        .abort_handle();
         let compactor = Compactor::start(Arc::clone(&shards), net.clone(), history);
         let node = Arc::new(Inner {
             peer_id,
@@ -192,6 +198,7 @@ impl Node {
             durability,
             compactor,
             purger,
+            health,
             lifecycle,
             upkeep,
             gone: is_gone,

@@ -1,9 +1,10 @@
 //! Database state that readers can access without calling the engine.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crdt::{Changes, Dot, Meta, ReplicaId, VersionVector};
+use crdt::{Changes, DatabaseName, Dot, Meta, ReplicaId, VersionVector};
 use kvdb_proto::engine::growth::{Growth, Pressure};
 use kvdb_proto::engine::history::{Ages, CheckSchedule, HistoryOptions, Peak};
 use kvdb_proto::error::ReadError;
@@ -31,6 +32,8 @@ pub(crate) struct ReplicaStats {
 /// One open database as readers see it: written by the engine after each commit, before the replies go out.
 #[derive(Debug)]
 pub(crate) struct Shared {
+    /// Set by the first handle, since the engine knows databases only by id.
+    pub(crate) name: OnceLock<DatabaseName>,
     current: RwLock<State>,
     closed: AtomicBool,
     dropped: AtomicBool,
@@ -90,6 +93,7 @@ impl Shared {
             stats,
         });
         Self {
+            name: OnceLock::new(),
             current,
             closed: AtomicBool::new(false),
             dropped: AtomicBool::new(false),

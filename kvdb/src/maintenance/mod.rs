@@ -3,6 +3,7 @@
 pub mod backup;
 pub(crate) mod cleanup;
 pub(crate) mod compaction;
+pub(crate) mod health;
 pub(crate) mod peer_addresses;
 pub(crate) mod peer_progress;
 pub(crate) mod purge;

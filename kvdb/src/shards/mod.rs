@@ -5,6 +5,7 @@
 //! (see `notes`).
 
 mod backend;
+mod health;
 pub(crate) mod identity;
 mod index;
 pub(crate) mod markers;
@@ -28,6 +29,7 @@ use crate::error::{DropError, OpenDatabaseError};
 use crate::store::{DatabaseRecord, DiskUse, RocksStore, StoreError, StoreId, StoreSlot};
 
 pub(crate) use backend::{EngineBackend, MergedEvents};
+pub use health::DiskStats;
 pub use moving::{MoveError, MoveStep, Moved, move_database};
 pub(crate) use open::{Stores, store_path};
 pub use status::{DatabaseInfo, ShardStatus};

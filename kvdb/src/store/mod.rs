@@ -53,6 +53,7 @@ pub use view::RocksView;
 
 use kvdb_proto::engine::types::LogChunk;
 use kvdb_proto::format::layout;
+use kvdb_proto::histogram::Histogram;
 
 use catalog::Numbers;
 use commit::Assembly;
@@ -186,6 +187,11 @@ impl RocksStore {
             .write()
             .insert(record.id, Arc::new(record.numbers()));
         Ok(record)
+    }
+
+    /// The durations of synced commits and log syncs.
+    pub(crate) fn fsync_times(&self) -> Histogram {
+        self.0.inner.fsync_times.clone()
     }
 
     /// The number of databases.

@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 
 use crdt::{Durability, Order};
 use kvdb_proto::format::layout::{Family, Malformed};
+use kvdb_proto::histogram::Histogram;
 use rocksdb::{
     ColumnFamily, DBRawIteratorWithThreadMode, DBWithThreadMode, ReadOptions, SingleThreaded,
     WriteBatch, WriteOptions,
@@ -28,6 +29,7 @@ pub(super) struct Inner {
     watermark: WatermarkFile,
     /// The sequence number after recovery.
     opened_at: u64,
+    pub(super) fsync_times: Histogram,
 }
 
 impl Inner {
@@ -38,6 +40,7 @@ impl Inner {
             watermark: WatermarkFile::default(),
             read: ReadOptions::default(),
             poison: OnceLock::new(),
+            fsync_times: Histogram::default(),
             staging_area: StagingArea::default(),
         }
     }
@@ -189,10 +192,12 @@ impl Inner {
         options.set_sync(durability == Durability::Sync);
         // A lower bound for the batch's last sequence number. Reading it afterwards could include another thread's unsynced write.
         let sequence = self.rocks.latest_sequence_number() + batch.len() as u64;
+        let sync_began = (durability == Durability::Sync).then(crate::clock::now);
         self.rocks
             .write_opt(batch, &options)
             .map_err(|error| self.fail(error))?;
-        if durability == Durability::Sync {
+        if let Some(began) = sync_began {
+            self.fsync_times.observe(began.elapsed());
             self.watermark.advance(sequence);
         }
         Ok(())
@@ -212,7 +217,9 @@ impl Inner {
             })
         };
         let sequence = self.rocks.latest_sequence_number();
+        let began = crate::clock::now();
         self.rocks.flush_wal(true).map_err(failed)?;
+        self.fsync_times.observe(began.elapsed());
         self.watermark.advance(sequence);
         Ok(())
     }

@@ -669,6 +669,12 @@ impl<B: Backend> Driver<B> {
                 let outputs = self.machine.discard_staged(database);
                 self.execute(outputs);
             }
+            Command::Observe(probes, reply) => {
+                for (peer, database) in probes {
+                    self.machine.probe(peer, database);
+                }
+                let _ = reply.send(self.machine.observe(self.now()));
+            }
             Command::Dropped(databases) => {
                 let outputs = self.machine.drop_databases(&databases, self.now());
                 self.execute(outputs);

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crdt::snapshot::Purpose;
 use crdt::{DatabaseId, Dot, VersionVector};
+use kvdb_proto::health::NetworkSample;
 use kvdb_proto::limits::CAUGHT_UP_GRACE;
 use kvdb_proto::replication::DialReason;
 use kvdb_proto::replication::access::Policy;
@@ -150,6 +151,8 @@ pub(super) enum Command {
     Durable(DatabaseId, oneshot::Sender<Vec<(PeerId, VersionVector)>>),
     Dropped(Vec<DatabaseId>),
     DiscardStaged(DatabaseId),
+    /// Schedules anti-entropy rounds and takes a health sample.
+    Observe(Vec<(PeerId, DatabaseId)>, oneshot::Sender<NetworkSample>),
     /// The peers that have the block on disk.
     HeldBy(DatabaseId, Dot, oneshot::Sender<Vec<PeerId>>),
     /// Whether the peer has all of these blocks on disk.
@@ -437,7 +440,10 @@ impl NetHandle {
     }
 
     /// Sends a command and waits for its reply; `None` if the network has stopped.
-    async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
+    pub(super) async fn request<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Option<T> {
         let (reply, response) = oneshot::channel();
         self.commands.send(command(reply)).await.ok()?;
         response.await.ok()

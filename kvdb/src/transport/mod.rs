@@ -6,6 +6,7 @@ mod event_source;
 mod gate;
 mod handle;
 mod handshakes;
+mod health;
 mod options;
 pub(crate) mod purge;
 mod streams;

@@ -3,6 +3,7 @@
 
 mod access;
 mod connections;
+mod observe;
 mod protocols;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +30,7 @@ use super::sync::{
 };
 use super::wire::{ChunkName, Frame};
 use crate::engine::types::{Delivery, EngineEvent, LogChunk};
+use crate::health::Reason;
 
 /// A caller's number for a dial, which comes back with its outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -319,6 +321,7 @@ pub struct NetMachine<R> {
     links: BTreeMap<PeerId, Linked>,
     lanes: Lanes<R>,
     gossip_deliveries: usize,
+    faults: observe::Faults,
     /// The open databases by topic.
     topics: BTreeMap<String, DatabaseId>,
     /// The topics of each connected peer, known here or not.
@@ -376,6 +379,7 @@ impl<R> NetMachine<R> {
             links: BTreeMap::new(),
             lanes: Lanes::default(),
             gossip_deliveries: 0,
+            faults: observe::Faults::default(),
             topics: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             disagreements: BTreeMap::new(),
@@ -448,6 +452,11 @@ impl<R> NetMachine<R> {
             Input::Stream(peer, epoch, event) => self.stream_event(peer, epoch, event),
             Input::QueueFull(peer) => {
                 self.count("sync_queue_full");
+                self.note_fault(
+                    peer,
+                    Reason::SyncSuspended,
+                    "it does not read; check its load",
+                );
                 // Without a penalty the peer could refill its queue immediately.
                 self.book.penalize(peer, false, self.now);
                 self.out.push(Output::Disconnect(peer));

@@ -150,6 +150,12 @@ impl<R> NetMachine<R> {
         };
         tracing::warn!(%peer, %reason, "temporarily suspending sync with peer");
         self.count(what);
+        let kind = if misbehaved {
+            Reason::PeerBanned
+        } else {
+            Reason::SyncSuspended
+        };
+        self.note_fault(peer, kind, reason.to_string());
         self.book.penalize(peer, misbehaved, self.now);
         // Queued frames, including the error frame, are still flushed.
         self.end_link(peer);
@@ -261,6 +267,11 @@ impl<R> NetMachine<R> {
                 if verdict == Verdict::Reject {
                     // Peers validate before forwarding, so the forwarder is at fault.
                     tracing::warn!(peer = %from, "temporarily banning peer for malformed or forged gossip");
+                    self.note_fault(
+                        from,
+                        Reason::PeerBanned,
+                        "it sent malformed or forged gossip",
+                    );
                     self.book.penalize(from, true, self.now);
                     self.out.push(Output::Disconnect(from));
                 }

@@ -139,6 +139,7 @@ impl SyncMachine {
         session.lag = Lag::Synced;
         session.sender.catching_up = false;
         session.round.due = None;
+        session.reported.clone_from(local.vv());
         session.sender.restart(local.vv().clone(), local, self.now);
         session.below_floor = false;
         if session.durable.truncated {
@@ -213,6 +214,7 @@ impl SyncMachine {
             (Lag::Synced, false)
         };
         let below_floor = session.below_floor;
+        session.reported.clone_from(&theirs.vector.entries);
         session
             .sender
             .restart(theirs.vector.entries, local, self.now);

@@ -150,6 +150,9 @@ impl SyncMachine {
             let Dot { replica, seq } = block.dot();
             raise_bounded(&mut session.sender.assumed, replica, seq, local);
         }
+        if let Some(Dot { replica, seq }) = blocks.last().map(Block::dot) {
+            raise_bounded(&mut session.reported, replica, seq, local);
+        }
         session.receiver.received_at = Some(self.now);
         if let Some(how) = wrong {
             self.misbehaved(from, how);

@@ -13,6 +13,7 @@ mod credit;
 mod exchange;
 mod feed;
 mod holders;
+mod observe;
 mod peer;
 mod ranges;
 mod round;

@@ -21,6 +21,8 @@ pub(super) struct Session {
     pub(super) below_floor: bool,
     /// The blocks that the peer has acknowledged as durable.
     pub(super) durable: PeerVector,
+    /// The blocks that the peer has listed or sent, durable or not. Used only to measure lag.
+    pub(super) reported: VersionVector,
 }
 
 impl Session {
@@ -34,6 +36,7 @@ impl Session {
             lag: Lag::Unknown,
             below_floor: false,
             durable: PeerVector::default(),
+            reported: VersionVector::default(),
         }
     }
 

@@ -1,0 +1,288 @@
+//! Diagnoses replication from a sequence of samples.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crdt::DatabaseId;
+use libp2p_identity::PeerId;
+
+use super::conditions::Conditions;
+use super::lag::{Lag, blocks_beyond};
+use super::{
+    Findings, Health, NetworkSample, PeerHealth, PeerSample, Reason, ReplicaPair, Sample, Subject,
+};
+use crate::limits::{HEALTH_INTERVAL, MAX_HEALTH_INTERVAL, SYNC_STALL_TIMEOUT};
+use crate::replication::Moment;
+
+/// The findings that can explain why a node is isolated.
+const ISOLATION_CAUSES: &[Reason] = &[
+    Reason::Removed,
+    Reason::Refused,
+    Reason::HandshakeFailed,
+    Reason::SeedUnreachable,
+    Reason::MemberDown,
+    Reason::PeerUnreachable,
+    Reason::PeerBanned,
+    Reason::SyncSuspended,
+    Reason::DatabaseUnshared,
+];
+
+/// The pause after a sample that visited this many replicas, which keeps its share of CPU small.
+pub fn sample_interval(replicas: usize) -> Duration {
+    Duration::from_millis(replicas as u64).clamp(HEALTH_INTERVAL, MAX_HEALTH_INTERVAL)
+}
+
+/// The health state machine of one node.
+#[derive(Debug, Default)]
+pub struct Monitor {
+    conditions: Conditions,
+    peers: BTreeMap<PeerId, PeerHistory>,
+}
+
+#[derive(Debug, Default)]
+struct PeerHistory {
+    lags: BTreeMap<DatabaseId, Lag>,
+    synced_at: Option<Moment>,
+    was_connected: bool,
+}
+
+impl Monitor {
+    /// Evaluates a sample, and logs the conditions that were raised or cleared.
+    pub fn update(&mut self, mut sample: Sample, now: Moment) -> Health {
+        let mut findings = std::mem::take(&mut sample.findings);
+        let mut peers = Vec::new();
+        if let Some(mut network) = sample.network.take() {
+            if let Some(members) = &sample.members {
+                // Edge replicas and former members may stay away.
+                network
+                    .peers
+                    .retain(|id, peer| peer.connected || members.contains_key(id));
+                for id in members.keys() {
+                    network.peers.entry(*id).or_default().wanted = true;
+                }
+            }
+            self.peers.retain(|id, _| network.peers.contains_key(id));
+            for (id, peer) in &network.peers {
+                let history = self.peers.entry(*id).or_default();
+                let health = history.update(*id, peer, &sample, now);
+                check_link(&health, peer, &sample, &mut findings);
+                for (database, pair) in peer.databases.iter().filter(|_| peer.connected) {
+                    if let Some((lag, name)) = history
+                        .lags
+                        .get(database)
+                        .zip(sample.databases.get(database))
+                        && let Some((reason, problem)) = check_pair(pair, lag, now)
+                    {
+                        findings.add(reason, || {
+                            let subject = Subject {
+                                peer: Some(*id),
+                                ..Subject::database(name)
+                            };
+                            (
+                                subject,
+                                format!("database {name}, peer {}: {problem}", label(&health)),
+                            )
+                        });
+                    }
+                }
+                if peer.connected || is_expected(peer) {
+                    peers.push(health);
+                }
+            }
+            check_node(&network, &sample, &mut findings);
+        }
+        Health {
+            peers,
+            ..self.conditions.update(&findings, now)
+        }
+    }
+
+    /// The sessions that need an anti-entropy round to confirm or end an apparent stall.
+    pub fn take_probes(&mut self, now: Moment) -> Vec<(PeerId, DatabaseId)> {
+        let mut probes = Vec::new();
+        for (peer, history) in &mut self.peers {
+            for (database, lag) in &mut history.lags {
+                probes.extend(lag.take_probe(now).then_some((*peer, *database)));
+            }
+        }
+        probes
+    }
+}
+
+impl PeerHistory {
+    fn update(
+        &mut self,
+        id: PeerId,
+        peer: &PeerSample,
+        sample: &Sample,
+        now: Moment,
+    ) -> PeerHealth {
+        let member = sample.members.as_ref().and_then(|members| members.get(&id));
+        let mut health = PeerHealth {
+            peer: id,
+            name: member.and_then(|member| member.name.clone()),
+            connected: peer.connected,
+            databases: 0,
+            behind_blocks: 0,
+            ahead_blocks: 0,
+            lag: Duration::ZERO,
+            last_sync: None,
+        };
+        // A frozen member keeps its connections for a while.
+        let responsive = peer.connected && member.is_none_or(|member| member.reachable);
+        self.was_connected |= peer.connected;
+        self.lags
+            .retain(|database, _| peer.databases.contains_key(database));
+        for (database, pair) in &peer.databases {
+            // Saved progress also covers the databases that a member has handed off.
+            if member.is_some()
+                && self.was_connected
+                && !peer.connected
+                && !self.lags.contains_key(database)
+            {
+                continue;
+            }
+            let lag = self.lags.entry(*database).or_default();
+            lag.update(pair, responsive, now);
+            health.databases += 1;
+            health.lag = health.lag.max(lag.age(now));
+            if let Some(theirs) = &pair.theirs {
+                let (behind, ahead) = (
+                    blocks_beyond(theirs, &pair.ours),
+                    blocks_beyond(&pair.ours, theirs),
+                );
+                health.behind_blocks = health.behind_blocks.saturating_add(behind);
+                health.ahead_blocks = health.ahead_blocks.saturating_add(ahead);
+            }
+        }
+        let oldest = self.lags.values().map(|lag| lag.synced_at).min();
+        self.synced_at = self.synced_at.max(oldest.flatten());
+        health.last_sync = self.synced_at.map(|at| now.saturating_sub(at));
+        health
+    }
+}
+
+fn is_expected(peer: &PeerSample) -> bool {
+    peer.wanted || !peer.databases.is_empty()
+}
+
+fn label(peer: &PeerHealth) -> String {
+    peer.name.clone().unwrap_or_else(|| peer.peer.to_string())
+}
+
+/// Reports a peer that should be syncing and is not.
+fn check_link(health: &PeerHealth, peer: &PeerSample, sample: &Sample, findings: &mut Findings) {
+    let mut report = |reason, problem: &str, advice: &str| {
+        findings.add(reason, || {
+            let cause = peer
+                .fault
+                .as_ref()
+                .map(|fault| format!(": {}", fault.cause));
+            let message = format!(
+                "peer {} {problem}{}{advice}",
+                label(health),
+                cause.unwrap_or_default()
+            );
+            (Subject::peer(health.peer), message)
+        });
+    };
+    let member = sample
+        .members
+        .as_ref()
+        .and_then(|members| members.get(&health.peer));
+    let specific = peer
+        .fault
+        .as_ref()
+        .filter(|fault| fault.reason != Reason::PeerUnreachable);
+    if let Some(fault) = specific {
+        report(fault.reason, "does not sync with this node", "");
+    } else if member.is_some_and(|member| !member.reachable) {
+        report(
+            Reason::MemberDown,
+            "does not respond",
+            "; start it, or run `kvdb members forget` if it is lost",
+        );
+    } else if !peer.connected && is_expected(peer) {
+        let advice = if peer.wanted {
+            "; check that it runs and is reachable"
+        } else {
+            "; start it, or run `kvdb known-peers DATABASE --forget PEER` if it is gone"
+        };
+        report(Reason::PeerUnreachable, "is not connected", advice);
+    }
+}
+
+fn check_pair(pair: &ReplicaPair, lag: &Lag, now: Moment) -> Option<(Reason, &'static str)> {
+    if pair.diverged {
+        Some((
+            Reason::Diverged,
+            "the replicas have diverged; compare them with `kvdb verify --from PEER`",
+        ))
+    } else if pair.needs_snapshot {
+        Some((
+            Reason::AwaitingSnapshot,
+            "one replica must catch up by snapshot; if this lasts, check both nodes' logs and free disk space",
+        ))
+    } else if lag.stalled_for(now) < SYNC_STALL_TIMEOUT {
+        None
+    } else if pair
+        .theirs
+        .as_ref()
+        .is_none_or(|theirs| pair.ours.dominates(theirs))
+    {
+        Some((
+            Reason::SyncStalled,
+            "the peer has stopped acknowledging blocks; run `kvdb status` there",
+        ))
+    } else {
+        Some((
+            Reason::SyncStalled,
+            "the peer's blocks are not being merged here; check this node's disk and `kvdb quarantine`",
+        ))
+    }
+}
+
+/// Reports unreachable seeds, databases without peers, and isolation.
+fn check_node(network: &NetworkSample, sample: &Sample, findings: &mut Findings) {
+    for (address, fault) in &network.seeds {
+        findings.add(fault.reason, || {
+            let message = format!(
+                "cannot connect to seed {address}: {}; check that node and p2p.bootstrap",
+                fault.cause
+            );
+            (Subject::location(address), message)
+        });
+    }
+    let connected = || network.peers.values().filter(|peer| peer.connected);
+    let isolated = if let Some(members) = &sample.members {
+        // Placement decides which members share a database, and the fleet reports missing holders.
+        let is_connected = |id| network.peers.get(id).is_some_and(|peer| peer.connected);
+        !members.is_empty()
+            && !members
+                .iter()
+                .any(|(id, member)| member.reachable && is_connected(id))
+    } else if connected().next().is_none() {
+        network.expects_peers
+            || !network.seeds.is_empty()
+            || network.peers.values().any(is_expected)
+    } else {
+        for (id, name) in &sample.databases {
+            if !connected().any(|peer| peer.databases.contains_key(id)) {
+                findings.add(Reason::DatabaseUnshared, || {
+                    let message = format!(
+                        "no connected peer has database {name}; create it on a peer or, if it was ever dropped, compare its id in `kvdb databases`"
+                    );
+                    (Subject::database(name), message)
+                });
+            }
+        }
+        !sample.databases.is_empty() && connected().all(|peer| peer.databases.is_empty())
+    };
+    if isolated {
+        let cause = findings
+            .first_of(ISOLATION_CAUSES)
+            .unwrap_or("no peer was found; check that the other nodes run and are reachable");
+        let message = format!("this node is not replicating: {cause}");
+        findings.add_node(Reason::Isolated, message);
+    }
+}

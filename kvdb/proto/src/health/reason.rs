@@ -1,0 +1,104 @@
+//! Every reason for which a node can be unhealthy.
+
+use std::time::Duration;
+
+/// How urgent a condition is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Redundancy or security is reduced.
+    Warning,
+    /// Data is not replicating or not available.
+    Critical,
+}
+
+impl Severity {
+    /// The name in JSON and metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+macro_rules! reasons {
+    ($(#[$doc:meta] $variant:ident = $name:literal, $severity:ident, after $grace:literal s;)+) => {
+        /// The kind of a [`Condition`](super::Condition). Critical reasons sort first.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        #[non_exhaustive]
+        pub enum Reason {
+            $(#[$doc] $variant,)+
+        }
+
+        impl Reason {
+            /// All reasons.
+            pub const ALL: &[Self] = &[$(Self::$variant),+];
+
+            /// The name in logs, JSON and metrics.
+            pub fn as_str(self) -> &'static str {
+                match self { $(Self::$variant => $name,)+ }
+            }
+
+            /// How urgent conditions with this reason are.
+            pub fn severity(self) -> Severity {
+                match self { $(Self::$variant => Severity::$severity,)+ }
+            }
+
+            /// How long a finding must last to be reported, so that startups and reconnects are quiet.
+            pub(super) fn grace(self) -> Duration {
+                Duration::from_secs(match self { $(Self::$variant => $grace,)+ })
+            }
+        }
+    };
+}
+
+reasons! {
+    /// This node was removed from its fleet.
+    Removed = "removed", Critical, after 0 s;
+    /// Another process runs under this member's identity.
+    DuplicateIdentity = "duplicate_identity", Critical, after 3 s;
+    /// A data directory cannot be opened, read or written.
+    DiskFault = "disk_fault", Critical, after 0 s;
+    /// The replication task has ended or does not respond.
+    NetworkStopped = "network_stopped", Critical, after 0 s;
+    /// This node should have peers, but syncs with none.
+    Isolated = "isolated", Critical, after 3 s;
+    /// This member has not synced the registry with enough others.
+    RegistryNotSynced = "registry_not_synced", Critical, after 10 s;
+    /// A fleet database lacks its read or write quorum.
+    NoQuorum = "no_quorum", Critical, after 3 s;
+    /// A database cannot be opened.
+    DatabaseCorrupt = "database_corrupt", Critical, after 0 s;
+    /// A database rejects puts, because too much history is not replicated.
+    HistoryFull = "history_full", Critical, after 3 s;
+    /// A peer has the same blocks but a different state.
+    Diverged = "diverged", Critical, after 0 s;
+    /// Blocks are outstanding with a connected peer, and none arrive.
+    SyncStalled = "sync_stalled", Critical, after 0 s;
+    /// A peer closes this node's connections, or does not sync with it.
+    Refused = "refused", Warning, after 3 s;
+    /// A handshake fails, usually because the network keys differ.
+    HandshakeFailed = "handshake_failed", Warning, after 3 s;
+    /// A bootstrap address cannot be reached.
+    SeedUnreachable = "seed_unreachable", Warning, after 3 s;
+    /// A fleet member does not respond.
+    MemberDown = "member_down", Warning, after 3 s;
+    /// A peer that shares a database is not connected.
+    PeerUnreachable = "peer_unreachable", Warning, after 10 s;
+    /// This node has temporarily banned a peer that violated the protocol.
+    PeerBanned = "peer_banned", Warning, after 0 s;
+    /// A peer is incompatible, reported an error, or does not read.
+    SyncSuspended = "sync_suspended", Warning, after 0 s;
+    /// No connected peer has this database.
+    DatabaseUnshared = "database_unshared", Warning, after 3 s;
+    /// Databases stay closed, because too many are open.
+    DatabaseLimit = "database_limit", Warning, after 3 s;
+    /// Either node needs history that the other has compacted.
+    AwaitingSnapshot = "awaiting_snapshot", Warning, after 10 s;
+    /// Blocks lack their dependencies or contradict merged blocks.
+    Quarantine = "quarantine", Warning, after 30 s;
+    /// A fleet database has fewer ready holders than configured.
+    UnderReplicated = "under_replicated", Warning, after 3 s;
+    /// Any host that reaches this node can read and write its databases.
+    OpenAccess = "open_access", Warning, after 0 s;
+}

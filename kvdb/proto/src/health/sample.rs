@@ -1,0 +1,86 @@
+//! The monitor's input: a node's state at one moment.
+
+use std::collections::BTreeMap;
+
+use crdt::{DatabaseId, DatabaseName, VersionVector};
+use libp2p_identity::PeerId;
+use multiaddr::Multiaddr;
+
+use super::{Findings, Reason};
+
+/// A node's state.
+#[derive(Debug, Clone, Default)]
+pub struct Sample {
+    /// Problems that storage and the fleet have found.
+    pub findings: Findings,
+    /// The open databases.
+    pub databases: BTreeMap<DatabaseId, DatabaseName>,
+    /// `None` if the node has no working network.
+    pub network: Option<NetworkSample>,
+    /// The other members, if this node is a fleet member.
+    pub members: Option<BTreeMap<PeerId, MemberSample>>,
+}
+
+/// The part of a [`Sample`] that a fleet member or an edge replica supplies.
+#[derive(Debug, Clone, Default)]
+pub struct FleetSample {
+    /// Problems with membership and quorums.
+    pub findings: Findings,
+    /// The other members; `None` on an edge replica.
+    pub members: Option<BTreeMap<PeerId, MemberSample>>,
+}
+
+/// Another member of the fleet.
+#[derive(Debug, Clone)]
+pub struct MemberSample {
+    /// Its name.
+    pub name: Option<String>,
+    /// Whether it is live and responds to this node.
+    pub reachable: bool,
+}
+
+/// The state of replication.
+#[derive(Debug, Clone, Default)]
+pub struct NetworkSample {
+    /// The node should have peers even if it knows of none.
+    pub expects_peers: bool,
+    /// Peers that are connected, recently failed, or known to have an open database.
+    pub peers: BTreeMap<PeerId, PeerSample>,
+    /// The bootstrap addresses that cannot be reached.
+    pub seeds: BTreeMap<Multiaddr, Fault>,
+}
+
+/// The state of replication with one peer.
+#[derive(Debug, Clone, Default)]
+pub struct PeerSample {
+    /// Whether the sync stream is established.
+    pub connected: bool,
+    /// Whether this node seeks a connection to the peer.
+    pub wanted: bool,
+    /// Why the sync stream is not established, if known.
+    pub fault: Option<Fault>,
+    /// The shared databases, as last known if the peer is not connected.
+    pub databases: BTreeMap<DatabaseId, ReplicaPair>,
+}
+
+/// Why a peer or an address is not connected.
+#[derive(Debug, Clone)]
+pub struct Fault {
+    /// The kind of failure.
+    pub reason: Reason,
+    /// The cause, for people to read.
+    pub cause: String,
+}
+
+/// This node's and a peer's replica of one database.
+#[derive(Debug, Clone, Default)]
+pub struct ReplicaPair {
+    /// The blocks merged here.
+    pub ours: VersionVector,
+    /// The blocks that the peer is known to have; `None` until the first anti-entropy round.
+    pub theirs: Option<VersionVector>,
+    /// Either node needs history that the other has compacted.
+    pub needs_snapshot: bool,
+    /// The replicas have diverged.
+    pub diverged: bool,
+}

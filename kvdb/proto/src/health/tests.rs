@@ -1,0 +1,166 @@
+use crdt::{ReplicaId, VersionVector};
+
+use super::*;
+use crate::limits::MAX_LISTED_CONDITIONS;
+use crate::replication::testing::database;
+
+/// A node with the database `d` and one peer.
+struct Rig {
+    monitor: Monitor,
+    sample: Sample,
+    id: PeerId,
+    peer: PeerSample,
+    now: Duration,
+}
+
+fn blocks(count: u64) -> VersionVector {
+    [(ReplicaId([1; 16]), count)].into_iter().collect()
+}
+
+impl Rig {
+    fn new() -> Self {
+        let mut rig = Self {
+            monitor: Monitor::default(),
+            sample: Sample {
+                databases: [(database("d"), "d".parse().unwrap())].into(),
+                ..Sample::default()
+            },
+            id: PeerId::random(),
+            peer: PeerSample {
+                connected: true,
+                ..PeerSample::default()
+            },
+            now: Duration::ZERO,
+        };
+        rig.set(1, 1);
+        assert_eq!(rig.reasons(1), []);
+        rig
+    }
+
+    fn set(&mut self, ours: u64, theirs: u64) -> &mut ReplicaPair {
+        let pair = self.peer.databases.entry(database("d")).or_default();
+        (pair.ours, pair.theirs) = (blocks(ours), Some(blocks(theirs)));
+        pair
+    }
+
+    fn run(&mut self, seconds: u64) -> Health {
+        let network = self.sample.network.get_or_insert_default();
+        network.peers.insert(self.id, self.peer.clone());
+        let mut health = Health::default();
+        for _ in 0..seconds {
+            self.now += Duration::from_secs(1);
+            health = self.monitor.update(self.sample.clone(), self.now);
+        }
+        health
+    }
+
+    fn reasons(&mut self, seconds: u64) -> Vec<Reason> {
+        self.run(seconds).counts.into_keys().collect()
+    }
+}
+
+#[test]
+fn replicas_that_keep_up_with_continuous_writes_have_no_lag() {
+    let mut rig = Rig::new();
+    for second in 1..60 {
+        rig.set(second * 100, second * 100 - 5);
+        let health = rig.run(1);
+        let peer = &health.peers[0];
+        assert_eq!((health.severity(), peer.ahead_blocks), (None, 5));
+        assert_eq!(
+            (peer.lag, peer.last_sync),
+            (Duration::ZERO, Some(Duration::from_secs(1)))
+        );
+    }
+}
+
+#[test]
+fn slow_catch_up_is_lag_and_only_no_progress_is_a_stall() {
+    let mut rig = Rig::new();
+    for ours in 1..=60 {
+        rig.set(ours, 100);
+        assert_eq!(rig.reasons(1), []);
+    }
+    assert_eq!(rig.monitor.take_probes(rig.now), []);
+    let health = rig.run(30);
+    assert_eq!(health.count(Reason::SyncStalled), 1);
+    assert_eq!(
+        (health.peers[0].behind_blocks, health.peers[0].lag.as_secs()),
+        (40, 89)
+    );
+    assert_eq!(rig.monitor.take_probes(rig.now), [(rig.id, database("d"))]);
+    assert_eq!(rig.monitor.take_probes(rig.now), []);
+    rig.set(100, 100);
+    assert_eq!(rig.reasons(1), []);
+}
+
+#[test]
+fn silent_diverged_and_compacted_replicas_have_their_own_reasons() {
+    let mut rig = Rig::new();
+    rig.set(0, 0).theirs = None;
+    assert_eq!(rig.reasons(31), [Reason::SyncStalled]);
+    rig.set(1, u64::MAX).needs_snapshot = true;
+    assert_eq!(rig.reasons(60), [Reason::AwaitingSnapshot]);
+    rig.set(1, 1).diverged = true;
+    assert_eq!(rig.reasons(1), [Reason::Diverged]);
+}
+
+#[test]
+fn lost_peer_is_reported_after_a_grace_period_and_its_last_sync_ages() {
+    let mut rig = Rig::new();
+    rig.peer.connected = false;
+    assert_eq!(rig.reasons(2), []);
+    rig.set(4, 1);
+    assert_eq!(rig.reasons(57), [Reason::Isolated, Reason::PeerUnreachable]);
+    rig.peer.connected = true;
+    let health = rig.run(1);
+    assert_eq!(health.severity(), None, "time offline is not a stall");
+    assert_eq!(health.peers[0].last_sync, Some(Duration::from_secs(60)));
+    // The peer also wrote while it was away, so having this node's blocks is not enough.
+    rig.set(4, 9);
+    assert_eq!(rig.run(1).peers[0].last_sync, Some(Duration::from_secs(61)));
+}
+
+#[test]
+fn banning_a_stranger_does_not_isolate_a_lone_node() {
+    let mut rig = Rig::new();
+    rig.peer = PeerSample::default();
+    assert_eq!(rig.reasons(60), []);
+    rig.peer.fault = Some(Fault {
+        reason: Reason::PeerBanned,
+        cause: "a second Hello".into(),
+    });
+    assert_eq!(rig.reasons(5), [Reason::PeerBanned]);
+    rig.peer.wanted = true;
+    let isolated = rig.run(5).conditions.remove(0);
+    assert_eq!(isolated.reason, Reason::Isolated);
+    assert!(isolated.message.contains("a second Hello"));
+}
+
+#[test]
+fn frozen_member_is_down_until_it_is_forgotten() {
+    let mut rig = Rig::new();
+    let member = MemberSample {
+        name: None,
+        reachable: false,
+    };
+    rig.sample.members = Some([(rig.id, member)].into());
+    assert_eq!(rig.reasons(5), [Reason::Isolated, Reason::MemberDown]);
+    assert_eq!(rig.run(1).peers[0].last_sync, Some(Duration::from_secs(6)));
+    rig.sample.members = Some(BTreeMap::new());
+    rig.peer.connected = false;
+    assert_eq!(rig.run(1), Health::default());
+}
+
+#[test]
+fn ten_thousand_conditions_are_counted_and_few_are_listed() {
+    let mut rig = Rig::new();
+    for name in (0..10_000).map(|number| format!("db{number}")) {
+        rig.sample
+            .databases
+            .insert(database(&name), name.parse().unwrap());
+    }
+    let health = rig.run(4);
+    assert_eq!(health.counts, [(Reason::DatabaseUnshared, 10_000)].into());
+    assert_eq!(health.conditions.len(), MAX_LISTED_CONDITIONS);
+}

@@ -1,0 +1,53 @@
+//! Samples each peer's progress for the health monitor.
+
+use std::collections::BTreeMap;
+
+use libp2p_identity::PeerId;
+
+use super::SyncMachine;
+use crate::health::{PeerSample, ReplicaPair};
+
+impl SyncMachine {
+    /// Whether the peer has a stream and has sent its `Hello`.
+    pub(crate) fn is_established(&self, peer: &PeerId) -> bool {
+        self.peers
+            .get(peer)
+            .is_some_and(|peer| peer.hello.is_some())
+    }
+
+    /// The sessions of connected peers, and the last known progress of the others.
+    pub(crate) fn observe(&self) -> BTreeMap<PeerId, PeerSample> {
+        let mut peers = BTreeMap::<PeerId, PeerSample>::new();
+        for id in self.peers.keys() {
+            peers.entry(*id).or_default().connected = self.is_established(id);
+        }
+        for (database, local) in &self.locals {
+            for (id, mut theirs) in self.holders(database) {
+                let peer = peers.entry(id).or_default();
+                let mut pair = ReplicaPair {
+                    ours: local.vv().clone(),
+                    ..ReplicaPair::default()
+                };
+                match self.session_of(&id, database) {
+                    Some(session) => {
+                        theirs.merge(&session.reported);
+                        if !self.access.may_write(&id, database) && !pair.ours.dominates(&theirs) {
+                            // A read-only peer's own blocks are never accepted, so they are not lag.
+                            let shared = |(replica, seq): (_, u64)| {
+                                (replica, seq.min(pair.ours.get(&replica)))
+                            };
+                            theirs = theirs.iter().map(shared).collect();
+                        }
+                        pair.theirs = session.sender.knows_peer().then_some(theirs);
+                        pair.needs_snapshot =
+                            session.below_floor || session.sender.needs_snapshot();
+                    }
+                    None if peer.connected || !self.access.counts_as_copy(&id) => continue,
+                    None => pair.theirs = Some(theirs),
+                }
+                peer.databases.insert(*database, pair);
+            }
+        }
+        peers
+    }
+}

@@ -1,0 +1,36 @@
+//! A node's health and disk metrics.
+
+use kvdb_proto::health::{FleetSample, Health};
+use tokio::sync::watch;
+
+use super::node::Node;
+use crate::shards::DiskStats;
+
+impl Node {
+    /// Whether this node replicates as it should, why not, and its lag with each peer. On a fleet
+    /// member, this includes membership and quorums. Returns the latest sample, which is normally
+    /// at most a second old.
+    ///
+    /// ```no_run
+    /// # fn show(node: &kvdb::Node) {
+    /// for condition in node.health().conditions {
+    ///     eprintln!("{}: {}", condition.reason.as_str(), condition.message);
+    /// }
+    /// # }
+    /// ```
+    pub fn health(&self) -> Health {
+        self.inner().health.latest.borrow().clone()
+    }
+
+    /// The disk of each data directory that could be opened, in the order of
+    /// [`NodeStatus::shards`](crate::NodeStatus::shards). May block on disk I/O.
+    pub fn disk_stats(&self) -> Vec<DiskStats> {
+        self.inner().shards.disk_stats()
+    }
+
+    /// The channel through which the fleet layer contributes to [`Self::health`].
+    #[doc(hidden)]
+    pub fn fleet_health(&self) -> watch::Sender<Option<FleetSample>> {
+        self.inner().health.fleet.clone()
+    }
+}

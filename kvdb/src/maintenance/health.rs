@@ -1,0 +1,127 @@
+//! Drives the health monitor: samples the node periodically and publishes the result.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use kvdb_proto::engine::history::HistoryOptions;
+use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, sample_interval};
+use kvdb_proto::limits::HEALTH_TIMEOUT;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::options::NetworkOptions;
+use crate::shards::Shards;
+use crate::transport::NetHandle;
+
+/// The node's ends of the channels to its [`HealthTask`].
+#[derive(Debug)]
+pub(crate) struct HealthHandle {
+    pub(crate) latest: watch::Receiver<Health>,
+    pub(crate) fleet: watch::Sender<Option<FleetSample>>,
+}
+
+/// The options that determine what is healthy.
+pub(crate) struct HealthOptions {
+    history: HistoryOptions,
+    has_network_key: bool,
+    mdns: bool,
+}
+
+impl HealthOptions {
+    pub(crate) fn new(network: Option<&NetworkOptions>, history: HistoryOptions) -> Self {
+        Self {
+            history,
+            has_network_key: network.is_some_and(|network| network.network_key.is_some()),
+            mdns: network.is_some_and(|network| network.mdns),
+        }
+    }
+}
+
+pub(crate) struct HealthTask {
+    shards: Arc<Shards>,
+    net: Option<NetHandle>,
+    options: HealthOptions,
+    monitor: Monitor,
+    started: Instant,
+    latest: watch::Sender<Health>,
+    fleet: watch::Receiver<Option<FleetSample>>,
+}
+
+impl HealthTask {
+    /// Takes the first sample, so that a node reports bad settings as soon as it is open.
+    pub(crate) async fn new(
+        shards: Arc<Shards>,
+        net: Option<NetHandle>,
+        options: HealthOptions,
+    ) -> (Self, HealthHandle) {
+        let (fleet, latest) = (watch::Sender::default(), watch::Sender::default());
+        let mut task = Self {
+            shards,
+            net,
+            options,
+            monitor: Monitor::default(),
+            started: crate::clock::now(),
+            latest,
+            fleet: fleet.subscribe(),
+        };
+        task.update().await;
+        let latest = task.latest.subscribe();
+        (task, HealthHandle { latest, fleet })
+    }
+
+    pub(crate) async fn run(mut self) {
+        loop {
+            let sessions = self
+                .latest
+                .borrow()
+                .peers
+                .iter()
+                .map(|peer| peer.databases)
+                .sum();
+            tokio::time::sleep(sample_interval(sessions)).await;
+            self.update().await;
+        }
+    }
+
+    async fn update(&mut self) {
+        let fleet = self.fleet.borrow().clone();
+        let expects_peers = fleet.is_some() || self.options.mdns;
+        let FleetSample { findings, members } = fleet.unwrap_or_default();
+        let mut sample = Sample {
+            findings,
+            members,
+            ..Sample::default()
+        };
+        self.shards.observe(&self.options.history, &mut sample);
+        if self.shards.has_unopenable(&sample) {
+            let (shards, mut copy) = (Arc::clone(&self.shards), sample.clone());
+            let read = tokio::task::spawn_blocking(move || {
+                shards.observe_closed(&mut copy);
+                copy
+            });
+            sample = read.await.unwrap_or(sample);
+        }
+        if let Some(net) = &self.net {
+            let probes = self.monitor.take_probes(self.started.elapsed());
+            sample.network = timeout(HEALTH_TIMEOUT, net.observe(probes))
+                .await
+                .unwrap_or_default();
+            match &mut sample.network {
+                Some(network) => network.expects_peers |= expects_peers,
+                None => sample.findings.add_node(Reason::NetworkStopped, "the replication task does not respond; check the CPU load, or restart this node"),
+            }
+            if net.is_open_to_all()
+                && !self.options.has_network_key
+                && let Some(address) = net.exposed_address()
+            {
+                let message = format!(
+                    "any host that reaches {address} can read and write every database, regardless of HTTP tokens; \
+                     use `kvdb up`, set p2p.network_key_file or p2p.allow, or set p2p.listen to a loopback address"
+                );
+                sample.findings.add_node(Reason::OpenAccess, message);
+            }
+        }
+        let health = self.monitor.update(sample, self.started.elapsed());
+        self.latest.send_replace(health);
+    }
+}

@@ -1,0 +1,137 @@
+//! Samples the data directories for the health monitor and for metrics.
+
+use std::path::PathBuf;
+
+use kvdb_proto::engine::growth::Pressure;
+use kvdb_proto::engine::history::HistoryOptions;
+use kvdb_proto::health::{Reason, Sample, Subject};
+use kvdb_proto::histogram::Histogram;
+use kvdb_proto::limits::MAX_OPEN_DATABASES;
+
+use super::Shards;
+use crate::store::RocksStore;
+
+/// The capacity and latency of a data directory's disk.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct DiskStats {
+    /// The directory.
+    pub directory: PathBuf,
+    /// Bytes available to this process, if the file system reports them.
+    pub free_bytes: Option<u64>,
+    /// The size of the file system.
+    pub total_bytes: Option<u64>,
+    /// The durations of synced commits and log syncs since the store was opened.
+    pub fsync: Histogram,
+}
+
+impl Shards {
+    pub(crate) fn disk_stats(&self) -> Vec<DiskStats> {
+        let stats = self.open.iter().map(|shard| {
+            let disk = rustix::fs::statvfs(&shard.directory).ok();
+            DiskStats {
+                directory: shard.directory.clone(),
+                free_bytes: disk
+                    .as_ref()
+                    .map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
+                total_bytes: disk.map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
+                fsync: shard
+                    .read(|store| Ok(store.fsync_times()))
+                    .unwrap_or_default(),
+            }
+        });
+        stats.collect()
+    }
+
+    /// Adds the open databases and the known faults. Never waits for a disk.
+    pub(crate) fn observe(&self, history: &HistoryOptions, sample: &mut Sample) {
+        for status in self.status() {
+            let faults = [
+                ("open", status.unavailable, "mount it and restart"),
+                (
+                    "write to",
+                    status.poisoned,
+                    "free disk space, or check the disk and restart",
+                ),
+                (
+                    "read",
+                    status.failing,
+                    "check the disk and run `kvdb verify`",
+                ),
+            ];
+            let directory = status.directory.display();
+            let message = faults.into_iter().find_map(|(verb, cause, advice)| {
+                Some(format!("cannot {verb} {directory}: {}; {advice}", cause?))
+            });
+            if let Some(message) = message {
+                sample.findings.add(Reason::DiskFault, || {
+                    (Subject::location(&directory), message)
+                });
+            }
+        }
+        for id in self.open_databases() {
+            let replica = self.of(&id).and_then(|shard| shard.engine.shared(&id));
+            let Some(replica) = replica else { continue };
+            let Some(name) = replica.name.get() else {
+                continue;
+            };
+            sample.databases.insert(id, name.clone());
+            let stats = replica.stats();
+            if stats.pending_blocks + stats.conflicts > 0 {
+                sample.findings.add(Reason::Quarantine, || {
+                    let message = format!(
+                        "database {name} has {} blocks with missing dependencies and {} that contradict merged blocks; see `kvdb quarantine`",
+                        stats.pending_blocks, stats.conflicts
+                    );
+                    (Subject::database(name), message)
+                });
+            }
+            if replica.history_pressure(history) == Pressure::Full {
+                sample.findings.add(Reason::HistoryFull, || {
+                    let message = format!(
+                        "database {name} rejects puts until its history is replicated; start a peer that `kvdb known-peers {name}` lists"
+                    );
+                    (Subject::database(name), message)
+                });
+            }
+        }
+    }
+
+    /// Whether [`Self::observe_closed`] may find anything.
+    pub(crate) fn has_unopenable(&self, sample: &Sample) -> bool {
+        is_at_limit(sample)
+            || self
+                .open
+                .iter()
+                .any(|shard| !shard.damaged.lock().is_empty())
+    }
+
+    /// Adds the databases that cannot be opened. May wait for a disk.
+    pub(crate) fn observe_closed(&self, sample: &mut Sample) {
+        let mut closed = 0;
+        for shard in &self.open {
+            for record in shard.read(RocksStore::databases).unwrap_or_default() {
+                let name = record.name;
+                if let Some(cause) = shard.damage(&record.id) {
+                    sample.findings.add(Reason::DatabaseCorrupt, || {
+                        let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --from PEER --repair --lose`");
+                        (Subject::database(&name), message)
+                    });
+                } else if !sample.databases.contains_key(&record.id) {
+                    closed += 1;
+                }
+            }
+        }
+        if closed > 0 && is_at_limit(sample) {
+            let message = format!(
+                "{closed} databases are closed and do not replicate, because {MAX_OPEN_DATABASES} are open; drop some, or use a fleet"
+            );
+            sample.findings.add_node(Reason::DatabaseLimit, message);
+        }
+    }
+}
+
+/// A fleet member opens databases on demand, so the limit does not stop its replication.
+fn is_at_limit(sample: &Sample) -> bool {
+    sample.members.is_none() && sample.databases.len() >= MAX_OPEN_DATABASES
+}

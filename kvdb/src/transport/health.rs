@@ -1,0 +1,27 @@
+//! Samples the network for the health monitor.
+
+use crdt::DatabaseId;
+use kvdb_proto::health::NetworkSample;
+use libp2p::multiaddr::Protocol;
+use libp2p::{Multiaddr, PeerId};
+
+use super::NetHandle;
+
+impl NetHandle {
+    /// Schedules the monitor's probes and takes a sample; `None` if the network has stopped.
+    pub(crate) async fn observe(&self, probes: Vec<(PeerId, DatabaseId)>) -> Option<NetworkSample> {
+        self.request(|reply| super::handle::Command::Observe(probes, reply))
+            .await
+    }
+
+    /// A listen address that other hosts can reach.
+    pub(crate) fn exposed_address(&self) -> Option<Multiaddr> {
+        self.listen_addresses()
+            .into_iter()
+            .find(|address| match address.iter().next() {
+                Some(Protocol::Ip4(ip)) => !ip.is_loopback(),
+                Some(Protocol::Ip6(ip)) => !ip.to_canonical().is_loopback(),
+                _ => true,
+            })
+    }
+}
