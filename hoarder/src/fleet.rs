@@ -3,6 +3,7 @@
 mod admin;
 mod calls;
 mod error;
+mod health;
 mod reading;
 mod recovery;
 mod types;
@@ -99,6 +100,7 @@ impl Fleet {
                 "any peer that connects can write the fleet's registry; restrict `NetworkOptions::allow` to the members"
             );
         }
+        let monitor = node.fleet_health();
         let counters = Arc::new(Counters::default());
         let (me, streams) = (node.peer_id(), node.streams());
         let started = driver::start(node, directory, options, imports, Arc::clone(&counters)).await;
@@ -112,6 +114,7 @@ impl Fleet {
             reads: Arc::new(Reads::new(streams)),
         };
         fleet.serve_reads(ended)?;
+        tokio::spawn(health::report(WeakFleet::new(&fleet), monitor));
         Ok(fleet)
     }
 

@@ -8,6 +8,7 @@ mod diagnosis;
 mod disk_space;
 mod eviction;
 mod failover;
+mod health;
 mod holdings;
 mod interface;
 mod learners;
@@ -33,6 +34,7 @@ use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, Signer, Verifier, VersionVector};
 use kvdb_proto::PeerId;
+use kvdb_proto::histogram::Histogram;
 
 use crate::barrier::{Barrier, Refused};
 use crate::claims::{Holding, Readiness};
@@ -89,8 +91,9 @@ pub struct Controller {
     reconcile: Reconcile,
     registry_sync: RegistrySync,
     rpcs: BTreeMap<u64, Rpc>,
-    /// The outcomes of writes that await confirmation.
-    payloads: BTreeMap<u64, Bytes>,
+    /// The outcomes and commit times of writes that await confirmation.
+    payloads: BTreeMap<u64, (Bytes, Moment)>,
+    barrier_times: Histogram,
     /// Conditional writes that wait for the others' agreement.
     agreeing: BTreeMap<u64, calls::Agreeing>,
     dead_since: BTreeMap<PeerId, Moment>,
@@ -169,6 +172,7 @@ impl Controller {
             registry_sync: RegistrySync::default(),
             rpcs: BTreeMap::new(),
             payloads: BTreeMap::new(),
+            barrier_times: Histogram::default(),
             agreeing: BTreeMap::new(),
             dead_since: BTreeMap::new(),
             links: Links::default(),

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// Maximum number of members.
 pub const MAX_MEMBERS: usize = 256;
+/// Databases that a health sample checks in one step of the controller.
+pub const HEALTH_PAGE_DATABASES: usize = 128;
 /// Maximum length of a member's name: a DNS label.
 pub const MAX_MEMBER_NAME_BYTES: usize = 63;
 /// Maximum holder count of a database.

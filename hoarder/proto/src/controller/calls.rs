@@ -398,7 +398,7 @@ impl Controller {
             };
             self.request_agreement(number, cover, now);
         }
-        self.payloads.insert(number, payload);
+        self.payloads.insert(number, (payload, now));
         self.calls.waits(number, now);
         self.barrier
             .wait(database, dot, number, durability, deadline, agreement);
@@ -428,7 +428,7 @@ impl Controller {
             return;
         };
         let durability = self.durability(&database, durability);
-        self.payloads.insert(number, payload);
+        self.payloads.insert(number, (payload, now));
         self.calls.waits(number, now);
         let holders = self.ready_holders(&database);
         self.barrier
@@ -540,7 +540,14 @@ impl Controller {
             // The caller's retry passes a new quorum check, and then the check in `replay`.
             return self.finish_empty(number, Code::Broken);
         }
-        let payload = self.payloads.remove(&number).unwrap_or_default();
+        let payload = self
+            .payloads
+            .remove(&number)
+            .map_or(NOTHING, |(payload, committed)| {
+                self.barrier_times
+                    .observe(self.last.saturating_sub(committed));
+                payload
+            });
         let code = if outcome.unconfirmed.is_some() {
             Code::Unconfirmed
         } else {

@@ -1,6 +1,7 @@
 //! Why a member or a database cannot serve, in words for logs, readiness probes and status.
 
 use crdt::{DatabaseId, DatabaseName};
+use kvdb_proto::health::Reason;
 
 use super::Controller;
 use crate::claims::Readiness;
@@ -69,20 +70,30 @@ impl Controller {
     }
 
     pub(super) fn member_problem(&self, now: Moment) -> Option<&'static str> {
+        self.member_fault(now).map(|(_, message)| message)
+    }
+
+    pub(super) fn member_fault(&self, now: Moment) -> Option<(Reason, &'static str)> {
         if !self.is_member() {
-            Some(
+            Some((
+                Reason::Removed,
                 "this node was forgotten and is no longer a fleet member; rejoin with a new identity",
-            )
+            ))
         } else if self.membership.is_twice(now) {
-            Some("another process runs under this node's identity; stop one of them")
+            Some((
+                Reason::DuplicateIdentity,
+                "another process runs under this node's identity; stop one of them",
+            ))
         } else if self.is_isolated(now) {
-            Some(
+            Some((
+                Reason::Isolated,
                 "no other member of the fleet is reachable; start them, or run `kvdb fleet recover` if they are lost",
-            )
+            ))
         } else if !self.store_checked {
-            Some(
+            Some((
+                Reason::RegistryNotSynced,
                 "the fleet's registry has not been synced with enough members yet; start the other members, or run `kvdb fleet recover` if they are lost",
-            )
+            ))
         } else {
             None
         }
@@ -97,13 +108,21 @@ impl Controller {
             .count()
     }
 
-    fn is_readable(&self, database: &DatabaseId) -> bool {
+    pub(super) fn is_readable(&self, database: &DatabaseId) -> bool {
         self.reachable_holders(database) > 0
             && self.copies(database) >= self.read_quorum(database)
             && self.grants_lease(database, |peer| self.is_reachable(peer))
     }
 
-    fn waiting_for(&self, database: &DatabaseId, now: Moment) -> Option<String> {
+    /// The ready holders without which a default write fails.
+    pub(super) fn required_holders(&self, database: &DatabaseId) -> u8 {
+        match self.durability(database, None) {
+            Durability::Require(needed) => needed,
+            Durability::Prefer(_) | Durability::Local => 1,
+        }
+    }
+
+    pub(super) fn waiting_for(&self, database: &DatabaseId, now: Moment) -> Option<String> {
         let settings = self.registry.live(database)?.settings;
         if !self
             .registry
@@ -124,10 +143,7 @@ impl Controller {
         let copies = self.copies(database);
         let quorum = self.read_quorum(database);
         let ready = self.reachable_holders(database);
-        let needed = match self.durability(database, None) {
-            Durability::Require(needed) => needed,
-            Durability::Prefer(_) | Durability::Local => 1,
-        };
+        let needed = self.required_holders(database);
         let cause = if copies < quorum {
             format!(
                 "a read quorum ({copies} of {quorum} copies available); start its holders, or run `kvdb fleet recover`"
@@ -157,7 +173,7 @@ impl Controller {
         Some(parts.join("; "))
     }
 
-    fn missing_holders(&self, database: &DatabaseId) -> impl Iterator<Item = String> {
+    pub(super) fn missing_holders(&self, database: &DatabaseId) -> impl Iterator<Item = String> {
         self.registry
             .claims(database)
             .iter()
