@@ -32,6 +32,7 @@ if [ "${1:-}" = --ci ]; then
   has ip || packages+=(iproute2)
   has mkfs.ext4 || packages+=(e2fsprogs)
   has shellcheck || packages+=(shellcheck)
+  has promtool || packages+=(prometheus)
 fi
 has curl || packages+=(curl)
 has_libclang || packages+=(libclang-dev)

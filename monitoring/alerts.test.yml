@@ -1,0 +1,164 @@
+# Each alert must fire for the instance "bad", only after its delay, and never for "good".
+rule_files: [alerts.yml]
+
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'up{instance="good",job="kvdb"}', values: "1x40" }
+      - { series: 'up{instance="bad",job="kvdb"}', values: "0x40" }
+    alert_rule_test:
+      - { alertname: KvdbDown, eval_time: 1m }
+      - alertname: KvdbDown
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: critical, job: kvdb }
+            exp_annotations:
+              summary: "bad cannot be scraped; check the process and its log."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_health_conditions{instance="good",reason="isolated",severity="critical"}', values: "0x40" }
+      - { series: 'kvdb_health_conditions{instance="bad",reason="isolated",severity="critical"}', values: "1x40" }
+    alert_rule_test:
+      - { alertname: KvdbUnhealthy, eval_time: 0m }
+      - alertname: KvdbUnhealthy
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: critical, reason: isolated }
+            exp_annotations:
+              summary: "bad reports isolated; run `kvdb status` there."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_health_conditions{instance="good",reason="member_down",severity="warning"}', values: "0x40" }
+      - { series: 'kvdb_health_conditions{instance="bad",reason="member_down",severity="warning"}', values: "1x40" }
+    alert_rule_test:
+      - { alertname: KvdbNeedsAttention, eval_time: 9m }
+      - alertname: KvdbNeedsAttention
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning, reason: member_down }
+            exp_annotations:
+              summary: "bad reports member_down; run `kvdb status` there."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_fleet_under_replicated_databases{instance="good"}', values: "0x40" }
+      - { series: 'kvdb_fleet_under_replicated_databases{instance="bad"}', values: "3x40" }
+    alert_rule_test:
+      - { alertname: KvdbUnderReplicated, eval_time: 14m }
+      - alertname: KvdbUnderReplicated
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning }
+            exp_annotations:
+              summary: "bad sees databases with too few ready holders; run `kvdb placement`."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_peer_lag_seconds{instance="good",peer="p"}', values: "90x40" }
+      - { series: 'kvdb_peer_connected{instance="good",peer="p"}', values: "0x40" }
+      - { series: 'kvdb_peer_lag_seconds{instance="bad",peer="p"}', values: "90x40" }
+      - { series: 'kvdb_peer_connected{instance="bad",peer="p"}', values: "1x40" }
+    alert_rule_test:
+      - { alertname: KvdbReplicationLag, eval_time: 4m }
+      - alertname: KvdbReplicationLag
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning, peer: p }
+            exp_annotations:
+              summary: "bad and p are over a minute apart; check their disks and network."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_fleet_writes_total{instance="good",outcome="unconfirmed"}', values: "4x40" }
+      - { series: 'kvdb_fleet_writes_total{instance="good",outcome="refused"}', values: "0+5x40" }
+      - { series: 'kvdb_fleet_writes_total{instance="bad",outcome="unconfirmed"}', values: "0+5x40" }
+      - { series: 'kvdb_fleet_writes_total{instance="bad",outcome="refused"}', values: "0x40" }
+    alert_rule_test:
+      - { alertname: KvdbWritesFailing, eval_time: 4m }
+      - alertname: KvdbWritesFailing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: critical }
+            exp_annotations:
+              summary: "Writes through bad miss their quorum; run `kvdb status` there."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_http_requests_total{instance="good",route="put",status="503"}', values: "0+1x40" }
+      - { series: 'kvdb_http_requests_total{instance="good",route="put",status="200"}', values: "0+99x40" }
+      - { series: 'kvdb_http_requests_total{instance="bad",route="put",status="503"}', values: "0+10x40" }
+      - { series: 'kvdb_http_requests_total{instance="bad",route="put",status="200"}', values: "0+90x40" }
+    alert_rule_test:
+      - { alertname: KvdbServerErrors, eval_time: 9m }
+      - alertname: KvdbServerErrors
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning }
+            exp_annotations:
+              summary: "Over 5% of requests to bad fail; check its log."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_http_request_seconds_bucket{instance="good",route="put",le="1"}', values: "0+60x40" }
+      - { series: 'kvdb_http_request_seconds_bucket{instance="good",route="put",le="2"}', values: "0+60x40" }
+      - { series: 'kvdb_http_request_seconds_bucket{instance="good",route="put",le="+Inf"}', values: "0+60x40" }
+      - { series: 'kvdb_http_request_seconds_bucket{instance="bad",route="put",le="1"}', values: "0x40" }
+      - { series: 'kvdb_http_request_seconds_bucket{instance="bad",route="put",le="2"}', values: "0+60x40" }
+      - { series: 'kvdb_http_request_seconds_bucket{instance="bad",route="put",le="+Inf"}', values: "0+60x40" }
+    alert_rule_test:
+      - { alertname: KvdbSlowRequests, eval_time: 9m }
+      - alertname: KvdbSlowRequests
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning, route: put }
+            exp_annotations:
+              summary: "The p99 of put on bad is over 1 s; compare fsync and barrier time."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_fsync_seconds_bucket{instance="good",le="0.5"}', values: "0+60x40" }
+      - { series: 'kvdb_fsync_seconds_bucket{instance="good",le="1"}', values: "0+60x40" }
+      - { series: 'kvdb_fsync_seconds_bucket{instance="good",le="+Inf"}', values: "0+60x40" }
+      - { series: 'kvdb_fsync_seconds_bucket{instance="bad",le="0.5"}', values: "0x40" }
+      - { series: 'kvdb_fsync_seconds_bucket{instance="bad",le="1"}', values: "0+60x40" }
+      - { series: 'kvdb_fsync_seconds_bucket{instance="bad",le="+Inf"}', values: "0+60x40" }
+    alert_rule_test:
+      - { alertname: KvdbSlowDisk, eval_time: 9m }
+      - alertname: KvdbSlowDisk
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning }
+            exp_annotations:
+              summary: "The p99 of fsync on bad is over 500 ms; check the disk."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_disk_free_bytes{instance="good"}', values: "11x40" }
+      - { series: 'kvdb_disk_total_bytes{instance="good"}', values: "100x40" }
+      - { series: 'kvdb_disk_free_bytes{instance="bad"}', values: "9x40" }
+      - { series: 'kvdb_disk_total_bytes{instance="bad"}', values: "100x40" }
+    alert_rule_test:
+      - { alertname: KvdbDiskLow, eval_time: 4m }
+      - alertname: KvdbDiskLow
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning }
+            exp_annotations:
+              summary: "A disk of bad is over 90% full; free or add space."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_disk_free_bytes{instance="good"}', values: "200x40" }
+      - { series: 'kvdb_disk_total_bytes{instance="good"}', values: "1000x40" }
+      - { series: 'kvdb_disk_free_bytes{instance="bad"}', values: "200-2x40" }
+      - { series: 'kvdb_disk_total_bytes{instance="bad"}', values: "1000x40" }
+    alert_rule_test:
+      - { alertname: KvdbDiskFilling, eval_time: 14m }
+      - alertname: KvdbDiskFilling
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: critical }
+            exp_annotations:
+              summary: "A disk of bad will be full within 4 hours; free or add space."
