@@ -16,6 +16,12 @@ pub const MAX_BATCH_BODY_BYTES: usize = 8 << 20;
 pub const MAX_JSON_BODY_BYTES: usize = 16 << 10;
 /// Longest request head, in bytes.
 pub const MAX_HEAD_BYTES: usize = 64 << 10;
+/// Bytes of a tracing header that are logged.
+pub const MAX_TRACE_ID_BYTES: usize = 128;
+/// Peers with their own series in the metrics.
+pub const MAX_PEER_LABELS: usize = 256;
+/// Upper bound of the setting `http.metrics_databases`.
+pub const MAX_DATABASE_LABELS: u64 = 1_000_000;
 /// Maximum open connections. At the limit, idle ones are closed; if all are busy, new ones wait. Exceeds the combined limits on
 /// watches and listings, which can stay open indefinitely.
 pub const MAX_CONNECTIONS: usize = 2_048;

@@ -93,6 +93,7 @@ impl Daemon {
     pub async fn start_with(config: DaemonConfig) -> Result<Self, StartError> {
         let defaults = config.database_defaults;
         let member_name = config.member_name;
+        let database_labels = config.database_labels;
         let config = config.base;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
@@ -123,6 +124,7 @@ impl Daemon {
             fleet.clone().zip(config.fleet.as_ref()),
             defaults,
         );
+        app.limit_database_labels(database_labels);
         app.create_databases(config.databases);
         let server = Server::start(listener, app).map_err(no_http)?;
         Ok(Self {

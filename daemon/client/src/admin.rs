@@ -66,6 +66,11 @@ impl Client {
         self.get_json("/v1/status")
     }
 
+    /// Returns the node's health conditions and its lag with each peer.
+    pub fn health(&self) -> Result<Document<api::Health>, ClientError> {
+        self.get_json("/v1/health")
+    }
+
     /// Lists the connected peers.
     pub fn peers(&self) -> Result<Document<api::Peers>, ClientError> {
         self.get_json("/v1/peers")

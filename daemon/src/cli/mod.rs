@@ -12,6 +12,7 @@ mod database;
 mod export;
 mod failure;
 mod fleet;
+mod health;
 mod help;
 mod import;
 mod input;

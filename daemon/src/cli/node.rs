@@ -14,7 +14,12 @@ pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {
     if args.json {
         return print_json(&status);
     }
-    print_lines(summary(&status))?;
+    print_status(&status, args)?;
+    status.health.as_ref().map_or(Ok(()), super::health::show)
+}
+
+fn print_status(status: &Status, args: &ShowArgs) -> Result<(), Failure> {
+    print_lines(summary(status))?;
     if !is_terminal() {
         print_lines(status.databases.iter().map(database_line))?;
         return print_peers(&status.peers, &args.server);

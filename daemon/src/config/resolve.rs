@@ -75,6 +75,7 @@ impl Settings {
             },
             warnings: warning.into_iter().collect(),
             log_format,
+            database_labels: faults.count(&self.http.metrics_databases),
             member_name: self
                 .fleet
                 .name

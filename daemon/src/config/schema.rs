@@ -12,9 +12,9 @@ use kvdb::limits::{EXPIRY_GRACE, MAX_OPEN_DATABASES};
 
 use super::setting::{AnySetting, LossId, RawToken, Setting, settings};
 use crate::limits::{
-    BEAT_MS, DEADLINE_MS, MAX_DEAD_CLAIM_SECONDS, MAX_FLEET_WAIT_MS, MAX_HISTORY_HOLDERS,
-    MAX_HISTORY_SECONDS, MAX_MOVING, MAX_QUIET_MS, MAX_RESERVE_MIB, MAX_SIZE_MIB,
-    MIN_LEAVE_ATTEMPT_MS, REBROADCAST_SECONDS,
+    BEAT_MS, DEADLINE_MS, MAX_DATABASE_LABELS, MAX_DEAD_CLAIM_SECONDS, MAX_FLEET_WAIT_MS,
+    MAX_HISTORY_HOLDERS, MAX_HISTORY_SECONDS, MAX_MOVING, MAX_QUIET_MS, MAX_RESERVE_MIB,
+    MAX_SIZE_MIB, MIN_LEAVE_ATTEMPT_MS, REBROADCAST_SECONDS,
 };
 
 settings! {
@@ -43,6 +43,9 @@ settings! {
         /// Address of the HTTP API.
         /// A non-loopback address requires tokens.
         listen: String, default("127.0.0.1:7070".into()), value_name("IP:PORT");
+        /// Number of databases with their own series in /metrics.
+        /// The first ones by name get a label. The rest are summed as database="(other)".
+        metrics_databases: u64, default(MAX_OPEN_DATABASES as u64), range(0, MAX_DATABASE_LABELS);
         /// Bearer tokens; avoid the flag, which other local users can see.
         /// Each has at least 16 bytes and any of the scopes "read", "write" and "admin". Without
         /// tokens, every client that can reach the address has full access.

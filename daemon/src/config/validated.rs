@@ -17,6 +17,7 @@ pub struct DaemonConfig {
     /// Doubtful settings, to be logged at startup.
     pub warnings: Vec<String>,
     pub(crate) log_format: super::LogFormat,
+    pub(crate) database_labels: usize,
     /// This member's name; `None` uses the host name.
     pub(crate) member_name: Option<hoarder::MemberName>,
     pub(crate) database_defaults: DatabaseDefaults,
@@ -28,6 +29,7 @@ impl From<Config> for DaemonConfig {
             base,
             warnings: Vec::new(),
             log_format: super::LogFormat::default(),
+            database_labels: kvdb::limits::MAX_OPEN_DATABASES,
             member_name: None,
             database_defaults: DatabaseDefaults::Configured,
         }

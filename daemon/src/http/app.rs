@@ -2,11 +2,13 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Request, header};
 use axum::response::Response;
 use kvdb::{DatabaseName, Node};
+use tracing::Instrument as _;
 
 use super::dispatch::dispatch;
 use super::response::{SERVED_BY, text_header};
@@ -53,19 +55,24 @@ impl App {
         databases::create_configured(Arc::clone(&self.service), databases);
     }
 
+    /// Sets how many databases have their own series in the metrics.
+    pub(crate) fn limit_database_labels(&self, limit: usize) {
+        *self.service.metrics.database_labels.lock() = limit;
+    }
+
     /// Handles one request. Errors are returned as problem documents.
     pub async fn answer(&self, request: Request<Body>) -> Response {
-        let method = request.method().clone();
+        let (began, span) = (Instant::now(), super::trace::span(&request));
         let source = self.local_only.map_or(Ok(()), |address| {
             guard::check_source(address, request.headers(), request.uri())
         });
         let token = guard::bearer_token(request.headers());
         let caller = source.map(|()| Caller::client(Arc::clone(&self.service), token));
-        let (route, mut response) = dispatch(caller, request).await;
+        let (route, mut response) = dispatch(caller, request).instrument(span.clone()).await;
         let status = response.status().as_u16();
-        self.service.metrics.request(route, status);
-        // Keys and values are never logged: readers of the log may have no access to the data.
-        tracing::debug!(%method, route, status, "answered");
+        let took = began.elapsed();
+        self.service.metrics.request(route, status, took);
+        span.in_scope(|| tracing::debug!(route, status, seconds = took.as_secs_f64(), "answered"));
         let headers = response.headers_mut();
         if let Some(id) = self.member_id.as_ref().filter(|_| status < 400) {
             headers.entry(SERVED_BY).or_insert_with(|| id.clone());

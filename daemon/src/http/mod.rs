@@ -14,6 +14,7 @@ mod route;
 mod routes;
 mod server;
 mod stall;
+mod trace;
 
 pub use app::App;
 pub use server::Server;

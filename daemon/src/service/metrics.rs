@@ -1,11 +1,11 @@
-//! The metrics that are updated as requests are served.
+//! The metrics that are updated as requests are served. Labels are formatted only by a scrape.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use hoarder::FleetError;
-use prometheus_client::encoding::EncodeLabelSet;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 
 const WRITE_BUCKETS_SECONDS: [f64; 12] = [
@@ -14,16 +14,18 @@ const WRITE_BUCKETS_SECONDS: [f64; 12] = [
 
 pub(crate) struct Metrics {
     pub(crate) connections_waited: Counter,
-    pub(super) requests: Family<RequestLabels, Counter>,
-    pub(super) items: Family<RequestLabels, Counter>,
+    /// How many databases have their own series.
+    pub(crate) database_labels: Mutex<usize>,
+    pub(super) routes: Series<&'static str, RouteMetrics>,
     pub(super) writes: WriteCounts,
     pub(super) write_seconds: Histogram,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(super) struct RequestLabels {
-    route: &'static str,
-    status: u16,
+#[derive(Default)]
+pub(super) struct RouteMetrics {
+    pub(super) statuses: Series<u16, Counter>,
+    pub(super) items: Series<u16, Counter>,
+    pub(super) latency: kvdb::health::Histogram,
 }
 
 #[derive(Default)]
@@ -40,24 +42,25 @@ impl Metrics {
     pub(super) fn new() -> Self {
         Self {
             connections_waited: Counter::default(),
-            requests: Family::default(),
-            items: Family::default(),
+            database_labels: Mutex::new(kvdb::limits::MAX_OPEN_DATABASES),
+            routes: Series::default(),
             writes: WriteCounts::default(),
             write_seconds: Histogram::new(WRITE_BUCKETS_SECONDS),
         }
     }
 
-    pub(crate) fn request(&self, route: &'static str, status: u16) {
-        let labels = RequestLabels { route, status };
-        self.requests.get_or_create(&labels).inc();
+    pub(crate) fn request(&self, route: &'static str, status: u16, took: Duration) {
+        let route = self.routes.get(route);
+        route.statuses.get(status).inc();
+        route.latency.observe(took);
     }
 
     /// Counts the results of a multi-key request by the status that each would have had alone.
     pub(super) fn items<T>(&self, route: &'static str, results: &[T], status: fn(&T) -> u16) {
+        let items = &self.routes.get(route).items;
         for run in results.chunk_by(|a, b| status(a) == status(b)) {
             let status = run.first().map_or(0, status);
-            let labels = RequestLabels { route, status };
-            self.items.get_or_create(&labels).inc_by(run.len() as u64);
+            items.get(status).inc_by(run.len() as u64);
         }
     }
 
@@ -71,5 +74,29 @@ impl Metrics {
             Some(FleetError::Unknown { .. }) => self.writes.unknown.inc(),
             Some(_) => self.writes.refused.inc(),
         };
+    }
+}
+
+/// An append-only list of metrics, for a label with few values. Only a value's first use locks
+/// or allocates.
+#[derive(Default)]
+pub(super) struct Series<L, M>(OnceLock<Box<(L, M, Self)>>);
+
+impl<L: Copy + Default + PartialEq, M: Default> Series<L, M> {
+    fn get(&self, label: L) -> &M {
+        let mut list = self;
+        loop {
+            let create = || Box::new((label, M::default(), Self::default()));
+            let (found, metric, rest) = &**list.0.get_or_init(create);
+            if *found == label {
+                return metric;
+            }
+            list = rest;
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (L, &M)> {
+        std::iter::successors(self.0.get(), |entry| entry.2.0.get())
+            .map(|entry| (entry.0, &entry.1))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hoarder::Controller;
 use hoarder::read::Reader;
-use kvdb::{DatabaseId, Multiaddr, PeerStatus, ShardStatus};
+use kvdb::{DatabaseId, DiskStats, Multiaddr, PeerStatus, ShardStatus};
 use kvdb_client::api::{self, OpenDatabase};
 
 use super::auth::Caller;
@@ -42,6 +42,7 @@ pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
     let service = caller.authorize(Scope::Read)?;
     let databases = open_databases(service).await?;
     let disk = service.with_node(|node| node.disk_use()).await?;
+    let disks = service.with_node(|node| Ok(node.disk_stats())).await?;
     let peers = peers(caller).await?.peers;
     let fleet = match service.member() {
         Some(member) => Some(fleet::status(&member.fleet).await?),
@@ -52,13 +53,18 @@ pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
     Ok(api::Status {
         caught_up: status.caught_up,
         databases,
-        directories: status.shards.into_iter().map(directory).collect(),
+        directories: status
+            .shards
+            .into_iter()
+            .map(|shard| directory(shard, &disks))
+            .collect(),
         disk: api::DiskUse {
             engine_bytes: disk.engine,
             history_bytes: disk.history,
             live_bytes: disk.live,
         },
         fleet,
+        health: Some(super::health::report(caller)?),
         listen: strings(service.node.listen_addresses()),
         network: network.map(|(kind, count)| (kind.into(), count)).collect(),
         peer_id: service.id.to_string(),
@@ -88,14 +94,17 @@ pub(super) async fn open_databases(service: &Service) -> Result<Vec<OpenDatabase
     Ok(databases)
 }
 
-fn directory(shard: ShardStatus) -> api::Directory {
+fn directory(shard: ShardStatus, disks: &[DiskStats]) -> api::Directory {
+    let disk = disks.iter().find(|disk| disk.directory == shard.directory);
     api::Directory {
         directory: shard.directory.display().to_string(),
         failing: shard.failing,
+        free_bytes: disk.and_then(|disk| disk.free_bytes),
         lost_writes: shard.lost_writes,
         open_databases: shard.open_databases,
         poisoned: shard.poisoned,
         store_id: shard.store_id.to_string(),
+        total_bytes: disk.and_then(|disk| disk.total_bytes),
         unavailable: shard.unavailable,
     }
 }

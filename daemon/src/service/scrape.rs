@@ -1,36 +1,43 @@
 //! Collects all metrics in the Prometheus text format.
 
-use std::fmt;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hoarder::Controller;
 use hoarder::membership::Heard;
-use hoarder::registry::ClaimState;
+use hoarder::registry::{ClaimState, REGISTRY_NAME};
 use kvdb::ShardStatus;
+use kvdb::health::{Health, PeerHealth, Reason};
 use kvdb_client::api::{DatabaseStats, OpenDatabase};
-use prometheus_client::encoding::{EncodeMetric, MetricEncoder, text};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::registry::{Metric, Registry};
+use prometheus_client::metrics::counter::Counter;
 
 use super::auth::Caller;
 use super::backend::{Member, Service};
+use super::exposition::{Scrape, Seconds};
 use super::fleet::claim_state;
-use super::metrics::Metrics;
+use super::metrics::{Metrics, RouteMetrics, Series};
 use super::node::open_databases;
 use crate::config::Scope;
+use crate::limits::MAX_PEER_LABELS;
 use crate::problem::Problem;
 
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// The label of the databases beyond `http.metrics_databases`; not a valid name.
+const OTHER_DATABASES: &str = "(other)";
 
 pub(crate) async fn collect(caller: &Caller) -> Result<String, Problem> {
     let service = caller.authorize(Scope::Read)?;
     let mut out = Scrape(String::new());
     node(service, &mut out);
+    requests(&service.metrics, &mut out);
+    let health = service.node.health();
+    replication(&health, &mut out);
     if let Some(member) = service.member() {
-        fleet(member, &mut out).await?;
+        fleet(member, &health, &mut out).await?;
         fleet_requests(member, &service.metrics, &mut out);
     }
+    disks(service, &mut out).await?;
     storage(service, &mut out).await?;
     Ok(out.0)
 }
@@ -42,12 +49,6 @@ fn node(service: &Service, out: &mut Scrape) {
         .iter()
         .filter(|peer| peer.databases.iter().any(|database| database.disagrees));
     let directories = |fault: fn(&ShardStatus) -> bool| status.shards.iter().map(fault).enumerate();
-    out.metric("http_requests_total", "HTTP responses, by route and status")
-        .encode(service.metrics.requests.clone());
-    out.metric("http_items_total", "Results within multi-key requests")
-        .encode(service.metrics.items.clone());
-    out.metric("http_connections_waited_total", "Connections queued")
-        .encode(service.metrics.connections_waited.clone());
     out.metric("peers", "Peers connected").value(peers.len());
     out.metric("peers_disagreeing", "Peers with divergent state")
         .value(disagreeing.count());
@@ -69,6 +70,72 @@ fn node(service: &Service, out: &mut Scrape) {
         .by("kind", service.node.network_counters());
 }
 
+fn requests(metrics: &Metrics, out: &mut Scrape) {
+    let by_status = |counts: fn(&RouteMetrics) -> &Series<u16, Counter>| {
+        metrics.routes.iter().flat_map(move |(route, metrics)| {
+            counts(metrics).iter().map(move |(status, count)| {
+                let labels = vec![("route", route.to_owned()), ("status", status.to_string())];
+                (labels, count.get())
+            })
+        })
+    };
+    let latencies = metrics
+        .routes
+        .iter()
+        .map(|(route, one)| (route, &one.latency));
+    out.metric("http_requests_total", "HTTP responses, by route and status")
+        .samples(by_status(|route| &route.statuses));
+    out.metric("http_items_total", "Results within multi-key requests")
+        .samples(by_status(|route| &route.items));
+    out.metric("http_request_seconds", "Time to the response head")
+        .histograms("route", latencies);
+    out.metric("http_connections_waited_total", "Connections queued")
+        .value(metrics.connections_waited.get());
+}
+
+fn replication(health: &Health, out: &mut Scrape) {
+    let conditions = Reason::ALL.iter().map(|reason| {
+        let labels = vec![
+            ("reason", reason.as_str().to_owned()),
+            ("severity", reason.severity().as_str().to_owned()),
+        ];
+        (labels, health.count(*reason))
+    });
+    let mut peers: Vec<_> = health.peers.iter().collect();
+    peers.sort_by_key(|peer| Reverse(peer.lag));
+    peers.truncate(MAX_PEER_LABELS);
+    let each = |value: fn(&PeerHealth) -> u64| peers.iter().map(move |one| (one.peer, value(one)));
+    let last_syncs = peers
+        .iter()
+        .filter_map(|one| Some((one.peer, one.last_sync?.as_secs())));
+    out.metric("health_conditions", "Problems that need attention")
+        .samples(conditions);
+    out.metric("peer_connected", "1 while the sync stream is established")
+        .by("peer", each(|peer| peer.connected.into()));
+    out.metric("peer_behind_blocks", "Blocks that this node lacks")
+        .by("peer", each(|peer| peer.behind_blocks));
+    out.metric("peer_ahead_blocks", "Blocks that the peer lacks")
+        .by("peer", each(|peer| peer.ahead_blocks));
+    out.metric("peer_lag_seconds", "How long blocks have been outstanding")
+        .by("peer", each(|peer| peer.lag.as_secs()));
+    out.metric("peer_last_sync_seconds", "Time since both were in sync")
+        .by("peer", last_syncs);
+}
+
+async fn disks(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
+    let disks = service.with_node(|node| Ok(node.disk_stats())).await?;
+    let each = || disks.iter().enumerate();
+    let free = each().filter_map(|(at, disk)| Some((at, disk.free_bytes?)));
+    let total = each().filter_map(|(at, disk)| Some((at, disk.total_bytes?)));
+    out.metric("disk_free_bytes", "Free space on the file system")
+        .by("directory", free);
+    out.metric("disk_total_bytes", "Size of the file system")
+        .by("directory", total);
+    out.metric("fsync_seconds", "Duration of synced commits and log syncs")
+        .histograms("directory", each().map(|(at, disk)| (at, &disk.fsync)));
+    Ok(())
+}
+
 async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     let disk = service.with_node(|node| node.disk_use()).await?;
     let disk = [
@@ -78,11 +145,27 @@ async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     ];
     let stalls = service.with_node(|node| Ok(node.write_stalls())).await?;
     let databases = open_databases(service).await?;
+    // Chosen from all local databases, so that the labels stay the same as databases open and close.
+    let limit = *service.metrics.database_labels.lock();
+    let labelled = service
+        .with_node(move |node| node.databases_after(None, limit.saturating_add(1)))
+        .await?;
+    let names = labelled.iter().map(|info| info.name.as_str());
+    let labelled: BTreeSet<_> = names
+        .filter(|name| service.member().is_none() || *name != REGISTRY_NAME)
+        .take(limit)
+        .collect();
     let each = |value: fn(&DatabaseStats) -> u64| {
-        databases.iter().filter_map(move |database| match database {
-            OpenDatabase::Stats(stats) => Some((&stats.name, value(stats))),
-            OpenDatabase::Failing { .. } => None,
-        })
+        let mut sums = BTreeMap::<&str, u64>::new();
+        for database in &databases {
+            if let OpenDatabase::Stats(stats) = database {
+                let label = labelled
+                    .get(stats.name.as_str())
+                    .unwrap_or(&OTHER_DATABASES);
+                *sums.entry(label).or_default() += value(stats);
+            }
+        }
+        sums
     };
     out.metric("disk_use_bytes", "Estimated disk usage, by kind")
         .by("kind", disk);
@@ -111,8 +194,9 @@ async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     Ok(())
 }
 
-async fn fleet(member: &Member, out: &mut Scrape) -> Result<(), Problem> {
-    let stats = member.fleet.look(Controller::figures).await?;
+async fn fleet(member: &Member, health: &Health, out: &mut Scrape) -> Result<(), Problem> {
+    let view = |fleet: &Controller, now| (fleet.figures(now), fleet.barrier_times().clone());
+    let (stats, barrier) = member.fleet.look(view).await?;
     let claims = [ClaimState::Joining, ClaimState::Ready, ClaimState::Leaving]
         .map(|state| (claim_state(state), *stats.claims.get(&state).unwrap_or(&0)));
     let heartbeats = [
@@ -136,6 +220,15 @@ async fn fleet(member: &Member, out: &mut Scrape) -> Result<(), Problem> {
         .value(stats.draining);
     out.metric("fleet_databases", "Databases of the fleet")
         .value(stats.databases);
+    out.metric(
+        "fleet_under_replicated_databases",
+        "Databases short of holders",
+    )
+    .value(health.count(Reason::UnderReplicated));
+    out.metric("fleet_unavailable_databases", "Databases without a quorum")
+        .value(health.count(Reason::NoQuorum));
+    out.metric("fleet_barrier_seconds", "Time from commit to confirmation")
+        .encode(Seconds(barrier));
     out.metric("fleet_serving", "Databases served by this member")
         .value(stats.serving);
     out.metric("fleet_waiting_writes", "Writes awaiting confirmation")
@@ -187,98 +280,4 @@ fn fleet_requests(member: &Member, metrics: &Metrics, out: &mut Scrape) {
         .by("outcome", received);
     out.metric("fleet_write_seconds", "Fleet write latency")
         .encode(metrics.write_seconds.clone());
-}
-
-struct Scrape(String);
-
-impl Scrape {
-    /// Begins the metric `kvdb_{name}`, which is a counter if the name ends in `_total`.
-    fn metric(&mut self, name: &'static str, help: &'static str) -> Descriptor<'_> {
-        let out = &mut self.0;
-        Descriptor { out, name, help }
-    }
-}
-
-#[must_use]
-struct Descriptor<'a> {
-    out: &'a mut String,
-    name: &'static str,
-    help: &'static str,
-}
-
-impl Descriptor<'_> {
-    fn value(self, value: impl TryInto<u64>) {
-        let value = value.try_into().unwrap_or(u64::MAX);
-        if self.name.ends_with("_total") {
-            self.encode(ConstCounter::new(value));
-        } else {
-            self.encode(ConstGauge::new(value));
-        }
-    }
-
-    /// One sample for each value of a label.
-    fn by<L: ToString, V: TryInto<u64>>(
-        self,
-        label: &'static str,
-        values: impl IntoIterator<Item = (L, V)>,
-    ) {
-        let sample =
-            |(text, value): (L, V)| (text.to_string(), value.try_into().unwrap_or(u64::MAX));
-        let metric = Labelled {
-            is_counter: self.name.ends_with("_total"),
-            label,
-            samples: values.into_iter().map(sample).collect(),
-        };
-        self.encode(metric);
-    }
-
-    /// The library writes `OpenMetrics`. Format 0.0.4, which every scraper reads, differs in that a
-    /// counter's HELP and TYPE include `_total`, and whole bucket bounds have no `.0`.
-    fn encode(self, metric: impl Metric) {
-        let is_histogram = matches!(metric.metric_type(), MetricType::Histogram);
-        let family = self.name.trim_end_matches("_total");
-        let mut registry = Registry::with_prefix("kvdb");
-        registry.register(family, self.help, metric);
-        let mut lines = String::new();
-        if text::encode_registry(&mut lines, &registry).is_err() {
-            return tracing::error!(self.name, "cannot encode metric");
-        }
-        self.out.push_str(&if is_histogram {
-            lines.replace(".0\"}", "\"}")
-        } else {
-            lines.replace(
-                &format!(" kvdb_{family} "),
-                &format!(" kvdb_{} ", self.name),
-            )
-        });
-    }
-}
-
-#[derive(Debug)]
-struct Labelled {
-    is_counter: bool,
-    label: &'static str,
-    samples: Vec<(String, u64)>,
-}
-
-impl EncodeMetric for Labelled {
-    fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
-        self.samples.iter().try_for_each(|(text, value)| {
-            let labels = [(self.label, text)];
-            let encoder = encoder.encode_family(&labels)?;
-            if self.is_counter {
-                ConstCounter::new(*value).encode(encoder)
-            } else {
-                ConstGauge::new(*value).encode(encoder)
-            }
-        })
-    }
-
-    fn metric_type(&self) -> MetricType {
-        if self.is_counter {
-            MetricType::Counter
-        } else {
-            MetricType::Gauge
-        }
-    }
 }

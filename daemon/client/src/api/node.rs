@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{DatabaseStats, FleetStatus};
+use super::{DatabaseStats, FleetStatus, Health};
 
 /// The state of a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -16,6 +16,8 @@ pub struct Status {
     pub disk: DiskUse,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fleet: Option<FleetStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<Health>,
     pub listen: Vec<String>,
     /// Counts of network events, by kind.
     pub network: BTreeMap<String, u64>,
@@ -29,15 +31,17 @@ pub struct Status {
     pub watchers: usize,
 }
 
-/// A data directory. The nullable fields give the cause of a fault.
+/// A data directory. The nullable strings give the cause of a fault.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Directory {
     pub directory: String,
     pub failing: Option<String>,
+    pub free_bytes: Option<u64>,
     pub lost_writes: Option<String>,
     pub open_databases: usize,
     pub poisoned: Option<String>,
     pub store_id: String,
+    pub total_bytes: Option<u64>,
     pub unavailable: Option<String>,
 }
 

@@ -11,7 +11,7 @@ use crate::http::call::Call;
 use crate::http::response::Reply;
 use crate::http::route::{Route, route};
 use crate::problem::Problem;
-use crate::service::{node, scrape};
+use crate::service::{health, node, scrape};
 
 pub(super) fn all() -> Vec<Route> {
     vec![
@@ -19,6 +19,7 @@ pub(super) fn all() -> Vec<Route> {
         route("readyz", None, routes!(ready)),
         route("metrics", Read, routes!(metrics)),
         route("status", Read, routes!(status)),
+        route("health", Read, routes!(conditions)),
         route("peers", Read, routes!(peers)),
         route("dial", Admin, routes!(dial)),
     ]
@@ -47,6 +48,12 @@ async fn metrics(call: Call) -> Result<Response, Problem> {
 #[utoipa::path(get, path = "/v1/status", responses((status = 200, body = api::Status)))]
 async fn status(call: Call) -> Reply<api::Status> {
     node::status(&call.caller).await.map(Json)
+}
+
+/// Reports what needs attention, and the lag with each peer.
+#[utoipa::path(get, path = "/v1/health", responses((status = 200, body = api::Health)))]
+async fn conditions(call: Call) -> Reply<api::Health> {
+    health::report(&call.caller).map(Json)
 }
 
 /// Lists the connected peers.

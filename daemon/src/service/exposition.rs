@@ -1,0 +1,139 @@
+//! Writes metrics in the Prometheus text format.
+
+use std::fmt;
+
+use kvdb::health::Histogram;
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::{Metric, Registry};
+
+/// Label names and values. Values are not escaped, so they must not contain free text.
+type Labels = Vec<(&'static str, String)>;
+
+pub(super) struct Scrape(pub(super) String);
+
+impl Scrape {
+    /// Begins the metric `kvdb_{name}`, which is a counter if the name ends in `_total`.
+    pub(super) fn metric(&mut self, name: &'static str, help: &'static str) -> Descriptor<'_> {
+        let out = &mut self.0;
+        Descriptor { out, name, help }
+    }
+}
+
+#[must_use]
+pub(super) struct Descriptor<'a> {
+    out: &'a mut String,
+    name: &'static str,
+    help: &'static str,
+}
+
+impl Descriptor<'_> {
+    pub(super) fn value(self, value: impl TryInto<u64>) {
+        let value = clamp(value);
+        if self.name.ends_with("_total") {
+            self.encode(ConstCounter::new(value));
+        } else {
+            self.encode(ConstGauge::new(value));
+        }
+    }
+
+    /// One sample for each value of a label.
+    pub(super) fn by<L: ToString, V: TryInto<u64>>(
+        self,
+        label: &'static str,
+        values: impl IntoIterator<Item = (L, V)>,
+    ) {
+        let sample = |(text, value): (L, V)| (vec![(label, text.to_string())], value);
+        self.samples(values.into_iter().map(sample));
+    }
+
+    /// One sample for each set of labels.
+    pub(super) fn samples(self, samples: impl Iterator<Item = (Labels, impl TryInto<u64>)>) {
+        let samples = samples.map(|(labels, value)| (labels, clamp(value)));
+        if self.name.ends_with("_total") {
+            let counters = samples.map(|(labels, value)| (labels, ConstCounter::new(value)));
+            self.encode(Labelled(MetricType::Counter, counters.collect()));
+        } else {
+            let gauges = samples.map(|(labels, value)| (labels, ConstGauge::new(value)));
+            self.encode(Labelled(MetricType::Gauge, gauges.collect()));
+        }
+    }
+
+    /// One histogram for each value of a label.
+    pub(super) fn histograms<'a>(
+        self,
+        label: &'static str,
+        all: impl Iterator<Item = (impl ToString, &'a Histogram)>,
+    ) {
+        let all = all.map(|(text, one)| (vec![(label, text.to_string())], Seconds(one.clone())));
+        self.encode(Labelled(MetricType::Histogram, all.collect()));
+    }
+
+    /// The library writes `OpenMetrics`. Format 0.0.4, which every scraper reads, differs in that a
+    /// counter's HELP and TYPE include `_total`, and whole bucket bounds have no `.0`.
+    pub(super) fn encode(self, metric: impl Metric) {
+        let is_histogram = matches!(metric.metric_type(), MetricType::Histogram);
+        let family = self.name.trim_end_matches("_total");
+        let mut registry = Registry::with_prefix("kvdb");
+        registry.register(family, self.help, metric);
+        let mut lines = String::new();
+        if text::encode_registry(&mut lines, &registry).is_err() {
+            return tracing::error!(self.name, "cannot encode metric");
+        }
+        self.out.push_str(&if is_histogram {
+            lines.replace(".0\"", "\"")
+        } else {
+            lines.replace(
+                &format!(" kvdb_{family} "),
+                &format!(" kvdb_{} ", self.name),
+            )
+        });
+    }
+}
+
+/// The encoder rejects gauges above `i64::MAX`.
+fn clamp(value: impl TryInto<u64>) -> u64 {
+    value.try_into().unwrap_or(u64::MAX).min(u64::MAX >> 1)
+}
+
+/// A snapshot of a histogram, in seconds.
+#[derive(Debug)]
+pub(super) struct Seconds(pub(super) Histogram);
+
+impl EncodeMetric for Seconds {
+    fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
+        let buckets: Vec<_> = self
+            .0
+            .buckets()
+            .map(|(bound, count)| {
+                (
+                    bound.map_or(f64::INFINITY, |bound| bound.as_secs_f64()),
+                    count,
+                )
+            })
+            .collect();
+        let count = buckets.iter().map(|(_, count)| count).sum();
+        encoder.encode_histogram::<NoLabelSet>(self.0.sum().as_secs_f64(), count, &buckets, None)
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
+    }
+}
+
+#[derive(Debug)]
+struct Labelled<M>(MetricType, Vec<(Labels, M)>);
+
+impl<M: EncodeMetric> EncodeMetric for Labelled<M> {
+    fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
+        self.1
+            .iter()
+            .try_for_each(|(labels, metric)| metric.encode(encoder.encode_family(labels)?))
+    }
+
+    fn metric_type(&self) -> MetricType {
+        self.0
+    }
+}
