@@ -5,8 +5,12 @@ TEST := cargo test --locked --no-fail-fast
 BIN := $(or $(CARGO_TARGET_DIR),target)/release
 # Rows of `make bench`, separated by commas; empty for all.
 ROWS ?=
+PEERS := --manifest-path tests/peers/Cargo.toml
+PEERS_TARGET := $(dir $(BIN))peers
+# Flags of `make bench-peers`.
+ARGS ?= --page docs/benchmarks.md
 
-.PHONY: help setup demo demo-stop test test-full sim check check-quick compat bench
+.PHONY: help setup demo demo-stop test test-full sim check check-quick compat bench bench-peers
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-12s %s\n", $$1, $$2}' Makefile
@@ -45,6 +49,9 @@ check: check-quick test sim ## run all pre-commit checks: lints, tests, simulati
 check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crdt; runs no tests
 	cargo fmt --all --check
 	cargo clippy --all-targets --locked -- -D warnings
+	@scripts/setup.sh --peers
+	cargo fmt $(PEERS) --check
+	cargo clippy $(PEERS) --target-dir $(PEERS_TARGET) --locked -- -D warnings
 	RUSTFLAGS='--cfg fuzzing' cargo check --manifest-path fuzz/Cargo.toml --locked
 	RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --locked
 	@if rustup target list --installed 2>/dev/null | grep -qx wasm32-unknown-unknown; then \
@@ -61,3 +68,9 @@ compat: setup ## check the public API and a rolling upgrade against the last rel
 bench: setup ## benchmark against plain RocksDB and measure failover (select with ROWS=get,list); writes bench-report.json
 	$(BUILD) --bin bench --bin kvdb
 	$(BIN)/bench $(if $(ROWS),--rows $(ROWS)) --out bench-report.json
+
+bench-peers: ## benchmark against etcd and NATS KV (needs Linux and Go; see ARGS=--help); updates docs/benchmarks.md
+	@scripts/setup.sh --peers
+	$(BUILD) --bin kvdb
+	$(BUILD) $(PEERS) --target-dir $(PEERS_TARGET)
+	scripts/bench-peers.sh $(PEERS_TARGET)/release/bench-peers --kvdb $(BIN)/kvdb $(ARGS)

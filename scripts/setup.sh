@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs what the build needs besides Rust, on Debian and Ubuntu, if it is missing. Does nothing when all is there.
 # With --ci, also installs a compiler cache and the tools for fault tests and lints.
+# With --ci or --peers, also installs protoc, which etcd's client in tests/peers needs.
 set -euo pipefail
 
 has() { command -v "$1" >/dev/null 2>&1; }
@@ -33,6 +34,10 @@ if [ "${1:-}" = --ci ]; then
   has mkfs.ext4 || packages+=(e2fsprogs)
   has shellcheck || packages+=(shellcheck)
   has promtool || packages+=(prometheus)
+fi
+if [ "${1:-}" = --ci ] || [ "${1:-}" = --peers ]; then
+  # Debian packages the standard imports separately.
+  protoc -o /dev/null google/protobuf/descriptor.proto 2>/dev/null || packages+=(protobuf-compiler libprotobuf-dev)
 fi
 has curl || packages+=(curl)
 has_libclang || packages+=(libclang-dev)

@@ -1,0 +1,238 @@
+//! Measures one row on one cluster.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::processes::{cpu_seconds, resident_mib};
+use crate::rows::{CALLERS, Mix, Row, SMALL};
+use crate::systems::{Client, Cluster, Consistency, WATCHED_KEY};
+use crate::{Args, data};
+
+const WARM_UP: Duration = Duration::from_millis(300);
+/// Lets every replica apply the preloaded keys before stale reads begin.
+const SETTLE: Duration = Duration::from_millis(500);
+const WATCH_INTERVAL: Duration = Duration::from_millis(2);
+const FAILOVER_INTERVAL: Duration = Duration::from_millis(10);
+
+/// One round's figures. Those that do not apply to the row are `None`.
+#[derive(Default)]
+pub struct Sample {
+    pub rate: Option<f64>,
+    pub p50_ms: Option<f64>,
+    pub p99_ms: Option<f64>,
+    pub server_cpu_us: Option<f64>,
+    pub client_cpu_us: Option<f64>,
+    pub memory_mib: Option<f64>,
+    pub errors: usize,
+}
+
+impl Sample {
+    fn of(mut latencies: Vec<Duration>) -> Self {
+        latencies.sort_unstable();
+        let percentile =
+            |rank: usize| Some(latencies.get(latencies.len() * rank / 100)?.as_secs_f64() * 1e3);
+        Self {
+            p50_ms: percentile(50),
+            p99_ms: percentile(99),
+            ..Self::default()
+        }
+    }
+}
+
+impl fmt::Display for Sample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.rate {
+            Some(rate) => write!(f, "{rate:.0} a second, {} errors", self.errors),
+            None => write!(f, "{:.2} ms", self.p50_ms.unwrap_or(f64::NAN)),
+        }
+    }
+}
+
+pub async fn measure(cluster: &mut Cluster, row: Row, args: &Args) -> Result<Sample> {
+    let leader = cluster.leader().await?;
+    let mut clients = cluster.clients.clone();
+    clients.rotate_left(leader);
+    let follower = Arc::clone(&clients[1 % clients.len()]);
+    let Some((mix, callers, size)) = row.load() else {
+        return match row {
+            Row::Watch => watch_delay(&*clients[0], &*follower, args.duration).await,
+            _ if clients[0].fails_over_at_once() => failover(cluster, leader, &clients[0]).await,
+            _ => failover(cluster, leader, &follower).await,
+        };
+    };
+    if !matches!(mix, Mix::Put) && cluster.preloaded.insert(size) {
+        preload(&*clients[0], size).await?;
+    }
+    if !args.spread {
+        clients.truncate(1);
+    }
+    let clients: Vec<_> = clients.into_iter().cycle().take(callers).collect();
+    let pids: Vec<_> = cluster.processes.pids().chain(args.pids.clone()).collect();
+    throughput(&clients, mix, size, args.duration, &pids).await
+}
+
+async fn preload(client: &dyn Client, size: usize) -> Result<()> {
+    let puts = stream::iter(data::preloaded(size)).map(|id| put(client, id, size));
+    puts.buffer_unordered(4 * CALLERS)
+        .try_collect::<()>()
+        .await?;
+    sleep(SETTLE).await;
+    Ok(())
+}
+
+async fn put(client: &dyn Client, id: u64, size: usize) -> Result<()> {
+    client.put(data::key(id), data::value(id, size)).await
+}
+
+async fn get(client: &dyn Client, id: u64, size: usize, level: Consistency) -> Result<()> {
+    data::verify(id, size, client.get(data::key(id), level).await?.as_deref())
+}
+
+async fn throughput(
+    clients: &[Arc<dyn Client>],
+    mix: Mix,
+    size: usize,
+    duration: Duration,
+    pids: &[u32],
+) -> Result<Sample> {
+    let run = |duration| {
+        let end = Instant::now() + duration;
+        let callers = clients
+            .iter()
+            .map(|client| call_until(Arc::clone(client), mix, size, end));
+        callers.collect::<JoinSet<_>>().join_all()
+    };
+    let cpu = || anyhow::Ok((cpu_seconds(pids)?, cpu_seconds(&[std::process::id()])?));
+    let warm_up = run(WARM_UP).await;
+    let (before, started) = (cpu()?, Instant::now());
+    let mut tallies = run(duration).await;
+    let (elapsed, after) = (started.elapsed(), cpu()?);
+
+    let mut latencies = Vec::new();
+    for tally in &mut tallies {
+        latencies.append(&mut tally.latencies);
+        if let Some(id) = tally.last_key
+            && let Err(error) = get(&*clients[0], id, size, Consistency::Default).await
+        {
+            tally.failed(error);
+        }
+    }
+    tallies.extend(warm_up);
+    if let Some(error) = tallies.iter().find_map(|tally| tally.error.as_ref()) {
+        eprintln!("a call failed: {error:#}");
+    }
+    let count = latencies.len() as f64;
+    let has_pids = !pids.is_empty();
+    Ok(Sample {
+        rate: Some(count / elapsed.as_secs_f64()),
+        server_cpu_us: has_pids.then_some((after.0 - before.0) * 1e6 / count),
+        client_cpu_us: Some((after.1 - before.1) * 1e6 / count),
+        memory_mib: has_pids.then_some(resident_mib(pids)?),
+        errors: tallies.iter().map(|tally| tally.errors).sum(),
+        ..Sample::of(latencies)
+    })
+}
+
+/// One caller's results. Only successful calls have latencies.
+#[derive(Default)]
+struct Tally {
+    latencies: Vec<Duration>,
+    last_key: Option<u64>,
+    errors: usize,
+    error: Option<anyhow::Error>,
+}
+
+impl Tally {
+    fn failed(&mut self, error: anyhow::Error) {
+        self.errors += 1;
+        self.error.get_or_insert(error);
+    }
+}
+
+async fn call_until(client: Arc<dyn Client>, mix: Mix, size: usize, end: Instant) -> Tally {
+    let mut tally = Tally::default();
+    let mut now = Instant::now();
+    while now < end {
+        let (id, read) = match mix {
+            Mix::Put => (rand::random(), None),
+            Mix::Get(level) => (rand::random_range(data::preloaded(size)), Some(level)),
+            Mix::Zipf => (
+                data::zipfian(),
+                rand::random_bool(0.5).then_some(Consistency::Default),
+            ),
+        };
+        let result = match read {
+            Some(level) => get(&*client, id, size, level).await,
+            None => put(&*client, id, size)
+                .await
+                .inspect(|()| tally.last_key = Some(id)),
+        };
+        let started = std::mem::replace(&mut now, Instant::now());
+        match result {
+            Ok(()) => tally.latencies.push(now - started),
+            Err(error) => tally.failed(error),
+        }
+    }
+    tally
+}
+
+/// The time from the start of a put until a watcher on another node has the value.
+async fn watch_delay(
+    writer: &dyn Client,
+    watcher: &dyn Client,
+    duration: Duration,
+) -> Result<Sample> {
+    let mut events = watcher.watch().await?;
+    let mut delays = Vec::new();
+    let end = Instant::now() + duration;
+    while Instant::now() < end {
+        let value = data::value(rand::random(), SMALL);
+        let started = Instant::now();
+        let seen = async {
+            while events.try_next().await?.context("the watch ended")? != value {}
+            Ok(started.elapsed())
+        };
+        delays.push(tokio::try_join!(seen, writer.put(WATCHED_KEY.to_owned(), value.clone()))?.0);
+        sleep(WATCH_INTERVAL).await;
+    }
+    Ok(Sample::of(delays))
+}
+
+/// The time from killing a node until a new put succeeds. Puts start at a fixed rate, so that the
+/// clients' timeouts play no part.
+async fn failover(
+    cluster: &mut Cluster,
+    leader: usize,
+    client: &Arc<dyn Client>,
+) -> Result<Sample> {
+    let before = rand::random();
+    put(&**client, before, SMALL).await?;
+    cluster.processes.kill(leader)?;
+    let killed = Instant::now();
+    let mut ticks = tokio::time::interval(FAILOVER_INTERVAL);
+    let mut puts = stream::FuturesUnordered::new();
+    let pause = loop {
+        tokio::select! {
+            _ = ticks.tick() => puts.push(put(&**client, rand::random(), SMALL)),
+            Some(result) = puts.next() => if result.is_ok() {
+                break killed.elapsed();
+            },
+        }
+    };
+    drop(puts);
+    let survived = get(&**client, before, SMALL, Consistency::Default).await;
+    let failure = survived
+        .err()
+        .inspect(|error| eprintln!("a call failed: {error:#}"));
+    Ok(Sample {
+        p99_ms: None,
+        errors: failure.is_some().into(),
+        ..Sample::of(vec![pause])
+    })
+}

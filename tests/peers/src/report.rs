@@ -1,0 +1,242 @@
+//! Medians over the rounds, as Markdown tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{self, Display, Formatter};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+
+use crate::Args;
+use crate::chart::Chart;
+use crate::load::Sample;
+use crate::processes::output;
+use crate::rows::Row;
+use crate::systems::System;
+
+const BEGIN: &str = "<!-- bench-peers: begin -->";
+const END: &str = "<!-- bench-peers: end -->";
+const CHART: &str = "benchmarks-peers.svg";
+
+type Figure = fn(&Sample) -> Option<f64>;
+
+pub struct Report {
+    pub rows: Vec<Row>,
+    pub systems: BTreeSet<System>,
+    conditions: String,
+    samples: BTreeMap<(Row, System), Vec<Sample>>,
+}
+
+impl Report {
+    /// Fails before any measurement if a program or the page is unusable.
+    pub fn new(args: &Args) -> Result<Self> {
+        args.page.as_deref().map(surroundings).transpose()?;
+        let mut parts = Vec::new();
+        for program in args
+            .systems
+            .iter()
+            .filter_map(|system| system.program(args))
+        {
+            let version = output(Command::new(program).arg("--version"))?;
+            parts.extend(
+                version
+                    .lines()
+                    .next()
+                    .map(|line| line.replace(" Version:", "").replace(": v", " ")),
+            );
+        }
+        parts.dedup();
+        let cpus = fs::read_to_string("/proc/cpuinfo")?;
+        let model = cpus
+            .lines()
+            .find_map(|line| line.strip_prefix("model name\t: "));
+        parts.push(format!(
+            "{} cores of {}",
+            std::thread::available_parallelism()?,
+            model.unwrap_or(std::env::consts::ARCH)
+        ));
+        parts.extend(
+            args.spread
+                .then(|| "callers spread over all nodes".to_owned()),
+        );
+        Ok(Self {
+            rows: args.rows.clone(),
+            systems: args.systems.iter().copied().collect(),
+            conditions: format!(
+                "Medians of {} × {:?}: {}.",
+                args.rounds,
+                args.duration,
+                parts.join(", ")
+            ),
+            samples: BTreeMap::new(),
+        })
+    }
+
+    pub fn add(&mut self, row: Row, system: System, sample: Sample) {
+        self.samples.entry((row, system)).or_default().push(sample);
+    }
+
+    pub fn errors(&self) -> usize {
+        self.samples
+            .values()
+            .flatten()
+            .map(|sample| sample.errors)
+            .sum()
+    }
+
+    /// Replaces the marked part of a page, and the chart beside it.
+    pub fn publish(&self, page: &Path) -> Result<()> {
+        let (before, after) = surroundings(page)?;
+        fs::write(page.with_file_name(CHART), Chart(self).to_string())?;
+        let text =
+            format!("{before}{BEGIN}\n\n![Operations a second]({CHART})\n\n{self}\n{END}{after}");
+        Ok(fs::write(page, text)?)
+    }
+
+    fn sorted(&self, row: Row, system: System, figure: Figure) -> Vec<f64> {
+        let samples = self.samples.get(&(row, system)).into_iter().flatten();
+        let mut values: Vec<_> = samples.filter_map(figure).collect();
+        values.sort_by(f64::total_cmp);
+        values
+    }
+
+    pub fn median(&self, row: Row, system: System, figure: Figure) -> Option<f64> {
+        let values = self.sorted(row, system, figure);
+        Some(
+            values
+                .get(values.len() / 2)?
+                .midpoint(values[(values.len() - 1) / 2]),
+        )
+    }
+
+    fn peers(&self, row: Row, figure: Figure) -> impl Iterator<Item = f64> {
+        let peers = self.systems.iter().filter(|system| !system.is_kvdb());
+        peers.filter_map(move |peer| self.median(row, *peer, figure))
+    }
+
+    /// The lowest latency of a peer, divided by the system's.
+    fn speedup(&self, row: Row, system: System, latency: Figure) -> Option<f64> {
+        Some(self.peers(row, latency).reduce(f64::min)? / self.median(row, system, latency)?)
+    }
+
+    fn verdict(&self, row: Row, system: System) -> Option<String> {
+        let ratio = match self.median(row, system, |sample| sample.rate) {
+            Some(rate) => rate / self.peers(row, |sample| sample.rate).reduce(f64::max)?,
+            None => self.speedup(row, system, |sample| sample.p50_ms)?,
+        };
+        let mut notes = vec![format!("{} ×", number(ratio))];
+        notes.extend((ratio < 1.0).then(|| "**lost**".to_owned()));
+        notes.extend(row.target(system).map(|target| {
+            if ratio >= target {
+                format!("meets {target} ×")
+            } else {
+                format!("**misses {target} ×**")
+            }
+        }));
+        if self
+            .speedup(row, system, |sample| sample.p99_ms)
+            .is_some_and(|ratio| ratio < 1.0)
+        {
+            notes.push("**worse p99**".to_owned());
+        }
+        Some(notes.join(", "))
+    }
+
+    fn summary(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let ours = || self.systems.iter().filter(|system| system.is_kvdb());
+        let mut titles = vec!["Operations a second".to_owned()];
+        titles.extend(self.systems.iter().map(|system| system.name().to_owned()));
+        titles.extend(ours().map(|system| format!("{} against the better peer", system.name())));
+        header(f, &titles)?;
+        for &row in &self.rows {
+            let mut cells = vec![Some(row.title().to_owned())];
+            cells.extend(self.systems.iter().map(|&system| {
+                let delay =
+                    || Some(number(self.median(row, system, |sample| sample.p50_ms)?) + " ms");
+                self.median(row, system, |sample| sample.rate)
+                    .map(number)
+                    .or_else(delay)
+            }));
+            cells.extend(ours().map(|&system| self.verdict(row, system)));
+            line(f, cells)?;
+        }
+        Ok(())
+    }
+
+    fn details(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let columns: [(&str, Figure); 5] = [
+            ("p50, ms", |sample| sample.p50_ms),
+            ("p99, ms", |sample| sample.p99_ms),
+            ("Servers' CPU, µs/op", |sample| sample.server_cpu_us),
+            ("Client's CPU, µs/op", |sample| sample.client_cpu_us),
+            ("Servers' memory, MiB", |sample| sample.memory_mib),
+        ];
+        let mut titles = vec!["Row", "System", "Slowest and fastest round"];
+        titles.extend(columns.map(|(title, _)| title));
+        titles.push("Errors");
+        header(f, &titles)?;
+        for (&(row, system), samples) in &self.samples {
+            let rates = self.sorted(row, system, |sample| sample.rate);
+            let range = rates
+                .first()
+                .zip(rates.last())
+                .map(|(low, high)| format!("{}–{}", number(*low), number(*high)));
+            let mut cells = vec![
+                Some(row.title().to_owned()),
+                Some(system.name().to_owned()),
+                range,
+            ];
+            cells.extend(columns.map(|(_, figure)| self.median(row, system, figure).map(number)));
+            let errors: usize = samples.iter().map(|sample| sample.errors).sum();
+            cells.push(Some(errors.to_string()));
+            line(f, cells)?;
+        }
+        Ok(())
+    }
+}
+
+impl Display for Report {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}\n", self.conditions)?;
+        self.summary(f)?;
+        writeln!(f)?;
+        self.details(f)
+    }
+}
+
+/// The text before and after the generated part of a page.
+fn surroundings(page: &Path) -> Result<(String, String)> {
+    let text =
+        fs::read_to_string(page).with_context(|| format!("cannot read {}", page.display()))?;
+    let parts = text
+        .split_once(BEGIN)
+        .and_then(|(before, rest)| Some((before.to_owned(), rest.split_once(END)?.1.to_owned())));
+    parts.with_context(|| format!("add the lines {BEGIN} and {END} to {}", page.display()))
+}
+
+fn header(f: &mut Formatter<'_>, titles: &[impl Display]) -> fmt::Result {
+    line(f, titles.iter().map(|title| Some(title.to_string())))?;
+    writeln!(f, "| --- |{}", " ---: |".repeat(titles.len() - 1))
+}
+
+fn line(f: &mut Formatter<'_>, cells: impl IntoIterator<Item = Option<String>>) -> fmt::Result {
+    for cell in cells {
+        write!(f, "| {} ", cell.as_deref().unwrap_or("n/a"))?;
+    }
+    writeln!(f, "|")
+}
+
+pub fn number(value: f64) -> String {
+    match value {
+        ..10.0 => format!("{value:.2}"),
+        10.0..100.0 => format!("{value:.1}"),
+        _ => {
+            let mut digits = format!("{value:.0}");
+            for at in (1..digits.len().saturating_sub(2)).rev().step_by(3) {
+                digits.insert(at, ',');
+            }
+            digits
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The workloads and kvdb's targets.
+
+use crate::systems::{Consistency, System};
+
+pub const CALLERS: usize = 64;
+pub const SMALL: usize = 100;
+pub const LARGE: usize = 4_096;
+
+/// In running order. Reads come first, so that every system serves them from the same data.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Row {
+    GetStale,
+    Get,
+    GetConfirmed,
+    Get4k,
+    Put1,
+    Watch,
+    Zipf,
+    Put64,
+    Put4k,
+    Failover,
+}
+
+/// What each caller repeats.
+#[derive(Clone, Copy)]
+pub enum Mix {
+    /// Puts of new keys.
+    Put,
+    /// Gets of uniformly chosen keys.
+    Get(Consistency),
+    /// Equal shares of overwrites and default gets, with Zipfian keys.
+    Zipf,
+}
+
+impl Row {
+    pub fn title(self) -> &'static str {
+        match self {
+            Self::GetStale => "Get, stale",
+            Self::Get => "Get, default",
+            Self::GetConfirmed => "Get, confirmed",
+            Self::Get4k => "Get, stale, 4 KiB",
+            Self::Put1 => "Put, one caller",
+            Self::Watch => "Watch delay",
+            Self::Zipf => "Mixed, Zipfian",
+            Self::Put64 => "Put",
+            Self::Put4k => "Put, 4 KiB",
+            Self::Failover => "Failover pause",
+        }
+    }
+
+    /// The mix, callers and value size of a row that measures throughput.
+    pub fn load(self) -> Option<(Mix, usize, usize)> {
+        Some(match self {
+            Self::GetStale => (Mix::Get(Consistency::Stale), CALLERS, SMALL),
+            Self::Get => (Mix::Get(Consistency::Default), CALLERS, SMALL),
+            Self::GetConfirmed => (Mix::Get(Consistency::Confirmed), CALLERS, SMALL),
+            Self::Get4k => (Mix::Get(Consistency::Stale), CALLERS, LARGE),
+            Self::Put1 => (Mix::Put, 1, SMALL),
+            Self::Zipf => (Mix::Zipf, CALLERS, SMALL),
+            Self::Put64 => (Mix::Put, CALLERS, SMALL),
+            Self::Put4k => (Mix::Put, CALLERS, LARGE),
+            Self::Watch | Self::Failover => return None,
+        })
+    }
+
+    /// NATS has no read that consults a quorum.
+    pub fn applies_to(self, system: System) -> bool {
+        (self, system) != (Self::GetConfirmed, System::Nats)
+    }
+
+    /// The intended ratio of a kvdb client's throughput to the better peer's.
+    pub fn target(self, system: System) -> Option<f64> {
+        match self {
+            Self::Put1 => Some(1.2),
+            Self::Put64 | Self::GetStale | Self::Get | Self::GetConfirmed => {
+                Some(if system == System::Kvdb { 3.0 } else { 1.25 })
+            }
+            _ => None,
+        }
+    }
+}

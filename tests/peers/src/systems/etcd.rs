@@ -1,0 +1,84 @@
+//! etcd with default settings, through one multiplexed gRPC connection per node.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use bytes::Bytes;
+use etcd_client::GetOptions;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+
+use super::{Client, Consistency, Reply, Values, WATCHED_KEY};
+use crate::processes::{NODES, Processes, ports};
+
+pub async fn start(processes: &mut Processes, program: &Path) -> Result<Vec<Arc<dyn Client>>> {
+    let [urls, peers] = ports()?.map(|ports| ports.map(|port| format!("http://127.0.0.1:{port}")));
+    let members: Vec<_> = (0..NODES)
+        .map(|node| format!("n{node}={}", peers[node]))
+        .collect();
+    for node in 0..NODES {
+        let mut command = Command::new(program);
+        command
+            .args(["--name", &format!("n{node}"), "--log-level", "error"])
+            .args(["--listen-client-urls", &urls[node]])
+            .args(["--advertise-client-urls", &urls[node]])
+            .args(["--listen-peer-urls", &peers[node]])
+            .args(["--initial-advertise-peer-urls", &peers[node]])
+            .args(["--initial-cluster", &members.join(",")])
+            .arg("--data-dir")
+            .arg(processes.path(node, "data"));
+        processes.spawn(&mut command)?;
+    }
+    let mut clients = Vec::<Arc<dyn Client>>::new();
+    for url in urls {
+        let connect = async || Ok(etcd_client::Client::connect([&url], None).await?);
+        clients.push(Arc::new(Etcd(processes.until(connect).await?)));
+    }
+    Ok(clients)
+}
+
+struct Etcd(etcd_client::Client);
+
+impl Client for Etcd {
+    fn put(&self, key: String, value: Bytes) -> Reply<'_, ()> {
+        Box::pin(async move {
+            self.0.kv_client().put(key, value, None).await?;
+            Ok(())
+        })
+    }
+
+    fn get(&self, key: String, level: Consistency) -> Reply<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let options =
+                (level == Consistency::Stale).then(|| GetOptions::new().with_serializable());
+            let mut response = self.0.kv_client().get(key, options).await?;
+            Ok(response
+                .take_kvs()
+                .pop()
+                .map(|entry| entry.into_key_value().1.into()))
+        })
+    }
+
+    fn watch(&self) -> Reply<'_, Values> {
+        Box::pin(async {
+            let mut responses = self.0.watch_client().watch(WATCHED_KEY, None).await?;
+            responses
+                .message()
+                .await?
+                .context("the watch was not created")?;
+            let values = responses.err_into().try_filter_map(|response| async move {
+                let entry = response.events().last().and_then(etcd_client::Event::kv);
+                Ok(entry.map(|entry| Bytes::copy_from_slice(entry.value())))
+            });
+            Ok(values.boxed())
+        })
+    }
+
+    fn is_leader(&self) -> Reply<'_, bool> {
+        Box::pin(async {
+            let status = self.0.maintenance_client().status().await?;
+            Ok(status.header().context("no header")?.member_id() == status.leader())
+        })
+    }
+}

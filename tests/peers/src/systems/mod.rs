@@ -1,0 +1,131 @@
+//! The interface that the load uses for every system.
+
+mod etcd;
+mod http;
+mod kvdb;
+mod nats;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Result, bail};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+
+use crate::Args;
+use crate::processes::Processes;
+
+const DATABASE: &str = "bench-peers";
+const WATCHED_PREFIX: &str = "/watched";
+pub const WATCHED_KEY: &str = "/watched/key";
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum System {
+    Kvdb,
+    KvdbHttp,
+    Etcd,
+    Nats,
+}
+
+/// kvdb's read levels, which each system maps to its closest equivalent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Consistency {
+    Stale,
+    Default,
+    Confirmed,
+}
+
+type Reply<'a, T> = BoxFuture<'a, Result<T>>;
+type Values = BoxStream<'static, Result<Bytes>>;
+
+/// A client of one node, shared by concurrent callers.
+pub trait Client: Send + Sync {
+    /// Succeeds once two of the three nodes have the value on disk.
+    fn put(&self, key: String, value: Bytes) -> Reply<'_, ()>;
+
+    fn get(&self, key: String, level: Consistency) -> Reply<'_, Option<Bytes>>;
+
+    /// The values that are put at [`WATCHED_KEY`] from now on.
+    fn watch(&self) -> Reply<'_, Values>;
+
+    /// Whether the node is the Raft leader, or for kvdb the first holder.
+    fn is_leader(&self) -> Reply<'_, bool>;
+
+    /// Whether the client moves a call to another node when its own dies.
+    fn fails_over_at_once(&self) -> bool {
+        false
+    }
+}
+
+pub struct Cluster {
+    /// One per node.
+    pub clients: Vec<Arc<dyn Client>>,
+    pub processes: Processes,
+    /// The value sizes whose keys have been loaded.
+    pub preloaded: BTreeSet<usize>,
+}
+
+impl Cluster {
+    pub async fn leader(&mut self) -> Result<usize> {
+        if self.processes.pids().next().is_none() {
+            // The user has ordered the servers of a running fleet.
+            return Ok(0);
+        }
+        let find = async || {
+            for (node, client) in self.clients.iter().enumerate() {
+                if client.is_leader().await? {
+                    return Ok(node);
+                }
+            }
+            bail!("the cluster has no leader")
+        };
+        self.processes.until(find).await
+    }
+}
+
+impl System {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Kvdb => "kvdb async",
+            Self::KvdbHttp => "kvdb HTTP/1.1",
+            Self::Etcd => "etcd",
+            Self::Nats => "NATS KV",
+        }
+    }
+
+    pub fn is_kvdb(self) -> bool {
+        matches!(self, Self::Kvdb | Self::KvdbHttp)
+    }
+
+    /// The server program, unless the cluster is already running.
+    pub fn program(self, args: &Args) -> Option<&Path> {
+        match self {
+            Self::Kvdb | Self::KvdbHttp => args.fleet.is_empty().then_some(&args.kvdb),
+            Self::Etcd => Some(&args.etcd),
+            Self::Nats => Some(&args.nats_server),
+        }
+    }
+
+    /// Starts a cluster and waits until every node accepts writes.
+    pub async fn start(self, args: &Args) -> Result<Cluster> {
+        let mut processes = Processes::new(&args.dir)?;
+        let clients = match self {
+            Self::Kvdb | Self::KvdbHttp => kvdb::start(&mut processes, args, self).await?,
+            _ if !args.fleet.is_empty() => bail!("--fleet measures only kvdb"),
+            Self::Etcd => etcd::start(&mut processes, &args.etcd).await?,
+            Self::Nats => nats::start(&mut processes, &args.nats_server).await?,
+        };
+        for client in &clients {
+            processes
+                .until(async || client.put("/ready".to_owned(), "yes".into()).await)
+                .await?;
+        }
+        Ok(Cluster {
+            clients,
+            processes,
+            preloaded: BTreeSet::new(),
+        })
+    }
+}
