@@ -21,7 +21,7 @@ use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, WatchResume};
 use kvdb::Streams;
 use kvdb::{
-    BlockInfo, Database, Entry, HistoryItem, ListItem, ListOptions, PeerId, WatchCursor,
+    BlockInfo, DagNode, Database, Entry, HistoryItem, ListItem, ListOptions, PeerId, WatchCursor,
     WatchOptions,
 };
 use parking_lot::Mutex;
@@ -281,6 +281,15 @@ impl Reader {
             _ => None,
         };
         self.open(Query::Heads).await?.collect(head).await
+    }
+
+    /// As [`Database::recent_blocks`], on the serving replica. Needs an upgraded holder.
+    pub async fn recent_blocks(&self, limit: u8) -> Result<Served<Vec<DagNode>>, ReadFailure> {
+        let node = |record| match record {
+            Record::Block(node) => Some(node),
+            _ => None,
+        };
+        self.open(Query::Blocks(limit)).await?.collect(node).await
     }
 
     /// The first `limit` items of [`Database::history`] on the serving replica. Needs an upgraded holder.

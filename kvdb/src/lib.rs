@@ -64,7 +64,7 @@ pub use crdt::{
 #[doc(inline)]
 pub use error::{CloseError, DropError, OpenDatabaseError, OpenError, ReadAtError, WaitError};
 #[doc(inline)]
-pub use kvdb_proto::dag::{BlockInfo, HistoryItem};
+pub use kvdb_proto::dag::{BlockInfo, DagNode, HistoryItem};
 #[doc(inline)]
 pub use kvdb_proto::engine::history::HistoryOptions;
 #[doc(inline)]

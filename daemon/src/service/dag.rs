@@ -1,6 +1,6 @@
-//! Heads and key history. Neither includes values, so deleted data stays unreadable.
+//! Heads, recent blocks and key history. None includes values, so deleted data stays unreadable.
 
-use kvdb::{BlockInfo, HistoryItem, Key};
+use kvdb::{BlockInfo, DagNode, HistoryItem, Key};
 use kvdb_client::api;
 
 use super::grant::Target;
@@ -15,6 +15,14 @@ impl Read<'_> {
         }))
     }
 
+    pub(crate) async fn recent_blocks(&self, limit: u8) -> ReadResult<api::RecentBlocks> {
+        let (service, reader) = self.open().await?;
+        let nodes = self.served(service, reader.recent_blocks(limit).await)?;
+        Ok(nodes.map(|nodes| api::RecentBlocks {
+            blocks: nodes.iter().map(dag_node).collect(),
+        }))
+    }
+
     pub(crate) async fn history(&self, key: &Key, limit: usize) -> ReadResult<api::KeyHistory> {
         let (service, reader) = self.open_for(Target::Key(key)).await?;
         let items = self.served(service, reader.history(key, limit).await)?;
@@ -23,6 +31,16 @@ impl Read<'_> {
             compacted: items.contains(&HistoryItem::Gap),
             more: items.len() == limit,
         }))
+    }
+}
+
+fn dag_node(node: &DagNode) -> api::DagNode {
+    api::DagNode {
+        block: describe(&node.block),
+        bytes: node.bytes,
+        head: node.head,
+        ops: node.ops,
+        parents: node.parents.iter().map(ToString::to_string).collect(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Key history and heads.
+//! Key history, heads and recent blocks.
 
 use crate::support::{Mode, TestNode, failed, in_both_modes};
 
@@ -29,6 +29,30 @@ fn history_lists_changes_newest_first_and_starts_at_the_head(mode: Mode) {
     assert!(head.contains(" cid=bafy"), "{head}");
     assert_eq!(latest.stdout, format!("delete {head}").as_bytes());
     assert!(String::from_utf8_lossy(&latest.stderr).contains("--limit"));
+}
+
+in_both_modes!(recent_blocks_link_to_their_parents_and_mark_the_head);
+fn recent_blocks_link_to_their_parents_and_mark_the_head(mode: Mode) {
+    let node = mode.start();
+    let dots = [(); 3].map(|()| node.db("PUT", "keys/k", b"v").json()["dot"].take());
+    let found = node.db("GET", "blocks?limit=2", b"").json();
+    let [newer, older] = found["blocks"].as_array().unwrap().as_slice() else {
+        panic!("{found}")
+    };
+    assert!(newer["block"]["dot"] == dots[2] && newer["head"] == true);
+    assert!(older["block"]["dot"] == dots[1] && older["head"] == false);
+    assert_eq!(newer["parents"], serde_json::json!([dots[1]]));
+    assert_eq!(newer["ops"], 1);
+}
+
+#[test]
+fn recent_blocks_stop_at_the_byte_limit() {
+    let node = TestNode::start();
+    for _ in 0..17 {
+        node.db("PUT", "keys/k", &vec![0; 1 << 20]);
+    }
+    let found = node.db("GET", "blocks", b"").json();
+    assert_eq!(found["blocks"].as_array().unwrap().len(), 16);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Dot, Expiry, Key, LocalOp};
-use kvdb_proto::dag::{BlockInfo, HistoryItem};
+use kvdb_proto::dag::{BlockInfo, DagNode, HistoryItem};
 use kvdb_proto::purge::{PurgeState, Selection};
 use kvdb_proto::{
     DatabaseStats, Entry, ListItem, ListOptions, PeerId, WatchChange, WatchCursor, WatchOptions,
@@ -59,6 +59,8 @@ pub enum Query {
     Stats,
     /// The replica's heads.
     Heads,
+    /// At most this many of the most recently merged blocks.
+    Blocks(u8),
     /// At most this many items of a key's history.
     History(Key, usize),
     /// Waits until the holder has merged a write.
@@ -182,6 +184,8 @@ pub enum Record {
     Stats(Box<ReplicaStats>),
     /// One of the replica's heads.
     Head(BlockInfo),
+    /// A recently merged block.
+    Block(DagNode),
     /// An item of a key's history.
     History(HistoryItem),
     /// A node that has the awaited write on disk.

@@ -62,6 +62,10 @@ pub(super) async fn open(
             let heads = blocking(move || Ok(database.heads()?)).await?;
             heads.into_iter().map(Record::Head).collect()
         }
+        Query::Blocks(limit) => {
+            let nodes = blocking(move || Ok(database.recent_blocks(limit)?)).await?;
+            nodes.into_iter().map(Record::Block).collect()
+        }
         Query::History(key, limit) => {
             let items = database.history(&key).take(limit);
             return Ok(items.map(|item| Ok(Record::History(item?))).boxed());

@@ -1,8 +1,8 @@
-//! A database's heads and the history of its keys.
+//! A database's heads, its recent blocks and the history of its keys.
 
 use crdt::Key;
 use futures::stream::{self, Stream, TryStreamExt as _};
-use kvdb_proto::dag::{self, BlockInfo, HistoryItem};
+use kvdb_proto::dag::{self, BlockInfo, DagNode, HistoryItem};
 use kvdb_proto::error::{ReadError, read_error};
 
 use crate::api::database::Database;
@@ -14,6 +14,14 @@ impl Database {
     /// As [`Database::get`].
     pub fn heads(&self) -> Result<Vec<BlockInfo>, ReadError> {
         self.with_view(|view| dag::heads(view))
+    }
+
+    /// Up to `limit` retained blocks, most recently merged first; fewer if they exceed 16 MiB.
+    ///
+    /// # Errors
+    /// As [`Database::get`].
+    pub fn recent_blocks(&self, limit: u8) -> Result<Vec<DagNode>, ReadError> {
+        self.with_view(|view| dag::recent_blocks(view, limit))
     }
 
     /// The retained changes of a key, most recently merged first. Replicas may order concurrent changes differently.

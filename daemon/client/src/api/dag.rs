@@ -1,4 +1,4 @@
-//! Heads and key history.
+//! Heads, recent blocks and key history.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -17,6 +17,26 @@ pub struct BlockInfo {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Heads {
     pub heads: Vec<BlockInfo>,
+}
+
+/// The most recently merged blocks. Children precede their parents.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RecentBlocks {
+    pub blocks: Vec<DagNode>,
+}
+
+/// A block's place in the DAG.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DagNode {
+    pub block: BlockInfo,
+    /// The encoded size.
+    pub bytes: usize,
+    /// No merged block builds on it.
+    pub head: bool,
+    /// The number of puts and deletes.
+    pub ops: usize,
+    /// The dots of the blocks that it links to.
+    pub parents: Vec<String>,
 }
 
 /// The retained changes of a key, most recently merged first.

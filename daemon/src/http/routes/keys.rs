@@ -1,4 +1,4 @@
-//! Gets, puts, deletes, batches, siblings, history and heads.
+//! Gets, puts, deletes, batches, siblings, history, heads and recent blocks.
 
 use axum::Json;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
@@ -27,6 +27,9 @@ const TTL: Param = param("ttl_ms", Number(1, MAX_TTL_MS), "Time to live").or_hea
 const DEFAULT_CHANGES: usize = 100;
 const MAX_CHANGES: u64 = 10_000;
 const CHANGES: Param = param("limit", Number(1, MAX_CHANGES), "Changes to return");
+const DEFAULT_BLOCKS: u8 = 50;
+const MAX_BLOCKS: u64 = 250;
+const BLOCKS: Param = param("limit", Number(1, MAX_BLOCKS), "Blocks to return");
 const DOT: HeaderName = HeaderName::from_static("kvdb-dot");
 
 pub(super) fn all() -> Vec<Route> {
@@ -48,6 +51,9 @@ pub(super) fn all() -> Vec<Route> {
             .with(READ)
             .with(&[KEY, CHANGES]),
         route("heads", Read, routes!(heads)).with(READ),
+        route("blocks", Read, routes!(blocks))
+            .with(READ)
+            .with(&[BLOCKS]),
         route("siblings", Read, routes!(siblings))
             .with(READ)
             .with(&[KEY])
@@ -170,6 +176,14 @@ async fn history(call: Call) -> ReadResult<Json<api::KeyHistory>> {
     responses((status = 200, body = api::Heads)))]
 async fn heads(call: Call) -> ReadResult<Json<api::Heads>> {
     Ok(read(&call)?.heads().await?.map(Json))
+}
+
+/// Lists the most recently merged blocks with their parents.
+#[utoipa::path(get, path = "/v1/databases/{db}/blocks",
+    responses((status = 200, body = api::RecentBlocks)))]
+async fn blocks(call: Call) -> ReadResult<Json<api::RecentBlocks>> {
+    let limit = call.params.number(BLOCKS).unwrap_or(DEFAULT_BLOCKS);
+    Ok(read(&call)?.recent_blocks(limit).await?.map(Json))
 }
 
 /// Reads all live values of a key.

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
-use crdt::limits::{MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_UINT, MAX_VALUE_BYTES};
+use crdt::limits::{
+    MAX_BLOCK_PARENTS, MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_UINT, MAX_VALUE_BYTES,
+};
 use crdt::{BlockHash, DatabaseName, Digest, Expiry, Order, Prefix, ReplicaId, Stamp};
-use kvdb_proto::dag::{BlockInfo, HistoryItem};
+use kvdb_proto::dag::{BlockInfo, DagNode, HistoryItem};
 use kvdb_proto::limits::{MAX_CURSOR_WRITERS, MAX_LIST_STREAMS, MAX_PATTERN_BYTES, MAX_PATTERNS};
 use kvdb_proto::purge::{PurgeState, Selection};
 use kvdb_proto::{
@@ -83,6 +85,10 @@ impl Request {
                 }
             }
             Query::Heads => head(&mut writer, 11, 0),
+            Query::Blocks(limit) => {
+                head(&mut writer, 15, 1);
+                writer.uint((*limit).into());
+            }
             Query::History(key, limit) => {
                 head(&mut writer, 12, 2);
                 writer.text(key.as_str()).uint(MAX_UINT.min(*limit as u64));
@@ -170,6 +176,7 @@ impl Request {
                 let keys = (0..reader.array("keys", MAX_GET_KEYS)?).map(|_| key(reader));
                 (Query::GetMany(keys.collect::<Result<_, _>>()?), 1)
             }
+            31 => (Query::Blocks(number(reader, "a limit")?), 1),
             kind => return Err(WireError::UnknownKind { kind }),
         };
         fields(count, 7 + usize::from(v2) + more)?;
@@ -207,6 +214,7 @@ impl Response {
                     write_optional_peer(writer, author.as_ref());
                 }
                 Record::Head(block) => write_block(writer.array(6).uint(17), block),
+                Record::Block(node) => write_dag_node(writer.array(10).uint(24), node),
                 Record::History(HistoryItem::Put(block, length)) => {
                     write_block(writer.array(7).uint(18), block);
                     writer.uint(*length as u64);
@@ -266,7 +274,8 @@ impl Response {
             (19, 6) => Self::Record(Record::History(HistoryItem::Delete(block(reader)?))),
             (20, 1) => Self::Record(Record::History(HistoryItem::Gap)),
             (21, 1) => Self::Record(Record::Absent),
-            (..=21, _) => return Err(invalid("the number of fields")),
+            (24, 10) => Self::Record(Record::Block(dag_node(reader)?)),
+            (..=21 | 24, _) => return Err(invalid("the number of fields")),
             _ => return Err(WireError::UnknownKind { kind }),
         };
         body.finish()?;
@@ -291,6 +300,31 @@ fn block(reader: &mut Reader) -> Result<BlockInfo, WireError> {
         hash: BlockHash(reader.bytes_of("a block hash")?),
         stamp: Stamp(reader.uint("a stamp")?),
         author: optional_peer(reader)?,
+    })
+}
+
+fn write_dag_node(writer: &mut Writer, node: &DagNode) {
+    write_block(writer, &node.block);
+    writer.array(node.parents.len());
+    for parent in &node.parents {
+        write_optional_dot(writer.array(2), Some(*parent));
+    }
+    writer.uint(node.head.into());
+    writer.uint(node.ops as u64).uint(node.bytes as u64);
+}
+
+fn dag_node(reader: &mut Reader) -> Result<DagNode, WireError> {
+    let block = block(reader)?;
+    let parents = (0..reader.array("parents", MAX_BLOCK_PARENTS)?).map(|_| {
+        reader.array_of("a parent", 2)?;
+        dot(reader)
+    });
+    Ok(DagNode {
+        block,
+        parents: parents.collect::<Result<_, _>>()?,
+        head: flag(reader, "head")?,
+        ops: number(reader, "ops")?,
+        bytes: number(reader, "a length")?,
     })
 }
 
