@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName};
+use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Zone};
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::store::StoreOpenError;
 use kvdb::{
@@ -94,6 +94,7 @@ impl Daemon {
         let defaults = config.database_defaults;
         let member_name = config.member_name;
         let database_labels = config.database_labels;
+        let zone = config.zone;
         let config = config.base;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
@@ -104,7 +105,7 @@ impl Daemon {
         let node = Node::open(config.node).await?;
         let started = match &config.fleet {
             // What is on disk is opened by the fleet, which knows what this node is to hold.
-            Some(fleet) => join(&node, directory, fleet, defaults, member_name)
+            Some(fleet) => join(&node, directory, fleet, defaults, member_name, zone)
                 .await
                 .map(Some),
             None => open_databases(&node, config.databases.clone())
@@ -196,6 +197,7 @@ async fn join(
     config: &FleetConfig,
     defaults: DatabaseDefaults,
     name: Option<MemberName>,
+    zone: Option<Zone>,
 ) -> Result<Fleet, StartError> {
     let mut options = config.options.clone();
     let peer = node.peer_id();
@@ -211,6 +213,7 @@ async fn join(
         durability: None,
     });
     let fleet = Fleet::start_exclusive(node.clone(), directory, options, settings).await?;
+    fleet.set_zone(zone).await?;
     match name.or_else(host_name) {
         Some(name) => fleet.set_name(name).await?,
         None => tracing::warn!("cannot use the host name as this member's name; set fleet.name"),

@@ -83,6 +83,8 @@ pub(crate) struct Counters {
     /// Idle databases closed since startup.
     pub(crate) closed: AtomicU64,
     pub(crate) lost: Arc<DroppedFrames>,
+    /// Cached default durabilities, cleared whenever the registry changes.
+    pub(crate) durabilities: parking_lot::RwLock<BTreeMap<crdt::DatabaseName, crate::Durability>>,
 }
 
 /// Starts the driver. Returns its command queue and a future that resolves when it ends.
@@ -526,6 +528,7 @@ impl Driver {
         if !changes.is_empty() {
             let (was_member, me) = (self.controller.is_member(), self.node.peer_id());
             let declined = self.controller.registry().declined_by(&me).count();
+            self.counters.durabilities.write().clear();
             Box::pin(self.input(Input::RegistryMerged(self.registry.merged()))).await;
             Box::pin(self.input(Input::Registry(changes))).await;
             if was_member && !self.controller.is_member() {

@@ -60,7 +60,7 @@ impl Fleet {
     }
 
     /// As [`Fleet::start`], for a node without private databases: every start imports the local databases that the fleet does not
-    /// know. They get `settings`, or else [`Fleet::default_settings`].
+    /// know. They get `settings`, or else those of [`Fleet::create_default`].
     ///
     /// # Errors
     /// As [`Fleet::start`]; [`FleetError::Registry`] if the settings are invalid.

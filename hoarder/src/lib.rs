@@ -26,6 +26,6 @@ pub use hoarder_proto::controller::{
     DatabaseView, FleetStats, MemberView, Options, OptionsError, RegistryError,
 };
 pub use hoarder_proto::membership::{MemberState, MembershipOptions};
-pub use hoarder_proto::names::{MemberName, MemberNames, NameError};
+pub use hoarder_proto::names::{MemberName, MemberNames, NameError, Zone};
 pub use hoarder_proto::{Durability, PeerId, Refusal, UnconfirmedReason, limits, recovery};
 pub use read::DeleteFailure;

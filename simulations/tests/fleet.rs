@@ -106,6 +106,8 @@ cases! {
     deposed_decider_confirms_no_second_winner "failover-decider"
     read_quorum_stays_high_until_earlier_writes_have_spread "quorum-raise"
     joiner_acknowledges_only_after_readers_know_it "quorum-joiner"
+    databases_grow_with_the_fleet_under_faults "growth"
+    settings_change_safely_during_growth "growth-override"
     wan_latency_causes_no_flapping "failover-wan"
     writes_resume_through_a_third_member "failover-third"
     confirmed_put_survives_loss_of_its_holder "situation_01"

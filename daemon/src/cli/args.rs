@@ -734,7 +734,7 @@ pub(super) enum DbCommand {
     Create {
         /// The database
         name: DatabaseName,
-        /// In a fleet: number of holders, 1 to 5 [default: fleet.holders; with no settings and three or more members, 3 with
+        /// In a fleet: number of holders, 1 to 5 [default: fleet.holders; with no settings, grows with the fleet to 3 with
         /// require(2)]
         #[arg(long, value_name = "K", value_parser = clap::value_parser!(u8).range(1..))]
         holders: Option<u8>,

@@ -40,12 +40,13 @@ fn list_members(args: &ShowArgs) -> Result<(), Failure> {
         return print_json(&members);
     }
     if is_terminal() {
-        let mut table = Table::new(["NAME", "MEMBER", "STATE", ">CAPACITY", "NOTES"]);
+        let mut table = Table::new(["NAME", "MEMBER", "STATE", "ZONE", ">CAPACITY", "NOTES"]);
         for member in &members.members {
             table.row([
                 &or(member.name.as_ref(), "-"),
                 &member.peer_id,
                 &member.standing,
+                &or(member.zone.as_ref(), "-"),
                 &or(member.capacity, "-"),
                 &marks(member).trim(),
             ])?;
@@ -54,11 +55,12 @@ fn list_members(args: &ShowArgs) -> Result<(), Failure> {
     }
     print_lines(members.members.iter().map(|member| {
         format!(
-            "member {} {} capacity={}{}",
+            "member {} {} capacity={}{}{}",
             member.peer_id,
             member.standing,
             or(member.capacity, "-"),
-            marks(member)
+            marks(member),
+            or(member.zone.as_ref().map(|zone| format!(" zone={zone}")), "")
         )
     }))
 }

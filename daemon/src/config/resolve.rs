@@ -82,6 +82,12 @@ impl Settings {
                 .given
                 .as_ref()
                 .and_then(|name| faults.parse(&self.fleet.name, name, "not a member name")),
+            zone: self
+                .fleet
+                .zone
+                .given
+                .as_ref()
+                .and_then(|zone| faults.parse(&self.fleet.zone, zone, "not a zone")),
             database_defaults: match self.fleet.holders.given {
                 Some(_) => DatabaseDefaults::Configured,
                 None => DatabaseDefaults::Automatic,

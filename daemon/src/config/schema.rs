@@ -123,12 +123,15 @@ settings! {
         /// Run a single-node fleet, with no redundancy.
         single: bool, default(false), switch("single");
         /// Default number of holders for a new database, all of which must acknowledge a write.
-        /// 1 to 5, and at most the number of members. Leave it unset to get 3 holders and require(2)
-        /// in a fleet of three or more, which keeps serving when one holder fails.
+        /// 1 to 5, and at most the number of members. If unset, databases grow with the fleet to
+        /// 3 holders and require(2), which keeps serving when one holder fails.
         holders: u64, example("2");
         /// This member's name, accepted in place of its peer id.
         /// Defaults to the host name. Members that share a name get a suffix from their peer ids.
         name: String, value_name("NAME"), example("\"node-1\"");
+        /// This member's failure domain, such as a rack or availability zone.
+        /// Each database's holders are spread over as many zones as possible.
+        zone: String, value_name("ZONE"), example("\"rack-1\"");
         /// This node's weight in placement.
         /// A member with twice the weight holds twice as many databases.
         capacity: u64, range(1, fleet::MAX_CAPACITY), value_name("WEIGHT"),

@@ -20,6 +20,7 @@ pub struct DaemonConfig {
     pub(crate) database_labels: usize,
     /// This member's name; `None` uses the host name.
     pub(crate) member_name: Option<hoarder::MemberName>,
+    pub(crate) zone: Option<hoarder::Zone>,
     pub(crate) database_defaults: DatabaseDefaults,
 }
 
@@ -31,6 +32,7 @@ impl From<Config> for DaemonConfig {
             log_format: super::LogFormat::default(),
             database_labels: kvdb::limits::MAX_OPEN_DATABASES,
             member_name: None,
+            zone: None,
             database_defaults: DatabaseDefaults::Configured,
         }
     }
@@ -102,6 +104,6 @@ pub struct FleetConfig {
 pub(crate) enum DatabaseDefaults {
     /// [`FleetConfig::holders`], all of which must acknowledge a write.
     Configured,
-    /// The size of the fleet at that time.
+    /// The size of the fleet, as it grows.
     Automatic,
 }

@@ -75,6 +75,7 @@ fn standalone_summary(info: DatabaseInfo) -> api::DatabaseSummary {
         directory: Some(info.directory.display().to_string()),
         generation: info.generation,
         holders: None,
+        durability: None,
         id: info.id.to_string(),
         keys: Some(info.keys),
         name: info.name.to_string(),
@@ -90,6 +91,7 @@ fn fleet_summary(view: &DatabaseView, local: Option<&DatabaseInfo>) -> api::Data
         directory: None,
         generation: view.generation,
         holders: Some(view.holders),
+        durability: Some(durability_name(view.durability)),
         id: view.database.to_string(),
         keys: local.map(|info| info.keys),
         name: view.name.to_string(),
@@ -106,9 +108,9 @@ pub(crate) async fn create(
     settings: Option<api::DatabaseSettings>,
 ) -> Result<(api::DatabaseCreated, bool), Problem> {
     let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
-    let (id, holders, is_new) = if let Some(member) = service.member() {
+    let (id, view, is_new) = if let Some(member) = service.member() {
         let (view, is_new) = create_in_fleet(member, name, settings.unwrap_or_default()).await?;
-        (view.database, Some(view.holders), is_new)
+        (view.database, Some(view), is_new)
     } else if settings.is_some() {
         let detail = "creating a database takes no body; to write a key, use …/keys/{key}";
         return Err(Problem::bad_request(detail));
@@ -119,7 +121,8 @@ pub(crate) async fn create(
         (service.open(name).await?.id(), None, is_new)
     };
     let created = api::DatabaseCreated {
-        holders,
+        durability: view.as_ref().map(|view| durability_name(view.durability)),
+        holders: view.map(|view| view.holders),
         id: id.to_string(),
         name: name.to_string(),
     };
@@ -132,9 +135,14 @@ async fn create_in_fleet(
     settings: api::DatabaseSettings,
 ) -> Result<(DatabaseView, bool), Problem> {
     let durability = default_durability(&settings)?;
-    let wanted = complete_settings(member, settings.holders, durability).await?;
-    check_holders(&member.fleet, wanted.holders).await?;
-    let is_new = match member.fleet.create(name, wanted).await {
+    let created = match complete_settings(member, settings.holders, durability) {
+        Some(wanted) => {
+            check_holders(&member.fleet, wanted.holders).await?;
+            member.fleet.create(name, wanted).await
+        }
+        None => member.fleet.create_default(name).await,
+    };
+    let is_new = match created {
         Ok(_) => true,
         Err(FleetError::Registry(RegistryError::Exists)) => false,
         Err(error) => return Err(error.into()),
@@ -236,8 +244,7 @@ async fn try_create_configured(service: &Service, name: &DatabaseName) -> Result
     if exists || first != Some(service.id) {
         return Ok(exists);
     }
-    let settings = complete_settings(member, None, None).await?;
-    member.fleet.create(name, settings).await?;
+    create_in_fleet(member, name, api::DatabaseSettings::default()).await?;
     Ok(true)
 }
 
@@ -250,14 +257,15 @@ pub(super) async fn view(fleet: &Fleet, name: &DatabaseName) -> Result<DatabaseV
     view.await?.ok_or_else(|| no_database(name))
 }
 
-async fn complete_settings(
+/// Fills in the holder count; `None` leaves all settings to the fleet.
+fn complete_settings(
     member: &Member,
     holders: Option<u8>,
     durability: Option<hoarder::Durability>,
-) -> Result<DatabaseSettings, FleetError> {
+) -> Option<DatabaseSettings> {
     match (holders, durability, member.defaults) {
-        (None, None, DatabaseDefaults::Automatic) => member.fleet.default_settings().await,
-        _ => Ok(DatabaseSettings {
+        (None, None, DatabaseDefaults::Automatic) => None,
+        _ => Some(DatabaseSettings {
             holders: holders.unwrap_or(member.default_holders),
             durability,
         }),

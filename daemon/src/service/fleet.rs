@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crdt::DatabaseId;
 use hoarder::controller::{DatabaseView, FleetStats, RegistryError};
 use hoarder::membership::MemberState;
 use hoarder::recovery::{CopyKind, DatabasePlan, Plan, Risk};
@@ -42,6 +43,7 @@ pub(crate) async fn members(caller: &Caller) -> Result<api::Members, Problem> {
     let service = caller.authorize(Scope::Read)?;
     let fleet = service.fleet()?;
     let names = fleet.member_names().await?;
+    let zones = fleet.member_zones().await?;
     let state = fleet.look(|fleet, now| (fleet.members_view(now), summary(&fleet.figures(now))));
     let (members, fleet) = state.await?;
     let members = members.iter().map(|view| api::Member {
@@ -56,6 +58,7 @@ pub(crate) async fn members(caller: &Caller) -> Result<api::Members, Problem> {
             MemberState::Twice => "twice",
         }),
         this: view.peer == service.id,
+        zone: zones.get(&view.peer).map(|zone| zone.as_str().to_owned()),
     });
     let members = members.collect();
     Ok(api::Members { fleet, members })
@@ -166,9 +169,11 @@ pub(crate) async fn placements(caller: &Caller, page: Page) -> Result<api::Place
     let fleet = caller.authorize(Scope::Read)?.fleet()?;
     let (views, next) = page.of_fleet(fleet).await?;
     let names = fleet.member_names().await?;
+    let ids: Vec<_> = views.iter().map(|view| view.database).collect();
+    let automatic = automatic(fleet, ids).await?;
     let databases = views
         .iter()
-        .map(|view| describe_placement(view, &names))
+        .map(|view| describe_placement(view, &names, &automatic))
         .collect();
     Ok(api::Placements { databases, next })
 }
@@ -181,7 +186,12 @@ pub(crate) async fn placement(
         .authorize_in(Scope::Read, name, Target::Database)?
         .fleet()?;
     let view = view(fleet, name).await?;
-    Ok(describe_placement(&view, &fleet.member_names().await?))
+    let automatic = automatic(fleet, vec![view.database]).await?;
+    Ok(describe_placement(
+        &view,
+        &fleet.member_names().await?,
+        &automatic,
+    ))
 }
 
 pub(crate) async fn claims(caller: &Caller, page: Page) -> Result<api::Claims, Problem> {
@@ -190,7 +200,23 @@ pub(crate) async fn claims(caller: &Caller, page: Page) -> Result<api::Claims, P
     Ok(api::Claims { claims, next })
 }
 
-fn describe_placement(view: &DatabaseView, names: &MemberNames) -> api::Placement {
+/// Selects the databases that have default settings.
+async fn automatic(
+    fleet: &Fleet,
+    ids: Vec<DatabaseId>,
+) -> Result<BTreeSet<DatabaseId>, FleetError> {
+    let selected = fleet.look(|fleet, _| {
+        let has_stage = |id: &DatabaseId| fleet.registry().stage(id).is_some();
+        ids.into_iter().filter(has_stage).collect()
+    });
+    selected.await
+}
+
+fn describe_placement(
+    view: &DatabaseView,
+    names: &MemberNames,
+    automatic: &BTreeSet<DatabaseId>,
+) -> api::Placement {
     let claims = view.claims.iter().map(|(peer, claim)| api::Claim {
         member_name: names.get(peer),
         id: view.database.to_string(),
@@ -204,6 +230,7 @@ fn describe_placement(view: &DatabaseView, names: &MemberNames) -> api::Placemen
     let claimants = view.claims.iter().map(|(peer, _)| peer);
     let members = claimants.chain(&view.desired).chain(&view.declined);
     api::Placement {
+        automatic: automatic.contains(&view.database),
         member_names: members
             .filter_map(|peer| Some((peer.to_string(), names.get(peer)?)))
             .collect(),

@@ -78,7 +78,7 @@ impl Write<'_> {
         // The scheduler's budget would otherwise interrupt the submission of a large request.
         let results = tokio::task::unconstrained(join_all(calls)).await;
         let results = results.into_iter().map(|result| match result {
-            Ok(written) => WriteResult::Written(written),
+            Ok(written) => WriteResult::Written(written.into()),
             Err(problem) => WriteResult::Error(problem.0.into()),
         });
         let results: Vec<_> = results.collect();

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use hoarder::limits::MAX_HOLDERS;
 use kvdb::{Batch, DatabaseName, Dot, Op, OpOutcome, RequestId};
+use kvdb_client::api::WriteResponse;
 use kvdb_client::{Durability, Written};
 
 use super::auth::Caller;
@@ -27,21 +28,48 @@ pub(crate) struct Write<'a> {
 
 impl Write<'_> {
     /// Puts or deletes one key.
-    pub(crate) async fn one(&self, op: Op) -> Result<Written, Problem> {
-        let mut written = self.batch(op.into()).await?;
+    pub(crate) async fn one(&self, op: Op) -> Result<WriteResponse, Problem> {
+        let mut response = self.batch(op.into()).await?;
+        let written = &mut response.written;
         written.op = written.ops.take().and_then(|mut ops| ops.pop());
-        Ok(written)
+        Ok(response)
     }
 
     /// Writes a batch atomically.
-    pub(crate) async fn batch(&self, batch: Batch) -> Result<Written, Problem> {
+    pub(crate) async fn batch(&self, batch: Batch) -> Result<WriteResponse, Problem> {
         let service =
             self.caller
                 .authorize_in(Scope::Write, &self.database, Target::Ops(batch.ops()))?;
-        match service.member() {
-            Some(member) => self.in_fleet(service, member, batch).await,
-            None => self.standalone(service, batch).await,
+        let (durability, written) = match service.member() {
+            Some(member) => {
+                let written = self.in_fleet(service, member, batch).await?;
+                (self.applied_durability(member, &written).await, written)
+            }
+            None => (None, self.standalone(service, batch).await?),
+        };
+        let durability = durability.map(durability_name);
+        Ok(WriteResponse {
+            written,
+            durability,
+        })
+    }
+
+    async fn applied_durability(
+        &self,
+        member: &Member,
+        written: &Written,
+    ) -> Option<hoarder::Durability> {
+        if let Some(asked) = self.durability {
+            return Some(fleet_durability(asked));
         }
+        let copies = u8::try_from(written.holders.as_ref()?.len()).ok()?;
+        Some(match member.fleet.durability(&self.database).await.ok()? {
+            // The quorum may have risen since the write was confirmed.
+            hoarder::Durability::Require(quorum) => {
+                hoarder::Durability::Require(quorum.min(copies.max(1)))
+            }
+            other => other,
+        })
     }
 
     async fn standalone(&self, service: &Service, batch: Batch) -> Result<Written, Problem> {

@@ -249,7 +249,14 @@ impl Answer {
     /// The result of a write, without the fields that only a fleet adds.
     pub(crate) fn written(&self) -> Value {
         let mut written = self.json();
-        for field in ["holders", "confirmed", "served_by", "request", "took_ms"] {
+        for field in [
+            "holders",
+            "confirmed",
+            "durability",
+            "served_by",
+            "request",
+            "took_ms",
+        ] {
             written.as_object_mut().unwrap().remove(field);
         }
         written

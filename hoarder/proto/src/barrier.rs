@@ -329,6 +329,23 @@ impl Barrier {
         acks.waits.insert(place, wait);
     }
 
+    /// Makes the waiting writes with the selected tokens wait for at least `quorum` holders.
+    pub(crate) fn raise(
+        &mut self,
+        database: &DatabaseId,
+        quorum: u8,
+        selected: impl Fn(u64) -> bool,
+    ) {
+        let acks = self.databases.get_mut(database);
+        for (place, wait) in acks.into_iter().flat_map(|acks| &mut acks.waits) {
+            if let Durability::Require(needed) | Durability::Prefer(needed) = &mut wait.durability
+                && selected(place.2)
+            {
+                *needed = quorum.max(*needed);
+            }
+        }
+    }
+
     /// Records that a holder has a conditional write, together with that holder's view of the fleet.
     pub fn agreed(
         &mut self,

@@ -1,6 +1,7 @@
 //! The I/O-free state machine of one member. It combines membership, the registry, claims, quorum checks, the barrier and
 //! routing.
 
+mod background_write;
 mod calls;
 mod database;
 mod decider;
@@ -8,12 +9,13 @@ mod diagnosis;
 mod disk_space;
 mod eviction;
 mod failover;
+mod growth;
 mod health;
 mod holdings;
 mod interface;
+mod labels;
 mod learners;
 mod lease;
-mod names;
 mod options;
 mod quorum;
 mod reads;
@@ -41,7 +43,6 @@ use crate::claims::{Holding, Readiness};
 use crate::limits::{FAILOVER_TICK, HOUSEKEEPING_INTERVAL, MIN_LINK_TIMEOUT};
 use crate::links::{Cuts, Links};
 use crate::membership::Membership;
-use crate::names::MemberName;
 use crate::placement;
 use crate::reconcile::Reconcile;
 use crate::registry::{ClaimState, Registry, half, majority, registry_id};
@@ -50,6 +51,8 @@ use crate::wire::{Code, Frame, Heartbeat};
 use crate::{Epoch, Moment, StoreId};
 
 use database::{ClaimWrite, Databases, Merging};
+use growth::Growth;
+use labels::Labels;
 use learners::Learners;
 use lease::Leases;
 use recovery::Recovery;
@@ -64,6 +67,7 @@ pub use interface::{Input, Output, Start};
 pub use options::{Options, OptionsError};
 pub use registry_changes::{RecordDone, RegistryError};
 pub use settings::DatabaseSettings;
+pub(crate) use settings::NewSettings;
 pub use view::{DatabaseView, FleetStats, MemberView};
 
 /// The state of one node.
@@ -75,7 +79,8 @@ pub struct Controller {
     opening: u64,
     /// The store has been checked against its registry record.
     store_checked: bool,
-    name: Option<MemberName>,
+    labels: Labels,
+    growth: Growth,
     draining: bool,
     /// The first and the latest time in the current period of refused writes.
     refuses: Option<(Moment, Moment)>,
@@ -156,7 +161,8 @@ impl Controller {
             store: start.store,
             opening: start.opening,
             store_checked: false,
-            name: None,
+            labels: Labels::default(),
+            growth: Growth::default(),
             draining: false,
             refuses: None,
             leaving: false,
@@ -295,7 +301,8 @@ impl Controller {
                 durability,
                 patience,
             } => {
-                self.create(token, &name, holders, durability, now + patience);
+                let settings = NewSettings::explicit(holders, durability);
+                self.create(token, &name, settings, now + patience);
             }
             Input::Drop {
                 token,
@@ -370,6 +377,7 @@ impl Controller {
 
     fn housekeeping(&mut self, now: Moment) {
         self.promote_learners();
+        self.publish_labels();
         self.advance_recovery(now);
         self.notify_duplicates(now);
         self.ask_restarted();

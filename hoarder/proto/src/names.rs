@@ -1,4 +1,4 @@
-//! Member names. Each member publishes its own, so duplicates are told apart when names are read.
+//! Member names and zones. Each member publishes its own, so duplicate names are told apart when they are read.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -67,6 +67,25 @@ impl FromStr for MemberName {
         valid
             .then(|| Self(text.to_owned()))
             .ok_or(NameError::Invalid)
+    }
+}
+
+/// The label of a failure domain, such as a rack or a data centre. It has the syntax of a [`MemberName`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Zone(pub(crate) MemberName);
+
+impl Zone {
+    /// The label as text.
+    pub fn as_str(&self) -> &str {
+        self.0.as_str()
+    }
+}
+
+impl FromStr for Zone {
+    type Err = NameError;
+
+    fn from_str(text: &str) -> Result<Self, NameError> {
+        text.parse().map(Self)
     }
 }
 

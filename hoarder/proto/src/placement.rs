@@ -1,7 +1,7 @@
 //! Placement by weighted rendezvous hashing, identical on all nodes with the same view.
 //!
 //! A hash of member and database gives a score, and the N best members hold the database. Adding or removing a member moves only
-//! the databases for which it is among the best N.
+//! the databases for which it is among the best N. With zones, the best member of every zone comes before any second best.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 use sha2::{Digest as _, Sha256};
+
+use crate::names::Zone;
 
 /// Fractional bits of the logarithm.
 const FRACTION: u32 = 32;
@@ -27,9 +29,33 @@ pub fn order(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>) -> Vec<P
 /// The desired holders: the best N candidates, or all if there are fewer.
 #[must_use]
 pub fn desired(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>, k: u8) -> Vec<PeerId> {
-    let mut order = order(database, candidates);
-    order.truncate(usize::from(k));
-    order
+    spread(database, candidates, &BTreeMap::new(), k)
+}
+
+/// As [`desired`], spread as evenly as possible over the zones. A member without a zone is a failure domain of its own.
+pub(crate) fn spread(
+    database: &DatabaseId,
+    candidates: &BTreeMap<PeerId, u64>,
+    zones: &BTreeMap<PeerId, Zone>,
+    holders: u8,
+) -> Vec<PeerId> {
+    let mut seen = BTreeMap::new();
+    let rank_in_zone = |peer| {
+        let rank = zones.get(&peer).map_or(0_usize, |zone| {
+            *seen
+                .entry(zone.as_str())
+                .and_modify(|rank| *rank += 1)
+                .or_insert(0)
+        });
+        (rank, peer)
+    };
+    let mut ranked: Vec<_> = order(database, candidates)
+        .into_iter()
+        .map(rank_in_zone)
+        .collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.truncate(usize::from(holders));
+    ranked.into_iter().map(|(_, peer)| peer).collect()
 }
 
 /// The greatest `weight / ticket` first; equal ones by id.
@@ -143,6 +169,48 @@ mod tests {
                 share.abs_diff(wanted) * 10 <= wanted,
                 "member {n} has {share}, wanted {wanted}"
             );
+        }
+    }
+
+    fn zones(labels: &str) -> BTreeMap<PeerId, Zone> {
+        let labels = labels
+            .split_whitespace()
+            .map(|label| label.parse().unwrap());
+        (1..=u8::MAX).map(member).zip(labels).collect()
+    }
+
+    #[test]
+    fn holders_are_spread_evenly_and_a_removal_moves_only_that_members_copies() {
+        let zones = zones("a a a a b b c");
+        let all: BTreeMap<_, _> = zones.keys().map(|peer| (*peer, 100)).collect();
+        let mut rest = all.clone();
+        rest.remove(&member(1));
+        for database in databases(100) {
+            for (count, expected) in [(3, "abc"), (5, "aabbc")] {
+                let holders = spread(&database, &all, &zones, count);
+                let mut used: Vec<_> = holders.iter().map(|peer| zones[peer].as_str()).collect();
+                used.sort_unstable();
+                assert_eq!(used.concat(), expected);
+                let after = spread(&database, &rest, &zones, count);
+                assert!(
+                    holders
+                        .iter()
+                        .all(|peer| *peer == member(1) || after.contains(peer))
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn absent_identical_or_distinct_zones_leave_placement_unchanged() {
+        let all: BTreeMap<_, _> = (1..=5).map(|n| (member(n), u64::from(n))).collect();
+        for zones in ["", "a a a a a", "a b c"].map(zones) {
+            for database in databases(50) {
+                assert_eq!(
+                    spread(&database, &all, &zones, 3),
+                    order(&database, &all)[..3]
+                );
+            }
         }
     }
 

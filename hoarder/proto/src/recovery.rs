@@ -24,9 +24,10 @@ mod trust;
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
+use crate::StoreId;
+use crate::controller::NewSettings;
 use crate::membership::Membership;
 use crate::registry::Registry;
-use crate::{Durability, StoreId};
 
 pub(crate) use adoption::Adoption;
 pub use offer::{Offer, Origin, offer_key};
@@ -53,6 +54,6 @@ pub(crate) trait FleetView {
     fn copy(&self, database: &DatabaseId) -> Option<VersionVector>;
     /// Whether every quorum read of the database includes these writes.
     fn is_replicated(&self, database: &DatabaseId, writes: &VersionVector) -> bool;
-    /// Holders and durability of an imported database; `None` while the fleet's default may still change.
-    fn import_settings(&self) -> Option<(u8, Durability)>;
+    /// The settings of an imported database; `None` while the fleet's default may still change.
+    fn import_settings(&self) -> Option<NewSettings>;
 }

@@ -3,6 +3,7 @@
 //! | key | value |
 //! | --- | --- |
 //! | `/database/<name>/<generation>` | settings |
+//! | `/growth/<database id>/<settings version>.<stage>` | those settings are defaults, and have reached this [`Stage`] |
 //! | `/raised/<database id>` | the settings version for which `least` was raised to the write quorum |
 //! | `/dropped/<name>/<peer>` | generations below this one are dropped; the greatest of all peers counts |
 //! | `/claim/<database id>/<peer>` | that member's claim to hold the database |
@@ -11,11 +12,13 @@
 //! | `/store/<peer>` | that member's store and how often it was opened |
 //! | `/protocol/<peer>` | the protocol level that member supports; 1 if absent |
 //! | `/name/<peer>` | that member's name |
+//! | `/zone/<peer>` | that member's zone |
 //! | `/member/<peer>` | added by an operator: 0, and 1 once all the others know of it |
 //! | `/forgotten/<peer>` | permanently removed by an operator |
 
 mod keys;
 mod records;
+mod stage;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,19 +29,20 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
 
-use crate::names::MemberName;
+use crate::names::{MemberName, Zone};
 use crate::recovery::Offer;
 use crate::wire::WireError;
 
-pub(crate) use keys::name_key;
 use keys::parse_id;
 pub use keys::{
     claim_key, database_key, declined_key, dropped_key, forgotten_key, member_key, protocol_key,
     raised_key, store_key,
 };
+pub(crate) use keys::{is_growth_key, name_key, zone_key};
 use records::decode_number;
 pub(crate) use records::open;
 pub use records::{Claim, ClaimState, Settings, StoreRecord, encode_number};
+pub use stage::Stage;
 
 /// The registry's name as a database.
 pub const REGISTRY_NAME: &str = "_fleet";
@@ -93,12 +97,17 @@ pub struct Registry {
     ids: BTreeMap<DatabaseId, (DatabaseName, u64)>,
     dropped: BTreeMap<DatabaseName, BTreeMap<PeerId, u64>>,
     raised: BTreeMap<DatabaseId, u64>,
+    /// The stages recorded for each version of a database's settings.
+    stages: BTreeSet<(DatabaseId, u64, Stage)>,
+    /// The current stage of each database with default settings, and the settings that it puts in force.
+    staged: BTreeMap<DatabaseId, (Stage, Settings)>,
     claims: BTreeMap<DatabaseId, BTreeMap<PeerId, Claim>>,
     declined: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
     offers: BTreeMap<DatabaseName, BTreeMap<PeerId, Offer>>,
     stores: BTreeMap<PeerId, StoreRecord>,
     protocols: BTreeMap<PeerId, u64>,
     names: BTreeMap<PeerId, MemberName>,
+    zones: BTreeMap<PeerId, Zone>,
     added: BTreeMap<PeerId, bool>,
     forgotten: BTreeSet<PeerId>,
     /// Databases that are there.
@@ -113,7 +122,7 @@ pub struct Live<'a> {
     pub name: &'a DatabaseName,
     /// Its generation.
     pub generation: u64,
-    /// Its settings.
+    /// The settings in force.
     pub settings: &'a Settings,
     /// The lowest write quorum that confirmed writes may still depend on, at most W. It determines the read quorum.
     pub least: u8,
@@ -140,24 +149,8 @@ impl Registry {
             return None;
         }
         match (kind, second) {
-            ("database", Some(generation)) => {
-                let name = DatabaseName::parse(first).ok()?;
-                let generation: u64 = generation
-                    .parse()
-                    .ok()
-                    .filter(|number: &u64| number.to_string() == generation)?;
-                let settings = self.read(value, Settings::decode);
-                let id = DatabaseId::of(&name, generation);
-                set(
-                    &mut self.ids,
-                    id,
-                    settings.is_some().then(|| (name.clone(), generation)),
-                );
-                self.counted(&name, |this| {
-                    set_below(&mut this.databases, name.clone(), generation, settings);
-                });
-                Some(Touched::Databases(vec![id]))
-            }
+            ("database", Some(generation)) => self.take_settings(first, generation, value),
+            ("growth", Some(stage)) => self.take_stage(parse_id(first)?, stage, value),
             ("dropped", Some(peer)) => {
                 let (name, peer) = (DatabaseName::parse(first).ok()?, peer.parse().ok()?);
                 let below = self.read(value, decode_number);
@@ -213,6 +206,11 @@ impl Registry {
                 set(&mut self.names, peer, name);
                 Some(Touched::Nothing)
             }
+            ("zone", None) => {
+                let (peer, zone) = (first.parse().ok()?, self.read(value, MemberName::decode));
+                set(&mut self.zones, peer, zone.map(Zone));
+                Some(Touched::Nothing)
+            }
             ("member", None) => {
                 let (peer, number) = (first.parse().ok()?, self.read(value, decode_number));
                 set(&mut self.added, peer, number.map(|number| number > 0));
@@ -232,6 +230,50 @@ impl Registry {
             }
             _ => None,
         }
+    }
+
+    fn take_settings(
+        &mut self,
+        name: &str,
+        generation: &str,
+        value: Option<&Bytes>,
+    ) -> Option<Touched> {
+        let name = DatabaseName::parse(name).ok()?;
+        let generation: u64 = generation
+            .parse()
+            .ok()
+            .filter(|number: &u64| number.to_string() == generation)?;
+        let settings = self.read(value, Settings::decode);
+        let id = DatabaseId::of(&name, generation);
+        set(
+            &mut self.ids,
+            id,
+            settings.is_some().then(|| (name.clone(), generation)),
+        );
+        self.counted(&name, |this| {
+            set_below(&mut this.databases, name.clone(), generation, settings);
+        });
+        Some(self.update_stage(id))
+    }
+
+    fn take_stage(&mut self, id: DatabaseId, text: &str, value: Option<&Bytes>) -> Option<Touched> {
+        let (change, stage) = Stage::parse(text)?;
+        match self.read(value, decode_number) {
+            Some(_) => self.stages.insert((id, change, stage)),
+            None => self.stages.remove(&(id, change, stage)),
+        };
+        Some(self.update_stage(id))
+    }
+
+    fn update_stage(&mut self, id: DatabaseId) -> Touched {
+        let current = self.ids.get(&id).and_then(|(name, generation)| {
+            let settings = self.databases.get(name)?.get(generation)?;
+            let version = (id, settings.change, Stage::Single)..=(id, settings.change, Stage::Full);
+            let (.., stage) = self.stages.range(version).next_back()?;
+            Some((*stage, stage.apply(settings)))
+        });
+        set(&mut self.staged, id, current);
+        Touched::Databases(vec![id])
     }
 
     fn all_generations(&self, name: &DatabaseName) -> Touched {
@@ -300,11 +342,12 @@ impl Registry {
     }
 
     fn live_one<'a>(
-        &self,
+        &'a self,
         id: &DatabaseId,
         (name, generation): (&'a DatabaseName, u64),
         settings: &'a Settings,
     ) -> Option<Live<'a>> {
+        let settings = self.staged.get(id).map_or(settings, |(_, staged)| staged);
         let raised = self.raised.get(id) == Some(&settings.change);
         let quorum = settings.write_quorum();
         let least = if raised {
@@ -323,6 +366,12 @@ impl Registry {
             settings,
             least,
         })
+    }
+
+    /// How far a database with default settings has grown; `None` if its settings are explicit.
+    #[must_use]
+    pub fn stage(&self, database: &DatabaseId) -> Option<Stage> {
+        self.staged.get(database).map(|(stage, _)| *stage)
     }
 
     /// Whether the id is of a database that was dropped.
@@ -418,6 +467,10 @@ impl Registry {
 
     pub(crate) fn names(&self) -> &BTreeMap<PeerId, MemberName> {
         &self.names
+    }
+
+    pub(crate) fn zones(&self) -> &BTreeMap<PeerId, Zone> {
+        &self.zones
     }
 
     /// The forgotten members.

@@ -12,7 +12,7 @@ use kvdb::PeerId;
 use tokio::sync::oneshot;
 
 use super::{Driver, recovery};
-use crate::fleet::{FleetError, Placement, ReadOptions, Serving};
+use crate::fleet::{DatabaseSettings, FleetError, Placement, ReadOptions, Serving};
 
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 
@@ -31,7 +31,7 @@ pub(crate) enum Command {
         ReadOptions,
         oneshot::Sender<Result<Serving, FleetError>>,
     ),
-    Create(DatabaseName, u8, Durability, RegistryReply),
+    Create(DatabaseName, Option<DatabaseSettings>, RegistryReply),
     Holders(DatabaseName, u8, Option<Durability>, RegistryReply),
     Durability(DatabaseName, Durability, RegistryReply),
     Placement(DatabaseName, oneshot::Sender<Result<Placement, FleetError>>),
@@ -74,15 +74,13 @@ impl Driver {
                 };
                 self.change(reply, input).await;
             }
-            Command::Create(name, holders, durability, reply) => {
-                let input = Input::Create {
-                    token,
-                    name,
-                    holders,
-                    durability,
-                    patience,
-                };
-                self.change(reply, input).await;
+            Command::Create(name, settings, reply) => {
+                self.changes.insert(token, reply);
+                let deadline = self.now() + patience;
+                let outputs = self
+                    .controller
+                    .create_database(token, &name, settings, deadline);
+                self.outputs(outputs).await;
             }
             Command::Holders(name, holders, durability, reply) => {
                 self.changes.insert(token, reply);

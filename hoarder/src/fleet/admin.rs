@@ -1,27 +1,28 @@
 //! Administration: creating, changing and dropping databases, and adding and removing members.
 
+use std::collections::BTreeMap;
+
 use crdt::{DatabaseId, DatabaseName};
 use hoarder_proto::controller::RecordDone;
 use kvdb::PeerId;
 
 use super::{DatabaseSettings, Fleet, FleetError};
 use crate::driver::Command;
-use crate::limits::DEFAULT_DEADLINE;
-use crate::{Durability, MemberName, MemberNames, RegistryError};
+use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE};
+use crate::{Durability, MemberName, MemberNames, RegistryError, Zone};
 
 impl Fleet {
-    /// The settings for a database whose creator has no preference: three holders and `require(2)`, which keeps serving when one
-    /// fails. A smaller fleet, or one with members that predate quorum checks, gets up to two holders that must all acknowledge.
+    /// Creates a database that grows to three holders and `require(2)` as members join, and then keeps serving when one fails.
+    /// It never shrinks by itself, and changing its holders or durability ends the growth. While a member runs release 0.1.0,
+    /// the database gets [`DatabaseSettings::default`] instead.
     ///
     /// # Errors
-    /// [`RegistryError::NotReady`] if this node cannot sync with the fleet.
-    pub async fn default_settings(&self) -> Result<DatabaseSettings, FleetError> {
-        self.sync_registry(DEFAULT_DEADLINE).await?;
-        self.look(|fleet, _| DatabaseSettings::suited_to(fleet))
-            .await
+    /// [`FleetError::Registry`].
+    pub async fn create_default(&self, name: &DatabaseName) -> Result<DatabaseId, FleetError> {
+        self.create_with(name, None).await
     }
 
-    /// Creates a database. Returns once a majority of the members has stored the change.
+    /// Creates a database with fixed settings. Returns once a majority of the members has stored the change.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -30,8 +31,14 @@ impl Fleet {
         name: &DatabaseName,
         settings: DatabaseSettings,
     ) -> Result<DatabaseId, FleetError> {
-        let holders = settings.holders;
-        let durability = settings.durability.unwrap_or(Durability::Require(holders));
+        self.create_with(name, Some(settings)).await
+    }
+
+    async fn create_with(
+        &self,
+        name: &DatabaseName,
+        settings: Option<DatabaseSettings>,
+    ) -> Result<DatabaseId, FleetError> {
         // Sync first, or this could overwrite the settings of a database just created elsewhere.
         if self
             .ask(|reply| Command::Placement(name.clone(), reply))
@@ -40,7 +47,7 @@ impl Fleet {
         {
             self.sync_registry(DEFAULT_DEADLINE).await?;
         }
-        let create = || self.ask(|reply| Command::Create(name.clone(), holders, durability, reply));
+        let create = || self.ask(|reply| Command::Create(name.clone(), settings, reply));
         let mut created = create().await?;
         if created == Err(RegistryError::NotReady) {
             self.await_import(name).await?;
@@ -65,7 +72,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Changes a database's holder count online. A durability that asked for all holders continues to ask for all.
+    /// Changes a database's holder count online. A durability that asked for all holders continues to ask for all. A database
+    /// from [`Fleet::create_default`] gets `require(2)`, or `require(1)` with one holder.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -108,6 +116,27 @@ impl Fleet {
         Ok(())
     }
 
+    /// A database's default durability, as far as this member knows. Cheap enough to call for every write.
+    ///
+    /// # Errors
+    /// [`FleetError::NoDatabase`]; [`FleetError::NotReady`] if this member does not respond; [`FleetError::Closed`].
+    pub async fn durability(&self, name: &DatabaseName) -> Result<Durability, FleetError> {
+        if let Some(cached) = self.counters.durabilities.read().get(name) {
+            return Ok(*cached);
+        }
+        let (name, shared) = (name.clone(), self.counters.clone());
+        // Filling the cache on the driver's task cannot race with a registry change.
+        let found = self.look(move |fleet, _| {
+            let durability = fleet.registry().current(&name)?.1.settings.durability;
+            shared.durabilities.write().insert(name, durability);
+            Some(durability)
+        });
+        let found = tokio::time::timeout(ANSWER_GRACE, found).await;
+        found
+            .map_err(|_| FleetError::NotReady)??
+            .ok_or(FleetError::NoDatabase)
+    }
+
     /// Names this member. The name reaches the others in the background.
     ///
     /// # Errors
@@ -122,6 +151,23 @@ impl Fleet {
     /// [`FleetError::Closed`].
     pub async fn member_names(&self) -> Result<MemberNames, FleetError> {
         self.look(|fleet, _| fleet.member_names()).await
+    }
+
+    /// Sets or removes this member's failure domain. Placement spreads each database's holders over as many zones as it can.
+    /// The zone reaches the others in the background and survives restarts. Set it right after the start, before databases move.
+    ///
+    /// # Errors
+    /// [`FleetError::Closed`].
+    pub async fn set_zone(&self, zone: Option<Zone>) -> Result<(), FleetError> {
+        self.run(|fleet, _| ((), fleet.set_zone(zone))).await
+    }
+
+    /// The zones of the members that have one.
+    ///
+    /// # Errors
+    /// [`FleetError::Closed`].
+    pub async fn member_zones(&self) -> Result<BTreeMap<PeerId, Zone>, FleetError> {
+        self.look(|fleet, _| fleet.member_zones()).await
     }
 
     /// Starts or stops moving all databases off this node. The setting survives restarts.

@@ -410,6 +410,16 @@ impl World {
         };
         let token = self.fleet.number();
         self.fleet.creating.insert(token, name);
+        if self.fleet.directives.defaults {
+            // A paused member misses the request, and the operator repeats it.
+            if self.nodes.get(node).is_some_and(|it| it.frozen.is_none()) {
+                self.run_controller(node, |controller, now| {
+                    let deadline = now + CALL_TIMEOUT.duration();
+                    ((), controller.create_database(token, &text, None, deadline))
+                });
+            }
+            return;
+        }
         let quorum = self.fleet.directives.quorum.unwrap_or(holders);
         let (durability, patience) = (Durability::Require(quorum), CALL_TIMEOUT.duration());
         self.queue_input(

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! quorum 2                # databases are created with require(2); by default all holders are required
+//! defaults                # databases are created with default settings, and must end up fully grown
 //! drill kill 12           # in a swarm: one fault shortly after 12 s; kill, freeze, cut or restart
 //! expect plain 0.3        # plain reads and writes succeed within 0.3 s through every member that has not failed
 //! expect conditional 2    # the same for conditional writes
@@ -53,6 +54,7 @@ impl Expectations {
 pub(crate) struct Directives {
     pub(crate) quorum: Option<u8>,
     pub(crate) readers: bool,
+    pub(crate) defaults: bool,
     pub(crate) drill: Option<(Drill, Time)>,
     pub(crate) expect: Expectations,
     pub(crate) steps: Vec<(Time, Step)>,
@@ -78,6 +80,7 @@ impl Directives {
             ["drill", fault, at] => self.drill = Some((Drill::named(fault)?, time(at)?)),
             ["expect", "plain", limit] => self.expect.plain = Some(time(limit)?),
             ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
+            ["defaults"] => self.defaults = true,
             ["readers"] => self.readers = true,
             ["expect", "watch", limit] => {
                 self.expect.watch = Some(time(limit)?);

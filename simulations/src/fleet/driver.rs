@@ -849,7 +849,11 @@ impl World {
                 .filter(|(_, controller)| controller.readiness(database) == Readiness::Ready)
                 .filter_map(|(id, _)| self.peer_of(*id))
                 .collect();
-            ready == desired.iter().copied().collect()
+            let grown = first.registry().stage(database).is_none_or(|stage| {
+                stage == hoarder_proto::registry::Stage::Full || members.len() < 3
+            });
+            grown
+                && ready == desired.iter().copied().collect()
                 && controllers.iter().all(|(_, controller)| {
                     let claims: BTreeSet<PeerId> = controller
                         .registry()

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{Fleet, Times, Writers, assert_kept, drain, request, wait_for};
+use super::{Fleet, QUICK, Times, Writers, assert_kept, drain, request, wait_for};
 
 /// Told to a member until it is done: those that are asked may not know enough of each other yet.
 fn until_done(fleet: &Fleet, at: usize, method: &str, path: &str) {
@@ -108,4 +108,54 @@ fn situation_06_three_join_a_fleet_of_three_and_replace_it_under_writes() {
             "{answer:?}"
         );
     }
+}
+
+#[test]
+fn default_database_grows_from_one_member_and_survives_its_loss() {
+    let mut fleet = Fleet::new(3, QUICK);
+    for (at, node) in fleet.nodes.iter_mut().enumerate() {
+        node.env
+            .push(("KVDB_FLEET_MEMBERS", fleet.ids[..=at].join(",").into()));
+        node.env
+            .push(("KVDB_FLEET_ZONE", format!("rack-{at}").into()));
+    }
+    for (at, quorum) in [1, 2, 2].into_iter().enumerate() {
+        if at > 0 {
+            until_done(
+                &fleet,
+                0,
+                "PUT",
+                &format!("/v1/fleet/members/{}", fleet.ids[at]),
+            );
+        }
+        fleet.spawn(at);
+        fleet.wait_holders(at + 1);
+        let durability = format!("require({quorum})");
+        let placement = wait_for("the database has grown", || {
+            fleet
+                .placement(0)
+                .filter(|it| it["holders"] == at + 1 && it["durability"] == durability)
+        });
+        assert_eq!(placement["automatic"], true);
+        let answer = fleet.put(0, &format!("/{at}"), "kept", "").unwrap();
+        assert_eq!(answer.json()["durability"], durability, "{answer:?}");
+        assert!(answer.holders().len() >= quorum, "{answer:?}");
+    }
+    let members = fleet
+        .ask(0, "GET", "/v1/fleet/members", &[])
+        .unwrap()
+        .json();
+    for at in 0..3 {
+        let member = &members["members"][at];
+        assert_eq!(
+            member["zone"],
+            format!("rack-{}", fleet.at(member["peer_id"].as_str().unwrap()))
+        );
+    }
+    fleet.nodes[0].kill();
+    for at in 0..3 {
+        assert_eq!(fleet.value(2, &format!("/{at}")), "kept");
+    }
+    let answer = fleet.put(1, "/later", "kept", "").unwrap();
+    assert_eq!((answer.status, answer.holders().len()), (200, 2));
 }

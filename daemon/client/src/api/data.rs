@@ -1,11 +1,22 @@
-//! Listings, siblings, watch events and waits.
+//! Write results, listings, siblings, watch events and waits.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::Written;
 use crate::encoding::Encoding;
 use crate::problem::Problem;
 use crate::records::End;
+
+/// The response to a successful write.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct WriteResponse {
+    #[serde(flatten)]
+    pub written: Written,
+    /// Fleet only: the durability requested, or else the database's default at the time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub durability: Option<String>,
+}
 
 /// A key in a listing, and the data of a `put` event.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]

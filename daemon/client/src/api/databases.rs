@@ -18,6 +18,9 @@ pub struct DatabaseSummary {
     /// Standalone only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
+    /// Fleet only: the default durability in force.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub durability: Option<String>,
     pub generation: u64,
     /// Fleet only.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -75,6 +78,9 @@ pub struct DatabaseSettings {
 /// A database that was created or already existed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DatabaseCreated {
+    /// Fleet only: the default durability in force.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub durability: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holders: Option<u8>,
     pub id: String,

@@ -61,6 +61,8 @@ pub struct Member {
     pub standing: String,
     /// Whether this member sent the response.
     pub this: bool,
+    /// The member's failure domain, if it has one.
+    pub zone: Option<String>,
 }
 
 /// An added member.
@@ -104,6 +106,9 @@ pub struct Placements {
 /// The settings and holders of a fleet database.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Placement {
+    /// The database has default settings, so `holders` and `durability` grow with the fleet.
+    #[serde(default)]
+    pub automatic: bool,
     pub claims: Vec<Claim>,
     pub declined: Vec<String>,
     pub desired: Vec<String>,

@@ -3,9 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::BatchOp;
 use super::batch::{bounded, parse};
-use crate::Written;
+use super::{BatchOp, WriteResponse};
 use crate::encoding::Encoding;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::problem::{Code, Problem};
@@ -75,7 +74,7 @@ pub struct WriteResults {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteResult {
-    Written(Written),
+    Written(Box<WriteResponse>),
     Error(Box<Problem>),
 }
 

@@ -67,7 +67,7 @@ impl Coalesced for Written {
             return Err(ClientError::invalid(false, "wrong number of results"));
         }
         let results = results.into_iter().map(|result| match result {
-            WriteResult::Written(written) => Ok(written),
+            WriteResult::Written(response) => Ok(response.written),
             WriteResult::Error(problem) => Err((*problem).into()),
         });
         let results: Vec<_> = results.collect();

@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use crdt::Condition;
 use kvdb::{Batch, Dot, Entry, Key, Op};
-use kvdb_client::{Written, api};
+use kvdb_client::api;
 use utoipa_axum::routes;
 
 use super::options::{READ, WRITE, read, wall_time, write};
@@ -99,7 +99,7 @@ fn value(entry: Entry, request: &HeaderMap) -> Response {
 /// Writes the body as the value of a key.
 #[utoipa::path(put, path = "/v1/databases/{db}/keys/{key}",
     request_body(content(("application/octet-stream"))),
-    responses((status = 200, body = Written, headers(("etag"), ("kvdb-dot")))))]
+    responses((status = 200, body = api::WriteResponse, headers(("etag"), ("kvdb-dot")))))]
 async fn put(call: Call) -> Result<Response, Problem> {
     // A resumed upload (`curl -C`) would replace the value with its last part.
     if call.headers.contains_key(header::CONTENT_RANGE) {
@@ -119,7 +119,7 @@ async fn put(call: Call) -> Result<Response, Problem> {
 
 /// Deletes a key. The dot is null if the key was absent.
 #[utoipa::path(delete, path = "/v1/databases/{db}/keys/{key}",
-    responses((status = 200, body = Written)))]
+    responses((status = 200, body = api::WriteResponse)))]
 async fn delete(call: Call) -> Result<Response, Problem> {
     let constrain = preconditions(&call)?;
     let op = constrain(Op::delete(key(&call)?));
@@ -130,7 +130,7 @@ async fn delete(call: Call) -> Result<Response, Problem> {
 #[utoipa::path(post, path = "/v1/databases/{db}/batch",
     request_body(content(
         (api::BatchRequest = "application/json"), (api::BatchOp = "application/x-ndjson"))),
-    responses((status = 200, body = Written)))]
+    responses((status = 200, body = api::WriteResponse)))]
 async fn batch(call: Call) -> Result<Response, Problem> {
     let mut write = write(&call)?;
     let kind = call.headers.get(header::CONTENT_TYPE);
@@ -223,8 +223,9 @@ fn preconditions(call: &Call) -> Result<impl FnOnce(Op) -> Op, Problem> {
     })
 }
 
-fn written(written: Written) -> Response {
-    let mut response = Json(&written).into_response();
+fn written(body: api::WriteResponse) -> Response {
+    let mut response = Json(&body).into_response();
+    let written = body.written;
     let headers = response.headers_mut();
     if let Some(holder) = written.served_by {
         headers.insert(SERVED_BY, text_header(holder));

@@ -29,6 +29,20 @@ fn require(barrier: &mut Barrier, seq: u64, k: u8) {
 }
 
 #[test]
+fn raised_quorum_holds_back_only_the_selected_writes() {
+    let mut barrier = Barrier::new(member(1));
+    (1..=2).for_each(|seq| require(&mut barrier, seq, 1));
+    barrier.raise(&DB, 2, |token| token == 1);
+    for (holder, released) in [(1, 2), (2, 1)] {
+        barrier.ack(DB, member(holder), &upto(2));
+        assert_eq!(
+            tokens(&barrier.settle(&DB, &holders(2), &holders(2))),
+            [released]
+        );
+    }
+}
+
+#[test]
 fn sixty_four_callers_do_not_take_turns_one_ack_releases_all_that_it_covers() {
     let mut barrier = Barrier::new(member(1));
     (1..=64).for_each(|seq| require(&mut barrier, seq, 2));

@@ -8,6 +8,7 @@ use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
 use crate::Moment;
+use crate::limits::FAILOVER_TICK;
 use crate::registry::{Claim, Settings};
 use crate::wire::{Cover, CoverAnswer, Purpose, Report, Verdict};
 
@@ -26,6 +27,10 @@ pub struct Eviction {
     reachable: BTreeSet<PeerId>,
     asked: bool,
     yes: BTreeSet<PeerId>,
+    /// A holder could not confirm, for example because it was not ready yet.
+    refused: bool,
+    /// When the first of the consecutive attempts began.
+    first_started: Moment,
     ended: bool,
 }
 
@@ -51,6 +56,8 @@ impl Eviction {
             asked: false,
             yes: BTreeSet::new(),
             ended: false,
+            refused: false,
+            first_started: now,
         }
     }
 
@@ -58,6 +65,35 @@ impl Eviction {
     #[must_use]
     pub fn started(&self) -> Moment {
         self.started
+    }
+
+    pub(crate) fn attempt(&self) -> u64 {
+        self.attempt
+    }
+
+    /// Continues the backoff of the previous attempt.
+    pub(crate) fn following(mut self, previous: Option<&Self>) -> Self {
+        self.first_started = previous.map_or(self.started, |previous| previous.first_started);
+        self
+    }
+
+    /// Whether to start over before the timeout, because this attempt can no longer raise `least`. Usually a claimant had not
+    /// seen the new quorum yet. The delay doubles with each attempt.
+    pub(crate) fn should_retry_raise(
+        &self,
+        reachable: &BTreeSet<PeerId>,
+        settings: &Settings,
+        now: Moment,
+    ) -> bool {
+        let failed = self.refused
+            || self.change != settings.change
+            || self.reachable != *reachable
+            || self
+                .reports
+                .values()
+                .any(|(_, quorum)| *quorum < settings.write_quorum());
+        let delay = self.started.saturating_sub(self.first_started);
+        failed && now >= self.started + delay.max(FAILOVER_TICK)
     }
 
     /// The claimants to request reports from.
@@ -97,8 +133,13 @@ impl Eviction {
 
     /// Records a holder's response to that request.
     pub fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
-        if self.asked && answer.attempt == self.attempt && answer.verdict == Verdict::Yes {
+        if !self.asked || answer.attempt != self.attempt {
+            return;
+        }
+        if answer.verdict == Verdict::Yes {
             self.yes.insert(from);
+        } else {
+            self.refused = true;
         }
     }
 

@@ -47,7 +47,8 @@ impl Controller {
                 && !self.membership.live().contains(peer)
         });
         let safe = away.count() < usize::from(live.least) || active(Mutation::FleetLeastRaised);
-        let change = live.settings.change;
+        let settings = live.settings;
+        let change = settings.change;
         let able = serving.first() == Some(&self.me)
             && serving.len() >= usize::from(holders)
             && self.may_move(now);
@@ -61,16 +62,18 @@ impl Controller {
             .copied()
             .filter(|peer| *peer != self.me && live.contains(peer))
             .collect();
-        let stale =
-            |eviction: &Eviction| now >= eviction.started() + self.options.claims.leave_attempt;
+        let stale = |eviction: &Eviction| {
+            now >= eviction.started() + self.options.claims.leave_attempt
+                || (raise && eviction.should_retry_raise(&reachable, settings, now))
+        };
         if self.databases.eviction(&database).is_none_or(stale) {
             let attempt = (self.random)() >> 1;
             for peer in &reachable {
                 self.request_report(*peer, database, Rpc::Eviction(database, attempt));
             }
-            self.databases.entry(database).eviction = Some(Box::new(Eviction::new(
-                self.me, gone, reachable, change, attempt, now,
-            )));
+            let eviction = Eviction::new(self.me, gone, reachable, change, attempt, now)
+                .following(self.databases.eviction(&database));
+            self.databases.entry(database).eviction = Some(Box::new(eviction));
         }
         self.advance_eviction(database, holders, &serving);
     }

@@ -18,6 +18,7 @@ impl Controller {
         for database in self.reconcile.take() {
             self.reconcile_database(database, now);
         }
+        self.record_growth(now);
     }
 
     fn reconcile_database(&mut self, database: DatabaseId, now: Moment) {
@@ -50,6 +51,7 @@ impl Controller {
         }
         self.advance_check(database, now);
         self.evict(database, now);
+        self.review_growth(database, now);
         self.settle(database);
         self.index(database);
     }
@@ -73,6 +75,8 @@ impl Controller {
             let ready = claim.state == ClaimState::Ready && able.contains(peer);
             ready && *peer < self.me && !desired.contains(peer)
         });
+        // The next stage may select this node again.
+        let yields = yields || (self.is_growing(&database) && !self.is_draining());
         let declines = self.declines(&database);
         let mut options = self.options.claims;
         if self.draining || declines {

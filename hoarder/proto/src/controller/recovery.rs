@@ -7,7 +7,7 @@ use kvdb_proto::PeerId;
 
 use super::database::ClaimWrite;
 use super::rpc::Rpc;
-use super::{Controller, Output};
+use super::{Controller, NewSettings, Output};
 use crate::claims::Readiness;
 use crate::membership::Membership;
 use crate::recovery::{
@@ -15,7 +15,7 @@ use crate::recovery::{
 };
 use crate::registry::{ClaimState, Registry};
 use crate::wire::Report;
-use crate::{DatabaseSettings, Durability, Moment, StoreId};
+use crate::{DatabaseSettings, Moment, StoreId};
 
 /// The controller's recovery state.
 #[derive(Debug, Default)]
@@ -326,7 +326,7 @@ impl FleetView for Controller {
             && serving.iter().all(has)
     }
 
-    fn import_settings(&self) -> Option<(u8, Durability)> {
+    fn import_settings(&self) -> Option<NewSettings> {
         // The default depends on the members' protocol versions, which they register together with their stores.
         let registered = self
             .membership
@@ -336,10 +336,7 @@ impl FleetView for Controller {
         let settings = self
             .recovery
             .import_settings
-            .unwrap_or_else(|| DatabaseSettings::suited_to(self));
-        let durability = settings
-            .durability
-            .unwrap_or(Durability::Require(settings.holders));
-        (registered && self.may_move(self.last)).then_some((settings.holders, durability))
+            .map_or_else(|| self.default_settings(), NewSettings::from);
+        (registered && self.may_move(self.last)).then_some(settings)
     }
 }

@@ -8,13 +8,17 @@ use thiserror::Error;
 
 use super::database::{ClaimWrite, Merging, Sizes};
 use super::lease::Fence;
-use super::{Controller, Output};
+use super::{Controller, NewSettings, Output};
 use crate::barrier::Durability;
 use crate::claims::read_quorum;
-use crate::limits::{DEFAULT_HOLDERS, MAX_DATABASES, MAX_HOLDERS, MAX_MEMBERS};
+use crate::limits::{
+    DEFAULT_HOLDERS, DEFAULT_WRITE_QUORUM, MAX_DATABASES, MAX_HOLDERS, MAX_MEMBERS,
+};
 use crate::registry::{
     Claim, Settings, Touched, claim_key, database_key, dropped_key, encode_number, forgotten_key,
+    is_growth_key,
 };
+use crate::wire::Operation;
 use crate::{Moment, StoreId};
 
 /// The result of a registry operation.
@@ -132,7 +136,10 @@ enum Until {
 
 impl Controller {
     pub(super) fn entries(&mut self, entries: &[(Key, Option<Bytes>)], now: Moment) {
-        for (key, value) in entries {
+        // Growth records cap the settings that they were written with, so they come first.
+        let growth = entries.iter().filter(|(key, _)| is_growth_key(key));
+        let others = entries.iter().filter(|(key, _)| !is_growth_key(key));
+        for (key, value) in growth.chain(others) {
             match self.registry.apply(key, value.as_ref()) {
                 Touched::Databases(databases) => {
                     for database in databases {
@@ -161,6 +168,9 @@ impl Controller {
         }
         self.replicas.acknowledged(self.registry_id, peer, store);
         self.update_learners();
+        for database in &self.growth.unfinished {
+            self.reconcile.want(*database);
+        }
         // The member's reports count from now on.
         for database in &self.databases.joining {
             if let Some(state) = self.databases.all.get_mut(database) {
@@ -206,6 +216,7 @@ impl Controller {
         let mark = self.registry_mark();
         let state = self.databases.entry(database);
         let sizes = state.sizes.get_or_insert(wanted);
+        let raised = wanted.quorum > sizes.quorum;
         *sizes = Sizes {
             holders: sizes.holders.max(wanted.holders),
             quorum: sizes.quorum.max(wanted.quorum),
@@ -219,6 +230,28 @@ impl Controller {
         {
             state.lowering = Some(Box::new((wanted, Fence::new(mark))));
         }
+        if raised {
+            state.eviction = None;
+            self.raise_waiting_writes(database);
+        }
+    }
+
+    /// This node now reports the higher W, which promises that it confirms no more default writes with the lower one.
+    fn raise_waiting_writes(&mut self, database: DatabaseId) {
+        let is_default = |number| {
+            self.calls.get(number).is_some_and(|call| {
+                matches!(
+                    call.operation,
+                    Operation::Write {
+                        durability: None,
+                        ..
+                    }
+                )
+            })
+        };
+        let durability = self.durability(&database, None);
+        self.barrier
+            .raise(&database, durability.needed(), is_default);
     }
 
     pub(super) fn lower_sizes(&mut self, database: DatabaseId, now: Moment) {
@@ -280,6 +313,9 @@ impl Controller {
         let mark: Option<VersionVector> =
             dot.map(|dot| [(dot.replica, dot.seq)].into_iter().collect());
         self.learners.written(token);
+        let next = dot.map_or(now + self.options.claims.ask_again, |_| now);
+        self.labels.write.ended(token, next);
+        self.growth.write.ended(token, next);
         self.recovery_written(token, dot.is_some(), now);
         if let Some(database) = self.claim_writes.remove(&token)
             && let Some(state) = self.databases.get_mut(&database)
@@ -431,10 +467,14 @@ impl Controller {
         &mut self,
         token: u64,
         name: &DatabaseName,
-        holders: u8,
-        durability: Durability,
+        wanted: NewSettings,
         deadline: Moment,
     ) {
+        let NewSettings {
+            holders,
+            durability,
+            stage,
+        } = wanted;
         if let Err(error) = self.check_holders(holders) {
             return self.refuse(token, error);
         }
@@ -442,7 +482,7 @@ impl Controller {
         if !(1..=holders).contains(&needed) {
             return self.refuse(token, RegistryError::Durability { needed, holders });
         }
-        if !self.store_checked {
+        if !self.store_checked || !self.is_member() {
             return self.refuse(token, RegistryError::NotReady);
         }
         if self.registry.current(name).is_some() {
@@ -464,9 +504,11 @@ impl Controller {
             change,
         };
         settings.least = settings.write_quorum();
-        let entry = database_key(name, generation).map(|key| (key, settings.encode()));
         let id = DatabaseId::of(name, generation);
-        self.change(token, RecordDone::Created(id), deadline, entry);
+        let number =
+            self.track_change(token, Ok(RecordDone::Created(id)), deadline, Until::Written);
+        let entries = settings.entries(name, generation, stage);
+        self.out.push(Output::WriteRegistry(number, entries));
     }
 
     pub(super) fn drop_database(&mut self, token: u64, name: &DatabaseName, deadline: Moment) {
@@ -531,8 +573,12 @@ impl Controller {
                 return self.refuse(token, RegistryError::Away);
             }
         }
-        // A durability that required all holders continues to require all.
         let kept = match live.settings.durability {
+            // The result must not depend on how far the database has grown.
+            _ if self.registry.stage(&id).is_some() => {
+                Durability::Require(DEFAULT_WRITE_QUORUM.min(holders))
+            }
+            // A durability that required all holders continues to require all.
             Durability::Require(k) if k == live.settings.holders => Durability::Require(holders),
             Durability::Prefer(k) if k == live.settings.holders => Durability::Prefer(holders),
             other => other,

@@ -10,7 +10,7 @@ use super::rpc::Rpc;
 use super::{Controller, Output};
 use crate::Moment;
 use crate::limits::DEAD_AFTER;
-use crate::registry::{PROTOCOL_LEVEL, StoreRecord, encode_number, half, protocol_key, store_key};
+use crate::registry::half;
 use crate::wire::Report;
 
 /// Registry sync rounds. They are numbered so that a waiter can require a round that starts after
@@ -189,9 +189,8 @@ impl Controller {
         if older && !active(Mutation::FleetImageUnnoticed) {
             self.renew_store();
         } else {
-            self.record_store();
+            self.write_own_records();
         }
-        self.publish_name();
         self.want_all();
     }
 
@@ -203,22 +202,7 @@ impl Controller {
         self.opening = 1;
         self.out.push(Output::SetStore(self.store));
         self.invalidate_readiness();
-        self.record_store();
+        self.write_own_records();
         self.want_all();
-    }
-
-    fn record_store(&mut self) {
-        let record = StoreRecord {
-            store: self.store,
-            opening: self.opening,
-        };
-        let entries = [
-            (store_key(&self.me), record.encode()),
-            (protocol_key(&self.me), encode_number(PROTOCOL_LEVEL)),
-        ];
-        let entries = entries
-            .into_iter()
-            .filter_map(|(key, value)| Some((key?, Some(value))));
-        self.write_registry(entries.collect());
     }
 }

@@ -314,8 +314,10 @@ impl Controller {
                 }
                 self.reconcile.want(database);
             }
-            Rpc::Eviction(asked, _) if asked == database => {
-                if let Some(eviction) = self.databases.eviction_mut(&database) {
+            Rpc::Eviction(asked, attempt) if asked == database => {
+                if let Some(eviction) = self.databases.eviction_mut(&database)
+                    && eviction.attempt() == attempt
+                {
                     eviction.report(from, report.as_ref());
                 }
                 self.reconcile.want(database);

@@ -1,10 +1,13 @@
 //! The settings of new databases and their defaults.
 
-use super::Controller;
-use crate::Durability;
-use crate::limits::{DEFAULT_HOLDERS, DEFAULT_WRITE_QUORUM, FAULT_TOLERANT_HOLDERS};
+use crdt::DatabaseName;
 
-/// Settings of a new database. `Fleet::default_settings` gives the ones that suit the fleet; `default()` is two holders.
+use super::{Controller, Output};
+use crate::limits::DEFAULT_HOLDERS;
+use crate::registry::Stage;
+use crate::{Durability, Moment};
+
+/// Explicit settings of a new database; `default()` is two holders. `Fleet::create_default` suits them to the fleet instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DatabaseSettings {
     /// The holder count N, from 1 to 5.
@@ -13,21 +16,61 @@ pub struct DatabaseSettings {
     pub durability: Option<Durability>,
 }
 
-impl DatabaseSettings {
+/// The settings with which a database is created or imported.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NewSettings {
+    pub(crate) holders: u8,
+    pub(crate) durability: Durability,
+    /// Where growth starts; `None` fixes the settings.
+    pub(crate) stage: Option<Stage>,
+}
+
+impl NewSettings {
+    pub(crate) fn explicit(holders: u8, durability: Durability) -> Self {
+        Self {
+            holders,
+            durability,
+            stage: None,
+        }
+    }
+}
+
+impl From<DatabaseSettings> for NewSettings {
+    fn from(
+        DatabaseSettings {
+            holders,
+            durability,
+        }: DatabaseSettings,
+    ) -> Self {
+        Self::explicit(holders, durability.unwrap_or(Durability::Require(holders)))
+    }
+}
+
+impl Controller {
+    /// Creates a database, which grows with the fleet unless it has `settings`. The outcome is an [`Output::Record`].
+    pub fn create_database(
+        &mut self,
+        token: u64,
+        name: &DatabaseName,
+        settings: Option<DatabaseSettings>,
+        deadline: Moment,
+    ) -> Vec<Output> {
+        let settings = settings.map_or_else(|| self.default_settings(), NewSettings::from);
+        self.create(token, name, settings, deadline);
+        std::mem::take(&mut self.out)
+    }
+
     /// The defaults for the size and protocol level of this fleet.
-    #[doc(hidden)]
-    pub fn suited_to(fleet: &Controller) -> Self {
-        let members = u8::try_from(fleet.membership().voters().count()).unwrap_or(u8::MAX);
-        if fleet.is_upgraded() && members >= FAULT_TOLERANT_HOLDERS {
-            Self {
-                holders: FAULT_TOLERANT_HOLDERS,
-                durability: Some(Durability::Require(DEFAULT_WRITE_QUORUM)),
-            }
-        } else {
-            Self {
-                holders: DEFAULT_HOLDERS.min(members),
-                durability: None,
-            }
+    pub(super) fn default_settings(&self) -> NewSettings {
+        if !self.is_upgraded() {
+            return DatabaseSettings::default().into();
+        }
+        let stage = Stage::fitting(self.membership.voters().count());
+        let (holders, durability) = stage.sizes();
+        NewSettings {
+            holders,
+            durability,
+            stage: Some(stage),
         }
     }
 }

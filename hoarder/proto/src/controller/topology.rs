@@ -9,6 +9,7 @@ use kvdb_proto::PeerId;
 
 use super::Controller;
 use crate::limits::SUSPECT_AFTER;
+use crate::names::Zone;
 use crate::{Moment, placement};
 
 /// When this changes, every database is reconciled.
@@ -20,6 +21,7 @@ pub(super) struct Topology {
     /// Members that are down and expected back, with their weights.
     absent: BTreeMap<PeerId, (u64, Absence)>,
     cuts: BTreeSet<(PeerId, PeerId)>,
+    zones: BTreeMap<PeerId, Zone>,
     may_move: bool,
     problem: Option<&'static str>,
 }
@@ -50,11 +52,17 @@ impl Controller {
             .filter_map(|peer| Some((peer, self.absence(&peer, now)?)))
             .collect();
         let cuts = self.cuts.current(&self.options.membership, now);
+        let mut zones = self.member_zones();
+        if !zones.is_empty() && !self.is_upgraded() {
+            // Older members ignore zones, and all members must choose the same holders.
+            zones.clear();
+        }
         let topology = Topology {
             live,
             candidates,
             absent,
             cuts,
+            zones,
             may_move: self.may_move(now),
             problem: self.member_problem(now),
         };
@@ -136,6 +144,7 @@ impl Controller {
             candidates,
             absent,
             cuts,
+            zones,
             ..
         } = &self.topology;
         let holders = self.holders_of(database);
@@ -159,7 +168,7 @@ impl Controller {
                 .filter(|peer| eligible.contains_key(peer))
                 .count()
                 >= usize::from(holders)
-            && placement::desired(database, &eligible, holders)
+            && placement::spread(database, &eligible, zones, holders)
                 .iter()
                 .any(|peer| !claims.contains_key(peer));
         if present < usize::from(holders) || would_copy {
@@ -173,13 +182,13 @@ impl Controller {
                     }),
             );
         }
-        let desired = placement::desired(database, &eligible, holders);
+        let desired = placement::spread(database, &eligible, zones, holders);
         if quorum == holders
             && cuts
                 .iter()
                 .any(|(one, other)| desired.contains(one) && desired.contains(other))
         {
-            return placement::desired(database, &eligible, holders + 1);
+            return placement::spread(database, &eligible, zones, holders + 1);
         }
         desired
     }

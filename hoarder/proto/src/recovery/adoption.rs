@@ -120,15 +120,19 @@ impl Adoption {
         {
             return None;
         }
-        let (copies, (holders, durability)) =
-            (coordinate(fleet, &offers)?, fleet.import_settings()?);
-        let (holders, durability) = fit(holders, durability, fleet.membership().known());
+        let (copies, settings) = (coordinate(fleet, &offers)?, fleet.import_settings()?);
+        let (holders, durability) = fit(
+            settings.holders,
+            settings.durability,
+            fleet.membership().known(),
+        );
         tracing::info!(database = %name, copies = copies.len(), holders, "adding a standalone database to the fleet");
         let trust = Trust {
             name,
             generation,
             holders,
             durability,
+            stage: settings.stage,
             copies,
         };
         let stays = |peer: &PeerId| fleet.membership().is_member(peer);
@@ -182,6 +186,7 @@ impl Adoption {
             generation,
             holders,
             durability,
+            stage: registry.stage(&id),
             copies,
         };
         Some(trust.changes(registry, me, |peer| membership.is_member(peer), change))

@@ -301,6 +301,7 @@ impl Plan {
                 generation: database.generation,
                 holders,
                 durability: database.durability,
+                stage: registry.stage(&DatabaseId::of(name, database.generation)),
                 copies,
             };
             block.extend(trust.changes(registry, me, |peer| self.present.contains(peer), change));

@@ -6,7 +6,7 @@ use crdt::{DatabaseId, DatabaseName};
 use kvdb_proto::PeerId;
 
 use super::Changes;
-use crate::registry::{Claim, ClaimState, Registry, Settings, claim_key, database_key};
+use crate::registry::{Claim, ClaimState, Registry, Settings, Stage, claim_key};
 use crate::{Durability, StoreId};
 
 /// A database and the copies from which it starts again.
@@ -15,6 +15,8 @@ pub(super) struct Trust<'a> {
     pub(super) generation: u64,
     pub(super) holders: u8,
     pub(super) durability: Durability,
+    /// The stage so far, if the database has default settings. It grows again from the one that fits `holders`.
+    pub(super) stage: Option<Stage>,
     pub(super) copies: BTreeMap<PeerId, StoreId>,
 }
 
@@ -39,10 +41,7 @@ impl Trust<'_> {
             creator,
             change,
         };
-        let mut changes = vec![(
-            database_key(self.name, self.generation),
-            Some(settings.encode()),
-        )];
+        let mut changes = Vec::new();
         for (peer, store) in &self.copies {
             let claim = Claim {
                 state: ClaimState::Joining,
@@ -57,9 +56,13 @@ impl Trust<'_> {
                 changes.push((claim_key(&id, peer), None));
             }
         }
+        let stage = self
+            .stage
+            .map(|stage| stage.min(Stage::fitting(self.holders.into())));
         changes
             .into_iter()
             .filter_map(|(key, value)| Some((key?, value)))
+            .chain(settings.entries(self.name, self.generation, stage))
             .collect()
     }
 }

@@ -3,6 +3,8 @@
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
 
+use super::Stage;
+
 pub(super) fn parse_id(text: &str) -> Option<DatabaseId> {
     let id = DatabaseId(hex::FromHex::from_hex(text).ok()?);
     // Each record has exactly one key.
@@ -23,6 +25,19 @@ pub fn database_key(name: &DatabaseName, generation: u64) -> Option<Key> {
 #[must_use]
 pub fn raised_key(database: &DatabaseId) -> Option<Key> {
     key(&format!("/raised/{database}"))
+}
+
+pub(super) fn growth_key(database: &DatabaseId, change: u64, stage: Stage) -> Option<Key> {
+    key(&format!("/growth/{database}/{change}.{}", stage as u8))
+}
+
+pub(crate) fn is_growth_key(key: &Key) -> bool {
+    key.as_str().starts_with("/growth/")
+}
+
+/// The key of a member's zone.
+pub(crate) fn zone_key(peer: &PeerId) -> Option<Key> {
+    key(&format!("/zone/{peer}"))
 }
 
 /// The key of a member's record of dropped generations.

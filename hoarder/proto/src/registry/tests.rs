@@ -27,6 +27,35 @@ fn claim() -> Claim {
 }
 
 #[test]
+fn highest_stage_counts_and_only_for_its_version_of_the_settings() {
+    let id = DatabaseId::of(&name("a"), 0);
+    let mut registry = Registry::default();
+    let mut apply = |entries: Vec<(Key, Option<Bytes>)>| {
+        for (key, value) in entries {
+            registry.apply(&key, value.as_ref());
+        }
+        let settings = registry.live(&id).unwrap().settings;
+        (settings.holders, settings.write_quorum())
+    };
+    let grow = |stage: Stage| vec![stage.entry(&id, 7).unwrap()];
+    assert_eq!(
+        apply(settings().entries(&name("a"), 0, Some(Stage::Single))),
+        (1, 1)
+    );
+    assert_eq!(apply(grow(Stage::Pair)), (2, 2));
+    assert_eq!(apply(grow(Stage::Copying)), (2, 2));
+    let explicit = Settings {
+        change: 8,
+        ..Stage::Single.apply(&settings())
+    };
+    assert_eq!(apply(explicit.entries(&name("a"), 0, None)), (1, 1));
+    assert_eq!(apply(grow(Stage::Full)), (1, 1));
+    for text in ["7", "7.4", "07.1", "+7.1", "7.01", ".1"] {
+        assert_eq!(Stage::parse(text), None, "{text}");
+    }
+}
+
+#[test]
 fn records_have_golden_bytes_and_round_trip() {
     let hex = |bytes: &Bytes| hex::encode(bytes);
     let peer = hex(&Bytes::from(member(1).to_bytes()));

@@ -65,7 +65,7 @@ impl Check for Claims {
         if *dropped {
             return Ok(());
         }
-        if *up_for < SETTLE && !self.complete.contains(node) {
+        if self.members > 1 && *up_for < SETTLE && !self.complete.contains(node) {
             return Err(format!(
                 "n{node} {what} {database} {up_for} s after its start"
             ));

@@ -113,6 +113,11 @@ impl Drop for Harness {
 impl Harness {
     /// A fleet whose members have not started. One spare machine follows them. `TRACE=1` prints every event.
     pub(super) fn stopped(seed: u64, members: usize) -> Self {
+        Self::with_founders(seed, members, members)
+    }
+
+    /// As [`Self::stopped`], but the members after the founders have yet to be added.
+    pub(super) fn with_founders(seed: u64, founders: usize, members: usize) -> Self {
         let mut scenario = Scenario {
             nodes: members + 1,
             latency_min_us: 500,
@@ -120,11 +125,12 @@ impl Harness {
             ..Scenario::default()
         };
         scenario.faults.gap_ms = 0;
-        scenario.fleet.members = members;
+        scenario.fleet.members = founders;
         scenario.fleet.databases = 0;
         scenario.fleet.clients = 0;
         let mut world = World::new(&scenario, seed, checkers::all(&scenario));
         world.cancel_events();
+        world.scenario.fleet.members = members;
         world.fleet.interceptor = Some(Interceptor::default());
         // In blocks, like the interceptor's capacities.
         world.fleet.options.reserve = 4;

@@ -32,6 +32,8 @@ pub(crate) struct Interceptor {
     pub(super) loss: u64,
     /// Nodes that merge no blocks from peers.
     pub(super) lagging: BTreeSet<NodeId>,
+    /// Nodes that merge only the registry, as if their other copies took very long.
+    pub(super) copying: BTreeSet<NodeId>,
     /// Nodes whose store refuses all writes.
     pub(super) full: BTreeSet<NodeId>,
     /// Disk sizes in blocks, excluding the registry.
@@ -153,10 +155,14 @@ impl World {
         work: Work,
         sender: Sender,
     ) -> Option<(Work, Sender)> {
-        let fits = self.new_blocks(id, &work) <= self.free_blocks(id);
+        let blocks = self.new_blocks(id, &work);
+        let fits = blocks <= self.free_blocks(id);
         if let Some(faults) = &mut self.fleet.interceptor
             && matches!(work, Work::Blocks { .. } | Work::Stage { .. })
-            && (!fits || faults.lagging.contains(&id) || faults.full.contains(&id))
+            && (!fits
+                || (blocks > 0 && faults.copying.contains(&id))
+                || faults.lagging.contains(&id)
+                || faults.full.contains(&id))
         {
             faults.withheld.push((id, work, sender));
             return None;

@@ -90,7 +90,7 @@ fn install(fleet: &mut Harness, node: NodeId, mut disk: SimDisk, origin: Origin)
     write
 }
 
-fn install_standalone(fleet: &mut Harness, node: NodeId) -> Dot {
+pub(super) fn install_standalone(fleet: &mut Harness, node: NodeId) -> Dot {
     let mut disk = SimDisk::default();
     disk.create(fleet.track("a", 0));
     install(fleet, node, disk, Origin::Standalone).unwrap()
@@ -100,7 +100,7 @@ fn restore(fleet: &mut Harness, node: NodeId, backup: SimDisk) -> Option<Dot> {
     install(fleet, node, backup, Origin::Backup(fleet.peer(node)))
 }
 
-fn restore_now(fleet: &mut Harness, node: NodeId) -> Option<Dot> {
+pub(super) fn restore_now(fleet: &mut Harness, node: NodeId) -> Option<Dot> {
     restore(fleet, node, fleet.image(node))
 }
 

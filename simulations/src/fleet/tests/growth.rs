@@ -1,0 +1,170 @@
+//! Databases with default settings in a fleet that begins with one member.
+
+use crdt::DatabaseId;
+use hoarder_proto::DatabaseSettings;
+
+use super::harness::{Harness, SECOND, TIMEOUT, Write, name, seeds};
+use super::recovery::{install_standalone, restore_now};
+use crate::observe::NodeId;
+
+fn db() -> DatabaseId {
+    DatabaseId::of(&name("a"), 0)
+}
+
+/// Node 0 with the database and one write.
+fn founder(seed: u64, settings: Option<DatabaseSettings>) -> Harness {
+    let mut fleet = Harness::with_founders(seed, 1, 3);
+    fleet.start(0);
+    fleet.run(10 * SECOND);
+    fleet.track("a", 0);
+    let token = fleet.world.fleet.number();
+    fleet.world.run_controller(0, |it, now| {
+        (
+            (),
+            it.create_database(token, &name("a"), settings, now + TIMEOUT),
+        )
+    });
+    fleet.until_ready(db(), 1, 5);
+    assert_eq!(copies_of_write(&mut fleet, 0), 1);
+    fleet
+}
+
+fn join(fleet: &mut Harness, node: NodeId) {
+    fleet.world.fleet.members.insert(node);
+    fleet.world.fleet.added.insert(node);
+    let token = fleet.add_member(0, fleet.peer(node));
+    fleet.await_record(token, 5).unwrap();
+    fleet.start(node);
+}
+
+#[track_caller]
+fn copies_of_write(fleet: &mut Harness, node: NodeId) -> usize {
+    let token = fleet.write(node, db(), Write::default());
+    fleet.await_done(token, 1).holders.len()
+}
+
+/// N and W in force at a node.
+fn sizes(fleet: &Harness, node: NodeId) -> (u8, u8) {
+    let controller = fleet.controller(node);
+    (controller.holders_of(&db()), controller.write_quorum(&db()))
+}
+
+#[track_caller]
+fn until_grown(fleet: &mut Harness, seconds: u64) {
+    fleet.until(seconds, |fleet| {
+        fleet.is_placed(db()) && fleet.members().all(|node| sizes(fleet, node) == (3, 2))
+    });
+}
+
+#[test]
+fn database_grows_promptly_and_then_survives_its_founder() {
+    for seed in seeds(8) {
+        let mut fleet = founder(seed, None);
+        join(&mut fleet, 1);
+        join(&mut fleet, 2);
+        until_grown(&mut fleet, 3);
+        fleet.crash(0);
+        assert_eq!(copies_of_write(&mut fleet, 1), 2);
+        fleet.assert_ready_holders_have(db(), &fleet.confirmed());
+    }
+}
+
+#[test]
+fn writes_continue_while_a_joiner_copies_or_dies_copying() {
+    let mut fleet = founder(1, None);
+    for (joiner, during) in [(1, (2, 1)), (2, (3, 2))] {
+        fleet.faults().copying.insert(joiner);
+        join(&mut fleet, joiner);
+        for second in 0..20 {
+            if second == 8 {
+                assert!(fleet.has_claim(0, joiner, db()));
+                fleet.crash(joiner);
+            }
+            assert_eq!(copies_of_write(&mut fleet, 0), usize::from(during.1));
+            fleet.run(SECOND);
+        }
+        assert_eq!(sizes(&fleet, 0), during);
+        fleet.faults().copying.clear();
+        fleet.start(joiner);
+        fleet.until(20, |fleet| {
+            fleet.is_ready(joiner, db()) && sizes(fleet, 0).1 == 2
+        });
+    }
+    until_grown(&mut fleet, 5);
+}
+
+#[test]
+fn losing_members_and_restarting_does_not_weaken_a_database() {
+    let mut fleet = founder(2, None);
+    join(&mut fleet, 1);
+    join(&mut fleet, 2);
+    until_grown(&mut fleet, 10);
+    for node in [2, 1] {
+        fleet.crash(node);
+        fleet.forget(0, fleet.peer(node));
+    }
+    fleet.run(15 * SECOND);
+    fleet.restart(0);
+    fleet.run(30 * SECOND);
+    assert_eq!(sizes(&fleet, 0), (3, 2));
+}
+
+#[test]
+fn explicit_settings_do_not_grow() {
+    let settings = DatabaseSettings {
+        holders: 1,
+        durability: None,
+    };
+    let mut fleet = founder(3, Some(settings));
+    join(&mut fleet, 1);
+    fleet.run(10 * SECOND);
+    assert_eq!(sizes(&fleet, 1), (1, 1));
+}
+
+#[test]
+fn operator_setting_wins_over_later_concurrent_growth() {
+    let mut fleet = founder(4, None);
+    fleet.faults().copying.extend([1, 2]);
+    join(&mut fleet, 1);
+    fleet.run(3 * SECOND);
+    join(&mut fleet, 2);
+    fleet.run(3 * SECOND);
+    fleet.isolate(2);
+    fleet.set_holders(2, "a", 1);
+    fleet.faults().copying.clear();
+    fleet.until(30, |fleet| sizes(fleet, 0) == (2, 2));
+    fleet.reconnect();
+    fleet.run(40 * SECOND);
+    for node in fleet.members() {
+        assert_eq!(sizes(&fleet, node), (1, 1));
+    }
+}
+
+#[test]
+fn imported_and_then_restored_database_still_grows() {
+    let mut fleet = Harness::with_founders(5, 1, 3);
+    let imported = install_standalone(&mut fleet, 0);
+    fleet.start(0);
+    fleet.until_ready(db(), 1, 20);
+    fleet.run(3 * SECOND);
+    let restored = restore_now(&mut fleet, 0).unwrap();
+    fleet.start(0);
+    fleet.until_ready(db(), 1, 20);
+    assert_eq!(sizes(&fleet, 0), (1, 1));
+    join(&mut fleet, 1);
+    join(&mut fleet, 2);
+    until_grown(&mut fleet, 10);
+    fleet.assert_ready_holders_have(db(), &[imported, restored]);
+}
+
+#[test]
+fn failed_growth_write_is_retried() {
+    let mut fleet = founder(6, None);
+    join(&mut fleet, 1);
+    fleet.faults().failing_registry.insert(0, 0);
+    fleet.faults().copying.insert(1);
+    fleet.run(5 * SECOND);
+    assert_eq!(sizes(&fleet, 0), (1, 1));
+    fleet.faults().failing_registry.clear();
+    fleet.until(3, |fleet| sizes(fleet, 0) == (2, 1));
+}
