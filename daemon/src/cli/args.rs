@@ -113,6 +113,16 @@ pub(super) enum Command {
     /// Print the keys and values below a prefix as NDJSON
     #[command(after_help = help::EXPORT)]
     Export(ExportArgs),
+    /// Print a shell completion script
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
+    /// Write a man page for every command
+    Man {
+        /// The directory for the pages, such as /usr/local/share/man/man1
+        directory: PathBuf,
+    },
 }
 
 #[derive(Args)]

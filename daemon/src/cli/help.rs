@@ -34,6 +34,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Maintenance",
         &["verify", "compact", "quarantine", "known-peers"],
     ),
+    ("Shell", &["completions", "man"]),
 ];
 
 /// Replaces the flat command list with [`GROUPS`]. Clap itself supports only one heading for subcommands.

@@ -19,6 +19,7 @@ mod input;
 mod key;
 mod lint;
 mod list;
+mod manual;
 mod names;
 mod node;
 mod offline;
@@ -107,6 +108,8 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Wait(args) => node::wait(&args),
         Command::Import(args) => import::import(&args),
         Command::Export(args) => export::export(&args),
+        Command::Completions { shell } => manual::completions(shell),
+        Command::Man { directory } => manual::man(&directory),
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::CommandFactory as _;
+use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{Cli, InitArgs, RunArgs};
@@ -127,6 +128,7 @@ async fn serve(config: DaemonConfig) -> Result<(), Failure> {
     tracing::info!(%url, %peer, listen = ?daemon.node().listen_addresses(), "started");
     // For scripts that wait for it; nobody may be reading.
     drop(writeln!(std::io::stdout(), "ready {url} {peer}"));
+    notify_systemd(NotifyState::Ready);
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
@@ -136,6 +138,7 @@ async fn serve(config: DaemonConfig) -> Result<(), Failure> {
         }
     }
     tracing::info!("stopping");
+    notify_systemd(NotifyState::Stopping);
     tokio::select! {
         stopped = daemon.stop() => stopped.map_err(|error| Failure::new(Exit::Unknown, error))?,
         _ = terminate.recv() => return Err(stopped_at_once()),
@@ -143,6 +146,13 @@ async fn serve(config: DaemonConfig) -> Result<(), Failure> {
     }
     tracing::info!("stopped");
     Ok(())
+}
+
+/// Does nothing unless systemd has set `NOTIFY_SOCKET`.
+fn notify_systemd(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(&[state]) {
+        tracing::warn!(%error, "cannot notify systemd; check NOTIFY_SOCKET");
+    }
 }
 
 fn stopped_at_once() -> Failure {
