@@ -31,6 +31,7 @@ if ! has cc || ! has c++; then packages+=(build-essential); fi
 if [ "${1:-}" = --ci ]; then
   has ccache || packages+=(ccache)
   has ip || packages+=(iproute2)
+  has nft || packages+=(nftables)
   has mkfs.ext4 || packages+=(e2fsprogs)
   has shellcheck || packages+=(shellcheck)
   has promtool || packages+=(prometheus)

@@ -95,6 +95,7 @@ impl Daemon {
         let member_name = config.member_name;
         let database_labels = config.database_labels;
         let zone = config.zone;
+        let discovery = config.discovery;
         let config = config.base;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
@@ -102,7 +103,7 @@ impl Daemon {
         let no_http = |source| StartError::Http { address, source };
         let listener = TcpListener::bind(address).await.map_err(no_http)?;
         let directory = config.node.data_dir.clone();
-        let node = Node::open(config.node).await?;
+        let node = Node::open_with(config.node.discovery(discovery)).await?;
         let started = match &config.fleet {
             // What is on disk is opened by the fleet, which knows what this node is to hold.
             Some(fleet) => join(&node, directory, fleet, defaults, member_name, zone)

@@ -104,6 +104,9 @@ pub(crate) async fn start(
     let streams = node.streams().ok_or("the node has no network")?;
     let mut others = options.members.clone();
     others.remove(&node.peer_id());
+    for peer in &others {
+        node.keep_connected(*peer, Vec::new()).await;
+    }
     let links = Links::start(streams, others, events.clone(), &counters.lost)
         .ok_or("a fleet is already running on this node")?;
     let durable_changes = node.durable_changes().ok_or("the node has no network")?;
@@ -561,6 +564,7 @@ impl Driver {
             Output::Send(peer, frame) => self.links.send(peer, &frame),
             Output::LetIn(peer) => {
                 self.node.let_in(peer).await;
+                self.node.keep_connected(peer, Vec::new()).await;
                 self.links.add(peer);
             }
             Output::Open(database) | Output::Thaw(database) => {

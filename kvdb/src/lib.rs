@@ -66,6 +66,8 @@ pub use error::{CloseError, DropError, OpenDatabaseError, OpenError, ReadAtError
 #[doc(inline)]
 pub use kvdb_proto::dag::{BlockInfo, DagNode, HistoryItem};
 #[doc(inline)]
+pub use kvdb_proto::discovery::DialFailure;
+#[doc(inline)]
 pub use kvdb_proto::engine::history::HistoryOptions;
 #[doc(inline)]
 pub use kvdb_proto::engine::types::{WriteError, Written};
@@ -99,7 +101,9 @@ pub use libp2p::{Multiaddr, PeerId, Stream};
 pub use maintenance::backup::{self, BackupError, BackupInfo, BackupOptions, BackupProgress};
 pub use maintenance::compaction::{CompactError, CompactOptions, CompactProgress, Compacted};
 #[doc(inline)]
-pub use options::{NetworkKey, NetworkOptions, NodeOptions, StoreOptions};
+pub use options::{
+    DiscoveryOptions, NetworkKey, NetworkOptions, NodeConfig, NodeOptions, StoreOptions,
+};
 pub use shards::{DatabaseInfo, DiskStats, MoveError, MoveStep, Moved, ShardStatus, move_database};
 #[doc(inline)]
 pub use store::{DiskUse, SavedSibling, StoreId, StoreOpenError, Unreadable};

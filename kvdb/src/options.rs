@@ -8,7 +8,24 @@ use kvdb_proto::limits::EXPIRY_GRACE;
 
 pub use crate::store::StoreOptions;
 pub use crate::transport::{NetworkKey, NetworkOptions};
+pub use kvdb_proto::discovery::DiscoveryOptions;
 pub use kvdb_proto::engine::history::HistoryOptions;
+
+/// A node's complete configuration. New options go here, because applications construct [`NodeOptions`] field by field.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct NodeConfig {
+    /// The store and the network.
+    pub base: NodeOptions,
+    /// Discovery, relaying and advertised addresses.
+    pub discovery: DiscoveryOptions,
+}
+
+impl From<NodeOptions> for NodeConfig {
+    fn from(base: NodeOptions) -> Self {
+        base.discovery(DiscoveryOptions::default())
+    }
+}
 
 /// Options for opening a node.
 #[derive(Debug, Clone)]
@@ -59,6 +76,15 @@ impl NodeOptions {
     pub fn network(mut self, network: NetworkOptions) -> Self {
         self.network = Some(network);
         self
+    }
+
+    /// Adds discovery options, for [`crate::Node::open_with`].
+    #[must_use]
+    pub fn discovery(self, discovery: DiscoveryOptions) -> NodeConfig {
+        NodeConfig {
+            base: self,
+            discovery,
+        }
     }
 
     /// Sets history retention.

@@ -52,6 +52,8 @@ pub(crate) struct Node {
     pub(crate) dir: TempDir,
     pub(crate) http: u16,
     pub(crate) peer: u16,
+    /// Replaces the TCP address with the port `peer`.
+    pub(crate) listen: Option<String>,
     pub(crate) child: Option<Child>,
     /// Variables that the process gets beside its own.
     pub(crate) env: Vec<(&'static str, PathBuf)>,
@@ -63,6 +65,7 @@ impl Node {
             dir: tempfile::tempdir().unwrap(),
             http: free_port(),
             peer: free_port(),
+            listen: None,
             child: None,
             env: Vec::new(),
         }
@@ -84,7 +87,8 @@ impl Node {
             "--http-listen",
             &format!("127.0.0.1:{}", self.http),
         ]);
-        command.args(["--p2p-listen", &format!("/ip4/127.0.0.1/tcp/{}", self.peer)]);
+        let tcp = format!("/ip4/127.0.0.1/tcp/{}", self.peer);
+        command.args(["--p2p-listen", self.listen.as_ref().unwrap_or(&tcp)]);
         if !peers.is_empty() {
             command.args(["--p2p-bootstrap", &peers.join(",")]);
         }

@@ -19,7 +19,8 @@ fn key(text: &str) -> Key {
 async fn open(dir: &TempDir, network: Option<NetworkOptions>) -> (Node, Database) {
     let mut options = NodeOptions::new(dir.path()).durability(Durability::Buffered);
     options.network = network;
-    let node = Node::open(options).await.unwrap();
+    let options = options.discovery(kvdb::DiscoveryOptions::disabled());
+    let node = Node::open_with(options).await.unwrap();
     let db = node.database(&"demo".parse().unwrap()).await.unwrap();
     (node, db)
 }

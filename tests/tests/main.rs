@@ -14,6 +14,7 @@ mod cluster;
 mod compact;
 mod copies;
 mod crash;
+mod discovery;
 mod drop;
 mod fleet;
 mod golden;

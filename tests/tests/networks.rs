@@ -1,6 +1,8 @@
 //! Two daemons in network namespaces of their own, with a bad wire between them: loss, delay, reordering, cuts in one
 //! direction, flapping, other addresses. Needs Linux, root and a C compiler.
 
+mod discovery;
+
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -93,10 +95,31 @@ pub(crate) struct Host {
     space: String,
     pub(crate) dir: TempDir,
     pub(crate) address: String,
+    listen: &'static str,
     child: Option<Child>,
 }
 
 impl Host {
+    fn new(address: &str) -> Self {
+        static NUMBER: AtomicU32 = AtomicU32::new(0);
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let space = format!("kvdb{}-{number}", std::process::id());
+        let made = Command::new("ip").args(["netns", "add", &space]).output();
+        assert!(
+            made.as_ref().is_ok_and(|output| output.status.success()),
+            "cannot create a network namespace; install iproute2 and run as root: {made:?}"
+        );
+        let host = Self {
+            space,
+            dir: tempfile::tempdir().unwrap(),
+            address: address.to_owned(),
+            listen: "/ip4/0.0.0.0/tcp/7071",
+            child: None,
+        };
+        host.ip(&["link", "set", "lo", "up"]);
+        host
+    }
+
     pub(crate) fn inside(&self, program: &str) -> Command {
         let mut command = Command::new("ip");
         command
@@ -128,8 +151,14 @@ impl Host {
             .append(true)
             .open(self.dir.path().join("log"))
             .unwrap();
-        let mut command = self.inside(program().to_str().unwrap());
+        // Files in the host's directory replace those of /etc, in the private mount namespace of `ip netns exec`.
+        let script = r#"for f in hosts resolv.conf; do [ ! -e $f ] || mount --bind $f /etc/$f; done; exec "$0" "$@""#;
+        let mut command = self.inside("sh");
         command
+            .current_dir(self.dir.path())
+            .env("RESOLV_MULTI", "on")
+            .args(["-ec", script])
+            .arg(program())
             .arg("run")
             .arg("--data-dir")
             .arg(self.dir.path().join("data"))
@@ -138,7 +167,7 @@ impl Host {
             "--http-listen",
             "127.0.0.1:7070",
             "--p2p-listen",
-            "/ip4/0.0.0.0/tcp/7071",
+            self.listen,
         ]);
         command.args(["--p2p-rebroadcast-seconds", "1"]).args(args);
         self.child = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
@@ -243,29 +272,11 @@ pub(crate) struct Net {
 
 impl Net {
     pub(crate) fn build() -> Self {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let spaces = ["a", "b"].map(|side| format!("kvdb{}-{number}{side}", std::process::id()));
-        let host = |side: usize| Host {
-            space: spaces[side].clone(),
-            dir: tempfile::tempdir().unwrap(),
-            address: format!("10.77.0.{}", side + 1),
-            child: None,
-        };
-        let hosts = [host(0), host(1)];
-        for host in &hosts {
-            let made = Command::new("ip")
-                .args(["netns", "add", &host.space])
-                .output();
-            assert!(
-                made.as_ref().is_ok_and(|output| output.status.success()),
-                "cannot create a network namespace; install iproute2 and run as root: {made:?}"
-            );
-        }
+        let hosts = ["10.77.0.1", "10.77.0.2"].map(Host::new);
+        let spaces = hosts.each_ref().map(|host| host.space.clone());
         let wire = Wire::lay(&spaces);
         let this = Self { hosts, wire };
         for host in &this.hosts {
-            host.ip(&["link", "set", "lo", "up"]);
             host.ip(&[
                 "addr",
                 "add",

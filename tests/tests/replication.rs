@@ -43,7 +43,9 @@ async fn start_in(dir: TempDir, network: NetworkOptions) -> Peer {
     let options = NodeOptions::new(dir.path())
         .durability(Durability::Buffered)
         .network(network);
-    let node = Node::open(options).await.unwrap();
+    // These tests choose their topology.
+    let options = options.discovery(kvdb::DiscoveryOptions::disabled());
+    let node = Node::open_with(options).await.unwrap();
     let db = node.database(&"demo".parse().unwrap()).await.unwrap();
     Peer { dir, node, db }
 }

@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kvdb::limits::MAX_SHARDS;
-use kvdb::{Durability, HistoryOptions, NetworkKey, NetworkOptions, NodeOptions, StoreOptions};
+use kvdb::{
+    DiscoveryOptions, Durability, HistoryOptions, NetworkKey, NetworkOptions, NodeOptions,
+    StoreOptions,
+};
 use tracing_subscriber::EnvFilter;
 
 use super::faults::{ConfigError, Faults};
@@ -73,6 +76,7 @@ impl Settings {
                 http,
                 fleet,
             },
+            discovery: discovery(&self.p2p, &mut faults),
             warnings: warning.into_iter().collect(),
             log_format,
             database_labels: faults.count(&self.http.metrics_databases),
@@ -168,8 +172,17 @@ fn network(p2p: &P2p, fleet: Option<&FleetConfig>, faults: &mut Faults) -> Optio
     p2p.enabled.get().then_some(network)
 }
 
+fn discovery(p2p: &P2p, faults: &mut Faults) -> DiscoveryOptions {
+    let mut options = DiscoveryOptions::default();
+    options.enabled = p2p.discovery.get();
+    options.relay = p2p.relay.get();
+    let wanted = "must be a multiaddr such as /dns4/kv1.example.com/tcp/7071";
+    options.advertise = faults.parse_all(&p2p.advertise, wanted);
+    options
+}
+
 fn network_key(p2p: &P2p, faults: &mut Faults) -> Option<NetworkKey> {
-    let parse = |text: &str| NetworkKey::from_hex(text.trim()).map_err(|error| error.to_string());
+    let parse = |text: &str| NetworkKey::from_key_file(text).map_err(|error| error.to_string());
     let Some(file) = &p2p.network_key_file.given else {
         let key = parse(p2p.network_key.given.as_ref()?);
         return key

@@ -61,12 +61,21 @@ settings! {
         listen: Vec<String>, value_name("MULTIADDR,..."),
             default(vec!["/ip4/0.0.0.0/tcp/7071".into(), "/ip4/0.0.0.0/udp/7071/quic-v1".into()]);
         /// Multiaddrs of peers to stay connected to.
-        /// The node redials them indefinitely.
+        /// The node redials them indefinitely. One is enough to discover the others, and a host name
+        /// stands for all of its addresses.
         bootstrap: Vec<String>, default(Vec::new()), value_name("MULTIADDR,...");
+        /// Multiaddrs that peers should dial instead of the listen addresses.
+        /// For a node behind port forwarding or in a container.
+        advertise: Vec<String>, default(Vec::new()), value_name("MULTIADDR,...");
+        /// Find peers through connected peers.
+        discovery: bool, default(true);
+        /// Relay connections for peers, and accept relayed connections.
+        /// Nodes behind NAT need this to reach each other.
+        relay: bool, default(true);
         /// Pre-shared key of 64 hex digits; prefer a key file that only kvdb can read.
         /// Only nodes with the same key can connect.
         network_key: String, secret(), value_name("HEX"), example(r#""...""#);
-        /// A file that contains the network key.
+        /// A file that contains the network key, or libp2p's swarm.key.
         network_key_file: PathBuf, example(r#""network.key""#);
         /// Peer ids allowed to connect.
         /// If unset: any peer with the network key, or in a fleet only its members.
@@ -118,7 +127,7 @@ settings! {
         /// Peer ids of all members, including this node.
         /// A fleet places each database on some of its members and confirms a write once enough
         /// holders have it on disk. To enable it, uncomment the section header, use the same list on
-        /// all members, and put the others in p2p.bootstrap.
+        /// all members, and put at least one other in p2p.bootstrap.
         members: Vec<String>, value_name("PEER_ID,..."), example("[]");
         /// Run a single-node fleet, with no redundancy.
         single: bool, default(false), switch("single");

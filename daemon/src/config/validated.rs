@@ -14,6 +14,8 @@ use kvdb::{DatabaseName, NodeOptions};
 pub struct DaemonConfig {
     /// The node, its HTTP API and its fleet.
     pub base: Config,
+    /// Discovery, relaying and advertised addresses.
+    pub discovery: kvdb::DiscoveryOptions,
     /// Doubtful settings, to be logged at startup.
     pub warnings: Vec<String>,
     pub(crate) log_format: super::LogFormat,
@@ -28,6 +30,7 @@ impl From<Config> for DaemonConfig {
     fn from(base: Config) -> Self {
         Self {
             base,
+            discovery: kvdb::DiscoveryOptions::default(),
             warnings: Vec::new(),
             log_format: super::LogFormat::default(),
             database_labels: kvdb::limits::MAX_OPEN_DATABASES,

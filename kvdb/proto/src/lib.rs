@@ -8,6 +8,7 @@
 #[cfg(test)]
 mod corpus;
 pub mod dag;
+pub mod discovery;
 pub mod engine;
 pub mod error;
 pub mod expiry;

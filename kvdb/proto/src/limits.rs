@@ -48,9 +48,9 @@ pub const MAX_REMEMBERED_DIALS: usize = 16;
 pub const MAX_REMEMBERED_ADDRESSES: usize = 4;
 /// Maximum bytes read from the peer address file.
 pub const MAX_REMEMBERED_BYTES: u64 = 64 << 10;
-/// The first pause between dials of peers of earlier runs; it doubles up to [`REMEMBER_INTERVAL`].
+/// Initial delay between dials of a saved or discovered peer.
 pub const REMEMBERED_REDIAL: Duration = Duration::from_secs(1);
-/// Steady-state interval for saving connected peers and dialling saved ones.
+/// Longest interval between checks for peer addresses to save.
 pub const REMEMBER_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval for checking for new database peers to persist.
 pub const KNOWN_INTERVAL: Duration = Duration::from_secs(5);

@@ -4,6 +4,7 @@ mod access;
 pub(crate) mod claims;
 mod dag;
 pub(crate) mod database;
+mod discovery;
 mod health;
 pub(crate) mod holders;
 pub(crate) mod list_stream;

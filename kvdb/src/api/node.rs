@@ -21,12 +21,12 @@ use crate::maintenance::compaction::Compactor;
 use crate::maintenance::health::{HealthHandle, HealthOptions, HealthTask};
 use crate::maintenance::purge::Purger;
 use crate::maintenance::{blocking, peer_addresses, peer_progress};
-use crate::options::NodeOptions;
+use crate::options::{NodeConfig, NodeOptions};
 use crate::shards::{
     DatabaseInfo, EngineBackend, MergedEvents, PlaceError, ShardStatus, Shards, Stores, identity,
 };
 use crate::store::{DiskUse, RocksStore, allowed_files};
-use crate::transport::{DialError, NetHandle};
+use crate::transport::{DialError, NetHandle, check_advertised, spawn_with};
 
 /// A cheaply cloneable handle to a running node. [`Node::close`] shuts it down cleanly. Dropping the last node or database
 /// handle also stops it, blocking until queued writes are committed.
@@ -112,6 +112,14 @@ impl Node {
     /// # Errors
     /// See [`OpenError`]. A locked, read-only, corrupt or newer-format directory is left unchanged.
     pub async fn open(options: NodeOptions) -> Result<Self, OpenError> {
+        Self::open_with(options.into()).await
+    }
+
+    /// Like [`Self::open`], with further options.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub async fn open_with(config: NodeConfig) -> Result<Self, OpenError> {
         let NodeOptions {
             data_dir,
             directories,
@@ -120,11 +128,12 @@ impl Node {
             durability,
             history,
             expiry_grace: grace,
-        } = options;
+        } = config.base;
         warn_of_low_file_limit();
         // First what may be wrong or taken, so that nothing is made in vain.
         if let Some(network) = &network {
             network.check()?;
+            check_advertised(&config.discovery.advertise)?;
         }
         let health = HealthOptions::new(network.as_ref(), history.clone());
         let (home, stores) = (data_dir.clone(), directories.len() + 1);
@@ -153,7 +162,8 @@ impl Node {
             .as_ref()
             .map_or(0, |network| network.listeners().count());
         let start = |network| {
-            crate::transport::spawn(&network, &keypair, backend, MergedEvents::of(&shards))
+            let events = MergedEvents::of(&shards);
+            spawn_with(&network, config.discovery, &keypair, backend, events)
         };
         let net = network
             .map(start)

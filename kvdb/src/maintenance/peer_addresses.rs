@@ -4,17 +4,18 @@
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use crdt::Backoff;
+use kvdb_proto::discovery::Event;
 use kvdb_proto::format::peer_addresses::PeerAddresses;
-use kvdb_proto::limits::{MAX_REMEMBERED_BYTES, REMEMBER_INTERVAL, REMEMBERED_REDIAL};
-use libp2p::multiaddr::Protocol;
-use libp2p::{Multiaddr, PeerId};
+use kvdb_proto::limits::{MAX_REMEMBERED_BYTES, REMEMBER_INTERVAL};
 
 use crate::fs::write_synced;
-use crate::transport::{DialError, NetHandle};
+use crate::transport::NetHandle;
 
 const FILE: &str = "peers";
+/// Limits the rate of writes while many peers connect.
+const SAVE_GAP: Duration = Duration::from_millis(250);
 
 fn load(path: &Path) -> PeerAddresses {
     let mut bytes = Vec::new();
@@ -28,59 +29,38 @@ fn load(path: &Path) -> PeerAddresses {
     PeerAddresses::decode(&String::from_utf8_lossy(&bytes))
 }
 
-/// Dials the peers of earlier runs, and keeps the file, until the network ends.
+/// Hands the saved peers to discovery and keeps the file current, until the network ends.
 pub(crate) async fn run(net: NetHandle, data_dir: PathBuf) {
     let path = data_dir.join(FILE);
     let from = path.clone();
     let Ok(mut remembered) = tokio::task::spawn_blocking(move || load(&from)).await else {
         return;
     };
-    let mut backoff = Backoff::new(REMEMBERED_REDIAL, REMEMBER_INTERVAL);
+    net.discover(Event::Saved(remembered.0.clone())).await;
     loop {
-        let connected: Vec<PeerId> = net.peers().iter().map(|status| status.peer).collect();
-        let missing = remembered
-            .0
-            .iter()
-            .filter(|(peer, _)| !connected.contains(peer) && *peer != net.peer_id());
-        let dials = futures::future::join_all(
-            missing.map(|(peer, addresses)| dial(&net, *peer, addresses)),
-        );
-        if dials.await.iter().any(Result::is_err) {
-            return;
-        }
         tokio::select! {
-            () = tokio::time::sleep(backoff.next_delay()) => {}
+            _ = tokio::time::timeout(REMEMBER_INTERVAL, net.peer_identified()) => {}
             () = net.ended() => return,
         }
         let before = remembered.clone();
         remembered.learn(&net.peers());
         if remembered != before {
+            net.discover(Event::Saved(remembered.0.clone())).await;
             let (dir, to, text) = (data_dir.clone(), path.clone(), remembered.encode());
             let written =
                 tokio::task::spawn_blocking(move || write_synced(&dir, &to, text.as_bytes())).await;
             if let Ok(Err(error)) = written {
                 tracing::warn!(path = %path.display(), %error, "cannot save peer addresses");
             }
+            tokio::time::sleep(SAVE_GAP).await;
         }
     }
-}
-
-/// Tries a peer's addresses in turn. Fails only if the network is closed.
-async fn dial(net: &NetHandle, peer: PeerId, addresses: &[Multiaddr]) -> Result<(), DialError> {
-    for address in addresses {
-        let address = address.clone().with(Protocol::P2p(peer));
-        match net.dial_remembered(address).await {
-            Ok(()) => break,
-            Err(DialError::Closed) => return Err(DialError::Closed),
-            Err(error) => tracing::debug!(%peer, %error, "saved peer is unreachable"),
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use kvdb_proto::format::peer_addresses::HEAD;
+    use libp2p::PeerId;
 
     use super::*;
 

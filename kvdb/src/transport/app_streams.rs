@@ -22,7 +22,7 @@ impl Streams {
         self.0.accept(StreamProtocol::new(protocol)).ok()
     }
 
-    /// Opens a stream to a peer, connecting to it first if an address is known.
+    /// Opens a stream to a peer that is connected or being dialled; see [`crate::Node::keep_connected`].
     ///
     /// # Errors
     /// When the peer is not reached or does not speak the protocol.

@@ -2,6 +2,7 @@
 //!
 //! The task never blocks. Log reads run on blocking threads; deliveries and streams have their own tasks.
 
+mod discovery;
 #[cfg(test)]
 mod tests;
 
@@ -12,6 +13,8 @@ use std::time::Instant;
 
 use crdt::{DatabaseId, SnapshotId, Zip215};
 use futures::StreamExt as _;
+use kvdb_proto::discovery::{Discovery, DiscoveryOptions, Event as DiscoveryEvent, address};
+use kvdb_proto::engine::types::EngineEvent;
 use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
@@ -21,6 +24,7 @@ use kvdb_proto::replication::sync::{OpenedView, RepairFailure};
 use kvdb_proto::replication::{Moment, lanes, peer_in};
 use libp2p::gossipsub::MessageId;
 use libp2p::identity::Keypair;
+use libp2p::swarm::dial_opts::PeerCondition;
 use libp2p::{PeerId, Stream, StreamProtocol};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, mpsc, oneshot};
@@ -47,6 +51,7 @@ const MAX_STATUS_PAUSE: Moment = Moment::from_secs(2);
 enum Done<V> {
     /// Passed to the machine unchanged.
     Input(Box<Input<OwnedSemaphorePermit>>),
+    Discovery(DiscoveryEvent),
     ViewOpened(SnapshotId, Option<(OpenedView, Arc<V>)>),
     Opened(PeerId, Result<Stream, String>),
     Incoming(PeerId, Stream),
@@ -68,12 +73,36 @@ pub fn spawn<B: Backend, N: EventSource>(
     backend: B,
     events: N,
 ) -> Result<NetHandle, NetworkError> {
+    spawn_with(
+        options,
+        DiscoveryOptions::default(),
+        identity,
+        backend,
+        events,
+    )
+}
+
+/// Like [`spawn`], with discovery options.
+pub(crate) fn spawn_with<B: Backend, N: EventSource>(
+    options: &NetworkOptions,
+    discovery: DiscoveryOptions,
+    identity: &Keypair,
+    backend: B,
+    events: N,
+) -> Result<NetHandle, NetworkError> {
     options.check()?;
     let _context = options.runtime.as_ref().map(tokio::runtime::Handle::enter);
     let me = identity.public().to_peer_id();
     let signer = kvdb_proto::identity::signer(identity).ok_or(NetworkError::Identity)?;
     let exempt: Vec<PeerId> = options.bootstrap.iter().filter_map(peer_in).collect();
-    let network = Network::new(identity, options, &exempt)?;
+    let network = Network::new(identity, options, &discovery, &exempt)?;
+    let seeds = options
+        .bootstrap
+        .iter()
+        .filter(|seed| peer_in(seed) != Some(me));
+    let (dns_seeds, bootstrap) = seeds
+        .cloned()
+        .partition(|seed| address::host_name(seed).is_some());
     let (commands, command_queue) = mpsc::channel(64);
     // Assume that this node is behind until a bootstrap peer shows otherwise.
     let behind_at = (!options.bootstrap.is_empty()).then(Instant::now);
@@ -93,7 +122,7 @@ pub fn spawn<B: Backend, N: EventSource>(
     };
     let machine = NetMachine::new(NetMachineOptions {
         me,
-        bootstrap: options.bootstrap.clone(),
+        bootstrap,
         gossip: GossipOptions {
             boot: rand::random::<u64>() >> 1,
             interval: options.rebroadcast_interval,
@@ -110,6 +139,8 @@ pub fn spawn<B: Backend, N: EventSource>(
         backend,
         network,
         machine,
+        discovery: Discovery::new(me, discovery, dns_seeds),
+        identified: false,
         links: BTreeMap::new(),
         arriving: None,
         early: BTreeMap::new(),
@@ -154,6 +185,9 @@ pub(super) struct Driver<B: Backend> {
     backend: B,
     network: Network,
     machine: NetMachine<OwnedSemaphorePermit>,
+    discovery: Discovery,
+    /// A peer has announced its addresses since the last status update.
+    identified: bool,
     links: BTreeMap<PeerId, Link>,
     /// A new stream, until the machine accepts or rejects it.
     arriving: Option<Stream>,
@@ -245,7 +279,7 @@ impl<B: Backend> Driver<B> {
     }
 
     fn wake(&self) -> Option<Moment> {
-        [self.machine.wake(), self.status_due]
+        [self.machine.wake(), self.discovery.wake(), self.status_due]
             .into_iter()
             .flatten()
             .min()
@@ -256,6 +290,9 @@ impl<B: Backend> Driver<B> {
         let now = self.now();
         if self.machine.wake().is_some_and(|at| at <= now) {
             self.input(Input::Tick);
+        }
+        if self.discovery.wake().is_some_and(|at| at <= now) {
+            self.poll_discovery();
         }
         if self.status_due.is_some_and(|at| at <= now) {
             self.status_due = None;
@@ -281,10 +318,18 @@ impl<B: Backend> Driver<B> {
         let mut shared = self.shared.lock();
         shared.set_peers(peers, self.started + now);
         shared.met = self.machine.sync_machine().met();
+        let failures = self.machine.dial_failures();
+        shared.dial_failures = failures.chain(self.discovery.failures()).collect();
+        if std::mem::take(&mut self.identified) {
+            shared.identified.notify_one();
+        }
     }
 
     /// Runs the machine and executes its outputs.
     fn input(&mut self, input: Input<OwnedSemaphorePermit>) {
+        if let Input::News(EngineEvent::Opened(database, _)) = &input {
+            self.discover(DiscoveryEvent::Opened(*database));
+        }
         let durable = input.tells_durable();
         let outputs = self.machine.handle(input, self.now());
         self.execute(outputs);
@@ -321,7 +366,13 @@ impl<B: Backend> Driver<B> {
                 peer,
                 address,
             } => {
-                let outcome = self.network.dial(peer, vec![address]);
+                // A dial by discovery, perhaps to a stale address, must not block this one.
+                let outcome = if peer.is_some_and(|peer| self.discovery.is_dialling(&peer)) {
+                    self.network
+                        .dial_if(PeerCondition::Disconnected, peer, vec![address])
+                } else {
+                    self.network.dial(peer, vec![address])
+                };
                 self.input(Input::Dialled(target, outcome));
             }
             Output::Redial(peer, addresses) => {
@@ -560,6 +611,7 @@ impl<B: Backend> Driver<B> {
                 });
                 self.input(Input::ViewOpened(id, opened));
             }
+            Done::Discovery(event) => self.discover(event),
             Done::Input(input) => self.input(*input),
             Done::Opened(peer, outcome) => {
                 let outcome = outcome.map(|stream| self.arriving = Some(stream));
@@ -587,7 +639,25 @@ impl<B: Backend> Driver<B> {
     fn network_event(&mut self, event: Event) {
         self.touch_status();
         match event {
-            Event::Connected(peer, input) => {
+            Event::Discovery(event) => self.discover(event),
+            Event::Announced(addresses) => self.shared.lock().announced = addresses,
+            Event::Identified {
+                peer,
+                agent,
+                protocol,
+            } => {
+                let addresses = self.discovery.addresses(&peer).to_vec();
+                self.input(Input::Identified {
+                    peer,
+                    agent,
+                    protocol,
+                    addresses,
+                });
+            }
+            Event::Connected(peer, mut input) => {
+                if let Input::Connected { count, .. } = &mut *input {
+                    *count = self.discovery.counted_connections(&peer);
+                }
                 self.input(*input);
                 if self.machine.is_configured(&peer) {
                     // A configured address may not include the peer id.
@@ -645,10 +715,11 @@ impl<B: Backend> Driver<B> {
 
     fn command(&mut self, command: Command) {
         match command {
-            Command::Dial(reason, address, reply, taken) => {
+            Command::Discover(event) => self.discover(event),
+            Command::Dial(address, reply, taken) => {
                 self.next_dial += 1;
                 let ticket = Ticket(self.next_dial);
-                let (room, outputs) = self.machine.dial_as(reason, address, ticket, self.now());
+                let (room, outputs) = self.machine.dial(address, ticket, self.now());
                 // The caller may have stopped waiting.
                 let _ = taken.send(room);
                 if room {
@@ -725,6 +796,8 @@ impl<B: Backend> Driver<B> {
         let _ = tokio::time::timeout(Moment::from_millis(500), farewell).await;
         let mut shared = self.shared.lock();
         shared.listen.clear();
+        shared.announced.clear();
+        shared.dial_failures.clear();
         shared.peers.clear();
     }
 }

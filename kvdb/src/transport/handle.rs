@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use crdt::snapshot::Purpose;
 use crdt::{DatabaseId, Dot, VersionVector};
+use kvdb_proto::discovery::{self, DialFailure};
 use kvdb_proto::health::NetworkSample;
 use kvdb_proto::limits::CAUGHT_UP_GRACE;
-use kvdb_proto::replication::DialReason;
 use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::limits::LISTEN_WAIT;
 use kvdb_proto::replication::machine::NetMachine;
@@ -17,7 +17,7 @@ use kvdb_proto::replication::sync::{Comparison, Holders, RepairFailure};
 use libp2p::{Multiaddr, PeerId};
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::sync::{Notify, broadcast, mpsc, oneshot};
 
 use super::app_streams::Streams;
 use super::gate::{GateControl, ProbeReply};
@@ -49,6 +49,10 @@ pub enum DialError {
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     pub(super) listen: Vec<Multiaddr>,
+    pub(super) announced: Vec<Multiaddr>,
+    pub(super) dial_failures: Vec<DialFailure>,
+    /// Signalled when `peers` may have new addresses.
+    pub(super) identified: Arc<Notify>,
     pub(super) peers: Vec<PeerStatus>,
     /// When `peers` was updated.
     pub(super) peers_at: Option<Instant>,
@@ -143,12 +147,12 @@ pub(super) enum Command {
     /// An infrequent call of the state machine. Frequent queries have variants, which need no box.
     Call(Box<dyn FnOnce(&mut Machine) + Send>),
     Dial(
-        DialReason,
         Multiaddr,
         oneshot::Sender<Result<(), String>>,
         oneshot::Sender<bool>,
     ),
     Durable(DatabaseId, oneshot::Sender<Vec<(PeerId, VersionVector)>>),
+    Discover(discovery::Event),
     Dropped(Vec<DatabaseId>),
     DiscardStaged(DatabaseId),
     /// Schedules anti-entropy rounds and takes a health sample.
@@ -246,17 +250,8 @@ impl NetHandle {
     /// # Cancel safety
     /// Dropping the future does not cancel the attempt.
     pub async fn dial(&self, address: Multiaddr) -> Result<(), DialError> {
-        self.dial_as(DialReason::Asked, address).await
-    }
-
-    /// Like [`Self::dial`], but redials a lost peer only for a limited time.
-    pub(crate) async fn dial_remembered(&self, address: Multiaddr) -> Result<(), DialError> {
-        self.dial_as(DialReason::Remembered, address).await
-    }
-
-    async fn dial_as(&self, reason: DialReason, address: Multiaddr) -> Result<(), DialError> {
         let (reply, outcome) = oneshot::channel();
-        let command = |accepted| Command::Dial(reason, address.clone(), reply, accepted);
+        let command = |accepted| Command::Dial(address.clone(), reply, accepted);
         if !self.request(command).await.ok_or(DialError::Closed)? {
             return Err(DialError::TooMany {
                 limit: kvdb_proto::replication::limits::MAX_CONFIGURED_ADDRESSES,
@@ -264,6 +259,26 @@ impl NetHandle {
         }
         let outcome = outcome.await.map_err(|_| DialError::Closed)?;
         outcome.map_err(|cause| DialError::Failed { address, cause })
+    }
+
+    /// Passes an event to the discovery machine.
+    pub(crate) async fn discover(&self, event: discovery::Event) {
+        // Fails only if the network has stopped.
+        let _ = self.commands.send(Command::Discover(event)).await;
+    }
+
+    pub(crate) fn dialable_addresses(&self) -> Vec<Multiaddr> {
+        self.shared.lock().announced.clone()
+    }
+
+    pub(crate) fn dial_failures(&self) -> Vec<DialFailure> {
+        self.shared.lock().dial_failures.clone()
+    }
+
+    /// Waits until [`Self::peers`] may have new addresses. For one consumer only.
+    pub(crate) async fn peer_identified(&self) {
+        let identified = Arc::clone(&self.shared.lock().identified);
+        identified.notified().await;
     }
 
     /// Streams of other protocols over the same connections.

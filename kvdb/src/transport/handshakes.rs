@@ -9,10 +9,10 @@ use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either, select};
+use kvdb_proto::discovery::address;
 use kvdb_proto::replication::limits::MAX_PENDING_INCOMING;
 use libp2p::Multiaddr;
 use libp2p::core::Transport;
-use libp2p::core::multiaddr::Protocol;
 use libp2p::core::transport::{Boxed, DialOpts, ListenerId, TransportError, TransportEvent};
 use tokio::sync::oneshot;
 
@@ -59,17 +59,9 @@ impl Waiting {
             }
         }
         let (end, ended) = oneshot::channel();
-        self.0.push_back((ip_of(from), end));
+        self.0.push_back((address::ip(from), end));
         ended
     }
-}
-
-fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
-    address.iter().find_map(|part| match part {
-        Protocol::Ip4(ip) => Some(ip.into()),
-        Protocol::Ip6(ip) => Some(ip.into()),
-        _ => None,
-    })
 }
 
 impl<O: Send + 'static> Transport for Handshakes<O> {

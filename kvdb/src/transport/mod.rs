@@ -2,6 +2,7 @@
 
 mod app_streams;
 mod driver;
+mod errors;
 mod event_source;
 mod gate;
 mod handle;
@@ -9,6 +10,8 @@ mod handshakes;
 mod health;
 mod options;
 pub(crate) mod purge;
+mod routing;
+mod stack;
 mod streams;
 mod swarm;
 #[cfg(test)]
@@ -17,7 +20,9 @@ mod throttle;
 
 pub use app_streams::Streams;
 pub use driver::spawn;
+pub(crate) use driver::spawn_with;
 pub use event_source::EventSource;
 pub use gate::ConnectionPin;
 pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
+pub(crate) use options::check_advertised;
 pub use options::{NetworkError, NetworkKey, NetworkOptions};

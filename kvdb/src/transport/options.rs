@@ -3,12 +3,15 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::ErrorKind;
-use std::net::{IpAddr, TcpListener};
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use kvdb_proto::discovery::address::{ip, is_dialable, is_quic, is_relayed};
+use kvdb_proto::discovery::limits::MAX_DIRECT_ADDRESSES;
 use kvdb_proto::replication::limits::{MAX_CONFIGURED_ADDRESSES, REBROADCAST_INTERVAL};
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
+use socket2::{Domain, Socket, Type};
 use thiserror::Error;
 
 /// A pre-shared key that only the nodes of one network have. Covers TCP; with a key QUIC is off.
@@ -30,6 +33,18 @@ impl NetworkKey {
         hex::FromHex::from_hex(text)
             .map(Self)
             .map_err(|_| NetworkError::NetworkKey)
+    }
+
+    /// Reads the contents of a key file: 64 hex digits, alone or in libp2p's `swarm.key` format.
+    ///
+    /// # Errors
+    /// When the text is anything else.
+    pub fn from_key_file(text: &str) -> Result<Self, NetworkError> {
+        let words = text.trim_start_matches('\u{feff}').split_whitespace();
+        match words.take(4).collect::<Vec<_>>()[..] {
+            [key] | ["/key/swarm/psk/1.0.0/", "/base16/", key] => Self::from_hex(key),
+            _ => Err(NetworkError::NetworkKey),
+        }
     }
 
     pub(super) fn bytes(&self) -> [u8; 32] {
@@ -87,7 +102,7 @@ impl Default for NetworkOptions {
 #[non_exhaustive]
 pub enum NetworkError {
     /// Not a network key.
-    #[error("a network key must be 64 hex digits")]
+    #[error("a network key must be 64 hex digits, alone or in a /base16/ swarm.key file")]
     NetworkKey,
     /// An interval out of bounds.
     #[error("rebroadcast_interval is {given:?}, but must be from {:?} to {:?}", REBROADCAST_INTERVAL.0, REBROADCAST_INTERVAL.1)]
@@ -117,6 +132,14 @@ pub enum NetworkError {
         "cannot listen on {address}: the port is in use by another program; stop it or choose another port"
     )]
     PortTaken {
+        /// The address.
+        address: Multiaddr,
+    },
+    /// An advertised address is unusable, or there are too many.
+    #[error(
+        "cannot advertise {address}: give at most {MAX_DIRECT_ADDRESSES} addresses, each with one host and port, such as /dns4/kv1.example.com/tcp/7071"
+    )]
+    Advertise {
         /// The address.
         address: Multiaddr,
     },
@@ -159,25 +182,33 @@ impl NetworkOptions {
     }
 }
 
-pub(super) fn is_quic(address: &Multiaddr) -> bool {
-    address
-        .iter()
-        .any(|part| matches!(part, Protocol::Quic | Protocol::QuicV1))
+/// Checks that peers could dial each advertised address.
+pub(crate) fn check_advertised(addresses: &[Multiaddr]) -> Result<(), NetworkError> {
+    for (index, address) in addresses.iter().enumerate() {
+        if index >= MAX_DIRECT_ADDRESSES || !is_dialable(address) || is_relayed(address) {
+            let address = address.clone();
+            return Err(NetworkError::Advertise { address });
+        }
+    }
+    Ok(())
 }
 
 /// libp2p listens with `SO_REUSEPORT`, so that two programs would share a TCP port without noticing, each getting some of
 /// the connections. A plain listener does not get a port that is taken.
 fn check_port(address: &Multiaddr) -> Result<(), NetworkError> {
-    let mut parts = address.iter();
-    let ip: IpAddr = match parts.next() {
-        Some(Protocol::Ip4(ip)) => ip.into(),
-        Some(Protocol::Ip6(ip)) => ip.into(),
-        _ => return Ok(()),
-    };
-    let Some(Protocol::Tcp(port)) = parts.next() else {
+    let (Some(ip), Some(Protocol::Tcp(port))) = (ip(address), address.iter().nth(1)) else {
         return Ok(());
     };
-    match TcpListener::bind((ip, port)) {
+    let local = SocketAddr::new(ip, port);
+    let bound = Socket::new(Domain::for_address(local), Type::STREAM, None).and_then(|socket| {
+        if ip.is_ipv6() {
+            // Like the real listener, leave the IPv4 port alone.
+            socket.set_only_v6(true)?;
+        }
+        socket.set_reuse_address(true)?;
+        socket.bind(&local.into())
+    });
+    match bound {
         Err(error) if error.kind() == ErrorKind::AddrInUse => Err(NetworkError::PortTaken {
             address: address.clone(),
         }),
@@ -251,6 +282,18 @@ mod tests {
                 message,
                 format!("{what} has 1025 entries, the limit is 1024")
             );
+        }
+    }
+
+    #[test]
+    fn key_file_may_be_plain_or_a_swarm_key() {
+        let swarm = libp2p::pnet::PreSharedKey::new([0x0f; 32]).to_string();
+        let windows = format!("\u{feff}{}", swarm.replace('\n', "\r\n"));
+        for text in [&swarm, &windows, &"0f".repeat(32)] {
+            assert_eq!(NetworkKey::from_key_file(text).unwrap().bytes(), [0x0f; 32]);
+        }
+        for bad in [swarm.replace("base16", "base64"), swarm.repeat(2)] {
+            assert!(NetworkKey::from_key_file(&bad).is_err(), "{bad}");
         }
     }
 

@@ -1,20 +1,23 @@
 //! The libp2p swarm. Other modules see only [`Event`]s and peers.
 
-use std::collections::BTreeSet;
+mod presence;
+
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use kvdb_proto::discovery::address::{is_quic, is_relayed};
+use kvdb_proto::discovery::limits::PING_INTERVAL;
+use kvdb_proto::discovery::{self, DiscoveryOptions, Route};
 use kvdb_proto::replication::limits::{
-    GOSSIP_FRAME_BYTES, HANDSHAKE_TIMEOUT, MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER,
-    MAX_GOSSIP_FRAME_MESSAGES, MAX_PENDING_OUTGOING, MAX_SUBSCRIPTIONS,
+    GOSSIP_FRAME_BYTES, MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER, MAX_GOSSIP_FRAME_MESSAGES,
+    MAX_PENDING_OUTGOING, MAX_SUBSCRIPTIONS,
 };
 use kvdb_proto::replication::machine::Input;
-use libp2p::core::muxing::StreamMuxerBox;
-use libp2p::core::transport::timeout::TransportTimeout;
-use libp2p::core::transport::{Boxed, OrTransport};
-use libp2p::core::{ConnectedPoint, upgrade};
+use libp2p::core::ConnectedPoint;
+use libp2p::core::transport::PortUse;
 use libp2p::gossipsub::{
     self, IdentTopic, MessageAcceptance, MessageAuthenticity, MessageId, TopicHash, ValidationMode,
 };
@@ -22,25 +25,27 @@ use libp2p::identity::Keypair;
 use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::swarm::{ConnectionId, DialError, ListenError, NetworkBehaviour, Swarm, SwarmEvent};
-use libp2p::{
-    Multiaddr, PeerId, Transport as _, connection_limits, identify, mdns, noise, ping, pnet, tcp,
-    yamux,
-};
+use libp2p::{Multiaddr, PeerId, connection_limits, dcutr, identify, mdns, ping, relay};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::gate::{Gate, GateControl, NotAllowed, ProbeReply};
-use super::handshakes::Handshakes;
-use super::options::{NetworkError, NetworkOptions, is_quic};
+use super::errors::{chain, explain_dial, explain_listen};
+use super::gate::{Gate, GateControl, ProbeReply};
+use super::options::{NetworkError, NetworkOptions};
+use super::routing::{self, Routing};
+use super::stack;
 use super::throttle::Throttled;
+use presence::{Presence, relay_service};
 
 /// The protocol family, for identify.
 const FAMILY: &str = "kvdb/1";
+/// Long, because a ping queues behind data on a slow link.
+const PING_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long message ids are kept for deduplication.
 const DUPLICATE_CACHE: Duration = Duration::from_secs(120);
 // An honest node is never above the limit of its peers.
 const _: () = assert!(kvdb_proto::limits::MAX_OPEN_DATABASES <= MAX_SUBSCRIPTIONS);
-/// Disables libp2p's idle connection timeout.
+/// Disables a timeout of libp2p.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 
 #[derive(NetworkBehaviour)]
@@ -50,6 +55,10 @@ struct Behaviour {
     identify: identify::Behaviour,
     mdns: Toggle<mdns::tokio::Behaviour>,
     ping: ping::Behaviour,
+    routing: Toggle<Routing>,
+    relay: Toggle<relay::Behaviour>,
+    circuits: relay::client::Behaviour,
+    hole_punching: dcutr::Behaviour,
     stream: libp2p_stream::Behaviour,
 }
 
@@ -88,6 +97,16 @@ pub(super) enum Event {
     Listening(Multiaddr),
     /// A listen address expired, with the cause if known.
     ListenEnded(Multiaddr, Option<String>),
+    /// This node's announced addresses changed.
+    Announced(Vec<Multiaddr>),
+    /// A peer named its software. Its addresses went to discovery just before.
+    Identified {
+        peer: PeerId,
+        agent: String,
+        protocol: String,
+    },
+    /// Passed to the discovery machine.
+    Discovery(discovery::Event),
     /// A gossip message, for a verdict.
     Gossip {
         from: PeerId,
@@ -108,22 +127,28 @@ impl From<Input<OwnedSemaphorePermit>> for Event {
 /// The swarm.
 pub(super) struct Network {
     swarm: Swarm<Gate<Behaviour>>,
+    presence: Presence,
+    /// One swarm event can concern both machines.
+    events: VecDeque<Event>,
 }
 
 impl Network {
     pub(super) fn new(
         identity: &Keypair,
         options: &NetworkOptions,
+        discovery: &DiscoveryOptions,
         exempt: &[PeerId],
     ) -> Result<Self, NetworkError> {
         let setup = |cause: String| NetworkError::Setup { cause };
         let peer = identity.public().to_peer_id();
-        let transport = transport(identity, options).map_err(setup)?;
+        let (relayed, circuits) = relay::client::new(peer);
+        let transport = stack::build(identity, options.network_key, relayed).map_err(setup)?;
         let mut limits = connection_limits::Behaviour::new(
             connection_limits::ConnectionLimits::default()
                 .with_max_pending_outgoing(Some(MAX_PENDING_OUTGOING))
                 .with_max_established(Some(MAX_CONNECTIONS))
-                .with_max_established_per_peer(Some(MAX_CONNECTIONS_PER_PEER)),
+                // The machines must see a surplus connection, which may mean that the others are dead.
+                .with_max_established_per_peer(Some(2 * MAX_CONNECTIONS_PER_PEER)),
         );
         for peer in exempt {
             limits.bypass_peer_id(peer);
@@ -134,14 +159,25 @@ impl Network {
             .transpose();
         let mdns = mdns.map_err(|error| setup(format!("mDNS: {error}")))?;
         let agent = format!("kvdb/{}", env!("CARGO_PKG_VERSION"));
-        let about_us =
-            identify::Config::new(FAMILY.to_owned(), identity.public()).with_agent_version(agent);
+        let about_us = identify::Config::new_with_signed_peer_record(FAMILY.to_owned(), identity)
+            .with_agent_version(agent)
+            // `Presence` chooses the addresses to announce, and discovery those to dial.
+            .with_hide_listen_addrs(true)
+            .with_cache_size(0);
         let behaviour = Behaviour {
             limits,
             gossipsub: Throttled::new(gossipsub().map_err(setup)?),
             identify: identify::Behaviour::new(about_us),
             mdns: Toggle::from(mdns),
-            ping: ping::Behaviour::new(ping::Config::new()),
+            ping: ping::Behaviour::new(
+                ping::Config::new()
+                    .with_interval(PING_INTERVAL)
+                    .with_timeout(PING_TIMEOUT),
+            ),
+            routing: discovery.enabled.then(|| Routing::new(peer)).into(),
+            relay: discovery.relay.then(|| relay_service(peer)).into(),
+            circuits,
+            hole_punching: dcutr::Behaviour::new(peer),
             stream: libp2p_stream::Behaviour::new(),
         };
         let config =
@@ -158,9 +194,15 @@ impl Network {
             };
             swarm
                 .listen_on(address.clone())
-                .map_err(|error| refused(error.to_string()))?;
+                .map_err(|error| refused(chain(&error)))?;
         }
-        Ok(Self { swarm })
+        let presence = Presence::new(discovery.advertise.clone());
+        let events = [Event::Announced(presence.announce(&mut swarm))].into();
+        Ok(Self {
+            swarm,
+            presence,
+            events,
+        })
     }
 
     /// Exempts a peer from the connection limits.
@@ -176,6 +218,9 @@ impl Network {
     /// Waits for the next event. Cancel safe.
     pub(super) async fn next(&mut self) -> Event {
         loop {
+            if let Some(event) = self.events.pop_front() {
+                return event;
+            }
             let event = self.swarm.select_next_some().await;
             if let SwarmEvent::Behaviour(BehaviourEvent::Ping(ping::Event {
                 connection,
@@ -183,14 +228,57 @@ impl Network {
                 ..
             })) = &event
             {
-                // TCP alone notices after many minutes that the other machine lost its power.
+                // TCP does not notice a process that hangs.
                 tracing::info!(%error, "ping failed; closing the connection");
                 self.swarm.close_connection(*connection);
                 continue;
             }
-            if let Some(event) = translate(event) {
-                return event;
+            self.track_presence(&event);
+            self.events
+                .extend(for_discovery(&event).map(Event::Discovery));
+            self.events.extend(translate(event));
+        }
+    }
+
+    fn track_presence(&mut self, event: &SwarmEvent<BehaviourEvent>) {
+        match event {
+            SwarmEvent::ListenerClosed {
+                listener_id,
+                reason,
+                ..
+            } => {
+                if let Some(relay) = self.presence.listener_closed(*listener_id) {
+                    tracing::debug!(%relay, ?reason, "relay reservation ended");
+                    return self.reservation_ended(relay);
+                }
             }
+            SwarmEvent::NewListenAddr { address, .. }
+            | SwarmEvent::ExpiredListenAddr { address, .. }
+                if !is_relayed(address) => {}
+            SwarmEvent::ExternalAddrConfirmed { .. } | SwarmEvent::ExternalAddrExpired { .. } => {}
+            _ => return,
+        }
+        let addresses = self.presence.announce(&mut self.swarm);
+        self.events.push_back(Event::Announced(addresses));
+    }
+
+    /// Asks a relay to accept connections for this node.
+    pub(super) fn reserve(&mut self, relay: PeerId, circuit: Multiaddr) {
+        match self.swarm.listen_on(circuit) {
+            Ok(listener) => self.presence.reserved(listener, relay),
+            Err(_) => self.reservation_ended(relay),
+        }
+    }
+
+    fn reservation_ended(&mut self, relay: PeerId) {
+        let event = discovery::Event::ReservationEnded(relay);
+        self.events.push_back(Event::Discovery(event));
+    }
+
+    /// Calls Kademlia, unless discovery is off.
+    pub(super) fn route(&mut self, call: impl FnOnce(&mut Routing)) {
+        if let Some(routing) = self.swarm.behaviour_mut().routing.as_mut() {
+            call(routing);
         }
     }
 
@@ -200,12 +288,22 @@ impl Network {
         peer: Option<PeerId>,
         addresses: Vec<Multiaddr>,
     ) -> Result<ConnectionId, String> {
+        self.dial_if(PeerCondition::DisconnectedAndNotDialing, peer, addresses)
+    }
+
+    /// Like [`Self::dial`]; the condition applies if the peer is named.
+    pub(super) fn dial_if(
+        &mut self,
+        condition: PeerCondition,
+        peer: Option<PeerId>,
+        addresses: Vec<Multiaddr>,
+    ) -> Result<ConnectionId, String> {
         // Dial from a new port. Simultaneous dials between listening ports merge into one TCP
         // connection, on which both ends wait for a listener's handshake.
         let opts = match (peer, addresses.into_iter()) {
             (Some(peer), addresses) => DialOpts::peer_id(peer)
                 .addresses(addresses.collect())
-                .condition(PeerCondition::DisconnectedAndNotDialing)
+                .condition(condition)
                 .allocate_new_port()
                 .build(),
             (None, mut addresses) => match addresses.next() {
@@ -296,41 +394,6 @@ impl Network {
     }
 }
 
-fn transport(
-    identity: &Keypair,
-    options: &NetworkOptions,
-) -> Result<Boxed<(PeerId, StreamMuxerBox)>, String> {
-    let noise = noise::Config::new(identity).map_err(|error| error.to_string())?;
-    let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
-    let plain = match &options.network_key {
-        Some(key) => {
-            tracing::info!("a network key is set: TCP only, QUIC is off");
-            let psk = pnet::PreSharedKey::new(key.bytes());
-            tcp.and_then(move |socket, _| pnet::PnetConfig::new(psk).handshake(socket))
-                .upgrade(upgrade::Version::V1)
-                .authenticate(noise)
-                .multiplex(yamux::Config::default())
-                .boxed()
-        }
-        None => {
-            let tcp = tcp
-                .upgrade(upgrade::Version::V1)
-                .authenticate(noise)
-                .multiplex(yamux::Config::default())
-                .boxed();
-            let quic = libp2p::quic::tokio::Transport::new(libp2p::quic::Config::new(identity))
-                .map(|(peer, connection), _| (peer, StreamMuxerBox::new(connection)));
-            OrTransport::new(quic, tcp)
-                .map(|either, _| either.into_inner())
-                .boxed()
-        }
-    };
-    let dns = libp2p::dns::tokio::Transport::system(plain)
-        .map_err(|error| format!("the DNS settings: {error}"))?;
-    // Without a timeout, a silent connection would stay open indefinitely.
-    Ok(Handshakes::new(TransportTimeout::new(dns, HANDSHAKE_TIMEOUT).boxed()).boxed())
-}
-
 fn gossipsub() -> Result<gossipsub::Behaviour<gossipsub::IdentityTransform, Filter>, String> {
     let config = gossipsub::ConfigBuilder::default()
         .validation_mode(ValidationMode::Anonymous)
@@ -361,6 +424,54 @@ fn gossipsub() -> Result<gossipsub::Behaviour<gossipsub::IdentityTransform, Filt
         filter,
     )
     .map_err(str::to_owned)
+}
+
+fn for_discovery(event: &SwarmEvent<BehaviourEvent>) -> Option<discovery::Event> {
+    use discovery::Event;
+    Some(match event {
+        SwarmEvent::ConnectionEstablished {
+            peer_id,
+            connection_id,
+            endpoint,
+            ..
+        } => {
+            let address = endpoint.get_remote_address().clone();
+            let route = match endpoint {
+                _ if endpoint.is_relayed() => Route::Relayed,
+                // Hole punching reuses the listening port.
+                ConnectedPoint::Dialer {
+                    port_use: PortUse::New,
+                    ..
+                } => Route::Dialled(address),
+                _ => Route::Accepted(address),
+            };
+            Event::Connected(*peer_id, *connection_id, route)
+        }
+        SwarmEvent::ConnectionClosed {
+            peer_id,
+            connection_id,
+            ..
+        } => Event::Closed(*peer_id, *connection_id),
+        SwarmEvent::OutgoingConnectionError {
+            connection_id,
+            error,
+            ..
+        } => Event::DialFailed(*connection_id, explain_dial(error)),
+        SwarmEvent::Behaviour(BehaviourEvent::Ping(ping)) if ping.result.is_ok() => {
+            Event::Pong(ping.peer, ping.connection)
+        }
+        SwarmEvent::Behaviour(BehaviourEvent::Identify(identify::Event::Received {
+            peer_id,
+            info,
+            ..
+        })) => Event::Identified {
+            peer: *peer_id,
+            addresses: info.listen_addrs.clone(),
+            routes: info.protocols.contains(&routing::PROTOCOL),
+            relays: info.protocols.contains(&relay::HOP_PROTOCOL_NAME),
+        },
+        _ => return None,
+    })
 }
 
 fn translate(event: SwarmEvent<BehaviourEvent>) -> Option<Event> {
@@ -405,16 +516,20 @@ fn translate(event: SwarmEvent<BehaviourEvent>) -> Option<Event> {
             send_back_addr,
             error,
             ..
-        } => Event::IncomingFailed {
+        } if !matches!(error, ListenError::LocalPeerId { .. }) => Event::IncomingFailed {
             address: send_back_addr,
             cause: explain_listen(&error),
         },
-        SwarmEvent::NewListenAddr { address, .. } => Event::Listening(address),
-        SwarmEvent::ExpiredListenAddr { address, .. } => Event::ListenEnded(address, None),
+        SwarmEvent::NewListenAddr { address, .. } if !is_relayed(&address) => {
+            Event::Listening(address)
+        }
+        SwarmEvent::ExpiredListenAddr { address, .. } if !is_relayed(&address) => {
+            Event::ListenEnded(address, None)
+        }
         SwarmEvent::ListenerClosed {
             addresses, reason, ..
         } => {
-            let address = addresses.into_iter().next()?;
+            let address = addresses.into_iter().find(|address| !is_relayed(address))?;
             Event::ListenEnded(address, reason.err().map(|error| error.to_string()))
         }
         SwarmEvent::ListenerError { error, .. } => {
@@ -444,13 +559,13 @@ fn translate_behaviour(event: BehaviourEvent) -> Option<Event> {
             Event::from(Input::Unsubscribed(peer_id, topic.into_string()))
         }
         BehaviourEvent::Identify(identify::Event::Received { peer_id, info, .. }) => {
-            Event::from(Input::Identified {
+            Event::Identified {
                 peer: peer_id,
                 agent: info.agent_version,
                 protocol: info.protocol_version,
-                addresses: info.listen_addrs,
-            })
+            }
         }
+        BehaviourEvent::Routing(event) => Event::Discovery(event),
         BehaviourEvent::Mdns(mdns::Event::Discovered(found)) => Event::from(Input::Found(found)),
         BehaviourEvent::Mdns(mdns::Event::Expired(lost)) => Event::from(Input::Lost(lost)),
         BehaviourEvent::Ping(ping::Event {
@@ -460,64 +575,4 @@ fn translate_behaviour(event: BehaviourEvent) -> Option<Event> {
         }) => Event::from(Input::Ping(peer, time)),
         _ => return None,
     })
-}
-
-/// The error with the setting that it likely comes from.
-pub(super) fn explain_dial(error: &DialError) -> String {
-    match error {
-        DialError::Denied { cause } => explain_denied(cause, &error.to_string()),
-        DialError::WrongPeerId { obtained, .. } => {
-            format!(
-                "found peer {obtained} at this address, but its /p2p part names another node; correct the configured address"
-            )
-        }
-        DialError::Transport(errors) => {
-            let all: BTreeSet<String> = errors
-                .iter()
-                .map(|(address, error)| format!("{address}: {}", chain(error)))
-                .collect();
-            explain_handshake(&all.into_iter().collect::<Vec<_>>().join("; "))
-        }
-        error => error.to_string(),
-    }
-}
-
-fn explain_listen(error: &ListenError) -> String {
-    match error {
-        ListenError::Denied { cause } => explain_denied(cause, &error.to_string()),
-        ListenError::Transport(error) => explain_handshake(&chain(error)),
-        error => error.to_string(),
-    }
-}
-
-fn explain_denied(cause: &libp2p::swarm::ConnectionDenied, text: &str) -> String {
-    let not_allowed = cause.downcast_ref::<NotAllowed>();
-    if not_allowed.is_some() {
-        format!("{text}: the peer is not on this node's allow list (option `allow`)")
-    } else {
-        format!("{text}: connection limit reached")
-    }
-}
-
-/// A wrong pre-shared key turns everything after it into noise, so it shows only as a handshake that fails.
-fn explain_handshake(text: &str) -> String {
-    let network = ["refused", "unreachable", "No route", "not supported"];
-    if network.iter().any(|word| text.contains(word)) {
-        return text.to_owned();
-    }
-    let key = "the two nodes likely have different network keys (option `network_key`), or only one of them has one";
-    format!("{text}: if the address is right and the node runs, {key}")
-}
-
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        let more = error.to_string();
-        if !text.contains(&more) {
-            text = format!("{text}: {more}");
-        }
-        source = error.source();
-    }
-    text
 }

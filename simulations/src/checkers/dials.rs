@@ -1,4 +1,4 @@
-//! A process dials its own address at most once, and backs off from unreachable or mismatched addresses.
+//! A process backs off from addresses that are unreachable, mismatched or its own.
 
 use std::collections::BTreeMap;
 
@@ -40,12 +40,6 @@ impl Check for Dials {
                 else {
                     return Ok(());
                 };
-                if *stray == Stray::Itself {
-                    return Err(format!(
-                        "n{node} dials itself again after {} s",
-                        now.since(before)
-                    ));
-                }
                 if now.since(before) < wait {
                     return Err(format!(
                         "n{node} redials a failing address after {} s, expected a backoff of {wait} s",

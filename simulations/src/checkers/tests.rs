@@ -233,7 +233,7 @@ fn a_node_that_dials_in_vain_without_a_pause_is_noticed() {
             .unwrap_err()
             .contains("expected a backoff")
     );
-    assert!(dial(90_000, Stray::Itself).unwrap_err().contains("itself"));
+    assert!(dial(90_000, Stray::Itself).is_ok() && dial(90_001, Stray::Itself).is_err());
 }
 
 /// Looks at the end of a run before it has come.

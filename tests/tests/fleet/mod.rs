@@ -1,5 +1,6 @@
 //! Fleets of `kvdb run` processes on real sockets and disks.
 
+mod discovery;
 mod few;
 mod forward;
 mod growth;

@@ -96,6 +96,9 @@ fn g09_c09_a_member_that_is_not_reached_and_addresses_that_lead_nowhere_hold_up_
     let (far, middle, near) = (0, 1, 2);
     for at in [far, near] {
         assert_eq!(fleet.nodes[at].stop(), Some(0), "{}", fleet.nodes[at].log());
+        fleet.nodes[at]
+            .env
+            .push(("KVDB_P2P_DISCOVERY", "false".into()));
         // A node that stops soon after its start has not saved any addresses yet.
         let saved = fleet.nodes[at].dir.path().join("data/peers");
         if saved.exists() {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use libp2p_identity::PeerId;
 use multiaddr::{Multiaddr, Protocol};
 
+use crate::discovery::address::{is_relayed, without_peer};
 use crate::limits::{MAX_REMEMBERED_ADDRESSES, MAX_REMEMBERED_DIALS};
 use crate::replication::status::PeerStatus;
 
@@ -15,24 +16,27 @@ pub const HEAD: &str = "kvdb-peers 1";
 pub struct PeerAddresses(pub Vec<(PeerId, Vec<Multiaddr>)>);
 
 impl PeerAddresses {
-    /// Takes in who is connected now; the oldest are forgotten beyond the limit.
+    /// Records the connected peers, and evicts the oldest entries beyond the limit.
     pub fn learn(&mut self, peers: &[PeerStatus]) {
         let good = peers
             .iter()
             .filter(|status| status.misbehaviour == 0 && !status.addresses.is_empty());
         let now: Vec<(PeerId, Vec<Multiaddr>)> = good
             .map(|status| {
-                let plain = status
-                    .addresses
-                    .iter()
-                    .map(without_peer)
-                    .take(MAX_REMEMBERED_ADDRESSES);
-                (status.peer, plain.collect())
+                // A relay is saved as a peer of its own, and supplies the current circuits.
+                let mut plain = Vec::new();
+                for address in status.addresses.iter().map(without_peer) {
+                    if !is_relayed(&address) && !plain.contains(&address) {
+                        plain.push(address);
+                    }
+                }
+                plain.truncate(MAX_REMEMBERED_ADDRESSES);
+                (status.peer, plain)
             })
             .collect();
         self.0
             .retain(|(peer, _)| !now.iter().any(|(other, _)| other == peer));
-        // Some places are for those that are gone: with a cut through the network they are the way back.
+        // Reserve entries for disconnected peers, which are needed to heal a partition.
         let gone = self.0.len().min(MAX_REMEMBERED_DIALS / 4);
         self.0
             .splice(0..0, now.into_iter().take(MAX_REMEMBERED_DIALS - gone));
@@ -79,13 +83,6 @@ impl PeerAddresses {
                 .collect(),
         )
     }
-}
-
-pub fn without_peer(address: &Multiaddr) -> Multiaddr {
-    address
-        .iter()
-        .filter(|part| !matches!(part, Protocol::P2p(_)))
-        .collect()
 }
 
 /// Any text is read as far as it makes sense, and says the same when it is written again; tells whether there is a peer in it.

@@ -138,6 +138,8 @@ pub const MAX_PENDING_OUTGOING: u32 = 64;
 pub const MAX_REDIAL: Duration = Duration::from_secs(30);
 /// First wait until a bootstrap peer is dialled again.
 pub const MIN_REDIAL: Duration = Duration::from_secs(1);
+/// A connection that closes sooner was probably rejected.
+pub(crate) const SHORT_CONNECTION: Duration = Duration::from_millis(500);
 /// A connection that lasted this long was a good one: the next redial waits [`MIN_REDIAL`] again.
 pub const STABLE_CONNECTION: Duration = Duration::from_secs(30);
 /// How long a peer's streams are refused after it broke the protocol, doubling each time.

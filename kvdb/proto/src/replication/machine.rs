@@ -3,6 +3,7 @@
 
 mod access;
 mod connections;
+mod discovery;
 mod observe;
 mod protocols;
 
@@ -503,18 +504,9 @@ impl<R> NetMachine<R> {
         ticket: Ticket,
         now: Moment,
     ) -> (bool, Vec<Output<R>>) {
-        self.dial_as(DialReason::Asked, address, ticket, now)
-    }
-
-    /// Like [`Self::dial`]; the reason determines how long the address is redialled.
-    pub fn dial_as(
-        &mut self,
-        why: DialReason,
-        address: Multiaddr,
-        ticket: Ticket,
-        now: Moment,
-    ) -> (bool, Vec<Output<R>>) {
-        let room = self.book.add(address, why, self.now.max(now), Some(ticket));
+        let room = self
+            .book
+            .add(address, DialReason::Asked, self.now.max(now), Some(ticket));
         (room, self.handle(Input::Tick, now))
     }
 

@@ -18,7 +18,7 @@ pub mod wire;
 
 use std::collections::BTreeSet;
 
-pub use peers::{DialReason, peer_in};
+pub use peers::peer_in;
 
 /// Time elapsed since the driver started.
 pub type Moment = std::time::Duration;

@@ -11,9 +11,10 @@ use multiaddr::{Multiaddr, Protocol};
 use super::Moment;
 use super::limits::{
     MAX_CONFIGURED_ADDRESSES, MAX_FOUND_ADDRESSES, MAX_PEER_ADDRESSES, MAX_PENALTY, MAX_REDIAL,
-    MAX_REMEMBERED_PEERS, MIN_PENALTY, MIN_REDIAL, STABLE_CONNECTION,
+    MAX_REMEMBERED_PEERS, MIN_PENALTY, MIN_REDIAL, SHORT_CONNECTION, STABLE_CONNECTION,
 };
 use super::machine::Ticket;
+use crate::discovery::{DialFailure, REJECTED};
 
 const REDIAL: Backoff = Backoff::new(MIN_REDIAL, MAX_REDIAL);
 const REOPEN: Backoff = Backoff::new(Duration::from_millis(100), MAX_REDIAL);
@@ -21,11 +22,11 @@ const PENALTY: Backoff = Backoff::new(MIN_PENALTY, MAX_PENALTY);
 
 /// Why an address is dialled. If several reasons apply, the greatest wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DialReason {
-    /// Saved by an earlier run; redialled for a limited time.
-    Remembered,
+pub(super) enum DialReason {
     /// Discovered by mDNS; redialled while it is advertised.
     Found,
+    /// A record of a DNS seed; redialled while the name resolves to it.
+    Record,
     /// Requested by a caller; redialled indefinitely once reached.
     Asked,
     /// A bootstrap address; redialled indefinitely.
@@ -43,7 +44,7 @@ struct Target {
     next: Moment,
     backoff: Backoff,
     connected_at: Option<Moment>,
-    /// The address is this node's own.
+    /// The last dial led to this node. The next may not, if the address is a load balancer.
     ourself: bool,
     /// A caller waits for the outcome.
     waiting: Option<Ticket>,
@@ -51,6 +52,10 @@ struct Target {
 }
 
 impl Target {
+    fn is_seed(&self) -> bool {
+        matches!(self.reason, DialReason::Configured | DialReason::Record)
+    }
+
     fn is_connected(&self, known: &BTreeMap<PeerId, PeerRecord>) -> bool {
         self.peer
             .is_some_and(|peer| known.get(&peer).is_some_and(|peer| peer.connections > 0))
@@ -90,13 +95,10 @@ pub(super) struct PeerBook {
 
 /// The peer id at the end of an address.
 pub fn peer_in(address: &Multiaddr) -> Option<PeerId> {
-    address.iter().find_map(|part| {
-        if let Protocol::P2p(peer) = part {
-            Some(peer)
-        } else {
-            None
-        }
-    })
+    match address.iter().last()? {
+        Protocol::P2p(peer) => Some(peer),
+        _ => None,
+    }
 }
 
 impl PeerBook {
@@ -119,8 +121,6 @@ impl PeerBook {
             target.reason = target.reason.max(reason);
             target.waiting = waiting;
             target.next = now;
-            // Dial again, so that the new caller also gets the error.
-            target.ourself = false;
             return true;
         }
         self.targets.push(Target {
@@ -175,24 +175,42 @@ impl PeerBook {
         }
     }
 
+    /// Replaces the records of the DNS seeds without closing connections.
+    pub(super) fn set_records(&mut self, records: &[Multiaddr], now: Moment) {
+        self.targets.retain(|target| {
+            target.reason != DialReason::Record || records.contains(&target.address)
+        });
+        for record in records {
+            if !self.targets.iter().any(|target| target.address == *record) {
+                self.add(record.clone(), DialReason::Record, now, None);
+            }
+        }
+    }
+
+    pub(super) fn failures(&self) -> impl Iterator<Item = DialFailure> {
+        let missing = self
+            .targets
+            .iter()
+            .filter(|target| !target.is_connected(&self.known));
+        missing.filter_map(|target| {
+            let cause = target.last_cause.clone()?;
+            Some(DialFailure {
+                seed: target.is_seed(),
+                kept: target.reason == DialReason::Asked,
+                ourself: target.ourself,
+                ..DialFailure::new(target.peer, Some(target.address.clone()), cause)
+            })
+        })
+    }
+
     /// The targets to dial now, as index, expected peer and address.
     pub(super) fn due(&mut self, now: Moment) -> Vec<(usize, Option<PeerId>, Multiaddr)> {
-        // Free the slots of unreachable saved peers; the node retries those periodically.
-        self.targets.retain(|target| {
-            let lost = target.reason == DialReason::Remembered
-                && target.backoff.delay() >= MAX_REDIAL
-                && target.next <= now;
-            !lost
-                || target.waiting.is_some()
-                || target.dialing.is_some()
-                || target.is_connected(&self.known)
-        });
         let mut due = Vec::new();
         for (index, target) in self.targets.iter_mut().enumerate() {
             if target.is_connected(&self.known) {
                 self.dial_results
                     .extend(target.waiting.take().map(|waiting| (waiting, Ok(()))));
-            } else if target.dialing.is_none() && !target.ourself && target.next <= now {
+            } else if target.dialing.is_none() && target.next <= now {
                 due.push((index, peer_in(&target.address), target.address.clone()));
             }
         }
@@ -247,16 +265,12 @@ impl PeerBook {
         if let Some(waiting) = target.waiting.take() {
             self.dial_results.push((waiting, Err(cause.clone())));
             // Do not retry a caller's address that was never reachable.
-            if target.connected_at.is_none()
-                && matches!(target.reason, DialReason::Asked | DialReason::Remembered)
-            {
+            if target.connected_at.is_none() && target.reason == DialReason::Asked {
                 self.targets.remove(index);
                 return;
             }
         }
-        if target.ourself {
-            tracing::info!(address = %target.address, "address belongs to this node; not dialling it again");
-        } else if target.last_cause.as_ref() == Some(&cause) {
+        if target.ourself || target.last_cause.as_ref() == Some(&cause) {
             tracing::debug!(address = %target.address, cause, "still cannot connect");
         } else {
             tracing::warn!(address = %target.address, cause, "cannot connect; retrying indefinitely");
@@ -282,6 +296,7 @@ impl PeerBook {
             if target.peer == Some(peer) && count == 1 {
                 target.connected_at = Some(now);
                 target.last_cause = None;
+                target.ourself = false;
             }
         }
         let known = self.known.entry(peer).or_default();
@@ -289,6 +304,7 @@ impl PeerBook {
         if count == 1 {
             known.since = now;
             known.outgoing = outgoing;
+            known.addresses.clear();
         }
         if outgoing {
             known.learn(address);
@@ -317,6 +333,11 @@ impl PeerBook {
                 .is_some_and(|at| at + STABLE_CONNECTION <= now);
             if stable {
                 target.backoff.reset();
+            } else if target
+                .connected_at
+                .is_some_and(|at| now < at + SHORT_CONNECTION)
+            {
+                target.last_cause = Some(REJECTED.to_owned());
             }
             target.next = now + jittered(target.backoff.next_delay(), jitter);
         }
@@ -412,9 +433,7 @@ impl PeerBook {
     }
 
     pub(super) fn wake(&self) -> Option<Moment> {
-        let idle = |target: &&Target| {
-            target.dialing.is_none() && !target.ourself && !target.is_connected(&self.known)
-        };
+        let idle = |target: &&Target| target.dialing.is_none() && !target.is_connected(&self.known);
         let idle = self.targets.iter().filter(idle);
         idle.map(|target| target.next)
             .chain(self.known.values().filter_map(|known| known.open_at))
@@ -425,7 +444,7 @@ impl PeerBook {
     pub(super) fn is_configured(&self, peer: &PeerId) -> bool {
         self.targets
             .iter()
-            .any(|target| target.reason == DialReason::Configured && target.peer == Some(*peer))
+            .any(|target| target.is_seed() && target.peer == Some(*peer))
     }
 
     pub(super) fn get_mut(&mut self, peer: &PeerId) -> Option<&mut PeerRecord> {
@@ -448,6 +467,8 @@ impl PeerBook {
     ) {
         if let Some(known) = self.known.get_mut(peer) {
             (known.agent, known.protocol) = (agent, protocol);
+            // Drop the outdated addresses, but not the dialled one.
+            known.addresses.truncate(known.outgoing.into());
             for address in addresses {
                 known.learn(address);
             }
@@ -538,14 +559,18 @@ mod tests {
     }
 
     #[test]
-    fn the_own_address_is_dialled_once() {
+    fn seed_that_led_to_this_node_is_retried() {
         let mut book = PeerBook::default();
         book.add(address(1), DialReason::Configured, Moment::ZERO, None);
         book.due(Moment::ZERO);
         book.dialled(0, Ok(id(1)), Moment::ZERO, 0);
         book.dial_failed(id(1), true, "it is me".into(), Moment::ZERO, 0);
-        assert_eq!(book.wake(), None);
-        assert!(book.due(Duration::from_secs(3_600)).is_empty());
+        assert_eq!(book.wake(), Some(MIN_REDIAL));
+        assert_eq!(book.due(MIN_REDIAL).len(), 1);
+        assert!(
+            book.failures()
+                .any(|failure| failure.ourself && failure.seed)
+        );
     }
 
     #[test]
@@ -574,31 +599,16 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_of_an_earlier_run_that_is_lost_is_dialled_for_a_while() {
-        let (mut book, peer) = (PeerBook::default(), PeerId::random());
-        let address = address(1).with_p2p(peer).unwrap();
-        assert!(book.add(
-            address.clone(),
-            DialReason::Remembered,
-            Moment::ZERO,
-            Some(Ticket(1))
-        ));
-        assert_eq!(book.due(Moment::ZERO).len(), 1);
-        book.dialled(0, Ok(id(0)), Moment::ZERO, 0);
-        book.connected(peer, id(0), address, true, 1, Moment::ZERO);
-        assert!(book.due(Moment::ZERO).is_empty());
-        assert_eq!(book.take_dial_results(), [(Ticket(1), Ok(()))]);
-        book.disconnected(peer, 0, Moment::ZERO, 0);
-        let mut dials = 0;
-        while let Some(now) = book.wake() {
-            for (index, ..) in book.due(now) {
-                dials += 1;
-                assert!(dials < 10, "it is dialled for ever");
-                book.dialled(index, Ok(id(dials)), now, 0);
-                book.dial_failed(id(dials), false, "refused".into(), now, 0);
-            }
-        }
-        assert!(dials > 1 && book.targets.is_empty());
+    fn dns_records_are_dialled_until_they_disappear() {
+        let mut book = PeerBook::default();
+        book.add(address(1), DialReason::Configured, Moment::ZERO, None);
+        book.set_records(&[address(1), address(2), address(3)], Moment::ZERO);
+        assert_eq!(book.due(Moment::ZERO).len(), 3);
+        book.set_records(&[address(3)], Moment::ZERO);
+        assert_eq!(
+            book.due(Moment::ZERO),
+            [(0, None, address(1)), (1, None, address(3))]
+        );
     }
 
     #[test]
@@ -606,7 +616,7 @@ mod tests {
         let mut book = PeerBook::default();
         for (reason, waiting) in [
             (DialReason::Configured, None),
-            (DialReason::Remembered, Some(Ticket(1))),
+            (DialReason::Asked, Some(Ticket(1))),
         ] {
             assert!(book.add(address(1), reason, Moment::ZERO, waiting));
         }

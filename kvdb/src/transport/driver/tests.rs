@@ -45,7 +45,14 @@ impl Node {
     async fn with(engine: ToyEngine, seed: u8, options: NetworkOptions) -> Self {
         let (backend, news) = ToyBackend::new(engine);
         let listens = !options.listen.is_empty();
-        let net = spawn(&options, &keypair(seed), backend.clone(), news).unwrap();
+        let net = spawn_with(
+            &options,
+            DiscoveryOptions::disabled(),
+            &keypair(seed),
+            backend.clone(),
+            news,
+        )
+        .unwrap();
         let node = Self { backend, net };
         eventually("listening", || {
             !listens || !node.net.listen_addresses().is_empty()
@@ -335,7 +342,8 @@ async fn stranger(than: PeerId, to: Multiaddr) -> (PeerId, Network) {
         .map(keypair)
         .find(|pair| pair.public().to_peer_id() < than)
         .unwrap();
-    let mut network = Network::new(&identity, &options(), &[]).unwrap();
+    let mut network =
+        Network::new(&identity, &options(), &DiscoveryOptions::disabled(), &[]).unwrap();
     network.dial(None, vec![to]).unwrap();
     loop {
         if let Event::Connected(..) = network.next().await {

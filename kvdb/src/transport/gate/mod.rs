@@ -24,7 +24,7 @@ use thiserror::Error;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::swarm::explain_dial;
+use super::errors::explain_dial;
 pub use control::ConnectionPin;
 pub(crate) use control::GateControl;
 use filter::Filtered;

@@ -1,11 +1,8 @@
 //! Connections, dials, subscriptions and streams.
 
 use super::*;
-use crate::replication::limits::MAX_CONNECTIONS_PER_PEER;
+use crate::replication::limits::{MAX_CONNECTIONS_PER_PEER, SHORT_CONNECTION};
 use crate::replication::status::DatabaseStatus;
-
-/// A connection that closes sooner was probably rejected.
-const SHORT_CONNECTION: Moment = Moment::from_millis(500);
 
 impl<R> NetMachine<R> {
     pub(super) fn connected(
@@ -20,6 +17,9 @@ impl<R> NetMachine<R> {
         if count > MAX_CONNECTIONS_PER_PEER || self.book.is_banned(&peer, now) {
             // Bootstrap peers are exempt from the limits, but not from this one.
             self.out.push(Output::CloseConnection(connection));
+            if !outgoing {
+                self.count("incoming_failed");
+            }
         }
         self.book
             .connected(peer, connection, address, outgoing, count, now);

@@ -1,0 +1,102 @@
+//! Classifies and ranks peer addresses.
+
+use std::net::IpAddr;
+
+use libp2p_identity::PeerId;
+use multiaddr::{Multiaddr, Protocol};
+
+use super::limits::{MAX_ADDRESS_BYTES, MAX_DIRECT_ADDRESSES, MAX_RELAYS};
+
+/// Removes a trailing `/p2p/…`. A circuit address keeps the id of its relay.
+pub fn without_peer(address: &Multiaddr) -> Multiaddr {
+    let mut address = address.clone();
+    while matches!(address.iter().last(), Some(Protocol::P2p(_))) {
+        address.pop();
+    }
+    address
+}
+
+/// The address through which `relay` forwards connections.
+pub(super) fn circuit(relay: PeerId, address: &Multiaddr) -> Multiaddr {
+    without_peer(address)
+        .with(Protocol::P2p(relay))
+        .with(Protocol::P2pCircuit)
+}
+
+/// Whether the address leads through a relay.
+pub fn is_relayed(address: &Multiaddr) -> bool {
+    address.iter().any(|part| part == Protocol::P2pCircuit)
+}
+
+/// Whether the address uses QUIC.
+pub fn is_quic(address: &Multiaddr) -> bool {
+    address
+        .iter()
+        .any(|part| matches!(part, Protocol::Quic | Protocol::QuicV1))
+}
+
+/// The IP address at the start of the address.
+pub fn ip(address: &Multiaddr) -> Option<IpAddr> {
+    match address.iter().next()? {
+        Protocol::Ip4(ip) => Some(ip.into()),
+        Protocol::Ip6(ip) => Some(ip.into()),
+        _ => None,
+    }
+}
+
+/// The host name at the start of the address.
+pub fn host_name(address: &Multiaddr) -> Option<String> {
+    match address.iter().next()? {
+        Protocol::Dns(name) | Protocol::Dns4(name) | Protocol::Dns6(name) => Some(name.into()),
+        _ => None,
+    }
+}
+
+/// Replaces the host name with one of its records; `None` if the address asks for the other IP version.
+pub(super) fn with_ip(address: &Multiaddr, ip: IpAddr) -> Option<Multiaddr> {
+    address.replace(0, |name| match (name, ip) {
+        (Protocol::Dns4(_), IpAddr::V6(_)) | (Protocol::Dns6(_), IpAddr::V4(_)) => None,
+        _ => Some(ip.into()),
+    })
+}
+
+pub(super) fn is_loopback(address: &Multiaddr) -> bool {
+    ip(address).is_some_and(|ip| ip.is_loopback())
+}
+
+/// Whether the address names one host and a TCP or QUIC port.
+pub fn is_dialable(address: &Multiaddr) -> bool {
+    let host = match ip(address) {
+        // These need an interface, which a multiaddr does not carry.
+        Some(IpAddr::V6(ip)) if ip.is_unicast_link_local() => false,
+        Some(ip) => !ip.is_unspecified() && !ip.is_multicast(),
+        None => host_name(address).is_some(),
+    };
+    let mut rest = address.iter().skip(1);
+    let port = matches!(
+        (rest.next(), rest.next()),
+        (Some(Protocol::Tcp(1..)), None | Some(Protocol::P2p(_)))
+            | (Some(Protocol::Udp(1..)), Some(Protocol::QuicV1))
+    );
+    host && port && address.len() <= MAX_ADDRESS_BYTES
+}
+
+/// A bounded list of the distinct dialable addresses: TCP, then QUIC, then loopback, then circuits. Equals keep their order.
+pub fn ranked<'a>(addresses: impl IntoIterator<Item = &'a Multiaddr>) -> Vec<Multiaddr> {
+    let dialable = addresses.into_iter().filter(|address| is_dialable(address));
+    let mut all: Vec<Multiaddr> = dialable.map(without_peer).collect();
+    all.sort_by_cached_key(|address| (is_loopback(address), is_quic(address)));
+    let (mut direct, mut relayed) = (Vec::new(), Vec::new());
+    for address in all {
+        let (list, limit) = if is_relayed(&address) {
+            (&mut relayed, MAX_RELAYS)
+        } else {
+            (&mut direct, MAX_DIRECT_ADDRESSES)
+        };
+        if list.len() < limit && !list.contains(&address) {
+            list.push(address);
+        }
+    }
+    direct.append(&mut relayed);
+    direct
+}

@@ -1,0 +1,568 @@
+//! Decides which peers to connect to.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::{Backoff, DatabaseId};
+use libp2p_identity::PeerId;
+use libp2p_swarm::ConnectionId;
+use multiaddr::{Multiaddr, Protocol};
+
+use super::address::{circuit, is_loopback, is_relayed, ranked, without_peer};
+use super::connections::Connections;
+use super::dialer::Dialer;
+use super::limits::{
+    DISCOVERED_PEERS, MAX_CANDIDATES, MAX_DIALS, MAX_DISCOVERED_PEERS, MAX_RELAYS,
+    PEERS_PER_DATABASE, PRUNE_AFTER,
+};
+use super::seeds::Seeds;
+use super::{Action, DialFailure, DiscoveryOptions, Event, REJECTED, Replication, Route, Timer};
+use crate::limits::REMEMBERED_REDIAL;
+use crate::replication::Moment;
+use crate::replication::limits::{MAX_REDIAL, SHORT_CONNECTION};
+
+const KEPT_REDIAL: Backoff = Backoff::new(Moment::from_millis(100), Moment::from_secs(5));
+const REDIAL: Backoff = Backoff::new(REMEMBERED_REDIAL, MAX_REDIAL);
+/// Between attempts to replace a relayed connection with a direct one.
+const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60));
+const REFRESH: Backoff = Backoff::new(Moment::from_millis(500), Moment::from_secs(300));
+/// The larger peer id waits this long before it dials, so that a pair rarely opens two connections.
+const YIELD: Moment = Moment::from_millis(80);
+/// Head start of the seeds over the saved peers, which are often the same nodes.
+const SEEDS_FIRST: Moment = Moment::from_millis(200);
+const RESERVE_AGAIN: Moment = Moment::from_secs(5);
+const SEARCH_GAP: Moment = Moment::from_millis(200);
+/// With fewer peers than this, a refresh finds the whole network and provider records add nothing.
+const SMALL_NETWORK: usize = 8;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+enum Relay {
+    #[default]
+    NotOffered,
+    /// A reservation may be requested from this time on.
+    Offered(Moment),
+    Reserved,
+}
+
+/// The state of a connected peer.
+#[derive(Debug, Default)]
+struct Session {
+    connections: Connections,
+    since: Moment,
+    /// Discovery opened the first connection, and may therefore prune the peer.
+    initiated: bool,
+    identified: bool,
+    /// The peer's entry in the routing table.
+    route: Vec<Multiaddr>,
+    relay: Relay,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    kept: bool,
+    saved: bool,
+    dialer: Dialer,
+    session: Option<Session>,
+}
+
+impl Peer {
+    fn is_wanted(&self) -> bool {
+        self.kept || self.saved
+    }
+
+    fn is_direct(&self) -> bool {
+        matches!(&self.session, Some(session) if session.connections.direct() > 0)
+    }
+
+    /// Whether the peer counts toward [`MAX_DISCOVERED_PEERS`].
+    fn is_discovered(&self) -> bool {
+        let session = self.session.as_ref();
+        !self.is_wanted() && session.map_or(self.dialer.is_active(), |session| session.initiated)
+    }
+
+    fn is_idle(&self) -> bool {
+        !self.is_wanted() && self.session.is_none() && !self.dialer.is_active()
+    }
+}
+
+/// The discovery state of one node. Events go to [`Self::handle`], and actions come from [`Self::poll`].
+#[derive(Debug)]
+pub struct Discovery {
+    me: PeerId,
+    options: DiscoveryOptions,
+    peers: BTreeMap<PeerId, Peer>,
+    dials: BTreeMap<ConnectionId, (PeerId, Multiaddr)>,
+    seeds: Seeds,
+    refresh: Backoff,
+    next_refresh: Moment,
+    searches: BTreeSet<DatabaseId>,
+    next_search: Moment,
+    wake: Option<Moment>,
+    out: Vec<Action>,
+}
+
+impl Discovery {
+    /// A machine without peers. `dns_seeds` are the bootstrap addresses that start with a host name.
+    pub fn new(me: PeerId, options: DiscoveryOptions, dns_seeds: Vec<Multiaddr>) -> Self {
+        Self {
+            me,
+            options,
+            peers: BTreeMap::new(),
+            dials: BTreeMap::new(),
+            seeds: Seeds::new(dns_seeds),
+            refresh: REFRESH,
+            next_refresh: Moment::ZERO,
+            searches: BTreeSet::new(),
+            next_search: Moment::ZERO,
+            wake: Some(Moment::ZERO),
+            out: Vec::new(),
+        }
+    }
+
+    /// When to call [`Self::poll`].
+    pub fn wake(&self) -> Option<Moment> {
+        self.wake
+    }
+
+    /// Processes one event.
+    pub fn handle(&mut self, event: Event, node: &dyn Replication, now: Moment) {
+        match event {
+            Event::Keep(id, hints) => self.keep(id, &hints, now),
+            Event::Release(id) => {
+                if let Some(peer) = self.peers.get_mut(&id) {
+                    peer.kept = false;
+                    peer.dialer.stop();
+                }
+            }
+            Event::Saved(saved) => self.saved(&saved, now),
+            Event::Connected(id, connection, route) => self.connected(id, connection, route, now),
+            Event::Closed(id, connection) => self.closed(id, connection, now),
+            Event::Pong(id, connection) => {
+                if let Some(session) = self.session_mut(&id) {
+                    session.connections.pong(connection);
+                }
+                // Frequent, and makes nothing due.
+                return;
+            }
+            Event::Identified {
+                peer,
+                addresses,
+                routes,
+                relays,
+            } => {
+                let full = node.is_full_peer(&peer);
+                self.identified(peer, &addresses, routes && full, relays && full, now);
+            }
+            Event::Dialling(id, address, Ok(connection)) => {
+                self.dials.insert(connection, (id, address));
+            }
+            Event::Dialling(id, address, Err(cause)) => self.failed(id, address, cause, now),
+            Event::DialFailed(connection, cause) => {
+                if let Some((id, address)) = self.dials.remove(&connection) {
+                    self.failed(id, address, cause, now);
+                }
+            }
+            Event::Reported(id, addresses) => {
+                if !(node.is_full_peer(&id) && self.reported(id, &addresses, now)) {
+                    self.out.push(Action::Skip(id));
+                }
+            }
+            Event::Providers(database, providers) => self.providers(database, providers, node),
+            Event::Opened(database) => drop(self.searches.insert(database)),
+            Event::ReservationEnded(id) => {
+                if let Some(session) = self.session_mut(&id)
+                    && session.relay == Relay::Reserved
+                {
+                    session.relay = Relay::Offered(now + RESERVE_AGAIN);
+                }
+            }
+            Event::Resolved(name, result) => {
+                self.seeds.resolved(&name, result, now);
+                self.out.push(Action::SeedRecords(self.seeds.records()));
+            }
+        }
+        self.wake = Some(now);
+    }
+
+    /// Returns the actions that are due.
+    pub fn poll(&mut self, node: &dyn Replication, now: Moment) -> Vec<Action> {
+        let timer = &mut Timer { now, next: None };
+        self.seeds.poll(timer, &mut self.out);
+        self.check_connections(timer);
+        self.dial(node, timer);
+        self.reserve(timer);
+        self.search(node, timer);
+        self.prune(node, timer);
+        self.evict_candidates();
+        self.wake = timer.next;
+        std::mem::take(&mut self.out)
+    }
+
+    /// The addresses of a peer, best first.
+    pub fn addresses(&self, id: &PeerId) -> &[Multiaddr] {
+        self.peers.get(id).map_or(&[], |peer| peer.dialer.known())
+    }
+
+    /// Whether a dial of this machine to the peer is in progress.
+    pub fn is_dialling(&self, id: &PeerId) -> bool {
+        self.dials.values().any(|(peer, _)| peer == id)
+    }
+
+    /// The connections to a peer that count toward its limit.
+    pub fn counted_connections(&self, id: &PeerId) -> u32 {
+        let count = self
+            .session(id)
+            .map_or(0, |session| session.connections.counted());
+        u32::try_from(count).unwrap_or(u32::MAX)
+    }
+
+    /// The last errors of unresolved seeds, and of disconnected peers that are kept or saved.
+    pub fn failures(&self) -> impl Iterator<Item = DialFailure> {
+        let peers = self.peers.iter();
+        let missing = peers.filter(|(_, peer)| peer.is_wanted() && peer.session.is_none());
+        let peers = missing.filter_map(|(id, peer)| {
+            let (address, cause) = peer.dialer.failure.clone()?;
+            Some(DialFailure {
+                kept: peer.kept,
+                ..DialFailure::new(Some(*id), address, cause)
+            })
+        });
+        self.seeds.failures().chain(peers)
+    }
+
+    fn session(&self, id: &PeerId) -> Option<&Session> {
+        self.peers.get(id)?.session.as_ref()
+    }
+
+    fn session_mut(&mut self, id: &PeerId) -> Option<&mut Session> {
+        self.peers.get_mut(id)?.session.as_mut()
+    }
+
+    fn sessions(&self) -> impl Iterator<Item = (&PeerId, &Session)> {
+        let peers = self.peers.iter();
+        peers.filter_map(|(id, peer)| Some((id, peer.session.as_ref()?)))
+    }
+
+    /// The number of peers that can answer lookups.
+    fn routers(&self) -> usize {
+        let sessions = self.sessions();
+        sessions.filter(|(_, each)| !each.route.is_empty()).count()
+    }
+
+    fn keep(&mut self, id: PeerId, hints: &[Multiaddr], now: Moment) {
+        if id == self.me {
+            return;
+        }
+        let peer = self.peers.entry(id).or_default();
+        if peer.dialer.hint(hints) || !peer.kept {
+            peer.dialer.stop();
+            peer.dialer.reset(now);
+        }
+        peer.kept = true;
+    }
+
+    fn saved(&mut self, saved: &[(PeerId, Vec<Multiaddr>)], now: Moment) {
+        self.peers.values_mut().for_each(|peer| peer.saved = false);
+        for (id, addresses) in saved.iter().filter(|(id, _)| *id != self.me) {
+            let peer = self.peers.entry(*id).or_default();
+            peer.saved = true;
+            if peer.dialer.known().is_empty() && peer.dialer.hint(addresses) {
+                peer.dialer.reset(now + SEEDS_FIRST);
+            }
+        }
+    }
+
+    fn connected(&mut self, id: PeerId, connection: ConnectionId, route: Route, now: Moment) {
+        let peer = self.peers.entry(id).or_default();
+        let dial = self.dials.remove(&connection);
+        if let Some((_, address)) = &dial {
+            peer.dialer.succeeded(address);
+        }
+        if route != Route::Relayed {
+            peer.dialer.stop();
+        }
+        let session = peer.session.get_or_insert_with(|| Session {
+            since: now,
+            initiated: dial.is_some(),
+            ..Session::default()
+        });
+        session.connections.add(connection, route, now);
+    }
+
+    fn closed(&mut self, id: PeerId, connection: ConnectionId, now: Moment) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        let Some(session) = peer.session.take_if(|session| {
+            session.connections.remove(connection);
+            session.connections.is_empty()
+        }) else {
+            return;
+        };
+        let short = now < session.since + SHORT_CONNECTION;
+        let rejected = short && session.initiated && !session.identified;
+        peer.dialer.failure = rejected.then(|| (None, REJECTED.to_owned()));
+        if !short {
+            peer.dialer.reset(now);
+            self.seeds.hurry(now);
+        }
+        if !session.route.is_empty() {
+            // Only connected peers are in the table, so lookups return current addresses.
+            self.out.push(Action::SetRoute(id, Vec::new()));
+            if self.routers() < SMALL_NETWORK {
+                self.refresh.reset();
+                self.next_refresh = self.next_refresh.min(now + self.refresh.delay());
+            }
+        }
+    }
+
+    fn identified(
+        &mut self,
+        id: PeerId,
+        announced: &[Multiaddr],
+        routes: bool,
+        relays: bool,
+        now: Moment,
+    ) {
+        let small = self.routers() < SMALL_NETWORK;
+        let Some(Peer {
+            session: Some(session),
+            dialer,
+            ..
+        }) = self.peers.get_mut(&id)
+        else {
+            return;
+        };
+        session.identified = true;
+        let dialled = session.connections.dialled().map(without_peer);
+        let mut addresses = ranked(dialled.iter().chain(announced));
+        let is_remote = |address: &Multiaddr| !is_loopback(address) && !is_relayed(address);
+        if !session.connections.over_loopback() && addresses.iter().any(is_remote) {
+            addresses.retain(|address| !is_loopback(address));
+        }
+        // The address that is known to work goes first.
+        addresses.sort_by_key(|address| Some(address) != dialled.as_ref());
+        if relays && session.relay == Relay::NotOffered {
+            session.relay = Relay::Offered(now);
+        }
+        if routes && self.options.enabled && session.route != addresses {
+            if session.route.is_empty() && small {
+                // The new peer may know nodes that the others do not.
+                (self.refresh, self.next_refresh) = (REFRESH, now);
+            }
+            session.route.clone_from(&addresses);
+            self.out.push(Action::SetRoute(id, addresses.clone()));
+        }
+        dialer.set_known(addresses);
+    }
+
+    fn failed(&mut self, id: PeerId, address: Multiaddr, cause: String, now: Moment) {
+        tracing::debug!(peer = %id, %address, cause, "dial failed");
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.dialer.failed(address, cause, now);
+            if peer.session.is_none() && !peer.dialer.is_active() {
+                self.out.push(Action::Skip(id));
+            }
+        }
+    }
+
+    /// Returns whether the lookup can expect a connection.
+    fn reported(&mut self, id: PeerId, addresses: &[Multiaddr], now: Moment) -> bool {
+        let discovered = self.peers.values().filter(|peer| peer.is_discovered());
+        let has_capacity = discovered.count() < MAX_DISCOVERED_PEERS;
+        let peer = self.peers.entry(id).or_default();
+        if peer.session.is_some() {
+            return true;
+        }
+        if !has_capacity && peer.is_idle() {
+            return false;
+        }
+        let moved = peer.dialer.report(ranked(addresses));
+        let due = peer.is_idle() && peer.dialer.next_round().is_some_and(|at| at <= now);
+        if due {
+            peer.dialer.back_off(REDIAL, now);
+        }
+        if moved || due {
+            peer.dialer.start(first_attempt(self.me, id, now));
+        }
+        (moved || due) && peer.dialer.is_active()
+    }
+
+    fn providers(&mut self, database: DatabaseId, mut found: Vec<PeerId>, node: &dyn Replication) {
+        let shares = |(id, _): &(&PeerId, _)| node.shared_with(id).contains(&database);
+        let missing = PEERS_PER_DATABASE.saturating_sub(self.sessions().filter(shares).count());
+        found.retain(|id| *id != self.me && self.session(id).is_none() && node.is_full_peer(id));
+        let lookups = found.into_iter().take(missing).map(Action::Lookup);
+        self.out.extend(lookups);
+    }
+
+    fn check_connections(&mut self, timer: &mut Timer) {
+        for (id, peer) in &mut self.peers {
+            let Some(session) = &mut peer.session else {
+                continue;
+            };
+            if session.connections.take_expired(timer) {
+                // Gossipsub sends subscriptions only on a peer's first connection, so the new one must close too.
+                tracing::info!(peer = %id, "an older connection to the peer is dead; reconnecting");
+                self.out.push(Action::Disconnect(*id));
+                continue;
+            }
+            for connection in session.connections.take_replaced(timer) {
+                tracing::info!(peer = %id, "replaced a relayed connection with a direct one");
+                self.out.push(Action::Close(connection));
+            }
+        }
+    }
+
+    fn dial(&mut self, node: &dyn Replication, timer: &mut Timer) {
+        let can_look_up = self.routers() > 0;
+        let mut pending: usize = self.peers.values().map(|peer| peer.dialer.pending()).sum();
+        let peers = self.peers.iter_mut();
+        let mut peers: Vec<_> = peers.filter(|(_, peer)| !peer.is_direct()).collect();
+        // Longest wait first, so that unreachable peers cannot starve the others.
+        peers.sort_by_key(|(_, peer)| peer.dialer.next_attempt());
+        for (id, peer) in peers {
+            let (dialer, relayed) = (&mut peer.dialer, peer.session.is_some());
+            if (peer.kept || peer.saved && node.is_full_peer(id))
+                && dialer.next_round().is_some_and(|at| timer.is_due(at))
+            {
+                let backoff = match (relayed, peer.kept) {
+                    (true, _) => UPGRADE,
+                    (false, true) => KEPT_REDIAL,
+                    (false, false) => REDIAL,
+                };
+                dialer.start(first_attempt(self.me, *id, timer.now));
+                dialer.back_off(backoff, timer.now);
+                if can_look_up && !relayed {
+                    self.out.push(Action::Lookup(*id));
+                }
+                if !dialer.is_active() {
+                    let cause =
+                        "no address is known; start the peer, or add its address to `bootstrap`";
+                    dialer.failure = Some((None, cause.to_owned()));
+                }
+            }
+            while pending < MAX_DIALS
+                && let Some(address) = dialer.attempt(relayed, timer)
+            {
+                if address.iter().any(|part| part == Protocol::P2p(self.me)) {
+                    let cause = "the peer accepts connections only through this node";
+                    dialer.failed(address, cause.to_owned(), timer.now);
+                } else {
+                    pending += 1;
+                    self.out.push(Action::Dial(*id, address));
+                }
+            }
+            if let Some(at) = dialer.next_round().filter(|_| peer.kept || peer.saved) {
+                // Also rechecks a saved peer that is not admitted yet.
+                timer.wake_at(if at > timer.now {
+                    at
+                } else {
+                    timer.now + REDIAL.delay()
+                });
+            }
+        }
+    }
+
+    /// Every node reserves, since it cannot tell which peers can reach it. An unused reservation costs no traffic.
+    fn reserve(&mut self, timer: &mut Timer) {
+        let is_reserved = |(_, session): &(_, &Session)| session.relay == Relay::Reserved;
+        let mut reserved = self.sessions().filter(is_reserved).count();
+        let peers = self.peers.iter_mut();
+        let mut sessions: Vec<_> = peers
+            .filter_map(|(id, peer)| Some((*id, peer.session.as_mut()?)))
+            .collect();
+        // Oldest first: these are usually the seeds, which all nodes can reach.
+        sessions.sort_by_key(|(_, session)| session.since);
+        for (id, session) in sessions {
+            if self.options.relay
+                && reserved < MAX_RELAYS
+                && let Relay::Offered(at) = session.relay
+                && let Some(address) = session.connections.dialled()
+                && timer.is_due(at)
+            {
+                self.out.push(Action::Reserve(id, circuit(id, address)));
+                session.relay = Relay::Reserved;
+                reserved += 1;
+            }
+        }
+    }
+
+    fn search(&mut self, node: &dyn Replication, timer: &mut Timer) {
+        let routers = self.routers();
+        // A fleet keeps all of its members connected, and needs no search by database.
+        let strangers = self.peers.values().any(|peer| {
+            !peer.kept && matches!(&peer.session, Some(session) if !session.route.is_empty())
+        });
+        let by_database = routers >= SMALL_NETWORK && strangers;
+        if routers > 0 && timer.is_due(self.next_refresh) {
+            self.out.push(Action::Refresh);
+            self.next_refresh = timer.now + self.refresh.next_delay();
+            timer.wake_at(self.next_refresh);
+            if by_database && self.searches.is_empty() {
+                self.searches.extend(node.databases());
+            }
+        }
+        if !by_database {
+            self.searches.clear();
+        } else if timer.is_due(self.next_search)
+            && let Some(database) = self.searches.pop_first()
+        {
+            self.out.push(Action::Search(database));
+            self.next_search = timer.now + SEARCH_GAP;
+            timer.wake_at(self.next_search);
+        }
+    }
+
+    /// Disconnects surplus peers: first those that share no database, then those whose databases have the most other peers.
+    fn prune(&mut self, node: &dyn Replication, timer: &mut Timer) {
+        let discovered = self.peers.iter().filter(|(_, peer)| peer.is_discovered());
+        let mut candidates: Vec<(PeerId, Moment)> = discovered
+            .filter_map(|(id, peer)| Some((*id, peer.session.as_ref()?)))
+            .filter(|(_, each)| {
+                each.relay != Relay::Reserved && timer.is_due(each.since + PRUNE_AFTER)
+            })
+            .map(|(id, session)| (id, session.since))
+            .collect();
+        if candidates.len() <= DISCOVERED_PEERS {
+            return;
+        }
+        let mut sharers: BTreeMap<DatabaseId, usize> = BTreeMap::new();
+        for database in self.sessions().flat_map(|(id, _)| node.shared_with(id)) {
+            *sharers.entry(database).or_default() += 1;
+        }
+        while candidates.len() > DISCOVERED_PEERS {
+            candidates.sort_by_cached_key(|(id, since)| {
+                let shared = node.shared_with(id);
+                let rarest = shared.iter().filter_map(|each| sharers.get(each)).min();
+                (rarest.copied().unwrap_or(usize::MAX), *since)
+            });
+            let Some((id, _)) = candidates.pop() else {
+                return;
+            };
+            for database in node.shared_with(&id) {
+                sharers.entry(database).and_modify(|count| *count -= 1);
+            }
+            if let Some(session) = self.session_mut(&id) {
+                session.initiated = false;
+            }
+            self.out.push(Action::Disconnect(id));
+        }
+    }
+
+    fn evict_candidates(&mut self) {
+        let idle = self.peers.iter().filter(|(_, peer)| peer.is_idle());
+        let mut idle: Vec<_> = idle
+            .map(|(id, peer)| (peer.dialer.next_round(), *id))
+            .collect();
+        if idle.len() > MAX_CANDIDATES {
+            idle.sort_unstable();
+            for (_, id) in idle.iter().rev().skip(MAX_CANDIDATES) {
+                self.peers.remove(id);
+            }
+        }
+    }
+}
+
+fn first_attempt(me: PeerId, peer: PeerId, now: Moment) -> Moment {
+    if me < peer { now } else { now + YIELD }
+}

@@ -1,0 +1,169 @@
+//! The discovery state machine: which peers to look up, dial, prune and use as relays.
+//!
+//! It works with peer ids. Addresses that may lead to any peer, such as seeds, are dialled by [`crate::replication`].
+
+pub mod address;
+mod connections;
+mod dialer;
+mod failure;
+pub mod limits;
+mod machine;
+mod seeds;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crdt::DatabaseId;
+pub(crate) use failure::REJECTED;
+pub use failure::{DialFailure, HANDSHAKE_HINT};
+use libp2p_identity::PeerId;
+use libp2p_swarm::ConnectionId;
+pub use machine::Discovery;
+use multiaddr::Multiaddr;
+
+use crate::replication::Moment;
+
+/// How a node finds its peers and is found by them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiscoveryOptions {
+    /// Finds peers through connected peers, and lets them pass on this node's addresses. Default: on.
+    pub enabled: bool,
+    /// Relays connections for peers, and accepts connections through peers. Default: on.
+    pub relay: bool,
+    /// Addresses announced in place of the listen addresses, for a node behind port forwarding. Default: none.
+    pub advertise: Vec<Multiaddr>,
+}
+
+impl Default for DiscoveryOptions {
+    fn default() -> Self {
+        Self {
+            enabled: true,
+            relay: true,
+            advertise: Vec::new(),
+        }
+    }
+}
+
+impl DiscoveryOptions {
+    /// Neither discovery nor relaying, for a fixed topology.
+    pub fn disabled() -> Self {
+        Self {
+            enabled: false,
+            relay: false,
+            advertise: Vec::new(),
+        }
+    }
+}
+
+/// How a connection reaches its peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Route {
+    /// This node dialled the address, so other nodes probably can too.
+    Dialled(Multiaddr),
+    /// An inbound or hole-punched connection, with its remote address.
+    Accepted(Multiaddr),
+    /// A circuit through a relay.
+    Relayed,
+}
+
+/// An input to [`Discovery`].
+#[derive(Debug)]
+pub enum Event {
+    /// Stay connected to the peer, which may be at these addresses.
+    Keep(PeerId, Vec<Multiaddr>),
+    /// Undoes [`Self::Keep`].
+    Release(PeerId),
+    /// The current contents of the saved peer file.
+    Saved(Vec<(PeerId, Vec<Multiaddr>)>),
+    /// A connection was established.
+    Connected(PeerId, ConnectionId, Route),
+    /// A connection closed.
+    Closed(PeerId, ConnectionId),
+    /// A ping was answered.
+    Pong(PeerId, ConnectionId),
+    /// A peer described itself.
+    Identified {
+        /// The peer.
+        peer: PeerId,
+        /// Its announced addresses.
+        addresses: Vec<Multiaddr>,
+        /// It takes part in lookups.
+        routes: bool,
+        /// It offers to relay.
+        relays: bool,
+    },
+    /// [`Action::Dial`] has begun, or was refused.
+    Dialling(PeerId, Multiaddr, Result<ConnectionId, String>),
+    /// A dial failed.
+    DialFailed(ConnectionId, String),
+    /// A lookup found this peer and waits for a connection to it, or for [`Action::Skip`].
+    Reported(PeerId, Vec<Multiaddr>),
+    /// A result of [`Action::Search`].
+    Providers(DatabaseId, Vec<PeerId>),
+    /// A database was opened.
+    Opened(DatabaseId),
+    /// A reservation was refused or has ended.
+    ReservationEnded(PeerId),
+    /// The result of [`Action::Resolve`].
+    Resolved(Multiaddr, Result<BTreeSet<IpAddr>, String>),
+}
+
+/// An action for the driver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Dial, and respond with [`Event::Dialling`].
+    Dial(PeerId, Multiaddr),
+    /// Close one connection.
+    Close(ConnectionId),
+    /// Close all connections to a peer.
+    Disconnect(PeerId),
+    /// Replace a peer's entry in the routing table; no addresses remove it.
+    SetRoute(PeerId, Vec<Multiaddr>),
+    /// Refresh the routing table.
+    Refresh,
+    /// Look up a peer's addresses.
+    Lookup(PeerId),
+    /// Let lookups continue without this peer.
+    Skip(PeerId),
+    /// Publish a provider record for a database, and look up its other providers.
+    Search(DatabaseId),
+    /// Make a reservation at a relay, by listening on this circuit address.
+    Reserve(PeerId, Multiaddr),
+    /// Resolve a seed's host name, and respond with [`Event::Resolved`].
+    Resolve(Multiaddr),
+    /// Dial these addresses, the records of all DNS seeds, as bootstrap addresses.
+    SeedRecords(Vec<Multiaddr>),
+}
+
+/// What discovery needs to know about replication.
+pub trait Replication {
+    /// The open databases.
+    fn databases(&self) -> Vec<DatabaseId>;
+    /// The open databases that a connected peer also has open.
+    fn shared_with(&self, peer: &PeerId) -> Vec<DatabaseId>;
+    /// Whether the peer has unrestricted access. Other peers are not dialled unasked, nor used as relays.
+    fn is_full_peer(&self, peer: &PeerId) -> bool;
+}
+
+/// Compares deadlines with the present, and collects the earliest that is still ahead.
+#[derive(Debug)]
+struct Timer {
+    now: Moment,
+    next: Option<Moment>,
+}
+
+impl Timer {
+    fn is_due(&mut self, at: Moment) -> bool {
+        if at > self.now {
+            self.wake_at(at);
+        }
+        at <= self.now
+    }
+
+    fn wake_at(&mut self, at: Moment) {
+        self.next = Some(self.next.map_or(at, |next| next.min(at)));
+    }
+}

@@ -1,0 +1,277 @@
+use std::collections::BTreeMap;
+
+use super::limits::*;
+use super::*;
+
+fn id(n: usize) -> PeerId {
+    PeerId::from_bytes(&[&[0, 8], &(n as u64).to_be_bytes()[..]].concat()).unwrap()
+}
+
+fn at(n: usize) -> Multiaddr {
+    format!("/ip4/192.0.2.1/tcp/{n}").parse().unwrap()
+}
+
+const RARE: DatabaseId = DatabaseId([1; 32]);
+const RESTRICTED: usize = 9_999;
+
+/// The peers that share [`RARE`].
+struct Sharers(Vec<PeerId>);
+
+impl Replication for Sharers {
+    fn databases(&self) -> Vec<DatabaseId> {
+        vec![RARE]
+    }
+
+    fn shared_with(&self, peer: &PeerId) -> Vec<DatabaseId> {
+        Vec::from_iter(self.0.contains(peer).then_some(RARE))
+    }
+
+    fn is_full_peer(&self, peer: &PeerId) -> bool {
+        *peer != id(RESTRICTED)
+    }
+}
+
+/// A machine under virtual time. Dials to addresses without an outcome never finish.
+struct Rig {
+    machine: Discovery,
+    node: Sharers,
+    outcomes: BTreeMap<Multiaddr, Result<(), &'static str>>,
+    now: Moment,
+    connections: usize,
+}
+
+impl Rig {
+    fn new() -> Self {
+        Self::with(DiscoveryOptions::default(), Vec::new())
+    }
+
+    fn with(options: DiscoveryOptions, seeds: Vec<Multiaddr>) -> Self {
+        Self {
+            machine: Discovery::new(id(0), options, seeds),
+            node: Sharers(Vec::new()),
+            outcomes: BTreeMap::new(),
+            now: Moment::ZERO,
+            connections: 0,
+        }
+    }
+
+    fn send(&mut self, event: Event) {
+        self.machine.handle(event, &self.node, self.now);
+    }
+
+    fn connection(&mut self) -> ConnectionId {
+        self.connections += 1;
+        ConnectionId::new_unchecked(self.connections)
+    }
+
+    fn connect(&mut self, n: usize, route: Route) -> ConnectionId {
+        let connection = self.connection();
+        self.send(Event::Connected(id(n), connection, route));
+        self.send(Event::Identified {
+            peer: id(n),
+            addresses: vec![at(n)],
+            routes: true,
+            relays: true,
+        });
+        connection
+    }
+
+    fn run(&mut self, millis: u64) -> Vec<Action> {
+        let (end, mut all) = (self.now + Moment::from_millis(millis), Vec::new());
+        while let Some(now) = self.machine.wake().filter(|now| *now <= end) {
+            self.now = now;
+            let actions = self.machine.poll(&self.node, now);
+            assert!(self.machine.wake().is_none_or(|next| next > now));
+            for action in &actions {
+                if let Action::Dial(peer, address) = action {
+                    self.dial(*peer, address.clone());
+                }
+            }
+            all.extend(actions);
+        }
+        self.now = end;
+        all
+    }
+
+    fn dial(&mut self, peer: PeerId, address: Multiaddr) {
+        let connection = self.connection();
+        self.send(Event::Dialling(peer, address.clone(), Ok(connection)));
+        match self.outcomes.get(&address).copied() {
+            Some(Ok(())) => self.send(Event::Connected(peer, connection, Route::Dialled(address))),
+            Some(Err(cause)) => self.send(Event::DialFailed(connection, cause.to_owned())),
+            None => {}
+        }
+    }
+
+    fn dials(&mut self, millis: u64) -> Vec<Multiaddr> {
+        let address = |action| match action {
+            Action::Dial(_, address) => Some(address),
+            _ => None,
+        };
+        self.run(millis).into_iter().filter_map(address).collect()
+    }
+}
+
+#[test]
+fn kept_peer_is_looked_up_and_followed_to_a_new_address_despite_backoff() {
+    let mut rig = Rig::new();
+    rig.connect(1, Route::Accepted(at(1)));
+    rig.outcomes = [(at(2), Err("refused")), (at(3), Ok(()))].into();
+    rig.send(Event::Keep(id(2), vec![at(2)]));
+    assert!(rig.run(0).contains(&Action::Lookup(id(2))));
+    assert!((12..20).contains(&rig.dials(60_000).len()));
+    let failure = rig.machine.failures().next().unwrap();
+    assert_eq!((failure.address, &*failure.cause), (Some(at(2)), "refused"));
+    rig.send(Event::Reported(id(2), vec![at(3)]));
+    assert_eq!(rig.dials(0), [at(3)]);
+    assert_eq!(rig.dials(60_000), []);
+    assert_eq!(rig.machine.failures().count(), 0);
+}
+
+#[test]
+fn released_peer_is_no_longer_dialled() {
+    let mut rig = Rig::new();
+    rig.outcomes.insert(at(1), Err("refused"));
+    rig.send(Event::Keep(id(1), vec![at(1)]));
+    assert_eq!(rig.dials(0), [at(1)]);
+    rig.send(Event::Release(id(1)));
+    assert_eq!(rig.dials(60_000), []);
+}
+
+#[test]
+fn circuit_is_tried_after_the_best_direct_addresses_stay_silent() {
+    let (mut rig, circuit) = (Rig::new(), address::circuit(id(9), &at(9)));
+    let hints = vec![circuit.clone(), at(1), at(2), at(3), at(4)];
+    rig.send(Event::Keep(id(1), hints));
+    assert_eq!(rig.dials(100), [at(1)]);
+    assert_eq!(rig.dials(9_000), [at(2), at(3), circuit, at(4)]);
+}
+
+#[test]
+fn new_connection_evicts_only_a_silent_older_one() {
+    for answers in [true, false] {
+        let mut rig = Rig::new();
+        let old = rig.connect(1, Route::Accepted(at(1)));
+        assert!(!rig.run(60_000).contains(&Action::Disconnect(id(1))));
+        rig.connect(1, Route::Accepted(at(2)));
+        if answers {
+            rig.send(Event::Pong(id(1), old));
+        }
+        assert_eq!(
+            rig.run(5_000).contains(&Action::Disconnect(id(1))),
+            !answers
+        );
+    }
+}
+
+#[test]
+fn direct_connection_replaces_a_relayed_one() {
+    let mut rig = Rig::new();
+    let relayed = rig.connect(1, Route::Relayed);
+    rig.outcomes.insert(at(1), Ok(()));
+    rig.send(Event::Keep(id(1), Vec::new()));
+    assert!(!rig.run(1_000).contains(&Action::Close(relayed)));
+    assert!(rig.run(2_000).contains(&Action::Close(relayed)));
+}
+
+#[test]
+fn reservations_use_dialled_full_peers_and_move_when_a_relay_is_lost() {
+    let mut rig = Rig::new();
+    rig.connect(RESTRICTED, Route::Dialled(at(9)));
+    rig.connect(1, Route::Accepted(at(1)));
+    let relays = |rig: &mut Rig| {
+        let mut actions = rig.run(1);
+        actions.retain(|action| matches!(action, Action::Reserve(..)));
+        actions
+    };
+    assert_eq!(relays(&mut rig), []);
+    let [first, ..] = [2, 3, 4].map(|n| rig.connect(n, Route::Dialled(at(n))));
+    let reserve = |n| Action::Reserve(id(n), address::circuit(id(n), &at(n)));
+    assert_eq!(relays(&mut rig), [reserve(2), reserve(3)]);
+    rig.send(Event::Closed(id(2), first));
+    assert_eq!(relays(&mut rig), [reserve(4)]);
+}
+
+#[test]
+fn restricted_peer_is_neither_dialled_nor_routed() {
+    let (mut rig, peer) = (Rig::new(), id(RESTRICTED));
+    rig.send(Event::Saved(vec![(peer, vec![at(1)])]));
+    rig.send(Event::Reported(peer, vec![at(2)]));
+    assert_eq!(rig.run(1_000), [Action::Skip(peer)]);
+    rig.connect(RESTRICTED, Route::Accepted(at(1)));
+    assert_eq!(rig.run(1_000), []);
+}
+
+#[test]
+fn disabled_discovery_only_redials_saved_peers() {
+    let mut rig = Rig::with(DiscoveryOptions::disabled(), Vec::new());
+    rig.connect(1, Route::Dialled(at(1)));
+    rig.send(Event::Saved(vec![(id(2), vec![at(2)])]));
+    assert_eq!(rig.run(60_000), [Action::Dial(id(2), at(2))]);
+}
+
+#[test]
+fn discovered_peers_are_bounded_and_pruning_spares_those_with_a_shared_database() {
+    let mut rig = Rig::new();
+    let sharer = id(MAX_DISCOVERED_PEERS);
+    rig.node.0.push(sharer);
+    for n in 1..1_000 {
+        rig.outcomes.insert(at(n), Ok(()));
+        rig.send(Event::Reported(id(n), vec![at(n)]));
+    }
+    assert_eq!(rig.dials(1_000).len(), MAX_DISCOVERED_PEERS);
+    let pruned = rig.run(60_000);
+    assert_eq!(pruned.len(), MAX_DISCOVERED_PEERS - DISCOVERED_PEERS);
+    assert!(!pruned.contains(&Action::Disconnect(sharer)));
+}
+
+#[test]
+fn concurrent_dials_are_bounded() {
+    let mut rig = Rig::new();
+    (1..200).for_each(|n| rig.send(Event::Keep(id(n), vec![at(n)])));
+    assert_eq!(rig.dials(5_000).len(), MAX_DIALS);
+}
+
+#[test]
+fn large_network_is_searched_by_database() {
+    let mut rig = Rig::new();
+    for n in 1..=8 {
+        assert!(!rig.run(1_000).contains(&Action::Search(RARE)));
+        rig.connect(n, Route::Accepted(at(n)));
+    }
+    assert!(rig.run(0).contains(&Action::Search(RARE)));
+    rig.send(Event::Providers(RARE, vec![id(0), id(1), id(50)]));
+    assert_eq!(rig.run(0), [Action::Lookup(id(50))]);
+}
+
+#[test]
+fn dns_seed_yields_every_record_and_keeps_them_through_an_outage() {
+    let name: Multiaddr = "/dns4/seed.test/tcp/1".parse().unwrap();
+    let mut rig = Rig::with(DiscoveryOptions::default(), vec![name.clone()]);
+    let resolve = Action::Resolve(name.clone());
+    assert_eq!(rig.run(0), std::slice::from_ref(&resolve));
+    let ips = ["192.0.2.1", "192.0.2.2", "2001:db8::1"].map(|ip| ip.parse().unwrap());
+    let records = Action::SeedRecords(vec![at(1), "/ip4/192.0.2.2/tcp/1".parse().unwrap()]);
+    for (result, failures) in [(Ok(ips.into()), 0), (Err("timeout".to_owned()), 1)] {
+        rig.send(Event::Resolved(name.clone(), result));
+        assert_eq!(rig.run(5_000), [records.clone(), resolve.clone()]);
+        assert_eq!(rig.machine.failures().count(), failures);
+    }
+}
+
+#[test]
+fn ranking_drops_unusable_addresses_and_bounds_the_rest() {
+    let all = [
+        "/ip4/127.0.0.1/tcp/1",
+        "/ip4/192.0.2.1/udp/1/quic-v1",
+        "/ip6/2001:db8::1/tcp/1",
+        "/ip6/fe80::1/tcp/1",
+        "/ip4/0.0.0.0/tcp/1",
+        "/ip4/192.0.2.1/tcp/0",
+        "/ip4/192.0.2.1",
+    ]
+    .map(|text| text.parse().unwrap());
+    assert!(address::ranked(&all).iter().eq(all[..3].iter().rev()));
+    let many: Vec<_> = (1..100).map(at).collect();
+    assert_eq!(address::ranked(&many), many[..MAX_DIRECT_ADDRESSES]);
+}

@@ -1,0 +1,36 @@
+//! The interface between replication and discovery.
+
+use crdt::DatabaseId;
+use libp2p_identity::PeerId;
+use multiaddr::Multiaddr;
+
+use super::{Moment, NetMachine};
+use crate::discovery::{DialFailure, Replication};
+use crate::replication::access::Access;
+
+impl<R> NetMachine<R> {
+    /// Replaces the addresses that the DNS seeds resolve to.
+    pub fn set_seed_records(&mut self, records: &[Multiaddr], now: Moment) {
+        self.book.set_records(records, now);
+    }
+
+    /// The last error of each address that is being redialled.
+    pub fn dial_failures(&self) -> impl Iterator<Item = DialFailure> {
+        self.book.failures()
+    }
+}
+
+impl<R> Replication for NetMachine<R> {
+    fn databases(&self) -> Vec<DatabaseId> {
+        self.topics.values().copied().collect()
+    }
+
+    fn shared_with(&self, peer: &PeerId) -> Vec<DatabaseId> {
+        let sessions = self.sync.sessions(peer);
+        sessions.map(|(database, _)| database).collect()
+    }
+
+    fn is_full_peer(&self, peer: &PeerId) -> bool {
+        matches!(self.access().of(peer), Access::Member | Access::Peer)
+    }
+}

@@ -1,0 +1,87 @@
+//! Turns libp2p's errors into one-line messages that name the cause.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::io;
+
+use kvdb_proto::discovery::{HANDSHAKE_HINT, address};
+use libp2p::Multiaddr;
+use libp2p::swarm::{ConnectionDenied, DialError, ListenError};
+
+use super::gate::NotAllowed;
+
+/// Marks errors of the socket itself. The transport's layers erase error types.
+const SOCKET: &str = "TCP: ";
+
+/// Wraps an error from before the handshake.
+pub(super) fn socket_failed(error: &dyn Error) -> io::Error {
+    io::Error::other(format!("{SOCKET}{}", chain(error)))
+}
+
+/// Adds the likely cause to an error of a TCP connection, unless it comes from [`socket_failed`].
+pub(super) fn handshake_failed(error: io::Error) -> io::Error {
+    let text = chain(&error);
+    if text.contains(SOCKET) {
+        return error;
+    }
+    io::Error::other(format!("handshake failed ({text}); {HANDSHAKE_HINT}"))
+}
+
+pub(super) fn explain_dial(error: &DialError) -> String {
+    match error {
+        DialError::Denied { cause } => explain_denied(cause),
+        DialError::LocalPeerId { .. } => "the address leads to this node".to_owned(),
+        DialError::WrongPeerId { obtained, .. } => format!(
+            "found another peer, {obtained}, at this address; if the address is configured, correct its /p2p part"
+        ),
+        DialError::Transport(errors) => {
+            let all = errors
+                .iter()
+                .map(|(at, error)| explain_transport(at, error));
+            Vec::from_iter(all.collect::<BTreeSet<_>>()).join("; ")
+        }
+        error => error.to_string(),
+    }
+}
+
+pub(super) fn explain_listen(error: &ListenError) -> String {
+    match error {
+        ListenError::Denied { cause } => explain_denied(cause),
+        ListenError::Transport(error) => chain(error),
+        error => error.to_string(),
+    }
+}
+
+fn explain_denied(cause: &ConnectionDenied) -> String {
+    match cause.downcast_ref::<NotAllowed>() {
+        Some(_) => "the peer is not on this node's allow list (option `allow`)".to_owned(),
+        None => format!("connection limit reached ({})", chain(cause)),
+    }
+}
+
+fn explain_transport(at: &Multiaddr, error: &dyn Error) -> String {
+    let text = chain(error);
+    if !text.contains("Unsupported resolved address") {
+        // The DNS transport reports even a single error as a list.
+        text.replace("Multiple dial errors occurred:\n - ", "")
+            .replace("\n - ", "; ")
+    } else if address::is_quic(at) && address::is_dialable(at) {
+        "QUIC is off because a network key is set; use the peer's TCP address".to_owned()
+    } else {
+        "unsupported address; use a host with /tcp/PORT or /udp/PORT/quic-v1".to_owned()
+    }
+}
+
+/// The messages of an error and its sources, without repetitions.
+pub(super) fn chain(error: &dyn Error) -> String {
+    let mut text = String::new();
+    for error in std::iter::successors(Some(error), |&error| error.source()) {
+        let more = error.to_string();
+        if text.is_empty() {
+            text = more;
+        } else if !text.contains(&more) {
+            text = format!("{text}: {more}");
+        }
+    }
+    text
+}

@@ -1,0 +1,233 @@
+//! Kademlia on a private protocol. Its dials become events, so that the discovery machine decides on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use crdt::DatabaseId;
+use kvdb_proto::discovery::limits::{MAX_PROVIDER_KEYS, PROVIDER_TTL};
+use kvdb_proto::discovery::{Event, address};
+use libp2p::core::Endpoint;
+use libp2p::core::transport::PortUse;
+use libp2p::kad::store::{MemoryStore, MemoryStoreConfig, RecordStore as _};
+use libp2p::swarm::{
+    ConnectionDenied, ConnectionId, DialError, DialFailure, FromSwarm, NetworkBehaviour, THandler,
+    THandlerInEvent, THandlerOutEvent, ToSwarm,
+};
+use libp2p::{Multiaddr, PeerId, StreamProtocol, kad};
+
+pub(super) const PROTOCOL: StreamProtocol = StreamProtocol::new("/kvdb/kad/1");
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Queries in progress. The machine repeats those that are dropped.
+const MAX_QUERIES: usize = 256;
+/// Fits 20 peers and 20 providers with all of their addresses.
+const MAX_MESSAGE_BYTES: usize = 128 << 10;
+
+pub(super) struct Routing {
+    me: PeerId,
+    kad: kad::Behaviour<MemoryStore>,
+    /// The providers that each search has reported. Most responses repeat them.
+    searches: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
+}
+
+fn store(me: PeerId) -> MemoryStore {
+    let config = MemoryStoreConfig {
+        max_provided_keys: MAX_PROVIDER_KEYS,
+        ..MemoryStoreConfig::default()
+    };
+    MemoryStore::with_config(me, config)
+}
+
+fn database(key: &kad::RecordKey) -> Option<DatabaseId> {
+    key.as_ref().try_into().ok().map(DatabaseId)
+}
+
+impl Routing {
+    pub(super) fn new(me: PeerId) -> Self {
+        let mut config = kad::Config::new(PROTOCOL);
+        config
+            .set_query_timeout(QUERY_TIMEOUT)
+            .set_max_packet_size(MAX_MESSAGE_BYTES)
+            .set_kbucket_inserts(kad::BucketInserts::Manual)
+            .set_record_filtering(kad::StoreInserts::FilterBoth)
+            .set_provider_record_ttl(Some(PROVIDER_TTL))
+            .set_provider_publication_interval(None)
+            .set_periodic_bootstrap_interval(None);
+        let mut kad = kad::Behaviour::with_config(me, store(me), config);
+        // Nodes behind NAT serve too, since relays reach them.
+        kad.set_mode(Some(kad::Mode::Server));
+        Self {
+            me,
+            kad,
+            searches: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn set_route(&mut self, peer: PeerId, addresses: Vec<Multiaddr>) {
+        self.kad.remove_peer(&peer);
+        for address in addresses {
+            self.kad.add_address(&peer, address);
+        }
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.kad.iter_queries().count() < MAX_QUERIES
+    }
+
+    pub(super) fn refresh(&mut self) {
+        if self.has_capacity() {
+            // Fails only if the table is empty.
+            let _ = self.kad.bootstrap();
+        }
+    }
+
+    pub(super) fn lookup(&mut self, peer: PeerId) {
+        if self.has_capacity() {
+            self.kad.get_closest_peers(peer);
+        }
+    }
+
+    pub(super) fn search(&mut self, database: DatabaseId) {
+        if !self.has_capacity() {
+            return;
+        }
+        let key = kad::RecordKey::new(&database.0);
+        if self.kad.start_providing(key.clone()).is_err() {
+            self.clear_providers();
+        }
+        self.searches.entry(database).or_default();
+        self.kad.get_providers(key);
+    }
+
+    /// Empties a full store, which drops expired records only when they are requested. Live providers publish again.
+    fn clear_providers(&mut self) {
+        *self.kad.store_mut() = store(self.me);
+    }
+
+    pub(super) fn skip(&mut self, peer: PeerId) {
+        self.kad.on_swarm_event(FromSwarm::DialFailure(DialFailure {
+            peer_id: Some(peer),
+            error: &DialError::Aborted,
+            connection_id: ConnectionId::new_unchecked(0),
+        }));
+    }
+
+    fn translate(&mut self, event: kad::Event) -> Option<Event> {
+        match event {
+            kad::Event::InboundRequest {
+                request: kad::InboundRequest::AddProvider { record },
+            } => {
+                let mut record = record.filter(|record| database(&record.key).is_some())?;
+                // Searches use only the id, but a record without an address is not served.
+                record.addresses = address::ranked(&record.addresses);
+                record.addresses.truncate(1);
+                if self.kad.store_mut().add_provider(record).is_err() {
+                    self.clear_providers();
+                }
+                None
+            }
+            kad::Event::OutboundQueryProgressed {
+                result: kad::QueryResult::GetProviders(result),
+                ..
+            } => {
+                let Ok(kad::GetProvidersOk::FoundProviders { key, providers }) = result else {
+                    self.drop_finished_searches();
+                    return None;
+                };
+                let database = database(&key)?;
+                let seen = self.searches.get_mut(&database)?;
+                let is_new = |peer: &PeerId| seen.len() < MAX_QUERIES && seen.insert(*peer);
+                let new: Vec<_> = providers.into_iter().filter(is_new).collect();
+                (!new.is_empty()).then_some(Event::Providers(database, new))
+            }
+            _ => None,
+        }
+    }
+
+    fn drop_finished_searches(&mut self) {
+        let searched = |query: kad::QueryRef<'_>| match query.info() {
+            kad::QueryInfo::GetProviders { key, .. } => database(key),
+            _ => None,
+        };
+        let running: BTreeSet<_> = self.kad.iter_queries().filter_map(searched).collect();
+        self.searches
+            .retain(|database, _| running.contains(database));
+    }
+}
+
+impl NetworkBehaviour for Routing {
+    type ConnectionHandler = THandler<kad::Behaviour<MemoryStore>>;
+    type ToSwarm = Event;
+
+    fn handle_established_inbound_connection(
+        &mut self,
+        connection: ConnectionId,
+        peer: PeerId,
+        local: &Multiaddr,
+        remote: &Multiaddr,
+    ) -> Result<THandler<Self>, ConnectionDenied> {
+        self.kad
+            .handle_established_inbound_connection(connection, peer, local, remote)
+    }
+
+    fn handle_established_outbound_connection(
+        &mut self,
+        connection: ConnectionId,
+        peer: PeerId,
+        address: &Multiaddr,
+        role: Endpoint,
+        port: PortUse,
+    ) -> Result<THandler<Self>, ConnectionDenied> {
+        self.kad
+            .handle_established_outbound_connection(connection, peer, address, role, port)
+    }
+
+    fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
+        // One failed address says little: the machine tries the others, and then calls `skip`.
+        if !matches!(event, FromSwarm::DialFailure(_)) {
+            self.kad.on_swarm_event(event);
+        }
+    }
+
+    fn on_connection_handler_event(
+        &mut self,
+        peer: PeerId,
+        connection: ConnectionId,
+        event: THandlerOutEvent<Self>,
+    ) {
+        self.kad
+            .on_connection_handler_event(peer, connection, event);
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ToSwarm<Event, THandlerInEvent<Self>>> {
+        loop {
+            let event = match ready!(self.kad.poll(cx)) {
+                ToSwarm::GenerateEvent(event) => self.translate(event),
+                ToSwarm::Dial { opts } => opts.get_peer_id().map(|peer| {
+                    let addresses = self.kad.handle_pending_outbound_connection(
+                        opts.connection_id(),
+                        Some(peer),
+                        &[],
+                        Endpoint::Dialer,
+                    );
+                    Event::Reported(peer, addresses.unwrap_or_default())
+                }),
+                ToSwarm::NotifyHandler {
+                    peer_id,
+                    handler,
+                    event,
+                } => {
+                    return Poll::Ready(ToSwarm::NotifyHandler {
+                        peer_id,
+                        handler,
+                        event,
+                    });
+                }
+                _ => None,
+            };
+            if let Some(event) = event {
+                return Poll::Ready(ToSwarm::GenerateEvent(event));
+            }
+        }
+    }
+}

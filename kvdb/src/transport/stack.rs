@@ -1,0 +1,99 @@
+//! Builds the libp2p transport: TCP, QUIC and relay circuits, with encryption, multiplexing and name resolution.
+
+use std::io;
+
+use futures::{AsyncRead, AsyncWrite};
+use kvdb_proto::discovery::limits::MAX_STREAMS;
+use kvdb_proto::replication::limits::HANDSHAKE_TIMEOUT;
+use libp2p::core::muxing::StreamMuxerBox;
+use libp2p::core::transport::Boxed;
+use libp2p::core::transport::timeout::TransportTimeout;
+use libp2p::core::upgrade;
+use libp2p::identity::Keypair;
+use libp2p::{PeerId, Transport as _, dns, noise, pnet, quic, relay, tcp, yamux};
+
+use super::errors::{handshake_failed, socket_failed};
+use super::handshakes::Handshakes;
+use super::options::NetworkKey;
+
+type Stack = Boxed<(PeerId, StreamMuxerBox)>;
+
+pub(super) fn build(
+    identity: &Keypair,
+    key: Option<NetworkKey>,
+    circuits: relay::client::Transport,
+) -> Result<Stack, String> {
+    let noise = noise::Config::new(identity).map_err(|error| error.to_string())?;
+    let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
+    #[cfg(target_os = "linux")]
+    let tcp = tcp.map(|socket, _| with_user_timeout(socket));
+    // Expires before the overall timeout, which therefore means that the host was reached.
+    let tcp = TransportTimeout::with_outgoing_timeout(tcp, HANDSHAKE_TIMEOUT * 4 / 5)
+        .map_err(|error| socket_failed(&error));
+    let direct = match key {
+        Some(key) => {
+            tracing::info!("a network key is set: TCP only, QUIC is off");
+            let config = pnet::PnetConfig::new(pnet::PreSharedKey::new(key.bytes()));
+            let private = tcp.and_then(move |socket, _| config.handshake(socket));
+            secure(private.boxed(), noise.clone())
+        }
+        None => secure(tcp.boxed(), noise.clone()),
+    };
+    let mut direct = direct.map_err(handshake_failed).boxed();
+    if key.is_none() {
+        let mut config = quic::Config::new(identity);
+        config.max_concurrent_stream_limit = MAX_STREAMS.into();
+        let quic = quic::tokio::Transport::new(config)
+            .map(|(peer, connection), _| (peer, StreamMuxerBox::new(connection)));
+        direct = either(quic.boxed(), direct);
+    }
+    // Both legs of a circuit are direct connections, so the network key covers it.
+    let all = either(
+        secure(circuits.boxed(), noise),
+        resolving(direct).map_err(|error| error.to_string())?,
+    );
+    Ok(Handshakes::new(all).boxed())
+}
+
+fn secure<S>(sockets: Boxed<S>, noise: noise::Config) -> Stack
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let mut yamux = yamux::Config::default();
+    yamux.set_max_num_streams(MAX_STREAMS.into());
+    sockets
+        .upgrade(upgrade::Version::V1)
+        .authenticate(noise)
+        .multiplex(yamux)
+        .timeout(HANDSHAKE_TIMEOUT)
+        .boxed()
+}
+
+fn either(first: Stack, second: Stack) -> Stack {
+    let both = first.or_transport(second);
+    both.map(|either, _| either.into_inner()).boxed()
+}
+
+/// Adds name resolution, from the hosts file alone if the system has no name server.
+fn resolving(inner: Stack) -> io::Result<Stack> {
+    // A failed constructor drops the transport, so try it without one first.
+    let resolver = match dns::tokio::Transport::system(()) {
+        Ok(_) => dns::tokio::Transport::system(inner)?,
+        Err(error) => {
+            tracing::info!(%error, "no name server is configured");
+            let config = dns::ResolverConfig::from_name_servers(Vec::new());
+            dns::tokio::Transport::custom(inner, config, dns::ResolverOpts::default())
+        }
+    };
+    Ok(TransportTimeout::new(resolver, HANDSHAKE_TIMEOUT * 2).boxed())
+}
+
+/// Lets the kernel detect a vanished host. Unlike a short ping timeout, this spares links that are merely slow.
+#[cfg(target_os = "linux")]
+fn with_user_timeout(socket: tcp::tokio::TcpStream) -> tcp::tokio::TcpStream {
+    let timeout = kvdb_proto::discovery::limits::UNACKNOWLEDGED_TIMEOUT;
+    if let Err(error) = socket2::SockRef::from(&socket.0).set_tcp_user_timeout(Some(timeout)) {
+        tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
+    }
+    socket
+}

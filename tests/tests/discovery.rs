@@ -1,0 +1,186 @@
+//! Discovery among standalone nodes on loopback.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use kvdb::{DiscoveryOptions, Multiaddr, NetworkKey, NetworkOptions, NodeOptions};
+use tempfile::TempDir;
+
+use crate::cluster::{Node, PATIENCE, free_port, wait_equal};
+
+pub(crate) fn until(condition: impl Fn() -> bool, failure: impl Fn() -> String) {
+    let end = Instant::now() + PATIENCE;
+    while !condition() {
+        assert!(Instant::now() < end, "{}", failure());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Waits until the node has met the other and saved its address.
+pub(crate) fn wait_saved(node: &Node, other: &Node) {
+    let file = node.dir.path().join("data/peers");
+    let address = format!("/tcp/{}/", other.peer);
+    let is_saved = || std::fs::read_to_string(&file).is_ok_and(|text| text.contains(&address));
+    until(is_saved, || node.log());
+}
+
+#[test]
+fn nodes_outlive_their_seed_through_restarts_and_an_address_change() {
+    let [mut seed, mut b, mut c] = [(); 3].map(|()| Node::new());
+    seed.start(&[]);
+    b.start(&[seed.peer]);
+    c.start(&[seed.peer]);
+    wait_saved(&b, &c);
+    wait_saved(&c, &b);
+    seed.kill();
+    assert!(b.import("/alone", 0, 1));
+    wait_equal(&[&b, &c], |keys| keys == 1);
+    b.kill();
+    c.kill();
+    c.peer = free_port();
+    c.spawn(&[seed.peer]);
+    b.start(&[seed.peer]);
+    assert!(b.import("/moved", 0, 1));
+    wait_equal(&[&b, &c], |keys| keys == 2);
+    wait_saved(&b, &c);
+}
+
+#[test]
+fn peer_that_vanished_without_closing_its_connections_returns_before_pings_time_out() {
+    let mut nodes = [Node::new(), Node::new()];
+    // The smaller id opens the sync stream, so it must notice that the stream is dead.
+    nodes.sort_by_cached_key(|node| node.init().parse::<kvdb::PeerId>().unwrap());
+    let [mut survivor, mut frozen] = nodes;
+    survivor.start(&[]);
+    assert!(survivor.import("/before", 0, 1));
+    frozen.start(&[survivor.peer]);
+    wait_equal(&[&survivor, &frozen], |keys| keys == 1);
+    frozen.signal("STOP");
+    let mut moved = Node::new();
+    let mut copy = Command::new("cp");
+    copy.arg("-a").arg(frozen.dir.path().join("data"));
+    assert!(copy.arg(moved.dir.path()).status().unwrap().success());
+    assert!(survivor.import("/after", 0, 1));
+    moved.spawn(&[survivor.peer]);
+    wait_equal(&[&survivor, &moved], |keys| keys == 2);
+    let log = survivor.log();
+    assert!(log.contains("connection to the peer is dead"), "{log}");
+}
+
+fn loopback(port: u16) -> Multiaddr {
+    format!("/ip4/127.0.0.1/tcp/{port}").parse().unwrap()
+}
+
+fn network(bootstrap: Vec<Multiaddr>) -> NetworkOptions {
+    NetworkOptions {
+        listen: vec![loopback(0)],
+        bootstrap,
+        ..NetworkOptions::default()
+    }
+}
+
+async fn open(
+    network: NetworkOptions,
+    discovery: DiscoveryOptions,
+) -> Result<(kvdb::Node, TempDir), String> {
+    let dir = tempfile::tempdir().unwrap();
+    let options = NodeOptions::new(dir.path()).network(network);
+    let node = kvdb::Node::open_with(options.discovery(discovery)).await;
+    Ok((node.map_err(|error| error.to_string())?, dir))
+}
+
+async fn start(network: NetworkOptions) -> (kvdb::Node, TempDir) {
+    open(network, DiscoveryOptions::default()).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_without_listeners_meet_through_a_relay_but_miss_one_with_discovery_off() {
+    let seed = start(network(Vec::new())).await;
+    let mut options = network(seed.0.dialable_addresses());
+    let hidden = open(options.clone(), DiscoveryOptions::disabled())
+        .await
+        .unwrap();
+    until(|| seed.0.peers().len() == 1, || "no connection".into());
+    options.listen.clear();
+    let (a, b) = (start(options.clone()).await, start(options).await);
+    let name = "demo".parse().unwrap();
+    let (at_a, at_b) = (
+        a.0.database(&name).await.unwrap(),
+        b.0.database(&name).await.unwrap(),
+    );
+    let dot = at_a
+        .put(&"/large".parse().unwrap(), vec![7; 900_000])
+        .await
+        .unwrap();
+    at_b.wait_for(dot, PATIENCE).await.unwrap();
+    assert_eq!(hidden.0.peers().len(), 1);
+    assert_eq!(a.0.listen_addresses(), []);
+    assert!(
+        a.0.dialable_addresses()[0]
+            .to_string()
+            .ends_with("/p2p-circuit")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn advertised_address_replaces_the_listen_address() {
+    let seed = start(network(Vec::new())).await;
+    let options = network(seed.0.listen_addresses());
+    let mut discovery = DiscoveryOptions::disabled();
+    discovery.advertise = vec![loopback(0)];
+    let error = open(options.clone(), discovery.clone()).await.unwrap_err();
+    assert!(error.contains("cannot advertise"), "{error}");
+    discovery.advertise = vec![loopback(free_port())];
+    let node = open(options, discovery.clone()).await.unwrap();
+    assert_eq!(node.0.dialable_addresses(), discovery.advertise);
+    until(
+        || {
+            seed.0
+                .peers()
+                .iter()
+                .any(|peer| peer.addresses == discovery.advertise)
+        },
+        || format!("{:?}", seed.0.peers()),
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_errors_name_their_cause() {
+    let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let port = udp.local_addr().unwrap().port();
+    let quic: Multiaddr = format!("/ip4/127.0.0.1/udp/{port}/quic-v1")
+        .parse()
+        .unwrap();
+    let mut options = network(Vec::new());
+    let keyless = start(options.clone()).await;
+    options.listen = vec![quic.clone()];
+    let error = open(options, DiscoveryOptions::default())
+        .await
+        .unwrap_err();
+    assert!(error.contains("already in use"), "{error}");
+
+    let own = loopback(free_port());
+    let seeds = [
+        (quic, "QUIC is off"),
+        (loopback(free_port()), "Connection refused"),
+        (own.clone(), "leads to this node"),
+        ("/ip4/127.0.0.1".parse().unwrap(), "unsupported address"),
+        (keyless.0.listen_addresses().remove(0), "network_key"),
+    ];
+    let mut options = network(seeds.iter().map(|seed| seed.0.clone()).collect());
+    (options.listen, options.network_key) = (vec![own], Some(NetworkKey::new([1; 32])));
+    let node = start(options).await;
+    let failures = || node.0.dial_failures();
+    until(
+        || failures().len() == seeds.len(),
+        || format!("{:?}", failures()),
+    );
+    for (failure, (address, cause)) in failures().into_iter().zip(seeds) {
+        assert!(
+            failure.cause.contains(cause) && !failure.cause.contains('\n'),
+            "{failure:?}"
+        );
+        assert_eq!(failure.handshake, cause == "network_key", "{failure:?}");
+        assert_eq!(failure.address, Some(address));
+    }
+}

@@ -1,0 +1,195 @@
+//! Discovery across network namespaces: NAT, DNS, IPv6 and changing addresses.
+
+use super::Host;
+use crate::cluster::program;
+use crate::discovery::until;
+
+const SEED: &str = "/ip4/10.78.0.1/tcp/7071";
+
+impl Host {
+    fn shell(&self, script: &str) -> String {
+        let done = self.inside("sh").args(["-ec", script]).output().unwrap();
+        assert!(done.status.success(), "{script}: {done:?}");
+        String::from_utf8(done.stdout).unwrap()
+    }
+
+    fn kvdb(&self, args: &[&str]) -> Option<String> {
+        let mut command = self.inside(program().to_str().unwrap());
+        let done = command.args(args).output().unwrap();
+        let text = String::from_utf8(done.stdout).unwrap();
+        done.status.success().then_some(text)
+    }
+
+    fn wait(&self, what: &str, condition: impl Fn() -> bool) {
+        until(condition, || format!("{what}:\n{}", self.log()));
+    }
+
+    fn wait_peers(&self, count: usize) {
+        self.wait("wrong number of peers", || {
+            let peers = self.kvdb(&["peers", "--json"]).unwrap();
+            peers.matches("\"peer_id\"").count() == count
+        });
+    }
+
+    fn wait_keys(&self, keys: u64) {
+        self.wait("keys are missing", || {
+            self.state().is_some_and(|state| state.0 == keys)
+        });
+    }
+
+    /// Gives `other` an interface `eth0` whose far end is `name` on this host.
+    fn cable(&self, name: &str, other: &Self, address: &str) {
+        let space = &other.space;
+        self.shell(&format!(
+            "ip link add name {name} type veth peer name eth0 netns {space}; ip link set {name} up"
+        ));
+        other.shell(&format!(
+            "ip addr add {address}/24 dev eth0; ip link set eth0 up"
+        ));
+    }
+
+    /// Turns this host into a NAT router with a firewall, and returns a host behind it. All such hosts have the same address.
+    fn nat(&self, flags: &str) -> Self {
+        let mut host = Self::new("192.168.1.2");
+        self.cable("lan0", &host, &host.address);
+        self.shell(&format!(
+            "ip addr add 192.168.1.1/24 dev lan0
+            echo 1 > /proc/sys/net/ipv4/ip_forward
+            nft 'add table ip t
+                add chain ip t out {{ type nat hook postrouting priority 100; }}
+                add rule ip t out oifname eth0 masquerade {flags}
+                add chain ip t self {{ type filter hook input priority 0; policy drop; }}'"
+        ));
+        host.shell("ip route add default via 192.168.1.1");
+        host.listen = "/ip4/0.0.0.0/tcp/7071,/ip4/0.0.0.0/udp/7071/quic-v1";
+        host
+    }
+}
+
+/// A switch and three hosts, 10.78.0.1 to 10.78.0.3.
+fn lan() -> (Host, [Host; 3]) {
+    let switch = Host::new("");
+    switch.shell("ip link add name br0 type bridge; ip link set br0 up");
+    let hosts = [1, 2, 3].map(|n| {
+        let host = Host::new(&format!("10.78.0.{n}"));
+        switch.cable(&format!("port{n}"), &host, &host.address);
+        switch.shell(&format!("ip link set port{n} master br0"));
+        host
+    });
+    (switch, hosts)
+}
+
+#[test]
+#[ignore = "needs root for network namespaces, and nft"]
+fn nodes_behind_symmetric_nat_replicate_megabytes_over_one_circuit() {
+    let (_switch, [mut relay, routers @ ..]) = lan();
+    let key = "0f".repeat(32);
+    relay.run(&["--p2p-network-key", &key]);
+    // The relay cannot pass on the blocks as a replica.
+    relay.kvdb(&["database", "drop", "demo", "--yes"]).unwrap();
+    let mut hosts = routers.each_ref().map(|router| router.nat("fully-random"));
+    for host in &mut hosts {
+        host.run(&["--p2p-bootstrap", SEED, "--p2p-network-key", &key]);
+    }
+    hosts[1].put("/first");
+    hosts[0].wait_keys(1);
+    hosts[0].import("/bulk", 40, 100_000);
+    hosts[1].wait_keys(41);
+    // Both nodes may have dialled at once.
+    let log = hosts[1].log();
+    let circuits = log.matches("connected through a relay").count();
+    assert!((1..=2).contains(&circuits), "{log}");
+}
+
+#[test]
+#[ignore = "needs root for network namespaces, and nft"]
+fn members_behind_nat_punch_a_hole_and_confirm_writes_without_the_relay() {
+    let (_switch, [relay, routers @ ..]) = lan();
+    let mut hosts = [relay, routers[0].nat(""), routers[1].nat("")];
+    let members = hosts.each_ref().map(|host| {
+        let data = host.dir.path().join("data");
+        let text = host
+            .kvdb(&["init", "--data-dir", data.to_str().unwrap()])
+            .unwrap();
+        let id = text.lines().find_map(|line| line.strip_prefix("peer "));
+        id.unwrap().to_owned()
+    });
+    for host in &mut hosts {
+        host.run(&[
+            "--p2p-bootstrap",
+            SEED,
+            "--fleet-members",
+            &members.join(","),
+        ]);
+    }
+    let [relay, a, b] = &mut hosts;
+    let confirm = |durability| {
+        let put = ["put", "/k", "v", "--db", "demo", "--require", durability];
+        a.wait("no confirmed write", || a.kvdb(&put).is_some());
+    };
+    confirm("3");
+    a.wait("no hole was punched", || {
+        (a.log() + &b.log()).contains("with a direct one")
+    });
+    relay.kill();
+    confirm("2");
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn dns_seed_leads_to_every_record_without_a_name_server() {
+    let (_switch, [mut a, mut b, mut c]) = lan();
+    b.run(&[]);
+    c.run(&[]);
+    let hosts = a.dir.path().join("hosts");
+    std::fs::write(a.dir.path().join("resolv.conf"), "").unwrap();
+    std::fs::write(&hosts, "").unwrap();
+    a.run(&["--p2p-bootstrap", "/dns4/seed.test/tcp/7071"]);
+    a.wait("no error", || {
+        a.log().contains("cannot resolve the host name")
+    });
+    let records = [&a, &b, &c].map(|host| format!("{} seed.test\n", host.address));
+    std::fs::write(&hosts, records.concat()).unwrap();
+    a.wait_peers(2);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn ipv6_nodes_discover_each_other_over_tcp_and_quic() {
+    let (_switch, mut hosts) = lan();
+    for (n, host) in (1..).zip(&mut hosts) {
+        host.shell(&format!(
+            "ip -4 addr flush dev eth0; ip addr add fd78::{n}/64 dev eth0 nodad"
+        ));
+        host.listen = match n {
+            1 => "/ip4/0.0.0.0/tcp/7071,/ip6/::/tcp/7071",
+            _ => "/ip6/::/udp/7071/quic-v1",
+        };
+        host.run(&[
+            "--p2p-bootstrap",
+            "/ip6/fd78::1/tcp/7071",
+            "--p2p-relay",
+            "false",
+        ]);
+    }
+    hosts[2].wait_peers(2);
+    hosts[0].kill();
+    hosts[1].put("/over/quic");
+    hosts[2].wait_keys(1);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn running_node_that_changes_its_ip_address_reconnects_before_pings_time_out() {
+    let (_switch, [mut a, mut b, _]) = lan();
+    a.run(&[]);
+    b.run(&["--p2p-bootstrap", SEED]);
+    b.put("/before");
+    a.wait_keys(1);
+    let saved = a.dir.path().join("data/peers");
+    a.wait("no saved peers", || saved.exists());
+    a.shell("ip -4 addr flush dev eth0; ip addr add 10.78.0.9/24 dev eth0");
+    b.put("/after");
+    a.wait_keys(2);
+    assert!(!a.log().contains("ping failed"), "{}", a.log());
+}
