@@ -8,6 +8,7 @@ mod discovery;
 mod health;
 pub(crate) mod holders;
 pub(crate) mod list_stream;
+mod local_records;
 mod maintenance;
 pub(crate) mod node;
 pub(crate) mod purge;

@@ -341,7 +341,7 @@ fn versioned() -> Writer {
 }
 
 /// All records whose key starts with a tag.
-fn tagged<T>(
+pub(super) fn tagged<T>(
     inner: &Inner,
     tag: u8,
     decode: fn(&[u8], &[u8]) -> Result<T, Malformed>,

@@ -12,6 +12,7 @@ mod error;
 mod export;
 mod files;
 mod lifecycle;
+mod local_records;
 mod migrate;
 mod moving;
 mod options;

@@ -1,5 +1,6 @@
 //! Catalogue record encoding.
 
+use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName};
 use hex::FromHex;
 
@@ -92,6 +93,7 @@ pub const REMAINDER: u8 = 3;
 pub const GENERATION: u8 = 4;
 pub const UNUSED_ROWS: u8 = 5;
 pub const ARRIVAL: u8 = 6;
+pub const LOCAL_RECORD: u8 = 7;
 
 const LIVE: u8 = 1;
 
@@ -191,6 +193,16 @@ pub fn read_generation(key: &[u8], bytes: &[u8]) -> Result<(DatabaseName, u64), 
     let generation = reader.u64()?;
     reader.end()?;
     Ok((name, generation))
+}
+
+pub fn local_record_key(name: &str) -> Vec<u8> {
+    [&[LOCAL_RECORD], name.as_bytes()].concat()
+}
+
+pub fn read_local_record(key: &[u8], bytes: &[u8]) -> Result<(String, Bytes), Malformed> {
+    let name = String::from_utf8_lossy(key.get(1..).unwrap_or_default());
+    let value = Bytes::copy_from_slice(Reader::record(bytes)?.rest());
+    Ok((name.into_owned(), value))
 }
 
 /// A database that comes, or came, from another store.
