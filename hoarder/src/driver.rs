@@ -75,7 +75,7 @@ impl From<Input> for Event {
     }
 }
 
-/// Counters that the driver updates and `Fleet` handles read.
+/// State that the driver updates and `Fleet` handles read.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// Open databases.
@@ -85,6 +85,7 @@ pub(crate) struct Counters {
     pub(crate) lost: Arc<DroppedFrames>,
     /// Cached default durabilities, cleared whenever the registry changes.
     pub(crate) durabilities: parking_lot::RwLock<BTreeMap<crdt::DatabaseName, crate::Durability>>,
+    pub(crate) access: tokio::sync::watch::Sender<crate::fleet::AccessRecords>,
 }
 
 /// Starts the driver. Returns its command queue and a future that resolves when it ends.
@@ -307,6 +308,7 @@ impl Driver {
             }
         }
         self.apply_registry(records).await;
+        self.publish_access_records(registry.has_stores());
         for (database, vv) in stored {
             self.stored(database, vv).await;
         }
@@ -534,6 +536,7 @@ impl Driver {
             self.counters.durabilities.write().clear();
             Box::pin(self.input(Input::RegistryMerged(self.registry.merged()))).await;
             Box::pin(self.input(Input::Registry(changes))).await;
+            self.publish_access_records(self.controller.has_synced_registry());
             if was_member && !self.controller.is_member() {
                 tracing::error!(
                     "this node was forgotten and is no longer a fleet member; rejoin with a new identity"
@@ -545,6 +548,11 @@ impl Driver {
                 );
             }
         }
+    }
+
+    fn publish_access_records(&self, loaded: bool) {
+        let (access, registry) = (&self.counters.access, self.controller.registry());
+        access.send_if_modified(|view| view.update(registry, loaded));
     }
 
     /// Reports the durable state of a closed database.

@@ -1,5 +1,6 @@
 //! The library API: a node as a member of a fleet.
 
+mod access;
 mod admin;
 mod calls;
 mod error;
@@ -23,6 +24,7 @@ use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_DEADLINE, MAX_HOLDERS, R
 use crate::read::Reads;
 use crate::{Durability, Options, RegistryError};
 
+pub use access::AccessRecords;
 pub use error::{FleetError, Unconfirmed};
 pub use hoarder_proto::DatabaseSettings;
 pub use reading::Reading;

@@ -350,6 +350,7 @@ impl From<RegistryError> for Problem {
         let detail = error.to_string();
         match error {
             RegistryError::Exists => Self::new(Code::DatabaseExists, detail),
+            RegistryError::ReservedName => Self::new(Code::BadDatabaseName, detail),
             RegistryError::TooMany => {
                 Self::new(Code::TooManyDatabases, detail).with_limit(hoarder::limits::MAX_DATABASES)
             }

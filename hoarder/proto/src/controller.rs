@@ -1,6 +1,7 @@
 //! The I/O-free state machine of one member. It combines membership, the registry, claims, quorum checks, the barrier and
 //! routing.
 
+mod access;
 mod background_write;
 mod calls;
 mod database;

@@ -9,6 +9,7 @@
 //! | `/claim/<database id>/<peer>` | that member's claim to hold the database |
 //! | `/declined/<database id>/<peer>` | that member lacks the disk space for the database |
 //! | `/offer/<name>/<peer>` | that member has a restored or standalone copy; see [`crate::recovery`] |
+//! | `/access/<name>` | a credential, opaque to the fleet |
 //! | `/store/<peer>` | that member's store and how often it was opened |
 //! | `/protocol/<peer>` | the protocol level that member supports; 1 if absent |
 //! | `/name/<peer>` | that member's name |
@@ -23,6 +24,7 @@ mod stage;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use crdt::mutation::Defect;
@@ -104,6 +106,7 @@ pub struct Registry {
     claims: BTreeMap<DatabaseId, BTreeMap<PeerId, Claim>>,
     declined: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
     offers: BTreeMap<DatabaseName, BTreeMap<PeerId, Offer>>,
+    access: Arc<BTreeMap<String, Bytes>>,
     stores: BTreeMap<PeerId, StoreRecord>,
     protocols: BTreeMap<PeerId, u64>,
     names: BTreeMap<PeerId, MemberName>,
@@ -149,6 +152,8 @@ impl Registry {
             return None;
         }
         match (kind, second) {
+            // This would let clients read, write and drop the registry itself.
+            ("database", Some("0")) if first == REGISTRY_NAME => None,
             ("database", Some(generation)) => self.take_settings(first, generation, value),
             ("growth", Some(stage)) => self.take_stage(parse_id(first)?, stage, value),
             ("dropped", Some(peer)) => {
@@ -189,6 +194,14 @@ impl Registry {
                 let offer = self.read(value, Offer::decode);
                 set_below(&mut self.offers, name.clone(), peer, offer);
                 Some(self.all_generations(&name))
+            }
+            ("access", None) => {
+                set(
+                    Arc::make_mut(&mut self.access),
+                    first.into(),
+                    value.cloned(),
+                );
+                Some(Touched::Nothing)
             }
             ("store", None) => {
                 let (peer, store) = (first.parse().ok()?, self.read(value, StoreRecord::decode));
@@ -442,6 +455,18 @@ impl Registry {
         self.offers
             .iter()
             .filter_map(move |(name, offers)| Some((name, offers.get(&peer)?)))
+    }
+
+    /// The access records by name, copied on write.
+    #[must_use]
+    pub fn access(&self) -> &Arc<BTreeMap<String, Bytes>> {
+        &self.access
+    }
+
+    /// Whether any member has published a store record, which it does after its first sync.
+    #[must_use]
+    pub fn has_stores(&self) -> bool {
+        !self.stores.is_empty()
     }
 
     /// The store record that a member published.

@@ -36,6 +36,7 @@ pub(crate) enum Command {
     Durability(DatabaseName, Durability, RegistryReply),
     Placement(DatabaseName, oneshot::Sender<Result<Placement, FleetError>>),
     Drop(DatabaseName, RegistryReply),
+    AccessRecord((String, bytes::Bytes), Vec<String>, RegistryReply),
     Drain(bool, oneshot::Sender<std::io::Result<()>>),
     Add(PeerId, RegistryReply),
     Forget(PeerId, RegistryReply),
@@ -111,6 +112,9 @@ impl Driver {
                 });
                 let _ = reply.send(placement.ok_or(FleetError::NoDatabase));
             }
+            Command::AccessRecord(record, removed, reply) => {
+                self.put_access_record(record, &removed, reply).await;
+            }
             Command::Drain(draining, reply) => {
                 let remembered = self.state.drain(draining).await;
                 self.input(Input::Drain(draining)).await;
@@ -174,6 +178,20 @@ impl Driver {
             patience,
         })
         .await;
+    }
+
+    async fn put_access_record(
+        &mut self,
+        record: (String, bytes::Bytes),
+        removed: &[String],
+        reply: RegistryReply,
+    ) {
+        self.changes.insert(self.token, reply);
+        let deadline = self.now() + crate::limits::DEFAULT_DEADLINE;
+        let outputs = self
+            .controller
+            .put_access_record(self.token, record, removed, deadline);
+        self.outputs(outputs).await;
     }
 
     async fn change(&mut self, reply: RegistryReply, input: Input) {

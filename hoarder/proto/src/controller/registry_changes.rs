@@ -43,6 +43,9 @@ pub enum RegistryError {
     /// The name is taken; nothing was written.
     #[error("the database already exists; nothing was written")]
     Exists,
+    /// The name belongs to the registry; nothing was written.
+    #[error("this name is reserved for the fleet's registry; choose another; nothing was written")]
+    ReservedName,
     /// The fleet has reached its database limit; nothing was written.
     #[error(
         "the fleet has reached its limit of {MAX_DATABASES} databases; drop one first; nothing was written"
@@ -396,7 +399,7 @@ impl Controller {
     }
 
     /// As [`Self::change`], with entries that are removed in the same block.
-    fn change_all(
+    pub(super) fn change_all(
         &mut self,
         token: u64,
         done: RecordDone,
@@ -481,6 +484,9 @@ impl Controller {
         let needed = durability.needed();
         if !(1..=holders).contains(&needed) {
             return self.refuse(token, RegistryError::Durability { needed, holders });
+        }
+        if name.as_str() == crate::registry::REGISTRY_NAME {
+            return self.refuse(token, RegistryError::ReservedName);
         }
         if !self.store_checked || !self.is_member() {
             return self.refuse(token, RegistryError::NotReady);
