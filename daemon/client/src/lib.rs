@@ -38,6 +38,7 @@ mod records;
 mod retry;
 mod socket;
 mod tls;
+mod tokens;
 mod transport;
 mod url;
 mod watch;

@@ -24,9 +24,9 @@ pub enum Code {
     ConditionUnsupported,
     /// The precondition failed; `current` is the dot of the key's current value.
     ConditionFailed,
-    /// The bearer token is missing or unknown.
+    /// The bearer token is missing, unknown, revoked or expired.
     Unauthorized,
-    /// The token lacks the scope.
+    /// The token lacks the scope, or is limited to another database or prefix.
     Forbidden,
     /// The `Host` header does not name this server.
     HostRefused,

@@ -18,6 +18,7 @@ mod health;
 mod maintenance;
 mod many;
 mod node;
+mod tokens;
 
 use serde::{Deserialize, Deserializer};
 
@@ -30,6 +31,7 @@ pub use health::*;
 pub use maintenance::*;
 pub use many::*;
 pub use node::*;
+pub use tokens::*;
 
 /// Distinguishes a null field, `Some(None)`, from an absent one.
 fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
