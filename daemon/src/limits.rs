@@ -69,6 +69,16 @@ pub const MAX_DATABASES_PAGE: u64 = 1_000;
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shortest HTTP token, in bytes.
 pub const MIN_TOKEN_BYTES: usize = 16;
+/// Most unexpired tokens of a node or fleet.
+pub(crate) const MAX_TOKENS: usize = 4_096;
+/// Longest name of a token, in bytes.
+pub(crate) const MAX_TOKEN_NAME_BYTES: usize = 64;
+/// Most requests that wait while a member asks the fleet about tokens that it does not know.
+pub(crate) const MAX_TOKEN_LOOKUPS: usize = 64;
+/// How long a member waits for the fleet's latest tokens.
+pub(crate) const TOKEN_SYNC_TIMEOUT: Duration = hoarder::limits::DEFAULT_DEADLINE;
+/// Most concurrent requests on one HTTP/2 connection.
+pub(crate) const MAX_HTTP2_STREAMS: u32 = 256;
 /// Largest sizes that the configuration takes, in MiB.
 pub const MAX_SIZE_MIB: u64 = 1 << 20;
 /// Upper bound of `history.holders`.

@@ -91,6 +91,7 @@ impl Daemon {
     /// # Errors
     /// As [`Self::start`].
     pub async fn start_with(config: DaemonConfig) -> Result<Self, StartError> {
+        let (tls, require_tokens) = (config.tls.clone(), config.require_tokens);
         let defaults = config.database_defaults;
         let member_name = config.member_name;
         let database_labels = config.database_labels;
@@ -127,8 +128,9 @@ impl Daemon {
             defaults,
         );
         app.limit_database_labels(database_labels);
+        app.set_tokens(&config.http, require_tokens);
         app.create_databases(config.databases);
-        let server = Server::start(listener, app).map_err(no_http)?;
+        let server = Server::start_with(listener, app, tls).map_err(no_http)?;
         Ok(Self {
             node,
             fleet,
@@ -138,7 +140,16 @@ impl Daemon {
 
     /// The HTTP interface's URL.
     pub fn url(&self) -> String {
-        format!("http://{}", self.server.address())
+        self.server.url()
+    }
+
+    /// Applies the certificates and tokens of a new configuration, and ignores the rest. Streams end if their token or client
+    /// certificate is no longer valid. Removing all tokens does not open the API.
+    ///
+    /// # Errors
+    /// If the configuration turns TLS on or off. Nothing is changed then.
+    pub fn reload(&self, config: &DaemonConfig) -> Result<(), String> {
+        self.server.reload(config)
     }
 
     /// The node.

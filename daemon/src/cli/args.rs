@@ -69,6 +69,9 @@ pub(super) enum Command {
     Status(ShowArgs),
     /// List peers or connect to one
     Peers(PeersArgs),
+    /// Create, list or revoke API tokens
+    #[command(subcommand, arg_required_else_help = false, after_help = super::token::EXAMPLES)]
+    Token(super::token::TokenCommand),
     /// Show or discard blocks that cannot be merged
     Quarantine(QuarantineArgs),
     /// List or forget the peers that history is kept for

@@ -29,6 +29,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Fleet",
         &["members", "placement", "claims", "drain", "fleet"],
     ),
+    ("Access", &["token"]),
     ("Backup", &["backup", "restore", "export", "import"]),
     (
         "Maintenance",

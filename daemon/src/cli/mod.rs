@@ -28,10 +28,12 @@ mod progress;
 mod purge;
 mod quarantine;
 mod recover;
+mod reload;
 mod serve;
 mod siblings;
 mod table;
 mod tls;
+mod token;
 mod tree;
 mod verify;
 mod watch;
@@ -91,6 +93,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Conflicts(args) => list::conflicts(&args),
         Command::Status(args) => node::status(&args),
         Command::Peers(args) => node::peers(&args),
+        Command::Token(command) => token::token(command),
         Command::Backup(args) => backup::backup(&args),
         Command::Restore(args) => backup::restore(&args),
         Command::Compact(args) => compact::compact(&args),

@@ -13,6 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::args::{Cli, InitArgs, RunArgs};
 use super::failure::{Exit, Failure};
 use super::output::print_bytes;
+use super::reload::Reloader;
 use crate::config::{DaemonConfig, Settings, default_file};
 use crate::run::{self, Daemon, StartError};
 
@@ -31,8 +32,8 @@ pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
 
 /// `kvdb run`
 pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
-    let mut config = configuration(args)?;
-    crate::logging::init(&config);
+    let mut config = configuration(args.clone())?;
+    let log = crate::logging::init(&config);
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
@@ -43,7 +44,7 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
     if let Some(network) = &mut config.base.node.network {
         network.runtime = Some(for_peers.handle().clone());
     }
-    let served = runtime.block_on(serve(config));
+    let served = runtime.block_on(serve(config, Reloader { args, log }));
     // What still runs after a graceful stop was given its time already.
     runtime.shutdown_timeout(Duration::from_secs(1));
     for_peers.shutdown_timeout(Duration::from_secs(1));
@@ -116,11 +117,12 @@ fn runtime_for_peers() -> Result<tokio::runtime::Runtime, Failure> {
         .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))
 }
 
-async fn serve(config: DaemonConfig) -> Result<(), Failure> {
+async fn serve(config: DaemonConfig, reloader: Reloader) -> Result<(), Failure> {
     // Installed first, so that a signal during startup also stops the node cleanly.
     let no_signals = |error| Failure::retry(format!("cannot wait for signals: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(no_signals)?;
+    let hangups = signal(SignalKind::hangup()).map_err(no_signals)?;
     let daemon = Daemon::start_with(config)
         .await
         .map_err(|error| not_started(&error))?;
@@ -132,6 +134,7 @@ async fn serve(config: DaemonConfig) -> Result<(), Failure> {
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
+        never = reloader.run(&daemon, hangups) => match never {},
         cause = daemon.failed() => {
             drop(daemon.stop().await);
             return Err(Failure::new(Exit::Retry, cause));

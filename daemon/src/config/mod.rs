@@ -11,6 +11,7 @@ mod sources;
 mod template;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod validated;
 
 use std::path::{Path, PathBuf};
@@ -21,6 +22,7 @@ pub(crate) use log::LogFormat;
 pub use schema::Settings;
 pub use setting::RawToken;
 pub use template::template;
+pub(crate) use tls::TlsConfig;
 pub(crate) use validated::DatabaseDefaults;
 pub use validated::{Config, DaemonConfig, FleetConfig, HttpConfig, Scope, Token};
 

@@ -69,6 +69,8 @@ impl Settings {
             ..NodeOptions::new(data_dir)
         };
         let config = DaemonConfig {
+            tls: super::tls::resolve(&self.http, &mut faults),
+            require_tokens: self.http.require_tokens.get(),
             base: Config {
                 node,
                 databases: databases.into_iter().collect(),
@@ -124,11 +126,9 @@ fn http(http: &Http, faults: &mut Faults) -> HttpConfig {
         }
         let mut scopes = BTreeSet::new();
         for word in &words {
-            match word.as_str() {
-                "read" => _ = scopes.insert(Scope::Read),
-                "write" => _ = scopes.insert(Scope::Write),
-                "admin" => _ = scopes.insert(Scope::Admin),
-                _ => reject("a scope must be read, write or admin"),
+            match word.parse::<Scope>() {
+                Ok(scope) => _ = scopes.insert(scope),
+                Err(_) => reject("a scope must be read, write or admin"),
             }
         }
         if words.is_empty() {
@@ -136,8 +136,8 @@ fn http(http: &Http, faults: &mut Faults) -> HttpConfig {
         }
         tokens.push(Token { secret, scopes });
     }
-    if tokens.is_empty() && !listen.ip().is_loopback() {
-        let problem = "an address other than loopback needs http.tokens";
+    if tokens.is_empty() && !http.require_tokens.get() && !listen.ip().is_loopback() {
+        let problem = "an address other than loopback needs http.tokens, or http.require_tokens for stored tokens";
         faults.add(&http.listen, listen, problem);
     }
     HttpConfig { listen, tokens }

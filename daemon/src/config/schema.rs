@@ -51,6 +51,17 @@ settings! {
         /// tokens, every client that can reach the address has full access.
         tokens: Vec<RawToken>, secret(), value_name("read+write=SECRET,..."),
             example(r#"[{ token = "...", scopes = ["read", "write"] }]"#);
+        /// Refuse clients without a token even if http.tokens is empty.
+        /// Allows a non-loopback address with only the tokens from `kvdb token create`.
+        require_tokens: bool, default(false);
+        /// PEM file with the server's certificate chain; enables HTTPS and HTTP/2.
+        /// SIGHUP reloads the TLS files, the tokens and the log filter.
+        tls_cert: PathBuf, value_name("FILE"), example(r#""server.pem""#);
+        /// PEM file with the certificate's private key.
+        tls_key: PathBuf, value_name("FILE"), example(r#""server.key""#);
+        /// PEM file with CAs, one of which must have signed each client's certificate.
+        /// A certificate admits the connection; tokens still decide what it may do.
+        tls_client_ca: PathBuf, value_name("FILE"), example(r#""clients.pem""#);
     }
 
     p2p: P2p = "p2p." {

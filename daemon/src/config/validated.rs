@@ -16,6 +16,8 @@ pub struct DaemonConfig {
     pub base: Config,
     /// Discovery, relaying and advertised addresses.
     pub discovery: kvdb::DiscoveryOptions,
+    pub(crate) tls: Option<super::TlsConfig>,
+    pub(crate) require_tokens: bool,
     /// Doubtful settings, to be logged at startup.
     pub warnings: Vec<String>,
     pub(crate) log_format: super::LogFormat,
@@ -31,6 +33,8 @@ impl From<Config> for DaemonConfig {
         Self {
             base,
             discovery: kvdb::DiscoveryOptions::default(),
+            tls: None,
+            require_tokens: false,
             warnings: Vec::new(),
             log_format: super::LogFormat::default(),
             database_labels: kvdb::limits::MAX_OPEN_DATABASES,
@@ -61,7 +65,7 @@ pub struct Config {
 pub struct HttpConfig {
     /// Its address.
     pub listen: SocketAddr,
-    /// Bearer tokens. If empty, the API is unauthenticated and restricted to loopback.
+    /// Bearer tokens. Without these or stored ones, the API is unauthenticated and restricted to loopback.
     pub tokens: Vec<Token>,
 }
 
@@ -81,7 +85,8 @@ impl fmt::Debug for Token {
 }
 
 /// A permission granted by a token. No scope implies another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
 pub enum Scope {
     /// Read keys, listings and metrics.
     Read,

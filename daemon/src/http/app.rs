@@ -14,14 +14,15 @@ use super::dispatch::dispatch;
 use super::response::{SERVED_BY, text_header};
 use super::{guard, member};
 use crate::config::{DatabaseDefaults, HttpConfig};
+use crate::problem::Problem;
 use crate::service::{Caller, Membership, Service, databases};
 
 /// The HTTP API of a running node. Cloning is cheap.
 #[derive(Clone)]
 pub struct App {
     pub(super) service: Arc<Service>,
-    /// The listening address, if there are no tokens and requests must come from this machine.
-    local_only: Option<IpAddr>,
+    /// The listening address, which an open API accepts as `Host`.
+    address: IpAddr,
     member_id: Option<HeaderValue>,
 }
 
@@ -45,7 +46,7 @@ impl App {
         }
         Self {
             service,
-            local_only: http.tokens.is_empty().then(|| http.listen.ip()),
+            address: http.listen.ip(),
             member_id,
         }
     }
@@ -60,14 +61,28 @@ impl App {
         *self.service.metrics.database_labels.lock() = limit;
     }
 
+    /// Replaces the configured tokens. An API that requires tokens keeps requiring them.
+    pub(crate) fn set_tokens(&self, http: &HttpConfig, required: bool) {
+        let keyring = &self.service.tokens.keyring;
+        keyring.configure(&http.tokens);
+        if required {
+            keyring.require_tokens();
+        }
+    }
+
+    fn identify(&self, request: &Request<Body>) -> Result<Caller, Problem> {
+        let token = guard::bearer_token(request.headers());
+        let caller = Caller::client(Arc::clone(&self.service), token);
+        if caller.is_anonymous() {
+            guard::check_source(self.address, request.headers(), request.uri())?;
+        }
+        Ok(caller)
+    }
+
     /// Handles one request. Errors are returned as problem documents.
     pub async fn answer(&self, request: Request<Body>) -> Response {
         let (began, span) = (Instant::now(), super::trace::span(&request));
-        let source = self.local_only.map_or(Ok(()), |address| {
-            guard::check_source(address, request.headers(), request.uri())
-        });
-        let token = guard::bearer_token(request.headers());
-        let caller = source.map(|()| Caller::client(Arc::clone(&self.service), token));
+        let caller = self.identify(&request);
         let (route, mut response) = dispatch(caller, request).instrument(span.clone()).await;
         let status = response.status().as_u16();
         let took = began.elapsed();

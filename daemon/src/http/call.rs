@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::{FromRequest, Request};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri, header};
 use bytes::Bytes;
 use kvdb::DatabaseName;
@@ -11,11 +12,14 @@ use serde::de::DeserializeOwned;
 
 use super::body::Upload;
 use super::conditions;
+use super::guard::bearer_token;
 use super::params::{Param, Params, decode};
+use super::routes::DEADLINE;
 use crate::config::Scope;
 use crate::limits::MAX_JSON_BODY_BYTES;
 use crate::problem::{Code, Problem};
 use crate::service::Caller;
+use crate::service::grant::Target;
 
 /// What a route accepts.
 #[derive(Clone, Default)]
@@ -31,24 +35,102 @@ pub(super) struct Endpoint {
     pub(super) forwarded: bool,
     /// Whether the handler evaluates preconditions.
     pub(super) conditional: bool,
+    pub(super) audience: Audience,
+}
+
+/// Exceptions to the rules of admission; see the methods of `Route`.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Audience {
+    #[default]
+    Standard,
+    AnyToken,
+    BeforeSync,
+}
+
+impl Endpoint {
+    pub(super) fn needs_token(&self) -> bool {
+        self.scope.is_some() || self.audience == Audience::AnyToken
+    }
+
+    fn names_database(&self) -> bool {
+        self.path.contains("{db}")
+    }
+
+    /// Whether an operator may need the route to get a new member in sync.
+    fn works_before_sync(&self) -> bool {
+        let is_diagnostic =
+            matches!(self.scope, None | Some(Scope::Read)) && !self.names_database();
+        is_diagnostic || self.audience == Audience::BeforeSync
+    }
 }
 
 /// The state of a request that the dispatcher and the handler share.
 pub(super) struct Exchange {
-    pub(super) caller: Result<Caller, Problem>,
     pub(super) body: Upload,
     /// Set once a route has matched.
-    pub(super) label: OnceLock<&'static str>,
+    pub(super) endpoint: OnceLock<Arc<Endpoint>>,
+    caller: Result<Caller, Problem>,
+    /// Replaces a provisional caller.
+    confirmed: OnceLock<Caller>,
 }
 
 impl Exchange {
-    pub(super) fn admit(&self, scope: Option<Scope>) -> Result<Caller, Problem> {
-        let caller = self.caller.clone()?;
-        if let Some(scope) = scope.filter(|_| !caller.is_member()) {
-            caller.authorize(scope)?;
+    pub(super) fn new(caller: Result<Caller, Problem>, body: Upload) -> Self {
+        Self {
+            body,
+            endpoint: OnceLock::new(),
+            caller,
+            confirmed: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn caller(&self) -> Result<&Caller, Problem> {
+        let caller = self.caller.as_ref().map_err(Clone::clone)?;
+        Ok(self.confirmed.get().unwrap_or(caller))
+    }
+
+    /// Refuses a caller by the route alone, before any error in the request is reported.
+    async fn admit(
+        &self,
+        endpoint: &Endpoint,
+        head: &Parts,
+        params: Option<&Params>,
+    ) -> Result<&Caller, Problem> {
+        let mut caller = self.caller()?;
+        if caller.is_member() || !endpoint.needs_token() {
+            return Ok(caller);
+        }
+        if caller.is_provisional() && !(caller.is_anonymous() && endpoint.works_before_sync()) {
+            let deadline = params.and_then(|params| params.millis(DEADLINE));
+            // Boxed to keep this rare wait out of every request's future.
+            let confirmed = Box::pin(caller.confirm(bearer_token(&head.headers), deadline)).await?;
+            caller = self.confirmed.get_or_init(|| confirmed);
+        }
+        match endpoint.scope {
+            None => caller.check_valid()?,
+            Some(scope) if !caller.is_limited() || endpoint.audience == Audience::AnyToken => {
+                caller.check_scope(scope)?;
+            }
+            Some(scope) => {
+                match path_part(endpoint, &head.uri, "{db}")? {
+                    Some(name) => caller.authorize_in(scope, &name.parse()?, Target::NoKeys)?,
+                    None => caller.authorize(scope)?,
+                };
+            }
         }
         Ok(caller)
     }
+}
+
+fn path_part<'a>(
+    endpoint: &Endpoint,
+    uri: &'a Uri,
+    placeholder: &str,
+) -> Result<Option<Cow<'a, str>>, Problem> {
+    let template = endpoint.path.split('/');
+    let parts = uri.path().splitn(template.clone().count(), '/');
+    let found = template.zip(parts).find(|(name, _)| *name == placeholder);
+    found.map(|(_, part)| decode(part)).transpose()
 }
 
 pub(super) struct Call {
@@ -68,8 +150,11 @@ impl FromRequest<Arc<Endpoint>> for Call {
         let Some(exchange) = head.extensions.remove::<Arc<Exchange>>() else {
             return Err(Problem::new(Code::Internal, "the request has no caller"));
         };
-        exchange.label.get_or_init(|| endpoint.label);
-        let caller = exchange.admit(endpoint.scope)?;
+        exchange.endpoint.get_or_init(|| Arc::clone(endpoint));
+        let query = head.uri.query().unwrap_or_default();
+        let params = Params::new(&endpoint.params, query, &head.headers);
+        let admitted = exchange.admit(endpoint, &head, params.as_ref().ok());
+        let caller = admitted.await?.clone();
         if caller.is_member() && !endpoint.forwarded {
             let detail = "only reads and drain requests can be forwarded";
             return Err(Problem::new(Code::Forbidden, detail));
@@ -77,10 +162,9 @@ impl FromRequest<Arc<Endpoint>> for Call {
         if !endpoint.conditional {
             conditions::reject(&head.method, &head.headers)?;
         }
-        let query = head.uri.query().unwrap_or_default();
         Ok(Self {
             caller,
-            params: Params::new(&endpoint.params, query, &head.headers)?,
+            params: params?,
             headers: head.headers,
             uri: head.uri,
             endpoint: Arc::clone(endpoint),
@@ -93,10 +177,7 @@ impl Call {
     /// The part of the path at a placeholder, decoded once and never normalized. A placeholder at the
     /// end takes the rest of the path. Axum's own extractor would accept malformed escapes.
     pub(super) fn path(&self, placeholder: &str) -> Result<Option<Cow<'_, str>>, Problem> {
-        let template = self.endpoint.path.split('/');
-        let parts = self.uri.path().splitn(template.clone().count(), '/');
-        let found = template.zip(parts).find(|(name, _)| *name == placeholder);
-        found.map(|(_, part)| decode(part)).transpose()
+        path_part(&self.endpoint, &self.uri, placeholder)
     }
 
     pub(super) fn database(&self) -> Result<DatabaseName, Problem> {

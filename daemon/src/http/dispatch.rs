@@ -1,6 +1,6 @@
 //! Passes a request to its route, or reports that there is none.
 
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::body::Body;
@@ -8,9 +8,10 @@ use axum::http::{Method, Request, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use tower::ServiceExt as _;
 
+use super::audit::Audit;
 use super::body::Upload;
 use super::call::Exchange;
-use super::routes;
+use super::{revocation, routes};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 use crate::service::Caller;
@@ -24,23 +25,31 @@ pub(super) async fn dispatch(
 ) -> (&'static str, Response) {
     let method = request.method().clone();
     let uri = request.uri().clone();
-    let exchange = Arc::new(Exchange {
-        caller,
-        body: Upload::take_from(&mut request),
-        label: OnceLock::new(),
-    });
+    let exchange = Arc::new(Exchange::new(caller, Upload::take_from(&mut request)));
     request.extensions_mut().insert(Arc::clone(&exchange));
-    let Ok(mut response) = ROUTER.clone().oneshot(request).await;
-    let label = exchange.label.get().copied();
-    if label.is_none() {
-        // An unauthorized caller must not learn which routes exist.
-        response = match exchange.admit(Some(Scope::Read)) {
-            Ok(_) => no_route(&method, uri.path(), &response),
-            Err(problem) => problem.into_response(),
-        };
-        if method == Method::HEAD {
-            *response.body_mut() = Body::empty();
+    let mut audit = Audit {
+        exchange: &exchange,
+        method: &method,
+        uri: &uri,
+        status: None,
+    };
+    let Ok(response) = ROUTER.clone().oneshot(request).await;
+    audit.status = Some(response.status());
+    drop(audit);
+    let endpoint = exchange.endpoint.get();
+    let mut response = match (endpoint, exchange.caller()) {
+        (Some(endpoint), Ok(caller)) if !response.status().is_server_error() => {
+            revocation::enforce(caller, endpoint.scope == Some(Scope::Read), response)
         }
+        (Some(_), _) => response,
+        // An unauthorized caller must not learn which routes exist.
+        (None, caller) => match caller.and_then(|caller| caller.check_scope(Scope::Read)) {
+            Ok(()) => no_route(&method, uri.path(), &response),
+            Err(problem) => problem.into_response(),
+        },
+    };
+    if method == Method::HEAD {
+        *response.body_mut() = Body::empty();
     }
     if response.status() == StatusCode::NOT_MODIFIED {
         // The router sets 0, which a cache would take for the length of the value.
@@ -48,7 +57,7 @@ pub(super) async fn dispatch(
     } else if !response.status().is_success() {
         exchange.body.discard().await;
     }
-    (label.unwrap_or("none"), response)
+    (endpoint.map_or("none", |endpoint| endpoint.label), response)
 }
 
 /// Replaces the router's empty 404 or 405 with a problem document.

@@ -21,12 +21,12 @@ pub(super) fn check_source(listen: IpAddr, headers: &HeaderMap, uri: &Uri) -> Re
     };
     let mut hosts = values(header::HOST).chain(uri.authority().map(Authority::as_str));
     if !hosts.all(|host| is_local(listen, host)) {
-        let detail = "Host must be localhost, 127.0.0.1 or [::1] unless http.tokens is set";
+        let detail = "Host must be localhost, 127.0.0.1 or [::1] unless the API requires tokens";
         return Err(Problem::new(Code::HostRefused, detail));
     }
     let mut origins = values(header::ORIGIN).map(|origin| origin.split_once("://"));
     if !origins.all(|origin| origin.is_some_and(|(_, host)| is_local(listen, host))) {
-        let detail = "Origin must be this machine unless http.tokens is set";
+        let detail = "Origin must be this machine unless the API requires tokens";
         return Err(Problem::new(Code::OriginRefused, detail));
     }
     Ok(())

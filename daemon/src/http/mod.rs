@@ -1,19 +1,24 @@
 //! The HTTP front end. Handlers in `routes` parse a request, call the service and render its result.
 
 mod app;
+mod audit;
 mod body;
 mod call;
 mod conditions;
+mod connection;
 mod dispatch;
 mod guard;
 mod hangup;
+mod http2;
 mod member;
 mod params;
 mod response;
+mod revocation;
 mod route;
 mod routes;
 mod server;
 mod stall;
+mod tls;
 mod trace;
 
 pub use app::App;

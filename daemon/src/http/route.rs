@@ -9,7 +9,7 @@ use utoipa::openapi::{Content, Paths, Ref, RefOr, Required, ResponseBuilder};
 use utoipa::{OpenApi, PartialSchema as _};
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 
-use super::call::Endpoint;
+use super::call::{Audience, Endpoint};
 use super::conditions::CONDITIONS;
 use super::params::{Kind, Param, param};
 use super::response::PROBLEM_JSON;
@@ -51,6 +51,18 @@ impl Route {
     pub(super) fn conditional(mut self) -> Self {
         self.endpoint.conditional = true;
         self.with(CONDITIONS)
+    }
+
+    /// Accepts limited tokens although the path names no database. The operation must apply their limits.
+    pub(super) fn filtered(mut self) -> Self {
+        self.endpoint.audience = Audience::AnyToken;
+        self
+    }
+
+    /// Serves clients without a token on a member that has never synced its registry, because that sync may depend on it.
+    pub(super) fn before_sync(mut self) -> Self {
+        self.endpoint.audience = Audience::BeforeSync;
+        self
     }
 
     /// Accepts requests that other members forward.
@@ -147,9 +159,9 @@ fn complete(operation: &mut Operation, path: &str, endpoint: &Endpoint) {
                 .map(|name| parameter(name, ParameterIn::Header, param)),
         );
     }
-    operation.security = endpoint.scope.map(|scope| {
-        let scope = format!("{scope:?}").to_lowercase();
-        vec![SecurityRequirement::new(SECURITY_SCHEME, [scope])]
+    operation.security = endpoint.needs_token().then(|| {
+        let scope = endpoint.scope.map(|scope| scope.to_string());
+        vec![SecurityRequirement::new(SECURITY_SCHEME, scope)]
     });
     let responses = &mut operation.responses.responses;
     for response in responses.values_mut() {

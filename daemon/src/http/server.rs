@@ -1,30 +1,24 @@
-//! The accept loop, with connection and header limits and graceful shutdown.
+//! The accept loop and graceful shutdown.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::HeaderMap;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use kvdb::limits::{MAX_LIST_STREAMS, MAX_WATCHERS};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use super::app::App;
-use super::stall::{StallGuard, Timeouts};
-use crate::limits::{DRAIN_TIMEOUT, HEAD_TIMEOUT, MAX_CONNECTIONS, MAX_FORWARDED, MAX_HEAD_BYTES};
+use super::connection::{Connection, Shared, StallPolicy};
+use super::stall::Timeouts;
+use super::tls;
+use crate::config::{DaemonConfig, TlsConfig};
+use crate::limits::{DRAIN_TIMEOUT, MAX_CONNECTIONS, MAX_FORWARDED};
 
 // Streams must never use up the connections that writes and probes need.
 const _: () = assert!(MAX_WATCHERS + MAX_LIST_STREAMS + MAX_FORWARDED < MAX_CONNECTIONS);
-
-/// Chooses the write timeouts from a response's headers.
-type StallPolicy = fn(&HeaderMap) -> Timeouts;
 
 /// A running HTTP interface.
 pub struct Server {
@@ -33,6 +27,7 @@ pub struct Server {
     accepting: JoinHandle<()>,
     app: App,
     slots: Arc<Semaphore>,
+    tls: Option<watch::Sender<TlsConfig>>,
 }
 
 impl Server {
@@ -41,27 +36,59 @@ impl Server {
     /// # Errors
     /// If the listener's local address cannot be read.
     pub fn start(listener: TcpListener, app: App) -> io::Result<Self> {
-        Self::with(listener, app, Timeouts::of)
+        Self::start_with(listener, app, None)
     }
 
-    fn with(listener: TcpListener, app: App, policy: StallPolicy) -> io::Result<Self> {
+    pub(crate) fn start_with(
+        listener: TcpListener,
+        app: App,
+        tls: Option<TlsConfig>,
+    ) -> io::Result<Self> {
+        Self::with(listener, app, tls, Timeouts::of)
+    }
+
+    fn with(
+        listener: TcpListener,
+        app: App,
+        tls: Option<TlsConfig>,
+        policy: StallPolicy,
+    ) -> io::Result<Self> {
         let address = listener.local_addr()?;
         let (stop, stopped) = watch::channel(false);
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        let accepting = tokio::spawn(accept(
-            listener,
-            app.clone(),
+        let shared = Shared {
+            app: app.clone(),
             policy,
-            Arc::clone(&slots),
-            stopped,
-        ));
+            slots: Arc::clone(&slots),
+            crowded: watch::Sender::new(()),
+        };
+        let (tls, reloaded) = tls.map(watch::channel).unzip();
+        let accepting = tokio::spawn(accept(listener, shared.into(), reloaded, stopped));
         Ok(Self {
             address,
             stop,
             accepting,
             app,
             slots,
+            tls,
         })
+    }
+
+    pub(crate) fn url(&self) -> String {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        format!("{scheme}://{}", self.address)
+    }
+
+    /// Applies new certificates and tokens, or nothing.
+    pub(crate) fn reload(&self, config: &DaemonConfig) -> Result<(), String> {
+        match (&self.tls, &config.tls) {
+            (Some(current), Some(new)) => drop(current.send_replace(new.clone())),
+            (None, None) => {}
+            _ => return Err("turning TLS on or off needs a restart".to_owned()),
+        }
+        self.app
+            .set_tokens(&config.base.http, config.require_tokens);
+        Ok(())
     }
 
     /// The listening address.
@@ -91,25 +118,30 @@ impl Server {
 
 async fn accept(
     listener: TcpListener,
-    app: App,
-    policy: StallPolicy,
-    slots: Arc<Semaphore>,
+    shared: Arc<Shared>,
+    tls: Option<watch::Receiver<TlsConfig>>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let crowded = watch::Sender::new(());
     loop {
         let accepted = tokio::select! {
-            () = shutdown(&mut stopped) => return,
+            _ = stopped.wait_for(|stop| *stop) => return,
             accepted = async {
                 let (stream, _) = listener.accept().await?;
-                Ok::<_, io::Error>((slot(&slots, &crowded, &app).await, stream))
+                Ok::<_, io::Error>((shared.slot().await, stream))
             } => accepted,
         };
         match accepted {
             Ok((slot, stream)) => {
-                let (app, stopped, crowded) = (app.clone(), stopped.clone(), crowded.subscribe());
+                // Responses are written whole, so Nagle's algorithm would only delay them.
+                drop(stream.set_nodelay(true));
+                let connection = Connection::new(Arc::clone(&shared), stopped.clone());
+                let tls = tls.clone();
                 tokio::spawn(async move {
-                    serve(stream, app, policy, stopped, crowded).await;
+                    match tls {
+                        // Boxed, so that plain connections do not pay for its buffers.
+                        Some(config) => Box::pin(tls::serve(connection, stream, config)).await,
+                        None => connection.serve_http1(stream).await,
+                    }
                     drop(slot);
                 });
             }
@@ -122,83 +154,17 @@ async fn accept(
     }
 }
 
-/// Waits for a connection slot. At the limit, idle connections are closed to free theirs.
-async fn slot(
-    slots: &Arc<Semaphore>,
-    crowded: &watch::Sender<()>,
-    app: &App,
-) -> Option<OwnedSemaphorePermit> {
-    if slots.available_permits() == 0 {
-        let times = app.service.metrics.connections_waited.inc() + 1;
-        if times.is_power_of_two() {
-            tracing::warn!(
-                times,
-                "reached the limit of {MAX_CONNECTIONS} HTTP connections; closing idle ones and queuing new ones"
-            );
-        }
-        crowded.send_replace(());
-    }
-    // The semaphore is never closed.
-    Arc::clone(slots).acquire_owned().await.ok()
-}
-
-/// Returns once the server stops, or is gone.
-async fn shutdown(stopped: &mut watch::Receiver<bool>) {
-    drop(stopped.wait_for(|stop| *stop).await);
-}
-
-async fn serve(
-    stream: TcpStream,
-    app: App,
-    policy: StallPolicy,
-    mut stopped: watch::Receiver<bool>,
-    mut crowded: watch::Receiver<()>,
-) {
-    // Responses are written whole, so Nagle's algorithm would only delay them.
-    drop(stream.set_nodelay(true));
-    let (stream, timeouts) = StallGuard::new(stream, app.service.demand.clone());
-    let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
-        *timeouts.lock() = Timeouts::DEFAULT;
-        let response = app.answer(request.map(Body::new)).await;
-        *timeouts.lock() = policy(response.headers());
-        Ok::<_, Infallible>(response)
-    });
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
-        .max_buf_size(MAX_HEAD_BYTES)
-        .half_close(true)
-        .serve_connection(TokioIo::new(stream), service);
-    let mut connection = std::pin::pin!(connection);
-    let ended = tokio::select! {
-        ended = connection.as_mut() => Some(ended),
-        () = shutdown(&mut stopped) => None,
-        _ = crowded.changed() => None,
-    };
-    let ended = match ended {
-        Some(ended) => ended,
-        None => {
-            // Closes after the current request, or at once if there is none.
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
-    };
-    if let Err(error) = ended {
-        tracing::debug!(%error, "a connection ended");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use kvdb::{Database, Durability, Key, Node, NodeOptions};
     use tempfile::TempDir;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpSocket;
+    use tokio::net::{TcpSocket, TcpStream};
     use tokio::time::{sleep, timeout};
 
     use super::*;
     use crate::config::HttpConfig;
-    use crate::limits::STREAM_STALL_TIMEOUT;
+    use crate::limits::{HEAD_TIMEOUT, STREAM_STALL_TIMEOUT};
 
     const REQUEST: &[u8] = b"GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n";
 
@@ -214,7 +180,7 @@ mod tests {
             tokens: Vec::new(),
         };
         let app = App::new(node.clone(), &http, None);
-        let server = Server::with(listener, app.clone(), policy).unwrap();
+        let server = Server::with(listener, app.clone(), None, policy).unwrap();
         (node, app, server)
     }
 

@@ -53,7 +53,7 @@ impl Timeouts {
     }
 
     /// Resolves when a write that is blocked from now on must fail.
-    async fn expire<F: Future>(self, slot_wanted: impl FnOnce(StreamKind) -> F) {
+    pub(super) async fn expire<F: Future>(self, slot_wanted: impl FnOnce(StreamKind) -> F) {
         let evicted = async {
             sleep(self.crowded).await;
             if let Some(kind) = self.stream {
@@ -98,6 +98,10 @@ impl<S> StallGuard<S> {
             self.hangup.wrote();
             return written;
         }
+        self.blocked(context)
+    }
+
+    fn blocked<T>(&mut self, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         let timeouts = *self.timeouts.lock();
         let stalled = self.stalled.get_or_insert_with(|| {
             let demand = self.demand.clone();
@@ -152,11 +156,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
             let Self { stream, hangup, .. } = &mut *self;
             hangup.probe(Pin::new(stream), context)?;
         }
-        Pin::new(&mut self.stream).poll_flush(context)
+        // TLS buffers writes, so a flush or shutdown can block too.
+        let flushed = Pin::new(&mut self.stream).poll_flush(context);
+        if flushed.is_ready() {
+            flushed
+        } else {
+            self.blocked(context)
+        }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        let closed = Pin::new(&mut self.stream).poll_shutdown(context);
+        if closed.is_ready() {
+            closed
+        } else {
+            self.blocked(context)
+        }
     }
 }
 

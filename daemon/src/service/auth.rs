@@ -1,18 +1,20 @@
 //! Authentication and authorization.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kvdb::{DatabaseName, PeerId, RequestId};
 use sha2::{Digest as _, Sha256};
-use subtle::ConstantTimeEq as _;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::backend::Service;
+use super::credential::{Credential, SECRET_PREFIX, Source};
 use super::grant::{Grant, Target};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
-/// The sender of a request. Operations reach the service through [`Caller::authorize`].
+/// The sender of a request. Operations reach the service through [`Caller::authorize`] or [`Caller::authorize_in`],
+/// which also check that the token is still valid.
 #[derive(Clone)]
 pub(crate) struct Caller {
     service: Arc<Service>,
@@ -21,9 +23,8 @@ pub(crate) struct Caller {
 
 #[derive(Clone)]
 enum Identity {
-    /// No tokens are configured.
-    Unrestricted,
-    Token(Arc<Grant>),
+    /// Has a known token, or needs none because the API is open.
+    Client(Arc<Credential>),
     MissingToken,
     UnknownToken,
     /// Another member, which has authorized its own client. Its requests are not forwarded again.
@@ -35,21 +36,43 @@ enum Identity {
 impl Caller {
     /// Identifies a client by its token. A bad token is reported when an operation needs a scope.
     pub(crate) fn client(service: Arc<Service>, secret: Option<&str>) -> Self {
-        let identity = match secret {
-            _ if service.tokens.is_empty() => Identity::Unrestricted,
-            None => Identity::MissingToken,
-            Some(secret) => {
-                // No early exit: the time taken must not depend on which token matches.
-                let mut identity = Identity::UnknownToken;
-                for token in &service.tokens {
-                    if token.secret.as_bytes().ct_eq(secret.as_bytes()).into() {
-                        identity = Identity::Token(Grant::unlimited(token.scopes.clone()).into());
-                    }
-                }
-                identity
-            }
+        let keyring = &service.tokens.keyring;
+        let identity = match (keyring.anonymous(), secret) {
+            (Some(anonymous), _) => Identity::Client(anonymous),
+            (None, Some(secret)) => keyring
+                .find(secret)
+                .map_or(Identity::UnknownToken, Identity::Client),
+            (None, None) => Identity::MissingToken,
         };
         Self { service, identity }
+    }
+
+    /// Whether the client got in only because the API is open.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        matches!(&self.identity, Identity::Client(token) if token.source == Source::Open)
+    }
+
+    /// Whether the fleet's registry may change the verdict: the token may be new, or this member may be.
+    pub(crate) fn is_provisional(&self) -> bool {
+        matches!(self.identity, Identity::UnknownToken)
+            || (self.is_anonymous() && !self.service.tokens.is_loaded())
+    }
+
+    /// Identifies a provisional client again, after catching up with the registry.
+    pub(crate) async fn confirm(
+        &self,
+        secret: Option<&str>,
+        deadline: Option<Duration>,
+    ) -> Result<Self, Problem> {
+        let tokens = &self.service.tokens;
+        if let Some(member) = self.service.member().filter(|_| self.is_anonymous()) {
+            tokens
+                .wait_until_loaded(deadline.unwrap_or(member.deadline))
+                .await?;
+        } else if secret.is_some_and(|secret| secret.starts_with(SECRET_PREFIX)) {
+            tokens.sync_for_lookup().await?;
+        }
+        Ok(Self::client(Arc::clone(&self.service), secret))
     }
 
     /// Admits one request from a peer, unless it is not a member or all slots are taken.
@@ -78,9 +101,9 @@ impl Caller {
 
     /// Authorizes an operation on the whole node or fleet. Refuses every limited token.
     pub(crate) fn authorize(&self, scope: Scope) -> Result<&Service, Problem> {
-        let service = self.check_scope(scope)?;
+        self.check_scope(scope)?;
         self.limits()
-            .map_or(Ok(service), |grant| Err(grant.exceeded()))
+            .map_or(Ok(&self.service), |grant| Err(grant.exceeded()))
     }
 
     /// Authorizes an operation on a part of one database.
@@ -90,10 +113,10 @@ impl Caller {
         database: &DatabaseName,
         target: Target<'_>,
     ) -> Result<&Service, Problem> {
-        let service = self.check_scope(scope)?;
+        self.check_scope(scope)?;
         match self.limits() {
             Some(grant) if !grant.covers(database, target) => Err(grant.exceeded()),
-            _ => Ok(service),
+            _ => Ok(&self.service),
         }
     }
 
@@ -113,28 +136,75 @@ impl Caller {
 
     fn limits(&self) -> Option<&Grant> {
         match &self.identity {
-            Identity::Token(grant) if grant.is_limited() => Some(grant),
+            Identity::Client(token) if token.grant.is_limited() => Some(&token.grant),
             _ => None,
         }
     }
 
-    fn check_scope(&self, scope: Scope) -> Result<&Service, Problem> {
-        match &self.identity {
-            Identity::Unrestricted => Ok(&self.service),
-            Identity::Token(token) if token.scopes.contains(&scope) => Ok(&self.service),
-            Identity::Member { .. } if scope == Scope::Read => Ok(&self.service),
-            Identity::Token(_) | Identity::Member { .. } => Err(Problem::new(
-                Code::Forbidden,
-                format!("the token lacks the scope {scope:?}").to_lowercase(),
-            )),
-            Identity::MissingToken => Err(Problem::new(
+    pub(crate) fn is_limited(&self) -> bool {
+        self.limits().is_some()
+    }
+
+    /// Checks only the scope, for an operation that confines its result to the returned token's limits.
+    pub(super) fn authorize_filtered(
+        &self,
+        scope: Scope,
+    ) -> Result<(&Service, &Credential), Problem> {
+        self.check_scope(scope)?;
+        Ok((&self.service, self.credential()?))
+    }
+
+    /// Lets a front end refuse a request before parsing it. Gives no access to the service.
+    pub(crate) fn check_scope(&self, scope: Scope) -> Result<(), Problem> {
+        if (self.is_member() && scope == Scope::Read)
+            || self.credential()?.grant.scopes.contains(&scope)
+        {
+            return Ok(());
+        }
+        Err(Problem::new(
+            Code::Forbidden,
+            format!("the token lacks the scope {scope}"),
+        ))
+    }
+
+    /// The client's token, if it is valid now.
+    pub(super) fn credential(&self) -> Result<&Credential, Problem> {
+        let (code, detail) = match &self.identity {
+            Identity::Client(token) => return token.check_valid().map(|()| &**token),
+            Identity::Member { .. } => (Code::Forbidden, "this request cannot be forwarded"),
+            Identity::MissingToken => (
                 Code::Unauthorized,
                 "missing token; send an Authorization: Bearer header, or set KVDB_TOKEN for the CLI",
-            )),
-            Identity::UnknownToken => Err(Problem::new(
+            ),
+            Identity::UnknownToken => (
                 Code::Unauthorized,
-                "unknown token; use one from the node's http.tokens",
-            )),
+                "unknown token; it may be revoked or expired; use one from `kvdb token create` or the node's http.tokens",
+            ),
+        };
+        Err(Problem::new(code, detail))
+    }
+
+    pub(crate) fn check_valid(&self) -> Result<(), Problem> {
+        if self.is_member() {
+            return Ok(());
+        }
+        self.credential().map(drop)
+    }
+
+    /// Resolves when the client's token is revoked or expires.
+    pub(crate) async fn ended(&self) -> Problem {
+        match &self.identity {
+            Identity::Client(token) => token.ended().await,
+            _ => std::future::pending().await,
+        }
+    }
+
+    /// The name in the audit log; `None` without a known token.
+    pub(crate) fn name(&self) -> Option<&str> {
+        match &self.identity {
+            Identity::Client(token) => Some(&token.name),
+            Identity::Member { .. } => Some("(member)"),
+            Identity::MissingToken | Identity::UnknownToken => None,
         }
     }
 

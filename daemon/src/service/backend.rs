@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, watch};
 use super::errors::{blocking, in_database};
 use super::metrics::Metrics;
 use super::strings;
+use super::token_store::TokenStore;
 use crate::config::{DatabaseDefaults, FleetConfig, Token};
 use crate::legacy;
 use crate::limits::MAX_MEMBER_REQUESTS;
@@ -28,7 +29,7 @@ pub(crate) struct Service {
     pub(crate) demand: StreamDemand,
     pub(super) node: Node,
     pub(super) id: PeerId,
-    pub(super) tokens: Vec<Arc<Token>>,
+    pub(crate) tokens: Arc<TokenStore>,
     pub(super) started: Instant,
     pub(super) stopping: watch::Sender<bool>,
     member: Option<Member>,
@@ -54,6 +55,8 @@ impl Service {
         fleet: Membership<'_>,
         defaults: DatabaseDefaults,
     ) -> Self {
+        let handle = fleet.as_ref().map(|(fleet, _)| fleet.clone());
+        let tokens = TokenStore::open(node.clone(), handle, tokens);
         let demand = fleet.as_ref().map(|(fleet, _)| fleet.stream_demand());
         let member = fleet
             .zip(node.streams())
@@ -70,7 +73,7 @@ impl Service {
             demand: demand.unwrap_or_default(),
             id: node.peer_id(),
             node,
-            tokens: tokens.iter().cloned().map(Arc::new).collect(),
+            tokens,
             started: Instant::now(),
             stopping: watch::Sender::new(false),
             member,

@@ -54,8 +54,48 @@ fn cut<T>(
     (items, next)
 }
 
+/// Lists the databases that the caller may use.
 pub(crate) async fn list(caller: &Caller, page: Page) -> Result<api::Databases, Problem> {
-    let service = caller.authorize(Scope::Read)?;
+    let (service, token) = caller.authorize_filtered(Scope::Read)?;
+    let mut list = match token.grant.database.clone() {
+        None => list_page(service, page).await?,
+        Some(name) => {
+            let on_page = page.after.is_none_or(|after| after < name);
+            let found = summary_of(service, name).await?.filter(|_| on_page);
+            api::Databases {
+                databases: Vec::from_iter(found),
+                next: None,
+            }
+        }
+    };
+    for summary in &mut list.databases {
+        summary.directory.take_if(|_| token.grant.is_limited());
+        if token.grant.prefix.is_some() {
+            (summary.digest, summary.keys, summary.revision) = (None, None, None);
+        }
+    }
+    Ok(list)
+}
+
+async fn summary_of(
+    service: &Service,
+    name: DatabaseName,
+) -> Result<Option<api::DatabaseSummary>, Problem> {
+    let mut local = service
+        .with_node(|node| node.databases())
+        .await?
+        .into_iter();
+    let Some(member) = service.member() else {
+        return Ok(local.find(|info| info.name == name).map(standalone_summary));
+    };
+    let view = member
+        .fleet
+        .look(move |fleet, _| fleet.database_view(&name))
+        .await?;
+    Ok(view.map(|view| fleet_summary(&view, local.find(|info| info.id == view.database).as_ref())))
+}
+
+async fn list_page(service: &Service, page: Page) -> Result<api::Databases, Problem> {
     let Some(member) = service.member() else {
         let (infos, next) = page.of_node(service).await?;
         let databases = infos.into_iter().map(standalone_summary).collect();

@@ -37,6 +37,46 @@ impl Grant {
         }
     }
 
+    pub(super) fn full() -> Self {
+        Self::unlimited([Scope::Read, Scope::Write, Scope::Admin])
+    }
+
+    pub(super) fn parse(
+        scopes: &[String],
+        database: Option<&str>,
+        prefix: Option<&str>,
+    ) -> Result<Self, Problem> {
+        let scopes: Option<BTreeSet<_>> = scopes.iter().map(|word| word.parse().ok()).collect();
+        let Some(scopes) = scopes.filter(|scopes| !scopes.is_empty()) else {
+            return Err(Problem::bad_request(
+                "scopes must be one or more of read, write and admin",
+            ));
+        };
+        // An unset variable in a script must not grant all keys.
+        if prefix == Some("") {
+            return Err(Problem::bad_request(
+                "the prefix is empty; omit it to allow all keys",
+            ));
+        }
+        let prefix = prefix.map(Prefix::parse).transpose()?;
+        Ok(Self {
+            scopes,
+            database: database.map(DatabaseName::parse).transpose()?,
+            prefix: prefix.filter(|prefix| *prefix != Prefix::root()),
+        })
+    }
+
+    /// Whether the other grant's database and prefix lie within this one's.
+    pub(super) fn contains_limits(&self, other: &Self) -> bool {
+        (self.database.is_none() || self.database == other.database)
+            && self.covers_keys(
+                other
+                    .prefix
+                    .as_ref()
+                    .map_or(Target::Database, Target::Prefix),
+            )
+    }
+
     pub(super) fn is_limited(&self) -> bool {
         self.database.is_some() || self.prefix.is_some()
     }

@@ -6,6 +6,7 @@
 
 mod auth;
 mod backend;
+mod credential;
 mod dag;
 pub(crate) mod databases;
 mod errors;
@@ -13,6 +14,7 @@ mod exposition;
 pub(crate) mod fleet;
 pub(crate) mod grant;
 pub(crate) mod health;
+mod keyring;
 pub(crate) mod maintenance;
 mod many;
 mod metrics;
@@ -21,6 +23,8 @@ pub(crate) mod purge;
 pub(crate) mod read;
 pub(crate) mod repair;
 pub(crate) mod scrape;
+mod token_store;
+pub(crate) mod tokens;
 pub(crate) mod watch;
 pub(crate) mod write;
 

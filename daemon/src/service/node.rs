@@ -16,7 +16,15 @@ use crate::problem::{Code, Problem};
 
 /// Succeeds if the store accepts writes and the node has caught up.
 pub(crate) async fn check_ready(caller: &Caller) -> Result<(), Problem> {
-    let service = caller.unauthenticated();
+    let ready = readiness(caller.unauthenticated()).await;
+    // The cause may name databases and directories.
+    ready.map_err(|problem| match caller.authorize(Scope::Read) {
+        Ok(_) => problem,
+        Err(_) => Problem::new(problem.code, "this node is not ready; see `kvdb status`"),
+    })
+}
+
+async fn readiness(service: &Service) -> Result<(), Problem> {
     let status = service.node.status();
     for shard in &status.shards {
         if let Some(cause) = &shard.unavailable {

@@ -26,6 +26,7 @@ mod peers;
 mod process;
 mod protocol;
 mod purge;
+mod security;
 mod support;
 mod terms;
 mod watch;

@@ -55,6 +55,11 @@ fn every_operation_needs_exactly_its_documented_scope() {
     };
     let document = send("read", "GET", "/openapi.json").json();
     for (method, path, operation) in operations(&document) {
+        if path == "/v1/token" {
+            let statuses = ["unknown", "write"].map(|scope| send(scope, &method, &path).status);
+            assert_eq!(statuses, [401, 200]);
+            continue;
+        }
         let Some(needed) = operation["security"][0]["token"][0].as_str() else {
             assert!(["/healthz", "/readyz"].contains(&path.as_str()), "{path}");
             continue;

@@ -28,7 +28,9 @@ const TIMEOUT: Param = param("timeout_ms", Number(0, MAX_WAIT_MS), "How long to 
 
 pub(super) fn all() -> Vec<Route> {
     vec![
-        route("databases", Read, routes!(list_databases)).with(PAGE),
+        route("databases", Read, routes!(list_databases))
+            .filtered()
+            .with(PAGE),
         route("database", Read, routes!(database_stats))
             .with(CONSISTENCY)
             .forwarded(),

@@ -9,6 +9,7 @@ mod node;
 mod options;
 mod purge;
 mod streams;
+mod tokens;
 
 use std::sync::LazyLock;
 
@@ -17,6 +18,7 @@ use utoipa::openapi::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+pub(super) use self::options::DEADLINE;
 use super::call::Call;
 use super::route::{build, route};
 use crate::config::Scope::Read;
@@ -29,9 +31,10 @@ pub(super) fn all() -> OpenApiRouter {
         databases::all(),
         maintenance::all(),
         purge::all(),
+        tokens::all(),
         node::all(),
         fleet::all(),
-        vec![route("openapi", Read, routes!(openapi))],
+        vec![route("openapi", Read, routes!(openapi)).filtered()],
     ];
     build(groups.into_iter().flatten())
 }

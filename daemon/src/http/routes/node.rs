@@ -21,7 +21,7 @@ pub(super) fn all() -> Vec<Route> {
         route("status", Read, routes!(status)),
         route("health", Read, routes!(conditions)),
         route("peers", Read, routes!(peers)),
-        route("dial", Admin, routes!(dial)),
+        route("dial", Admin, routes!(dial)).before_sync(),
     ]
 }
 

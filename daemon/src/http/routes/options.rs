@@ -17,7 +17,7 @@ use crate::service::write::{Write, parse_durability};
 
 const STALE: Param = param("stale", Flag, "Skip the quorum check");
 const CONFIRMED: Param = param("confirmed", Flag, "Do not rely on the lease");
-const DEADLINE: Param = param(
+pub(in crate::http) const DEADLINE: Param = param(
     "deadline_ms",
     Number(DEADLINE_MS.0, DEADLINE_MS.1),
     "Fleet deadline",

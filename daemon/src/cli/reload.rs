@@ -1,0 +1,46 @@
+//! Reloads certificates, tokens and the log filter on SIGHUP.
+
+use std::convert::Infallible;
+
+use tokio::signal::unix::Signal;
+
+use super::args::RunArgs;
+use super::serve::configuration;
+use crate::logging::LogHandle;
+use crate::run::Daemon;
+
+pub(super) struct Reloader {
+    /// The flags and variables from startup, which still override the file.
+    pub(super) args: RunArgs,
+    pub(super) log: LogHandle,
+}
+
+impl Reloader {
+    pub(super) async fn run(&self, daemon: &Daemon, mut hangups: Signal) -> Infallible {
+        while hangups.recv().await.is_some() {
+            match self.reload(daemon).await {
+                Ok(()) => tracing::info!(
+                    "reloaded certificates, tokens and the log filter; other settings need a restart"
+                ),
+                Err(error) => {
+                    tracing::error!(error, "cannot reload; keeping the previous settings");
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    async fn reload(&self, daemon: &Daemon) -> Result<(), String> {
+        let args = self.args.clone();
+        let read = tokio::task::spawn_blocking(|| configuration(args)).await;
+        let config = read
+            .map_err(|error| error.to_string())?
+            .map_err(|failure| failure.message)?;
+        daemon.reload(&config)?;
+        let filter_error = self.log.set_filter(&config.base.log).err();
+        for warning in config.warnings.iter().chain(&filter_error) {
+            tracing::warn!("{warning}");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,100 @@
+//! One client connection: its share of the server's limits, and HTTP/1.1.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::HeaderMap;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+use super::app::App;
+use super::stall::{StallGuard, Timeouts};
+use crate::limits::{HEAD_TIMEOUT, MAX_CONNECTIONS, MAX_HEAD_BYTES};
+
+/// Chooses the write timeouts from a response's headers.
+pub(super) type StallPolicy = fn(&HeaderMap) -> Timeouts;
+
+/// What the connections of a server share.
+pub(super) struct Shared {
+    pub(super) app: App,
+    pub(super) policy: StallPolicy,
+    pub(super) slots: Arc<Semaphore>,
+    /// Signals that a client is waiting for a slot.
+    pub(super) crowded: watch::Sender<()>,
+}
+
+impl Shared {
+    /// Waits for a connection slot. At the limit, idle connections are closed to free theirs.
+    pub(super) async fn slot(&self) -> Option<OwnedSemaphorePermit> {
+        if self.slots.available_permits() == 0 {
+            let times = self.app.service.metrics.connections_waited.inc() + 1;
+            if times.is_power_of_two() {
+                tracing::warn!(
+                    times,
+                    "reached the limit of {MAX_CONNECTIONS} HTTP connections; closing idle ones and queuing new ones"
+                );
+            }
+            self.crowded.send_replace(());
+        }
+        // The semaphore is never closed.
+        Arc::clone(&self.slots).acquire_owned().await.ok()
+    }
+}
+
+pub(super) struct Connection {
+    pub(super) shared: Arc<Shared>,
+    stopped: watch::Receiver<bool>,
+    crowded: watch::Receiver<()>,
+}
+
+impl Connection {
+    pub(super) fn new(shared: Arc<Shared>, stopped: watch::Receiver<bool>) -> Self {
+        let crowded = shared.crowded.subscribe();
+        Self {
+            shared,
+            stopped,
+            crowded,
+        }
+    }
+
+    /// Resolves when the connection must close after its current requests.
+    pub(super) async fn closing(&mut self) {
+        tokio::select! {
+            _ = self.stopped.wait_for(|stop| *stop) => {}
+            _ = self.crowded.changed() => {}
+        }
+    }
+
+    pub(super) async fn serve_http1(mut self, stream: impl AsyncRead + AsyncWrite + Unpin) {
+        let Shared { app, policy, .. } = &*Arc::clone(&self.shared);
+        let (stream, timeouts) = StallGuard::new(stream, app.service.demand.clone());
+        let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
+            *timeouts.lock() = Timeouts::DEFAULT;
+            let response = app.answer(request.map(Body::new)).await;
+            *timeouts.lock() = policy(response.headers());
+            Ok::<_, Infallible>(response)
+        });
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEAD_TIMEOUT)
+            .max_buf_size(MAX_HEAD_BYTES)
+            .half_close(true)
+            .serve_connection(TokioIo::new(stream), service);
+        let mut connection = std::pin::pin!(connection);
+        let ended = tokio::select! {
+            ended = connection.as_mut() => ended,
+            () = self.closing() => {
+                // Closes after the current request, or at once if there is none.
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        };
+        if let Err(error) = ended {
+            tracing::debug!(%error, "a connection ended");
+        }
+    }
+}

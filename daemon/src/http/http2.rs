@@ -1,0 +1,386 @@
+//! HTTP/2, under the limits and timeouts of HTTP/1.1.
+//!
+//! Each concurrent request after a connection's first takes a connection slot. A client can stall one response through flow
+//! control while the socket stays writable, so write timeouts follow each response's buffers instead of the socket.
+
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody};
+use bytes::Bytes;
+use hyper::body::{Frame, Incoming};
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::connection::{Connection, Shared};
+use super::stall::Timeouts;
+use crate::limits::{HEAD_TIMEOUT, MAX_HEAD_BYTES, MAX_HTTP2_STREAMS, STREAM_CHUNK_BYTES};
+
+/// The unit in which a client's progress is measured: one frame of the default size.
+const PIECE_BYTES: usize = 16 << 10;
+/// How long a reset stream or a closing connection gets to flush.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    /// Links a response to the task that sends it, for which hyper has no other channel.
+    static BACKLOG: watch::Sender<Backlog>;
+}
+
+/// The part of a response that hyper has taken but not sent.
+#[derive(Clone, Copy)]
+struct Backlog {
+    pieces: usize,
+    timeouts: Timeouts,
+}
+
+pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let shared = Arc::clone(&connection.shared);
+    let streams = Streams {
+        shared: Arc::clone(&shared),
+        own_slot: Semaphore::new(1).into(),
+        active: watch::Sender::new(0),
+        closed: CancellationToken::new(),
+    };
+    let _close = streams.closed.clone().drop_guard();
+    let service = service_fn(move |request: hyper::Request<Incoming>| {
+        let shared = Arc::clone(&shared);
+        async move {
+            let response = shared.app.answer(request.map(Body::new)).await;
+            let backlog = BACKLOG.get();
+            backlog.send_modify(|backlog| backlog.timeouts = (shared.policy)(response.headers()));
+            Ok::<_, Infallible>(response.map(|body| TrackedBody {
+                body,
+                rest: Bytes::new(),
+                backlog,
+            }))
+        }
+    });
+    let served = http2::Builder::new(streams.clone())
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(MAX_HTTP2_STREAMS)
+        .max_header_list_size(MAX_HEAD_BYTES.try_into().unwrap_or(u32::MAX))
+        .max_send_buf_size(2 * STREAM_CHUNK_BYTES)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut served = pin!(served);
+    let ended = streams.closed.run_until_cancelled(async {
+        tokio::select! {
+            ended = served.as_mut() => return ended,
+            () = connection.closing() => {}
+            () = streams.idle_for(HEAD_TIMEOUT) => {}
+        }
+        // This waits for the client's acknowledgement, which an idle client may never send.
+        served.as_mut().graceful_shutdown();
+        tokio::select! {
+            ended = served => ended,
+            () = streams.idle_for(CLOSE_TIMEOUT) => Ok(()),
+        }
+    });
+    if let Some(Err(error)) = ended.await {
+        tracing::debug!(%error, "a connection ended");
+    }
+}
+
+/// Runs the streams of one connection.
+#[derive(Clone)]
+struct Streams {
+    shared: Arc<Shared>,
+    /// The slot that the connection itself holds.
+    own_slot: Arc<Semaphore>,
+    active: watch::Sender<u32>,
+    closed: CancellationToken,
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams {
+    fn execute(&self, stream: F) {
+        // A stream that the client resets while it waits for a slot no longer counts toward hyper's limit. Dropping resets this one.
+        if *self.active.borrow() >= 2 * MAX_HTTP2_STREAMS {
+            return;
+        }
+        self.active.send_modify(|active| *active += 1);
+        let (streams, stream) = (self.clone(), Box::pin(stream));
+        tokio::spawn(async move {
+            streams
+                .closed
+                .run_until_cancelled(streams.run(stream))
+                .await;
+            streams.active.send_modify(|active| *active -= 1);
+        });
+    }
+}
+
+impl Streams {
+    async fn run(&self, stream: impl Future<Output = ()>) {
+        let _slot = tokio::select! {
+            biased;
+            slot = Arc::clone(&self.own_slot).acquire_owned() => slot.ok(),
+            slot = self.shared.slot() => slot,
+        };
+        let backlog = watch::Sender::new(Backlog {
+            pieces: 0,
+            timeouts: Timeouts::DEFAULT,
+        });
+        let flushed = || async {
+            drop(
+                backlog
+                    .subscribe()
+                    .wait_for(|backlog| backlog.pieces == 0)
+                    .await,
+            );
+        };
+        let sent = async {
+            BACKLOG.scope(backlog.clone(), stream).await;
+            flushed().await;
+        };
+        tokio::select! {
+            () = sent => return,
+            () = self.stalled(backlog.subscribe()) => {}
+        }
+        tracing::info!("closing stream: the client stopped reading");
+        // Dropping the stream has reset it, unless its end was already queued. Then only closing the connection frees its buffers.
+        if timeout(CLOSE_TIMEOUT, flushed()).await.is_err() {
+            self.closed.cancel();
+        }
+    }
+
+    async fn stalled(&self, mut backlog: watch::Receiver<Backlog>) {
+        let demand = &self.shared.app.service.demand;
+        loop {
+            let Backlog { pieces, timeouts } = *backlog.borrow_and_update();
+            tokio::select! {
+                _ = backlog.changed() => {}
+                () = timeouts.expire(|kind| demand.wanted(kind)), if pieces > 0 => return,
+            }
+        }
+    }
+
+    async fn idle_for(&self, time: Duration) {
+        let mut active = self.active.subscribe();
+        loop {
+            drop(active.wait_for(|active| *active == 0).await);
+            if timeout(time, active.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Splits a body into pieces that count in the backlog until hyper drops them.
+struct TrackedBody {
+    body: Body,
+    rest: Bytes,
+    backlog: watch::Sender<Backlog>,
+}
+
+impl HttpBody for TrackedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        while self.rest.is_empty() {
+            match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+                Some(Ok(frame)) if frame.is_data() => {
+                    self.rest = frame.into_data().unwrap_or_default();
+                }
+                other => return Poll::Ready(other),
+            }
+        }
+        let length = self.rest.len().min(PIECE_BYTES);
+        self.backlog.send_modify(|backlog| backlog.pieces += 1);
+        let piece = Piece(self.rest.split_to(length), self.backlog.clone());
+        Poll::Ready(Some(Ok(Frame::data(Bytes::from_owner(piece)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+}
+
+struct Piece(Bytes, watch::Sender<Backlog>);
+
+impl AsRef<[u8]> for Piece {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Piece {
+    fn drop(&mut self) {
+        self.1.send_modify(|backlog| backlog.pieces -= 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::client::conn::http2::{Builder, SendRequest};
+    use hyper_util::rt::TokioExecutor;
+    use kvdb::{Key, Node, NodeOptions};
+    use tokio::task::JoinHandle;
+
+    use super::*;
+    use crate::config::HttpConfig;
+    use crate::http::App;
+
+    const WINDOW: u32 = 1_000;
+
+    /// One connection with a small stream window and a short stall timeout, to a server with one spare slot.
+    struct Rig {
+        client: SendRequest<Body>,
+        served: JoinHandle<()>,
+        shared: Arc<Shared>,
+        stop: watch::Sender<bool>,
+        node: Node,
+        _directory: tempfile::TempDir,
+    }
+
+    impl Rig {
+        async fn start() -> Self {
+            let directory = tempfile::tempdir().unwrap();
+            let node = Node::open(NodeOptions::new(directory.path()))
+                .await
+                .unwrap();
+            let database = node.database(&"d".parse().unwrap()).await.unwrap();
+            for (key, length) in [("/large", 500_000), ("/small", 2 * WINDOW as usize)] {
+                database
+                    .put(&Key::parse(key).unwrap(), vec![b'x'; length])
+                    .await
+                    .unwrap();
+            }
+            let http = HttpConfig {
+                listen: ([127, 0, 0, 1], 0).into(),
+                tokens: Vec::new(),
+            };
+            let shared = Arc::new(Shared {
+                app: App::new(node.clone(), &http, None),
+                policy: |headers| Timeouts {
+                    usual: Duration::from_millis(500),
+                    ..Timeouts::of(headers)
+                },
+                slots: Semaphore::new(1).into(),
+                crowded: watch::Sender::new(()),
+            });
+            let (stop, stopped) = watch::channel(false);
+            let (near, far) = tokio::io::duplex(1 << 20);
+            let served = tokio::spawn(serve(Connection::new(Arc::clone(&shared), stopped), far));
+            let mut builder = Builder::new(TokioExecutor::new());
+            let handshake = builder
+                .initial_stream_window_size(WINDOW)
+                .handshake(TokioIo::new(near));
+            let (client, connection) = handshake.await.unwrap();
+            tokio::spawn(connection);
+            Self {
+                client,
+                served,
+                shared,
+                stop,
+                node,
+                _directory: directory,
+            }
+        }
+
+        async fn get(&self, route: &str) -> Body {
+            let request = hyper::Request::get(format!("https://localhost/v1/databases/d/{route}"));
+            let response = self
+                .client
+                .clone()
+                .send_request(request.body(Body::empty()).unwrap());
+            let response = response.await.unwrap();
+            assert_eq!(response.status(), 200);
+            Body::new(response.into_body())
+        }
+    }
+
+    async fn length(body: Body) -> Option<usize> {
+        Some(axum::body::to_bytes(body, usize::MAX).await.ok()?.len())
+    }
+
+    #[tokio::test]
+    async fn stalled_stream_is_reset_and_idle_watch_is_kept() {
+        let rig = Rig::start().await;
+        let _idle = rig.get("watch").await;
+        let unread = rig.get("list").await;
+        drop(
+            timeout(HEAD_TIMEOUT / 2, rig.shared.slots.acquire())
+                .await
+                .unwrap(),
+        );
+        assert_eq!(length(unread).await, None);
+        assert_eq!(length(rig.get("keys/large").await).await, Some(500_000));
+        assert_eq!(rig.node.status().watchers, 1);
+    }
+
+    #[tokio::test]
+    async fn stalled_end_of_a_response_closes_the_connection() {
+        let rig = Rig::start().await;
+        let unread = rig.get("keys/small").await;
+        timeout(HEAD_TIMEOUT / 2, rig.served)
+            .await
+            .unwrap()
+            .unwrap();
+        assert_eq!(length(unread).await, None);
+    }
+
+    #[tokio::test]
+    async fn concurrent_streams_count_toward_the_connection_limit() {
+        let rig = Rig::start().await;
+        let watches = (rig.get("watch").await, rig.get("watch").await);
+        let mut third = pin!(rig.get("keys/small"));
+        assert!(
+            timeout(Duration::from_millis(200), &mut third)
+                .await
+                .is_err()
+        );
+        drop(watches);
+        assert_eq!(length(third.await).await, Some(2_000));
+    }
+
+    #[tokio::test]
+    async fn shutdown_finishes_responses_in_progress() {
+        let rig = Rig::start().await;
+        let body = rig.get("keys/large").await;
+        rig.stop.send_replace(true);
+        assert_eq!(length(body).await, Some(500_000));
+        timeout(HEAD_TIMEOUT / 2, rig.served)
+            .await
+            .unwrap()
+            .unwrap();
+    }
+
+    #[tokio::test]
+    async fn foreign_authority_and_oversized_head_are_refused() {
+        let mut rig = Rig::start().await;
+        for (host, padding, status) in [
+            ("localhost", MAX_HEAD_BYTES / 2, 200),
+            ("other.example", 1, 403),
+            ("localhost", MAX_HEAD_BYTES, 431),
+        ] {
+            let request = hyper::Request::get(format!("https://{host}/healthz"))
+                .header("padding", "x".repeat(padding));
+            let response = rig
+                .client
+                .send_request(request.body(Body::empty()).unwrap());
+            assert_eq!(response.await.unwrap().status(), status);
+        }
+    }
+
+    #[tokio::test]
+    #[ignore = "slow"]
+    async fn idle_connection_is_closed() {
+        let rig = Rig::start().await;
+        assert_eq!(length(rig.get("keys/small").await).await, Some(2_000));
+        timeout(2 * HEAD_TIMEOUT, rig.served)
+            .await
+            .unwrap()
+            .unwrap();
+    }
+}

@@ -1,0 +1,98 @@
+//! Serves a TLS connection: the handshake, the choice of HTTP version, and the effect of a reload.
+
+use std::io;
+
+use rustls::pki_types::{CertificateDer, UnixTime};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+
+use super::connection::Connection;
+use super::http2;
+use super::response::PROBLEM_JSON;
+use crate::config::TlsConfig;
+use crate::limits::{HEAD_TIMEOUT, MAX_BATCH_BODY_BYTES};
+use crate::problem::Problem;
+
+/// The first byte of a TLS connection.
+const HANDSHAKE_RECORD: u8 = 22;
+
+pub(super) async fn serve(
+    mut connection: Connection,
+    stream: TcpStream,
+    mut config: watch::Receiver<TlsConfig>,
+) {
+    let acceptor = TlsAcceptor::from(config.borrow_and_update().server.clone());
+    let stream = tokio::select! {
+        done = timeout(HEAD_TIMEOUT, handshake(stream, acceptor)) => done,
+        () = connection.closing() => return,
+    };
+    let stream = match stream.unwrap_or_else(|late| Err(late.into())) {
+        Ok(stream) => stream,
+        Err(error) => return tracing::debug!(%error, "TLS handshake failed"),
+    };
+    let session = stream.get_ref().1;
+    let chain = session.peer_certificates().unwrap_or_default().to_vec();
+    let is_http2 = session.alpn_protocol() == Some(b"h2");
+    let served = async {
+        if is_http2 {
+            http2::serve(connection, stream).await;
+        } else {
+            connection.serve_http1(stream).await;
+        }
+    };
+    // The first check covers resumed sessions, whose certificate may have expired since.
+    let distrusted = async {
+        config
+            .wait_for(|config| !trusts(config, &chain))
+            .await
+            .is_ok()
+    };
+    tokio::select! {
+        biased;
+        true = distrusted => tracing::info!("closing connection: the client has no trusted certificate any more"),
+        () = served => {}
+    }
+}
+
+async fn handshake(
+    mut stream: TcpStream,
+    acceptor: TlsAcceptor,
+) -> io::Result<TlsStream<TcpStream>> {
+    let mut first = [HANDSHAKE_RECORD];
+    stream.peek(&mut first).await?;
+    let (error, mut stream) = if first == [HANDSHAKE_RECORD] {
+        match acceptor.accept(stream).into_fallible().await {
+            Ok(stream) => return Ok(stream),
+            Err(failure) => failure,
+        }
+    } else {
+        let body = serde_json::to_string(&Problem::bad_request(
+            "this port requires TLS; use https://",
+        ))?;
+        let response = format!(
+            "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: {PROBLEM_JSON}\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        stream.write_all(response.as_bytes()).await?;
+        (io::Error::other("the client does not use TLS"), stream)
+    };
+    // Closing with unread input would reset the connection before the client has read the cause.
+    drop(stream.shutdown().await);
+    let mut rest = stream.take(MAX_BATCH_BODY_BYTES as u64);
+    drop(tokio::io::copy(&mut rest, &mut tokio::io::sink()).await);
+    Err(error)
+}
+
+fn trusts(config: &TlsConfig, chain: &[CertificateDer<'_>]) -> bool {
+    !config.clients.client_auth_mandatory()
+        || chain.split_first().is_some_and(|(own, intermediates)| {
+            config
+                .clients
+                .verify_client_cert(own, intermediates, UnixTime::now())
+                .is_ok()
+        })
+}

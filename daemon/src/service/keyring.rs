@@ -1,0 +1,86 @@
+//! The in-memory table of valid tokens, against which every request is checked.
+//!
+//! The API is open until the first sign of a token from any source. Nothing opens it again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+
+use super::credential::{Credential, Digest, Source, digest};
+use super::grant::Grant;
+use crate::config::Token;
+
+pub(crate) struct Keyring {
+    /// Stands for all clients of an open API. Revoking it closes the API and ends their streams.
+    anonymous: Arc<Credential>,
+    tokens: RwLock<BTreeMap<Source, BTreeMap<Digest, Arc<Credential>>>>,
+}
+
+impl Keyring {
+    pub(super) fn new(configured: &[Token]) -> Self {
+        let anonymous = Credential::new("(anonymous)".into(), Source::Open, Grant::full());
+        let keyring = Self {
+            anonymous: anonymous.into(),
+            tokens: RwLock::default(),
+        };
+        keyring.configure(configured);
+        keyring
+    }
+
+    pub(crate) fn require_tokens(&self) {
+        self.anonymous.revoke();
+    }
+
+    /// Replaces the tokens from the configuration.
+    pub(crate) fn configure(&self, tokens: &[Token]) {
+        let named = tokens.iter().enumerate().map(|(index, token)| {
+            let grant = Grant::unlimited(token.scopes.iter().copied());
+            let name = format!("http.tokens[{index}]");
+            (
+                digest(&token.secret),
+                Credential::new(name, Source::Config, grant),
+            )
+        });
+        self.replace(Source::Config, named.collect());
+        if !tokens.is_empty() {
+            self.require_tokens();
+        }
+    }
+
+    /// Replaces the tokens of one source, and revokes those that are gone or changed.
+    pub(super) fn replace(&self, source: Source, tokens: Vec<(Digest, Credential)>) {
+        let mut all = self.tokens.write();
+        let table = all.entry(source).or_default();
+        let mut previous = std::mem::take(table);
+        for (digest, mut token) in tokens {
+            if let Some(old) = previous.get(&digest)
+                && (&old.grant, old.expires_ms) == (&token.grant, token.expires_ms)
+            {
+                token.revoked = old.revoked.clone();
+                previous.remove(&digest);
+            }
+            table.insert(digest, token.into());
+        }
+        for token in previous.values() {
+            token.revoke();
+        }
+    }
+
+    /// The credential of every client, while the API is open.
+    pub(super) fn anonymous(&self) -> Option<Arc<Credential>> {
+        (!self.anonymous.revoked.initialized()).then(|| Arc::clone(&self.anonymous))
+    }
+
+    pub(super) fn find(&self, secret: &str) -> Option<Arc<Credential>> {
+        let digest = digest(secret);
+        self.tokens
+            .read()
+            .values()
+            .find_map(|table| table.get(&digest).cloned())
+    }
+
+    pub(super) fn all(&self) -> Vec<(Digest, Arc<Credential>)> {
+        self.tokens.read().values().flat_map(Clone::clone).collect()
+    }
+}

@@ -1,0 +1,208 @@
+//! Persists tokens and loads them into the keyring.
+//!
+//! A fleet keeps tokens in its registry. A standalone node uses local records, because any peer can write its databases.
+//! A token's record is named by the hash of its secret and written once, so no concurrent write can undo its removal.
+//! Any record closes the API, and every removal leaves one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hex::FromHex as _;
+use hoarder::Fleet;
+use kvdb::{Node, ReadError};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::credential::{Credential, Digest, Source};
+use super::errors::blocking;
+use super::keyring::Keyring;
+use crate::config::Token;
+use crate::limits::{MAX_TOKEN_LOOKUPS, TOKEN_SYNC_TIMEOUT};
+use crate::problem::{Code, Problem};
+
+/// Starts the names of this module's records.
+const RECORD_PREFIX: &str = "token-";
+/// An empty record that keeps the API closed.
+const REQUIRED: &str = "token-required";
+
+type Records = Arc<BTreeMap<String, Bytes>>;
+
+pub(crate) struct TokenStore {
+    pub(crate) keyring: Keyring,
+    /// Held from the checks of a change until its write.
+    pub(super) changing: tokio::sync::Mutex<()>,
+    node: Node,
+    fleet: Option<Fleet>,
+    /// The records behind the keyring. Locked while loading, so that an older state never replaces a newer one.
+    records: Mutex<BTreeMap<Source, Records>>,
+    loaded: AtomicBool,
+    lookups: Semaphore,
+}
+
+impl TokenStore {
+    /// Returns with all tokens on this node's disk loaded.
+    pub(super) fn open(node: Node, fleet: Option<Fleet>, configured: &[Token]) -> Arc<Self> {
+        let store = Arc::new(Self {
+            keyring: Keyring::new(configured),
+            changing: tokio::sync::Mutex::default(),
+            loaded: fleet.is_none().into(),
+            node,
+            fleet,
+            records: Mutex::default(),
+            lookups: Semaphore::new(MAX_TOKEN_LOOKUPS),
+        });
+        if let Err(error) = store.load_node() {
+            tracing::error!(%error, "cannot read this node's stored tokens; use one from http.tokens");
+        }
+        if let Some(fleet) = &store.fleet {
+            let (mut changes, weak) = (fleet.access_records(), Arc::downgrade(&store));
+            store.load_fleet();
+            tokio::spawn(async move {
+                while changes.changed().await.is_ok()
+                    && let Some(store) = weak.upgrade()
+                {
+                    store.load_fleet();
+                }
+            });
+        }
+        store
+    }
+
+    /// Where new tokens go.
+    pub(super) fn source(&self) -> Source {
+        self.fleet.as_ref().map_or(Source::Node, |_| Source::Fleet)
+    }
+
+    /// Whether no token was ever stored there.
+    pub(super) fn is_unused(&self) -> bool {
+        !self
+            .records
+            .lock()
+            .get(&self.source())
+            .is_some_and(requires_tokens)
+    }
+
+    /// False while a new member cannot know whether its fleet has tokens.
+    pub(super) fn is_loaded(&self) -> bool {
+        self.loaded.load(Ordering::Acquire)
+    }
+
+    pub(super) async fn wait_until_loaded(&self, timeout: Duration) -> Result<(), Problem> {
+        if let Some(mut records) = self.fleet.as_ref().map(Fleet::access_records) {
+            drop(tokio::time::timeout(timeout, records.wait_for(|view| view.loaded)).await);
+            self.load_fleet();
+        }
+        let detail = "this node is not in sync with the fleet's registry yet; start the other members, or use one of them";
+        self.is_loaded()
+            .then_some(())
+            .ok_or_else(|| Problem::new(Code::NotReady, detail))
+    }
+
+    /// Loads every change that the fleet has confirmed.
+    pub(super) async fn sync(&self) -> Result<(), Problem> {
+        if let Some(fleet) = &self.fleet {
+            let synced = fleet.sync_access_records(TOKEN_SYNC_TIMEOUT).await;
+            self.load_fleet();
+            synced?;
+        }
+        Ok(())
+    }
+
+    /// As [`Self::sync`], for an unauthenticated client. Does nothing if too many are waiting.
+    pub(super) async fn sync_for_lookup(&self) -> Result<(), Problem> {
+        match self.lookups.try_acquire() {
+            Ok(_slot) => self.sync().await,
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Atomically removes tokens and optionally adds one. The keyring has the change on return.
+    pub(super) async fn change(
+        self: &Arc<Self>,
+        source: Source,
+        added: Option<(Digest, &Credential)>,
+        removed: &[Digest],
+    ) -> Result<(), Problem> {
+        let removed: Vec<String> = removed.iter().map(record_name).collect();
+        let (name, value) = match added {
+            Some((digest, token)) => (record_name(&digest), token.encode()?),
+            None => (REQUIRED.to_owned(), Vec::new()),
+        };
+        if let (Source::Fleet, Some(fleet)) = (source, &self.fleet) {
+            let written = fleet.put_access_record(name, value.into(), removed).await;
+            self.load_fleet();
+            return Ok(written?);
+        }
+        let store = Arc::clone(self);
+        blocking(move || {
+            let written = store.node.put_local_record(&name, &value, &removed);
+            written.and_then(|()| store.load_node()).map_err(|error| {
+                let detail = format!(
+                    "cannot store the change ({error}); check `kvdb status`, then repeat it"
+                );
+                Problem::new(Code::CommitFailed, detail).maybe_written()
+            })
+        })
+        .await
+    }
+
+    fn load_node(&self) -> Result<(), ReadError> {
+        let mut known = self.records.lock();
+        let records = self.node.local_records();
+        if records.is_err() {
+            self.keyring.require_tokens();
+        }
+        self.load(
+            &mut known,
+            Source::Node,
+            records.clone().unwrap_or_default().into(),
+        );
+        records.map(drop)
+    }
+
+    fn load_fleet(&self) {
+        let Some(fleet) = &self.fleet else { return };
+        let mut known = self.records.lock();
+        let view = fleet.access_records().borrow().clone();
+        self.load(&mut known, Source::Fleet, view.records);
+        self.loaded.store(view.loaded, Ordering::Release);
+    }
+
+    fn load(&self, known: &mut BTreeMap<Source, Records>, source: Source, records: Records) {
+        if known.get(&source) == Some(&records) {
+            return;
+        }
+        let tokens = records.iter().filter_map(|(name, value)| {
+            let digest = Digest::from_hex(name.strip_prefix(RECORD_PREFIX)?).ok()?;
+            let token = Credential::decode(source, value);
+            if token.is_none() {
+                tracing::warn!(
+                    record = name,
+                    "ignoring a token that is corrupt or from a later release"
+                );
+            }
+            Some((digest, token?))
+        });
+        self.keyring.replace(source, tokens.collect());
+        if requires_tokens(&records) && !known.values().any(requires_tokens) {
+            self.keyring.require_tokens();
+            // The API must also stay closed if the node starts without its fleet or its first data directory. This
+            // blocks, but only once in the life of the process.
+            if let Err(error) = self.node.set_local_flag(REQUIRED) {
+                tracing::warn!(%error, "cannot record in every data directory that tokens are required");
+            }
+        }
+        known.insert(source, records);
+    }
+}
+
+fn record_name(digest: &Digest) -> String {
+    format!("{RECORD_PREFIX}{}", hex::encode(digest))
+}
+
+fn requires_tokens(records: &Records) -> bool {
+    records.keys().any(|name| name.starts_with(RECORD_PREFIX))
+}

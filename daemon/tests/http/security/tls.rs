@@ -1,0 +1,197 @@
+//! HTTPS between the server, the client and the CLI.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use kvdb_client::problem::Outcome;
+use kvdb_client::{Client, ClientError, Method, TlsOptions, read_body, read_roots};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
+use tempfile::TempDir;
+
+use super::process::Process;
+use super::{open_stream, read_until};
+use crate::support::{TestNode, command, failed};
+
+const SERVER: &str = "[http]\ntls_cert = 'a.pem'\ntls_key = 'a.key'\n";
+
+/// For `a` and `b`: a CA in `NAME.ca`, and its certificate for 127.0.0.1 in `NAME.pem` and `NAME.key`.
+fn certificates() -> TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    for name in ["a", "b"] {
+        let [ca_key, key] = [(); 2].map(|()| KeyPair::generate().unwrap());
+        let mut ca = CertificateParams::default();
+        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        ca.distinguished_name.push(DnType::CommonName, name);
+        let ca = ca.self_signed(&ca_key).unwrap();
+        let leaf = CertificateParams::new(["127.0.0.1".into()]).unwrap();
+        let leaf = leaf.signed_by(&key, &ca, &ca_key).unwrap();
+        for (kind, pem) in [
+            ("ca", ca.pem()),
+            ("pem", leaf.pem()),
+            ("key", key.serialize_pem()),
+        ] {
+            std::fs::write(directory.path().join(name).with_extension(kind), pem).unwrap();
+        }
+    }
+    directory
+}
+
+fn client(url: &str, files: &Path, ca: &str, identity: Option<&str>) -> Client {
+    let mut tls = TlsOptions::default().with_ca_file(files.join(ca)).unwrap();
+    if let Some(own) = identity.map(|name| files.join(name)) {
+        tls = tls
+            .with_identity_files(own.with_extension("pem"), own.with_extension("key"))
+            .unwrap();
+    }
+    Client::new([url]).unwrap().with_tls(tls)
+}
+
+/// Writes and reads a value that exceeds the TLS buffers.
+fn round_trip(client: &Client) -> Result<(), ClientError> {
+    let (path, value) = ("/v1/databases/d/keys/large", vec![7; 1 << 20]);
+    read_body(client.send(Method::PUT, path, "", &value)?, false)?;
+    assert!(read_body(client.send(Method::GET, path, "", &[])?, true)? == value);
+    Ok(())
+}
+
+#[track_caller]
+fn assert_refused(client: &Client, hint: &str) {
+    let error = round_trip(client).unwrap_err();
+    assert!(
+        error.outcome == Outcome::NotWritten && error.to_string().contains(hint),
+        "{error}"
+    );
+}
+
+#[test]
+fn client_verifies_the_server_and_explains_mismatches() {
+    let files = certificates();
+    let node = Process::start(files.path(), SERVER);
+    let connect = |url: &str, ca| client(url, files.path(), ca, None);
+    round_trip(&connect(&node.url, "a.ca")).unwrap();
+    assert_refused(&connect(&node.url, "b.ca"), "--ca-cert");
+    assert_refused(&Client::new([&node.url]).unwrap(), "--ca-cert");
+    assert_refused(
+        &connect(&node.url.replace("127.0.0.1", "localhost"), "a.ca"),
+        "names this host",
+    );
+    assert_refused(
+        &connect(&node.url.replace("https", "http"), "a.ca"),
+        "use https://",
+    );
+    let plain = TestNode::start();
+    assert_refused(
+        &connect(&plain.url().replace("http", "https"), "a.ca"),
+        "use http://",
+    );
+}
+
+#[test]
+fn client_certificates_are_required_and_rechecked_on_reload() {
+    let files = certificates();
+    let node = Process::start(files.path(), &format!("{SERVER}tls_client_ca = 'b.ca'"));
+    let connect = |identity| client(&node.url, files.path(), "a.ca", identity);
+    assert_refused(&connect(None), "--client-cert");
+    assert_refused(&connect(Some("a")), "--client-cert");
+    let mut put = command(&[
+        "put",
+        "/k",
+        "v",
+        "--client-cert",
+        "b.pem",
+        "--client-key",
+        "b.key",
+    ]);
+    put.env("KVDB_CA_CERT", "a.ca")
+        .env("KVDB_SERVER", &node.url["https://".len()..]);
+    assert!(put.current_dir(&files).output().unwrap().status.success());
+
+    let former = connect(Some("b"));
+    let watch = open_stream(&former, "watch?keys_only=true");
+    node.reload(&format!("{SERVER}tls_client_ca = 'a.ca'"), "reloaded");
+    round_trip(&connect(Some("a"))).unwrap();
+    assert!(!read_until(watch, "/large").contains("/large"));
+    assert_refused(&former, "--client-cert");
+}
+
+#[test]
+fn reload_rotates_the_certificate_unless_it_is_invalid() {
+    let files = certificates();
+    let node = Process::start(files.path(), SERVER);
+    let connect = |ca| client(&node.url, files.path(), ca, None);
+    let watch = open_stream(&connect("a.ca"), "watch?keys_only=true");
+    let replace = |from, to| std::fs::copy(files.path().join(from), files.path().join(to)).unwrap();
+    replace("b.pem", "a.pem");
+    node.reload(SERVER, "not the key of");
+    node.reload("", "needs a restart");
+    connect("a.ca").status().unwrap();
+    replace("b.key", "a.key");
+    node.reload(SERVER, "reloaded");
+    assert_refused(&connect("a.ca"), "--ca-cert");
+    round_trip(&connect("b.ca")).unwrap();
+    assert!(read_until(watch, "/large").contains("/large"));
+}
+
+#[test]
+fn incomplete_or_invalid_tls_settings_prevent_startup() {
+    let files = certificates();
+    for (flags, cause) in [
+        ("--http-tls-client-ca=a.ca", "needs both"),
+        (
+            "--http-tls-cert=a.key --http-tls-key=a.pem",
+            "a.key: expected certificates",
+        ),
+        (
+            "--http-tls-cert=a.pem --http-tls-key=missing",
+            "cannot use missing",
+        ),
+        (
+            "--http-tls-cert=a.pem --http-tls-key=a.key --http-tls-client-ca=b.key",
+            "b.key: expected",
+        ),
+    ] {
+        let mut run = command(&[
+            "run",
+            "--data-dir=data",
+            "--http-listen=127.0.0.1:0",
+            "--p2p-enabled=false",
+        ]);
+        let (code, error) = failed(
+            &run.args(flags.split(' '))
+                .current_dir(&files)
+                .output()
+                .unwrap(),
+        );
+        assert!(code == 2 && error.contains(cause), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn alpn_selects_http2() {
+    let files = certificates();
+    let node = Process::start(files.path(), SERVER);
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
+    let mut config = rustls::ClientConfig::builder_with_provider(provider.into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(read_roots(&files.path().join("a.ca")).unwrap())
+        .with_no_client_auth();
+    config.alpn_protocols = vec![b"http/1.1".into(), b"h2".into()];
+    let tcp = tokio::net::TcpStream::connect(&node.url["https://".len()..])
+        .await
+        .unwrap();
+    let tls = tokio_rustls::TlsConnector::from(Arc::new(config))
+        .connect("127.0.0.1".try_into().unwrap(), tcp);
+    let handshake = hyper::client::conn::http2::handshake(
+        TokioExecutor::new(),
+        TokioIo::new(tls.await.unwrap()),
+    );
+    let (mut client, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    for (length, status) in [((1 << 20) + 1, 413), (1 << 20, 200)] {
+        let request = hyper::Request::put(format!("{}/v1/databases/d/keys/k", node.url));
+        let response = client.send_request(request.body("x".repeat(length)).unwrap());
+        assert_eq!(response.await.unwrap().status(), status);
+    }
+}
