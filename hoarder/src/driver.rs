@@ -2,6 +2,7 @@
 //!
 //! Each pair of members uses one stream per direction, which also carries heartbeats.
 
+mod access;
 mod commands;
 mod commits;
 mod disks;
@@ -13,7 +14,7 @@ mod on_demand;
 mod readers;
 mod recovery;
 mod registry_reader;
-mod state;
+pub(crate) mod state;
 mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,7 @@ use hoarder_proto::controller::{
     Controller, Input, Options, Output, RecordDone, RegistryError, Start,
 };
 use hoarder_proto::registry::{Registry, registry_id};
+use hoarder_proto::replicas::{Poll, Standing};
 use hoarder_proto::wire::{Answer, Code, Frame};
 use kvdb::{Database, DurableChange, DurableChanges, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
@@ -67,6 +69,9 @@ enum Event {
     NotOpened(DatabaseId),
     /// An idle database was closed, with its durable state if known.
     Closed(DatabaseId, Option<VersionVector>),
+    Polled(PeerId, Poll, oneshot::Sender<Standing>),
+    /// This member reports that the local one was forgotten.
+    RemovedBy(PeerId),
 }
 
 impl From<Input> for Event {
@@ -99,6 +104,7 @@ pub(crate) async fn start(
     let home = directory.clone();
     let mut state = tokio::task::spawn_blocking(move || State::open(&home)).await??;
     disks::check(&node, &directory, &mut state).await?;
+    node.reserve_database(registry_id()).await;
     let registry = import::open_registry(&node, &directory, state.store, imports.exclusive).await?;
     let (commands, asked) = mpsc::channel(256);
     let (events, happened) = mpsc::channel(1_024);
@@ -122,6 +128,7 @@ pub(crate) async fn start(
     );
     driver.controller.import_with(imports.settings);
     driver.begin().await?;
+    driver.spawn_access_tasks();
     tokio::spawn(driver.run(asked, happened));
     Ok((commands, async move { ended.closed().await }.boxed()))
 }
@@ -194,6 +201,7 @@ struct Driver {
     /// When a member was last asked to open a database.
     woken: BTreeMap<(DatabaseId, PeerId), Moment>,
     records: RegistryReader,
+    access: access::AccessState,
     recovery: recovery::Tasks,
     /// What was last said to be on disk.
     durable: BTreeMap<DatabaseId, BTreeMap<PeerId, VersionVector>>,
@@ -262,6 +270,7 @@ impl Driver {
             changes: BTreeMap::new(),
             token: 0,
             measuring: None,
+            access: access::AccessState::default(),
             recovery: recovery::Tasks::default(),
         }
     }
@@ -276,6 +285,8 @@ impl Driver {
         for (key, value) in &records {
             registry.apply(key, value.as_ref());
         }
+        self.apply_access(self.controller.access_rules(&registry))
+            .await;
         // The controller must know the local databases before it sees the claims. A database that
         // was dropped in the meantime is deleted without being opened.
         let mut stored = Vec::new();
@@ -425,6 +436,11 @@ impl Driver {
                 self.not_opened(id);
                 self.open_and_evict();
             }
+            Event::Polled(peer, poll, reply) => drop(reply.send(self.polled(peer, &poll))),
+            Event::RemovedBy(peer) => {
+                let outputs = self.controller.removed_by(&peer);
+                self.outputs(outputs).await;
+            }
             Event::Closed(id, vv) => self.closed(id, vv).await,
         }
     }
@@ -537,6 +553,8 @@ impl Driver {
             Box::pin(self.input(Input::RegistryMerged(self.registry.merged()))).await;
             Box::pin(self.input(Input::Registry(changes))).await;
             self.publish_access_records(self.controller.has_synced_registry());
+            let rules = self.controller.access_rules(self.controller.registry());
+            self.apply_access(rules).await;
             if was_member && !self.controller.is_member() {
                 tracing::error!(
                     "this node was forgotten and is no longer a fleet member; rejoin with a new identity"

@@ -7,6 +7,7 @@ mod error;
 mod health;
 mod reading;
 mod recovery;
+mod replicas;
 mod types;
 
 use std::path::PathBuf;
@@ -45,7 +46,7 @@ pub struct Fleet {
 
 impl Fleet {
     /// Starts the node as a fleet member. The node needs a network on which it connects to the other members. Restrict that
-    /// network to the members with [`kvdb::NetworkOptions::allow`], because any connected peer can write the registry. The file
+    /// network to the members with [`kvdb::NetworkOptions::allow`], because any connected peer can write its databases. The file
     /// `fleet.state` in `directory` identifies the store and must stay with the node's data.
     ///
     /// At its first start as a member, the node brings all its databases into the fleet, which may then move them to other members.
@@ -99,7 +100,7 @@ impl Fleet {
         options.check(node.peer_id())?;
         if node.is_open_to_all() {
             tracing::warn!(
-                "any peer that connects can write the fleet's registry; restrict `NetworkOptions::allow` to the members"
+                "any peer that connects can read and write the fleet's databases; restrict `NetworkOptions::allow` to the members"
             );
         }
         let monitor = node.fleet_health();

@@ -13,6 +13,7 @@ mod compat;
 mod driver;
 pub mod fleet;
 pub mod read;
+mod replica;
 
 #[doc(hidden)]
 pub use compat::*;
@@ -27,5 +28,7 @@ pub use hoarder_proto::controller::{
 };
 pub use hoarder_proto::membership::{MemberState, MembershipOptions};
 pub use hoarder_proto::names::{MemberName, MemberNames, NameError, Zone};
+pub use hoarder_proto::replicas::ReplicaGrant;
 pub use hoarder_proto::{Durability, PeerId, Refusal, UnconfirmedReason, limits, recovery};
 pub use read::DeleteFailure;
+pub use replica::{Replica, ReplicaStatus};

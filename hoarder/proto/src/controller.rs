@@ -18,6 +18,7 @@ mod labels;
 mod learners;
 mod lease;
 mod options;
+mod peer_access;
 mod quorum;
 mod reads;
 mod recovery;

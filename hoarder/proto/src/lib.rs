@@ -18,6 +18,7 @@ pub mod reconcile;
 pub mod recovery;
 pub mod registry;
 pub mod replay;
+pub mod replicas;
 pub mod routing;
 pub mod wire;
 

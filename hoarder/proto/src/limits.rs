@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub use crate::replicas::{MAX_REPLICA_DATABASES, MAX_REPLICAS};
+
 /// Maximum number of members.
 pub const MAX_MEMBERS: usize = 256;
 /// Databases that a health sample checks in one step of the controller.

@@ -15,6 +15,7 @@
 //! | `/name/<peer>` | that member's name |
 //! | `/zone/<peer>` | that member's zone |
 //! | `/member/<peer>` | added by an operator: 0, and 1 once all the others know of it |
+//! | `/replica/<peer>` | that edge replica's grant |
 //! | `/forgotten/<peer>` | permanently removed by an operator |
 
 mod keys;
@@ -33,9 +34,11 @@ use kvdb_proto::PeerId;
 
 use crate::names::{MemberName, Zone};
 use crate::recovery::Offer;
+use crate::replicas::ReplicaGrant;
 use crate::wire::WireError;
 
 use keys::parse_id;
+pub(crate) use keys::replica_key;
 pub use keys::{
     claim_key, database_key, declined_key, dropped_key, forgotten_key, member_key, protocol_key,
     raised_key, store_key,
@@ -113,6 +116,7 @@ pub struct Registry {
     zones: BTreeMap<PeerId, Zone>,
     added: BTreeMap<PeerId, bool>,
     forgotten: BTreeSet<PeerId>,
+    pub(crate) replicas: BTreeMap<PeerId, ReplicaGrant>,
     /// Databases that are there.
     count: usize,
     refused: u64,
@@ -224,6 +228,7 @@ impl Registry {
                 set(&mut self.zones, peer, zone.map(Zone));
                 Some(Touched::Nothing)
             }
+            ("replica", None) => self.take_replica(first, value),
             ("member", None) => {
                 let (peer, number) = (first.parse().ok()?, self.read(value, decode_number));
                 set(&mut self.added, peer, number.map(|number| number > 0));
@@ -287,6 +292,12 @@ impl Registry {
         });
         set(&mut self.staged, id, current);
         Touched::Databases(vec![id])
+    }
+
+    fn take_replica(&mut self, peer: &str, value: Option<&Bytes>) -> Option<Touched> {
+        let (peer, grant) = (peer.parse().ok()?, self.read(value, ReplicaGrant::decode));
+        set(&mut self.replicas, peer, grant);
+        Some(Touched::Nothing)
     }
 
     fn all_generations(&self, name: &DatabaseName) -> Touched {

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use super::{Driver, recovery};
 use crate::fleet::{DatabaseSettings, FleetError, Placement, ReadOptions, Serving};
+use crate::{MemberName, ReplicaGrant};
 
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 
@@ -40,6 +41,8 @@ pub(crate) enum Command {
     Drain(bool, oneshot::Sender<std::io::Result<()>>),
     Add(PeerId, RegistryReply),
     Forget(PeerId, RegistryReply),
+    AddReplica(PeerId, ReplicaGrant, Option<MemberName>, RegistryReply),
+    RemoveReplica(PeerId, RegistryReply),
     Compare(Duration, RegistryReply),
     Recover(Option<BTreeSet<PeerId>>, recovery::Reply),
     Run(Task),
@@ -136,6 +139,16 @@ impl Driver {
                 };
                 self.change(reply, input).await;
             }
+            Command::AddReplica(peer, grant, name, reply) => {
+                self.change_with(reply, |it, until| {
+                    it.add_replica(token, peer, &grant, name, until)
+                })
+                .await;
+            }
+            Command::RemoveReplica(peer, reply) => {
+                self.change_with(reply, |it, until| it.remove_replica(token, peer, until))
+                    .await;
+            }
             Command::Compare(patience, reply) => {
                 let input = Input::Compare { token, patience };
                 self.change(reply, input).await;
@@ -191,6 +204,18 @@ impl Driver {
         let outputs = self
             .controller
             .put_access_record(self.token, record, removed, deadline);
+        self.outputs(outputs).await;
+    }
+
+    /// Starts a registry change through a controller method that takes the deadline.
+    async fn change_with(
+        &mut self,
+        reply: RegistryReply,
+        start: impl FnOnce(&mut Controller, Moment) -> Vec<Output>,
+    ) {
+        self.changes.insert(self.token, reply);
+        let deadline = self.now() + crate::limits::DEFAULT_DEADLINE;
+        let outputs = start(&mut self.controller, deadline);
         self.outputs(outputs).await;
     }
 

@@ -90,10 +90,10 @@ impl State {
 }
 
 /// Replaces a file atomically and durably.
-pub(super) fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
+pub(crate) fn replace_file(path: &Path, text: &(impl AsRef<[u8]> + ?Sized)) -> std::io::Result<()> {
     let scratch = path.with_extension("new");
     let mut file = File::create(&scratch)?;
-    file.write_all(text.as_bytes())?;
+    file.write_all(text.as_ref())?;
     file.sync_all()?;
     std::fs::rename(&scratch, path)?;
     path.parent()

@@ -18,6 +18,7 @@ use crate::registry::{
     Claim, Settings, Touched, claim_key, database_key, dropped_key, encode_number, forgotten_key,
     is_growth_key,
 };
+use crate::replicas::{MAX_REPLICA_DATABASES, MAX_REPLICAS};
 use crate::wire::Operation;
 use crate::{Moment, StoreId};
 
@@ -100,6 +101,21 @@ pub enum RegistryError {
         "the fleet has reached its limit of {MAX_MEMBERS} members; forget one first; nothing was written"
     )]
     TooManyMembers,
+    /// The fleet has reached its replica limit; nothing was written.
+    #[error(
+        "the fleet has reached its limit of {MAX_REPLICAS} replicas; remove one first; nothing was written"
+    )]
+    TooManyReplicas,
+    /// A replica's grant is invalid; nothing was written.
+    #[error(
+        "a replica needs 1 to {MAX_REPLICA_DATABASES} databases other than the registry; nothing was written"
+    )]
+    InvalidGrant,
+    /// A member cannot also be a replica; nothing was written.
+    #[error(
+        "the node is a member, and can become a replica only with a new identity; nothing was written"
+    )]
+    IsMember,
     /// This node has not synced its registry yet, or cannot reach enough members; nothing was written.
     #[error(
         "this node is not in sync with the fleet's registry; retry, or use another member; nothing was written"
@@ -153,7 +169,7 @@ impl Controller {
                 Touched::Added(peer) => self.member_added(peer, now),
                 Touched::Forgotten(peer) => {
                     self.membership.forget(&peer, now);
-                    tracing::info!(%peer, "member forgotten by an operator");
+                    tracing::info!(%peer, "node forgotten by an operator");
                     self.update_learners();
                     self.want_all();
                 }
@@ -410,15 +426,24 @@ impl Controller {
         let Some((key, value)) = entry else {
             return self.refuse(token, RegistryError::NotThere);
         };
+        let removed = removed.into_iter().map(|key| (key, None));
+        let entries = [(key, Some(value))].into_iter().chain(removed).collect();
+        self.change_entries(token, done, deadline, entries);
+    }
+
+    /// Writes entries in one block, and reports `done` once a majority has it.
+    pub(super) fn change_entries(
+        &mut self,
+        token: u64,
+        done: RecordDone,
+        deadline: Moment,
+        entries: Vec<(Key, Option<Bytes>)>,
+    ) {
         if !self.is_member() {
             return self.refuse(token, RegistryError::NotReady);
         }
         let number = self.track_change(token, Ok(done), deadline, Until::Written);
-        let removed = removed.into_iter().map(|key| (key, None));
-        self.out.push(Output::WriteRegistry(
-            number,
-            [(key, Some(value))].into_iter().chain(removed).collect(),
-        ));
+        self.out.push(Output::WriteRegistry(number, entries));
     }
 
     fn check_holders(&self, holders: u8) -> Result<(), RegistryError> {

@@ -76,6 +76,11 @@ pub fn member_key(peer: &PeerId) -> Option<Key> {
     key(&format!("/member/{peer}"))
 }
 
+/// The key of an edge replica's grant.
+pub(crate) fn replica_key(peer: &PeerId) -> Option<Key> {
+    key(&format!("/replica/{peer}"))
+}
+
 /// The key that marks a member as forgotten.
 #[must_use]
 pub fn forgotten_key(peer: &PeerId) -> Option<Key> {

@@ -1,0 +1,91 @@
+//! Edge replicas: nodes that sync named databases without being members.
+//!
+//! The registry stores each replica's [`ReplicaGrant`], from which every member derives its access rules. A replica cannot read
+//! the registry, so its [`Follower`] polls members for the part that concerns it.
+
+mod codec;
+mod follower;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crdt::{DatabaseId, DatabaseName};
+use kvdb_proto::{Multiaddr, PeerId};
+
+#[cfg(any(test, feature = "fuzzing"))]
+pub use codec::read_any;
+pub use follower::Follower;
+
+/// One [`Poll`] and one [`Standing`] per stream.
+pub const PROTOCOL: &str = "/kvdb/access/1";
+/// Replicas per fleet. All of them fit within a member's connection limit.
+pub const MAX_REPLICAS: usize = 200;
+/// Databases per replica.
+pub const MAX_REPLICA_DATABASES: usize = 16;
+/// Size of an encoded [`Poll`].
+pub const MAX_POLL_BYTES: u64 = 2 << 10;
+/// Size of an encoded [`Standing`].
+pub const MAX_STANDING_BYTES: u64 = 4 << 20;
+/// Time between polls.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time limit for one poll.
+pub const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A replica's rights.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaGrant {
+    /// 1 to [`MAX_REPLICA_DATABASES`] names. The grant also covers databases that are later created under them.
+    pub databases: BTreeSet<DatabaseName>,
+    /// Members accept no writes from the replica.
+    pub read_only: bool,
+}
+
+impl ReplicaGrant {
+    /// Whether the number of databases is within the limit and the registry is not among them.
+    pub fn is_valid(&self) -> bool {
+        (1..=MAX_REPLICA_DATABASES).contains(&self.databases.len())
+            && !self.databases.contains(&crate::registry::registry_name())
+    }
+}
+
+/// A request for the sender's [`Standing`], with the version vector hash of each of its databases. A holder reopens an idle
+/// database whose hash differs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Poll(pub BTreeMap<DatabaseId, [u8; 32]>);
+
+/// A node's relation to the fleet, according to one member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Standing {
+    /// The member does not know the node as a replica, or has not synced its registry.
+    Unknown,
+    /// The node was a member or a replica, and is permanently removed.
+    Removed,
+    /// The node is a replica.
+    Replica(Assignment),
+}
+
+/// The part of the registry that a replica needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Assignment {
+    /// The number of registry blocks that the member has merged, for choosing the most recent response.
+    pub version: u64,
+    /// As in the grant.
+    pub read_only: bool,
+    /// The members and their known addresses.
+    pub members: BTreeMap<PeerId, Vec<Multiaddr>>,
+    /// The granted databases.
+    pub databases: BTreeMap<DatabaseName, Granted>,
+}
+
+/// The state of a granted name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Granted {
+    /// All lower generations are dropped.
+    pub generation: u64,
+    /// Whether this generation has been created.
+    pub exists: bool,
+    /// The members that claim it.
+    pub holders: BTreeSet<PeerId>,
+}

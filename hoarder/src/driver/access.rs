@@ -1,0 +1,125 @@
+//! Keeps a member's access rules current, responds to replicas' polls, and detects the member's own removal.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use hoarder_proto::Moment;
+use hoarder_proto::replicas::{POLL_INTERVAL, PROTOCOL, Poll, Standing};
+use kvdb::{Access, AccessRules, Multiaddr, Node, PeerId};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{JoinHandle, JoinSet};
+
+use super::{Driver, Event};
+use crate::replica::exchange;
+
+/// Time between checks for members that refuse to sync with this one.
+const REMOVAL_CHECK: Duration = Duration::from_secs(1);
+
+/// The driver's access state. Dropping it ends its tasks.
+#[derive(Default)]
+pub(super) struct AccessState {
+    applied: AccessRules,
+    /// Cached, because listing the peers copies the status of all their databases.
+    addresses: BTreeMap<PeerId, Vec<Multiaddr>>,
+    addresses_expire: Moment,
+    tasks: JoinSet<()>,
+}
+
+impl Driver {
+    pub(super) async fn apply_access(&mut self, rules: AccessRules) {
+        if rules == self.access.applied {
+            return;
+        }
+        self.node.set_access(rules.clone()).await;
+        for (peer, _) in rules.peers.iter().filter(|(_, it)| !it.replicates()) {
+            self.node.release_peer(*peer).await;
+        }
+        self.access.applied = rules;
+    }
+
+    pub(super) fn spawn_access_tasks(&mut self) {
+        let (node, events) = (self.node.clone(), self.events.clone());
+        self.access.tasks.spawn(async move {
+            tokio::join!(serve(&node, &events), detect_removal(&node, &events));
+        });
+    }
+
+    pub(super) fn polled(&mut self, peer: PeerId, poll: &Poll) -> Standing {
+        let mut standing = self.controller.standing_of(&peer);
+        let Standing::Replica(assignment) = &mut standing else {
+            return standing;
+        };
+        let (me, now) = (self.node.peer_id(), self.now());
+        if now >= self.access.addresses_expire {
+            let peers = self
+                .node
+                .peers()
+                .into_iter()
+                .map(|it| (it.peer, it.addresses));
+            let own = (me, self.node.dialable_addresses());
+            self.access.addresses = peers.chain([own]).collect();
+            self.access.addresses_expire = now + POLL_INTERVAL / 2;
+        }
+        for (member, addresses) in &mut assignment.members {
+            addresses.extend(
+                self.access
+                    .addresses
+                    .get(member)
+                    .into_iter()
+                    .flatten()
+                    .cloned(),
+            );
+        }
+        for (name, granted) in &assignment.databases {
+            let id = crdt::DatabaseId::of(name, granted.generation);
+            let stored = self.durable.get(&id).and_then(|all| all.get(&me));
+            if stored
+                .zip(poll.0.get(&id))
+                .is_some_and(|(vv, hash)| vv.hash() != *hash)
+            {
+                self.wake(id);
+            }
+        }
+        standing
+    }
+}
+
+/// Serves each peer's newest poll, so that no peer can delay another.
+async fn serve(node: &Node, events: &mpsc::Sender<Event>) {
+    let Some(mut incoming) = node.streams().and_then(|mut it| it.accept(PROTOCOL)) else {
+        tracing::error!("{PROTOCOL} is already registered; this member cannot serve replicas");
+        return;
+    };
+    let mut running: BTreeMap<PeerId, JoinHandle<Option<()>>> = BTreeMap::new();
+    while let Some((peer, stream)) = incoming.next().await {
+        let events = events.clone();
+        let task = exchange::respond(stream, move |poll| async move {
+            let (reply, standing) = oneshot::channel();
+            events.send(Event::Polled(peer, poll, reply)).await.ok()?;
+            standing.await.ok()
+        });
+        running.retain(|_, task| !task.is_finished());
+        if let Some(earlier) = running.insert(peer, tokio::spawn(task)) {
+            earlier.abort();
+        }
+    }
+}
+
+/// Polls the members that are connected without a sync stream.
+async fn detect_removal(node: &Node, events: &mpsc::Sender<Event>) {
+    loop {
+        tokio::time::sleep(REMOVAL_CHECK).await;
+        for status in node.peers() {
+            if !status.syncing
+                && node.access(&status.peer) == Access::Member
+                && exchange::poll(node, status.peer, &Poll::default()).await
+                    == Some(Standing::Removed)
+            {
+                // Fails only if the driver has stopped.
+                let _ = events.send(Event::RemovedBy(status.peer)).await;
+                break;
+            }
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Administration of edge replicas.
+
+use std::collections::BTreeMap;
+
+use kvdb::PeerId;
+
+use super::{Fleet, FleetError};
+use crate::driver::Command;
+use crate::limits::DEFAULT_DEADLINE;
+use crate::{MemberName, ReplicaGrant};
+
+impl Fleet {
+    /// Admits a node as an edge [`Replica`](crate::Replica), or replaces its grant. Returns once a majority of the members has
+    /// stored the change.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    pub async fn add_replica(
+        &self,
+        peer: PeerId,
+        grant: ReplicaGrant,
+        name: Option<MemberName>,
+    ) -> Result<(), FleetError> {
+        self.sync_registry(DEFAULT_DEADLINE).await?;
+        self.ask(|reply| Command::AddReplica(peer, grant, name, reply))
+            .await??;
+        Ok(())
+    }
+
+    /// Removes a replica permanently. Each member disconnects it on receiving the change; the replica keeps its data. Returns
+    /// once a majority of the members has stored the change.
+    ///
+    /// # Errors
+    /// [`FleetError::Registry`].
+    pub async fn remove_replica(&self, peer: PeerId) -> Result<(), FleetError> {
+        self.ask_synced(|reply| Command::RemoveReplica(peer, reply))
+            .await?;
+        Ok(())
+    }
+
+    /// The replicas that this member knows.
+    ///
+    /// # Errors
+    /// [`FleetError::Closed`].
+    pub async fn replicas(&self) -> Result<BTreeMap<PeerId, ReplicaGrant>, FleetError> {
+        self.look(|fleet, _| {
+            fleet
+                .edge_replicas()
+                .map(|(peer, grant)| (*peer, grant.clone()))
+                .collect()
+        })
+        .await
+    }
+}
