@@ -68,6 +68,8 @@ pub(super) struct PeerRecord {
     pub(super) connections: u32,
     pub(super) since: Moment,
     pub(super) outgoing: bool,
+    /// The peer connected as a guest, so a short connection is no sign of refusal.
+    pub(super) guest: bool,
     pub(super) addresses: Vec<Multiaddr>,
     pub(super) agent: String,
     pub(super) protocol: String,

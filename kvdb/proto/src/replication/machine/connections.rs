@@ -21,15 +21,20 @@ impl<R> NetMachine<R> {
                 self.count("incoming_failed");
             }
         }
-        self.book
+        let guest = !self.access().of(&peer).replicates();
+        let known = self
+            .book
             .connected(peer, connection, address, outgoing, count, now);
+        if count == 1 {
+            known.guest = guest;
+        }
         if self.book.is_configured(&peer) {
             self.sync.trust(peer);
         }
         if count == 1 {
             self.count("connections");
             self.gossip(gossip::Input::Connected(peer));
-            if self.me < peer && self.access().of(&peer).replicates() {
+            if self.me < peer && !guest {
                 self.book.open_stream(peer, Some(Moment::MAX), now);
             }
         }
@@ -42,6 +47,7 @@ impl<R> NetMachine<R> {
         let known = self
             .book
             .get_mut(&peer)
+            .filter(|known| !known.guest)
             .map(|known| (known.since, known.outgoing));
         let jitter = (self.random)();
         self.book.disconnected(peer, left, now, jitter);
