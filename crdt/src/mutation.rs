@@ -124,6 +124,7 @@ mutations! {
     CheckWaitsForAll "fleet-check-waits-for-all" "The quorum check waits for every holder."
     NoFastFailover "fleet-no-fast-failover" "Forwarding waits for the full timeout before it tries the next holder."
     ReplacesAtOnce "fleet-replaces-at-once" "An absent holder is replaced at once although a write quorum remains."
+    InvitationNotReserved "fleet-invitation-not-reserved" "An invitation counts as unused until its redemption is on disk."
     ListingSkipsQuorum "fleet-listing-skips-quorum" "Listings, sibling reads and watches open without the quorum check."
     ListingNoFailover "fleet-listing-no-failover" "A forwarded listing waits for an unresponsive holder until it times out."
     WatchResumesFromNow "fleet-watch-resumes-from-now" "A watch that fails over skips the changes since its last event."

@@ -50,6 +50,8 @@ use migration::Failure;
 use on_demand::Deferred;
 use registry_reader::{Record, RegistryReader};
 use state::State;
+pub(crate) use state::replace_file;
+pub(crate) use store::list_all;
 
 /// Interval of controller ticks and of polling durable state.
 const TICK: Duration = Duration::from_millis(500);
@@ -152,8 +154,8 @@ fn wall_time() -> Duration {
         .unwrap_or_default()
 }
 
-/// The wall clock in milliseconds, for display only.
-fn wall_ms() -> u64 {
+/// The wall clock in Unix milliseconds.
+pub(crate) fn wall_ms() -> u64 {
     u64::try_from(wall_time().as_millis()).unwrap_or(0) & (u64::MAX >> 1)
 }
 

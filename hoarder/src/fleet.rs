@@ -5,6 +5,7 @@ mod admin;
 mod calls;
 mod error;
 mod health;
+mod invitations;
 mod reading;
 mod recovery;
 mod replicas;
@@ -16,14 +17,16 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crdt::DatabaseName;
+use futures::FutureExt as _;
 use hoarder_proto::{Controller, Moment, Output};
 use kvdb::{Database, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::driver::{self, Command, Counters, Imports};
-use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_DEADLINE, MAX_HOLDERS, RETRY_DELAY};
+use crate::join::{self, FleetSecret};
+use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_DEADLINE, RETRY_DELAY};
 use crate::read::Reads;
-use crate::{Durability, Options, RegistryError};
+use crate::{Options, RegistryError};
 
 pub use access::AccessRecords;
 pub use error::{FleetError, Unconfirmed};
@@ -59,7 +62,7 @@ impl Fleet {
         directory: PathBuf,
         options: Options,
     ) -> Result<Self, FleetError> {
-        Self::start_with(node, directory, options, Imports::default()).await
+        Self::start_with(node, directory, options, Imports::default(), None).await
     }
 
     /// As [`Fleet::start`], for a node without private databases: every start imports the local databases that the fleet does not
@@ -73,29 +76,16 @@ impl Fleet {
         options: Options,
         settings: Option<DatabaseSettings>,
     ) -> Result<Self, FleetError> {
-        if let Some(settings) = settings {
-            let holders = settings.holders;
-            if !(1..=MAX_HOLDERS).contains(&holders) {
-                return Err(RegistryError::Holders { holders }.into());
-            }
-            if let Some(needed) = settings.durability.map(Durability::needed)
-                && !(1..=holders).contains(&needed)
-            {
-                return Err(RegistryError::Durability { needed, holders }.into());
-            }
-        }
-        let imports = Imports {
-            exclusive: true,
-            settings,
-        };
-        Self::start_with(node, directory, options, imports).await
+        let imports = Imports::exclusive(settings)?;
+        Self::start_with(node, directory, options, imports, None).await
     }
 
-    async fn start_with(
+    pub(crate) async fn start_with(
         node: Node,
         directory: PathBuf,
         options: Options,
         imports: Imports,
+        secret: Option<FleetSecret>,
     ) -> Result<Self, FleetError> {
         options.check(node.peer_id())?;
         if node.is_open_to_all() {
@@ -106,7 +96,14 @@ impl Fleet {
         let monitor = node.fleet_health();
         let counters = Arc::new(Counters::default());
         let (me, streams) = (node.peer_id(), node.streams());
-        let started = driver::start(node, directory, options, imports, Arc::clone(&counters)).await;
+        let started = driver::start(
+            node.clone(),
+            directory,
+            options,
+            imports,
+            Arc::clone(&counters),
+        )
+        .await;
         let (commands, ended) = started.map_err(|error| FleetError::Start {
             cause: error.to_string(),
         })?;
@@ -116,8 +113,10 @@ impl Fleet {
             me,
             reads: Arc::new(Reads::new(streams)),
         };
-        fleet.serve_reads(ended)?;
         tokio::spawn(health::report(WeakFleet::new(&fleet), monitor));
+        let ended = ended.shared();
+        fleet.serve_reads(ended.clone())?;
+        join::server::spawn(node, &fleet, secret, ended).await?;
         Ok(fleet)
     }
 

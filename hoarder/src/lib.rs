@@ -12,6 +12,7 @@
 mod compat;
 mod driver;
 pub mod fleet;
+pub mod join;
 pub mod read;
 mod replica;
 

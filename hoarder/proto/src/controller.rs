@@ -2,6 +2,7 @@
 //! routing.
 
 mod access;
+mod admission;
 mod background_write;
 mod calls;
 mod database;
@@ -52,6 +53,7 @@ use crate::routing::{Calls, Origin};
 use crate::wire::{Code, Frame, Heartbeat};
 use crate::{Epoch, Moment, StoreId};
 
+use admission::Admissions;
 use database::{ClaimWrite, Databases, Merging};
 use growth::Growth;
 use labels::Labels;
@@ -64,6 +66,7 @@ use rollback::Replicas;
 use rpc::Rpc;
 use topology::Topology;
 
+pub use admission::Admission;
 pub use diagnosis::Waiting;
 pub use interface::{Input, Output, Start};
 pub use options::{Options, OptionsError};
@@ -89,6 +92,7 @@ pub struct Controller {
     leaving: bool,
     membership: Membership,
     learners: Learners,
+    admissions: Admissions,
     recovery: Recovery,
     registry: Registry,
     registry_id: DatabaseId,
@@ -170,6 +174,7 @@ impl Controller {
             leaving: false,
             membership,
             learners: Learners::default(),
+            admissions: Admissions::default(),
             recovery: Recovery::default(),
             registry: Registry::default(),
             registry_id: registry_id(),

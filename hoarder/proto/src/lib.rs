@@ -8,6 +8,7 @@ pub mod barrier;
 pub mod claims;
 pub mod controller;
 mod ids;
+pub mod join;
 pub mod limits;
 mod links;
 pub mod membership;

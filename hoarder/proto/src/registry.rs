@@ -16,6 +16,8 @@
 //! | `/zone/<peer>` | that member's zone |
 //! | `/member/<peer>` | added by an operator: 0, and 1 once all the others know of it |
 //! | `/replica/<peer>` | that edge replica's grant |
+//! | `/invite/<id>` | an invitation; see [`crate::join`] |
+//! | `/redeemed/<id>/<peer>` | when that node used the invitation |
 //! | `/forgotten/<peer>` | permanently removed by an operator |
 
 mod keys;
@@ -32,6 +34,7 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
 
+use crate::join::{self, Invitations};
 use crate::names::{MemberName, Zone};
 use crate::recovery::Offer;
 use crate::replicas::ReplicaGrant;
@@ -115,6 +118,7 @@ pub struct Registry {
     names: BTreeMap<PeerId, MemberName>,
     zones: BTreeMap<PeerId, Zone>,
     added: BTreeMap<PeerId, bool>,
+    pub(crate) invitations: Invitations,
     forgotten: BTreeSet<PeerId>,
     pub(crate) replicas: BTreeMap<PeerId, ReplicaGrant>,
     /// Databases that are there.
@@ -229,6 +233,7 @@ impl Registry {
                 Some(Touched::Nothing)
             }
             ("replica", None) => self.take_replica(first, value),
+            ("invite" | "redeemed", _) => self.take_invitation(kind, first, second, value),
             ("member", None) => {
                 let (peer, number) = (first.parse().ok()?, self.read(value, decode_number));
                 set(&mut self.added, peer, number.map(|number| number > 0));
@@ -297,6 +302,28 @@ impl Registry {
     fn take_replica(&mut self, peer: &str, value: Option<&Bytes>) -> Option<Touched> {
         let (peer, grant) = (peer.parse().ok()?, self.read(value, ReplicaGrant::decode));
         set(&mut self.replicas, peer, grant);
+        Some(Touched::Nothing)
+    }
+
+    fn take_invitation(
+        &mut self,
+        kind: &str,
+        id: &str,
+        peer: Option<&str>,
+        value: Option<&Bytes>,
+    ) -> Option<Touched> {
+        let id = id.parse().ok()?;
+        match (kind, peer) {
+            ("invite", None) => {
+                let record = self.read(value, join::Record::decode);
+                set(&mut self.invitations.records, id, record);
+            }
+            ("redeemed", Some(peer)) => {
+                let (peer, at) = (peer.parse().ok()?, self.read(value, decode_number));
+                set_below(&mut self.invitations.redeemed, id, peer, at);
+            }
+            _ => return None,
+        }
         Some(Touched::Nothing)
     }
 
@@ -484,6 +511,12 @@ impl Registry {
     #[must_use]
     pub fn store(&self, peer: &PeerId) -> Option<&StoreRecord> {
         self.stores.get(peer)
+    }
+
+    /// The members that have ever started and are not forgotten.
+    pub fn started_members(&self) -> impl Iterator<Item = PeerId> {
+        let started = self.stores.keys().copied();
+        started.filter(|peer| !self.forgotten.contains(peer))
     }
 
     /// The protocol level that a member has announced; `None` if it has never started.

@@ -71,18 +71,25 @@ pub(crate) fn check_length(bytes: &[u8], limit: usize) -> Result<(), WireError> 
 }
 
 /// An unsigned integer that must fit `T`.
-fn number<T: TryFrom<u64>>(reader: &mut Reader, what: &'static str) -> Result<T, WireError> {
+pub(crate) fn number<T: TryFrom<u64>>(
+    reader: &mut Reader,
+    what: &'static str,
+) -> Result<T, WireError> {
     T::try_from(reader.uint(what)?).map_err(|_| invalid(what))
 }
 
 /// One of `values`, encoded as its index.
-fn one_of<T: Copy>(reader: &mut Reader, what: &'static str, values: &[T]) -> Result<T, WireError> {
+pub(crate) fn one_of<T: Copy>(
+    reader: &mut Reader,
+    what: &'static str,
+    values: &[T],
+) -> Result<T, WireError> {
     let index: usize = number(reader, what)?;
     values.get(index).copied().ok_or(invalid(what))
 }
 
 /// Reverses [`one_of`].
-fn index_of<T: PartialEq>(value: &T, values: &[T]) -> u64 {
+pub(crate) fn index_of<T: PartialEq>(value: &T, values: &[T]) -> u64 {
     values.iter().position(|known| known == value).unwrap_or(0) as u64
 }
 
@@ -122,7 +129,7 @@ fn epoch(reader: &mut Reader) -> Result<Epoch, WireError> {
 }
 
 /// Members, ascending and unique.
-fn peers(reader: &mut Reader) -> Result<Vec<PeerId>, WireError> {
+pub(crate) fn peers(reader: &mut Reader) -> Result<Vec<PeerId>, WireError> {
     let count = reader.array("members", MAX_MEMBERS)?;
     let mut peers: Vec<PeerId> = Vec::with_capacity(count);
     for _ in 0..count {
@@ -135,7 +142,7 @@ fn peers(reader: &mut Reader) -> Result<Vec<PeerId>, WireError> {
     Ok(peers)
 }
 
-fn write_peers<'a>(writer: &'a mut Writer, peers: &[PeerId]) -> &'a mut Writer {
+pub(crate) fn write_peers<'a>(writer: &'a mut Writer, peers: &[PeerId]) -> &'a mut Writer {
     writer.array(peers.len());
     for peer in peers {
         writer.bytes(&peer.to_bytes());
@@ -170,7 +177,7 @@ fn write_vv(writer: &mut Writer, vector: &VersionVector) {
     }
 }
 
-fn fields(found: usize, wanted: usize) -> Result<(), WireError> {
+pub(crate) fn fields(found: usize, wanted: usize) -> Result<(), WireError> {
     if found == wanted {
         Ok(())
     } else {
@@ -179,7 +186,7 @@ fn fields(found: usize, wanted: usize) -> Result<(), WireError> {
 }
 
 /// Reads `[kind, …]`: the number of items and the kind.
-fn open(bytes: Bytes) -> Result<(Reader, usize, u64), WireError> {
+pub(crate) fn open(bytes: Bytes) -> Result<(Reader, usize, u64), WireError> {
     let mut reader = Reader::new(bytes);
     let count = reader.array("a frame", 16)?;
     if count == 0 {

@@ -13,7 +13,6 @@ use tokio::sync::oneshot;
 
 use super::{Driver, recovery};
 use crate::fleet::{DatabaseSettings, FleetError, Placement, ReadOptions, Serving};
-use crate::{MemberName, ReplicaGrant};
 
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 
@@ -37,20 +36,31 @@ pub(crate) enum Command {
     Durability(DatabaseName, Durability, RegistryReply),
     Placement(DatabaseName, oneshot::Sender<Result<Placement, FleetError>>),
     Drop(DatabaseName, RegistryReply),
-    AccessRecord((String, bytes::Bytes), Vec<String>, RegistryReply),
     Drain(bool, oneshot::Sender<std::io::Result<()>>),
     Add(PeerId, RegistryReply),
     Forget(PeerId, RegistryReply),
-    AddReplica(PeerId, ReplicaGrant, Option<MemberName>, RegistryReply),
-    RemoveReplica(PeerId, RegistryReply),
     Compare(Duration, RegistryReply),
     Recover(Option<BTreeSet<PeerId>>, recovery::Reply),
+    Change(Change, RegistryReply),
+    Node(oneshot::Sender<kvdb::Node>),
     Run(Task),
     Close(oneshot::Sender<()>),
 }
 
 /// A closure that runs on the controller between two inputs.
 type Task = Box<dyn FnOnce(&mut Controller, Moment) -> Vec<Output> + Send>;
+
+type Change = Box<dyn FnOnce(&mut Controller, u64, Moment) -> Vec<Output> + Send>;
+
+impl Command {
+    /// A registry change. `start` gets the token for its [`Output::Record`] and the current time.
+    pub(crate) fn change(
+        reply: RegistryReply,
+        start: impl FnOnce(&mut Controller, u64, Moment) -> Vec<Output> + Send + 'static,
+    ) -> Self {
+        Self::Change(Box::new(start), reply)
+    }
+}
 
 impl Driver {
     pub(super) async fn command(&mut self, command: Command) {
@@ -88,13 +98,10 @@ impl Driver {
             }
             Command::Holders(name, holders, durability, reply) => {
                 self.changes.insert(token, reply);
-                let outputs = self.controller.reconfigure(
-                    token,
-                    &name,
-                    holders,
-                    durability,
-                    self.now() + patience,
-                );
+                let deadline = self.now() + patience;
+                let outputs = self
+                    .controller
+                    .reconfigure(token, &name, holders, durability, deadline);
                 self.outputs(outputs).await;
             }
             Command::Durability(name, durability, reply) => {
@@ -114,9 +121,6 @@ impl Driver {
                     ready: self.controller.serving(&database),
                 });
                 let _ = reply.send(placement.ok_or(FleetError::NoDatabase));
-            }
-            Command::AccessRecord(record, removed, reply) => {
-                self.put_access_record(record, &removed, reply).await;
             }
             Command::Drain(draining, reply) => {
                 let remembered = self.state.drain(draining).await;
@@ -139,21 +143,17 @@ impl Driver {
                 };
                 self.change(reply, input).await;
             }
-            Command::AddReplica(peer, grant, name, reply) => {
-                self.change_with(reply, |it, until| {
-                    it.add_replica(token, peer, &grant, name, until)
-                })
-                .await;
-            }
-            Command::RemoveReplica(peer, reply) => {
-                self.change_with(reply, |it, until| it.remove_replica(token, peer, until))
-                    .await;
-            }
             Command::Compare(patience, reply) => {
                 let input = Input::Compare { token, patience };
                 self.change(reply, input).await;
             }
             Command::Recover(forget, reply) => self.begin_recovery(forget, reply),
+            Command::Change(start, reply) => {
+                self.changes.insert(token, reply);
+                let outputs = start(&mut self.controller, token, self.started.elapsed());
+                self.outputs(outputs).await;
+            }
+            Command::Node(reply) => drop(reply.send(self.node.clone())),
             Command::Run(task) => {
                 let outputs = task(&mut self.controller, self.started.elapsed());
                 self.outputs(outputs).await;
@@ -191,32 +191,6 @@ impl Driver {
             patience,
         })
         .await;
-    }
-
-    async fn put_access_record(
-        &mut self,
-        record: (String, bytes::Bytes),
-        removed: &[String],
-        reply: RegistryReply,
-    ) {
-        self.changes.insert(self.token, reply);
-        let deadline = self.now() + crate::limits::DEFAULT_DEADLINE;
-        let outputs = self
-            .controller
-            .put_access_record(self.token, record, removed, deadline);
-        self.outputs(outputs).await;
-    }
-
-    /// Starts a registry change through a controller method that takes the deadline.
-    async fn change_with(
-        &mut self,
-        reply: RegistryReply,
-        start: impl FnOnce(&mut Controller, Moment) -> Vec<Output>,
-    ) {
-        self.changes.insert(self.token, reply);
-        let deadline = self.now() + crate::limits::DEFAULT_DEADLINE;
-        let outputs = start(&mut self.controller, deadline);
-        self.outputs(outputs).await;
     }
 
     async fn change(&mut self, reply: RegistryReply, input: Input) {

@@ -9,8 +9,9 @@ use kvdb::{Batch, Database, DatabaseInfo, Node};
 
 use super::migration::{self, Failure};
 use super::store::list_all;
+use crate::limits::MAX_HOLDERS;
 use crate::recovery::{MAX_BLOCK_CHANGES, Offer, Origin, offer_key};
-use crate::{DatabaseSettings, StoreId};
+use crate::{DatabaseSettings, Durability, RegistryError, StoreId};
 
 /// Exists from before a standalone node creates its registry until its offers are in it, so that a crash loses no offer.
 const JOINING: &str = "fleet.joining";
@@ -22,6 +23,26 @@ pub(crate) struct Imports {
     pub(crate) exclusive: bool,
     /// Overrides the fleet's default settings.
     pub(crate) settings: Option<DatabaseSettings>,
+}
+
+impl Imports {
+    pub(crate) fn exclusive(settings: Option<DatabaseSettings>) -> Result<Self, RegistryError> {
+        if let Some(settings) = settings {
+            let holders = settings.holders;
+            if !(1..=MAX_HOLDERS).contains(&holders) {
+                return Err(RegistryError::Holders { holders });
+            }
+            if let Some(needed) = settings.durability.map(Durability::needed)
+                && !(1..=holders).contains(&needed)
+            {
+                return Err(RegistryError::Durability { needed, holders });
+            }
+        }
+        Ok(Self {
+            exclusive: true,
+            settings,
+        })
+    }
 }
 
 /// Opens the registry and writes this node's offers to it.

@@ -37,7 +37,7 @@ impl Signer for NodeSigner {
 }
 
 /// Everything in a database.
-pub(super) fn list_all(database: &Database) -> Result<BTreeMap<Key, Bytes>, ReadError> {
+pub(crate) fn list_all(database: &Database) -> Result<BTreeMap<Key, Bytes>, ReadError> {
     let mut all = BTreeMap::new();
     let mut options = ListOptions::new(Prefix::root());
     loop {

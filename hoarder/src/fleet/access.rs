@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::{Fleet, FleetError};
 use crate::driver::Command;
+use crate::limits::DEFAULT_DEADLINE;
 
 /// One member's view of the fleet's access records.
 #[derive(Debug, Clone, Default)]
@@ -57,8 +58,12 @@ impl Fleet {
         value: Bytes,
         removed: Vec<String>,
     ) -> Result<(), FleetError> {
-        self.ask(|reply| Command::AccessRecord((name, value), removed, reply))
-            .await??;
+        self.ask(|reply| {
+            Command::change(reply, move |fleet, token, now| {
+                fleet.put_access_record(token, (name, value), &removed, now + DEFAULT_DEADLINE)
+            })
+        })
+        .await??;
         Ok(())
     }
 }

@@ -22,8 +22,12 @@ impl Fleet {
         name: Option<MemberName>,
     ) -> Result<(), FleetError> {
         self.sync_registry(DEFAULT_DEADLINE).await?;
-        self.ask(|reply| Command::AddReplica(peer, grant, name, reply))
-            .await??;
+        self.ask(|reply| {
+            Command::change(reply, move |fleet, token, now| {
+                fleet.add_replica(token, peer, &grant, name, now + DEFAULT_DEADLINE)
+            })
+        })
+        .await??;
         Ok(())
     }
 
@@ -33,8 +37,12 @@ impl Fleet {
     /// # Errors
     /// [`FleetError::Registry`].
     pub async fn remove_replica(&self, peer: PeerId) -> Result<(), FleetError> {
-        self.ask_synced(|reply| Command::RemoveReplica(peer, reply))
-            .await?;
+        self.ask_synced(|reply| {
+            Command::change(reply, move |fleet, token, now| {
+                fleet.remove_replica(token, peer, now + DEFAULT_DEADLINE)
+            })
+        })
+        .await?;
         Ok(())
     }
 

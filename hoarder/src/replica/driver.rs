@@ -133,7 +133,7 @@ impl Driver {
             for (name, generation) in dropped {
                 match self.node.drop_generation(&name, generation).await {
                     Ok(()) => {
-                        tracing::warn!(%name, "the fleet dropped the database; deleted the local copy")
+                        tracing::warn!(%name, "the fleet dropped the database; deleted the local copy");
                     }
                     Err(DropError::NotFound(_)) => {}
                     Err(error) => return Err(io::Error::other(error)),

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
 mod api;
+mod join;
 mod names;
 mod readings;
 mod sockets;

@@ -8,7 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::VersionVector;
+use bytes::Bytes;
+use crdt::{Key, VersionVector};
 use kvdb_proto::PeerId;
 
 use super::registry_changes::{RecordDone, RegistryError};
@@ -35,20 +36,28 @@ impl Learners {
 
 impl Controller {
     pub(super) fn add_member(&mut self, token: u64, peer: PeerId, deadline: Moment) {
+        match self.member_entries(peer) {
+            Ok(entries) => self.change_entries(token, RecordDone::Added, deadline, entries),
+            Err(error) => self.refuse(token, error),
+        }
+    }
+
+    /// The entries that add a member; none if it was added before.
+    pub(super) fn member_entries(
+        &self,
+        peer: PeerId,
+    ) -> Result<Vec<(Key, Option<Bytes>)>, RegistryError> {
         if self.registry.forgotten().contains(&peer) {
-            return self.refuse(token, RegistryError::Gone);
+            return Err(RegistryError::Gone);
         }
         if public_key(&peer).is_none() {
-            return self.refuse(token, RegistryError::Identity);
+            return Err(RegistryError::Identity);
         }
         if self.membership.known() >= MAX_MEMBERS && !self.membership.is_member(&peer) {
-            return self.refuse(token, RegistryError::TooManyMembers);
+            return Err(RegistryError::TooManyMembers);
         }
-        if self.registry.added().contains_key(&peer) {
-            return self.answer_known(token, Ok(RecordDone::Added), deadline);
-        }
-        let entry = member_key(&peer).map(|key| (key, encode_number(0)));
-        self.change(token, RecordDone::Added, deadline, entry);
+        let key = member_key(&peer).filter(|_| !self.registry.added().contains_key(&peer));
+        Ok(Vec::from_iter(key.map(|key| (key, Some(encode_number(0))))))
     }
 
     /// The registry has a member that an operator added.
@@ -58,7 +67,7 @@ impl Controller {
         }
         let known_to_all = self.registry.added().get(&peer) == Some(&true);
         if !self.membership.is_member(&peer) {
-            tracing::info!(%peer, "member added by an operator");
+            tracing::info!(%peer, "member added");
         }
         self.update_learners();
         self.membership.add(peer, known_to_all, now);

@@ -11,6 +11,7 @@ use super::lease::Fence;
 use super::{Controller, NewSettings, Output};
 use crate::barrier::Durability;
 use crate::claims::read_quorum;
+use crate::join::{InviteError, JoinRefusal};
 use crate::limits::{
     DEFAULT_HOLDERS, DEFAULT_WRITE_QUORUM, MAX_DATABASES, MAX_HOLDERS, MAX_MEMBERS,
 };
@@ -121,6 +122,12 @@ pub enum RegistryError {
         "this node is not in sync with the fleet's registry; retry, or use another member; nothing was written"
     )]
     NotReady,
+    /// An invitation was not created or revoked.
+    #[error(transparent)]
+    Invite(#[from] InviteError),
+    /// A node was not admitted.
+    #[error(transparent)]
+    Join(#[from] JoinRefusal),
     /// The registry could not be written; the change may exist.
     #[error("the registry could not be written; the change may exist")]
     Unknown,
@@ -357,6 +364,7 @@ impl Controller {
 
     /// Ends changes that are durable or late.
     pub(super) fn advance_changes(&mut self, now: Moment) {
+        self.advance_admissions(now);
         let outcome = |change: &Change| match &change.until {
             Until::Durable(mark) if self.is_durable(mark) => Some(change.outcome),
             // The new one is to come only now.
@@ -432,6 +440,7 @@ impl Controller {
     }
 
     /// Writes entries in one block, and reports `done` once a majority has it.
+    /// Without entries, confirms the merged registry instead.
     pub(super) fn change_entries(
         &mut self,
         token: u64,
@@ -439,6 +448,9 @@ impl Controller {
         deadline: Moment,
         entries: Vec<(Key, Option<Bytes>)>,
     ) {
+        if entries.is_empty() {
+            return self.answer_known(token, Ok(done), deadline);
+        }
         if !self.is_member() {
             return self.refuse(token, RegistryError::NotReady);
         }

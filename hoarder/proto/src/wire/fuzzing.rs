@@ -36,7 +36,7 @@ pub fn read_any(data: &[u8]) -> usize {
             .map(|request| assert_eq!(Request::decode(request.encode()), Ok(request))),
         Response::decode(bytes()).map(check_response),
     ];
-    accepted + lenient.into_iter().flatten().count()
+    accepted + lenient.into_iter().flatten().count() + crate::join::read_any(data)
 }
 
 fn check_response(response: Response) {

@@ -1,0 +1,233 @@
+//! The messages of `/kvdb/join/1`: one request and one response per stream.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use crdt::codec::cbor::{Reader, Writer};
+use kvdb_proto::{Multiaddr, PeerId};
+
+use super::{
+    InvitationId, InvitationProof, JoinRefusal, MAX_ADDRESS_BYTES, MAX_ADDRESSES, Proof, Vote,
+};
+use crate::limits::{MAX_MEMBER_NAME_BYTES, MAX_MEMBERS};
+use crate::names::MemberName;
+use crate::wire::{WireError, fields, index_of, invalid, number, one_of, open, peer};
+
+/// In wire order.
+const REFUSALS: [JoinRefusal; 9] = [
+    JoinRefusal::Unknown,
+    JoinRefusal::Expired,
+    JoinRefusal::Used,
+    JoinRefusal::Revoked,
+    JoinRefusal::Removed,
+    JoinRefusal::Full,
+    JoinRefusal::WrongSecret,
+    JoinRefusal::WrongSize,
+    JoinRefusal::Unavailable,
+];
+
+/// The members that a new node starts with, and their known addresses.
+pub type Roster = BTreeMap<PeerId, Vec<Multiaddr>>;
+
+/// A request for admission.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Request {
+    /// Redeems an invitation. A replica sends its name, because it cannot write the registry.
+    Redeem(InvitationProof, Option<MemberName>),
+    /// Asks to join or form the fleet that has the proven secret.
+    Hello(Proof, Box<Hello>),
+}
+
+/// The state of a node that has no fleet yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hello {
+    pub(super) expect: usize,
+    /// The address that the sender dialed. A seed behind NAT cannot recognize its own otherwise.
+    pub(super) seed: Multiaddr,
+    pub(super) vote: Vote,
+}
+
+/// The outcome of a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Response {
+    /// The requester is a member.
+    Member(Roster),
+    /// The requester is an edge replica.
+    Replica(Roster),
+    /// The responder has no fleet either.
+    Forming(Box<Vote>),
+    /// The requester was not admitted.
+    Refused(JoinRefusal),
+}
+
+/// A response as it is sent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SignedResponse {
+    /// The responder's proof of the fleet secret; zeros unless the requester proved it first.
+    pub proof: Proof,
+    /// The outcome.
+    pub response: Response,
+}
+
+impl Request {
+    /// The message's bytes.
+    pub fn encode(&self) -> Bytes {
+        let mut writer = Writer::default();
+        match self {
+            Self::Redeem(proof, name) => {
+                writer.array(4).uint(0).bytes(&proof.id.0);
+                writer.bytes(&proof.masked_key);
+                writer.text(name.as_ref().map_or("", MemberName::as_str));
+            }
+            Self::Hello(proof, hello) => {
+                writer.array(5).uint(1).bytes(proof);
+                writer.uint(hello.expect as u64).bytes(hello.seed.as_ref());
+                hello.vote.write(&mut writer);
+            }
+        }
+        writer.into_bytes()
+    }
+
+    /// Parses a message.
+    ///
+    /// # Errors
+    /// If it is malformed.
+    pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
+        let (mut reader, count, kind) = open(bytes)?;
+        let request = match kind {
+            0 => {
+                fields(count, 4)?;
+                let proof = InvitationProof {
+                    id: InvitationId(reader.bytes_of("an invitation id")?),
+                    masked_key: reader.bytes_of("a proof")?,
+                };
+                let name = reader.text("a name", MAX_MEMBER_NAME_BYTES)?;
+                Self::Redeem(proof, String::from_utf8_lossy(&name).parse().ok())
+            }
+            1 => {
+                fields(count, 5)?;
+                let proof = reader.bytes_of("a proof")?;
+                let hello = Hello {
+                    expect: number(&mut reader, "a fleet size")?,
+                    seed: address(&mut reader)?,
+                    vote: Vote::read(&mut reader)?,
+                };
+                Self::Hello(proof, Box::new(hello))
+            }
+            kind => return Err(WireError::UnknownKind { kind }),
+        };
+        reader.finish()?;
+        Ok(request)
+    }
+}
+
+impl From<Response> for SignedResponse {
+    fn from(response: Response) -> Self {
+        let proof = Proof::default();
+        Self { proof, response }
+    }
+}
+
+impl SignedResponse {
+    /// The message's bytes.
+    pub fn encode(&self) -> Bytes {
+        let mut writer = Writer::default();
+        writer.array(3);
+        match &self.response {
+            Response::Member(roster) => write_roster(writer.uint(0), roster),
+            Response::Replica(roster) => write_roster(writer.uint(1), roster),
+            Response::Forming(vote) => vote.write(writer.uint(2)),
+            Response::Refused(refusal) => _ = writer.uint(3).uint(index_of(refusal, &REFUSALS)),
+        }
+        writer.bytes(&self.proof);
+        writer.into_bytes()
+    }
+
+    /// Parses a message.
+    ///
+    /// # Errors
+    /// If it is malformed.
+    pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
+        let (mut reader, count, kind) = open(bytes)?;
+        fields(count, 3)?;
+        let response = match kind {
+            0 => Response::Member(roster(&mut reader)?),
+            1 => Response::Replica(roster(&mut reader)?),
+            2 => Response::Forming(Box::new(Vote::read(&mut reader)?)),
+            3 => Response::Refused(one_of(&mut reader, "a refusal", &REFUSALS)?),
+            kind => return Err(WireError::UnknownKind { kind }),
+        };
+        let proof = reader.bytes_of("a proof")?;
+        reader.finish()?;
+        Ok(Self { proof, response })
+    }
+}
+
+fn address(reader: &mut Reader) -> Result<Multiaddr, WireError> {
+    let bytes = reader.bytes("an address", MAX_ADDRESS_BYTES)?;
+    Multiaddr::try_from(bytes.to_vec()).map_err(|_| invalid("an address"))
+}
+
+pub(super) fn addresses(reader: &mut Reader) -> Result<Vec<Multiaddr>, WireError> {
+    let count = reader.array("addresses", MAX_ADDRESSES)?;
+    (0..count).map(|_| address(reader)).collect()
+}
+
+/// Omits the addresses beyond the limits.
+pub(super) fn write_addresses(writer: &mut Writer, addresses: &[Multiaddr]) {
+    let fits = |address: &&Multiaddr| address.len() <= MAX_ADDRESS_BYTES;
+    let kept = addresses.iter().filter(fits).take(MAX_ADDRESSES);
+    writer.array(kept.clone().count());
+    for address in kept {
+        writer.bytes(address.as_ref());
+    }
+}
+
+/// A roster's stored form.
+pub fn encode_roster(roster: &Roster) -> Bytes {
+    let mut writer = Writer::default();
+    write_roster(&mut writer, roster);
+    writer.into_bytes()
+}
+
+/// Parses a roster's stored form.
+///
+/// # Errors
+/// If it is malformed.
+pub fn decode_roster(bytes: Bytes) -> Result<Roster, WireError> {
+    let mut reader = Reader::new(bytes);
+    let roster = roster(&mut reader)?;
+    reader.finish()?;
+    Ok(roster)
+}
+
+fn roster(reader: &mut Reader) -> Result<Roster, WireError> {
+    let count = reader.array("members", MAX_MEMBERS)?;
+    let member = |_| {
+        reader.array_of("a member", 2)?;
+        Ok((peer(reader)?, addresses(reader)?))
+    };
+    (0..count).map(member).collect()
+}
+
+fn write_roster(writer: &mut Writer, roster: &Roster) {
+    writer.array(roster.len());
+    for (peer, addresses) in roster {
+        write_addresses(writer.array(2).bytes(&peer.to_bytes()), addresses);
+    }
+}
+
+/// Runs every join decoder on arbitrary bytes, and returns how many accepted them.
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) fn read_any(data: &[u8]) -> usize {
+    use super::Token;
+    let bytes = || Bytes::copy_from_slice(data);
+    let decoded = [
+        Request::decode(bytes()).map(|it| assert_eq!(Request::decode(it.encode()), Ok(it))),
+        SignedResponse::decode(bytes())
+            .map(|it| assert_eq!(SignedResponse::decode(it.encode()), Ok(it))),
+        Token::decode(bytes()).map(|it| assert_eq!(it.reveal().parse(), Ok(it))),
+    ];
+    let text = String::from_utf8_lossy(data).parse::<Token>();
+    decoded.into_iter().flatten().count() + usize::from(text.is_ok())
+}

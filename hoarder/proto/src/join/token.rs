@@ -1,0 +1,116 @@
+//! The text form of an invitation.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use crdt::codec::cbor::{Reader, Writer};
+use kvdb_proto::{Multiaddr, PeerId};
+use sha2::{Digest as _, Sha256};
+use thiserror::Error;
+
+use super::message::{addresses, write_addresses};
+use super::{InvitationId, InvitationSecret, InviteError, MAX_ADDRESS_BYTES, MAX_ADDRESSES};
+use crate::wire::{WireError, flag, peer};
+
+const PREFIX: &str = "kvdb1_";
+
+/// Everything a node needs to join. Parse it with [`str::parse`]; `Debug` hides the secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Token {
+    /// The member that redeems the token. Its identity authenticates the fleet to the joiner.
+    pub issuer: PeerId,
+    /// The issuer's addresses.
+    pub addresses: Vec<Multiaddr>,
+    /// Whether the token is for an edge replica. The issuer relies on its own record instead.
+    pub replica: bool,
+    /// The secret.
+    pub secret: InvitationSecret,
+}
+
+/// Why text is not a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum TokenError {
+    /// The prefix is missing.
+    #[error("not an invitation token; `kvdb invite` prints one that starts with {PREFIX}")]
+    Prefix,
+    /// The checksum or encoding is wrong.
+    #[error("the token is truncated or mistyped; copy the whole line that `kvdb invite` printed")]
+    Corrupt,
+}
+
+fn checksum(body: &[u8]) -> [u8; 4] {
+    let hash = Sha256::digest(body);
+    hash.first_chunk().copied().unwrap_or_default()
+}
+
+impl Token {
+    /// Assembles a token.
+    ///
+    /// # Errors
+    /// [`InviteError::Addresses`].
+    pub fn new(
+        issuer: PeerId,
+        addresses: Vec<Multiaddr>,
+        replica: bool,
+        secret: InvitationSecret,
+    ) -> Result<Self, InviteError> {
+        let fits = |address: &Multiaddr| (1..=MAX_ADDRESS_BYTES).contains(&address.len());
+        if !(1..=MAX_ADDRESSES).contains(&addresses.len()) || !addresses.iter().all(fits) {
+            return Err(InviteError::Addresses);
+        }
+        Ok(Self {
+            issuer,
+            addresses,
+            replica,
+            secret,
+        })
+    }
+
+    /// The invitation's public id.
+    pub fn id(&self) -> InvitationId {
+        self.secret.id()
+    }
+
+    /// The text to give to the joiner. It contains the secret.
+    pub fn reveal(&self) -> String {
+        let mut writer = Writer::default();
+        writer.array(4).bytes(&self.secret.0);
+        writer.bytes(&self.issuer.to_bytes());
+        writer.uint(self.replica.into());
+        write_addresses(&mut writer, &self.addresses);
+        let checksum = checksum(writer.as_slice());
+        let encoded = URL_SAFE_NO_PAD.encode(writer.raw(&checksum).as_slice());
+        format!("{PREFIX}{encoded}")
+    }
+
+    pub(super) fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        reader.array_of("a token", 4)?;
+        let token = Self {
+            secret: InvitationSecret(reader.bytes_of("a secret")?),
+            issuer: peer(&mut reader)?,
+            replica: flag(&mut reader, "a role")?,
+            addresses: addresses(&mut reader)?,
+        };
+        reader.finish()?;
+        Ok(token)
+    }
+}
+
+impl std::str::FromStr for Token {
+    type Err = TokenError;
+
+    /// Ignores whitespace, because terminals and mail wrap long lines.
+    fn from_str(text: &str) -> Result<Self, TokenError> {
+        let text: String = text.split_whitespace().collect();
+        let encoded = text.strip_prefix(PREFIX).ok_or(TokenError::Prefix)?;
+        let bytes = URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
+        bytes
+            .split_last_chunk()
+            .filter(|(body, sum)| checksum(body) == **sum)
+            .and_then(|(body, _)| Self::decode(Bytes::copy_from_slice(body)).ok())
+            .ok_or(TokenError::Corrupt)
+    }
+}

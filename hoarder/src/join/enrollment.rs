@@ -1,0 +1,178 @@
+//! Determines a node's fleet at startup: from its data directory, or else by its [`Bootstrap`].
+
+use std::io;
+use std::path::Path;
+
+use hoarder_proto::join::{FleetSecret, Roster, Token};
+use hoarder_proto::registry::{Registry, registry_id, registry_name};
+use kvdb::Node;
+
+use super::{Bootstrap, JoinError, files, formation, redeem};
+use crate::driver::{Imports, list_all};
+use crate::{DatabaseSettings, Fleet, FleetError, MemberName, Options, Replica};
+
+/// A node's durable admission as a member, for programs that can run as either a member or an edge replica.
+#[derive(Debug)]
+pub struct Enrollment {
+    roster: Roster,
+    secret: Option<FleetSecret>,
+    is_new: bool,
+}
+
+impl Enrollment {
+    /// Whether a data directory has been enrolled as a member.
+    pub fn exists(directory: &Path) -> bool {
+        directory.join(files::ROSTER).exists()
+    }
+
+    /// Loads or creates the enrollment. `None` means that the node is an edge replica called `name`; use [`Replica::start`].
+    ///
+    /// # Errors
+    /// See [`JoinError`].
+    pub async fn obtain(
+        node: &Node,
+        bootstrap: Bootstrap,
+        name: Option<MemberName>,
+    ) -> Result<Option<Self>, JoinError> {
+        let directory = node.data_dir();
+        if Replica::is_enrolled(directory) {
+            return match bootstrap {
+                Bootstrap::Found | Bootstrap::Join(Token { replica: true, .. }) => {
+                    tracing::info!("restarting as an edge replica; no token is redeemed");
+                    Ok(None)
+                }
+                _ => Err(JoinError::WrongRole),
+            };
+        }
+        if node.streams().is_none() || node.is_open_to_all() {
+            return Err(JoinError::NotPrivate);
+        }
+        node.admit_guests(true).await;
+        let stored = files::read_roster(directory)?;
+        let known = match stored.clone() {
+            None => roster_from_registry(node).await?,
+            Some(roster) if !roster.contains_key(&node.peer_id()) => {
+                return Err(JoinError::UnknownIdentity);
+            }
+            stored => stored,
+        };
+        let is_new = known.is_none();
+        let mut roster = match (known, &bootstrap) {
+            (Some(roster), Bootstrap::Join(token)) => add_issuer(node, roster, token).await?,
+            (Some(roster), _) => roster,
+            (None, Bootstrap::Found) => {
+                tracing::info!(directory = %directory.display(), "founding a private fleet; add nodes with `kvdb invite`");
+                Roster::new()
+            }
+            (None, Bootstrap::Form(formation)) => formation::form(node, formation).await?,
+            (None, Bootstrap::Join(token)) => redeem::redeem(node, token, name).await?,
+        };
+        if let Bootstrap::Join(Token { replica: true, .. }) = bootstrap {
+            Replica::enroll(directory, roster.into_iter().collect())
+                .map_err(files::error(directory))?;
+            return Ok(None);
+        }
+        roster.insert(node.peer_id(), Vec::new());
+        if stored.as_ref() != Some(&roster) {
+            files::write_roster(directory, &roster).await?;
+        }
+        let secret = match bootstrap {
+            Bootstrap::Form(formation) => Some(formation.secret),
+            _ => None,
+        };
+        Ok(Some(Self {
+            roster,
+            secret,
+            is_new,
+        }))
+    }
+
+    /// Whether the node had no fleet before.
+    pub fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    /// As [`Fleet::start`], with the enrolled members.
+    ///
+    /// # Errors
+    /// As [`Fleet::start`].
+    pub async fn start(self, node: Node, options: Options) -> Result<Fleet, FleetError> {
+        self.start_with(node, options, Imports::default()).await
+    }
+
+    /// As [`Fleet::start_exclusive`], with the enrolled members.
+    ///
+    /// # Errors
+    /// As [`Fleet::start_exclusive`].
+    pub async fn start_exclusive(
+        self,
+        node: Node,
+        options: Options,
+        settings: Option<DatabaseSettings>,
+    ) -> Result<Fleet, FleetError> {
+        self.start_with(node, options, Imports::exclusive(settings)?)
+            .await
+    }
+
+    async fn start_with(
+        mut self,
+        node: Node,
+        mut options: Options,
+        imports: Imports,
+    ) -> Result<Fleet, FleetError> {
+        options.members = self.roster.keys().copied().collect();
+        let directory = node.data_dir().to_owned();
+        let fleet =
+            Fleet::start_with(node.clone(), directory, options, imports, self.secret).await?;
+        let others = fleet.look(|fleet, _| fleet.membership().others().collect::<Vec<_>>());
+        for peer in others.await? {
+            if let Some(addresses) = self.roster.remove(&peer) {
+                node.keep_connected(peer, addresses).await;
+            }
+        }
+        Ok(fleet)
+    }
+}
+
+/// For a restored backup, or a member that used a configured member list so far.
+async fn roster_from_registry(node: &Node) -> Result<Option<Roster>, JoinError> {
+    let Some(registry) = read_registry(node).await? else {
+        return Ok(None);
+    };
+    if registry.store(&node.peer_id()).is_none() {
+        return Err(JoinError::UnknownIdentity);
+    }
+    let members = registry.started_members();
+    Ok(Some(members.map(|peer| (peer, Vec::new())).collect()))
+}
+
+/// On a restart, a token only supplies its issuer's addresses.
+async fn add_issuer(node: &Node, mut roster: Roster, token: &Token) -> Result<Roster, JoinError> {
+    if !roster.contains_key(&token.issuer) {
+        let registry = read_registry(node).await?.unwrap_or_default();
+        registry.store(&token.issuer).ok_or(JoinError::OtherFleet)?;
+    }
+    if token.replica {
+        return Err(JoinError::WrongRole);
+    }
+    roster.insert(token.issuer, token.addresses.clone());
+    Ok(roster)
+}
+
+async fn read_registry(node: &Node) -> Result<Option<Registry>, JoinError> {
+    let read = async {
+        let name = registry_name();
+        if !node.has_database(&name).map_err(io::Error::other)? {
+            return Ok(None);
+        }
+        // Opening a database replicates it, and the members are not known yet.
+        node.reserve_database(registry_id()).await;
+        let database = node.database(&name).await.map_err(io::Error::other)?;
+        let mut registry = Registry::default();
+        for (key, value) in &list_all(&database).map_err(io::Error::other)? {
+            registry.apply(key, Some(value));
+        }
+        Ok(Some(registry))
+    };
+    read.await.map_err(files::error(node.data_dir()))
+}

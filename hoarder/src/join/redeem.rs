@@ -1,0 +1,84 @@
+//! The joiner's side of an invitation.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use hoarder_proto::join::{JoinRefusal, Request, Response, Roster, Token};
+use kvdb::Node;
+use tokio::time::{sleep, timeout};
+
+use super::JoinError;
+use super::exchange::{self, RETRY_INTERVAL};
+use crate::MemberName;
+
+/// How long a joiner retries an unavailable issuer.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The head start of each address over the next.
+const DIAL_STAGGER: Duration = Duration::from_millis(250);
+
+pub(super) async fn redeem(
+    node: &Node,
+    token: &Token,
+    name: Option<MemberName>,
+) -> Result<Roster, JoinError> {
+    let request = Request::Redeem(token.secret.prove(&node.peer_id(), &token.issuer), name);
+    let mut last = None;
+    let attempts = async {
+        loop {
+            match attempt(node, token, &request).await {
+                Ok(response) => return response,
+                Err(cause) if last.as_ref() == Some(&cause) => {}
+                Err(cause) => {
+                    tracing::warn!(issuer = %token.issuer, cause, "cannot join yet; retrying");
+                    last = Some(cause);
+                }
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let response = timeout(JOIN_TIMEOUT, attempts).await;
+    let response = response.map_err(|_| JoinError::Unavailable {
+        cause: last.unwrap_or_else(|| "the request timed out".to_owned()),
+    })?;
+    match (response, token.replica) {
+        (Response::Member(mut roster), false) | (Response::Replica(mut roster), true) => {
+            tracing::info!(invitation = %token.id(), issuer = %token.issuer, "admitted to the fleet");
+            roster.insert(token.issuer, token.addresses.clone());
+            Ok(roster)
+        }
+        (Response::Refused(refusal), _) => Err(refusal.into()),
+        _ => Err(JoinError::WrongRole),
+    }
+}
+
+/// Fails if the attempt should be repeated.
+async fn attempt(node: &Node, token: &Token, request: &Request) -> Result<Response, String> {
+    connect(node, token).await?;
+    match exchange::request(node, token.issuer, request)
+        .await?
+        .response
+    {
+        Response::Refused(refusal @ JoinRefusal::Unavailable) => Err(refusal.to_string()),
+        response => Ok(response),
+    }
+}
+
+async fn connect(node: &Node, token: &Token) -> Result<(), String> {
+    let mut dials = FuturesUnordered::new();
+    for (rank, address) in (0..).zip(&token.addresses) {
+        dials.push(async move {
+            sleep(DIAL_STAGGER * rank).await;
+            (address, node.probe(address.clone()).await)
+        });
+    }
+    let mut causes = Vec::new();
+    while let Some((address, outcome)) = dials.next().await {
+        match outcome {
+            Ok(peer) if peer == token.issuer => return Ok(()),
+            Ok(_) => causes.push(format!("{address} leads to another node")),
+            Err(error) => causes.push(error.to_string()),
+        }
+    }
+    Err(causes.join("; "))
+}
