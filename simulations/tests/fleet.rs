@@ -119,6 +119,7 @@ cases! {
     writes_survive_restarts_replacements_and_holder_changes "situation_06"
     #[ignore = "slow"]
     three_members_join_at_once "fleet-grows"
+    invitations_stay_single_use_and_repeatable_under_faults "fleet-invitations"
     partial_views_pauses_and_clock_steps_are_safe "situation_07"
     two_holders_drain_at_once_under_writes "situation_08"
     retried_requests_keep_their_outcome "situation_09"

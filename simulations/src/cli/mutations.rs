@@ -87,6 +87,7 @@ mod switched {
         ("fleet-weaker-retry", "fleet-retry"),
         ("fleet-all-decide", "fleet-race"),
         ("fleet-drain-ignored", "situation_08"),
+        ("fleet-invitation-not-reserved", "fleet-invitations"),
         ("fleet-claim-here", "fleet-split"),
         ("fleet-unready-counts", "quorum-joiner"),
         ("fleet-releases-unasked", "fleet-late"),

@@ -440,6 +440,7 @@ impl World {
         } else {
             "records_refused"
         });
+        self.admission_done(token, outcome);
         let Some(name) = self.fleet.creating.remove(&token) else {
             return;
         };

@@ -13,6 +13,7 @@
 //! expect one-winner       # no two if-absent puts of a key are confirmed, even in different views
 //! 40  require h0 1        # sets the write quorum of the first database
 //! 40  if-absent h0        # a conditional put, always of the same key; another through that member is a retry
+//! 40  invite 0 3 4        # nodes 3 and 4 race for one invitation of member 0; the loser gets another
 //! 40  remove h0           # deletes the key of `write` and `read`
 //! ```
 
@@ -28,6 +29,7 @@ pub(crate) enum Step {
     Require(NodeId, u8),
     IfAbsent(NodeId),
     Remove(NodeId),
+    Invite(NodeId, [NodeId; 2]),
 }
 
 /// The level of service that a scenario demands.
@@ -93,6 +95,11 @@ impl Directives {
                 .steps
                 .push((time(at)?, Step::Require(who(node)?, quorum.parse().ok()?))),
             [at, "if-absent", node] => self.steps.push((time(at)?, Step::IfAbsent(who(node)?))),
+            [at, "invite", issuer, one, other] => {
+                let joiners = [one.parse().ok()?, other.parse().ok()?];
+                self.steps
+                    .push((time(at)?, Step::Invite(issuer.parse().ok()?, joiners)));
+            }
             [at, "remove", node] => self.steps.push((time(at)?, Step::Remove(who(node)?))),
             _ => return None,
         }

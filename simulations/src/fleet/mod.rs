@@ -5,6 +5,7 @@ mod directives;
 mod drill;
 mod driver;
 mod faults;
+mod invitations;
 mod links;
 pub(crate) mod listing;
 mod observation;
@@ -167,6 +168,7 @@ pub(crate) struct Fleet {
     pub(crate) callers: usize,
     /// Members that were not there from the beginning.
     pub(crate) added: BTreeSet<NodeId>,
+    joins: invitations::Joins,
     /// Nodes that are told to hold nothing.
     pub(crate) draining: BTreeSet<NodeId>,
     /// Another start of a node's identity that is about, and until when.

@@ -274,6 +274,11 @@ impl World {
                     put_if(key, format!("once/{node}").into(), Condition::IfAbsent),
                 );
             }
+            Step::Invite(issuer, joiners) => {
+                if !self.race_to_join(issuer, joiners) {
+                    self.after(Time::secs(1), Event::Script(self.script.acts.len() + index));
+                }
+            }
             Step::Remove(node) => {
                 let Ok(key) = Key::parse("/kept/script") else {
                     return;

@@ -4,6 +4,7 @@ mod confirmation;
 mod databases;
 mod disk_loss;
 mod disk_space;
+mod formation;
 mod growth;
 mod handoff;
 mod harness;
