@@ -3,7 +3,9 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Zone};
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::store::StoreOpenError;
@@ -18,6 +20,10 @@ use tokio::net::TcpListener;
 use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, FleetConfig, default_file};
 use crate::http::{App, Server};
 use crate::limits::{FLEET_GOOD_BYE, WANTED_FILES};
+
+/// The longest wait for the configured databases of a new fleet.
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(10);
+const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running daemon.
 pub struct Daemon {
@@ -47,6 +53,9 @@ pub enum StartError {
     /// The fleet cannot be joined.
     #[error("fleet: {0}")]
     Fleet(#[from] FleetError),
+    /// The node was not admitted to a fleet.
+    #[error(transparent)]
+    Join(#[from] JoinError),
     /// This node is missing from `fleet.members`.
     #[error("this node is missing from fleet.members; add its peer id {peer}")]
     NoMember {
@@ -97,6 +106,7 @@ impl Daemon {
         let database_labels = config.database_labels;
         let zone = config.zone;
         let discovery = config.discovery;
+        let bootstrap = config.bootstrap;
         let config = config.base;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
@@ -105,11 +115,22 @@ impl Daemon {
         let listener = TcpListener::bind(address).await.map_err(no_http)?;
         let directory = config.node.data_dir.clone();
         let node = Node::open_with(config.node.discovery(discovery)).await?;
+        let invited = matches!(bootstrap, Some(Bootstrap::Join(_)));
+        let enrollment = enroll(&node, bootstrap, member_name.clone()).await?;
+        let founds = !invited && enrollment.as_ref().is_some_and(Enrollment::is_new);
         let started = match &config.fleet {
             // What is on disk is opened by the fleet, which knows what this node is to hold.
-            Some(fleet) => join(&node, directory, fleet, defaults, member_name, zone)
-                .await
-                .map(Some),
+            Some(fleet) => join(
+                &node,
+                directory,
+                enrollment,
+                fleet,
+                defaults,
+                member_name,
+                zone,
+            )
+            .await
+            .map(Some),
             None => open_databases(&node, config.databases.clone())
                 .await
                 .map(|()| None),
@@ -129,7 +150,10 @@ impl Daemon {
         );
         app.limit_database_labels(database_labels);
         app.set_tokens(&config.http, require_tokens);
-        app.create_databases(config.databases);
+        app.create_databases(config.databases.clone());
+        if let Some(fleet) = fleet.as_ref().filter(|_| founds) {
+            await_databases(fleet, &config.databases).await;
+        }
         let server = Server::start_with(listener, app, tls).map_err(no_http)?;
         Ok(Self {
             node,
@@ -202,10 +226,48 @@ fn want_files() {
     }
 }
 
+/// Founds, joins or forms a fleet if the node is to have one. Closes the node on failure.
+async fn enroll(
+    node: &Node,
+    bootstrap: Option<Bootstrap>,
+    name: Option<MemberName>,
+) -> Result<Option<Enrollment>, JoinError> {
+    let Some(bootstrap) = bootstrap else {
+        return Ok(None);
+    };
+    let enrollment = Box::pin(Enrollment::obtain(node, bootstrap, name.or_else(host_name))).await;
+    if enrollment.is_err() {
+        drop(node.close().await);
+    }
+    enrollment
+}
+
+/// Delays a new fleet's first requests, so that they find the configured databases.
+async fn await_databases(fleet: &Fleet, names: &[DatabaseName]) {
+    let created = async {
+        for name in names {
+            while !fleet
+                .placement(name)
+                .await
+                .is_ok_and(|placement| !placement.ready.is_empty())
+            {
+                tokio::time::sleep(FOUNDING_POLL_INTERVAL).await;
+            }
+        }
+    };
+    if tokio::time::timeout(FOUNDING_TIMEOUT, created)
+        .await
+        .is_err()
+    {
+        tracing::warn!("the configured databases are not ready yet; they may need more members");
+    }
+}
+
 /// Becomes a member of the fleet.
 async fn join(
     node: &Node,
     directory: PathBuf,
+    enrollment: Option<Enrollment>,
     config: &FleetConfig,
     defaults: DatabaseDefaults,
     name: Option<MemberName>,
@@ -224,7 +286,14 @@ async fn join(
         holders: config.holders,
         durability: None,
     });
-    let fleet = Fleet::start_exclusive(node.clone(), directory, options, settings).await?;
+    let fleet = match enrollment {
+        Some(enrollment) => {
+            enrollment
+                .start_exclusive(node.clone(), options, settings)
+                .await?
+        }
+        None => Fleet::start_exclusive(node.clone(), directory, options, settings).await?,
+    };
     fleet.set_zone(zone).await?;
     match name.or_else(host_name) {
         Some(name) => fleet.set_name(name).await?,

@@ -21,6 +21,7 @@ mod golden;
 mod growth;
 mod holders;
 mod hostile;
+mod join;
 mod kills;
 mod library;
 mod lost_files;

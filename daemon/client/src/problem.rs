@@ -112,7 +112,7 @@ pub enum Code {
     BackupFailed,
     /// This node is not a fleet member.
     NoFleet,
-    /// There is no such member.
+    /// There is no such member or invitation.
     NoMember,
     /// The database already exists with different settings.
     DatabaseExists,

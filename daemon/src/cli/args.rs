@@ -10,7 +10,7 @@ use kvdb_client::{Client, Condition, Database, Durability, ReadOptions, WriteOpt
 
 use super::failure::Failure;
 use super::help;
-use crate::config::Settings;
+use crate::config::{Mode, Settings};
 use crate::limits::WORK_TIMEOUT;
 
 /// kvdb: a replicated key-value store for path-shaped keys
@@ -25,7 +25,13 @@ pub(super) struct Cli {
 pub(super) enum Command {
     /// Create a node's data directory, identity and configuration file
     Init(InitArgs),
-    /// Run a node
+    /// Run a node of a private fleet: found one, join one, or restart
+    #[command(after_help = help::UP)]
+    Up(Box<RunArgs>),
+    /// Print a token with which another node can join the fleet
+    #[command(after_help = super::invite::EXAMPLES)]
+    Invite(super::invite::InviteArgs),
+    /// Run a node, standalone unless it has a fleet
     #[command(after_help = help::RUN)]
     Run(Box<RunArgs>),
     /// Write a value from an argument, a file or standard input
@@ -145,6 +151,8 @@ pub(super) struct RunArgs {
     pub(super) config: Option<PathBuf>,
     #[command(flatten)]
     pub(super) flags: Settings,
+    #[arg(skip = Mode::Run)]
+    pub(super) mode: Mode,
 }
 
 /// Where the node is.

@@ -3,7 +3,7 @@
 use clap::Command;
 
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Node", &["init", "run", "status", "peers"]),
+    ("Node", &["up", "invite", "init", "run", "status", "peers"]),
     (
         "Key",
         &[
@@ -68,7 +68,7 @@ pub(super) fn grouped(root: Command) -> Command {
 
 pub(super) const ROOT: &str = "\
 Examples:
-  kvdb run --data-dir data   # then, in another terminal:
+  kvdb up   # then, in another terminal:
   kvdb put /rack/7 up
   kvdb get /rack/7
   kvdb ls /rack
@@ -83,13 +83,22 @@ Exit codes:
   3  unavailable; retry
   4  the write may exist; retry with the same --request id";
 
+pub(super) const UP: &str = "\
+The data directory defaults to $XDG_DATA_HOME/kvdb or ~/.local/share/kvdb.
+Once it belongs to a fleet, the same command restarts the node.
+
+Examples:
+  kvdb up                 # first machine
+  kvdb up --join TOKEN    # other machines, with a token from `kvdb invite`
+  kvdb up --fleet-secret-file secret --fleet-seeds kv1,kv2,kv3 --fleet-expect 3";
+
 pub(super) const RUN: &str = "\
 Flags override KVDB_ environment variables, which override the configuration file.
 The file that `kvdb init` writes lists each setting's default and range.
 
 Examples:
-  kvdb run --data-dir data
-  kvdb run --data-dir data --p2p-bootstrap /ip4/10.0.0.2/tcp/7071";
+  kvdb run --data-dir data --p2p-enabled false
+  kvdb run --data-dir data --p2p-network-key-file key --p2p-bootstrap /ip4/10.0.0.2/tcp/7071";
 
 pub(super) const PUT: &str = "\
 Examples:

@@ -16,6 +16,7 @@ mod health;
 mod help;
 mod import;
 mod input;
+mod invite;
 mod key;
 mod lint;
 mod list;
@@ -75,6 +76,8 @@ fn execute(command: Command) -> Result<(), Failure> {
     match command {
         Command::Init(args) => serve::init(&args),
         Command::Run(args) => serve::run(*args),
+        Command::Up(args) => serve::up(*args),
+        Command::Invite(args) => invite::invite(args),
         Command::Put(args) => key::put(&args),
         Command::Get(args) => key::get(&args),
         Command::Rm(args) if args.recursive => purge::rm_recursive(&args),

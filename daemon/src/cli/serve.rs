@@ -1,4 +1,4 @@
-//! `init` and `run`.
+//! `init`, `up` and `run`.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::CommandFactory as _;
+use hoarder::join::JoinError;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -14,7 +15,7 @@ use super::args::{Cli, InitArgs, RunArgs};
 use super::failure::{Exit, Failure};
 use super::output::print_bytes;
 use super::reload::Reloader;
-use crate::config::{DaemonConfig, Settings, default_file};
+use crate::config::{DaemonConfig, Mode, Settings, default_file};
 use crate::run::{self, Daemon, StartError};
 
 /// Niceness added to the threads that serve peers. The benchmark's `attack-p99` row measures the effect.
@@ -28,6 +29,16 @@ pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
     let file = file.display();
     let text = format!("peer {peer}\nconfiguration {file}\nnext: kvdb run --config {file}\n");
     print_bytes(text.as_bytes())
+}
+
+/// `kvdb up`
+pub(super) fn up(mut args: RunArgs) -> Result<(), Failure> {
+    args.mode = Mode::Up;
+    // The default directory may contain the configuration file.
+    if args.config.is_none() {
+        args.flags = args.flags.with_default_data_dir();
+    }
+    run(args)
 }
 
 /// `kvdb run`
@@ -84,9 +95,12 @@ pub(super) fn configuration(args: RunArgs) -> Result<DaemonConfig, Failure> {
         Some(path) => Settings::read(&path).map_err(Failure::bad_input)?,
         None => Settings::default(),
     };
-    args.flags
-        .over(file)
-        .resolve()
+    let mut settings = args.flags.over(file);
+    if args.mode == Mode::Up {
+        settings = settings.with_default_data_dir();
+    }
+    settings
+        .resolve_as(args.mode)
         .map_err(|error| Failure::bad_input(format!("configuration: {error}")))
 }
 
@@ -123,9 +137,13 @@ async fn serve(config: DaemonConfig, reloader: Reloader) -> Result<(), Failure> 
     let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(no_signals)?;
     let hangups = signal(SignalKind::hangup()).map_err(no_signals)?;
-    let daemon = Daemon::start_with(config)
-        .await
-        .map_err(|error| not_started(&error))?;
+    // Joining can wait indefinitely, and is safe to interrupt.
+    let may_wait = config.bootstrap.is_some();
+    let daemon = tokio::select! {
+        started = Box::pin(Daemon::start_with(config)) => started.map_err(|error| not_started(&error))?,
+        _ = terminate.recv(), if may_wait => return Ok(()),
+        _ = interrupt.recv(), if may_wait => return Ok(()),
+    };
     let (url, peer) = (daemon.url(), daemon.node().peer_id());
     tracing::info!(%url, %peer, listen = ?daemon.node().listen_addresses(), "started");
     // For scripts that wait for it; nobody may be reading.
@@ -166,7 +184,7 @@ fn stopped_at_once() -> Failure {
 }
 
 fn not_started(error: &StartError) -> Failure {
-    if error.is_taken() {
+    if error.is_taken() || matches!(error, StartError::Join(JoinError::Unavailable { .. })) {
         Failure::retry(error)
     } else {
         Failure::bad_input(error)

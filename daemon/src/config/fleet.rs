@@ -10,18 +10,22 @@ use super::faults::Faults;
 use super::schema::{Fleet, Settings};
 use super::validated::FleetConfig;
 
-/// Returns `None` for a standalone node.
-pub(super) fn resolve(settings: &Settings, faults: &mut Faults) -> Option<FleetConfig> {
+/// Returns `None` for a standalone node. A node that `enrolls` learns its members at startup.
+pub(super) fn resolve(
+    settings: &Settings,
+    enrolls: bool,
+    faults: &mut Faults,
+) -> Option<FleetConfig> {
     let fleet = &settings.fleet;
     let listed = fleet.members.get().len();
-    if listed == 0 && !fleet.single.get() {
+    if listed == 0 && !fleet.single.get() && !enrolls {
         let given = settings
             .all()
             .into_iter()
             .filter(|setting| setting.is_given());
         let mut names = given.filter_map(|setting| setting.spec().key.strip_prefix("fleet."));
         if names.any(|name| !["members", "single"].contains(&name)) {
-            faults.add(&fleet.members, "[]", "required by the other [fleet] keys; list the members' peer ids, or set single = true");
+            faults.add(&fleet.members, "[]", "required by the other [fleet] keys; use `kvdb up`, list the members' peer ids, or set single = true");
         }
         return None;
     }
@@ -34,7 +38,8 @@ pub(super) fn resolve(settings: &Settings, faults: &mut Faults) -> Option<FleetC
         let problem = format!("at most {MAX_MEMBERS} members");
         faults.add(&fleet.members, members.len(), problem);
     }
-    let most = (listed as u64).clamp(1, MAX_HOLDERS.into());
+    let size = if enrolls { MAX_MEMBERS } else { listed };
+    let most = (size as u64).clamp(1, MAX_HOLDERS.into());
     let holders = faults
         .optional(&fleet.holders, 1, most)
         .unwrap_or(most.min(DEFAULT_HOLDERS.into()));

@@ -1,5 +1,6 @@
 //! Configuration: [`Settings`] from the file, environment and flags resolve to a validated [`DaemonConfig`].
 
+mod bootstrap;
 mod compat;
 mod faults;
 mod fleet;
@@ -16,6 +17,7 @@ mod validated;
 
 use std::path::{Path, PathBuf};
 
+pub(crate) use bootstrap::Mode;
 pub use compat::{Raw, RawFleet, RawHistory, RawHttp, RawP2p, RawStore, RunFlags};
 pub use faults::{ConfigError, Fault};
 pub(crate) use log::LogFormat;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hoarder::join::Bootstrap;
 use kvdb::limits::MAX_SHARDS;
 use kvdb::{
     DiscoveryOptions, Durability, HistoryOptions, NetworkKey, NetworkOptions, NodeOptions,
@@ -12,6 +13,7 @@ use kvdb::{
 };
 use tracing_subscriber::EnvFilter;
 
+use super::bootstrap::{self, Mode};
 use super::faults::{ConfigError, Faults};
 use super::schema::{History, Http, P2p, Settings, Store};
 use super::setting::{RawToken, Setting};
@@ -22,7 +24,7 @@ use super::{fleet, log};
 use crate::limits::MIN_TOKEN_BYTES;
 
 /// Replaces a secret in an error.
-const HIDDEN: &str = "(hidden)";
+pub(super) const HIDDEN: &str = "(hidden)";
 
 impl Settings {
     /// Applies defaults and validates the result.
@@ -30,6 +32,10 @@ impl Settings {
     /// # Errors
     /// Lists every invalid setting with its key, value and valid range.
     pub fn resolve(&self) -> Result<DaemonConfig, ConfigError> {
+        self.resolve_as(Mode::Run)
+    }
+
+    pub(crate) fn resolve_as(&self, mode: Mode) -> Result<DaemonConfig, ConfigError> {
         let mut faults = Faults::default();
         let node = &self.node;
         let data_dir = node.data_dir.get();
@@ -58,8 +64,9 @@ impl Settings {
             log::LogFormat::Text
         });
         let http = http(&self.http, &mut faults);
-        let fleet = fleet::resolve(self, &mut faults);
-        let node = NodeOptions {
+        let bootstrap = bootstrap::resolve(self, mode, &mut faults);
+        let fleet = fleet::resolve(self, bootstrap.is_some(), &mut faults);
+        let mut node = NodeOptions {
             durability,
             network: network(&self.p2p, fleet.as_ref(), &mut faults),
             store: store(&self.store, &mut faults),
@@ -68,6 +75,11 @@ impl Settings {
             expiry_grace: Duration::from_secs(faults.number(&node.expiry_grace_seconds)),
             ..NodeOptions::new(data_dir)
         };
+        // Seeds also lead a restarted member to its fleet after all addresses have changed.
+        if let (Some(Bootstrap::Form(formation)), Some(network)) = (&bootstrap, &mut node.network) {
+            let seeds = formation.seeds.iter().map(|seed| seed.0.clone());
+            network.bootstrap.extend(seeds);
+        }
         let config = DaemonConfig {
             tls: super::tls::resolve(&self.http, &mut faults),
             require_tokens: self.http.require_tokens.get(),
@@ -82,6 +94,7 @@ impl Settings {
             warnings: warning.into_iter().collect(),
             log_format,
             database_labels: faults.count(&self.http.metrics_databases),
+            bootstrap,
             member_name: self
                 .fleet
                 .name

@@ -135,6 +135,22 @@ settings! {
     }
 
     fleet: Fleet = "fleet." {
+        /// Token from `kvdb invite`; prefer the variable or a file, because other local users can see flags.
+        /// It is redeemed only at the first start.
+        join: String, secret(), flag("join"), value_name("TOKEN"), example(r#""kvdb1_...""#);
+        /// A file that contains the token.
+        join_file: PathBuf, example(r#""join.token""#);
+        /// Secret of at least 16 bytes with which identically configured nodes form a fleet; prefer a file.
+        /// Any node that knows it can join. Requires seeds and expect.
+        secret: String, secret(), example(r#""...""#);
+        /// A file that contains the secret.
+        secret_file: PathBuf, example(r#""fleet.secret""#);
+        /// Where to find the nodes that share the secret.
+        /// Hosts, with port 7071 by default, or multiaddrs. A DNS name stands for all its addresses.
+        seeds: Vec<String>, value_name("HOST[:PORT],..."), example(r#"["kv1", "kv2", "kv3"]"#);
+        /// Number of nodes needed to form the fleet.
+        /// They must include a majority of the seed addresses. Further nodes join it.
+        expect: u64, range(1, fleet::MAX_MEMBERS as u64), value_name("NODES"), example("3");
         /// Peer ids of all members, including this node.
         /// A fleet places each database on some of its members and confirms a write once enough
         /// holders have it on disk. To enable it, uncomment the section header, use the same list on

@@ -28,6 +28,7 @@ pub(super) struct Spec {
     pub(super) example: Option<&'static str>,
     value_name: Option<&'static str>,
     switch: Option<&'static str>,
+    flag: Option<&'static str>,
     secret: bool,
 }
 
@@ -80,6 +81,12 @@ impl<T: Value> Setting<T> {
         self
     }
 
+    /// A shorter flag. The derived one also works.
+    pub(super) fn flag(mut self, flag: &'static str) -> Self {
+        self.spec.flag = Some(flag);
+        self
+    }
+
     /// Keeps the variable's value out of the help.
     pub(super) fn secret(mut self) -> Self {
         self.spec.secret = true;
@@ -126,9 +133,11 @@ impl Spec {
             .help(format!("{}{default}", summary.trim_end_matches('.')))
             .hide(key != self.key)
             .hide_env_values(self.secret);
-        match self.switch {
-            Some(flag) => arg.long(flag).num_args(0..=1).default_missing_value("true"),
-            None => arg.long(&*key.replace(['.', '_'], "-").leak()),
+        let derived: &str = key.replace(['.', '_'], "-").leak();
+        match (self.switch, self.flag) {
+            (Some(flag), _) => arg.long(flag).num_args(0..=1).default_missing_value("true"),
+            (None, Some(flag)) => arg.long(flag).alias(derived),
+            (None, None) => arg.long(derived),
         }
     }
 }

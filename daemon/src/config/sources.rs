@@ -1,6 +1,6 @@
 //! Reads [`Settings`] from TOML, flags and environment variables, and layers them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
@@ -8,6 +8,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::schema::Settings;
+use super::setting::Setting;
 
 impl Settings {
     /// Reads a configuration file, resolving relative paths against its directory.
@@ -101,16 +102,26 @@ impl Settings {
     /// Merges two layers. Values in `self` override `lower`; lists are replaced as a whole.
     #[must_use]
     pub fn over(mut self, mut lower: Self) -> Self {
-        // A key and a key file exclude each other, so either replaces both.
-        if self.p2p.network_key.given.is_some() || self.p2p.network_key_file.given.is_some() {
-            lower.p2p.network_key.given = None;
-            lower.p2p.network_key_file.given = None;
+        // A secret and its file exclude each other, so either replaces both.
+        for ((value, file), lower) in self.secrets().into_iter().zip(lower.secrets()) {
+            if value.given.is_some() || file.given.is_some() {
+                lower.0.given = None;
+                lower.1.given = None;
+            }
         }
         self.node
             .log
             .given
             .take_if(|filter| filter.trim().is_empty());
         self.or(lower)
+    }
+
+    fn secrets(&mut self) -> [(&mut Setting<String>, &mut Setting<PathBuf>); 3] {
+        [
+            (&mut self.p2p.network_key, &mut self.p2p.network_key_file),
+            (&mut self.fleet.join, &mut self.fleet.join_file),
+            (&mut self.fleet.secret, &mut self.fleet.secret_file),
+        ]
     }
 
     /// The data directory, if this layer sets it.

@@ -22,6 +22,8 @@ pub struct DaemonConfig {
     pub warnings: Vec<String>,
     pub(crate) log_format: super::LogFormat,
     pub(crate) database_labels: usize,
+    /// How the node gets its fleet; `None` if it is standalone or has a member list.
+    pub(crate) bootstrap: Option<hoarder::join::Bootstrap>,
     /// This member's name; `None` uses the host name.
     pub(crate) member_name: Option<hoarder::MemberName>,
     pub(crate) zone: Option<hoarder::Zone>,
@@ -38,6 +40,7 @@ impl From<Config> for DaemonConfig {
             warnings: Vec::new(),
             log_format: super::LogFormat::default(),
             database_labels: kvdb::limits::MAX_OPEN_DATABASES,
+            bootstrap: None,
             member_name: None,
             zone: None,
             database_defaults: DatabaseDefaults::Configured,

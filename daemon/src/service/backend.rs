@@ -102,8 +102,7 @@ impl Service {
     }
 
     pub(super) fn require_member(&self) -> Result<&Member, Problem> {
-        let detail =
-            "this node is not in a fleet; set fleet.members or fleet.single to enable fleet mode";
+        let detail = "this node is not in a fleet; start it with `kvdb up`, or set fleet.members";
         self.member()
             .ok_or_else(|| Problem::new(Code::NoFleet, detail))
     }

@@ -349,6 +349,7 @@ impl From<RegistryError> for Problem {
     fn from(error: RegistryError) -> Self {
         let detail = error.to_string();
         match error {
+            RegistryError::Invite(error) => error.into(),
             RegistryError::Exists => Self::new(Code::DatabaseExists, detail),
             RegistryError::ReservedName => Self::new(Code::BadDatabaseName, detail),
             RegistryError::TooMany => {

@@ -14,6 +14,7 @@ mod exposition;
 pub(crate) mod fleet;
 pub(crate) mod grant;
 pub(crate) mod health;
+pub(crate) mod invitations;
 mod keyring;
 pub(crate) mod maintenance;
 mod many;

@@ -2,6 +2,7 @@
 
 mod databases;
 mod fleet;
+mod invitations;
 mod keys;
 mod maintenance;
 mod many;
@@ -32,6 +33,7 @@ pub(super) fn all() -> OpenApiRouter {
         maintenance::all(),
         purge::all(),
         tokens::all(),
+        invitations::all(),
         node::all(),
         fleet::all(),
         vec![route("openapi", Read, routes!(openapi)).filtered()],

@@ -1,0 +1,135 @@
+//! `kvdb invite`.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use hoarder::join::{InvitationId, InviteOptions, Token};
+use kvdb_client::api::{Invitation, InviteRequest};
+
+use super::args::{ServerArgs, ShowArgs, duration};
+use super::failure::Failure;
+use super::output::{is_terminal, note, print, print_json, print_lines};
+use super::table::{Table, date};
+
+pub(super) const EXAMPLES: &str = "\
+The member that creates a token must be reachable when it is used.
+
+Examples:
+  kvdb invite                      # then, on the new machine: kvdb up --join TOKEN
+  kvdb invite --uses 5 --ttl 1d
+  kvdb invite --replica inventory --read-only
+  kvdb invite list";
+
+#[derive(Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct InviteArgs {
+    #[command(subcommand)]
+    command: Option<InviteCommand>,
+    /// How long the token is valid [default: 1h]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    ttl: Option<Duration>,
+    /// How many nodes may join with the token [default: 1]
+    #[arg(long, value_name = "N")]
+    uses: Option<u32>,
+    /// Admit an edge replica of these databases instead of a member
+    #[arg(long, value_name = "DB,...", value_delimiter = ',')]
+    replica: Option<Vec<String>>,
+    /// Accept no writes from the replica
+    #[arg(long, requires = "replica")]
+    read_only: bool,
+    /// Where the new node reaches this member's peer port [default: the member's own addresses]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    address: Vec<String>,
+    #[command(flatten)]
+    show: ShowArgs,
+}
+
+#[derive(Subcommand)]
+enum InviteCommand {
+    /// List invitations, without their tokens
+    List(ShowArgs),
+    /// Revoke an invitation; nodes that have used it stay
+    Revoke {
+        /// The invitation's id or token
+        invitation: String,
+        #[command(flatten)]
+        server: ServerArgs,
+    },
+}
+
+pub(super) fn invite(args: InviteArgs) -> Result<(), Failure> {
+    match &args.command {
+        None => create(args),
+        Some(InviteCommand::List(show)) => list(show),
+        Some(InviteCommand::Revoke { invitation, server }) => {
+            // Parsed here, so that no token ends up in a URL.
+            let id = invitation
+                .parse::<InvitationId>()
+                .or_else(|_| invitation.parse::<Token>().map(|token| token.id()))
+                .map_err(|_| {
+                    Failure::bad_input("expected a token, or an id from `kvdb invite list`")
+                })?;
+            server.client()?.revoke_invitation(&id.to_string())?;
+            print(format!("invitation {id} revoked"))
+        }
+    }
+}
+
+fn create(args: InviteArgs) -> Result<(), Failure> {
+    let ttl = args.ttl.unwrap_or(InviteOptions::default().ttl);
+    let invited = args.show.server.client()?.invite(&InviteRequest {
+        addresses: args.address,
+        read_only: args.read_only,
+        replica: args.replica,
+        ttl_ms: Some(ttl.as_millis().try_into().unwrap_or(u64::MAX)),
+        uses: args.uses,
+    })?;
+    if args.show.json {
+        return print_json(&invited);
+    }
+    print(&invited.token)?;
+    if is_terminal() {
+        note(format!(
+            "invitation {} is valid for {}; on the new machine, run: kvdb up --join TOKEN",
+            invited.id,
+            humantime::format_duration(ttl)
+        ));
+    }
+    Ok(())
+}
+
+fn list(args: &ShowArgs) -> Result<(), Failure> {
+    let all = args.server.client()?.invitations()?;
+    if args.json {
+        return print_json(&all);
+    }
+    let used = |it: &Invitation| format!("{}/{}", it.used_by.len(), it.uses);
+    if !is_terminal() {
+        return print_lines(all.invitations.iter().map(|it| {
+            format!(
+                "invitation {} {} used={} expires_ms={} issuer={} admits={}",
+                it.id,
+                it.state,
+                used(it),
+                it.expires_ms,
+                it.issuer,
+                role(it)
+            )
+        }));
+    }
+    let mut table = Table::new(["ID", "STATE", ">USED", "EXPIRES", "ISSUER", "ADMITS"]);
+    for it in &all.invitations {
+        let issuer = it.issuer_name.as_ref().unwrap_or(&it.issuer);
+        let expires = date(Some(it.expires_ms));
+        table.row([&it.id, &it.state, &used(it), &expires, issuer, &role(it)])?;
+    }
+    table.flush()
+}
+
+fn role(invitation: &Invitation) -> String {
+    match &invitation.replica {
+        None => "member".to_owned(),
+        Some(names) if invitation.read_only => format!("read-only-replica:{}", names.join(",")),
+        Some(names) => format!("replica:{}", names.join(",")),
+    }
+}

@@ -1,0 +1,132 @@
+//! Validates the settings with which a node founds, joins or forms a fleet.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use hoarder::join::{Bootstrap, Enrollment, Formation};
+
+use super::faults::Faults;
+use super::resolve::HIDDEN;
+use super::schema::{Fleet, Settings};
+use super::setting::Setting;
+
+const MAX_SECRET_FILE_BYTES: usize = 64 << 10;
+
+/// What a node becomes if no setting names a fleet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// A standalone node.
+    Run,
+    /// The founder of a private fleet.
+    Up,
+}
+
+impl Settings {
+    /// Falls back to `kvdb` in the user's data directory.
+    pub(crate) fn with_default_data_dir(mut self) -> Self {
+        let absolute = |name| {
+            std::env::var_os(name)
+                .map(PathBuf::from)
+                .filter(|it| it.is_absolute())
+        };
+        let base =
+            absolute("XDG_DATA_HOME").or_else(|| Some(absolute("HOME")?.join(".local/share")));
+        let given = &mut self.node.data_dir.given;
+        *given = given.take().or(base.map(|base| base.join("kvdb")));
+        self
+    }
+}
+
+/// Returns `None` for a standalone node or a fleet with a configured member list.
+pub(super) fn resolve(settings: &Settings, mode: Mode, faults: &mut Faults) -> Option<Bootstrap> {
+    let fleet = &settings.fleet;
+    let joins = fleet.join.given.is_some() || fleet.join_file.given.is_some();
+    let forms = has_secret(fleet) || !fleet.seeds.get().is_empty() || fleet.expect.given.is_some();
+    let listed = !fleet.members.get().is_empty() || fleet.single.get();
+    if u8::from(joins) + u8::from(forms) + u8::from(listed) > 1 {
+        let setting = if joins { &fleet.join } else { &fleet.secret };
+        let problem = "set only one of fleet.join, fleet.secret, fleet.members and fleet.single";
+        faults.add(setting, HIDDEN, problem);
+    }
+    let directory = settings.node.data_dir.get();
+    let enrolled = Enrollment::exists(&directory) || hoarder::Replica::is_enrolled(&directory);
+    // A token file may be deleted once it has been used.
+    let spent = enrolled
+        && fleet
+            .join_file
+            .given
+            .as_ref()
+            .is_some_and(|file| !file.exists());
+    let requested = if joins && !spent {
+        secret(&fleet.join, &fleet.join_file, faults).map(Bootstrap::Join)
+    } else if forms {
+        formation(fleet, faults).map(Bootstrap::Form)
+    } else {
+        None
+    };
+    // `run` must not open a private fleet's data to any peer.
+    let restarts = enrolled && settings.p2p.enabled.get();
+    let applies = !listed && (mode == Mode::Up || joins || forms || restarts);
+    applies.then(|| requested.unwrap_or(Bootstrap::Found))
+}
+
+fn has_secret(fleet: &Fleet) -> bool {
+    fleet.secret.given.is_some() || fleet.secret_file.given.is_some()
+}
+
+fn formation(fleet: &Fleet, faults: &mut Faults) -> Option<Formation> {
+    let (unset, problem) = ("(not set)", "required to form a fleet from a shared secret");
+    if !has_secret(fleet) {
+        faults.add(&fleet.secret, unset, problem);
+    }
+    if fleet.seeds.get().is_empty() {
+        faults.add(&fleet.seeds, unset, problem);
+    }
+    if fleet.expect.given.is_none() {
+        faults.add(&fleet.expect, unset, problem);
+    }
+    let secret = secret(&fleet.secret, &fleet.secret_file, faults);
+    Some(Formation {
+        seeds: faults.parse_all(&fleet.seeds, "not an address"),
+        expect: fleet.expect.given.map(|_| faults.count(&fleet.expect))?,
+        secret: secret?,
+    })
+}
+
+/// Parses a value that is given directly or in a file, and keeps it out of errors.
+fn secret<T: FromStr<Err: Display>>(
+    value: &Setting<String>,
+    file: &Setting<PathBuf>,
+    faults: &mut Faults,
+) -> Option<T> {
+    let parse = |text: &str| text.trim().parse::<T>().map_err(|error| error.to_string());
+    let Some(path) = &file.given else {
+        let parsed = parse(value.given.as_ref()?);
+        return parsed
+            .map_err(|error| faults.add(value, HIDDEN, error))
+            .ok();
+    };
+    let parsed = match read(path) {
+        _ if value.given.is_some() => {
+            Err(format!("conflicts with {}; set only one", value.spec.key))
+        }
+        Ok(text) => parse(text.trim_start_matches('\u{feff}')),
+        Err(error) => Err(format!("cannot be read ({error})")),
+    };
+    parsed
+        .map_err(|error| faults.add(file, path.display(), error))
+        .ok()
+}
+
+fn read(path: &Path) -> io::Result<String> {
+    let text = io::read_to_string(File::open(path)?.take(MAX_SECRET_FILE_BYTES as u64 + 1))?;
+    if text.len() > MAX_SECRET_FILE_BYTES {
+        return Err(io::Error::other(format!(
+            "longer than {MAX_SECRET_FILE_BYTES} bytes"
+        )));
+    }
+    Ok(text)
+}

@@ -1,0 +1,94 @@
+//! Creating, listing and revoking invitations.
+
+use std::time::Duration;
+
+use hoarder::join::{Invitation, InvitationState, InviteError, InviteOptions, Seed};
+use hoarder::{MemberNames, ReplicaGrant};
+use kvdb::DatabaseName;
+use kvdb_client::api;
+
+use super::{Caller, strings};
+use crate::config::Scope;
+use crate::problem::{Code, Problem};
+
+impl From<InviteError> for Problem {
+    fn from(error: InviteError) -> Self {
+        let code = match error {
+            InviteError::NotFound => Code::NoMember,
+            InviteError::NotUpgraded => Code::NotReady,
+            _ => Code::BadRequest,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+pub(crate) async fn create(
+    caller: &Caller,
+    request: api::InviteRequest,
+) -> Result<api::Invited, Problem> {
+    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let token = fleet.invite(options(&request)?).await?;
+    Ok(api::Invited {
+        addresses: strings(&token.addresses),
+        id: token.id().to_string(),
+        token: token.reveal(),
+    })
+}
+
+fn options(request: &api::InviteRequest) -> Result<InviteOptions, Problem> {
+    let mut options = InviteOptions::default();
+    options.ttl = request.ttl_ms.map_or(options.ttl, Duration::from_millis);
+    options.uses = request.uses.unwrap_or(options.uses);
+    for text in &request.addresses {
+        let invalid = |error| Problem::bad_request(format!("invalid address {text:?}: {error}"));
+        let Seed(address) = text.parse().map_err(invalid)?;
+        options.addresses.push(address);
+    }
+    if let Some(names) = &request.replica {
+        let databases = names.iter().map(|name| DatabaseName::parse(name));
+        options.replica = Some(ReplicaGrant {
+            databases: databases.collect::<Result<_, _>>()?,
+            read_only: request.read_only,
+        });
+    } else if request.read_only {
+        let detail = "only replicas can be read-only; list their databases in `replica`";
+        return Err(Problem::bad_request(detail));
+    }
+    Ok(options)
+}
+
+pub(crate) async fn list(caller: &Caller) -> Result<api::Invitations, Problem> {
+    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let (all, names) = (fleet.invitations().await?, fleet.member_names().await?);
+    let invitations = all.iter().map(|one| describe(one, &names)).collect();
+    Ok(api::Invitations { invitations })
+}
+
+fn describe(invitation: &Invitation, names: &MemberNames) -> api::Invitation {
+    let grant = invitation.replica.as_ref();
+    api::Invitation {
+        expires_ms: invitation.expires_ms,
+        id: invitation.id.to_string(),
+        issuer: invitation.issuer.to_string(),
+        issuer_name: names.get(&invitation.issuer),
+        read_only: grant.is_some_and(|grant| grant.read_only),
+        replica: grant.map(|grant| strings(&grant.databases)),
+        state: String::from(match invitation.state {
+            InvitationState::Active => "active",
+            InvitationState::Used => "used",
+            InvitationState::Revoked => "revoked",
+            InvitationState::Expired => "expired",
+        }),
+        used_by: strings(&invitation.used_by),
+        uses: invitation.uses,
+    }
+}
+
+pub(crate) async fn revoke(caller: &Caller, id: &str) -> Result<api::InvitationRevoked, Problem> {
+    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    fleet.revoke_invitation(id.parse()?).await?;
+    Ok(api::InvitationRevoked {
+        id: id.to_owned(),
+        revoked: true,
+    })
+}

@@ -1,0 +1,280 @@
+//! `kvdb up`, `kvdb invite` and formation from a shared secret, on real processes with default settings.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use kvdb_client::Client;
+
+use crate::cluster::{Node, PATIENCE, program};
+
+const SECRET: &str = "a-secret-for-these-tests";
+
+/// A machine with its own home directory.
+struct Host(Node);
+
+impl Host {
+    fn new() -> Self {
+        Self(Node::new())
+    }
+
+    fn started(args: &[&str]) -> Self {
+        let mut host = Self::new();
+        host.start(args);
+        host
+    }
+
+    fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.0.http)
+    }
+
+    fn data(&self) -> PathBuf {
+        self.0.dir.path().join(".local/share/kvdb")
+    }
+
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(program());
+        command
+            .args(args)
+            .current_dir(self.0.dir.path())
+            .env_clear();
+        command.env("HOME", self.0.dir.path()).envs([
+            ("KVDB_SERVER", self.url()),
+            ("KVDB_HTTP_LISTEN", format!("127.0.0.1:{}", self.0.http)),
+            (
+                "KVDB_P2P_LISTEN",
+                format!("/ip4/127.0.0.1/tcp/{}", self.0.peer),
+            ),
+        ]);
+        command
+    }
+
+    fn spawn(&mut self, args: &[&str]) {
+        let log = fs::File::create(self.0.dir.path().join("log")).unwrap();
+        let child = self.command(args).stdout(Stdio::null()).stderr(log).spawn();
+        self.0.child = Some(child.unwrap());
+    }
+
+    fn start(&mut self, args: &[&str]) {
+        self.spawn(args);
+        self.0.wait_ready();
+    }
+
+    fn form(&mut self, secret: &str, seeds: &str) {
+        let flags = format!("up --fleet-secret {secret} --fleet-seeds {seeds} --fleet-expect 3");
+        self.spawn(&flags.split(' ').collect::<Vec<_>>());
+    }
+
+    fn output(&self, args: &[&str]) -> Output {
+        self.command(args).output().unwrap()
+    }
+
+    #[track_caller]
+    fn run(&self, args: &[&str]) -> String {
+        let output = self.output(args);
+        assert!(output.status.success(), "{output:?}\n{}", self.0.log());
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    }
+
+    fn exit_code(&mut self) -> Option<i32> {
+        self.0.child.as_mut()?.try_wait().unwrap()?.code()
+    }
+
+    #[track_caller]
+    fn assert_refused(&mut self, args: &[&str], reason: &str) {
+        self.spawn(args);
+        self.until(|host| host.exit_code().is_some());
+        assert!(self.0.log().contains(reason), "{}", self.0.log());
+        assert_eq!(self.exit_code(), Some(2));
+    }
+
+    #[track_caller]
+    fn until(&mut self, mut condition: impl FnMut(&mut Self) -> bool) {
+        let end = Instant::now() + PATIENCE;
+        while !condition(self) {
+            assert!(Instant::now() < end, "timed out:\n{}", self.0.log());
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// The numbers of live and of all members.
+    fn members(&self) -> (usize, usize) {
+        let members = Client::new([self.url()]).unwrap().members().unwrap();
+        (members.fleet.live, members.fleet.members)
+    }
+
+    fn await_three_holders(&mut self) {
+        let (client, name) = (
+            Client::new([self.url()]).unwrap(),
+            "default".parse().unwrap(),
+        );
+        self.until(|_| {
+            client
+                .placement(&name)
+                .is_ok_and(|it| it.holders == 3 && it.ready.len() == 3)
+        });
+    }
+}
+
+fn join(token: &str) -> [&str; 3] {
+    ["up", "--join", token]
+}
+
+#[test]
+fn invited_nodes_get_the_data_restart_and_outlive_the_founder() {
+    let mut first = Host::started(&["up"]);
+    first.run(&["put", "/a", "b"]);
+    let token = first.run(&["invite"]);
+    let mut second = Host::started(&join(&token));
+    let mut third = Host::new();
+    let file = third.0.dir.path().join("token");
+    fs::write(&file, second.run(&["invite"]) + "\r\n").unwrap();
+    third.start(&["up", "--fleet-join-file", "token"]);
+    third.await_three_holders();
+    assert!(!(first.0.log() + &second.0.log()).contains(&token));
+
+    for host in [&mut first, &mut second, &mut third] {
+        host.0.kill();
+    }
+    fs::remove_file(file).unwrap();
+    second.spawn(&join(&token));
+    third.start(&["up", "--fleet-join-file", "token"]);
+    third.until(|host| host.output(&["put", "/c", "d"]).status.success());
+    assert_eq!(second.run(&["get", "/a"]), "b");
+
+    let data = first.data();
+    first.start(&["run", "--data-dir", data.to_str().unwrap()]);
+    assert_eq!(first.run(&["get", "/c"]), "d");
+    assert_eq!(first.members().1, 3);
+}
+
+#[test]
+fn bad_tokens_are_refused_with_their_reason_and_change_nothing() {
+    let first = Host::started(&["up"]);
+    let expired = first.run(&["invite", "--ttl", "1ms"]);
+    let [used, revoked, good] = [(); 3].map(|()| first.run(&["invite"]));
+    let second = Host::started(&join(&used));
+    second.run(&["invite", "revoke", &revoked]);
+    let mut wrong: hoarder::join::Token = good.parse().unwrap();
+    wrong.secret.0[0] ^= 1;
+
+    let before = first.run(&["invite", "list"]);
+    let states: Vec<_> = before
+        .lines()
+        .filter_map(|line| line.split(' ').nth(2))
+        .collect();
+    assert_eq!(states, ["expired", "used", "revoked", "active"]);
+    let mut joiner = Host::new();
+    for (token, reason) in [
+        ("hello", "not an invitation token"),
+        (&good[..60], "truncated or mistyped"),
+        (&wrong.reveal(), "not a known invitation"),
+        (&expired, "has expired"),
+        (&used, "already used"),
+        (&revoked, "was revoked"),
+    ] {
+        joiner.assert_refused(&join(token), reason);
+        assert!(!joiner.0.log().contains(token));
+    }
+    let mut founder = Host::started(&["up"]);
+    founder.0.kill();
+    founder.assert_refused(&join(&good), "already belongs to a fleet");
+    assert_eq!(first.run(&["invite", "list"]), before);
+    assert_eq!(first.members().1, 2);
+    joiner.start(&join(&good));
+}
+
+#[test]
+fn racing_joiners_cannot_exceed_the_uses_of_a_token() {
+    let first = Host::started(&["up"]);
+    let token = first.run(&["invite", "--uses", "2"]);
+    let mut joiners = [(); 4].map(|()| Host::new());
+    for joiner in &mut joiners {
+        joiner.spawn(&join(&token));
+    }
+    for joiner in &mut joiners {
+        joiner.until(|host| host.exit_code().is_some() || host.0.get("/healthz").is_some());
+    }
+    let refused = joiners
+        .iter()
+        .filter(|host| host.0.log().contains("already used"));
+    assert_eq!((refused.count(), first.members().1), (2, 3));
+}
+
+#[test]
+fn join_killed_at_any_point_can_be_repeated_while_the_fleet_serves() {
+    let mut first = Host::started(&["up"]);
+    let mut second = Host::started(&join(&first.run(&["invite"])));
+    let token = first.run(&["invite"]);
+    let mut third = Host::new();
+    for (file, lose_response) in [
+        ("identity.key", false),
+        ("fleet.roster", true),
+        ("fleet.state", false),
+    ] {
+        third.spawn(&join(&token));
+        third.until(|host| host.data().join(file).exists());
+        third.0.kill();
+        if lose_response {
+            let identity = fs::read(third.data().join("identity.key")).unwrap();
+            fs::remove_dir_all(third.data()).unwrap();
+            fs::create_dir(third.data()).unwrap();
+            fs::write(third.data().join("identity.key"), identity).unwrap();
+        }
+        first.run(&["put", "/last", file]);
+        second.run(&["db", "create", &file.replace('.', "-")]);
+    }
+    third.start(&join(&token));
+    assert_eq!(third.run(&["get", "/last"]), "fleet.state");
+    for host in [&mut first, &mut second] {
+        host.until(|host| host.members() == (3, 3));
+    }
+}
+
+#[test]
+fn identical_nodes_form_one_fleet_with_extra_and_wiped_nodes() {
+    let mut hosts = [(); 4].map(|()| Host::new());
+    let seeds = hosts[..3]
+        .iter()
+        .map(|host| format!("localhost:{}", host.0.peer));
+    let seeds = seeds.collect::<Vec<_>>().join(",");
+    hosts[0].form(SECRET, &seeds);
+    hosts[1].form("another-secret-altogether", &seeds);
+    hosts[1].until(|host| host.0.log().contains("different fleet.secret"));
+    assert_eq!(hosts[1].0.stop(), Some(0));
+
+    for host in hosts[1..].iter_mut().rev() {
+        host.form(SECRET, &seeds);
+    }
+    for host in &mut hosts {
+        host.0.wait_ready();
+        host.until(|host| host.members() == (4, 4));
+        assert!(!host.0.log().contains(SECRET));
+    }
+    hosts[3].await_three_holders();
+    hosts[3].run(&["put", "/a", "b"]);
+
+    let [wiped, ..] = &mut hosts;
+    wiped.0.kill();
+    fs::remove_dir_all(wiped.data()).unwrap();
+    wiped.form(SECRET, &seeds);
+    wiped.0.wait_ready();
+    assert_eq!(wiped.run(&["get", "/a"]), "b");
+    wiped.until(|host| host.members() == (4, 5));
+}
+
+#[test]
+fn incomplete_or_conflicting_settings_are_rejected() {
+    let mut host = Host::new();
+    for (flags, reason) in [
+        ("--fleet-expect 3", "fleet.secret = (not set)"),
+        ("--fleet-secret short", "at least 16 bytes"),
+        ("--join x --single", "set only one"),
+        ("--fleet-join-file absent", "cannot be read"),
+    ] {
+        let args: Vec<_> = ["up"].into_iter().chain(flags.split(' ')).collect();
+        host.assert_refused(&args, reason);
+    }
+    assert!(!host.data().exists());
+}
