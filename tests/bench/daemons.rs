@@ -1,4 +1,4 @@
-//! A fleet of `kvdb run` processes with default settings, shared by the benchmark and the rolling upgrade.
+//! A fleet of `kvdb` processes with default settings, shared by the benchmark and the rolling upgrade.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -43,7 +43,7 @@ pub(crate) struct Placement {
     pub durability: String,
     desired: Vec<String>,
     /// In serving order: the first holder takes forwarded calls and decides conditional writes.
-    ready: Vec<String>,
+    pub ready: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -84,6 +84,26 @@ fn command(binary: &Path, action: &str, node: &Node) -> Command {
     command
 }
 
+fn address(node: &Node) -> String {
+    format!("/ip4/127.0.0.1/tcp/{}", node.peer)
+}
+
+fn launch(binary: &Path, action: &str, node: &mut Node, args: &[&str]) {
+    let log = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open(node.dir.path().join("log"))
+        .expect("a log file");
+    let child = command(binary, action, node)
+        .args(["--http-listen", &format!("127.0.0.1:{}", node.http)])
+        .args(["--p2p-listen", &address(node)])
+        .args(args)
+        .stdout(Stdio::null())
+        .stderr(log)
+        .spawn();
+    node.child = Some(child.expect("kvdb starts"));
+}
+
 /// Members are addressed by index.
 pub(crate) struct Daemons {
     nodes: Vec<Node>,
@@ -117,39 +137,44 @@ impl Daemons {
         self.nodes.get_mut(member).expect("a member")
     }
 
+    /// Starts a fleet from empty directories: `kvdb up`, and then `kvdb invite` and `kvdb up --join` for each other member.
+    pub(crate) fn invited(binary: &Path, members: usize) -> Self {
+        let mut fleet = Self {
+            nodes: (0..members).map(|_| Node::new()).collect(),
+            ids: Vec::new(),
+        };
+        launch(binary, "up", fleet.node(0), &[]);
+        fleet.node(0).wait_up();
+        let server = format!("127.0.0.1:{}", fleet.node(0).http);
+        for member in 1..members {
+            let mut invite = Command::new(binary);
+            invite.env_clear().args(["invite", "--server", &server]);
+            let output = invite.output().expect("kvdb invite runs");
+            assert!(output.status.success(), "{output:?}");
+            let token = String::from_utf8_lossy(&output.stdout);
+            launch(binary, "up", fleet.node(member), &["--join", &token]);
+        }
+        let id = |member| {
+            retry("read a peer id", || fleet.client(member).status())
+                .peer_id
+                .clone()
+        };
+        fleet.ids = fleet.members().map(id).collect();
+        fleet
+    }
+
     pub(crate) fn spawn(&mut self, member: usize, binary: &Path) {
-        let address = |node: &Node| format!("/ip4/127.0.0.1/tcp/{}", node.peer);
-        let (bootstrap, ids) = (
-            self.nodes.iter().map(address).collect::<Vec<_>>().join(","),
-            self.ids.join(","),
-        );
-        let node = self.node(member);
-        let log = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(node.dir.path().join("log"))
-            .expect("a log file");
-        let mut run = command(binary, "run", node);
-        run.args([
+        let bootstrap = self.nodes.iter().map(address).collect::<Vec<_>>().join(",");
+        let ids = self.ids.join(",");
+        let args = [
             "--databases",
             "",
             "--fleet-members",
             &ids,
-            "--http-listen",
-            &format!("127.0.0.1:{}", node.http),
-        ]);
-        run.args([
-            "--p2p-listen",
-            &address(node),
             "--p2p-bootstrap",
             &bootstrap,
-        ]);
-        node.child = Some(
-            run.stdout(Stdio::null())
-                .stderr(log)
-                .spawn()
-                .expect("kvdb starts"),
-        );
+        ];
+        launch(binary, "run", self.node(member), &args);
     }
 
     pub(crate) fn spawn_all(&mut self, binary: &Path) {

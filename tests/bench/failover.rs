@@ -226,16 +226,19 @@ fn measure(name: &str, fleet: &mut Daemons, fault: Fault, window: Duration, repo
     }
 }
 
-/// The time from starting the processes of a new fleet to its first confirmed write, including the database's creation.
+/// The time from `kvdb up` on empty directories to a write that the last joiner confirms once there are three ready holders.
 pub(crate) fn first_write(scale: &Scale, report: &mut Report) {
     for size in FLEET_SIZES {
         let round = |_| {
-            let mut fleet = Daemons::init(&program(), size);
             let start = Instant::now();
-            fleet.spawn_all(&program());
-            fleet.create(0, DATABASE, Settings::DEFAULT);
+            let fleet = Daemons::invited(&program(), size);
+            retry("grow to three holders", || {
+                let placement = fleet.placement(size - 1, "default");
+                let grown = placement.holders == 3 && placement.ready.len() >= 3;
+                grown.then_some(()).ok_or(format!("{placement:?}"))
+            });
             retry("confirm the first write", || {
-                Call::Write.send(&fleet.database(0, DATABASE))
+                Call::Write.send(&fleet.database(size - 1, "default"))
             });
             start.elapsed().as_secs_f64()
         };
@@ -245,7 +248,7 @@ pub(crate) fn first_write(scale: &Scale, report: &mut Report) {
             format!("first-write.{size}"),
             median(times),
             "s",
-            Bound::AtMost(2.0),
+            Bound::AtMost(3.0),
         );
     }
 }

@@ -13,6 +13,7 @@
 )]
 mod cluster;
 #[path = "../bench/daemons.rs"]
+#[expect(dead_code, reason = "shared with the benchmark")]
 mod daemons;
 mod workload;
 
