@@ -45,7 +45,8 @@ pid_of() {
   esac
 }
 
-id_of() { cat "$DIR/node-$1.id"; }
+# The peer id is the last word of the node's `ready` line.
+id_of() { sed -n 's/^ready .* //p' "$DIR/node-$1.log" | tail -n 1; }
 
 # The node with this identity.
 node_of() {
@@ -55,24 +56,11 @@ node_of() {
   done
 }
 
-# Identities first: every member must know all.
-init_nodes() {
-  local node
-  for node in $NODES; do
-    "$KVDB" init --data-dir "$DIR/node-$node" | sed -n 's/^peer //p' >"$DIR/node-$node.id"
-  done
-}
-
 start_node() {
-  local node=$1 other others=() members=()
-  for other in $NODES; do
-    [ "$other" = "$node" ] || others+=("/ip4/127.0.0.1/tcp/$(peer_port "$other")")
-    members+=("$(id_of "$other")")
-  done
-  nohup "$KVDB" run --data-dir "$DIR/node-$node" --databases '' \
-    --fleet-members "$(IFS=,; echo "${members[*]}")" \
+  local node=$1
+  nohup "$KVDB" up --data-dir "$DIR/node-$node" --databases '' --fleet-name "node-$node" \
     --http-listen "127.0.0.1:$(http_port "$node")" --p2p-listen "/ip4/127.0.0.1/tcp/$(peer_port "$node")" \
-    --p2p-bootstrap "$(IFS=,; echo "${others[*]}")" </dev/null >>"$DIR/node-$node.log" 2>&1 &
+    "${@:2}" </dev/null >>"$DIR/node-$node.log" 2>&1 &
   echo $! >"$DIR/node-$node.pid"
   disown
 }
@@ -230,14 +218,26 @@ import_data() {
   mapfile -t -n "$keys" RECORDS <"$DIR/data.ndjson"
 }
 
-create_database() {
-  local end=$((SECONDS + READY_SECONDS))
-  # A fleet begins once all its members are there.
-  until kvdb_at 1 database create "$DATABASE" >"$DIR/create.log" 2>&1; do
-    [ "$SECONDS" -lt "$end" ] || die "cannot create the database: $(cat "$DIR/create.log")"
-    sleep 0.2
+form_fleet() {
+  local node token
+  for node in $NODES; do
+    if [ "$node" = 1 ]; then
+      note 'kvdb up'
+      start_node 1
+    else
+      token=$(kvdb_at 1 invite) || die 'node 1 created no invitation'
+      note "kvdb up --join \"\$(kvdb invite)\""
+      start_node "$node" --join "$token"
+    fi
+    wait_ready "$node"
+    note "  node $node: http://127.0.0.1:$(http_port "$node"), data in $DIR/node-$node"
   done
-  note "$(cat "$DIR/create.log")"
+}
+
+create_database() {
+  local output
+  output=$(kvdb_at 3 database create "$DATABASE") || die 'cannot create the database'
+  note "$output"
 }
 
 put_one() {
@@ -290,7 +290,6 @@ on_exit() {
 }
 
 start() {
-  local node
   prepare
   if [ -z "${KVDB_DEMO_BINARY:-}" ]; then
     say 'Building kvdb'
@@ -301,13 +300,8 @@ start() {
   trap on_exit EXIT
   trap 'exit 130' INT TERM
   STARTED=yes
-  say 'Starting a fleet of three nodes'
-  init_nodes
-  for node in $NODES; do start_node "$node"; done
-  for node in $NODES; do
-    wait_ready "$node"
-    note "node $node: http://127.0.0.1:$(http_port "$node"), data in $DIR/node-$node, $(id_of "$node")"
-  done
+  say 'Starting a private fleet of three nodes'
+  form_fleet
 
   say 'Creating a database with default settings: three holders, two of which confirm each write'
   create_database
@@ -338,7 +332,9 @@ start() {
 farewell() {
   cat <<EOF
 
-== Done: a fleet of three nodes is running. To try next:
+== Done: a fleet of three nodes is running, with its console at http://127.0.0.1:$(http_port 1)/ui
+
+   To try next:
 
    alias kvdb='$KVDB'
    export KVDB_SERVER=http://127.0.0.1:$(http_port 1) KVDB_DB=$DATABASE
