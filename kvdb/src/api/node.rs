@@ -106,6 +106,18 @@ pub struct NodeStatus {
     pub shards: Vec<ShardStatus>,
 }
 
+/// Loads the saved addresses and progress of peers, and starts the tasks that save them.
+async fn restore_peers(net: &NetHandle, home: &Path) -> Result<(), OpenError> {
+    tokio::spawn(peer_addresses::run(net.clone(), home.to_owned()));
+    let from = home.to_owned();
+    let known = tokio::task::spawn_blocking(move || peer_progress::load(&from))
+        .await
+        .map_err(|error| OpenError::Thread(error.into()))?;
+    net.recall(known.clone()).await;
+    tokio::spawn(peer_progress::run(net.clone(), home.to_owned(), known));
+    Ok(())
+}
+
 impl Node {
     /// Opens the store, generates an identity on first use, and starts the network.
     ///
@@ -171,13 +183,7 @@ impl Node {
             .inspect_err(|_| shards.stop())?;
         if let Some(net) = &net {
             net.listening(listeners).await;
-            tokio::spawn(peer_addresses::run(net.clone(), home.clone()));
-            let from = home.clone();
-            let known = tokio::task::spawn_blocking(move || peer_progress::load(&from))
-                .await
-                .map_err(|error| OpenError::Thread(error.into()))?;
-            net.recall(known.clone()).await;
-            tokio::spawn(peer_progress::run(net.clone(), home.clone(), known));
+            restore_peers(net, &home).await?;
         }
         let upkeep = Cleanup {
             me: peer_id,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use kvdb_proto::discovery::Event;
 use kvdb_proto::format::peer_addresses::PeerAddresses;
 use kvdb_proto::limits::{MAX_REMEMBERED_BYTES, REMEMBER_INTERVAL};
+use kvdb_proto::replication::access::Access;
 
 use crate::fs::write_synced;
 use crate::transport::NetHandle;
@@ -43,7 +44,11 @@ pub(crate) async fn run(net: NetHandle, data_dir: PathBuf) {
             () = net.ended() => return,
         }
         let before = remembered.clone();
-        remembered.learn(&net.peers());
+        // The file is small: leave out edge replicas, and prefer the peers that accept connections.
+        let (mut peers, policy) = (net.peers(), net.gate.policy());
+        peers.retain(|status| !matches!(policy.of(&status.peer), Access::Replica { .. }));
+        peers.sort_by_key(|status| !status.outgoing);
+        remembered.learn(&peers);
         if remembered != before {
             net.discover(Event::Saved(remembered.0.clone())).await;
             let (dir, to, text) = (data_dir.clone(), path.clone(), remembered.encode());
