@@ -20,6 +20,8 @@ pub(super) const PROTOCOL: StreamProtocol = StreamProtocol::new("/kvdb/kad/1");
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Queries in progress. The machine repeats those that are dropped.
 const MAX_QUERIES: usize = 256;
+/// More than one, because a lookup may be waiting for a silent node.
+const MAX_LOOKUPS_PER_PEER: usize = 2;
 /// Fits 20 peers and 20 providers with all of their addresses.
 const MAX_MESSAGE_BYTES: usize = 128 << 10;
 
@@ -74,21 +76,28 @@ impl Routing {
         self.kad.iter_queries().count() < MAX_QUERIES
     }
 
+    /// Looks up this node's neighbours and, in a larger network, a random key. Kademlia itself fills a small table.
     pub(super) fn refresh(&mut self) {
-        if self.has_capacity() {
-            // Fails only if the table is empty.
-            let _ = self.kad.bootstrap();
+        self.lookup(self.me);
+        let entries: usize = self.kad.kbuckets().map(|bucket| bucket.num_entries()).sum();
+        if entries >= kad::K_VALUE.get() && self.has_capacity() {
+            self.kad
+                .get_closest_peers(rand::random::<[u8; 32]>().to_vec());
         }
     }
 
     pub(super) fn lookup(&mut self, peer: PeerId) {
-        if self.has_capacity() {
+        let wanted = peer.to_bytes();
+        let running = self.kad.iter_queries().filter(|query| {
+            matches!(query.info(), kad::QueryInfo::GetClosestPeers { key, .. } if *key == wanted)
+        });
+        if running.count() < MAX_LOOKUPS_PER_PEER && self.has_capacity() {
             self.kad.get_closest_peers(peer);
         }
     }
 
     pub(super) fn search(&mut self, database: DatabaseId) {
-        if !self.has_capacity() {
+        if !self.has_capacity() || self.searches.contains_key(&database) {
             return;
         }
         let key = kad::RecordKey::new(&database.0);

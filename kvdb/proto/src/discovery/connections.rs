@@ -8,16 +8,27 @@ use multiaddr::Multiaddr;
 use super::limits::CHALLENGE_TIMEOUT;
 use super::{Route, Timer, address};
 use crate::replication::Moment;
+use crate::replication::limits::STABLE_CONNECTION;
 
 /// A direct connection replaces a relayed one at this age. Hole punching also opens connections that close at once.
 const UPGRADE_AFTER: Moment = Moment::from_secs(2);
+
+/// A challenge fails early once the peer's other connections have answered this many pings. Overload slows those too.
+const MISSED_PONGS: u32 = 3;
+
+/// A demand that a connection answer a ping.
+#[derive(Debug)]
+struct Challenge {
+    deadline: Moment,
+    /// Pings answered on other connections since.
+    missed: u32,
+}
 
 #[derive(Debug)]
 struct Connection {
     route: Route,
     since: Moment,
-    /// When a ping must have been answered.
-    challenge: Option<Moment>,
+    challenge: Option<Challenge>,
     closing: bool,
 }
 
@@ -29,7 +40,12 @@ impl Connections {
     /// Adds a connection and challenges the others: the peer may have lost them without closing them.
     pub(super) fn add(&mut self, id: ConnectionId, route: Route, now: Moment) {
         for older in self.0.values_mut() {
-            older.challenge.get_or_insert(now + CHALLENGE_TIMEOUT);
+            // Overload causes both duplicate dials and late pings. Closing young connections would add to it.
+            let deadline = (now + CHALLENGE_TIMEOUT).max(older.since + STABLE_CONNECTION);
+            older.challenge.get_or_insert(Challenge {
+                deadline,
+                missed: 0,
+            });
         }
         let connection = Connection {
             route,
@@ -44,10 +60,17 @@ impl Connections {
         self.0.remove(&id);
     }
 
-    pub(super) fn pong(&mut self, id: ConnectionId) {
-        if let Some(connection) = self.0.get_mut(&id) {
-            connection.challenge = None;
+    /// Records an answered ping; returns whether it affected a challenge.
+    pub(super) fn pong(&mut self, id: ConnectionId) -> bool {
+        let challenged = self.0.values().any(|each| each.challenge.is_some());
+        for (other, connection) in &mut self.0 {
+            if *other == id {
+                connection.challenge = None;
+            } else if let Some(challenge) = &mut connection.challenge {
+                challenge.missed += 1;
+            }
         }
+        challenged
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -87,7 +110,9 @@ impl Connections {
     /// Whether a challenge has just expired.
     pub(super) fn take_expired(&mut self, timer: &mut Timer) -> bool {
         let challenges = self.0.values_mut().map(|each| &mut each.challenge);
-        let expired = challenges.filter_map(|at| at.take_if(|at| timer.is_due(*at)));
+        let expired = challenges.filter_map(|challenge| {
+            challenge.take_if(|it| it.missed >= MISSED_PONGS || timer.is_due(it.deadline))
+        });
         expired.count() > 0
     }
 

@@ -4,7 +4,7 @@ use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
 
 /// Ends the description of a failed handshake. A wrong pre-shared key garbles all traffic, so it has no clearer symptom.
-pub const HANDSHAKE_HINT: &str = "if a kvdb node runs there, the two nodes likely have different network keys (option `network_key`), or only one of them has one";
+pub const HANDSHAKE_HINT: &str = "if a responsive kvdb node runs there, the two nodes likely have different network keys (option `network_key`), or only one of them has one";
 /// Describes a connection that the peer closed right after the handshake.
 pub(crate) const REJECTED: &str = "the peer closed the connection immediately; check that it admits this node (fleet membership or option `allow`)";
 

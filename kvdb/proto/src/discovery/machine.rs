@@ -27,7 +27,7 @@ const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60
 const REFRESH: Backoff = Backoff::new(Moment::from_millis(500), Moment::from_secs(300));
 /// The larger peer id waits this long before it dials, so that a pair rarely opens two connections.
 const YIELD: Moment = Moment::from_millis(80);
-/// Head start of the seeds over the saved peers, which are often the same nodes.
+/// Head start of the seeds over saved and kept peers, which are often the same nodes.
 const SEEDS_FIRST: Moment = Moment::from_millis(200);
 const RESERVE_AGAIN: Moment = Moment::from_secs(5);
 const SEARCH_GAP: Moment = Moment::from_millis(200);
@@ -137,11 +137,11 @@ impl Discovery {
             Event::Connected(id, connection, route) => self.connected(id, connection, route, now),
             Event::Closed(id, connection) => self.closed(id, connection, now),
             Event::Pong(id, connection) => {
-                if let Some(session) = self.session_mut(&id) {
-                    session.connections.pong(connection);
+                let session = self.session_mut(&id);
+                if !session.is_some_and(|session| session.connections.pong(connection)) {
+                    // Pongs are frequent, and most need no poll.
+                    return;
                 }
-                // Frequent, and makes nothing due.
-                return;
             }
             Event::Identified {
                 peer,
@@ -255,7 +255,12 @@ impl Discovery {
         let peer = self.peers.entry(id).or_default();
         if peer.dialer.hint(hints) || !peer.kept {
             peer.dialer.stop();
-            peer.dialer.reset(now);
+            let at = if hints.is_empty() {
+                now.max(SEEDS_FIRST)
+            } else {
+                now
+            };
+            peer.dialer.reset(at);
         }
         peer.kept = true;
     }
@@ -422,9 +427,11 @@ impl Discovery {
         peers.sort_by_key(|(_, peer)| peer.dialer.next_attempt());
         for (id, peer) in peers {
             let (dialer, relayed) = (&mut peer.dialer, peer.session.is_some());
-            if (peer.kept || peer.saved && node.is_full_peer(id))
-                && dialer.next_round().is_some_and(|at| timer.is_due(at))
-            {
+            let wanted = peer.kept || peer.saved && node.is_full_peer(id);
+            if !wanted {
+                dialer.failure = None;
+            }
+            if wanted && dialer.next_round().is_some_and(|at| timer.is_due(at)) {
                 let backoff = match (relayed, peer.kept) {
                     (true, _) => UPGRADE,
                     (false, true) => KEPT_REDIAL,

@@ -165,6 +165,17 @@ fn new_connection_evicts_only_a_silent_older_one() {
 }
 
 #[test]
+fn young_connection_is_evicted_only_when_another_outpaces_it() {
+    let mut rig = Rig::new();
+    let [_, new] = [1, 2].map(|n| rig.connect(1, Route::Accepted(at(n))));
+    for _ in 0..3 {
+        assert!(!rig.run(5_000).contains(&Action::Disconnect(id(1))));
+        rig.send(Event::Pong(id(1), new));
+    }
+    assert!(rig.run(0).contains(&Action::Disconnect(id(1))));
+}
+
+#[test]
 fn direct_connection_replaces_a_relayed_one() {
     let mut rig = Rig::new();
     let relayed = rig.connect(1, Route::Relayed);

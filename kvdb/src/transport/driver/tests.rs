@@ -1,5 +1,6 @@
 mod access;
 mod gossip;
+mod routing;
 
 use std::time::Duration;
 
