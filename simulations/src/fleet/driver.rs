@@ -245,6 +245,7 @@ impl World {
 
     fn tick_member(&mut self, id: NodeId, incarnation: u64) {
         self.note_alone(id);
+        self.detect_removal(id);
         self.check_member_writers(id);
         let open = self
             .nodes
@@ -459,6 +460,7 @@ impl World {
             self.fleet_input(id, Input::RegistryMerged(merged));
             self.fleet_input(id, Input::Registry(changed));
         }
+        self.apply_access(id);
     }
 
     /// An input that has come from outside of the driver's own loop.
@@ -576,7 +578,7 @@ impl World {
                 }
             }
             Output::Send(peer, frame) => self.member_frame(id, peer, &frame),
-            // Everybody's network lets in whoever is a member.
+            // The access rules follow from the registry.
             Output::LetIn(_) => {}
             Output::Open(database) | Output::Thaw(database) => self.open_database(id, database),
             Output::Freeze(database, number) => self.freeze_database(id, database, number),

@@ -1,5 +1,6 @@
 //! Simulated fleets: each member runs a [`Controller`] beside its engine and replication machine.
 
+mod access;
 mod clients;
 mod directives;
 mod drill;

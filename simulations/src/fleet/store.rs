@@ -55,7 +55,7 @@ pub struct Question {
 
 impl World {
     /// A write in the name of a member.
-    fn member_write(&mut self, id: NodeId, question: &Question) -> Work {
+    pub(super) fn member_write(&mut self, id: NodeId, question: &Question) -> Work {
         let Question {
             client,
             database,
@@ -80,7 +80,7 @@ impl World {
         }
     }
 
-    fn question(
+    pub(super) fn question(
         &mut self,
         database: DatabaseId,
         request: RequestId,

@@ -638,14 +638,17 @@ impl Harness {
             .map(|node| self.peer(node))
             .collect();
         !ready.is_empty()
-            && self.controllers().all(|controller| {
-                let claims = controller.registry().claims(&database);
-                claims.len() == ready.len()
-                    && claims
-                        .values()
-                        .all(|claim| claim.state == ClaimState::Ready)
-                    && ready == controller.desired(&database).into_iter().collect()
-            })
+            && self
+                .controllers()
+                .filter(|it| it.is_member())
+                .all(|controller| {
+                    let claims = controller.registry().claims(&database);
+                    claims.len() == ready.len()
+                        && claims
+                            .values()
+                            .all(|claim| claim.state == ClaimState::Ready)
+                        && ready == controller.desired(&database).into_iter().collect()
+                })
     }
 
     pub(super) fn has_copy(&self, node: NodeId, database: DatabaseId) -> bool {

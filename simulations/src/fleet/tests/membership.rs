@@ -8,7 +8,7 @@ use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::Code;
 use hoarder_proto::{Durability, PeerId};
 
-use super::harness::{Harness, SECOND, Write};
+use super::harness::{Harness, Read, SECOND, Write};
 use crate::disk::SimDisk;
 use crate::node::Node;
 use crate::observe::NodeId;
@@ -41,7 +41,9 @@ fn forgotten_member_claims_confirms_and_serves_nothing() {
     assert_eq!(fleet.record(create), Some(Err(RegistryError::NotReady)));
     fleet.run(120 * SECOND);
     assert_eq!(fleet.blocks(away, registry_id()), registry_blocks);
-    assert_eq!(fleet.readiness(away, db), Readiness::None);
+    assert_ne!(fleet.readiness(away, db), Readiness::Ready);
+    let read = fleet.read(away, db, Read::Stale);
+    assert_eq!(fleet.code(read), Some(Code::NotReady));
     fleet.confirm(third, db, 2);
     fleet.restart(away);
     fleet.run(60 * SECOND);

@@ -17,5 +17,6 @@ mod protocol;
 mod random_faults;
 mod reads;
 mod recovery;
+mod replicas;
 
 pub(crate) use interceptor::Interceptor;

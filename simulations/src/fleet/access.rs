@@ -1,0 +1,51 @@
+//! Applies members' access rules to replication. Connections are not gated, so the state machines must refuse by themselves.
+
+use std::sync::Arc;
+
+use hoarder_proto::replicas::Standing;
+use kvdb_proto::replication::access::{AccessRules, Policy};
+
+use crate::observe::NodeId;
+use crate::world::World;
+
+impl World {
+    pub(super) fn apply_access(&mut self, id: NodeId) {
+        if let Some(controller) = self.controller(id) {
+            self.set_access(id, controller.access_rules(controller.registry()));
+        }
+    }
+
+    pub(super) fn set_access(&mut self, id: NodeId, rules: AccessRules) {
+        let now = self.since_start(id).duration();
+        let process = self.nodes.get_mut(id).and_then(|node| node.process_mut());
+        let Some(process) = process.filter(|it| it.machine.access().rules != rules) else {
+            return;
+        };
+        let policy = Arc::new(Policy {
+            rules,
+            ..Policy::default()
+        });
+        for output in process.machine.set_access(policy, now) {
+            self.output(id, output);
+        }
+        self.arm(id);
+    }
+
+    /// An instantaneous exchange of `/kvdb/access/1`; `None` if the member is unreachable.
+    pub(super) fn poll_standing(&self, id: NodeId, member: NodeId) -> Option<Standing> {
+        self.net.conns_of(id, member).next()?;
+        let paused = self.nodes.get(member)?.frozen.is_some();
+        if paused || self.net.is_cut(id, member) || self.net.is_cut(member, id) {
+            return None;
+        }
+        Some(self.controller(member)?.standing_of(&self.peer_of(id)?))
+    }
+
+    pub(super) fn detect_removal(&mut self, id: NodeId) {
+        let reports = |member: &NodeId| self.poll_standing(id, *member) == Some(Standing::Removed);
+        let reporter = self.fleet.members.iter().copied().find(reports);
+        if let Some(peer) = reporter.and_then(|member| self.peer_of(member)) {
+            self.run_controller(id, |controller, _| ((), controller.removed_by(&peer)));
+        }
+    }
+}
