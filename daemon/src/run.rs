@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
-use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Zone};
+use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Replica, Zone};
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::store::StoreOpenError;
 use kvdb::{
@@ -29,6 +29,7 @@ const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct Daemon {
     node: Node,
     fleet: Option<Fleet>,
+    replica: Option<Replica>,
     server: Server,
 }
 
@@ -118,7 +119,13 @@ impl Daemon {
         let invited = matches!(bootstrap, Some(Bootstrap::Join(_)));
         let enrollment = enroll(&node, bootstrap, member_name.clone()).await?;
         let founds = !invited && enrollment.as_ref().is_some_and(Enrollment::is_new);
+        let mut replica = None;
         let started = match &config.fleet {
+            _ if Replica::is_enrolled(&directory) => {
+                let started = Replica::start(node.clone(), directory).await;
+                replica = started.clone().ok();
+                started.map(|_| None).map_err(StartError::from)
+            }
             // What is on disk is opened by the fleet, which knows what this node is to hold.
             Some(fleet) => join(
                 &node,
@@ -154,10 +161,14 @@ impl Daemon {
         if let Some(fleet) = fleet.as_ref().filter(|_| founds) {
             await_databases(fleet, &config.databases).await;
         }
+        if let Some(replica) = &replica {
+            app.service.edge.get_or_init(|| replica.clone());
+        }
         let server = Server::start_with(listener, app, tls).map_err(no_http)?;
         Ok(Self {
             node,
             fleet,
+            replica,
             server,
         })
     }
@@ -204,6 +215,9 @@ impl Daemon {
         if let Some(fleet) = &self.fleet {
             // The others need not find out by themselves.
             drop(tokio::time::timeout(FLEET_GOOD_BYE, fleet.close()).await);
+        }
+        if let Some(replica) = &self.replica {
+            replica.close().await;
         }
         self.node.close().await
     }

@@ -121,6 +121,17 @@ impl Client {
         self.call(Method::POST, &path)
     }
 
+    /// Lists the fleet's edge replicas.
+    pub fn replicas(&self) -> Result<Document<api::EdgeReplicas>, ClientError> {
+        self.get_json("/v1/fleet/replicas")
+    }
+
+    /// Removes an edge replica permanently.
+    pub fn remove_replica(&self, peer: &str) -> Result<api::ReplicaRemoved, ClientError> {
+        let path = format!("/v1/fleet/replicas/{}", encode(peer));
+        self.call(Method::DELETE, &path)
+    }
+
     /// Starts or stops moving all databases off a member.
     pub fn drain(&self, request: &api::DrainRequest) -> Result<api::DrainState, ClientError> {
         self.call_with(Method::POST, "/v1/fleet/drain", request)

@@ -103,6 +103,8 @@ pub(super) enum Command {
     /// List, add or forget fleet members
     #[command(after_help = help::MEMBERS)]
     Members(MembersArgs),
+    /// List or remove edge replicas
+    Replicas(super::replicas::ReplicasArgs),
     /// Show the desired and actual holders of databases
     Placement(PlacementArgs),
     /// Show which member claims which database

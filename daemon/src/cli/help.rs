@@ -27,7 +27,14 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Database", &["db", "databases", "heads", "drop"]),
     (
         "Fleet",
-        &["members", "placement", "claims", "drain", "fleet"],
+        &[
+            "members",
+            "replicas",
+            "placement",
+            "claims",
+            "drain",
+            "fleet",
+        ],
     ),
     ("Access", &["token"]),
     ("Backup", &["backup", "restore", "export", "import"]),

@@ -30,6 +30,7 @@ mod purge;
 mod quarantine;
 mod recover;
 mod reload;
+mod replicas;
 mod serve;
 mod siblings;
 mod table;
@@ -108,6 +109,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Databases(args) => database::databases(&args),
         Command::Members(args) => fleet::members(&args),
         Command::Placement(args) => fleet::placement(&args),
+        Command::Replicas(args) => replicas::replicas(&args),
         Command::Claims(args) => fleet::claims(&args),
         Command::Drain(args) => fleet::drain(&args),
         Command::Fleet(recover::FleetCommand::Recover(args)) => recover::recover(&args),

@@ -67,6 +67,12 @@ fn summary(status: &Status) -> Vec<String> {
         }
     }
     lines.push(format!("disk {disk}"));
+    lines.extend(
+        status
+            .replica
+            .iter()
+            .flat_map(super::replicas::status_lines),
+    );
     if let Some(fleet) = &status.fleet {
         let counts =
             fields!(fleet => members, live, databases, serving, waiting_writes, frozen, draining);

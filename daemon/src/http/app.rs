@@ -20,7 +20,7 @@ use crate::service::{Caller, Membership, Service, databases};
 /// The HTTP API of a running node. Cloning is cheap.
 #[derive(Clone)]
 pub struct App {
-    pub(super) service: Arc<Service>,
+    pub(crate) service: Arc<Service>,
     /// The listening address, which an open API accepts as `Host`.
     address: IpAddr,
     member_id: Option<HeaderValue>,

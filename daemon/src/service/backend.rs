@@ -1,7 +1,7 @@
 //! The state that operations share, and the lookup of local replicas in either mode.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use hoarder::read::StreamDemand;
@@ -33,6 +33,8 @@ pub(crate) struct Service {
     pub(super) started: Instant,
     pub(super) stopping: watch::Sender<bool>,
     member: Option<Member>,
+    /// Set before the first request if this node is an edge replica, which otherwise serves like a standalone node.
+    pub(crate) edge: OnceLock<hoarder::Replica>,
     /// Handles of open standalone databases, which save a catalogue lookup per request.
     handles: Mutex<BTreeMap<DatabaseName, Database>>,
 }
@@ -77,6 +79,7 @@ impl Service {
             started: Instant::now(),
             stopping: watch::Sender::new(false),
             member,
+            edge: OnceLock::new(),
             handles: Mutex::default(),
         }
     }
@@ -102,7 +105,11 @@ impl Service {
     }
 
     pub(super) fn require_member(&self) -> Result<&Member, Problem> {
-        let detail = "this node is not in a fleet; start it with `kvdb up`, or set fleet.members";
+        let detail = if self.edge.get().is_some() {
+            "this node is an edge replica; send the request to a member of the fleet"
+        } else {
+            "this node is not in a fleet; start it with `kvdb up`, or set fleet.members"
+        };
         self.member()
             .ok_or_else(|| Problem::new(Code::NoFleet, detail))
     }

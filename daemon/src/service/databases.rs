@@ -148,6 +148,7 @@ pub(crate) async fn create(
     settings: Option<api::DatabaseSettings>,
 ) -> Result<(api::DatabaseCreated, bool), Problem> {
     let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
+    service.check_manages_databases()?;
     let (id, view, is_new) = if let Some(member) = service.member() {
         let (view, is_new) = create_in_fleet(member, name, settings.unwrap_or_default()).await?;
         (view.database, Some(view), is_new)
@@ -240,6 +241,7 @@ pub(crate) async fn drop(
     name: &DatabaseName,
 ) -> Result<api::DatabaseDropped, Problem> {
     let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
+    service.check_manages_databases()?;
     match service.member() {
         Some(member) => member.fleet.drop_database(name).await?,
         None => service.node.drop_database(name).await?,

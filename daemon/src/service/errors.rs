@@ -131,6 +131,7 @@ impl From<WriteError> for Problem {
             }
             WriteError::HistoryFull { limit, .. } => Self::new(Code::HistoryFull, detail)
                 .with_limit(usize::try_from(limit).unwrap_or(usize::MAX)),
+            WriteError::ReadOnly => super::replicas::refused(detail),
             WriteError::Repairing => Self::new(Code::Repairing, detail),
             WriteError::Dropped => Self::new(Code::Dropped, detail),
             WriteError::Closed => Self::new(Code::Closed, detail),
@@ -289,6 +290,7 @@ impl From<RepairError> for Problem {
             RepairError::Compare(error) => return error.into(),
             RepairError::Read(error) => return error.into(),
             RepairError::Engine(error) => return error.into(),
+            RepairError::Failed(RepairFailure::ReadOnlyPeer) => Code::BadRequest,
             RepairError::Failed(RepairFailure::NotConnected) => Code::PeerNotConnected,
             RepairError::Failed(RepairFailure::Lacking(_)) | RepairError::NotKnown => {
                 Code::WouldLose
@@ -363,7 +365,11 @@ impl From<RegistryError> for Problem {
             RegistryError::Durability { holders, .. } => {
                 Self::bad_request(detail).with_limit(holders.into())
             }
-            RegistryError::Gone | RegistryError::Identity => Self::bad_request(detail),
+            RegistryError::IsMember
+            | RegistryError::InvalidGrant
+            | RegistryError::TooManyReplicas
+            | RegistryError::Gone
+            | RegistryError::Identity => Self::bad_request(detail),
             RegistryError::TooManyMembers => {
                 Self::bad_request(detail).with_limit(hoarder::limits::MAX_MEMBERS)
             }

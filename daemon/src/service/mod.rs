@@ -23,6 +23,7 @@ pub(crate) mod node;
 pub(crate) mod purge;
 pub(crate) mod read;
 pub(crate) mod repair;
+pub(crate) mod replicas;
 pub(crate) mod scrape;
 mod token_store;
 pub(crate) mod tokens;

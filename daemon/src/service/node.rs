@@ -43,6 +43,7 @@ async fn readiness(service: &Service) -> Result<(), Problem> {
         Some(member) => member.fleet.look(Controller::unready_cause).await?,
         None => (!status.caught_up).then(|| "this node is catching up with its peers".to_owned()),
     };
+    let cause = service.edge_status().and_then(|it| it.not_ready).or(cause);
     cause.map_or(Ok(()), |cause| Err(Problem::new(Code::NotCaughtUp, cause)))
 }
 
@@ -78,6 +79,7 @@ pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
         peer_id: service.id.to_string(),
         peers,
         poisoned: status.poisoned,
+        replica: service.edge_status(),
         uptime_seconds: service.started.elapsed().as_secs(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         waiting_bytes: status.waiting_bytes,

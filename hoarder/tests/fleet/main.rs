@@ -6,4 +6,5 @@ mod api;
 mod join;
 mod names;
 mod readings;
+mod replicas;
 mod sockets;

@@ -19,6 +19,7 @@ mod invitations;
 mod maintenance;
 mod many;
 mod node;
+mod replicas;
 mod tokens;
 
 use serde::{Deserialize, Deserializer};
@@ -33,6 +34,7 @@ pub use invitations::*;
 pub use maintenance::*;
 pub use many::*;
 pub use node::*;
+pub use replicas::*;
 pub use tokens::*;
 
 /// Distinguishes a null field, `Some(None)`, from an absent one.

@@ -25,6 +25,9 @@ pub struct Status {
     pub peers: Vec<Peer>,
     /// Why the store rejects writes.
     pub poisoned: Option<String>,
+    /// Only on an edge replica.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replica: Option<super::ReplicaStatus>,
     pub uptime_seconds: u64,
     pub version: String,
     pub waiting_bytes: usize,

@@ -9,6 +9,7 @@ mod many;
 mod node;
 mod options;
 mod purge;
+mod replicas;
 mod streams;
 mod tokens;
 
@@ -34,6 +35,7 @@ pub(super) fn all() -> OpenApiRouter {
         purge::all(),
         tokens::all(),
         invitations::all(),
+        replicas::all(),
         node::all(),
         fleet::all(),
         vec![route("openapi", Read, routes!(openapi)).filtered()],
