@@ -115,7 +115,11 @@ impl Daemon {
         let no_http = |source| StartError::Http { address, source };
         let listener = TcpListener::bind(address).await.map_err(no_http)?;
         let directory = config.node.data_dir.clone();
-        let node = Node::open_with(config.node.discovery(discovery)).await?;
+        let mut options = config.node.discovery(discovery);
+        // A node that has yet to join needs its network first.
+        options.await_access = Replica::is_enrolled(&directory)
+            || (config.fleet.is_some() && (bootstrap.is_none() || Enrollment::exists(&directory)));
+        let node = Node::open_with(options).await?;
         let invited = matches!(bootstrap, Some(Bootstrap::Join(_)));
         let enrollment = enroll(&node, bootstrap, member_name.clone()).await?;
         let founds = !invited && enrollment.as_ref().is_some_and(Enrollment::is_new);

@@ -19,6 +19,9 @@ pub struct NodeConfig {
     pub base: NodeOptions,
     /// Discovery, relaying and advertised addresses.
     pub discovery: DiscoveryOptions,
+    /// Delays all connections until the first [`crate::Node::set_access`], which a starting fleet or edge replica calls. Otherwise
+    /// the allow list alone applies until then. Default: off.
+    pub await_access: bool,
 }
 
 impl From<NodeOptions> for NodeConfig {
@@ -84,6 +87,7 @@ impl NodeOptions {
         NodeConfig {
             base: self,
             discovery,
+            await_access: false,
         }
     }
 

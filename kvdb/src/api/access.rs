@@ -21,6 +21,7 @@ impl Node {
     pub async fn set_access(&self, rules: AccessRules) {
         if let Some(net) = self.inner().net() {
             net.change_access(|policy| policy.rules = rules).await;
+            net.gate.set_paused(false);
         }
     }
 

@@ -175,7 +175,8 @@ impl Node {
             .map_or(0, |network| network.listeners().count());
         let start = |network| {
             let events = MergedEvents::of(&shards);
-            spawn_with(&network, config.discovery, &keypair, backend, events)
+            let (discovery, paused) = (config.discovery, config.await_access);
+            spawn_with(&network, discovery, paused, &keypair, backend, events)
         };
         let net = network
             .map(start)

@@ -76,16 +76,18 @@ pub fn spawn<B: Backend, N: EventSource>(
     spawn_with(
         options,
         DiscoveryOptions::default(),
+        false,
         identity,
         backend,
         events,
     )
 }
 
-/// Like [`spawn`], with discovery options.
+/// Like [`spawn`], with the options of [`crate::NodeConfig`].
 pub(crate) fn spawn_with<B: Backend, N: EventSource>(
     options: &NetworkOptions,
     discovery: DiscoveryOptions,
+    await_access: bool,
     identity: &Keypair,
     backend: B,
     events: N,
@@ -96,6 +98,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
     let signer = kvdb_proto::identity::signer(identity).ok_or(NetworkError::Identity)?;
     let exempt: Vec<PeerId> = options.bootstrap.iter().filter_map(peer_in).collect();
     let network = Network::new(identity, options, &discovery, &exempt)?;
+    network.gate().set_paused(await_access);
     let seeds = options
         .bootstrap
         .iter()

@@ -182,7 +182,8 @@ impl Network {
         };
         let config =
             libp2p::swarm::Config::with_tokio_executor().with_idle_connection_timeout(NEVER);
-        let mut swarm = Swarm::new(transport, Gate::new(behaviour, peer), peer, config);
+        let gate = Gate::new(behaviour, peer);
+        let mut swarm = Swarm::new(gate.control().pausable(transport), gate, peer, config);
         for address in &options.listen {
             if options.network_key.is_some() && is_quic(address) {
                 tracing::warn!(%address, "not listening on QUIC: the network key protects TCP only");

@@ -49,6 +49,7 @@ impl Node {
         let net = spawn_with(
             &options,
             DiscoveryOptions::disabled(),
+            false,
             &keypair(seed),
             backend.clone(),
             news,

@@ -1,13 +1,17 @@
 //! The gate's state, shared with the node's handles.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Context;
 
 use futures::task::AtomicWaker;
 use kvdb_proto::replication::access::{Gatekeeper, Policy};
-use libp2p::PeerId;
+use kvdb_proto::replication::limits::HANDSHAKE_TIMEOUT;
+use libp2p::core::transport::Boxed;
+use libp2p::{PeerId, Transport as _};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 /// A [`Gatekeeper`] that wakes the gate when it changes.
 #[derive(Debug, Default)]
@@ -15,6 +19,7 @@ pub(crate) struct GateControl {
     pub(super) keeper: Mutex<Gatekeeper>,
     changed: AtomicBool,
     waker: AtomicWaker,
+    paused: watch::Sender<bool>,
     /// A copy of [`Policy::is_read_only`], so that writes take no lock.
     read_only: AtomicBool,
 }
@@ -32,6 +37,28 @@ impl GateControl {
 
     pub(crate) fn is_read_only(&self) -> bool {
         self.read_only.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_paused(&self, paused: bool) {
+        self.paused.send_replace(paused);
+    }
+
+    /// Delays a transport's new connections while the gate is paused. Refusing them would put members into dial backoff.
+    pub(in crate::transport) fn pausable<T: Send + 'static>(
+        &self,
+        transport: Boxed<T>,
+    ) -> Boxed<T> {
+        let mut paused = self.paused.subscribe();
+        let delayed = transport.and_then(move |connection, _| async move {
+            let resumed = tokio::time::timeout(HANDSHAKE_TIMEOUT, paused.wait_for(|it| !it));
+            match resumed.await {
+                Ok(Ok(_)) => Ok(connection),
+                _ => Err(io::Error::other(
+                    "this node is still loading its access rules",
+                )),
+            }
+        });
+        delayed.boxed()
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut Gatekeeper)) {

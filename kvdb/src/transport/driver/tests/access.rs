@@ -120,3 +120,23 @@ fn gossip_of_a_reserved_database_is_merged_and_relayed_only_from_members() {
         assert_eq!(outputs.len(), expected);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn paused_gate_applies_later_rules_to_waiting_connections() {
+    let host = Node::start(1, options()).await;
+    host.net.gate.set_paused(true);
+    let (removed, member) = (
+        Node::start(2, options()).await,
+        Node::start(3, options()).await,
+    );
+    for node in [&removed, &member] {
+        node.net.probe(host.address()).await.unwrap();
+    }
+    set(&host, removed.net.peer_id(), Access::Refused).await;
+    host.net.gate.set_paused(false);
+    eventually("both handled", || {
+        host.count("incoming_failed") > 0 && host.count("sync_streams") > 0
+    })
+    .await;
+    assert_eq!(host.count("connections"), 1);
+}
