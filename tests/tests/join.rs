@@ -1,5 +1,7 @@
 //! `kvdb up`, `kvdb invite` and formation from a shared secret, on real processes with default settings.
 
+mod access;
+
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};

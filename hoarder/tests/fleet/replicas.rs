@@ -62,7 +62,9 @@ async fn replica(member: &Member, read_only: bool) -> (TempDir, Node, Replica) {
         ..NetworkOptions::default()
     };
     let options = NodeOptions::new(directory.path()).network(network);
-    let node = Node::open(options).await.unwrap();
+    let node = Node::open(options.expiry_grace(Duration::ZERO))
+        .await
+        .unwrap();
     let grant = ReplicaGrant {
         databases: [name("a")].into(),
         read_only,
@@ -136,4 +138,23 @@ async fn read_only_replica_receives_purges_but_cannot_start_them() {
         "{report:?}"
     );
     assert!(local.get(&key("/first")).unwrap().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_only_replica_hides_expired_values_without_writing_deletes() {
+    let member = member().await;
+    let (_directory, _node, replica) = replica(&member, true).await;
+    let expiring = kvdb::Op::put_for(key("/expiring"), "v", Duration::from_millis(1));
+    commit(
+        &member,
+        "a",
+        Batch::new().op(expiring).put(key("/kept"), "v"),
+    )
+    .await;
+    let local = with_key(&replica, "/kept").await;
+    // Several cleanup rounds.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(local.get(&key("/expiring")).unwrap().is_none());
+    let held = fleet(&member).served(&name("a")).await.unwrap().unwrap();
+    assert!(held.merged().dominates(&local.merged()));
 }

@@ -1,0 +1,162 @@
+//! Uninvited nodes, removed nodes and edge replicas.
+
+use super::{Host, join};
+
+impl Host {
+    fn id(&self) -> String {
+        let client = kvdb_client::Client::new([self.url()]).unwrap();
+        client.status().unwrap().peer_id.clone()
+    }
+
+    fn has(&self, key: &str) -> bool {
+        self.output(&["get", key, "--stale"]).status.success()
+    }
+
+    #[track_caller]
+    fn put(&mut self, key: &str) {
+        self.until(|host| host.output(&["put", key, "v"]).status.success());
+    }
+
+    #[track_caller]
+    fn assert_fails(&self, args: &[&str], reason: &str) {
+        let output = self.output(args);
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && message.contains(reason),
+            "{output:?}"
+        );
+    }
+
+    /// Runs a standalone node that admits anyone and opens the registry.
+    fn spawn_standalone(&mut self, seed: &Self) {
+        let (data, seed) = (self.data(), format!("/ip4/127.0.0.1/tcp/{}", seed.0.peer));
+        let flags = [
+            "run",
+            "--databases",
+            "default,_fleet",
+            "--p2p-bootstrap",
+            &seed,
+            "--data-dir",
+            data.to_str().unwrap(),
+        ];
+        self.spawn(&flags);
+        self.0.wait_up();
+    }
+}
+
+#[test]
+fn uninvited_node_gets_nothing_and_a_listed_peer_gets_no_registry() {
+    let mut member = Host::started(&["up"]);
+    member.put("/private");
+    let mut other = Host::new();
+    other.spawn_standalone(&member);
+    other.put("/outside");
+    let (member_id, other_id) = (member.id(), other.id());
+    other.run(&[
+        "put",
+        &format!("/forgotten/{member_id}"),
+        "x",
+        "--db",
+        "_fleet",
+    ]);
+    other.until(|host| {
+        let client = kvdb_client::Client::new([host.url()]).unwrap();
+        client
+            .status()
+            .unwrap()
+            .peers
+            .iter()
+            .any(|peer| peer.connected_seconds >= 1)
+    });
+    assert!(!other.has("/private") && !member.has("/outside"));
+    assert!(!member.run(&["peers"]).contains(&other_id));
+
+    member.0.kill();
+    member.start(&["up", "--p2p-allow", &other_id]);
+    member.until(|host| host.has("/outside") && other.has("/private"));
+    member.put("/still-a-member");
+    assert_eq!(other.run(&["ls", "/", "--db", "_fleet"]).lines().count(), 1);
+}
+
+#[test]
+fn forgotten_member_is_disconnected_everywhere_and_after_restarts() {
+    let mut first = Host::started(&["up"]);
+    let [mut second, mut third] = [(); 2].map(|()| Host::started(&join(&first.run(&["invite"]))));
+    third.await_three_holders();
+    let id = third.id();
+    first.run(&["members", "forget", &id, "--yes"]);
+    for member in [&mut first, &mut second] {
+        member.until(|host| !host.run(&["peers"]).contains(&id));
+    }
+    third.until(|host| host.0.log().contains("this node was forgotten"));
+    first.put("/later");
+
+    // Neither a stale allow list nor discarding the membership readmits it.
+    third.0.kill();
+    std::fs::remove_file(third.data().join("fleet.enrollment")).unwrap();
+    first.0.kill();
+    third.spawn_standalone(&first);
+    third.put("/removed");
+    first.start(&["up", "--p2p-allow", &id]);
+    third.until(|host| host.run(&["peers"]).contains(&first.id()));
+    first.put("/latest");
+    assert!(!first.run(&["peers"]).contains(&id));
+    assert!(!third.has("/later") && !first.has("/removed"));
+}
+
+#[test]
+fn replicas_work_offline_sync_on_return_and_can_be_removed() {
+    let mut member = Host::started(&["up"]);
+    member.put("/before");
+    member.run(&["db", "create", "secret"]);
+    let token = member.run(&["invite", "--replica", "default"]);
+    let mut writer = Host::started(&["up", "--join", &token, "--fleet-name", "shop"]);
+    let token = member.run(&["invite", "--replica", "default", "--read-only"]);
+    let mut reader = Host::started(&join(&token));
+    assert_eq!(member.members().1, 1);
+    assert!(
+        member
+            .run(&["replicas"])
+            .contains("read-write name=shop databases=default")
+    );
+    for replica in [&mut writer, &mut reader] {
+        replica.until(|host| host.has("/before"));
+        assert_eq!(replica.run(&["databases"]).lines().count(), 1);
+        replica.assert_fails(&["db", "create", "secret"], "edge replica");
+        replica.0.stop();
+    }
+
+    member.put("/missed");
+    member.0.kill();
+    writer.start(&["up"]);
+    reader.start(&join(&token));
+    for replica in [&writer, &reader] {
+        assert!(replica.has("/before") && !replica.has("/missed"));
+    }
+    writer.run(&["put", "/offline", "v"]);
+    reader.assert_fails(&["put", "/refused", "v"], "read-only replica");
+    member.start(&["up"]);
+    for node in [&mut member, &mut writer, &mut reader] {
+        node.until(|host| host.has("/missed") && host.has("/offline"));
+    }
+
+    member.assert_fails(&["replicas", "remove", "shop"], "--yes");
+    member.assert_fails(
+        &["replicas", "remove", &member.id(), "--yes"],
+        "not a replica",
+    );
+    member.run(&["replicas", "remove", "shop", "--yes"]);
+    member.put("/after");
+    reader.until(|host| host.has("/after"));
+    writer.until(|host| host.run(&["status"]).contains("was removed"));
+    writer.until(|host| {
+        host.0
+            .get("/v1/health")
+            .unwrap()
+            .1
+            .contains(r#""reason":"removed""#)
+    });
+    assert!(writer.has("/offline") && !writer.has("/after"));
+    writer.assert_fails(&["put", "/refused", "v"], "read-only replica");
+    assert_eq!(member.run(&["replicas"]).lines().count(), 1);
+}
