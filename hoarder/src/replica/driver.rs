@@ -11,6 +11,7 @@ use crdt::Backoff;
 use futures::future::join_all;
 use hoarder_proto::replicas::{Follower, MAX_STANDING_BYTES, POLL_INTERVAL, Poll, Standing};
 use kvdb::{Database, DatabaseId, DatabaseName, DropError, LocalRole, Multiaddr, Node, PeerId};
+use kvdb_proto::health::{FleetSample, Reason};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 
@@ -89,6 +90,7 @@ impl Driver {
                 tracing::error!(%error, "cannot store the fleet's changes; check the disk; retrying");
             }
             self.publish().await;
+            self.forget_former_holders().await;
         }
     }
 
@@ -157,16 +159,34 @@ impl Driver {
         for (name, generation) in wanted {
             databases.insert(name.clone(), self.open(name, generation).await);
         }
-        let before = self.status.send_replace(ReplicaStatus {
+        self.status.send_replace(ReplicaStatus {
             removed: assignment.is_none(),
             read_only: self.follower.rules().role == LocalRole::ReadOnlyReplica,
             databases,
             last_contact: self.follower.last_contact().map(|at| self.started + at),
         });
-        if assignment.is_none() && !before.removed {
-            tracing::error!(
-                "this replica was removed from its fleet and is now read-only; join again with an empty data directory"
-            );
+        let mut health = FleetSample::default();
+        if assignment.is_none() {
+            let message = "this replica was removed from its fleet and is now read-only; join again with an empty data directory";
+            health.findings.add_node(Reason::Removed, message);
+        }
+        self.node.fleet_health().send_replace(Some(health));
+    }
+
+    /// Stops retaining history for former holders, once a current one is known.
+    async fn forget_former_holders(&self) {
+        let Some(assignment) = self.follower.assignment() else {
+            return;
+        };
+        for (name, granted) in &assignment.databases {
+            let opened = self.status.borrow().databases.get(name).cloned();
+            let Some(Ok(database)) = opened else { continue };
+            let known = database.known_peers().await.into_iter().map(|it| it.peer);
+            let (current, former): (Vec<_>, Vec<_>) =
+                known.partition(|peer| granted.holders.contains(peer));
+            if !current.is_empty() {
+                join_all(former.into_iter().map(|peer| database.forget_peer(peer))).await;
+            }
         }
     }
 

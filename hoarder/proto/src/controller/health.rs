@@ -21,8 +21,10 @@ impl Controller {
                 },
             )
         };
+        // A forgotten member is cut off on purpose, and its view of the others is outdated.
+        let others = self.membership.others().filter(|_| self.is_member());
         let mut sample = FleetSample {
-            members: Some(self.membership.others().map(member).collect()),
+            members: Some(others.map(member).collect()),
             ..FleetSample::default()
         };
         // The monitor detects isolation itself, and knows its cause.
@@ -42,6 +44,9 @@ impl Controller {
         sample: &mut FleetSample,
         now: Moment,
     ) -> Option<DatabaseName> {
+        if !self.is_member() {
+            return None;
+        }
         for (count, (id, live)) in (1..).zip(self.registry.all_after(after)) {
             let (name, holders) = (live.name, live.settings.holders);
             let ready = self.reachable_holders(&id);
