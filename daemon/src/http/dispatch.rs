@@ -11,7 +11,7 @@ use tower::ServiceExt as _;
 use super::audit::Audit;
 use super::body::Upload;
 use super::call::Exchange;
-use super::{revocation, routes};
+use super::{console, revocation, routes};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 use crate::service::Caller;
@@ -25,6 +25,9 @@ pub(super) async fn dispatch(
 ) -> (&'static str, Response) {
     let method = request.method().clone();
     let uri = request.uri().clone();
+    if let Some(response) = console::serve(&method, uri.path()) {
+        return ("console", response);
+    }
     let exchange = Arc::new(Exchange::new(caller, Upload::take_from(&mut request)));
     request.extensions_mut().insert(Arc::clone(&exchange));
     let mut audit = Audit {

@@ -6,6 +6,7 @@ mod body;
 mod call;
 mod conditions;
 mod connection;
+mod console;
 mod dispatch;
 mod guard;
 mod hangup;

@@ -13,6 +13,7 @@ mod apps;
 mod async_client;
 mod cli;
 mod client;
+mod console;
 mod dag;
 mod docs;
 mod errors;

@@ -55,7 +55,9 @@ impl Page {
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
                 let path = entry.path();
-                if entry.file_name().to_string_lossy().starts_with('.') || path.ends_with("target")
+                if entry.file_name().to_string_lossy().starts_with('.')
+                    || path.ends_with("target")
+                    || path.ends_with("node_modules")
                 {
                     continue;
                 }

@@ -1,0 +1,57 @@
+// Reads health, membership and placement. The types list only the fields that the console uses.
+
+import { getJson } from "./http.js";
+
+/**
+ * @typedef {{severity: "warning" | "critical", message: string, seconds: number}} Condition
+ * @typedef {{peer_id: string, connected: boolean, behind_blocks: number, ahead_blocks: number,
+ *   lag_seconds: number}} Link
+ * @typedef {{state: "ok" | "warning" | "critical", conditions: Condition[], counts: Record<string, number>,
+ *   peers: Link[]}} Health
+ * @typedef {{peer_id: string, addresses: string[], round_trip_ms: number | null}} Connection
+ * @typedef {{peer_id: string, name: string | null, standing: string, draining: boolean, zone?: string | null}} Member
+ * @typedef {{peer_id: string, name: string | null, read_only: boolean}} Replica
+ * @typedef {{name: string, keys: number | null, unavailable?: string | null}} DatabaseSummary
+ * @typedef {{name: string, holders: number, durability: string, claims: {peer_id: string, state: string}[]}} Placement
+ * @typedef {{after?: string, limit: number}} Page
+ * @typedef {Awaited<ReturnType<typeof readCluster>>} Cluster
+ */
+
+/** @type {<Item>(path: string, field: string, query?: Page) => Promise<Item[]>} */
+async function getList(path, field, query) {
+  return Reflect.get(await getJson(path, { query }), field);
+}
+
+/** @type {(query: Page) => Promise<{databases: DatabaseSummary[], next: string | null}>} */
+export const listDatabases = (query) => getJson("v1/databases", { query });
+
+/** @type {() => Promise<Member[]>} */
+export const listMembers = () => getList("v1/fleet/members", "members");
+
+/** @type {() => Promise<Replica[]>} */
+export const listReplicas = () => getList("v1/fleet/replicas", "replicas");
+
+/** @type {(query: Page) => Promise<Placement[]>} */
+const listPlacements = (query) => getList("v1/fleet/placement", "databases", query);
+
+/** @type {() => Promise<Connection[]>} */
+const listConnections = () => getList("v1/peers", "peers");
+
+/** @type {() => Promise<Health>} */
+const readHealth = () => getJson("v1/health");
+
+/**
+ * @param {boolean} fleet
+ * @param {Page} page
+ */
+export async function readCluster(fleet, page) {
+  const [health, connections, databases, members, replicas, placements] = await Promise.all([
+    readHealth(),
+    listConnections(),
+    listDatabases(page),
+    fleet ? listMembers() : [],
+    fleet ? listReplicas() : [],
+    fleet ? listPlacements(page) : [],
+  ]);
+  return { fleet, health, connections, ...databases, members, replicas, placements };
+}

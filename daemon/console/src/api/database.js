@@ -1,0 +1,103 @@
+// Reads and writes one database. Keys go in the query, because browsers normalize URL paths.
+
+/** @import { Bytes } from "../lib/bytes.js" */
+/** @import { Query } from "./http.js" */
+import { decode, toHex } from "../lib/bytes.js";
+import { ApiError, hasCode, nodeTime, request } from "./http.js";
+
+export const MAX_VALUE_BYTES = 2 ** 20;
+const READ_DEADLINE_MS = 3000;
+const SCAN_TIMEOUT_MS = 600_000;
+
+/**
+ * @typedef {{path: string, dot?: string, length?: number, siblings?: number}} Entry A key, or a folder without a dot.
+ * @typedef {{dot: string, stamp: string, author: string | null, expires_ms: number | null, bytes: Bytes}} Version
+ * @typedef {{block: {dot: string, stamp: string, author: string | null, cid: string}, parents: string[],
+ *   head: boolean, ops: number, bytes: number}} DagNode
+ */
+
+export const newRequestId = () => toHex(crypto.getRandomValues(new Uint8Array(16)));
+
+export class Database {
+  #path;
+  #readOptions;
+
+  /** @param {string} name */
+  constructor(name, stale = false) {
+    this.name = name;
+    this.#path = `v1/databases/${encodeURIComponent(name)}`;
+    this.#readOptions = { stale, deadline_ms: READ_DEADLINE_MS };
+  }
+
+  /**
+   * @param {string} route
+   * @param {Query} query
+   * @param {AbortSignal} [signal]
+   */
+  read(route, query, signal) {
+    const timeoutMs = route === "conflicts" ? SCAN_TIMEOUT_MS : undefined;
+    return request(`${this.#path}/${route}`, { query: { ...query, ...this.#readOptions }, signal, timeoutMs });
+  }
+
+  /**
+   * @param {"list" | "conflicts"} route
+   * @param {Query} query
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<{entries: Entry[], next: string | null}>}
+   */
+  async list(route, query, signal) {
+    const response = await this.read(route, { ...query, keys_only: true }, signal);
+    const lines = (await response.text()).split("\n").filter(Boolean);
+    const records = lines.map((line) => JSON.parse(line));
+    const last = records.pop();
+    if (last?.error) throw new ApiError(last.error);
+    if (!last?.end) throw new Error("The listing was cut off.");
+    return {
+      entries: records.map((record) => ({ ...record, path: record.key ?? `${record.prefix}/` })),
+      next: last.end.next,
+    };
+  }
+
+  /**
+   * The live values of a key, winner first; none if the key is absent.
+   * @param {string} key
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<Version[]>}
+   */
+  async versions(key, signal) {
+    try {
+      /** @type {{siblings: (Omit<Version, "bytes"> & {value: string, encoding: string})[]}} */
+      const { siblings } = await (await this.read("siblings", { key }, signal)).json();
+      return siblings.map(({ value, encoding, ...rest }) => ({ ...rest, bytes: decode(value, encoding) }));
+    } catch (error) {
+      if (hasCode(error, "key_not_found")) return [];
+      throw error;
+    }
+  }
+
+  /**
+   * @param {AbortSignal} signal
+   * @returns {Promise<DagNode[]>}
+   */
+  async recentBlocks(signal) {
+    return (await (await this.read("blocks", {}, signal)).json()).blocks;
+  }
+
+  /**
+   * Replaces the versions that the user saw, or deletes them if `value` is null. Fails with `condition_failed` unless
+   * the first is still the winner or, if there are none, the key is absent. Other siblings stay.
+   * @param {string} key
+   * @param {Version[]} seen
+   * @param {Pick<Version, "bytes" | "expires_ms"> | null} value
+   * @param {string} requestId
+   */
+  async replace(key, seen, value, requestId) {
+    const ttl = value?.expires_ms ? Math.max(1, value.expires_ms - nodeTime()) : undefined;
+    await request(`${this.#path}/keys`, {
+      method: value ? "PUT" : "DELETE",
+      query: { key, request: requestId, ttl_ms: ttl, seen: seen.map(({ dot }) => dot).join() || undefined },
+      headers: seen[0] ? { "if-match": `"${seen[0].dot}"` } : { "if-none-match": "*" },
+      body: value?.bytes,
+    });
+  }
+}

@@ -1,0 +1,67 @@
+// What the token permits, and the names that all views share.
+
+import { asFolder } from "../lib/paths.js";
+import { listDatabases, listMembers, listReplicas } from "./cluster.js";
+import { getJson } from "./http.js";
+
+const PROBE_TIMEOUT_MS = 5000;
+const MAX_MENU_DATABASES = 1000;
+
+/**
+ * @typedef {{name: string | null, scopes: string[], database: string | null, prefix: string | null}} Grant
+ * @typedef {{peer_id: string, version: string, fleet?: object, replica?: {read_only: boolean}}} NodeStatus
+ */
+
+/** @returns {Promise<Grant>} */
+export const readGrant = () => getJson("v1/token", { signal: AbortSignal.timeout(PROBE_TIMEOUT_MS) });
+
+export class Session {
+  /** @type {NodeStatus | undefined} */
+  node;
+  /** @type {string[]} */
+  databases = [];
+  /** @type {Map<string, string | null>} */
+  #names = new Map();
+
+  /** @param {Grant} grant */
+  constructor(grant) {
+    this.grant = grant;
+    /** The highest folder that the token can list. */
+    this.root = asFolder(grant.prefix ?? "");
+    this.canRead = grant.scopes.includes("read");
+    this.seesAllKeys = this.canRead && this.root === "/";
+    this.seesCluster = this.seesAllKeys && !grant.database;
+  }
+
+  get canWrite() {
+    return this.grant.scopes.includes("write") && !this.node?.replica?.read_only;
+  }
+
+  /** Updates the names of databases and nodes. */
+  async refresh() {
+    if (this.seesCluster) this.node ??= await getJson("v1/status");
+    if (this.node?.fleet) {
+      const nodes = await Promise.all([listMembers(), listReplicas()]);
+      this.#names = new Map(nodes.flat().map((node) => [node.peer_id, node.name]));
+    }
+    if (this.grant.database) {
+      this.databases = [this.grant.database];
+    } else if (this.canRead) {
+      const { databases } = await listDatabases({ limit: MAX_MENU_DATABASES });
+      this.databases = databases.map(({ name }) => name);
+    }
+  }
+
+  /**
+   * Replaces the peer ids of named nodes.
+   * @param {string} message
+   */
+  withNames(message) {
+    return message.replace(/(?<=^| )\w+/g, (word) => this.#names.get(word) ?? word);
+  }
+
+  /** @param {string | null} peerId */
+  nameOf(peerId) {
+    return peerId ? (this.#names.get(peerId) ?? `…${peerId.slice(-8)}`) : "unknown";
+  }
+}

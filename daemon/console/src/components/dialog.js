@@ -1,0 +1,57 @@
+// A modal form. It outlives page changes and failed submissions, so a draft is not lost.
+
+/** @import { Child } from "../lib/dom.js" */
+import { h, render } from "../lib/dom.js";
+import { describeWrite, toast } from "./feedback.js";
+import { button, notice } from "./widgets.js";
+
+/**
+ * @param {object} options
+ * @param {string} options.title
+ * @param {Child[]} options.body
+ * @param {HTMLButtonElement} options.action The submit button.
+ * @param {() => Promise<void>} options.submit The dialog closes if this succeeds.
+ */
+export function openDialog({ title, body, action, submit }) {
+  const dialog = h("dialog", { "aria-label": title });
+  const failure = h("div");
+  const footer = h(
+    "footer",
+    {},
+    button("Cancel", () => dialog.close()),
+    action,
+  );
+  const form = h("form", { class: "stack" }, h("h2", {}, title), body, failure, footer);
+  const open = new AbortController();
+  let edited = false;
+
+  form.oninput = () => {
+    edited = true;
+  };
+  form.onkeydown = (event) => {
+    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) form.requestSubmit();
+  };
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    if (form.ariaBusy) return;
+    form.ariaBusy = "true";
+    render(failure);
+    try {
+      await submit();
+      dialog.close();
+    } catch (error) {
+      if (dialog.open) render(failure, notice("critical", describeWrite(error)));
+      else toast("critical", describeWrite(error));
+    }
+    form.ariaBusy = null;
+  };
+  dialog.oncancel = () => !edited || confirm("Discard your changes?");
+  dialog.onclose = () => {
+    open.abort();
+    dialog.remove();
+  };
+  addEventListener("beforeunload", (event) => edited && event.preventDefault(), { signal: open.signal });
+  dialog.append(form);
+  document.body.append(dialog);
+  dialog.showModal();
+}

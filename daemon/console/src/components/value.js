@@ -1,0 +1,44 @@
+// Shows one version of a key, as text or as a hex dump.
+
+/** @import { Version } from "../api/database.js" */
+/** @import { Session } from "../api/session.js" */
+/** @import { Bytes } from "../lib/bytes.js" */
+import { hexDump, toText } from "../lib/bytes.js";
+import { h } from "../lib/dom.js";
+import { date, size, stampDate } from "../lib/format.js";
+import { folderOf } from "../lib/paths.js";
+import { button, muted } from "./widgets.js";
+
+const PREVIEW_CHARACTERS = 32_768;
+const PREVIEW_BINARY_BYTES = 2048;
+
+/** @param {Bytes} bytes */
+export function valuePreview(bytes) {
+  const text = toText(bytes);
+  const truncated = text === null ? bytes.length > PREVIEW_BINARY_BYTES : text.length > PREVIEW_CHARACTERS;
+  const shown = text?.slice(0, PREVIEW_CHARACTERS) ?? hexDump(bytes.subarray(0, PREVIEW_BINARY_BYTES));
+  return [
+    shown ? h("pre", { tabindex: 0 }, shown) : muted("The value is empty."),
+    truncated && muted(`Showing the start of ${size(bytes.length)}. Download the value to see all of it.`),
+  ];
+}
+
+/** @type {(version: Version, session: Session) => HTMLElement} */
+export function versionFacts(version, session) {
+  const facts = Object.entries({
+    Size: size(version.bytes.length),
+    Written: `${stampDate(version.stamp)} on ${session.nameOf(version.author)}`,
+    Expires: version.expires_ms !== null && date(version.expires_ms),
+    Dot: h("code", {}, version.dot),
+  });
+  const items = facts.flatMap(([term, value]) => (value ? [h("dt", {}, term), h("dd", {}, value)] : []));
+  return h("dl", {}, items);
+}
+
+/** @type {(key: string, bytes: Bytes) => HTMLElement} */
+export const downloadButton = (key, bytes) =>
+  button("Download", () => {
+    const url = URL.createObjectURL(new Blob([bytes], { type: "application/octet-stream" }));
+    h("a", { href: url, download: key.slice(folderOf(key).length) }).click();
+    URL.revokeObjectURL(url);
+  });

@@ -1,0 +1,50 @@
+// Lossless conversions between bytes and text.
+
+/** @typedef {Uint8Array<ArrayBuffer>} Bytes */
+
+const UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+const DUMP_WIDTH = 8;
+
+/**
+ * Returns null unless the bytes are UTF-8 with no control characters other than tabs and line breaks.
+ * @param {Bytes} bytes
+ */
+export function toText(bytes) {
+  try {
+    const text = UTF8.decode(bytes);
+    return /[^\P{Cc}\t\n\r]/u.test(text) ? null : text;
+  } catch {
+    return null;
+  }
+}
+
+/** @param {Bytes} bytes */
+export const toHex = (bytes, separator = "") =>
+  Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(separator);
+
+/** @param {Bytes} bytes */
+export const toBase64 = (bytes) => btoa(toLatin1(bytes));
+
+/** @type {(text: string, encoding: string) => Bytes} */
+export function decode(text, encoding) {
+  if (encoding === "utf8") return new TextEncoder().encode(text);
+  try {
+    return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
+  } catch {
+    throw new Error("The value is not valid Base64.");
+  }
+}
+
+/** @param {Bytes} bytes */
+export function hexDump(bytes) {
+  const lines = [];
+  for (let offset = 0; offset < bytes.length; offset += DUMP_WIDTH) {
+    const row = bytes.subarray(offset, offset + DUMP_WIDTH);
+    const ascii = toLatin1(row).replace(/[^ -~]/g, ".");
+    lines.push(`${offset.toString(16).padStart(4, "0")}  ${toHex(row, " ").padEnd(DUMP_WIDTH * 3)} ${ascii}`);
+  }
+  return lines.join("\n");
+}
+
+/** @param {Bytes} bytes */
+const toLatin1 = (bytes) => Array.from(bytes, (byte) => String.fromCharCode(byte)).join("");

@@ -1,0 +1,49 @@
+// Starts the console, and keeps checking that the node responds and accepts the token.
+
+import { hasCode } from "./api/http.js";
+import { readGrant, Session } from "./api/session.js";
+import { describe, toasts } from "./components/feedback.js";
+import { applyTheme } from "./components/theme.js";
+import { notice } from "./components/widgets.js";
+import { h, render } from "./lib/dom.js";
+import { date } from "./lib/format.js";
+import { poll } from "./lib/poll.js";
+import { Shell } from "./shell.js";
+import { signIn } from "./views/sign-in.js";
+
+const CHECK_PAUSE_MS = 3000;
+
+const banner = h("div", { class: "banner" });
+/** @type {Shell | undefined} */
+let shell;
+let lastContact = Date.now();
+
+/** @returns {Promise<void>} */
+async function check() {
+  try {
+    const grant = await readGrant();
+    lastContact = Date.now();
+    const session = shell?.session ?? new Session(grant);
+    await session.refresh();
+    if (!shell) {
+      shell = new Shell(session);
+      banner.after(shell.element);
+    }
+    shell.update();
+    render(banner);
+  } catch (error) {
+    if (hasCode(error, "unauthorized")) {
+      shell?.close();
+      shell = undefined;
+      render(banner);
+      await signIn();
+      return check();
+    }
+    const lost = `No contact with ${location.host} since ${date(lastContact)}. Every other node also serves this console.`;
+    render(banner, notice("critical", hasCode(error, "unreachable") ? lost : describe(error), " Retrying."));
+  }
+}
+
+applyTheme();
+document.body.append(banner, toasts);
+poll(check, CHECK_PAUSE_MS, new AbortController().signal);

@@ -1,0 +1,67 @@
+// The selected key: its value and actions, or its siblings if it has a conflict.
+
+/** @import { Database, Version } from "../../api/database.js" */
+/** @import { Context } from "../index.js" */
+import { newRequestId } from "../../api/database.js";
+import { openDialog } from "../../components/dialog.js";
+import { describeWrite, toast } from "../../components/feedback.js";
+import { downloadButton, valuePreview, versionFacts } from "../../components/value.js";
+import { badge, button, card, empty, row } from "../../components/widgets.js";
+import { h } from "../../lib/dom.js";
+import { printable } from "../../lib/format.js";
+import { openEditor } from "./editor.js";
+
+/** @type {(context: Context, versions: Version[]) => HTMLElement} */
+export function keyDetail(context, versions) {
+  const { session, database, route } = context;
+  const { key } = route;
+  const [winner] = versions;
+  if (!key) return card("Value", null, empty("No key selected", "Select a key to see its value."));
+  if (!winner) return card(printable(key), null, empty("Key not found", "It may have been deleted or have expired."));
+  const conflict = versions.length > 1;
+  const actions = row(
+    !conflict && downloadButton(key, winner.bytes),
+    session.canWrite && [
+      button(conflict ? "Merge" : "Edit", () => openEditor(database, { key, versions })),
+      button("Delete", () => confirmDelete(database, key, versions), "danger"),
+    ],
+  );
+  const body = conflict
+    ? h("div", { class: "siblings padded" }, siblingPanels(context, key, versions))
+    : h("div", { class: "stack padded" }, valuePreview(winner.bytes), versionFacts(winner, session));
+  return card(printable(key), actions, body);
+}
+
+/** @type {(context: Context, key: string, versions: Version[]) => HTMLElement[]} */
+function siblingPanels({ session, database }, key, versions) {
+  return versions.map((version, index) => {
+    const requestId = newRequestId();
+    const keep = () =>
+      database.replace(key, versions, version, requestId).then(
+        () => toast("ok", `Resolved ${printable(key)}`),
+        (error) => toast("critical", describeWrite(error)),
+      );
+    return h(
+      "article",
+      { class: "stack", "data-key": `${key} ${version.dot}` },
+      row(index === 0 ? badge("info", "winner") : badge("neutral", "sibling")),
+      valuePreview(version.bytes),
+      versionFacts(version, session),
+      row(session.canWrite && button("Keep this value", keep, "primary"), downloadButton(key, version.bytes)),
+    );
+  });
+}
+
+/** @type {(database: Database, key: string, versions: Version[]) => void} */
+function confirmDelete(database, key, versions) {
+  const requestId = newRequestId();
+  openDialog({
+    title: "Delete key",
+    body: [h("p", {}, "Delete ", h("code", {}, printable(key)), ` from ${database.name}? This cannot be undone.`)],
+    action: h("button", { class: "danger" }, "Delete"),
+    async submit() {
+      await database.replace(key, versions, null, requestId);
+      toast("ok", `Deleted ${printable(key)}`);
+    },
+  });
+}

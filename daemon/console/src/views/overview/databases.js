@@ -1,0 +1,41 @@
+// A page of databases with their holders.
+
+/** @import { Cluster, Member, Placement } from "../../api/cluster.js" */
+/** @import { Session } from "../../api/session.js" */
+/** @import { Child } from "../../lib/dom.js" */
+/** @import { Route } from "../../lib/route.js" */
+import { badge, card, empty, link, pager, row, table } from "../../components/widgets.js";
+import { h } from "../../lib/dom.js";
+import { integer, NONE } from "../../lib/format.js";
+
+export const noDatabases = () => empty("No databases", "Create one with: kvdb database create NAME");
+
+/** @type {(cluster: Cluster, session: Session, route: Route) => HTMLElement} */
+export function databasesCard(cluster, session, route) {
+  const rows = cluster.databases.map(({ name, keys, unavailable }) => {
+    const placement = cluster.placements.find((other) => other.name === name);
+    const state = placement
+      ? placementCells(placement, cluster.members, session)
+      : [unavailable ? badge("critical", unavailable) : badge("ok", "available")];
+    return {
+      key: name,
+      cells: [link({ view: "keys", db: name }, name), keys === null ? NONE : integer(keys), ...state],
+    };
+  });
+  const headings = ["Name", "Keys", ...(cluster.fleet ? ["Copies", "Holders", "Durability"] : ["State"])];
+  return card("Databases", null, rows.length > 0 ? table(headings, rows) : noDatabases(), pager(route, cluster.next));
+}
+
+/** @type {(placement: Placement, members: Member[], session: Session) => Child[]} */
+function placementCells({ claims, holders, durability }, members, session) {
+  const copies = claims.map(({ peer_id, state }) => {
+    const live = members.some((member) => member.peer_id === peer_id && member.standing === "live");
+    return { name: session.nameOf(peer_id), state: live ? state : "down" };
+  });
+  copies.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+  const ready = copies.filter(({ state }) => state === "ready").length;
+  const names = copies.map(({ name, state }) =>
+    state === "ready" ? badge("neutral", name) : badge(state === "down" ? "critical" : "info", `${name} ${state}`),
+  );
+  return [badge(ready < holders ? "warning" : "ok", `${ready} of ${holders}`), row(names), h("code", {}, durability)];
+}

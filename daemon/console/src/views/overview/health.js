@@ -1,0 +1,46 @@
+// The overall state, and the conditions that need attention.
+
+/** @import { Cluster } from "../../api/cluster.js" */
+/** @import { Session } from "../../api/session.js" */
+import { icon } from "../../components/icons.js";
+import { badge, muted } from "../../components/widgets.js";
+import { h } from "../../lib/dom.js";
+import { duration, integer, plural } from "../../lib/format.js";
+
+const HEADLINES = { ok: "Healthy", warning: "Needs attention", critical: "Critical" };
+
+/** @type {(cluster: Cluster, session: Session) => HTMLElement} */
+export function healthCard({ fleet, health, members, connections }, session) {
+  const live = members.filter(({ standing }) => standing === "live").length;
+  const summary = fleet
+    ? `${live} of ${plural(members.length, "member")} live`
+    : `${plural(connections.length, "peer")} connected`;
+  const omitted = Object.values(health.counts).reduce((sum, count) => sum + count, 0) - health.conditions.length;
+  const conditions = health.conditions.map(({ severity, message, seconds }) =>
+    h(
+      "li",
+      {},
+      badge(severity, severity),
+      h("p", {}, withCode(session.withNames(message))),
+      muted(seconds < 1 ? "new" : duration(seconds)),
+    ),
+  );
+  return h(
+    "section",
+    { class: `card health ${health.state}`, "aria-label": "Health" },
+    h(
+      "div",
+      { class: "verdict", role: "status" },
+      icon(health.state),
+      h("h2", {}, HEADLINES[health.state]),
+      muted(summary),
+    ),
+    h("ul", {}, conditions, omitted > 0 && h("li", {}, muted(`and ${integer(omitted)} more`))),
+  );
+}
+
+/**
+ * Messages quote commands in backticks.
+ * @param {string} message
+ */
+const withCode = (message) => message.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));

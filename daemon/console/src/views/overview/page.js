@@ -1,0 +1,28 @@
+// The overview: health, nodes, traffic and databases, as this node sees them.
+
+/** @import { Context } from "../index.js" */
+import { readCluster } from "../../api/cluster.js";
+import { chart } from "../../components/chart.js";
+import { live } from "../../components/live.js";
+import { h } from "../../lib/dom.js";
+import { duration, rounded } from "../../lib/format.js";
+import { databasesCard } from "./databases.js";
+import { healthCard } from "./health.js";
+import { nodesCard } from "./nodes.js";
+
+const PAGE_DATABASES = 25;
+
+/** @param {Context} context */
+export function overviewPage({ session, traffic, route, signal }) {
+  return live(signal, async () => {
+    const cluster = await readCluster(Boolean(session.node?.fleet), { after: route.after, limit: PAGE_DATABASES });
+    const throughput = chart("Throughput", traffic.samples, ["reads", "writes"], (rate) => `${rounded(rate)}/s`);
+    const latency = chart("Latency", traffic.samples, ["p50", "p99"], duration);
+    return [
+      healthCard(cluster, session),
+      nodesCard(cluster, session),
+      h("div", { class: "columns" }, throughput, latency),
+      databasesCard(cluster, session, route),
+    ];
+  });
+}
