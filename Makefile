@@ -10,7 +10,7 @@ PEERS_TARGET := $(dir $(BIN))peers
 # Flags of `make bench-peers`.
 ARGS ?= --page docs/benchmarks.md
 
-.PHONY: help setup demo demo-stop test test-full sim check check-quick compat bench bench-peers
+.PHONY: help setup demo demo-stop test test-full test-e2e sim check check-quick compat bench bench-peers
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-12s %s\n", $$1, $$2}' Makefile
@@ -29,6 +29,11 @@ test: setup ## run the quick tests
 
 test-full: test ## also run the slow tests and fault injection (needs Linux and root)
 	$(TEST) --tests -- --ignored
+
+test-e2e: setup ## test with Chromium, nginx, Schemathesis, Python and Go (needs Linux and root; installs them)
+	scripts/setup.sh --ci
+	$(TEST) --no-run --test http
+	KVDB_TEST_BINARY=$(BIN:/release=/debug)/kvdb tests/e2e/.venv/bin/pytest tests/e2e
 
 sim: setup ## simulate clusters under faults: fixed seeds, then random seeds (printed for replay)
 	$(BUILD) -p simulations
@@ -60,6 +65,10 @@ check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crd
 	else echo 'skipped: crdt for wasm32-unknown-unknown (rustup target add wasm32-unknown-unknown)'; fi
 	@if command -v shellcheck >/dev/null; then shellcheck scripts/* .ci/run; \
 	else echo 'skipped: shellcheck is not installed'; fi
+	@if [ -d daemon/console/node_modules ]; then npm --prefix daemon/console run check; \
+	else echo 'skipped: tsc and Biome (scripts/setup.sh --ci)'; fi
+	@if [ -d tests/e2e/.venv ]; then cd tests/e2e && .venv/bin/ruff format --check && .venv/bin/ruff check && .venv/bin/mypy .; \
+	else echo 'skipped: Ruff and mypy (scripts/setup.sh --ci)'; fi
 
 compat: setup ## check the public API and a rolling upgrade against the last release (needs cargo-semver-checks)
 	scripts/compat.sh api

@@ -30,6 +30,11 @@ packages=()
 if ! has cc || ! has c++; then packages+=(build-essential); fi
 if [ "${1:-}" = --ci ]; then
   has ccache || packages+=(ccache)
+  has chromium || packages+=(chromium)
+  has go || packages+=(golang-go)
+  has nginx || has /usr/sbin/nginx || packages+=(nginx-light)
+  has npm || packages+=(npm)
+  python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
   has ip || packages+=(iproute2)
   has nft || packages+=(nftables)
   has mkfs.ext4 || packages+=(e2fsprogs)
@@ -42,23 +47,41 @@ if [ "${1:-}" = --ci ] || [ "${1:-}" = --peers ]; then
 fi
 has curl || packages+=(curl)
 has_libclang || packages+=(libclang-dev)
-[ "${#packages[@]}" -gt 0 ] || exit 0
 
-if ! has apt-get; then
-  printf 'setup: missing packages (Debian names): %s\n' "${packages[*]}" >&2
-  echo 'setup: apt-get not found; install the equivalents with your package manager' >&2
-  exit 1
-fi
-
-as_root=()
-if [ "$(id -u)" -ne 0 ]; then
-  if ! has sudo; then
-    printf 'setup: please run as root: apt-get install %s\n' "${packages[*]}" >&2
+install_packages() {
+  if ! has apt-get; then
+    printf 'setup: missing packages (Debian names): %s\n' "${packages[*]}" >&2
+    echo 'setup: apt-get not found; install the equivalents with your package manager' >&2
     exit 1
   fi
-  as_root=(sudo)
-fi
-printf 'setup: installing %s\n' "${packages[*]}"
-export DEBIAN_FRONTEND=noninteractive
-"${as_root[@]}" apt-get update -qq
-"${as_root[@]}" apt-get install -y -qq --no-install-recommends "${packages[@]}" </dev/null
+
+  as_root=()
+  if [ "$(id -u)" -ne 0 ]; then
+    if ! has sudo; then
+      printf 'setup: please run as root: apt-get install %s\n' "${packages[*]}" >&2
+      exit 1
+    fi
+    as_root=(sudo)
+  fi
+  printf 'setup: installing %s\n' "${packages[*]}"
+  export DEBIAN_FRONTEND=noninteractive
+  "${as_root[@]}" apt-get update -qq
+  "${as_root[@]}" apt-get install -y -qq --no-install-recommends "${packages[@]}" </dev/null
+}
+
+# Each environment keeps a copy of the lock file that it was installed from.
+install_test_tools() {
+  cd "$(dirname "$0")/.."
+  if ! cmp -s tests/e2e/{,.venv/}requirements.txt; then
+    python3 -m venv --clear tests/e2e/.venv
+    tests/e2e/.venv/bin/pip install --quiet --no-compile --disable-pip-version-check -r tests/e2e/requirements.txt
+    cp tests/e2e/{,.venv/}requirements.txt
+  fi
+  if ! cmp -s daemon/console/{,node_modules/}package-lock.json; then
+    npm --prefix daemon/console ci --no-audit --no-fund
+    cp daemon/console/{,node_modules/}package-lock.json
+  fi
+}
+
+if [ "${#packages[@]}" -gt 0 ]; then install_packages; fi
+if [ "${1:-}" = --ci ]; then install_test_tools; fi

@@ -1,0 +1,121 @@
+"""The console on a fleet, under failures and with limited tokens."""
+
+import re
+
+from playwright.sync_api import Page, expect
+
+from cluster import ADMIN_TOKEN, Cluster, Node, wait_until
+from console import button, draft, entries, link, region, sign_in, visit
+
+
+def test_console_reports_killed_members_and_their_return(page: Page, cluster: Cluster) -> None:
+    first, second, third = cluster.fleet(3)
+    visit(page, first)
+    expect(region(page, "Health")).to_contain_text("3 of 3 members live")
+    expect(region(page, "Databases")).to_contain_text("3 of 3")
+
+    third.kill()
+    expect(region(page, "Nodes").get_by_role("row", name="node-3")).to_contain_text(re.compile("dead.*disconnected"))
+    expect(region(page, "Health")).to_contain_text(re.compile("Needs attention.*node-3"))
+    expect(region(page, "Databases")).to_contain_text(re.compile("2 of 3.*node-3 down"))
+    link(page, "Keys").click()
+    second.put("/during", b"outage")
+    expect(entries(page)).to_have_text(["during"])
+
+    second.kill()
+    link(page, "Read without a quorum").click()
+    expect(page.get_by_role("alert")).to_contain_text("may miss confirmed writes")
+    expect(entries(page)).to_have_text(["during"])
+    visit(page, first)
+    expect(region(page, "Health")).to_contain_text("Critical")
+
+    second.start()
+    third.start()
+    expect(region(page, "Health")).to_contain_text("Healthy")
+    expect(region(page, "Nodes").get_by_text("in sync")).to_have_count(2)
+
+
+def test_draft_survives_the_death_of_the_consoles_own_node(page: Page, cluster: Cluster) -> None:
+    (node,) = cluster.fleet(1)
+    node.put("/k", b"old")
+    visit(page, node, view="keys", key="/k")
+    button(page, "Edit").click()
+    draft(page).fill("new")
+    node.kill()
+    expect(page.get_by_text("No contact with")).to_be_visible()
+    expect(page.locator(".outdated pre")).to_have_text("old")
+    button(page, "Save").click()
+    expect(page.get_by_role("dialog")).to_contain_text("did not respond")
+
+    node.start()
+    expect(page.get_by_text("Retrying")).to_have_count(0)
+    button(page, "Save").click()
+    expect(page.locator("pre")).to_have_text("new")
+
+
+def test_read_only_replica_is_listed_and_offers_no_edits(page: Page, cluster: Cluster) -> None:
+    (member,) = cluster.fleet(1)
+    member.put("/k", b"v")
+    replica = cluster.add()
+    replica.flags += ["--join", member.cli("invite", "--replica", "default", "--read-only").strip()]
+    replica.start()
+    for node in [member, replica]:
+        visit(page, node)
+        expect(region(page, "Nodes").get_by_role("row", name="Read-only replica")).to_contain_text("live")
+    link(page, "default").click()
+    entries(page).click()
+    expect(page.get_by_role("button")).to_have_text(["Download"])
+
+
+def test_overview_works_on_a_member_that_has_never_met_the_others(page: Page, cluster: Cluster) -> None:
+    nodes = [cluster.add() for _ in range(3)]
+    nodes[0].flags += ["--fleet-members", ",".join(node.init() for node in nodes)]
+    nodes[0].start()
+    visit(page, nodes[0])
+    expect(region(page, "Health")).to_contain_text("1 of 3 members live")
+
+
+def test_charts_plot_rates_and_quantiles(page: Page, node: Node) -> None:
+    def shows_traffic() -> bool:
+        node.put("/k", b"v")
+        return bool(re.search(r"reads 0/s\s+writes [1-9].*p99 \d", page.locator("main").inner_text(), re.DOTALL))
+
+    visit(page, node)
+    wait_until(shows_traffic)
+    quantiles = """async () => {
+        const { quantile } = await import("./api/traffic.js");
+        return [0.25, 0.7, 0.99].map((q) => quantile(new Map([[1, 50], [5, 90], [Infinity, 100]]), q));
+    }"""
+    assert page.evaluate(quantiles) == [0.5, 3, 5]
+
+
+def test_limited_token_sees_only_its_prefix_until_it_is_revoked(page: Page, cluster: Cluster) -> None:
+    (node,) = cluster.fleet(1, ADMIN_TOKEN)
+    node.put("/app/visible", b"shown")
+    node.put("/secret", b"hidden")
+    grant = {"scopes": ["read"], "database": "default", "prefix": "/app"}
+    token = node.json("POST", "/v1/tokens/viewer", json=grant)["secret"]
+    statuses: set[int] = set()
+    page.on("response", lambda response: statuses.add(response.status))
+
+    visit(page, node)
+    sign_in(page, "wrong")
+    expect(page.get_by_role("alert")).to_contain_text("unknown, expired or revoked")
+    sign_in(page, token)
+    expect(page.get_by_role("navigation", name="Views").get_by_role("link")).to_have_text(["Keys", "Conflicts"])
+    link(page, "Conflicts").click()
+    expect(page.get_by_text("No conflicts")).to_be_visible()
+    link(page, "Keys").click()
+    entries(page).click()
+    expect(page.locator("pre")).to_have_text("shown")
+    expect(page.get_by_role("button")).to_have_text(["Sign out", "Download"])
+    assert 403 not in statuses
+
+    node.json("DELETE", "/v1/tokens/viewer")
+    expect(page.get_by_label("Token")).to_be_visible()
+    expect(page.locator("pre")).to_have_count(0)
+    sign_in(page, node.json("POST", "/v1/tokens/writer", json={"scopes": ["write"]})["secret"])
+    expect(page.get_by_text("needs a token with the read scope")).to_be_visible()
+    button(page, "Sign out").click()
+    sign_in(page, ADMIN_TOKEN)
+    expect(region(page, "Health")).to_contain_text("1 of 1 member live")
