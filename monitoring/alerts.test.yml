@@ -101,6 +101,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'kvdb_http_items_total{instance="good",route="write_many",status="503"}', values: "0+1x40" }
+      - { series: 'kvdb_http_items_total{instance="good",route="write_many",status="200"}', values: "0+99x40" }
+      - { series: 'kvdb_http_items_total{instance="bad",route="write_many",status="503"}', values: "0+10x40" }
+      - { series: 'kvdb_http_items_total{instance="bad",route="write_many",status="200"}', values: "0+90x40" }
+    alert_rule_test:
+      - { alertname: KvdbServerErrors, eval_time: 9m }
+      - alertname: KvdbServerErrors
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning }
+            exp_annotations:
+              summary: "Over 5% of requests to bad fail; check its log."
+
+  - interval: 1m
+    input_series:
       - { series: 'kvdb_http_request_seconds_bucket{instance="good",route="put",le="1"}', values: "0+60x40" }
       - { series: 'kvdb_http_request_seconds_bucket{instance="good",route="put",le="2"}', values: "0+60x40" }
       - { series: 'kvdb_http_request_seconds_bucket{instance="good",route="put",le="+Inf"}', values: "0+60x40" }

@@ -48,6 +48,8 @@ groups:
         expr: >-
           sum without (route, status) (rate(kvdb_http_requests_total{status=~"5..", route!="readyz"}[5m]))
           / sum without (route, status) (rate(kvdb_http_requests_total[5m])) > 0.05
+          or sum without (route, status) (rate(kvdb_http_items_total{status=~"5.."}[5m]))
+          / sum without (route, status) (rate(kvdb_http_items_total[5m])) > 0.05
         for: 10m
         labels: { severity: warning }
         annotations:
