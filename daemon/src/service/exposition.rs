@@ -31,7 +31,7 @@ pub(super) struct Descriptor<'a> {
 
 impl Descriptor<'_> {
     pub(super) fn value(self, value: impl TryInto<u64>) {
-        let value = clamp(value);
+        let value = value.try_into().unwrap_or(u64::MAX);
         if self.name.ends_with("_total") {
             self.encode(ConstCounter::new(value));
         } else {
@@ -51,7 +51,7 @@ impl Descriptor<'_> {
 
     /// One sample for each set of labels.
     pub(super) fn samples(self, samples: impl Iterator<Item = (Labels, impl TryInto<u64>)>) {
-        let samples = samples.map(|(labels, value)| (labels, clamp(value)));
+        let samples = samples.map(|(labels, value)| (labels, value.try_into().unwrap_or(u64::MAX)));
         if self.name.ends_with("_total") {
             let counters = samples.map(|(labels, value)| (labels, ConstCounter::new(value)));
             self.encode(Labelled(MetricType::Counter, counters.collect()));
@@ -91,11 +91,6 @@ impl Descriptor<'_> {
             )
         });
     }
-}
-
-/// The encoder rejects gauges above `i64::MAX`.
-fn clamp(value: impl TryInto<u64>) -> u64 {
-    value.try_into().unwrap_or(u64::MAX).min(u64::MAX >> 1)
 }
 
 /// A snapshot of a histogram, in seconds.

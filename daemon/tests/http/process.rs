@@ -9,14 +9,14 @@ use std::thread::JoinHandle;
 use crate::support::{command, failed, kvdb, send};
 
 /// A daemon process that is ready.
-struct Running {
+pub(crate) struct Running {
     child: Child,
-    url: String,
+    pub(crate) url: String,
     /// Reads what it logs, so that a long log does not stop it.
     log: JoinHandle<String>,
 }
 
-fn run(args: &[&str], env: &[(&str, &str)]) -> Running {
+pub(crate) fn run(args: &[&str], env: &[(&str, &str)]) -> Running {
     let mut command = command(&[&["run", "--http-listen", "127.0.0.1:0"], args].concat());
     let mut child = command
         .env("KVDB_P2P_LISTEN", "/ip4/127.0.0.1/tcp/0")
@@ -45,7 +45,7 @@ fn run(args: &[&str], env: &[(&str, &str)]) -> Running {
 
 impl Running {
     /// Stops it gracefully and returns what it logged.
-    fn stop(mut self) -> String {
+    pub(crate) fn stop(mut self) -> String {
         let pid = self.child.id().to_string();
         assert!(
             std::process::Command::new("kill")

@@ -138,7 +138,7 @@ impl TestNode {
         self.holder.as_deref().unwrap_or(self)
     }
 
-    fn make(more: &str, p2p: &str) -> Self {
+    pub(crate) fn make(more: &str, p2p: &str) -> Self {
         let mut node = Self::closed(more, p2p);
         node.open();
         node

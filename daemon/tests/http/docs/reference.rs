@@ -143,6 +143,18 @@ fn error_reference_has_every_code_with_its_status() {
 }
 
 #[test]
+fn monitoring_page_has_every_health_reason_with_its_severity() {
+    let page = Page::read("docs/operations/monitoring.md");
+    let documented = page
+        .rows()
+        .filter_map(|row| Some((code_spans(row[0]).next()?, row[1])));
+    let actual = kvdb::health::Reason::ALL
+        .iter()
+        .map(|reason| (reason.as_str(), reason.severity().as_str()));
+    assert_same(&documented.collect(), &actual.collect());
+}
+
+#[test]
 fn metrics_reference_has_every_metric() {
     let node = TestNode::fleet(1).remove(0);
     // The request counter appears with its first sample.
