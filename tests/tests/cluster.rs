@@ -169,6 +169,19 @@ impl Node {
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
     }
 
+    /// Waits until the health report and the log have a condition with this reason.
+    pub(crate) fn reports(&self, reason: &str) {
+        let (end, reason) = (Instant::now() + PATIENCE, format!("{reason:?}"));
+        while !self
+            .get("/v1/health")
+            .is_some_and(|(_, body)| body.contains(&reason))
+        {
+            assert!(Instant::now() < end, "no {reason}:\n{}", self.log());
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        assert!(self.log().contains(&format!("raised reason={reason}")));
+    }
+
     /// Keys and digest.
     pub(crate) fn state(&self) -> Option<(u64, String)> {
         let (_, body) = self.get("/v1/databases/demo")?;

@@ -552,6 +552,7 @@ fn d08_a_database_that_cannot_be_opened_stops_no_other_and_begins_anew_from_a_pe
     assert_eq!(a.state().unwrap().0, 50);
     let (_, listed, _) = run(&["databases", "--server", &here]);
     assert_eq!(listed.matches("UNAVAILABLE").count(), 4, "{listed}");
+    a.reports("database_unavailable");
     assert!(
         run(&["status", "--server", &here])
             .1
@@ -659,6 +660,7 @@ fn d08_the_command_line_names_damage_and_repairs_it_from_a_peer() {
             assert!(Instant::now() < end, "nobody has noticed:\n{}", node.log());
             std::thread::sleep(Duration::from_millis(50));
         }
+        node.reports("diverged");
     }
     let server = format!("http://127.0.0.1:{}", a.http);
     let once = |args: &[&str]| run(&[args, &["--server", &server, "--db", "demo"]].concat());

@@ -77,6 +77,20 @@ fn node_that_loses_its_seed_still_serves_and_reports_its_lag() {
 }
 
 #[test]
+fn buffered_write_of_the_peer_is_not_lag() {
+    let seed = TestNode::with_network();
+    let node = seeded_by(&seed, "");
+    wait_until_in_sync(&node.url());
+    seed.db("PUT", "keys/a", b"v");
+    until(
+        || node.db("GET", "keys/a", b""),
+        |answer| answer.status == 200,
+    );
+    std::thread::sleep(2 * kvdb::limits::HEALTH_INTERVAL);
+    assert_eq!(node.node().health().peers[0].ahead_blocks, 0);
+}
+
+#[test]
 fn refused_node_names_the_allow_list() {
     let seed = TestNode::make("", &format!("{LISTEN}\nallow = []"));
     let node = seeded_by(&seed, "");

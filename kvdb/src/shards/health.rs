@@ -113,7 +113,7 @@ impl Shards {
             for record in shard.read(RocksStore::databases).unwrap_or_default() {
                 let name = record.name;
                 if let Some(cause) = shard.damage(&record.id) {
-                    sample.findings.add(Reason::DatabaseCorrupt, || {
+                    sample.findings.add(Reason::DatabaseUnavailable, || {
                         let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --from PEER --repair --lose`");
                         (Subject::database(&name), message)
                     });

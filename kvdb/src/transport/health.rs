@@ -6,12 +6,18 @@ use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
 
 use super::NetHandle;
+use super::handle::Command;
 
 impl NetHandle {
     /// Schedules the monitor's probes and takes a sample; `None` if the network has stopped.
     pub(crate) async fn observe(&self, probes: Vec<(PeerId, DatabaseId)>) -> Option<NetworkSample> {
-        self.request(|reply| super::handle::Command::Observe(probes, reply))
-            .await
+        let mut sample = self
+            .request(|reply| Command::Observe(probes, reply))
+            .await?;
+        for failure in self.dial_failures() {
+            sample.add_failure(failure);
+        }
+        Some(sample)
     }
 
     /// A listen address that other hosts can reach.

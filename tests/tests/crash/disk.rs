@@ -62,6 +62,7 @@ fn a_failed_sync_poisons_and_a_restart_heals() {
     assert_eq!(get(&node, "/before"), (200, "1".to_owned()));
     assert_eq!(get(&node, "/after").0, 404);
     assert!(node.get("/metrics").unwrap().1.contains("kvdb_poisoned 1"));
+    node.reports("disk_fault");
     node.kill();
     node.start(&[]);
     assert_eq!(get(&node, "/before"), (200, "1".to_owned()));

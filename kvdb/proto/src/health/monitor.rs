@@ -62,10 +62,18 @@ impl Monitor {
                 }
             }
             self.peers.retain(|id, _| network.peers.contains_key(id));
+            let alone = !network.peers.values().any(|peer| peer.connected);
             for (id, peer) in &network.peers {
                 let history = self.peers.entry(*id).or_default();
                 let health = history.update(*id, peer, &sample, now);
-                check_link(&health, peer, &sample, &mut findings);
+                if network.edge_replica && !peer.connected && !peer.wanted && peer.fault.is_none() {
+                    // A former holder.
+                    continue;
+                }
+                // Discovery bounds connections, so a known peer may be disconnected on purpose.
+                if alone || peer.wanted || peer.fault.is_some() {
+                    check_link(&health, peer, &sample, &mut findings);
+                }
                 for (database, pair) in peer.databases.iter().filter(|_| peer.connected) {
                     if let Some((lag, name)) = history
                         .lags
@@ -163,7 +171,8 @@ impl PeerHistory {
 }
 
 fn is_expected(peer: &PeerSample) -> bool {
-    peer.wanted || !peer.databases.is_empty()
+    let refused = matches!(&peer.fault, Some(fault) if fault.reason == Reason::Refused);
+    peer.wanted || refused || !peer.databases.is_empty()
 }
 
 fn label(peer: &PeerHealth) -> String {

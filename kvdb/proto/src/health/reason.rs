@@ -68,7 +68,7 @@ reasons! {
     /// A fleet database lacks its read or write quorum.
     NoQuorum = "no_quorum", Critical, after 3 s;
     /// A database cannot be opened.
-    DatabaseCorrupt = "database_corrupt", Critical, after 0 s;
+    DatabaseUnavailable = "database_unavailable", Critical, after 0 s;
     /// A database rejects puts, because too much history is not replicated.
     HistoryFull = "history_full", Critical, after 3 s;
     /// A peer has the same blocks but a different state.

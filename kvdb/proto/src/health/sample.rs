@@ -7,6 +7,7 @@ use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
 
 use super::{Findings, Reason};
+use crate::discovery::{DialFailure, REJECTED};
 
 /// A node's state.
 #[derive(Debug, Clone, Default)]
@@ -44,10 +45,48 @@ pub struct MemberSample {
 pub struct NetworkSample {
     /// The node should have peers even if it knows of none.
     pub expects_peers: bool,
+    /// The node syncs only with the members that it seeks out.
+    pub edge_replica: bool,
     /// Peers that are connected, recently failed, or known to have an open database.
     pub peers: BTreeMap<PeerId, PeerSample>,
     /// The bootstrap addresses that cannot be reached.
     pub seeds: BTreeMap<Multiaddr, Fault>,
+}
+
+impl NetworkSample {
+    /// Attributes a failed dial to its seed address or its peer.
+    pub fn add_failure(&mut self, failure: DialFailure) {
+        // All nodes may have the same list of seeds.
+        if failure.ourself {
+            return;
+        }
+        let refused = failure.cause.contains(REJECTED);
+        let fault = |reason| match (refused, failure.handshake) {
+            (true, _) => Fault::refused(),
+            (_, true) => Fault {
+                reason: Reason::HandshakeFailed,
+                cause: failure.cause.clone(),
+            },
+            _ => Fault {
+                reason,
+                cause: failure.cause.clone(),
+            },
+        };
+        if let Some(id) = failure.peer {
+            let peer = self.peers.entry(id).or_default();
+            if peer.connected {
+                return;
+            }
+            peer.wanted |= failure.seed || failure.kept;
+            peer.fault.get_or_insert(fault(Reason::PeerUnreachable));
+            if refused {
+                return;
+            }
+        }
+        if let Some(address) = failure.address.filter(|_| failure.seed) {
+            self.seeds.insert(address, fault(Reason::SeedUnreachable));
+        }
+    }
 }
 
 /// The state of replication with one peer.
@@ -70,6 +109,16 @@ pub struct Fault {
     pub reason: Reason,
     /// The cause, for people to read.
     pub cause: String,
+}
+
+impl Fault {
+    pub(crate) fn refused() -> Self {
+        let cause = "it refuses this node; add this node to its p2p.allow or, if this node was removed or never invited, join with a token from `kvdb invite`";
+        Self {
+            reason: Reason::Refused,
+            cause: cause.to_owned(),
+        }
+    }
 }
 
 /// This node's and a peer's replica of one database.

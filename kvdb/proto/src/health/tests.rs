@@ -1,6 +1,7 @@
 use crdt::{ReplicaId, VersionVector};
 
 use super::*;
+use crate::discovery::DialFailure;
 use crate::limits::MAX_LISTED_CONDITIONS;
 use crate::replication::testing::database;
 
@@ -163,4 +164,23 @@ fn ten_thousand_conditions_are_counted_and_few_are_listed() {
     let health = rig.run(4);
     assert_eq!(health.counts, [(Reason::DatabaseUnshared, 10_000)].into());
     assert_eq!(health.conditions.len(), MAX_LISTED_CONDITIONS);
+}
+
+#[test]
+fn seed_that_is_this_node_is_not_a_fault() {
+    let mut rig = Rig::new();
+    rig.peer = PeerSample::default();
+    for (ourself, expected) in [
+        (true, &[][..]),
+        (false, &[Reason::Isolated, Reason::SeedUnreachable]),
+    ] {
+        let failure = DialFailure::new(None, "/ip4/127.0.0.1/tcp/1".parse().ok(), "no".into());
+        let network = rig.sample.network.as_mut().unwrap();
+        network.add_failure(DialFailure {
+            seed: true,
+            ourself,
+            ..failure
+        });
+        assert_eq!(rig.reasons(5), expected);
+    }
 }

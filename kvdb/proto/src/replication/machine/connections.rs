@@ -56,7 +56,6 @@ impl<R> NetMachine<R> {
             return;
         }
         if known.is_some_and(|(since, outgoing)| outgoing && now < since + SHORT_CONNECTION) {
-            self.note_refusal(peer);
             tracing::warn!(%peer, "peer closed the connection immediately; check that this node is on its allow list (option `allow`)");
         }
         self.count("disconnections");

@@ -7,32 +7,31 @@ use libp2p_identity::PeerId;
 
 use super::NetMachine;
 use crate::health::{Fault, NetworkSample, Reason};
+use crate::replication::access::LocalRole;
 use crate::replication::limits::{MAX_REDIAL, MAX_REMEMBERED_PEERS};
 use crate::replication::{Moment, sync};
 
-const REFUSED: &str = "it refuses this node; add this node to its p2p.allow or, if this node was removed or never invited, join with a token from `kvdb invite`";
+/// A dialled peer that has not begun to sync after this time has refused this node.
+const REFUSAL_TIMEOUT: Moment = Moment::from_secs(3);
 
 /// The latest failure with each peer, and its time.
 #[derive(Debug, Default)]
 pub(super) struct Faults(BTreeMap<PeerId, (Moment, Fault)>);
 
+impl Faults {
+    fn insert(&mut self, peer: PeerId, fault: Fault, now: Moment) {
+        self.0.insert(peer, (now, fault));
+        if self.0.len() > MAX_REMEMBERED_PEERS {
+            self.0.pop_first();
+        }
+    }
+}
+
 impl<R> NetMachine<R> {
     /// Records why sync with a peer has ended.
     pub(super) fn note_fault(&mut self, peer: PeerId, reason: Reason, cause: impl Into<String>) {
-        if self.faults.0.len() >= MAX_REMEMBERED_PEERS {
-            self.faults.0.pop_first();
-        }
         let cause = cause.into();
-        self.faults
-            .0
-            .insert(peer, (self.now, Fault { reason, cause }));
-    }
-
-    /// Records that an outgoing connection was closed at once, unless a known cause explains it.
-    pub(super) fn note_refusal(&mut self, peer: PeerId) {
-        if !self.book.is_refused(&peer, self.now) && !self.sync.is_established(&peer) {
-            self.note_fault(peer, Reason::Refused, REFUSED);
-        }
+        self.faults.insert(peer, Fault { reason, cause }, self.now);
     }
 
     /// The state of replication with each peer.
@@ -46,10 +45,11 @@ impl<R> NetMachine<R> {
         for (id, record) in self.book.connected_peers() {
             let peer = peers.entry(*id).or_default();
             if !peer.connected && record.outgoing {
-                peer.fault = Some(Fault {
-                    reason: Reason::Refused,
-                    cause: REFUSED.to_owned(),
-                });
+                peer.fault = Some(Fault::refused());
+                // Remembered, so that the refusal does not seem to end between two connections.
+                if now >= record.since + REFUSAL_TIMEOUT && !self.book.is_refused(id, now) {
+                    self.faults.insert(*id, Fault::refused(), now);
+                }
             }
         }
         for (id, (_, fault)) in &self.faults.0 {
@@ -69,6 +69,7 @@ impl<R> NetMachine<R> {
         }
         NetworkSample {
             peers,
+            edge_replica: self.access().rules.role != LocalRole::Full,
             ..NetworkSample::default()
         }
     }
