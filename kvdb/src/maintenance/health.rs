@@ -6,6 +6,8 @@ use std::time::Instant;
 use kvdb_proto::engine::history::HistoryOptions;
 use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, sample_interval};
 use kvdb_proto::limits::HEALTH_TIMEOUT;
+use libp2p::Multiaddr;
+use libp2p::multiaddr::Protocol;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -23,7 +25,8 @@ pub(crate) struct HealthHandle {
 /// The options that determine what is healthy.
 pub(crate) struct HealthOptions {
     history: HistoryOptions,
-    has_network_key: bool,
+    /// A listen address that other hosts can use without a network key.
+    exposed: Option<Multiaddr>,
     mdns: bool,
 }
 
@@ -31,10 +34,22 @@ impl HealthOptions {
     pub(crate) fn new(network: Option<&NetworkOptions>, history: HistoryOptions) -> Self {
         Self {
             history,
-            has_network_key: network.is_some_and(|network| network.network_key.is_some()),
+            exposed: network.and_then(exposed_address),
             mdns: network.is_some_and(|network| network.mdns),
         }
     }
+}
+
+fn exposed_address(network: &NetworkOptions) -> Option<Multiaddr> {
+    let public = network
+        .listen
+        .iter()
+        .find(|address| match address.iter().next() {
+            Some(Protocol::Ip4(ip)) => !ip.is_loopback(),
+            Some(Protocol::Ip6(ip)) => !ip.to_canonical().is_loopback(),
+            _ => true,
+        });
+    public.filter(|_| network.network_key.is_none()).cloned()
 }
 
 pub(crate) struct HealthTask {
@@ -111,8 +126,7 @@ impl HealthTask {
                 None => sample.findings.add_node(Reason::NetworkStopped, "the replication task does not respond; check the CPU load, or restart this node"),
             }
             if net.is_open_to_all()
-                && !self.options.has_network_key
-                && let Some(address) = net.exposed_address()
+                && let Some(address) = &self.options.exposed
             {
                 let message = format!(
                     "any host that reaches {address} can read and write every database, regardless of HTTP tokens; \

@@ -2,8 +2,7 @@
 
 use crdt::DatabaseId;
 use kvdb_proto::health::NetworkSample;
-use libp2p::multiaddr::Protocol;
-use libp2p::{Multiaddr, PeerId};
+use libp2p::PeerId;
 
 use super::NetHandle;
 use super::handle::Command;
@@ -18,16 +17,5 @@ impl NetHandle {
             sample.add_failure(failure);
         }
         Some(sample)
-    }
-
-    /// A listen address that other hosts can reach.
-    pub(crate) fn exposed_address(&self) -> Option<Multiaddr> {
-        self.listen_addresses()
-            .into_iter()
-            .find(|address| match address.iter().next() {
-                Some(Protocol::Ip4(ip)) => !ip.is_loopback(),
-                Some(Protocol::Ip6(ip)) => !ip.to_canonical().is_loopback(),
-                _ => true,
-            })
     }
 }
