@@ -5,12 +5,14 @@ TEST := cargo test --locked --no-fail-fast
 BIN := $(or $(CARGO_TARGET_DIR),target)/release
 # Rows of `make bench`, separated by commas; empty for all.
 ROWS ?=
+# A kvdb binary for `make dist` and `make test-dist`; empty to build one.
+BINARY ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
 PEERS_TARGET := $(dir $(BIN))peers
 # Flags of `make bench-peers`.
 ARGS ?= --page docs/benchmarks.md
 
-.PHONY: help setup demo demo-stop test test-full test-e2e sim check check-quick compat bench bench-peers
+.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim check check-quick compat bench bench-peers
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-12s %s\n", $$1, $$2}' Makefile
@@ -34,6 +36,17 @@ test-e2e: setup ## test with Chromium, nginx, Schemathesis, Python and Go (needs
 	scripts/setup.sh --ci
 	$(TEST) --no-run --test http
 	KVDB_TEST_BINARY=$(BIN:/release=/debug)/kvdb tests/e2e/.venv/bin/pytest tests/e2e
+
+dist: $(if $(BINARY),,setup) ## build a tarball and a Debian package in dist/
+	$(if $(BINARY),,$(BUILD) --bin kvdb)
+	scripts/dist.sh "$(or $(BINARY),$(BIN)/kvdb)" dist
+
+test-dist: setup ## package the test build, then install, run and remove it in a sandbox (needs root and scripts/setup.sh --ci)
+	$(if $(BINARY),,$(TEST) --no-run)
+	scripts/test-dist.sh "$(or $(BINARY),$(dir $(BIN))debug/kvdb)"
+
+test-git: setup ## test `cargo install --git` and a dependency by git URL, on the last commit (needs jq)
+	scripts/test-git.sh
 
 sim: setup ## simulate clusters under faults: fixed seeds, then random seeds (printed for replay)
 	$(BUILD) -p simulations
@@ -63,7 +76,7 @@ check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crd
 	  echo 'cargo build -p crdt --target wasm32-unknown-unknown'; \
 	  cargo build --release -p crdt --locked --target wasm32-unknown-unknown; \
 	else echo 'skipped: crdt for wasm32-unknown-unknown (rustup target add wasm32-unknown-unknown)'; fi
-	@if command -v shellcheck >/dev/null; then shellcheck scripts/* .ci/run; \
+	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* .ci/run; \
 	else echo 'skipped: shellcheck is not installed'; fi
 	@if [ -d daemon/console/node_modules ]; then npm --prefix daemon/console run check; \
 	else echo 'skipped: tsc and Biome (scripts/setup.sh --ci)'; fi

@@ -1,0 +1,79 @@
+#!/usr/bin/env bash
+# Packages a kvdb binary for this machine as a tarball and, where dpkg-dev is installed, as a Debian package.
+# Usage: dist.sh BINARY OUTPUT_DIRECTORY. DIST_COMPRESSION is the gzip and xz level, 1 to 9.
+set -euo pipefail
+umask 022
+
+if [ $# -ne 2 ] || [ ! -f "$1" ] || [ ! -x "$1" ]; then
+  echo 'usage: dist.sh BINARY OUTPUT_DIRECTORY, where BINARY is a kvdb executable' >&2
+  exit 2
+fi
+mkdir -p "$2"
+binary=$(realpath "$1")
+out=$(realpath "$2")
+repo=$(realpath "$(dirname "$0")/..")
+level=${DIST_COMPRESSION:-6}
+version=$("$binary" --version | cut -d ' ' -f 2)
+name=kvdb-$version-linux-$(uname -m)
+# Fixed timestamps make the archives reproducible.
+SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$repo" log -1 --format=%ct 2>/dev/null || date +%s)}
+export SOURCE_DATE_EPOCH
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+cd "$work"
+
+# Writes standard input to a file.
+put() { install -D -m 0644 /dev/stdin "$1"; }
+
+stage() {
+  install -D -s "$binary" "$name/bin/kvdb"
+  "$binary" man "$name/share/man/man1"
+  gzip -9n "$name"/share/man/man1/*
+  "$binary" completions bash | put "$name/share/bash-completion/completions/kvdb"
+  "$binary" completions zsh | put "$name/share/zsh/site-functions/_kvdb"
+  "$binary" completions fish | put "$name/share/fish/vendor_completions.d/kvdb.fish"
+  sed 's|/usr/bin/kvdb|/usr/local/bin/kvdb|' "$repo/packaging/kvdb.service" | put "$name/lib/systemd/system/kvdb.service"
+  put "$name/share/doc/kvdb/examples/kvdb.toml" <"$repo/packaging/kvdb.toml"
+  cp -r --no-preserve=mode "$repo"/{*.md,LICENSE-*,docs} "$name/share/doc/kvdb"
+}
+
+tarball() {
+  tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" "$name" |
+    gzip -n "-$level" >"archives/$name.tar.gz"
+}
+
+debian_package() {
+  local root=debian/tmp
+  install -D -t $root/DEBIAN "$repo"/packaging/debian/{postinst,prerm,postrm}
+  mv "$name" $root/usr
+  mv $root/usr/share/zsh/{site-functions,vendor-completions}
+  rm -r "${root:?}/usr/lib"
+  put $root/lib/systemd/system/kvdb.service <"$repo/packaging/kvdb.service"
+  put $root/etc/kvdb/kvdb.toml <"$repo/packaging/kvdb.toml"
+  echo /etc/kvdb/kvdb.toml >$root/DEBIAN/conffiles
+  {
+    printf 'Licensed under Apache 2.0 (/usr/share/common-licenses/Apache-2.0) or MIT, at your option.\n\n'
+    cat "$repo/LICENSE-MIT"
+  } >$root/usr/share/doc/kvdb/copyright
+  cp "$repo/packaging/debian/control" debian
+  # A tilde sorts a pre-release before its release.
+  printf 'kvdb (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' "${version/-/\~}" \
+    "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -Rud "@$SOURCE_DATE_EPOCH")" >debian/changelog
+  gzip -9n <debian/changelog >$root/usr/share/doc/kvdb/changelog.gz
+  (cd $root && find lib usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum >DEBIAN/md5sums)
+  dpkg-shlibdeps $root/usr/bin/kvdb
+  dpkg-gencontrol
+  dpkg-deb --root-owner-group -Zxz "-z$level" --build $root archives >/dev/null
+}
+
+mkdir archives
+stage
+tarball
+if command -v dpkg-shlibdeps >/dev/null; then
+  debian_package
+else
+  echo 'dist: skipping the Debian package; install dpkg-dev to build it' >&2
+fi
+cd archives
+sha256sum kvdb* | tee SHA256SUMS
+mv ./* "$out"

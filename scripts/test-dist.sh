@@ -1,0 +1,91 @@
+#!/usr/bin/env bash
+# Packages a binary, then installs, runs, reinstalls and removes the result. Needs root on Debian or Ubuntu.
+# Private namespaces and overlay mounts keep the machine's files, accounts, ports and services untouched.
+set -Eeuo pipefail
+trap 'echo "test-dist: line $LINENO failed: $BASH_COMMAND" >&2' ERR
+scripts=$(realpath "$(dirname "$0")")
+
+if [ $$ -ne 1 ] || [ "$1" != --isolated ]; then
+  [ "$(id -u)" -eq 0 ] || { echo 'test-dist: run as root' >&2 && exit 2; }
+  for path in /etc/kvdb /var/lib/kvdb /var/backups/kvdb; do
+    [ ! -e $path ] || { echo "test-dist: $path exists; use a machine without kvdb" >&2 && exit 2; }
+  done
+  work=$(mktemp -d)
+  trap 'rm -rf "$work"' EXIT
+  DIST_COMPRESSION=1 "$scripts/dist.sh" "${1:?usage: test-dist.sh BINARY}" "$work"
+  unshare --mount --net --pid --mount-proc --kill-child "$0" --isolated "$work"
+  exit
+fi
+
+cd "$2"
+unset "${!KVDB_@}"
+ip link set lo up
+mount -t tmpfs tmpfs /run
+for directory in /etc /usr /var; do
+  mkdir -p /run/{upper,work}$directory
+  mount -t overlay overlay -o "lowerdir=$directory,upperdir=/run/upper$directory,workdir=/run/work$directory" $directory
+done
+unit=/lib/systemd/system/kvdb.service
+
+await() {
+  local deadline=$((SECONDS + 60))
+  until "$@" >/dev/null 2>&1; do
+    [ $SECONDS -lt $deadline ] || { echo "timed out: $*" | cat service.log - >&2 && exit 1; }
+    sleep 0.1
+  done
+}
+
+setting() { sed -n "s/^$1=//p" $unit; }
+
+# Container images tell dpkg to skip manuals.
+install_package() { dpkg --path-include='*' --install kvdb_*.deb; }
+
+# Runs the unit's command as systemd would, but without its sandbox.
+start_service() {
+  : >notifications
+  env -i -C / NOTIFY_SOCKET=/run/notify setpriv --reuid "$(setting User)" --regid kvdb --clear-groups --no-new-privs \
+    sh -c "exec $(setting ExecStart)" >service.log 2>&1 &
+  service=$!
+  await grep READY=1 notifications
+}
+
+stop_service() {
+  kill "$service"
+  wait "$service"
+  await grep STOPPING=1 notifications
+}
+
+sha256sum --check --quiet SHA256SUMS
+install_package
+[ "$(stat -c '%U:%G %a' /etc/kvdb)" = 'root:kvdb 750' ]
+zgrep -q 'zone' /usr/share/man/man1/kvdb-up.1.gz
+[ "$(bash -c '. /usr/share/bash-completion/completions/kvdb
+  COMP_WORDS=(kvdb inv) COMP_CWORD=1; _kvdb kvdb inv kvdb; echo "${COMPREPLY[*]}"')" = invite ]
+systemd-analyze verify --man=no --recursive-errors=no $unit
+systemd-analyze security --offline=yes --threshold=20 $unit | tail -n 1
+"$scripts/test-fleet.sh" /usr/bin/kvdb
+
+socat -u UNIX-RECV:/run/notify,mode=666 - >>notifications &
+await test -S /run/notify
+start_service
+await /usr/bin/kvdb put /kept value
+/usr/bin/kvdb backup /var/backups/kvdb
+sed -i '/^\[http\]/a tokens = [{ token = "0123456789abcdef", scopes = ["read"] }]' /etc/kvdb/kvdb.toml
+MAINPID=$service sh -c "$(setting ExecReload)"
+await sh -c '/usr/bin/kvdb get /kept 2>&1 | grep -i token'
+stop_service
+
+install_package
+grep -q '^tokens' /etc/kvdb/kvdb.toml
+start_service
+[ "$(/usr/bin/kvdb get /kept --token 0123456789abcdef)" = value ]
+stop_service
+
+dpkg --purge kvdb
+for path in /usr/bin/kvdb /etc/kvdb $unit; do [ ! -e "$path" ]; done
+[ -s /var/lib/kvdb/identity.key ]
+
+tar -xf kvdb-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
+/usr/local/bin/kvdb --version
+systemd-analyze verify --man=no --recursive-errors=no /usr/local$unit
+echo 'ok: the Debian package and the tarball install and run'

@@ -1,0 +1,49 @@
+#!/usr/bin/env bash
+# Tests the last commit through a git URL: `cargo install` gives a working binary, and a separate project can use the libraries.
+# With --resolve-only, stops before compiling.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+repo=$PWD
+url=file://$(realpath "$(git rev-parse --git-common-dir)")
+rev=$(git rev-parse HEAD)
+CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+export CARGO_TARGET_DIR
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+mkdir "$work/src"
+cd "$work"
+
+# The profile, and the features that `daemon` enables, let this project reuse the dependencies that `cargo install` builds.
+cat >Cargo.toml <<END
+[package]
+name = "consumer"
+edition = "2024"
+
+[dependencies]
+daemon = { git = "$url", rev = "$rev" }
+hoarder = { git = "$url", rev = "$rev" }
+kvdb = { git = "$url", rev = "$rev" }
+kvdb-client = { git = "$url", rev = "$rev" }
+tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+
+[workspace]
+
+END
+sed -n '/^\[profile.release\]/,$p' "$repo/Cargo.toml" | grep -v '^simulations' >>Cargo.toml
+# The README's example writes a key and reads it back.
+awk '/^```rust/ { inside = 1; next } inside && /^```/ { exit } inside' "$repo/README.md" >src/main.rs
+grep -q 'fn main' src/main.rs
+
+# A new project has no lock file, so it cannot use yanked versions.
+cargo generate-lockfile --quiet
+git -C "$repo" show "$rev:Cargo.lock" >Cargo.lock
+cargo tree --depth 1
+[ "${1:-}" != --resolve-only ] || exit 0
+
+# Cargo ignores this file outside the checkout, and different C++ flags would rebuild RocksDB.
+config=(--config "$repo/.cargo/config.toml")
+cargo install "${config[@]}" --locked --git "$url" --rev "$rev" --root installed daemon
+"$repo/scripts/test-fleet.sh" installed/bin/kvdb
+cargo run "${config[@]}" --release
+echo 'ok: a separate project uses the library by git URL'
