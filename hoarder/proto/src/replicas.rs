@@ -5,6 +5,7 @@
 
 mod codec;
 mod follower;
+mod health;
 #[cfg(test)]
 mod tests;
 

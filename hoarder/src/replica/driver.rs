@@ -10,8 +10,8 @@ use std::time::Instant;
 use crdt::Backoff;
 use futures::future::join_all;
 use hoarder_proto::replicas::{Follower, MAX_STANDING_BYTES, POLL_INTERVAL, Poll, Standing};
+use kvdb::health::{Reason, Subject};
 use kvdb::{Database, DatabaseId, DatabaseName, DropError, LocalRole, Multiaddr, Node, PeerId};
-use kvdb_proto::health::{FleetSample, Reason};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 
@@ -159,18 +159,13 @@ impl Driver {
         for (name, generation) in wanted {
             databases.insert(name.clone(), self.open(name, generation).await);
         }
+        self.report_health(&databases);
         self.status.send_replace(ReplicaStatus {
             removed: assignment.is_none(),
             read_only: self.follower.rules().role == LocalRole::ReadOnlyReplica,
             databases,
             last_contact: self.follower.last_contact().map(|at| self.started + at),
         });
-        let mut health = FleetSample::default();
-        if assignment.is_none() {
-            let message = "this replica was removed from its fleet and is now read-only; join again with an empty data directory";
-            health.findings.add_node(Reason::Removed, message);
-        }
-        self.node.fleet_health().send_replace(Some(health));
     }
 
     /// Stops retaining history for former holders, once a current one is known.
@@ -190,6 +185,18 @@ impl Driver {
         }
     }
 
+    fn report_health(&self, databases: &BTreeMap<DatabaseName, Result<Database, FleetError>>) {
+        let syncing = self.node.peers().into_iter().filter(|peer| peer.syncing);
+        let mut sample = self.follower.observe(&syncing.map(|it| it.peer).collect());
+        for (name, database) in databases {
+            if let Err(FleetError::Start { cause }) = database {
+                let describe = || (Subject::database(name), cause.clone());
+                sample.findings.add(Reason::DatabaseUnavailable, describe);
+            }
+        }
+        self.node.fleet_health().send_replace(Some(sample));
+    }
+
     async fn open(&self, name: &DatabaseName, generation: u64) -> Result<Database, FleetError> {
         let before = self.status.borrow().databases.get(name).cloned();
         if let Some(Ok(open)) = &before
@@ -200,9 +207,6 @@ impl Driver {
         }
         self.node.database_at(name, generation).await.map_err(|error| {
             let cause = format!("cannot open generation {generation} of {name}: {error}; repair the local copy, or join again with an empty data directory");
-            if !matches!(before, Some(Err(FleetError::Start { .. }))) {
-                tracing::error!(cause, "a granted database does not sync");
-            }
             FleetError::Start { cause }
         })
     }

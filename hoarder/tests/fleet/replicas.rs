@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hoarder::{DatabaseSettings, Fleet, FleetError, Replica, ReplicaGrant, WriteOptions};
+use kvdb::health::Reason;
 use kvdb::{
     Batch, Database, DatabaseName, Key, NetworkOptions, Node, NodeOptions, PurgeState, WriteError,
 };
@@ -157,4 +158,25 @@ async fn read_only_replica_hides_expired_values_without_writing_deletes() {
     assert!(local.get(&key("/expiring")).unwrap().is_none());
     let held = fleet(&member).served(&name("a")).await.unwrap().unwrap();
     assert!(held.merged().dominates(&local.merged()));
+}
+
+async fn until_reported(node: &Node, reasons: &[Reason]) {
+    until("the health report", async || {
+        let health = node.health();
+        health.counts.keys().eq(reasons).then_some(()).ok_or(health)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn replica_reports_a_missing_database_and_its_removal() {
+    let member = member().await;
+    let (_directory, node, replica) = replica(&member, false).await;
+    with_key(&replica, "/first").await;
+    until_reported(&node, &[]).await;
+    fleet(&member).drop_database(&name("a")).await.unwrap();
+    until_reported(&node, &[Reason::DatabaseUnshared]).await;
+    fleet(&member).remove_replica(node.peer_id()).await.unwrap();
+    until_reported(&node, &[Reason::Removed, Reason::Isolated]).await;
 }

@@ -66,10 +66,6 @@ impl Monitor {
             for (id, peer) in &network.peers {
                 let history = self.peers.entry(*id).or_default();
                 let health = history.update(*id, peer, &sample, now);
-                if network.edge_replica && !peer.connected && !peer.wanted && peer.fault.is_none() {
-                    // A former holder.
-                    continue;
-                }
                 // Discovery bounds connections, so a known peer may be disconnected on purpose.
                 if alone || peer.wanted || peer.fault.is_some() {
                     check_link(&health, peer, &sample, &mut findings);
@@ -274,6 +270,9 @@ fn check_node(network: &NetworkSample, sample: &Sample, findings: &mut Findings)
         network.expects_peers
             || !network.seeds.is_empty()
             || network.peers.values().any(is_expected)
+    } else if network.edge_replica {
+        // Holders close idle databases, so the replica's follower checks for a connected holder.
+        false
     } else {
         for (id, name) in &sample.databases {
             if !connected().any(|peer| peer.databases.contains_key(id)) {

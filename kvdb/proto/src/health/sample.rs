@@ -45,7 +45,7 @@ pub struct MemberSample {
 pub struct NetworkSample {
     /// The node should have peers even if it knows of none.
     pub expects_peers: bool,
-    /// The node syncs only with the members that it seeks out.
+    /// Whether this node is an edge replica.
     pub edge_replica: bool,
     /// Peers that are connected, recently failed, or known to have an open database.
     pub peers: BTreeMap<PeerId, PeerSample>,

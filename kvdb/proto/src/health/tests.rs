@@ -184,3 +184,12 @@ fn seed_that_is_this_node_is_not_a_fault() {
         assert_eq!(rig.reasons(5), expected);
     }
 }
+
+#[test]
+fn database_that_the_peer_closed_isolates_a_node_but_not_an_edge_replica() {
+    let mut rig = Rig::new();
+    rig.peer.databases.clear();
+    assert_eq!(rig.reasons(5), [Reason::Isolated, Reason::DatabaseUnshared]);
+    rig.sample.network.as_mut().unwrap().edge_replica = true;
+    assert_eq!(rig.reasons(5), []);
+}
