@@ -224,7 +224,7 @@ impl<T: Coalesced> Sender<T> {
         let mut items = items.into_iter();
         for (result, item) in results.into_iter().zip(&mut items) {
             if let Err(error) = &result {
-                self.fail_over(server, error);
+                self.coalescer.router.failed(server.index, error);
             }
             drop(item.reply.send(Some((server.index, result))));
         }
@@ -238,7 +238,7 @@ impl<T: Coalesced> Sender<T> {
         if error.code() == Some(Code::RouteNotFound) {
             server.mark_legacy();
         }
-        self.fail_over(server, error);
+        self.coalescer.router.failed(server.index, error);
         // An older server, a proxy's size limit or one corrupt row need not fail every call.
         let corrupt = matches!(error.code(), Some(Code::ReadFailed | Code::DatabaseDamaged));
         let too_large = error.code().is_none() && !error.retry;
@@ -247,13 +247,6 @@ impl<T: Coalesced> Sender<T> {
         for item in items {
             let attempt = (!split).then(|| (server.index, Err(error.clone())));
             drop(item.reply.send(attempt));
-        }
-    }
-
-    /// The callers would fail over too, but they may all have been cancelled.
-    fn fail_over(&self, server: &Server, error: &ClientError) {
-        if error.is_server_specific() {
-            self.coalescer.router.fail_over(server.index);
         }
     }
 }

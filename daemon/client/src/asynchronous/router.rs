@@ -24,7 +24,7 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 /// The state that all databases of a client share.
 pub(super) struct Servers {
     pub(super) settings: Client,
-    pub(super) requests: Semaphore,
+    pub(super) requests: Arc<Semaphore>,
     pub(super) queued_bytes: Arc<Semaphore>,
     all: Vec<Arc<Server>>,
 }
@@ -35,7 +35,7 @@ impl Servers {
         let all = urls.map(|(index, url)| Server::new(index, url, settings).map(Arc::new));
         Ok(Self {
             settings: settings.clone(),
-            requests: Semaphore::new(MAX_ASYNC_REQUESTS),
+            requests: Arc::new(Semaphore::new(MAX_ASYNC_REQUESTS)),
             queued_bytes: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
             all: all.collect::<Result<_, _>>()?,
         })
@@ -99,24 +99,52 @@ impl Router {
 
     /// Makes one attempt in a request of its own.
     pub(super) async fn fetch(self: &Arc<Self>, call: &Call) -> Attempt<(HeaderMap, Vec<u8>)> {
-        let _slot = self.servers.requests.acquire().await;
-        let server = self.server();
-        let response = Box::pin(server.fetch(call)).await;
-        if let Ok((headers, _)) = &response {
-            self.observe(server, header(headers, SERVED_BY).as_deref());
-        }
-        (server.index, response)
+        let router = Arc::clone(self);
+        let fetch = |server: Arc<Server>, call| async move {
+            let (headers, body) = server.fetch(&call).await?;
+            router.observe(&server, header(&headers, SERVED_BY).as_deref());
+            Ok((headers, body))
+        };
+        self.spawn(call, fetch).await
     }
 
     /// Opens a listing or watch, with retries.
-    pub(super) async fn stream(&self, below: &str) -> Result<Response, ClientError> {
+    pub(super) async fn stream(self: &Arc<Self>, below: &str) -> Result<Response, ClientError> {
         let call = Call::get(self.path(below));
-        let attempt = || async {
-            let _slot = self.servers.requests.acquire().await;
-            let server = self.server();
-            (server.index, Box::pin(server.open(&call)).await)
-        };
-        self.retry(attempt).await
+        let open = |server: Arc<Server>, call| async move { server.open(&call).await };
+        self.retry(|| self.spawn(&call, open)).await
+    }
+
+    /// Sends a request from a task that outlives a cancelled caller. Otherwise callers with short
+    /// timeouts would never detect a frozen server.
+    async fn spawn<T, F>(
+        self: &Arc<Self>,
+        call: &Call,
+        send: impl FnOnce(Arc<Server>, Call) -> F,
+    ) -> Attempt<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, ClientError>> + Send + 'static,
+    {
+        let slot = Arc::clone(&self.servers.requests).acquire_owned().await;
+        let (router, server) = (Arc::clone(self), self.server());
+        let index = server.index;
+        let request = Box::pin(send(Arc::clone(server), call.clone()));
+        let task = tokio::spawn(async move {
+            let _slot = slot;
+            request
+                .await
+                .inspect_err(|error| router.failed(index, error))
+        });
+        let stopped = |error| Err(ClientError::unanswered(call.reads, error));
+        (index, task.await.unwrap_or_else(stopped))
+    }
+
+    /// Fails over if the error calls for it. The callers would too, but they may have been cancelled.
+    pub(super) fn failed(&self, server: usize, error: &ClientError) {
+        if error.is_server_specific() {
+            self.fail_over(server);
+        }
     }
 
     /// Looks for a holder in the background, unless the server executed the call itself.

@@ -31,7 +31,7 @@ const LEGACY_RECHECK: Duration = Duration::from_secs(60);
 pub(super) type Connection = http1::SendRequest<Full<Bytes>>;
 
 /// A request that can be sent to any server.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Call {
     /// The request changes nothing.
     pub(super) reads: bool,

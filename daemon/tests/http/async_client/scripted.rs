@@ -218,6 +218,23 @@ fn write_leaves_a_frozen_server_with_its_id() {
 }
 
 #[test]
+fn callers_that_time_out_early_still_leave_a_frozen_server() {
+    run(async {
+        let (frozen, mut healthy) = (Server::start().await, Server::start().await);
+        let brief = Duration::from_millis(200);
+        let client = Client::new([&frozen.url, &healthy.url]).unwrap();
+        let database = open(&client.with_probe_timeout(Some(brief)));
+        let options = WriteOptions::default();
+        while healthy.requests.is_empty() {
+            tokio::time::timeout(brief, database.batch(&[], &options))
+                .await
+                .unwrap_err();
+        }
+        healthy.expect("batch").await;
+    });
+}
+
+#[test]
 fn both_clients_fall_back_to_single_key_routes() {
     run(async {
         let mut server = Server::start().await;
