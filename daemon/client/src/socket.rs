@@ -34,7 +34,7 @@ impl Endpoint {
     }
 }
 
-fn explain_handshake(error: io::Error) -> io::Error {
+pub(crate) fn explain_handshake(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::InvalidMessage(_)) => {
             io::Error::other("the server does not use TLS; use http://, or set its http.tls_cert")

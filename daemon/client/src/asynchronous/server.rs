@@ -15,11 +15,13 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::response::Response;
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER, PROBE_INTERVAL};
+use crate::socket::explain_handshake;
 use crate::transport::{Timeouts, judge_probe};
 use crate::{Client, ClientError, tls};
 
@@ -28,7 +30,23 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
 /// How long a server without the multi-key routes is assumed not to have been upgraded.
 const LEGACY_RECHECK: Duration = Duration::from_secs(60);
 
-pub(super) type Connection = http1::SendRequest<Full<Bytes>>;
+pub(super) struct Connection {
+    sender: http1::SendRequest<Full<Bytes>>,
+    /// Ends when the sender and its response are dropped.
+    driver: JoinHandle<hyper::Result<()>>,
+}
+
+impl Connection {
+    /// The cause of a failed request. A TLS alert that precedes the request reaches only the driver.
+    async fn cause(self, error: hyper::Error) -> io::Error {
+        if error.is_canceled()
+            && let Ok(Ok(Err(cause))) = timeout(PROBE_AFTER, self.driver).await
+        {
+            return io_error(cause);
+        }
+        io_error(error)
+    }
+}
 
 /// A request that can be sent to any server.
 #[derive(Clone, Default)]
@@ -145,7 +163,10 @@ impl Server {
             let (mut connection, reused) = checkout
                 .flatten()
                 .map_err(|error| self.unreached(&error, call, false))?;
-            let sent = self.guard(self.timeouts.response, connection.try_send_request(request));
+            let sent = self.guard(
+                self.timeouts.response,
+                connection.sender.try_send_request(request),
+            );
             let mut failure = match sent.await {
                 Ok(Ok(response)) => break (response, connection),
                 Ok(Err(failure)) => failure,
@@ -154,7 +175,8 @@ impl Server {
             let sent = failure.take_message().is_none();
             // The server may have closed a pooled connection just before the request.
             if !reused || (sent && !call.reads) {
-                return Err(self.unreached(&io_error(failure.into_error()), call, sent));
+                let cause = connection.cause(failure.into_error()).await;
+                return Err(self.unreached(&cause, call, sent));
             }
         };
         let status = response.status();
@@ -188,7 +210,7 @@ impl Server {
             let Some((mut connection, since)) = self.idle.lock().pop() else {
                 return Ok((Box::pin(self.connect()).await?, false));
             };
-            if since.elapsed() < MAX_IDLE_TIME && connection.ready().await.is_ok() {
+            if since.elapsed() < MAX_IDLE_TIME && connection.sender.ready().await.is_ok() {
                 return Ok((connection, true));
             }
         }
@@ -201,17 +223,11 @@ impl Server {
     async fn connect(&self) -> io::Result<Connection> {
         let socket = TcpStream::connect((self.host.as_str(), self.port)).await?;
         socket.set_nodelay(true)?;
-        match &self.tls {
-            Some(connector) => {
-                handshake(
-                    connector
-                        .connect(tls::server_name(&self.host)?, socket)
-                        .await?,
-                )
-                .await
-            }
-            None => handshake(socket).await,
-        }
+        let Some(connector) = &self.tls else {
+            return handshake(socket).await;
+        };
+        let stream = connector.connect(tls::server_name(&self.host)?, socket);
+        handshake(stream.await.map_err(explain_handshake)?).await
     }
 
     /// Waits for `work`, unless the limit expires or the server fails a health probe first.
@@ -244,6 +260,7 @@ impl Server {
                 let request = self.request(&call).map_err(io::Error::other)?;
                 self.connect()
                     .await?
+                    .sender
                     .send_request(request)
                     .await
                     .map_err(io_error)
@@ -259,12 +276,11 @@ impl Server {
 async fn handshake(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> io::Result<Connection> {
-    let (connection, driver) = http1::handshake(TokioIo::new(stream))
+    let (sender, driver) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(io_error)?;
-    // The task ends when the connection and its response are dropped.
-    tokio::spawn(driver);
-    Ok(connection)
+    let driver = tokio::spawn(driver);
+    Ok(Connection { sender, driver })
 }
 
 /// Recovers the socket or TLS error, which hyper's message omits.

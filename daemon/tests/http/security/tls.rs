@@ -115,6 +115,34 @@ fn client_certificates_are_required_and_rechecked_on_reload() {
     assert_refused(&former, "--client-cert");
 }
 
+#[tokio::test]
+async fn async_client_uses_certificates_and_tokens() {
+    let (files, secret) = (certificates(), "s".repeat(16));
+    let token = format!("[[http.tokens]]\ntoken = '{secret}'\nscopes = ['write']");
+    let node = Process::start(
+        files.path(),
+        &format!("{SERVER}tls_client_ca = 'b.ca'\n{token}"),
+    );
+    let put = async |ca, identity, secret| {
+        let client = client(&node.url, files.path(), ca, identity).with_token(secret);
+        let database = client.to_async().unwrap().database(&"d".parse().unwrap());
+        let options = kvdb_client::WriteOptions::default();
+        database.put(&"/k".parse().unwrap(), b"v", &options).await
+    };
+    put("a.ca", Some("b"), &secret).await.unwrap();
+    for (ca, identity, hint) in [
+        ("b.ca", Some("b"), "--ca-cert"),
+        ("a.ca", None, "--client-cert"),
+        ("a.ca", Some("b"), "token"),
+    ] {
+        let error = put(ca, identity, "wrong").await.unwrap_err();
+        assert!(
+            error.outcome == Outcome::NotWritten && error.to_string().contains(hint),
+            "{error}"
+        );
+    }
+}
+
 #[test]
 fn reload_rotates_the_certificate_unless_it_is_invalid() {
     let files = certificates();
