@@ -23,7 +23,6 @@ pub(crate) enum Target<'a> {
     Database,
     Prefix(&'a Prefix),
     Key(&'a Key),
-    Keys(&'a [Key]),
     Ops(&'a [LocalOp]),
     NoKeys,
 }
@@ -90,7 +89,6 @@ impl Grant {
             Target::Database => false,
             Target::Prefix(prefix) => prefix.start().starts_with(&own.start()),
             Target::Key(key) => own.covers(key),
-            Target::Keys(keys) => keys.iter().all(|key| own.covers(key)),
             Target::Ops(ops) => ops.iter().all(|op| own.covers(&op.key)),
             Target::NoKeys => true,
         })

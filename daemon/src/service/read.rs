@@ -89,9 +89,7 @@ impl Read<'_> {
     }
 
     pub(crate) async fn siblings(&self, key: &Key) -> ReadResult<api::Siblings> {
-        let (service, reader) = self
-            .open_for(Target::Keys(std::slice::from_ref(key)))
-            .await?;
+        let (service, reader) = self.open_for(Target::Key(key)).await?;
         let found = reader.siblings(key).await;
         if let Some(holders) = legacy_members(&found) {
             let route = format!("/siblings?key={}", encode(key.as_str()));
