@@ -200,9 +200,10 @@ pub fn local_record_key(name: &str) -> Vec<u8> {
 }
 
 pub fn read_local_record(key: &[u8], bytes: &[u8]) -> Result<(String, Bytes), Malformed> {
-    let name = String::from_utf8_lossy(key.get(1..).unwrap_or_default());
+    let name = std::str::from_utf8(key.get(1..).unwrap_or_default())
+        .map_err(|_| Malformed("the name is not UTF-8"))?;
     let value = Bytes::copy_from_slice(Reader::record(bytes)?.rest());
-    Ok((name.into_owned(), value))
+    Ok((name.to_owned(), value))
 }
 
 /// A database that comes, or came, from another store.
@@ -291,6 +292,10 @@ pub fn read_any(key: &[u8], bytes: &[u8]) -> bool {
         Some(&ARRIVAL) => read_arrival(key, bytes).map(|arrival| {
             writer = write_arrival(&arrival);
             arrival_key(&arrival.name)
+        }),
+        Some(&LOCAL_RECORD) => read_local_record(key, bytes).map(|(name, value)| {
+            writer.put(&value);
+            local_record_key(&name)
         }),
         _ => return false,
     };
