@@ -223,3 +223,24 @@ async fn alpn_selects_http2() {
         assert_eq!(response.await.unwrap().status(), status);
     }
 }
+
+#[tokio::test]
+async fn async_client_shares_the_tls_options() {
+    let files = certificates();
+    let node = Process::start(files.path(), &format!("{SERVER}tls_client_ca = 'b.ca'"));
+    let (key, options) = ("/k".parse().unwrap(), kvdb_client::ReadOptions::default());
+    for (ca, identity, accepted) in [
+        ("a.ca", Some("b"), true),
+        ("b.ca", Some("b"), false),
+        ("a.ca", None, false),
+    ] {
+        let client = client(&node.url, files.path(), ca, identity)
+            .to_async()
+            .unwrap();
+        let found = client
+            .database(&"d".parse().unwrap())
+            .get(&key, &options)
+            .await;
+        assert_eq!(found.is_ok(), accepted, "{ca} {identity:?}: {found:?}");
+    }
+}
