@@ -39,7 +39,7 @@ async fn search_finds_the_providers_of_a_database_through_a_node_without_it() {
                         }
                     }
                     Ok(Event::Discovery(DiscoveryEvent::Reported(peer, _))) => {
-                        node.route(|table| table.skip(peer))
+                        node.route(|table| table.skip(peer));
                     }
                     Ok(_) => {}
                     Err(_) => node.route(|table| table.search(database(name))),
