@@ -93,7 +93,7 @@ fn forgotten_member_is_disconnected_everywhere_and_after_restarts() {
 
     // Neither a stale allow list nor discarding the membership readmits it.
     third.0.kill();
-    std::fs::remove_file(third.data().join("fleet.enrollment")).unwrap();
+    std::fs::remove_file(third.data().join("fleet.roster")).unwrap();
     first.0.kill();
     third.spawn_standalone(&first);
     third.put("/removed");
