@@ -193,7 +193,12 @@ impl NetworkBehaviour for Routing {
 
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
         // One failed address says little: the machine tries the others, and then calls `skip`.
-        if !matches!(event, FromSwarm::DialFailure(_)) {
+        // A new listen address would start a bootstrap, which logs a warning on a lone node. Kademlia still gets the
+        // announced addresses, as external ones.
+        if !matches!(
+            event,
+            FromSwarm::DialFailure(_) | FromSwarm::NewListenAddr(_)
+        ) {
             self.kad.on_swarm_event(event);
         }
     }
