@@ -57,6 +57,11 @@ pub enum StartError {
     /// The node was not admitted to a fleet.
     #[error(transparent)]
     Join(#[from] JoinError),
+    /// A standalone node would offer a private fleet's data to its peers.
+    #[error(
+        "this data directory has a private fleet's data; start it with `kvdb up` (an edge replica also needs --join), or read it offline with --p2p-enabled false"
+    )]
+    Private,
     /// This node is missing from `fleet.members`.
     #[error("this node is missing from fleet.members; add its peer id {peer}")]
     NoMember {
@@ -330,6 +335,9 @@ fn host_name() -> Option<MemberName> {
 
 /// Opens what is configured and what is there already, so that a restart replicates what was replicated before.
 async fn open_databases(node: &Node, configured: Vec<DatabaseName>) -> Result<(), StartError> {
+    if node.streams().is_some() && Enrollment::is_private(node)? {
+        return Err(StartError::Private);
+    }
     let there = node.databases()?.into_iter().map(|info| info.name);
     let (needed, mut closed) = (configured.len(), 0);
     for (at, name) in configured.into_iter().chain(there).enumerate() {

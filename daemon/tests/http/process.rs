@@ -17,7 +17,12 @@ pub(crate) struct Running {
 }
 
 pub(crate) fn run(args: &[&str], env: &[(&str, &str)]) -> Running {
-    let mut command = command(&[&["run", "--http-listen", "127.0.0.1:0"], args].concat());
+    start("run", args, env)
+}
+
+/// Starts `kvdb run` or `kvdb up`.
+pub(crate) fn start(verb: &str, args: &[&str], env: &[(&str, &str)]) -> Running {
+    let mut command = command(&[&[verb, "--http-listen", "127.0.0.1:0"], args].concat());
     let mut child = command
         .env("KVDB_P2P_LISTEN", "/ip4/127.0.0.1/tcp/0")
         .envs(env.iter().copied())

@@ -5,11 +5,14 @@ use std::path::Path;
 
 use hoarder_proto::join::{FleetSecret, Roster, Token};
 use hoarder_proto::registry::{Registry, registry_id, registry_name};
-use kvdb::Node;
+use kvdb::{Node, ReadError};
 
 use super::{Bootstrap, JoinError, files, formation, redeem};
 use crate::driver::{Imports, list_all};
 use crate::{DatabaseSettings, Fleet, FleetError, MemberName, Options, Replica};
+
+/// A local record that marks a private fleet's data. Unlike the roster and a replica's state, it is part of a backup.
+const PRIVATE: &str = "fleet-private";
 
 /// A node's durable admission as a member, for programs that can run as either a member or an edge replica.
 #[derive(Debug)]
@@ -25,11 +28,31 @@ impl Enrollment {
         directory.join(files::ROSTER).exists()
     }
 
+    /// Whether the node's data belongs to a private fleet, as a member's or an edge replica's. This survives backup and restore.
+    ///
+    /// # Errors
+    /// No store is readable.
+    pub fn is_private(node: &Node) -> Result<bool, ReadError> {
+        Ok(node.local_records()?.contains_key(PRIVATE))
+    }
+
     /// Loads or creates the enrollment. `None` means that the node is an edge replica called `name`; use [`Replica::start`].
     ///
     /// # Errors
     /// See [`JoinError`].
     pub async fn obtain(
+        node: &Node,
+        bootstrap: Bootstrap,
+        name: Option<MemberName>,
+    ) -> Result<Option<Self>, JoinError> {
+        let enrollment = Self::load_or_create(node, bootstrap, name).await?;
+        mark_private(node.clone())
+            .await
+            .map_err(files::error(node.data_dir()))?;
+        Ok(enrollment)
+    }
+
+    async fn load_or_create(
         node: &Node,
         bootstrap: Bootstrap,
         name: Option<MemberName>,
@@ -132,6 +155,19 @@ impl Enrollment {
         }
         Ok(fleet)
     }
+}
+
+async fn mark_private(node: Node) -> io::Result<()> {
+    let mark = move || {
+        // A restart must work on a full disk.
+        if Enrollment::is_private(&node)? {
+            return Ok(());
+        }
+        node.set_local_flag(PRIVATE)
+    };
+    tokio::task::spawn_blocking(mark)
+        .await?
+        .map_err(io::Error::other)
 }
 
 /// For a restored backup, or a member that used a configured member list so far.

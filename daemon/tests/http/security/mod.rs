@@ -1,6 +1,7 @@
-//! Tokens, TLS and reloading.
+//! Tokens, TLS, reloading and private fleets.
 
 mod limits;
+mod private;
 mod process;
 mod tls;
 mod tokens;
