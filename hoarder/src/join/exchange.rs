@@ -1,5 +1,7 @@
 //! Both ends of one request and response on `/kvdb/join/1`.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
@@ -14,7 +16,9 @@ use crate::limits::DEFAULT_DEADLINE;
 
 const PROTOCOL: &str = "/kvdb/join/1";
 /// Most requests that a node serves at once.
-pub(super) const MAX_EXCHANGES: usize = 64;
+const MAX_EXCHANGES: usize = 64;
+/// Most of those for one peer, which may reach this node through several seed addresses.
+const MAX_EXCHANGES_PER_PEER: usize = 2;
 /// The time for transferring one message.
 const IO_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before a request is repeated.
@@ -46,8 +50,42 @@ pub(super) async fn request(
     response.map_err(|_| "the request timed out")?
 }
 
+/// Serves inbound streams until the node closes. A peer's surplus streams are dropped; cancelling its older exchanges instead
+/// could interrupt a vote that is being written.
+pub(super) async fn serve<F: Future<Output = Option<SignedResponse>>>(
+    node: &Node,
+    incoming: BoxStream<'static, (PeerId, Stream)>,
+    handle: impl Fn(PeerId, Request) -> F,
+) {
+    let (mut slots, handle) = (Slots::default(), &handle);
+    let exchanges = incoming.for_each_concurrent(MAX_EXCHANGES, |(peer, stream)| {
+        let slot = slots.take(peer);
+        async move {
+            if let Some(_slot) = slot {
+                respond(node, peer, stream, |request| handle(peer, request)).await;
+            }
+        }
+    });
+    exchanges.await;
+}
+
+/// Counts each peer's running exchanges.
+#[derive(Default)]
+struct Slots(BTreeMap<PeerId, Weak<()>>);
+
+impl Slots {
+    /// Dropping the result frees the slot.
+    fn take(&mut self, peer: PeerId) -> Option<Arc<()>> {
+        self.0.retain(|_, held| held.strong_count() > 0);
+        let held = self.0.entry(peer).or_default();
+        let slot = held.upgrade().unwrap_or_default();
+        *held = Arc::downgrade(&slot);
+        (held.strong_count() <= MAX_EXCHANGES_PER_PEER).then_some(slot)
+    }
+}
+
 /// Serves an inbound stream. After any failure the requester retries.
-pub(super) async fn respond<F: Future<Output = Option<SignedResponse>>>(
+async fn respond<F: Future<Output = Option<SignedResponse>>>(
     node: &Node,
     peer: PeerId,
     mut stream: Stream,

@@ -14,7 +14,7 @@ use kvdb::{Multiaddr, Node, PeerId};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::sleep;
 
-use super::exchange::{self, MAX_EXCHANGES, RETRY_INTERVAL};
+use super::exchange::{self, RETRY_INTERVAL};
 use super::{Formation, JoinError, Seed, files};
 use crate::limits::MAX_MEMBERS;
 
@@ -55,9 +55,7 @@ pub(super) async fn form(node: &Node, config: &Formation) -> Result<Roster, Join
         outcome,
     };
     let incoming = exchange::accept(node)?;
-    let serve = incoming.for_each_concurrent(MAX_EXCHANGES, |(peer, stream)| async move {
-        exchange::respond(node, peer, stream, |request| driver.handle(peer, request)).await;
-    });
+    let serve = exchange::serve(node, incoming, |peer, request| driver.handle(peer, request));
     let roster = tokio::select! {
         Some(outcome) = finished.recv() => outcome?,
         () = serve => return Err(crate::FleetError::Closed.into()),

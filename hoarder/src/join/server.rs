@@ -1,13 +1,12 @@
 //! A member's side of `/kvdb/join/1`.
 
-use futures::StreamExt as _;
 use hoarder_proto::controller::Admission;
 use hoarder_proto::join::{
     FleetSecret, JoinRefusal, Request, Response, Roster, Side, SignedResponse,
 };
 use kvdb::{Node, PeerId};
 
-use super::exchange::{self, MAX_EXCHANGES};
+use super::exchange;
 use crate::fleet::WeakFleet;
 use crate::{Fleet, FleetError};
 
@@ -39,9 +38,8 @@ pub(crate) async fn spawn(
     };
     tokio::spawn(async move {
         let server = &server;
-        let serve = incoming.for_each_concurrent(MAX_EXCHANGES, |(peer, stream)| async move {
-            let handle = |request| server.handle(peer, request);
-            exchange::respond(&server.node, peer, stream, handle).await;
+        let serve = exchange::serve(&server.node, incoming, |peer, request| {
+            server.handle(peer, request)
         });
         tokio::select! {
             () = serve => {}

@@ -1,7 +1,13 @@
 //! A private fleet stays closed through restores and unfinished joins.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
 use daemon::config::Config;
 use daemon::run::{Daemon, StartError};
+use futures::{AsyncReadExt as _, FutureExt as _};
+use hoarder::join::Token;
+use kvdb::{NetworkOptions, Node, NodeOptions};
 use tokio::runtime::Runtime;
 
 use super::User;
@@ -12,6 +18,22 @@ const LOOPBACK: &str = "/ip4/127.0.0.1/tcp/0";
 
 fn up(directory: &str) -> Running {
     start("up", &["--data-dir", directory], &[("KVDB_DATABASES", "d")])
+}
+
+fn invite(member: &Running) -> Token {
+    let printed = String::from_utf8(kvdb(&member.url, &["invite"], b"").stdout).unwrap();
+    printed.trim().parse().unwrap()
+}
+
+async fn private_node(directory: &Path) -> Node {
+    let network = NetworkOptions {
+        listen: vec![LOOPBACK.parse().unwrap()],
+        allow: Some(BTreeSet::new()),
+        ..NetworkOptions::default()
+    };
+    Node::open(NodeOptions::new(directory).network(network))
+        .await
+        .unwrap()
 }
 
 #[test]
@@ -51,4 +73,29 @@ fn restored_member_starts_only_in_its_fleet_or_offline() {
     ));
     serves(up(&restored));
     serves(run(&["--data-dir", &restored], &[]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn surplus_join_streams_of_a_guest_are_dropped() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let member = up(dirs[0].path().to_str().unwrap());
+    let token = invite(&member);
+    let guest = private_node(dirs[1].path()).await;
+    guest.admit_guests(true).await;
+    guest.probe(token.addresses[0].clone()).await.unwrap();
+    let mut control = guest.streams().unwrap();
+    let mut streams = Vec::new();
+    for _ in 0..3 {
+        streams.push(control.open(token.issuer, "/kvdb/join/1").await);
+        // libp2p drops streams that arrive faster than they are accepted.
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    if let Ok(surplus) = &mut streams[2] {
+        drop(surplus.read(&mut [0]).await);
+    }
+    // Without the limit, the first stream would have timed out before the last.
+    let first = streams[0].as_mut().unwrap().read(&mut [0]).now_or_never();
+    member.stop();
+    guest.close().await.unwrap();
+    assert!(first.is_none(), "{first:?}");
 }
