@@ -95,7 +95,9 @@ async fn start(network: NetworkOptions) -> (kvdb::Node, TempDir) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_without_listeners_meet_through_a_relay_but_miss_one_with_discovery_off() {
-    let seed = start(network(Vec::new())).await;
+    let mut relay = DiscoveryOptions::default();
+    relay.open_relay = true;
+    let seed = open(network(Vec::new()), relay).await.unwrap();
     let mut options = network(seed.0.dialable_addresses());
     let hidden = open(options.clone(), DiscoveryOptions::disabled())
         .await

@@ -189,6 +189,7 @@ fn discovery(p2p: &P2p, faults: &mut Faults) -> DiscoveryOptions {
     let mut options = DiscoveryOptions::default();
     options.enabled = p2p.discovery.get();
     options.relay = p2p.relay.get();
+    options.open_relay = p2p.open_relay.get();
     let wanted = "must be a multiaddr such as /dns4/kv1.example.com/tcp/7071";
     options.advertise = faults.parse_all(&p2p.advertise, wanted);
     options

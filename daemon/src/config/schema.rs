@@ -83,6 +83,9 @@ settings! {
         /// Relay connections for peers, and accept relayed connections.
         /// Nodes behind NAT need this to reach each other.
         relay: bool, default(true);
+        /// Relay even if this node admits any peer.
+        /// Anyone who can connect may then use its bandwidth without limit.
+        open_relay: bool, default(false);
         /// Pre-shared key of 64 hex digits; prefer a key file that only kvdb can read.
         /// Only nodes with the same key can connect.
         network_key: String, secret(), value_name("HEX"), example(r#""...""#);

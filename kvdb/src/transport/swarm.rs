@@ -164,6 +164,8 @@ impl Network {
             // `Presence` chooses the addresses to announce, and discovery those to dial.
             .with_hide_listen_addrs(true)
             .with_cache_size(0);
+        let restricted = options.allow.is_some() || options.network_key.is_some();
+        let relays = discovery.relay && (restricted || discovery.open_relay);
         let behaviour = Behaviour {
             limits,
             gossipsub: Throttled::new(gossipsub().map_err(setup)?),
@@ -175,7 +177,7 @@ impl Network {
                     .with_timeout(PING_TIMEOUT),
             ),
             routing: discovery.enabled.then(|| Routing::new(peer)).into(),
-            relay: discovery.relay.then(|| relay_service(peer)).into(),
+            relay: relays.then(|| relay_service(peer)).into(),
             circuits,
             hole_punching: dcutr::Behaviour::new(peer),
             stream: libp2p_stream::Behaviour::new(),

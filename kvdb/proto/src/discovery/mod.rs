@@ -31,8 +31,10 @@ use crate::replication::Moment;
 pub struct DiscoveryOptions {
     /// Finds peers through connected peers, and lets them pass on this node's addresses. Default: on.
     pub enabled: bool,
-    /// Relays connections for peers, and accepts connections through peers. Default: on.
+    /// Relays connections for peers if access is restricted, and accepts connections through peers. Default: on.
     pub relay: bool,
+    /// Relays even without an allow list or a network key, and thus for anyone. Default: off.
+    pub open_relay: bool,
     /// Addresses announced in place of the listen addresses, for a node behind port forwarding. Default: none.
     pub advertise: Vec<Multiaddr>,
 }
@@ -42,6 +44,7 @@ impl Default for DiscoveryOptions {
         Self {
             enabled: true,
             relay: true,
+            open_relay: false,
             advertise: Vec::new(),
         }
     }
@@ -53,6 +56,7 @@ impl DiscoveryOptions {
         Self {
             enabled: false,
             relay: false,
+            open_relay: false,
             advertise: Vec::new(),
         }
     }
