@@ -6,6 +6,7 @@ mod access;
 mod commands;
 mod commits;
 mod disks;
+mod first_sync;
 mod handle_cache;
 mod import;
 mod links;
@@ -287,6 +288,7 @@ impl Driver {
         for (key, value) in &records {
             registry.apply(key, value.as_ref());
         }
+        let synced = self.check_first_sync(&registry).await?;
         self.apply_access(self.controller.access_rules(&registry))
             .await;
         // The controller must know the local databases before it sees the claims. A database that
@@ -321,7 +323,7 @@ impl Driver {
             }
         }
         self.apply_registry(records).await;
-        self.publish_access_records(registry.has_stores());
+        self.publish_access_records(synced);
         for (database, vv) in stored {
             self.stored(database, vv).await;
         }
@@ -554,7 +556,7 @@ impl Driver {
             self.counters.durabilities.write().clear();
             Box::pin(self.input(Input::RegistryMerged(self.registry.merged()))).await;
             Box::pin(self.input(Input::Registry(changes))).await;
-            self.publish_access_records(self.controller.has_synced_registry());
+            self.update_access_records().await;
             let rules = self.controller.access_rules(self.controller.registry());
             self.apply_access(rules).await;
             if was_member && !self.controller.is_member() {
@@ -568,11 +570,6 @@ impl Driver {
                 );
             }
         }
-    }
-
-    fn publish_access_records(&self, loaded: bool) {
-        let (access, registry) = (&self.counters.access, self.controller.registry());
-        access.send_if_modified(|view| view.update(registry, loaded));
     }
 
     /// Reports the durable state of a closed database.

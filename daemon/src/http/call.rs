@@ -45,6 +45,7 @@ pub(super) enum Audience {
     Standard,
     AnyToken,
     BeforeSync,
+    BeforeFounding,
 }
 
 impl Endpoint {
@@ -57,10 +58,12 @@ impl Endpoint {
     }
 
     /// Whether an operator may need the route to get a new member in sync.
-    fn works_before_sync(&self) -> bool {
+    fn works_before_sync(&self, caller: &Caller) -> bool {
         let is_diagnostic =
             matches!(self.scope, None | Some(Scope::Read)) && !self.names_database();
-        is_diagnostic || self.audience == Audience::BeforeSync
+        is_diagnostic
+            || self.audience == Audience::BeforeSync
+            || (self.audience == Audience::BeforeFounding && !caller.is_at_enrolled_member())
     }
 }
 
@@ -100,7 +103,8 @@ impl Exchange {
         if caller.is_member() || !endpoint.needs_token() {
             return Ok(caller);
         }
-        if caller.is_provisional() && !(caller.is_anonymous() && endpoint.works_before_sync()) {
+        if caller.is_provisional() && !(caller.is_anonymous() && endpoint.works_before_sync(caller))
+        {
             let deadline = params.and_then(|params| params.millis(DEADLINE));
             // Boxed to keep this rare wait out of every request's future.
             let confirmed = Box::pin(caller.confirm(bearer_token(&head.headers), deadline)).await?;

@@ -65,6 +65,13 @@ impl Route {
         self
     }
 
+    /// As [`Self::before_sync`], but only with a configured member list, whose first start may wait for a member that never
+    /// comes. An enrolled member may have joined a fleet that requires tokens.
+    pub(super) fn before_founding(mut self) -> Self {
+        self.endpoint.audience = Audience::BeforeFounding;
+        self
+    }
+
     /// Accepts requests that other members forward.
     pub(super) fn forwarded(mut self) -> Self {
         self.endpoint.forwarded = true;

@@ -58,6 +58,11 @@ impl Caller {
             || (self.is_anonymous() && !self.service.tokens.is_loaded())
     }
 
+    /// Whether this node entered its fleet through `kvdb up`.
+    pub(crate) fn is_at_enrolled_member(&self) -> bool {
+        hoarder::join::Enrollment::exists(self.service.node.data_dir())
+    }
+
     /// Identifies a provisional client again, after catching up with the registry.
     pub(crate) async fn confirm(
         &self,

@@ -17,15 +17,15 @@ pub(super) fn all() -> Vec<Route> {
     vec![
         route("members", Read, routes!(members)),
         route("add_member", Admin, routes!(add_member)),
-        route("forget", Admin, routes!(forget_member)).before_sync(),
+        route("forget", Admin, routes!(forget_member)).before_founding(),
         route("drain", Admin, routes!(drain))
-            .before_sync()
+            .before_founding()
             .forwarded(),
         route("placement", Read, routes!(placements)).with(PAGE),
         route("placement", Read, routes!(placement)),
         route("claims", Read, routes!(claims)).with(PAGE),
         route("recovery", Admin, routes!(recovery_plan)).before_sync(),
-        route("recovery", Admin, routes!(recover)).before_sync(),
+        route("recovery", Admin, routes!(recover)).before_founding(),
     ]
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use daemon::config::Config;
 use daemon::run::{Daemon, StartError};
 use futures::{AsyncReadExt as _, FutureExt as _};
-use hoarder::join::Token;
+use hoarder::join::{Bootstrap, Enrollment, Token};
 use kvdb::{NetworkOptions, Node, NodeOptions};
 use tokio::runtime::Runtime;
 
@@ -125,4 +125,30 @@ async fn open_node_relays_only_on_request() {
         node.close().await.unwrap();
     }
     client.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn joiner_refuses_anonymous_fleet_changes_before_its_first_sync() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let member = up(dirs[0].path().to_str().unwrap());
+    let token = invite(&member);
+    let forget = format!("/v1/fleet/members/{}/forget", token.issuer);
+    User::root(&member.url);
+    let node = private_node(dirs[1].path()).await;
+    Box::pin(Enrollment::obtain(&node, Bootstrap::Join(token), None))
+        .await
+        .unwrap();
+    node.close().await.unwrap();
+    member.stop();
+    let joiner = run(
+        &["--data-dir", dirs[1].path().to_str().unwrap()],
+        &[("KVDB_FLEET_DEADLINE_MS", "200")],
+    );
+    let anonymous = User::new(&joiner.url, "");
+    let answers = [forget.as_str(), "/v1/fleet/drain", "/v1/fleet/recovery"]
+        .map(|path| anonymous.send("POST", path, "").text());
+    joiner.stop();
+    for answer in answers {
+        assert!(answer.contains("not in sync with the fleet"), "{answer}");
+    }
 }

@@ -203,3 +203,26 @@ fn member_with_an_empty_registry_serves_no_data_without_a_token() {
     second.send("POST", "/v1/peers", &[], dial.to_string().as_bytes());
     assert_eq!(waiting.join().unwrap(), 401);
 }
+
+#[test]
+fn interrupted_first_sync_does_not_open_the_api() {
+    let mut nodes = TestNode::fleet(3);
+    let mut first = nodes.remove(0);
+    let path = "/v1/fleet/placement/d";
+    until(
+        || first.send("GET", path, &[], b""),
+        |answer| answer.status == 200,
+    );
+    drop(nodes);
+    first.restart();
+    User::new(&first.url(), "").check("GET", path, 200);
+    let record = "fleet-first-sync";
+    assert_eq!(first.node().local_records().unwrap()[record], "done");
+    first
+        .node()
+        .put_local_record(record, b"pending", &[])
+        .unwrap();
+    first.restart();
+    let answer = User::new(&first.url(), "").check("GET", "keys/a?stale=true&deadline_ms=100", 503);
+    assert!(answer.text().contains("not in sync with the fleet"));
+}

@@ -1,0 +1,47 @@
+//! Publishes the access records, and remembers across restarts whether the registry's first sync has finished. A partly
+//! synced registry can have store records and still lack the access records.
+
+use hoarder_proto::registry::Registry;
+
+use super::Driver;
+use super::migration::Failure;
+
+/// The name of a local record. Stores of 0.1.0 do not have it.
+const RECORD: &str = "fleet-first-sync";
+const PENDING: &[u8] = b"pending";
+const DONE: &[u8] = b"done";
+
+impl Driver {
+    /// Whether the registry on disk was ever synced. Call it before the registry replicates.
+    pub(super) async fn check_first_sync(&mut self, registry: &Registry) -> Result<bool, Failure> {
+        if !registry.has_stores() {
+            self.record_first_sync(PENDING).await;
+            return Ok(false);
+        }
+        let records = self.node.local_records()?;
+        Ok(records.get(RECORD).is_none_or(|state| state != PENDING))
+    }
+
+    /// Publishes the access records after a change to the registry.
+    pub(super) async fn update_access_records(&mut self) {
+        let synced = self.controller.has_synced_registry();
+        let loaded = self.counters.access.borrow().loaded;
+        if synced && !loaded {
+            self.record_first_sync(DONE).await;
+        }
+        self.publish_access_records(synced);
+    }
+
+    pub(super) fn publish_access_records(&self, loaded: bool) {
+        let (access, registry) = (&self.counters.access, self.controller.registry());
+        access.send_if_modified(|view| view.update(registry, loaded));
+    }
+
+    async fn record_first_sync(&mut self, state: &'static [u8]) {
+        let node = self.node.clone();
+        let write = move || node.put_local_record(RECORD, state, &[]);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+            tracing::warn!(%error, "cannot record whether the registry has been synced; check the disk");
+        }
+    }
+}
