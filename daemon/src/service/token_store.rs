@@ -5,8 +5,8 @@
 //! Any record closes the API, and every removal leaves one.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -40,6 +40,7 @@ pub(crate) struct TokenStore {
     records: Mutex<BTreeMap<Source, Records>>,
     loaded: AtomicBool,
     lookups: Semaphore,
+    requirement_saved: Once,
 }
 
 impl TokenStore {
@@ -53,6 +54,7 @@ impl TokenStore {
             fleet,
             records: Mutex::default(),
             lookups: Semaphore::new(MAX_TOKEN_LOOKUPS),
+            requirement_saved: Once::new(),
         });
         if let Err(error) = store.load_node() {
             tracing::error!(%error, "cannot read this node's stored tokens; use one from http.tokens");
@@ -65,9 +67,11 @@ impl TokenStore {
                     && let Some(store) = weak.upgrade()
                 {
                     store.load_fleet();
+                    store.save_requirement().await;
                 }
             });
         }
+        store.save_requirement_blocking();
         store
     }
 
@@ -111,11 +115,14 @@ impl TokenStore {
         Ok(())
     }
 
-    /// As [`Self::sync`], for an unauthenticated client. Does nothing if too many are waiting.
+    /// As [`Self::sync`], for an unauthenticated client. Fails if too many are waiting.
     pub(super) async fn sync_for_lookup(&self) -> Result<(), Problem> {
         match self.lookups.try_acquire() {
             Ok(_slot) => self.sync().await,
-            Err(_) => Ok(()),
+            Err(_) => Err(Problem::new(
+                Code::NotReady,
+                "too many unknown tokens are being checked with the fleet; retry shortly",
+            )),
         }
     }
 
@@ -134,12 +141,15 @@ impl TokenStore {
         if let (Source::Fleet, Some(fleet)) = (source, &self.fleet) {
             let written = fleet.put_access_record(name, value.into(), removed).await;
             self.load_fleet();
+            self.save_requirement().await;
             return Ok(written?);
         }
         let store = Arc::clone(self);
         blocking(move || {
             let written = store.node.put_local_record(&name, &value, &removed);
-            written.and_then(|()| store.load_node()).map_err(|error| {
+            let loaded = written.and_then(|()| store.load_node());
+            store.save_requirement_blocking();
+            loaded.map_err(|error| {
                 let detail = format!(
                     "cannot store the change ({error}); check `kvdb status`, then repeat it"
                 );
@@ -147,6 +157,24 @@ impl TokenStore {
             })
         })
         .await
+    }
+
+    async fn save_requirement(self: &Arc<Self>) {
+        let store = Arc::clone(self);
+        // Fails only while the runtime shuts down, and the next start repeats it.
+        drop(tokio::task::spawn_blocking(move || store.save_requirement_blocking()).await);
+    }
+
+    /// Keeps a closed API closed if the node later starts without its fleet or its first data directory.
+    fn save_requirement_blocking(&self) {
+        if !self.records.lock().values().any(requires_tokens) {
+            return;
+        }
+        self.requirement_saved.call_once(|| {
+            if let Err(error) = self.node.set_local_flag(REQUIRED) {
+                tracing::warn!(%error, "cannot record in every data directory that tokens are required");
+            }
+        });
     }
 
     fn load_node(&self) -> Result<(), ReadError> {
@@ -187,13 +215,8 @@ impl TokenStore {
             Some((digest, token?))
         });
         self.keyring.replace(source, tokens.collect());
-        if requires_tokens(&records) && !known.values().any(requires_tokens) {
+        if requires_tokens(&records) {
             self.keyring.require_tokens();
-            // The API must also stay closed if the node starts without its fleet or its first data directory. This
-            // blocks, but only once in the life of the process.
-            if let Err(error) = self.node.set_local_flag(REQUIRED) {
-                tracing::warn!(%error, "cannot record in every data directory that tokens are required");
-            }
         }
         known.insert(source, records);
     }

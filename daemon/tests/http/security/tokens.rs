@@ -226,3 +226,17 @@ fn interrupted_first_sync_does_not_open_the_api() {
     let answer = User::new(&first.url(), "").check("GET", "keys/a?stale=true&deadline_ms=100", 503);
     assert!(answer.text().contains("not in sync with the fleet"));
 }
+
+#[test]
+fn token_that_cannot_be_looked_up_gets_a_retryable_error() {
+    let mut nodes = TestNode::fleet(3);
+    let root = User::root(&nodes[0].url());
+    nodes.truncate(1);
+    let unknown = User::new(&root.url, "kvdb_unknown");
+    std::thread::scope(|scope| {
+        // More than may wait at once.
+        for _ in 0..80 {
+            scope.spawn(|| unknown.check("GET", "/v1/token", 503));
+        }
+    });
+}
