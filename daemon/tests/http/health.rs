@@ -148,7 +148,11 @@ fn member_reports_a_lost_holder_and_quorum() {
     wait_until_in_sync(&url);
     cluster.kill(2).unwrap();
     condition(&url, "member_down");
-    assert!(condition(&url, "under_replicated").contains("of 3 holders"));
+    let message = condition(&url, "under_replicated");
+    assert!(
+        message.contains("of 3 holders") && !message.contains("12D3Koo"),
+        "{message}"
+    );
     health_when(&url, |health| health["state"] == "warning");
     cluster.kill(1).unwrap();
     assert!(condition(&url, "no_quorum").contains("kvdb fleet recover"));

@@ -105,6 +105,19 @@ impl MemberNames {
         })
     }
 
+    /// Replaces the members' peer ids in a message with their names.
+    pub(crate) fn substitute(&self, mut message: String) -> String {
+        for peer in self.0.keys() {
+            let id = peer.to_string();
+            if message.contains(&id)
+                && let Some(name) = self.get(peer)
+            {
+                message = message.replace(&id, &name);
+            }
+        }
+        message
+    }
+
     /// The member with this plain or qualified name.
     ///
     /// # Errors

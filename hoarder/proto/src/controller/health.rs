@@ -47,12 +47,13 @@ impl Controller {
         if !self.is_member() {
             return None;
         }
+        let names = self.member_names();
         for (count, (id, live)) in (1..).zip(self.registry.all_after(after)) {
             let (name, holders) = (live.name, live.settings.holders);
             let ready = self.reachable_holders(&id);
             if ready < usize::from(self.required_holders(&id)) || !self.is_readable(&id) {
                 sample.findings.add(Reason::NoQuorum, || {
-                    let cause = self.waiting_for(&id, now).unwrap_or_default();
+                    let cause = names.substitute(self.waiting_for(&id, now).unwrap_or_default());
                     (
                         Subject::database(name),
                         format!("database {name} is waiting for {cause}"),
@@ -67,7 +68,7 @@ impl Controller {
                     parts.extend(self.missing_holders(&id));
                     (
                         Subject::database(name),
-                        parts.join("; ") + "; see `kvdb placement`",
+                        names.substitute(parts.join("; ")) + "; see `kvdb placement`",
                     )
                 });
             }
