@@ -143,7 +143,7 @@ settings! {
         join: String, secret(), flag("join"), value_name("TOKEN"), example(r#""kvdb1_...""#);
         /// A file that contains the token.
         join_file: PathBuf, example(r#""join.token""#);
-        /// Secret of at least 16 bytes with which identically configured nodes form a fleet; prefer a file.
+        /// Random secret of at least 16 bytes with which identically configured nodes form a fleet; prefer a file.
         /// Any node that knows it can join. Requires seeds and expect.
         secret: String, secret(), example(r#""...""#);
         /// A file that contains the secret.

@@ -38,6 +38,7 @@ fn hash(label: &str, bytes: &[u8]) -> [u8; 32] {
 }
 
 /// The secret that identically configured nodes share. It admits any node that knows it, and is never stored or sent.
+/// It must be random, because a proof allows offline guessing.
 #[derive(Clone)]
 pub struct FleetSecret([u8; 32]);
 
