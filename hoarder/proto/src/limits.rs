@@ -118,7 +118,7 @@ pub const MAX_GROUP_WRITES: usize = 32;
 /// Size at which a group commit accepts no more writes.
 pub const MAX_GROUP_BYTES: usize = 1 << 20;
 /// Maximum number of reads that `Fleet::{list, siblings, watch}` open on others. They share connections with all other traffic, and a
-/// connection with more than 512 streams is closed.
+/// connection has a limited number of streams.
 pub const MAX_READINGS: usize = 128;
 /// Maximum number of listings and watches served to other members. The store's own limits also apply.
 pub const MAX_READERS: usize = 1_024;
