@@ -230,3 +230,8 @@ pub const MAX_DURABLE_CHANGES: usize = 4_096;
 /// Time per version vector entry between the rounds of a healthy session. Under constant writes each
 /// round exchanges whole vectors, so this keeps their share of the CPU independent of their size.
 pub const SYNC_GAP_PER_WRITER: Duration = Duration::from_micros(200);
+
+/// Longest delay of an acknowledgement that no write of the peer waits for.
+pub const ACK_DELAY: Duration = Duration::from_millis(5);
+/// How long a relayed block waits for the peer to acknowledge a copy from another source.
+pub const RELAY_DELAY: Duration = Duration::from_millis(25);

@@ -92,9 +92,11 @@ impl ReceiveWindow {
 
     /// While blocks are queued, credit is returned in quarters to avoid one frame per small block.
     pub(super) fn is_ack_due(&self) -> bool {
-        self.withheld_until.is_none()
-            && (self.consumed == self.received
-                || self.consumed - self.acked >= SYNC_CREDIT_BYTES / 4)
+        self.withheld_until.is_none() && (self.consumed == self.received || self.owes_quarter())
+    }
+
+    pub(super) fn owes_quarter(&self) -> bool {
+        self.consumed - self.acked >= SYNC_CREDIT_BYTES / 4
     }
 
     /// The total for an outgoing acknowledgement.

@@ -3,8 +3,8 @@
 use super::round::Request;
 use super::session::{Lag, Session};
 use super::{
-    Block, DatabaseId, Frame, Local, Locals, Misbehaviour, Moment, PeerId, ReplicaId, Report,
-    SessionId, SyncMachine,
+    DatabaseId, Frame, Local, Locals, Misbehaviour, Moment, PeerId, Progress, Report, SessionId,
+    SyncMachine,
 };
 use crate::replication::limits::{
     MAX_FRAME_ENTRIES, MAX_QUESTIONS_PER_SECOND, MAX_SYNC_DELAY, MAX_SYNC_GAP, MIN_SYNC_GAP,
@@ -362,13 +362,8 @@ impl SyncMachine {
     }
 
     /// Sends the peer any new blocks that it lacks.
-    pub(super) fn feed_advanced(
-        &mut self,
-        id: SessionId,
-        entries: &[(ReplicaId, u64)],
-        (next, sealed): (u64, &[Block]),
-    ) {
-        if entries.is_empty() {
+    pub(super) fn feed_advanced(&mut self, id: SessionId, progress: &Progress, next: u64) {
+        if progress.vv.is_empty() {
             return;
         }
         self.update_lag(id);
@@ -376,7 +371,7 @@ impl SyncMachine {
             return;
         };
         session.round.equal = false;
-        session.sender.advance(local, entries, next, sealed);
+        session.sender.advance(local, progress, next, self.now);
         self.make_ready(id);
     }
 }

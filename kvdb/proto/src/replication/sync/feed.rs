@@ -3,6 +3,7 @@
 use super::round::raise_bounded;
 use super::*;
 use crate::replication::limits::{MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, PEER_QUEUE_BYTES};
+use crate::replication::pop_due;
 
 impl SyncMachine {
     /// Adds the session to its peer's round robin.
@@ -56,6 +57,7 @@ impl SyncMachine {
                 peer.queued += frame.size_hint();
             }
             self.send(peer, frame);
+            self.flush_ack(id);
             return true;
         }
         // Wait for any read of an earlier session; its completion resumes this one.
@@ -120,6 +122,9 @@ impl SyncMachine {
             return;
         };
         for (replica, seq) in durable {
+            if session.sender.is_live() && session.sender.assumed.get(replica) < *seq {
+                session.sender.relay.saw_other_source();
+            }
             if session.durable.raise(*replica, *seq, local) {
                 session.sender.assumed.raise(*replica, *seq);
             }
@@ -148,6 +153,7 @@ impl SyncMachine {
             bytes += len;
             // A peer sends only merged blocks, so it also has this writer's earlier ones.
             let Dot { replica, seq } = block.dot();
+            session.ack.received(block.dot());
             raise_bounded(&mut session.sender.assumed, replica, seq, local);
         }
         if let Some(Dot { replica, seq }) = blocks.last().map(Block::dot) {
@@ -196,10 +202,20 @@ impl SyncMachine {
         let deferred = std::mem::take(&mut session.receiver.deferred_blocks);
         let unready = (deferred + delivery.held + delivery.dropped) as u64;
         let all = unready + (delivery.merged + delivery.duplicates) as u64;
+        if delivery.duplicates > 0 {
+            session.sender.relay.saw_other_source();
+        }
         if unready > 0 {
             self.count_unready(id, bytes * unready / all);
+            self.give_credit(id);
+        } else if delivery.merged > 0
+            && !session.receiver.owes_quarter()
+            && session.ack.defer_credit(self.now)
+        {
+            self.schedule_flush(id);
+        } else {
+            self.give_credit(id);
         }
-        self.give_credit(id);
         if deferred > 0 {
             self.report(Report::WritersPutOff(peer, database, deferred));
         }
@@ -217,25 +233,80 @@ impl SyncMachine {
         if let Some(session) = self.sessions.get(&id)
             && session.receiver.is_ack_due()
         {
-            self.send_ack(id, Vec::new());
+            self.send_ack(id);
         }
     }
 
-    /// Reports newly durable entries to the peer.
+    /// Reports newly durable entries to the peer, now or with the next flush.
     pub(super) fn send_durable(&mut self, id: SessionId, durable: &[(ReplicaId, u64)]) {
-        for part in durable.chunks(MAX_FRAME_ENTRIES) {
-            self.send_ack(id, part.to_vec());
+        if !durable.is_empty()
+            && let Some(session) = self.sessions.get_mut(&id)
+            && let Some(local) = self.locals.get(&session.database)
+            && session.ack.add(durable, local.durable(), self.now)
+        {
+            self.send_ack(id);
         }
     }
 
-    fn send_ack(&mut self, id: SessionId, durable: Vec<(ReplicaId, u64)>) {
-        if let Some(session) = self.sessions.get_mut(&id) {
+    /// Sends a delayed acknowledgement early.
+    pub(super) fn flush_ack(&mut self, id: SessionId) {
+        if self
+            .sessions
+            .get(&id)
+            .is_some_and(|session| session.ack.due().is_some())
+        {
+            self.send_ack(id);
+        }
+    }
+
+    fn send_ack(&mut self, id: SessionId) {
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return;
+        };
+        let durable = session.ack.take(self.now);
+        let credit_only = durable.is_empty().then_some(durable.as_slice());
+        for part in durable.chunks(MAX_FRAME_ENTRIES).chain(credit_only) {
             let ack = Frame::Ack {
                 database: session.database,
                 consumed: session.receiver.acknowledge(),
-                durable,
+                durable: part.to_vec(),
             };
             self.out.push(Output::Send(session.peer, ack));
+        }
+    }
+
+    pub(super) fn schedule_flush(&mut self, id: SessionId) {
+        if let Some(session) = self.sessions.get_mut(&id)
+            && let Some(due) = session
+                .ack
+                .due()
+                .into_iter()
+                .chain(session.sender.relay.due())
+                .min()
+            && session.flush_at.is_none_or(|at| due < at)
+        {
+            if let Some(later) = session.flush_at.replace(due) {
+                self.flushes.remove(&(later, id));
+            }
+            self.flushes.insert((due, id));
+        }
+    }
+
+    /// Sends the delayed acknowledgements and relays that are due.
+    pub(super) fn flush_tick(&mut self) {
+        while let Some((_, id)) = pop_due(&mut self.flushes, self.now) {
+            let Some(session) = self.sessions.get_mut(&id) else {
+                continue;
+            };
+            session.flush_at = None;
+            let relays = session.sender.relay_overdue(self.now);
+            if session.ack.due().is_some_and(|due| due <= self.now) {
+                self.send_ack(id);
+            }
+            if relays {
+                self.make_ready(id);
+            }
+            self.schedule_flush(id);
         }
     }
 }

@@ -8,6 +8,7 @@
 //! anti-entropy rounds resend whatever the receiver reports as missing.
 
 mod access;
+mod acks;
 mod admission;
 mod credit;
 mod exchange;
@@ -16,6 +17,7 @@ mod holders;
 mod observe;
 mod peer;
 mod ranges;
+mod relay;
 mod round;
 mod sender;
 mod session;
@@ -303,6 +305,8 @@ pub struct SyncMachine {
     /// Sessions of each database, nearest peer first.
     ranks: BTreeMap<DatabaseId, BTreeMap<[u8; 32], SessionId>>,
     timers: BTreeSet<(Moment, SessionId)>,
+    /// Timers of delayed acknowledgements and relays.
+    flushes: BTreeSet<(Moment, SessionId)>,
     next_session: u64,
     offline: OfflinePeers,
     /// When to offer databases again to peers that exceeded the session rate limit.
@@ -331,6 +335,7 @@ impl SyncMachine {
             sessions: BTreeMap::new(),
             ranks: BTreeMap::new(),
             timers: BTreeSet::new(),
+            flushes: BTreeSet::new(),
             next_session: 0,
             offline: OfflinePeers::default(),
             deferred: BTreeSet::new(),
@@ -367,6 +372,7 @@ impl SyncMachine {
                 self.start_sync(database, peer, announced);
             }
             Input::Tick => {
+                self.flush_tick();
                 self.tick();
                 self.offer_tick();
                 self.release_credit_tick();
@@ -387,6 +393,7 @@ impl SyncMachine {
             .into_iter()
             .chain(self.deferred.first().map(|(at, ..)| *at));
         let timers = timers
+            .chain(self.flushes.first().map(|(at, _)| *at))
             .chain(self.admission.wake())
             .chain(self.snapshots.wake());
         timers.chain(self.comparisons.wake(&self.peers)).min()
@@ -502,20 +509,20 @@ impl SyncMachine {
         };
         let next = local.revision() + 1;
         local.advance(progress);
-        // Local blocks can bypass the log only if no remote block was merged between them.
-        let sealed = &progress.sealed;
-        let all = !progress.sealed_overflow && next + sealed.len() as u64 == progress.revision + 1;
-        let fresh = (next, if all { sealed.as_slice() } else { &[] });
         for id in self.ranked_sessions(&database) {
             if !progress.floors.is_empty() {
                 self.floors_rose(id);
             }
-            self.feed_advanced(id, &progress.vv, fresh);
+            self.feed_advanced(id, progress, next);
             self.send_durable(id, &durable);
+            self.schedule_flush(id);
         }
     }
 
     fn closed(&mut self, database: DatabaseId) {
+        for id in self.ranked_sessions(&database) {
+            self.flush_ack(id);
+        }
         // Keep peer progress, because the database may be reopened.
         if let Some(local) = self.locals.remove(&database) {
             for session in self

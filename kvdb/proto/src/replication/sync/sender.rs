@@ -8,7 +8,8 @@ use crdt::{Block, Dot, ReplicaId, VersionVector};
 
 use super::ReadFrom;
 use super::credit::SendWindow;
-use crate::engine::types::LogChunk;
+use super::relay::Relay;
+use crate::engine::types::{LogChunk, Progress};
 use crate::replication::Moment;
 use crate::replication::limits::{
     BELOW_FLOOR_READ_INTERVAL, BLOCKS_FRAME_BYTES, MAX_FRAME_BLOCKS, MAX_START_LOOKUPS,
@@ -20,6 +21,7 @@ pub(super) struct Sender {
     /// Blocks that the peer has, or that are in flight to it.
     pub(super) assumed: VersionVector,
     pub(super) window: SendWindow,
+    pub(super) relay: Relay,
     /// New blocks are pushed without waiting for a round.
     pub(super) live: bool,
     /// A round found blocks that the peer lacks; another follows once they are acknowledged.
@@ -102,6 +104,7 @@ impl Sender {
                 self.assumed.raise(dot.replica, dot.seq);
             }
         }
+        self.relay.take(&self.assumed);
         self.queue.clear();
         if self.read == LogRead::Running {
             self.read = LogRead::Stale;
@@ -125,26 +128,42 @@ impl Sender {
         fell
     }
 
-    /// Follows the local replica, which raised `entries` from revision `next` on. `sealed` holds all new blocks or none.
-    pub(super) fn advance(
-        &mut self,
-        local: &Local,
-        entries: &[(ReplicaId, u64)],
-        next: u64,
-        sealed: &[Block],
-    ) {
+    /// Follows the local replica, which advanced from revision `next` on.
+    pub(super) fn advance(&mut self, local: &Local, progress: &Progress, next: u64, now: Moment) {
         let LogCursor::End(at) = self.cursor else {
             return;
         };
         self.cursor = LogCursor::End(local.revision() + 1);
         let is_missing = |(replica, seq): &(ReplicaId, u64)| self.assumed.get(replica) < *seq;
-        if self.live && self.queue.is_empty() && at == next && !sealed.is_empty() {
+        let sealed = &progress.sealed;
+        let all_remote = sealed.is_empty() && !progress.sealed_overflow;
+        let all_local = !sealed.is_empty()
+            && !progress.sealed_overflow
+            && next + sealed.len() as u64 == progress.revision + 1;
+        if !progress.vv.iter().any(is_missing)
+            || (self.live && all_remote && self.relay.defer(at, &progress.vv, now))
+        {
+            return;
+        }
+        if let Some(revision) = self.relay.take(&self.assumed) {
+            // The new blocks may depend on the deferred ones.
+            self.cursor = LogCursor::At(revision);
+        } else if self.live && all_local && self.queue.is_empty() && at == next {
             // Skips the log read, which would dominate replication latency.
             let entry = |block: &Block| (block.dot(), block.bytes().clone());
             self.queue.extend(sealed.iter().map(entry));
-        } else if entries.iter().any(is_missing) {
+        } else {
             self.cursor = LogCursor::At(at);
         }
+    }
+
+    /// Rewinds to a deferred block that the peer did not get elsewhere in time, if there is one.
+    pub(super) fn relay_overdue(&mut self, now: Moment) -> bool {
+        let revision = self.relay.take_overdue(&self.assumed, now);
+        if let Some(revision) = revision {
+            self.cursor = LogCursor::At(revision);
+        }
+        revision.is_some()
     }
 
     /// Takes as many queued blocks as one frame and the credit allow.

@@ -4,9 +4,11 @@ use crdt::{DatabaseId, ReplicaId, VersionVector};
 use libp2p_identity::PeerId;
 
 use super::SessionStatus;
+use super::acks::PendingAck;
 use super::credit::ReceiveWindow;
 use super::round::{PeerVector, Round};
 use super::sender::Sender;
+use crate::replication::Moment;
 use crate::replication::local::Local;
 
 #[derive(Debug)]
@@ -15,6 +17,9 @@ pub(super) struct Session {
     pub(super) database: DatabaseId,
     pub(super) receiver: ReceiveWindow,
     pub(super) sender: Sender,
+    pub(super) ack: PendingAck,
+    /// When delayed acknowledgements and relays are next checked.
+    pub(super) flush_at: Option<Moment>,
     pub(super) round: Round,
     pub(super) lag: Lag,
     /// The last round showed that this node needs history that the peer has compacted.
@@ -32,6 +37,8 @@ impl Session {
             database,
             receiver: ReceiveWindow::default(),
             sender: Sender::new(credit),
+            ack: PendingAck::default(),
+            flush_at: None,
             round: Round::default(),
             lag: Lag::Unknown,
             below_floor: false,
