@@ -13,7 +13,7 @@ pub trait Signer {
 }
 
 /// A message with an unverified signature.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Signed {
     /// The claimed author's public key.
     pub public_key: [u8; 32],

@@ -17,6 +17,7 @@ mod swarm;
 #[cfg(test)]
 mod testing;
 mod throttle;
+mod verifier;
 
 pub use app_streams::Streams;
 pub use driver::spawn;

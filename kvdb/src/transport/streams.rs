@@ -20,6 +20,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
+use super::verifier::CachingVerifier;
+
 /// Up to this many signatures are verified inline, which is cheaper than a thread switch.
 const VERIFY_INLINE: usize = 4;
 /// The same for bytes.
@@ -337,7 +339,11 @@ async fn verify(blocks: Vec<Bytes>, verifiers: &Arc<Semaphore>) -> Result<Vec<Bl
     let check = move || -> Result<Vec<Block>, String> {
         // Hold the permit until verification ends, even if the reader is cancelled.
         let _turn = turn;
-        let verdicts = Block::verify_all(blocks, &mut Zip215(rand::rng()));
+        let verdicts = if small {
+            Block::verify_all(blocks, &mut CachingVerifier)
+        } else {
+            Block::verify_all(blocks, &mut Zip215(rand::rng()))
+        };
         verdicts
             .into_iter()
             .map(|verdict| verdict.map_err(|error| error.to_string()))
