@@ -121,6 +121,8 @@ mutations! {
     WriteSkipsQuorum "fleet-write-skips-quorum" "A write is committed without the quorum check."
     QuorumFromHolders "fleet-quorum-from-holders" "The read quorum intersects the number of holders, not the write quorum."
     LeaseNeverExpires "fleet-lease-never-expires" "A holder trusts its view of the holder set after its lease has expired."
+    ReadLeaseNeverExpires "fleet-read-lease-never-expires" "A holder skips the quorum check after its read lease has expired."
+    WriteIgnoresReadLease "fleet-write-ignores-read-lease" "A write is confirmed before the holders of read leases have it."
     CheckWaitsForAll "fleet-check-waits-for-all" "The quorum check waits for every holder."
     NoFastFailover "fleet-no-fast-failover" "Forwarding waits for the full timeout before it tries the next holder."
     ReplacesAtOnce "fleet-replaces-at-once" "An absent holder is replaced at once although a write quorum remains."

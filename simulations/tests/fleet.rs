@@ -103,6 +103,7 @@ cases! {
     confirmed_writes_stay_visible_while_quorums_change "quorum-changes"
     lagging_holder_confirms_no_second_if_absent_put "quorum-two-winners"
     isolated_holder_stops_reading_when_its_lease_expires "quorum-lease"
+    reads_under_a_read_lease_observe_confirmed_writes "quorum-read-lease"
     deposed_decider_confirms_no_second_winner "failover-decider"
     read_quorum_stays_high_until_earlier_writes_have_spread "quorum-raise"
     joiner_acknowledges_only_after_readers_know_it "quorum-joiner"

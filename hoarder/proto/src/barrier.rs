@@ -378,6 +378,17 @@ impl Barrier {
         holders: &BTreeSet<PeerId>,
         live: &BTreeSet<PeerId>,
     ) -> Vec<(u64, Outcome)> {
+        self.settle_with(database, holders, live, &[])
+    }
+
+    /// As [`Self::settle`], but a confirmation also needs the acknowledgement of each of `required`.
+    pub(crate) fn settle_with(
+        &mut self,
+        database: &DatabaseId,
+        holders: &BTreeSet<PeerId>,
+        live: &BTreeSet<PeerId>,
+        required: &[PeerId],
+    ) -> Vec<(u64, Outcome)> {
         let Some(acks) = self.databases.get_mut(database) else {
             return Vec::new();
         };
@@ -412,7 +423,12 @@ impl Barrier {
                     Durability::Require(k) | Durability::Prefer(k) => {
                         let k =
                             usize::from(k) - usize::from(active(Mutation::FleetOneLess) && k > 1);
-                        have.contains(&me) && count >= k
+                        let has = |peer| {
+                            acks.durable
+                                .get(peer)
+                                .is_some_and(|vv| wait.is_covered(place, vv))
+                        };
+                        have.contains(&me) && count >= k && required.iter().all(has)
                     }
                 };
                 let hopeless = match (&wait.agreement, wait.durability) {

@@ -21,6 +21,7 @@ mod lease;
 mod options;
 mod peer_access;
 mod quorum;
+mod read_lease;
 mod reads;
 mod recovery;
 mod registry_changes;
@@ -59,6 +60,7 @@ use growth::Growth;
 use labels::Labels;
 use learners::Learners;
 use lease::Leases;
+use read_lease::ReadLeases;
 use recovery::Recovery;
 use registry_changes::Change;
 use registry_sync::RegistrySync;
@@ -111,6 +113,7 @@ pub struct Controller {
     links: Links,
     cuts: Cuts,
     leases: Leases,
+    read_leases: ReadLeases,
     replicas: Replicas,
     registry_merged: VersionVector,
     /// The databases of claim writes in progress, by token.
@@ -191,6 +194,7 @@ impl Controller {
             links: Links::default(),
             cuts: Cuts::default(),
             leases: Leases::default(),
+            read_leases: ReadLeases::new(now),
             replicas: Replicas::default(),
             registry_merged: VersionVector::default(),
             claim_writes: BTreeMap::new(),
@@ -375,6 +379,10 @@ impl Controller {
         self.update_topology(now);
         self.fail_over(now);
         self.advance_registry_sync(now);
+        // Writes may have waited for a read lease to expire.
+        for database in self.calls.databases().collect::<Vec<_>>() {
+            self.settle(database);
+        }
         self.expire(now);
         if now >= self.next_housekeeping {
             self.next_housekeeping = now + HOUSEKEEPING_INTERVAL;
@@ -388,6 +396,7 @@ impl Controller {
         self.advance_recovery(now);
         self.notify_duplicates(now);
         self.ask_restarted();
+        self.read_leases.prune(now);
         self.retry_agreement(now);
         for database in &self.databases.unsettled {
             self.reconcile.want(*database);
@@ -447,6 +456,7 @@ impl Controller {
 
     /// Makes every replica catch up before it serves again.
     fn invalidate_readiness(&mut self) {
+        self.read_leases.release_all();
         for state in self.databases.all.values_mut() {
             state.holding.lost();
             state.decider = None;

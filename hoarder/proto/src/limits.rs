@@ -71,6 +71,12 @@ pub const MAX_REROUTED_BYTES: usize = 256 << 10;
 pub const REGISTRY_LEASE: Duration = Duration::from_secs(1);
 /// How long to wait for another member's lease to expire, allowing for clock rates that differ by 20 %.
 pub const LEASE_EXPIRY: Duration = Duration::from_millis(1_200);
+/// How long a read lease lasts, from its request.
+pub const READ_LEASE: Duration = Duration::from_millis(100);
+/// How long the grantor honours it, allowing for clock rates that differ by 20 %.
+pub const READ_LEASE_EXPIRY: Duration = Duration::from_millis(125);
+/// A holder grants no read lease for this long after it served a write.
+pub const WRITER_IDLE: Duration = Duration::from_secs(1);
 /// Time after which a quorum check repeats its unanswered requests.
 pub const CHECK_RETRY: Duration = Duration::from_millis(200);
 /// Longest time that a `prefer` or `attempt` write waits for its quorum check.
@@ -114,7 +120,7 @@ pub const MAX_WAITING_WRITES: usize = 4_096;
 /// Maximum number of deferred requests per member.
 pub const MAX_WAITING_QUESTIONS: usize = 1_024;
 /// Maximum number of writes in a group commit.
-pub const MAX_GROUP_WRITES: usize = 32;
+pub const MAX_GROUP_WRITES: usize = 256;
 /// Size at which a group commit accepts no more writes.
 pub const MAX_GROUP_BYTES: usize = 1 << 20;
 /// Maximum number of reads that `Fleet::{list, siblings, watch}` open on others. They share connections with all other traffic, and a

@@ -79,6 +79,8 @@ mod switched {
         ("fleet-write-skips-quorum", "quorum-recency"),
         ("fleet-quorum-from-holders", "quorum-recency"),
         ("fleet-lease-never-expires", "quorum-lease"),
+        ("fleet-read-lease-never-expires", "quorum-read-lease"),
+        ("fleet-write-ignores-read-lease", "quorum-read-lease"),
         ("fleet-check-waits-for-all", "failover-freeze"),
         ("fleet-no-fast-failover", "failover-freeze"),
         ("fleet-replaces-at-once", "failover-restart"),

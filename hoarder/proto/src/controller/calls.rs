@@ -263,6 +263,7 @@ impl Controller {
             }
             Operation::Read { payload, .. } => Output::Read(number, database, payload.clone()),
             Operation::Write { payload, .. } => {
+                self.read_leases.wrote(database, now);
                 Output::Commit(number, database, call.request, payload.clone())
             }
         };
@@ -512,9 +513,10 @@ impl Controller {
             return;
         }
         let holders = self.ready_holders(&database);
-        for (call, outcome) in self
-            .barrier
-            .settle(&database, &holders, self.membership.live())
+        let required = self.lease_holders(&database);
+        for (call, outcome) in
+            self.barrier
+                .settle_with(&database, &holders, self.membership.live(), &required)
         {
             self.outcome(call, outcome);
         }

@@ -40,6 +40,8 @@ impl Controller {
     pub(super) fn disconnected(&mut self, peer: PeerId, now: Moment) {
         if self.membership.is_member(&peer) {
             tracing::info!(%peer, "connection to member closed");
+            // A full check finds the member's unconfirmed writes before their retries commit.
+            self.read_leases.release_all();
             self.links.closed(peer);
             self.membership
                 .disconnected(&peer, self.links.timeout(&peer), now);

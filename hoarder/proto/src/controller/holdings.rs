@@ -273,6 +273,7 @@ impl Controller {
 
     /// Requests fresh reports after a claim or the settings changed.
     pub(super) fn refresh_reports(&mut self, database: &DatabaseId) {
+        self.read_leases.release(database);
         let state = self.databases.entry(*database);
         state.holding.ask_anew();
         state.decider.take_if(|decider| decider.is_taking_over());

@@ -1,6 +1,7 @@
 //! Quorum checks: before a holder serves a call, it catches up with a read quorum, which intersects every write quorum.
 //!
-//! One round serves all calls that arrived before it began. No round is needed while every holder acknowledges every write.
+//! One round serves all calls that arrived before it began. No round is needed while every holder acknowledges every write,
+//! or under a read lease.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +85,7 @@ impl Controller {
     /// Executes a call once this node has every write that was confirmed before now.
     pub(super) fn check(&mut self, call: u64, database: DatabaseId, need: Need, now: Moment) {
         if need != Need::Unleased
-            && self.read_quorum(&database) == 1
+            && (self.read_quorum(&database) == 1 || self.use_read_lease(call, database, now))
             && self.has_lease(&database, now)
         {
             self.renew_leases(now, now);
@@ -114,6 +115,19 @@ impl Controller {
                 self.advance_check(database, now);
             }
         }
+    }
+
+    /// A lease covers only confirmed writes. Conditional and forwarded writes also rely on the round
+    /// to find unconfirmed attempts, and to leave time for a withdrawal.
+    fn use_read_lease(&mut self, call: u64, database: DatabaseId, now: Moment) -> bool {
+        let eligible = self
+            .calls
+            .get(call)
+            .is_some_and(|call| !call.is_write() || (call.may_forward() && !call.is_conditional()));
+        if eligible {
+            self.renew_read_lease(database, now);
+        }
+        eligible && self.has_read_lease(&database, now)
     }
 
     /// Completes the round if it can, and starts the next.

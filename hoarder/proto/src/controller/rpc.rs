@@ -99,6 +99,7 @@ impl Controller {
             }
             Frame::View { live, .. } => self.membership.hint(&live),
             Frame::State { id, database } => {
+                let id = self.grant_read_lease(database, from, id, now);
                 let report = self.report(&database);
                 self.send(
                     from,
@@ -285,6 +286,9 @@ impl Controller {
         report: Option<Report>,
         now: Moment,
     ) {
+        if let Some(report) = &report {
+            self.read_leases.response(&database, from, id, report);
+        }
         let check = self.databases.check_mut(&database);
         if check.is_some_and(|check| check.report(id, from, report.as_ref())) {
             return self.advance_check(database, now);
