@@ -268,7 +268,13 @@ pub(super) fn read(
                 Err(_) => return said(Code::NotReady, Bytes::new()),
             }
         }
-        match tokio::task::spawn_blocking(move || database.get(&get.key)).await {
+        let found = match database.get_cached(&get.key) {
+            Ok(entry) => Ok(Ok(entry)),
+            Err(kvdb::NotCached) => {
+                tokio::task::spawn_blocking(move || database.get(&get.key)).await
+            }
+        };
+        match found {
             Ok(Ok(Some(entry))) => said(Code::Done, encode_entry(&entry)),
             Ok(Ok(None)) => said(Code::Absent, Bytes::new()),
             _ => said(Code::NotReady, Bytes::new()),

@@ -51,7 +51,10 @@ pub(super) async fn open(
             return Ok(updates(events, cursors));
         }
         Query::Get(key) => {
-            let entry = blocking(move || Ok(database.get(&key)?)).await?;
+            let entry = match database.get_cached(&key) {
+                Ok(entry) => entry,
+                Err(kvdb::NotCached) => blocking(move || Ok(database.get(&key)?)).await?,
+            };
             Vec::from_iter(entry.map(ListItem::Entry).map(Record::Item))
         }
         Query::Siblings { key, authors } => {

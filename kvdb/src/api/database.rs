@@ -26,6 +26,7 @@ use crate::engine::shared::{Shared, WaitEnd};
 use crate::error::{CloseError, ReadAtError, WaitError};
 use crate::maintenance::blocking;
 use crate::shards::Shard;
+use crate::store::NotCached;
 use crate::store::{RocksStore, RocksView};
 
 /// A cheaply cloneable handle to an open database. All of a node's handles to one database share the same state.
@@ -188,6 +189,37 @@ impl Database {
         }
         // The value is kept apart: read both from one snapshot, so that no write comes between.
         Ok(self.siblings(key)?.into_iter().next())
+    }
+
+    /// As [`Self::get`], but never waits for the disk, so an async task can call it directly.
+    ///
+    /// # Errors
+    /// If the value is not in memory or cannot be read. Call [`Self::get`] on a blocking thread then.
+    pub fn get_cached(&self, key: &Key) -> Result<Option<Entry>, NotCached> {
+        let now = wall_time();
+        let found = self.0.place.store.try_read(|store| {
+            let view = store.view(&self.0.id).map_err(|_| NotCached)?;
+            let row = view.cached_row(key)?;
+            let Some(winner) = row.winner(now) else {
+                return Ok(None);
+            };
+            let value = match &winner.value {
+                Some(value) => value.clone(),
+                None => view.cached_value(key, &winner.dot)?,
+            };
+            Ok(Some(Entry {
+                key: key.clone(),
+                value,
+                len: winner.len,
+                dot: winner.dot,
+                stamp: winner.stamp,
+                expiry: winner.expiry,
+                siblings: row.visible(now).count(),
+            }))
+        });
+        found
+            .filter(|_| !self.is_closed() && self.0.shared.gone().is_none())
+            .ok_or(NotCached)?
     }
 
     /// Returns all live values at a key, winner first. Several values indicate a conflict, which a later write resolves.

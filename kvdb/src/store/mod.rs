@@ -45,6 +45,7 @@ pub use kvdb_proto::format::layout::Family;
 pub use options::StoreOptions;
 pub(crate) use options::allowed_files;
 pub use reclaim::{DiskUse, Reclaim};
+pub use rocks::NotCached;
 #[doc(hidden)]
 pub use salvage::RawRecord;
 pub(crate) use salvage::SalvageError;

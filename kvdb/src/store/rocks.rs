@@ -21,9 +21,15 @@ pub(super) type Snapshot<'a> = rocksdb::SnapshotWithThreadMode<'a, Rocks>;
 
 type Cursor<'a> = DBRawIteratorWithThreadMode<'a, Rocks>;
 
+/// A read could not be served from memory. The ordinary read returns its result or error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the key is not cached")]
+pub struct NotCached;
+
 pub(super) struct Inner {
     rocks: Rocks,
     read: ReadOptions,
+    cache_only: ReadOptions,
     poison: OnceLock<Failure>,
     staging_area: StagingArea,
     watermark: WatermarkFile,
@@ -34,7 +40,10 @@ pub(super) struct Inner {
 
 impl Inner {
     pub(super) fn new(rocks: Rocks) -> Self {
+        let mut cache_only = ReadOptions::default();
+        cache_only.set_read_tier(rocksdb::ReadTier::BlockCache);
         Self {
+            cache_only,
             opened_at: rocks.latest_sequence_number(),
             rocks,
             watermark: WatermarkFile::default(),
@@ -97,6 +106,22 @@ impl Inner {
         decode: impl FnOnce(&[u8]) -> Result<T, Malformed>,
     ) -> Result<Option<T>, StoreError> {
         self.get_at(None, family, key, decode)
+    }
+
+    /// As [`Self::get`], but fails instead of reading a file.
+    pub(super) fn get_cached<T>(
+        &self,
+        family: Family,
+        key: &[u8],
+        decode: impl FnOnce(&[u8]) -> Result<T, Malformed>,
+    ) -> Result<Option<T>, NotCached> {
+        let found = self
+            .rocks
+            .get_pinned_cf_opt(self.family(family), key, &self.cache_only);
+        let found = found.map_err(|_| NotCached)?;
+        found
+            .map(|bytes| decode(&bytes).map_err(|_| NotCached))
+            .transpose()
     }
 
     pub(super) fn get_at<T>(

@@ -29,6 +29,11 @@ impl StoreSlot {
         read(store.as_ref().ok_or(ReadError::Closed)?)
     }
 
+    /// As [`Self::read`], but `None` instead of waiting while the store is reopened.
+    pub(crate) fn try_read<T>(&self, read: impl FnOnce(&RocksStore) -> T) -> Option<T> {
+        self.0.try_read()?.as_ref().map(read)
+    }
+
     /// Puts another store in the place of this one, if it is `free`, which nobody reads meanwhile; `None` if it is not. If the
     /// other one cannot be opened, none is left. Unless it is to `wait`, whoever reads for long is not waited for: nobody else could
     /// begin to read meanwhile.

@@ -14,7 +14,7 @@ use kvdb_proto::format::layout::{self, Family, Malformed, StateRecord, Writer};
 
 use super::catalog::Numbers;
 use super::error::{Locate as _, StoreError};
-use super::rocks::{Inner, Snapshot};
+use super::rocks::{Inner, NotCached, Snapshot};
 
 /// Room for most keys of records, so that building one allocates once.
 const KEY_CAPACITY: usize = 128;
@@ -53,6 +53,26 @@ impl<'a> RocksView<'a> {
         key(&mut buffer);
         self.inner
             .get_at(self.snapshot.as_ref(), family, buffer.bytes(), decode)
+    }
+
+    /// The latest row, without disk I/O.
+    pub(crate) fn cached_row(&self, key: &Key) -> Result<Row, NotCached> {
+        let mut buffer = Writer::with_capacity(KEY_CAPACITY);
+        buffer.row_key(self.numbers.rows, key);
+        let decode = |bytes: &[u8]| layout::read_row(bytes, Projection::Rows);
+        Ok(self
+            .inner
+            .get_cached(Family::Rows, buffer.bytes(), decode)?
+            .unwrap_or_default())
+    }
+
+    /// A value stored apart from its row, without disk I/O. Fails if it has been replaced.
+    pub(crate) fn cached_value(&self, key: &Key, dot: &Dot) -> Result<Bytes, NotCached> {
+        let mut buffer = Writer::with_capacity(KEY_CAPACITY);
+        buffer.value_key(self.numbers.rows, key, dot);
+        self.inner
+            .get_cached(Family::Values, buffer.bytes(), layout::read_value)?
+            .ok_or(NotCached)
     }
 
     fn records<T>(
