@@ -57,7 +57,7 @@ pub(crate) use store::list_all;
 /// Interval of controller ticks and of polling durable state.
 const TICK: Duration = Duration::from_millis(500);
 /// Maximum commands or events handled before the other sources are polled.
-const BURST: usize = 32;
+const BURST: usize = 256;
 /// Databases polled per tick. Changes are also notified, so idle databases cost little.
 const SLICE: usize = 8;
 
@@ -167,11 +167,12 @@ pub fn new_request() -> RequestId {
     RequestId((wall_time().as_micros() << 64 | u128::from(rand::random::<u64>())).to_be_bytes())
 }
 
-/// The next command, yielding once so that callers that were just answered can join the group
-/// commit.
-async fn next_in_burst(commands: &mut mpsc::Receiver<Command>) -> Option<Command> {
-    if let Ok(next) = commands.try_recv() {
-        return Some(next);
+/// The next command. With `linger`, yields once so that callers that were just answered can join
+/// the group commit.
+async fn next_in_burst(commands: &mut mpsc::Receiver<Command>, linger: bool) -> Option<Command> {
+    let next = commands.try_recv().ok();
+    if next.is_some() || !linger {
+        return next;
     }
     tokio::task::yield_now().await;
     commands.try_recv().ok()
@@ -340,8 +341,16 @@ impl Driver {
     ) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         loop {
-            let deadline = self.until_deadline();
+            let deadline = self
+                .controller
+                .deadline()
+                .map(|at| (self.started + at).into());
+            // Registering a timer can cost a system call, so an unchanged one is kept.
+            if let Some(at) = deadline.filter(|at| *at != alarm.deadline()) {
+                alarm.as_mut().reset(at);
+            }
             tokio::select! {
                 command = commands.recv() => {
                     let (mut next, mut left) = (command, BURST);
@@ -354,7 +363,7 @@ impl Driver {
                         }
                         self.command(command).await;
                         left -= 1;
-                        next = if left > 0 { next_in_burst(&mut commands).await } else { None };
+                        next = if left > 0 { next_in_burst(&mut commands, self.commits.is_filling()).await } else { None };
                     }
                 }
                 Some(event) = events.recv() => {
@@ -371,7 +380,7 @@ impl Driver {
                     };
                     self.poll_durable(changed).await;
                 }
-                () = tokio::time::sleep(deadline) => self.input(Input::Tick(wall_ms())).await,
+                () = &mut alarm, if deadline.is_some() => self.input(Input::Tick(wall_ms())).await,
                 _ = ticks.tick() => {
                     let wanted = self.slice();
                     self.forget_former_holders(&wanted).await;
@@ -453,14 +462,6 @@ impl Driver {
         self.started.elapsed()
     }
 
-    fn until_deadline(&self) -> Duration {
-        self.controller
-            .deadline()
-            .map_or(Duration::MAX, |deadline| {
-                deadline.saturating_sub(self.now())
-            })
-    }
-
     async fn outputs(&mut self, outputs: Vec<Output>) {
         for output in outputs {
             for input in self.output(output).await {
@@ -471,8 +472,8 @@ impl Driver {
 
     /// Processes an input and the inputs that immediately result from it.
     async fn input(&mut self, input: Input) {
-        let mut inputs = std::collections::VecDeque::from([input]);
-        while let Some(input) = inputs.pop_front() {
+        let (mut first, mut inputs) = (Some(input), std::collections::VecDeque::new());
+        while let Some(input) = first.take().or_else(|| inputs.pop_front()) {
             let now = self.now();
             for output in self.controller.handle(input, now) {
                 inputs.extend(self.output(output).await);

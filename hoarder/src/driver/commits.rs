@@ -45,6 +45,10 @@ impl Commits {
         groups
     }
 
+    pub(super) fn is_filling(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     pub(super) fn done(&mut self, database: &DatabaseId) {
         self.running.remove(database);
     }

@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use futures::io::{
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
+};
 use futures::stream::StreamExt as _;
 use hoarder_proto::controller::Input;
 use hoarder_proto::wire::{DeltaCodec, Frame, frame_len, header};
@@ -196,7 +198,8 @@ pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -
     stream.flush().await
 }
 
-async fn read(peer: PeerId, mut stream: Stream, events: mpsc::Sender<Event>) {
+async fn read(peer: PeerId, stream: Stream, events: mpsc::Sender<Event>) {
+    let mut stream = BufReader::new(stream);
     let mut codec = DeltaCodec::default();
     while let Some(body) = receive(&mut stream).await {
         match codec.decode(body) {
@@ -223,7 +226,7 @@ fn is_old(waited: Duration) -> bool {
 
 /// An open stream to a member.
 struct Outbound {
-    stream: Stream,
+    stream: BufWriter<Stream>,
     /// `None` if the member does not support deltas.
     codec: Option<DeltaCodec>,
 }
@@ -234,17 +237,23 @@ impl Outbound {
             Ok(stream) => (stream, Some(DeltaCodec::default())),
             Err(_) => (streams.open(peer, FLEET).await?, None),
         };
-        Ok(Self { stream, codec })
+        Ok(Self {
+            stream: BufWriter::new(stream),
+            codec,
+        })
     }
 
-    async fn send(&mut self, payload: Payload) -> io::Result<()> {
+    async fn send(&mut self, payload: Payload, flush: bool) -> io::Result<()> {
         let messages = match (payload, &mut self.codec) {
             (Payload::Encoded(bytes), _) => vec![bytes],
             (Payload::Deferred(frame), None) => vec![frame.encode()],
             (Payload::Deferred(frame), Some(codec)) => codec.encode(*frame),
         };
         for message in messages {
-            timeout(WRITE_TIMEOUT, send(&mut self.stream, &message)).await??;
+            timeout(WRITE_TIMEOUT, put(&mut self.stream, &message)).await??;
+        }
+        if flush {
+            timeout(WRITE_TIMEOUT, self.stream.flush()).await??;
         }
         Ok(())
     }
@@ -275,7 +284,7 @@ async fn write(
         let Some(open) = stream.as_mut() else {
             continue;
         };
-        if open.send(frame).await.is_err() {
+        if open.send(frame, frames.is_empty()).await.is_err() {
             lost.unreached();
             stream = None;
         }

@@ -224,17 +224,16 @@ impl<B: Backend> Driver<B> {
         mut finished: mpsc::Receiver<Done<B::View>>,
     ) {
         let mut handles = true;
+        let mut alarm = std::pin::pin!(tokio::time::sleep(Moment::ZERO));
         let reply = loop {
             self.timers();
             let wake = self
                 .wake()
                 .map(|at| tokio::time::Instant::from_std(self.started + at));
-            let sleep = async move {
-                match wake {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
+            // Registering a timer can cost a system call, so an unchanged one is kept.
+            if let Some(at) = wake.filter(|at| *at != alarm.deadline()) {
+                alarm.as_mut().reset(at);
+            }
             tokio::select! {
                 event = self.network.next() => self.network_event(event),
                 Some((peer, epoch, event)) = streams.recv() => {
@@ -261,7 +260,7 @@ impl<B: Backend> Driver<B> {
                     Some(command) => self.command(command),
                     None => handles = false,
                 },
-                () = sleep => {}
+                () = &mut alarm, if wake.is_some() => {}
             }
         };
         self.close().await;
