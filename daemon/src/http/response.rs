@@ -13,6 +13,7 @@ use crate::legacy::HOLDERS;
 use crate::limits::STREAM_CHUNK_BYTES;
 use crate::problem::{Code, Problem};
 use crate::service::ReadProblem;
+use crate::service::peer_text;
 use crate::service::read::Served;
 
 pub(super) const NDJSON: &str = "application/x-ndjson";
@@ -64,7 +65,7 @@ impl IntoResponse for ReadProblem {
 
 impl<T: IntoResponse> IntoResponse for Served<T> {
     fn into_response(self) -> Response {
-        let served_by = self.by.map(|holder| [(SERVED_BY, holder.to_string())]);
+        let served_by = self.by.map(|holder| [(SERVED_BY, peer_text(holder))]);
         let stale = self.stale.then_some([("kvdb-stale", "true")]);
         (served_by, stale, self.value).into_response()
     }

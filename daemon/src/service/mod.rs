@@ -20,6 +20,7 @@ pub(crate) mod maintenance;
 mod many;
 mod metrics;
 pub(crate) mod node;
+mod peer_text;
 pub(crate) mod purge;
 pub(crate) mod read;
 pub(crate) mod repair;
@@ -34,6 +35,7 @@ pub(crate) use auth::Caller;
 pub(crate) use backend::{Membership, Service};
 pub(crate) use errors::{ReadProblem, blocking};
 pub(crate) use hoarder::read::{StreamDemand, StreamKind};
+pub(crate) use peer_text::peer_text;
 
 fn strings(items: impl IntoIterator<Item: ToString>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()

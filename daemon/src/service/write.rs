@@ -11,7 +11,7 @@ use super::auth::Caller;
 use super::backend::{Member, Service};
 use super::errors::in_database;
 use super::grant::Target;
-use super::strings;
+use super::{peer_text, strings};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
@@ -113,10 +113,10 @@ impl Write<'_> {
         let request = hex::encode(request.0);
         match outcome {
             Ok(done) => Ok(Written {
-                holders: Some(strings(done.holders)),
+                holders: Some(done.holders.into_iter().map(peer_text).collect()),
                 confirmed: Some(done.confirmed),
                 stale: done.stale.then_some(true),
-                served_by: Some(done.served_by.to_string()),
+                served_by: Some(peer_text(done.served_by)),
                 request: Some(request),
                 took_ms: Some((took.as_secs_f64() * 1e6).round() / 1e3),
                 ..written(done.dot, &done.ops)
