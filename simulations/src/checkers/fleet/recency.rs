@@ -134,8 +134,10 @@ impl Register {
 #[derive(Debug, Default)]
 pub(super) struct Recency {
     position: Position,
-    /// The database and start of each call. A retry can return its first attempt's outcome, so it keeps its start.
-    calls: BTreeMap<RequestId, (DatabaseId, Position)>,
+    /// The database and start of each call, by its number.
+    calls: BTreeMap<(u64, RequestId), (DatabaseId, Position)>,
+    /// A retry can return its first attempt's outcome, so it keeps that attempt's start.
+    starts: BTreeMap<(DatabaseId, RequestId), Position>,
     registers: BTreeMap<DatabaseId, BTreeMap<Key, Register>>,
     dropped: BTreeSet<DatabaseId>,
     marks: BTreeMap<&'static str, u64>,
@@ -144,13 +146,12 @@ pub(super) struct Recency {
 impl Recency {
     fn request(&mut self, database: DatabaseId, asked: &Asked) {
         let started = self.position;
-        let call = self
-            .calls
-            .entry(asked.request)
-            .or_insert((database, started));
-        if call.0 != database {
-            *call = (database, started);
-        }
+        let first = self
+            .starts
+            .entry((database, asked.request))
+            .or_insert(started);
+        self.calls
+            .insert((asked.number, asked.request), (database, *first));
         // The last operation of a batch on a key is the one that counts.
         let changes: BTreeMap<&Key, &Change> =
             asked.ops.iter().map(|op| (&op.key, &op.change)).collect();
@@ -182,7 +183,7 @@ impl Recency {
     }
 
     fn response(&mut self, asked: &Asked, code: Code, answer: &Answer) -> Verdict {
-        let Some(&(database, start)) = self.calls.get(&asked.request) else {
+        let Some(&(database, start)) = self.calls.get(&(asked.number, asked.request)) else {
             return Ok(());
         };
         let promised = if asked.read.is_some() {
