@@ -495,6 +495,29 @@ fn opening_and_connecting_syncs_without_any_write() {
 }
 
 #[test]
+fn a_mesh_relays_blocks_only_after_a_link_fails() {
+    let mut world = World::of(3);
+    let db = database("d");
+    (0..3).for_each(|n| world.open(n, db));
+    (0..3).for_each(|n| world.connect(n, (n + 1) % 3));
+    world.settle();
+    let relayed = |world: &mut World| {
+        world.nodes.iter_mut().for_each(|node| node.order.clear());
+        for _ in 0..20 {
+            world.put(0, db, "/k", 10);
+            world.pass(Duration::from_millis(2));
+        }
+        world.assert_equal(&db);
+        world.nodes[1].order.len() + world.nodes[2].order.len()
+    };
+    relayed(&mut world);
+    assert_eq!(relayed(&mut world), 0);
+    world.disconnect(0, 2);
+    assert!(relayed(&mut world) > 0);
+    assert_eq!(relayed(&mut world), 20, "relaying is immediate again");
+}
+
+#[test]
 fn half_fetched_history_is_merged_once_the_missing_part_comes() {
     for seed in 0..20 {
         let mut world = World::new((1..=2).map(ToyEngine::new).collect(), seed);
@@ -597,7 +620,7 @@ fn a_write_while_replicas_are_compared_needs_no_second_comparison() {
 
 #[test]
 fn a_catch_up_cut_anywhere_goes_on_after_the_fault_without_a_write() {
-    for steps in [20, 200, 500, 1_500] {
+    for steps in [20, 200, 350, 1_500] {
         for kill in [false, true] {
             let mut world = World::of(2);
             let db = database("d");

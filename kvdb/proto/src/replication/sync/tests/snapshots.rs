@@ -122,7 +122,16 @@ fn interrupted_transfer_resumes_only_with_the_same_view() {
     for restart in [false, true] {
         let (mut world, db) = away(2, 1);
         world.connect(0, 1);
-        while chunks(&world) < 5 {
+        let staged = |world: &World| {
+            world.nodes[1]
+                .engine
+                .store
+                .view(&db)
+                .unwrap()
+                .staged()
+                .unwrap()
+        };
+        while staged(&world).is_none_or(|staged| staged.chunks == 0) {
             assert!(world.step());
         }
         let total = world.chunks_of_view(0);
@@ -133,14 +142,7 @@ fn interrupted_transfer_resumes_only_with_the_same_view() {
         }
         world.settle();
         let before = chunks(&world);
-        let staged = world.nodes[1]
-            .engine
-            .store
-            .view(&db)
-            .unwrap()
-            .staged()
-            .unwrap()
-            .unwrap();
+        let staged = staged(&world).unwrap();
         assert!(staged.chunks > 0 && !staged.is_complete());
         world.put(0, db, "/meanwhile", 10);
         world.connect(0, 1);
