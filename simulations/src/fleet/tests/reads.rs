@@ -35,6 +35,32 @@ fn reads_wait_for_a_quorum_unless_they_are_stale() {
 }
 
 #[test]
+fn read_lease_serves_reads_locally_and_delays_writes_until_it_expires() {
+    let mut fleet = Harness::running(1, 3);
+    let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
+    fleet.until_ready(db, 3, 60);
+    fleet.run(10 * SECOND);
+    for _ in 0..20 {
+        fleet.read(2, db, Read::Default);
+        fleet.run(10);
+    }
+    fleet.isolate(2);
+    let write = fleet.write(0, db, Write::require(2));
+    let leased = fleet.read(2, db, Read::Default);
+    let confirmed = fleet.read(2, db, Read::Confirmed);
+    fleet.run(50);
+    assert_eq!(
+        [write, leased, confirmed].map(|call| fleet.code(call)),
+        [None, Some(Code::Absent), None]
+    );
+    fleet.run(150);
+    assert_eq!(fleet.code(write), Some(Code::Done));
+    let late = fleet.read(2, db, Read::Default);
+    fleet.run(50);
+    assert_ne!(fleet.code(late), Some(Code::Absent));
+}
+
+#[test]
 fn r27_joiner_serves_nothing_before_it_has_caught_up() {
     let (mut fleet, db) = Harness::with_database(7, 3, 2);
     fleet.confirm(0, db, 2);
