@@ -47,19 +47,25 @@ impl Reader {
 
 /// Executes [`Query::GetMany`] on a local replica.
 pub(super) async fn read(database: Database, keys: Arc<[Key]>) -> Result<Vec<Record>, ReadFailure> {
-    blocking(move || {
-        let mut records = Vec::with_capacity(keys.len());
-        let mut bytes = 0;
-        for key in keys.iter() {
-            let entry = database.get(key)?;
-            bytes += entry.as_ref().map_or(0, |entry| entry.value.len());
-            records
-                .push(entry.map_or(Record::Absent, |entry| Record::Item(ListItem::Entry(entry))));
-            if bytes >= MAX_GET_BYTES {
-                break;
-            }
+    if let Ok(records) = collect(&keys, |key| database.get_cached(key)) {
+        return Ok(records);
+    }
+    blocking(move || Ok(collect(&keys, |key| database.get(key))?)).await
+}
+
+fn collect<E>(
+    keys: &[Key],
+    get: impl Fn(&Key) -> Result<Option<Entry>, E>,
+) -> Result<Vec<Record>, E> {
+    let mut records = Vec::with_capacity(keys.len());
+    let mut bytes = 0;
+    for key in keys {
+        let entry = get(key)?;
+        bytes += entry.as_ref().map_or(0, |entry| entry.value.len());
+        records.push(entry.map_or(Record::Absent, |entry| Record::Item(ListItem::Entry(entry))));
+        if bytes >= MAX_GET_BYTES {
+            break;
         }
-        Ok(records)
-    })
-    .await
+    }
+    Ok(records)
 }

@@ -198,7 +198,7 @@ impl Database {
     pub fn get_cached(&self, key: &Key) -> Result<Option<Entry>, NotCached> {
         let now = wall_time();
         let found = self.0.place.store.try_read(|store| {
-            let view = store.view(&self.0.id).map_err(|_| NotCached)?;
+            let view = store.try_view(&self.0.id).ok_or(NotCached)?;
             let row = view.cached_row(key)?;
             let Some(winner) = row.winner(now) else {
                 return Ok(None);

@@ -325,6 +325,12 @@ impl RocksStore {
         })
     }
 
+    /// A live view, unless that would wait for a snapshot's commit.
+    pub(crate) fn try_view(&self, database: &DatabaseId) -> Option<RocksView<'_>> {
+        let numbers = numbers_of(&*self.0.numbers.try_read()?, database).ok()?;
+        Some(RocksView::live(&self.0.inner, numbers))
+    }
+
     fn numbers(&self, database: &DatabaseId) -> Result<Arc<Numbers>, StoreError> {
         numbers_of(&self.0.numbers.read(), database)
     }
