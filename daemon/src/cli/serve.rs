@@ -51,14 +51,18 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
     for name in unknown_variables() {
         tracing::warn!(name, "ignoring unknown environment variable");
     }
-    let (runtime, for_peers) = (runtime()?, runtime_for_peers()?);
+    let runtime = runtime()?;
+    // In a fleet, clients wait for peer traffic, so a lower priority would only delay them.
+    let standalone = config.base.fleet.is_none() && config.bootstrap.is_none();
+    let for_peers = standalone.then(runtime_for_peers).transpose()?;
     if let Some(network) = &mut config.base.node.network {
-        network.runtime = Some(for_peers.handle().clone());
+        network.runtime = for_peers.as_ref().map(|peers| peers.handle().clone());
     }
     let served = runtime.block_on(serve(config, Reloader { args, log }));
     // What still runs after a graceful stop was given its time already.
-    runtime.shutdown_timeout(Duration::from_secs(1));
-    for_peers.shutdown_timeout(Duration::from_secs(1));
+    for runtime in [runtime].into_iter().chain(for_peers) {
+        runtime.shutdown_timeout(Duration::from_secs(1));
+    }
     served
 }
 
