@@ -16,6 +16,8 @@ pub(crate) const ARGUMENT: &str = "--node";
 
 /// Caches so small that they are full at rest, and memory that grows is memory that the work takes.
 pub(crate) const SMALL: usize = 8 << 20;
+/// Leaves both caches at their default sizes.
+pub(crate) const DEFAULT_CACHES: usize = 0;
 
 /// A node that does what it is told, one line each: `load ROWS PER_BLOCK`, `forget`, `dial ADDRESS`, `wait DOT`.
 pub(crate) fn main(dir: &Path, cache: usize) {
@@ -35,10 +37,10 @@ pub(crate) fn main(dir: &Path, cache: usize) {
                 listen,
                 ..NetworkOptions::default()
             });
-        (
-            options.store.block_cache_bytes,
-            options.store.write_buffer_bytes,
-        ) = (cache, cache);
+        if cache != DEFAULT_CACHES {
+            options.store.block_cache_bytes = cache;
+            options.store.write_buffer_bytes = cache;
+        }
         let node = Node::open(options).await.expect("a node opens");
         let db = node
             .database(&"bench".parse().expect("a name"))

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::child::{Remote, SMALL, watch};
+use crate::child::{DEFAULT_CACHES, Remote, SMALL, watch};
 use crate::ours;
 use crate::report::{Bound, Report};
 use crate::rows::{Scale, temp};
@@ -55,6 +55,31 @@ pub(crate) fn catch_up(scale: &Scale, report: &mut Report) {
         full.tell("forget");
     }
     full.close();
+}
+
+/// Peak memory while loading, and how the catch-up rate changes with ten times the keys.
+pub(crate) fn large(scale: &Scale, report: &mut Report) {
+    let [(few, _), (many, peak)] = [scale.keys / 2, scale.keys * 5].map(|keys| {
+        let dirs = [temp(), temp()];
+        let [mut full, mut empty] = dirs
+            .each_ref()
+            .map(|dir| Remote::start(dir.path(), DEFAULT_CACHES));
+        let mut last = String::new();
+        let [peak, _] = watch([full.id(), empty.id()], || {
+            last = full.tell(&format!("load {keys} 64"))
+        });
+        let start = Instant::now();
+        empty.tell(&format!("dial {}", full.address));
+        empty.tell(&format!("wait {last}"));
+        let rate =
+            f64::from(u32::try_from(keys).expect("few keys")) / start.elapsed().as_secs_f64();
+        eprintln!("{keys} keys: {rate:.0} a second");
+        empty.close();
+        full.close();
+        (rate, peak)
+    });
+    report.add("large.catchup", many / few, "ratio", Bound::AtLeast(0.9));
+    report.add("large.memory", mib(peak), "MiB", Bound::AtMost(302.0));
 }
 
 /// What a node takes that has loaded so many keys and rests.

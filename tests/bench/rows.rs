@@ -78,6 +78,10 @@ pub(crate) const ROWS: &[Row] = &[
         measure: memory::catch_up,
     },
     Row {
+        name: "large",
+        measure: memory::large,
+    },
+    Row {
         name: "memory",
         measure: memory::at_rest,
     },
