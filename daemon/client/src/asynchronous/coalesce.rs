@@ -22,6 +22,8 @@ use crate::{ClientError, Value, Written};
 
 /// Requests in flight per lane. A second hides the round trip; more would make requests smaller.
 const MAX_SENDERS: usize = 2;
+/// A longer queue is split between the senders, so that client and server work at the same time.
+const MIN_SHARE: usize = 32;
 /// A request takes no more items at this size, which keeps it within nginx's default limit.
 const FULL_REQUEST_BYTES: usize = 256 << 10;
 /// A larger item gains nothing from sharing a request, and would delay the others.
@@ -186,9 +188,13 @@ impl<T: Coalesced> Sender<T> {
     fn take(&mut self) -> Option<Vec<Item<T>>> {
         let mut lanes = self.coalescer.lanes.lock();
         let queue = &mut lanes.get_mut(&self.id)?.queue;
-        let mut items = Vec::with_capacity(queue.len().min(MAX_MANY_ITEMS));
+        let share = queue
+            .len()
+            .div_ceil(MAX_SENDERS)
+            .clamp(MIN_SHARE, MAX_MANY_ITEMS);
+        let mut items = Vec::with_capacity(queue.len().min(share));
         let mut bytes = 0;
-        while items.len() < MAX_MANY_ITEMS
+        while items.len() < share
             && bytes < FULL_REQUEST_BYTES
             && let Some(item) = queue.pop_front()
         {
