@@ -107,6 +107,7 @@ pub use options::{
 pub use shards::{DatabaseInfo, DiskStats, MoveError, MoveStep, Moved, ShardStatus, move_database};
 #[doc(inline)]
 pub use store::NotCached;
+#[doc(inline)]
 pub use store::{DiskUse, SavedSibling, StoreId, StoreOpenError, Unreadable};
 pub use transport::{
     ConnectionPin, DialError, DurableChange, DurableChanges, NetworkError, Streams,

@@ -8,7 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use crdt::snapshot::Chunk;
 use crdt::{Block, Zip215};
-use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
+use futures::io::{
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
+};
 use kvdb_proto::replication::limits::{
     ALL_WRITE_QUEUES_BYTES, BLOCKS_FRAME_BYTES, FAREWELL, FRAME_TIMEOUT, HELLO_TIMEOUT,
     MAX_FRAME_ENTRIES, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
@@ -27,8 +29,6 @@ const VERIFY_INLINE: usize = 4;
 /// The same for bytes.
 const VERIFY_INLINE_BYTES: usize = 64 << 10;
 
-/// Frames up to this size are copied and written together with their header.
-const SMALL_FRAME: usize = 4 << 10;
 /// Initial buffer size for a frame; enough for a typical frame of small blocks.
 const INITIAL_BUFFER_BYTES: usize = BLOCKS_FRAME_BYTES + (4 << 10);
 /// Bytes that must arrive per [`FRAME_TIMEOUT`], about 1/30 of a 1 Mbit/s link. A per-frame timeout
@@ -123,7 +123,7 @@ impl Link {
             epoch,
         };
         let (alive, gone) = oneshot::channel();
-        tokio::spawn(writer.run(writing, queue, gone));
+        tokio::spawn(writer.run(BufWriter::new(writing), queue, gone));
         let reader = tokio::spawn(async move {
             let reading = BufReader::with_capacity(64 << 10, reading);
             if let Err(error) = read(reading, peer, epoch, &reports, &verifiers).await {
@@ -244,10 +244,7 @@ impl Writer {
             let size = counted.bytes;
             let body = frame.encode();
             let header = header(&body).map_err(std::io::Error::other)?;
-            // Combine header and body only when the copy is cheap.
-            let (start, rest) = body.split_at(SMALL_FRAME.min(body.len()));
-            let small = [&header, start].concat();
-            for mut left in [small.as_slice(), rest] {
+            for mut left in [header.as_slice(), &body] {
                 while !left.is_empty() {
                     let written = patiently(stream.write(left)).await?;
                     if written == 0 {
