@@ -269,6 +269,8 @@ async fn write(
     while let Some((frame, since, _budget)) = frames.recv().await {
         if is_old(since.elapsed()) {
             lost.unreached();
+            // Earlier frames may still be buffered, and are older yet.
+            stream.take_if(|open| !open.stream.buffer().is_empty());
             continue;
         }
         if stream.is_none() {
