@@ -431,7 +431,8 @@ impl Controller {
         let durability = self.durability(&database, durability);
         self.payloads.insert(number, (payload, now));
         self.calls.waits(number, now);
-        let holders = self.ready_holders(&database);
+        let mut holders = self.ready_holders(&database);
+        holders.extend(self.lease_holders(&database));
         self.barrier
             .wait_for_all(database, merged, &holders, number, durability, deadline);
         self.settle(database);
