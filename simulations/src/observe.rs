@@ -299,6 +299,8 @@ pub trait Checker {
 pub struct WorldView<'a> {
     pub(crate) nodes: &'a [Node],
     pub(crate) databases: &'a [DatabaseId],
+    /// Empty without a fleet.
+    pub(crate) members: &'a std::collections::BTreeSet<NodeId>,
 }
 
 impl<'a> WorldView<'a> {
@@ -328,9 +330,13 @@ impl<'a> WorldView<'a> {
         self.nodes.get(node).is_none_or(|node| node.gone)
     }
 
-    /// Whether the node keeps the database.
+    /// Whether the node keeps the database. A fleet shares its registry only with members.
     #[must_use]
     pub fn keeps(&self, node: NodeId, database: &DatabaseId) -> bool {
+        let outsider = !self.members.is_empty() && !self.members.contains(&node);
+        if outsider && self.databases.first() == Some(database) {
+            return false;
+        }
         self.nodes
             .get(node)
             .is_some_and(|node| !node.gone && node.databases.contains(database))

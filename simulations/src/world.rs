@@ -401,6 +401,7 @@ impl World {
         WorldView {
             nodes: &self.nodes,
             databases: &self.databases,
+            members: &self.fleet.members,
         }
     }
 
@@ -650,7 +651,7 @@ impl World {
                 let mut first = None;
                 self.nodes
                     .iter()
-                    .filter(|node| !node.gone && node.databases.contains(database))
+                    .filter(|node| view.keeps(node.id, database))
                     .all(|node| {
                         let Some(replica) = view.replica(node.id, database) else {
                             return false;
