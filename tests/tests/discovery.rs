@@ -186,3 +186,32 @@ async fn connection_errors_name_their_cause() {
         assert_eq!(failure.address, Some(address));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn opening_an_application_stream_dials_a_known_peer() {
+    let (node, _dir) = open(network(Vec::new()), DiscoveryOptions::disabled())
+        .await
+        .unwrap();
+    let mut options = network(node.listen_addresses());
+    options.listen = vec![loopback(free_port())];
+    let (peer, dir) = start(options.clone()).await;
+    let identified = || node.peers().iter().any(|peer| !peer.addresses.is_empty());
+    until(identified, || "no address".into());
+    peer.close().await.unwrap();
+    drop(peer);
+    until(|| node.peers().is_empty(), || "still connected".into());
+    // The peer returns with its identity only, so it dials nobody.
+    let empty = tempfile::tempdir().unwrap();
+    let [from, to] = [&dir, &empty].map(|dir| dir.path().join("identity.key"));
+    std::fs::copy(from, to).unwrap();
+    options.bootstrap.clear();
+    let peer = kvdb::Node::open(NodeOptions::new(empty.path()).network(options))
+        .await
+        .unwrap();
+    let _incoming = peer.streams().unwrap().accept("/app/1").unwrap();
+    node.streams()
+        .unwrap()
+        .open(peer.peer_id(), "/app/1")
+        .await
+        .unwrap();
+}

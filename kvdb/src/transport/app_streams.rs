@@ -1,10 +1,13 @@
 //! Application protocol streams over the node's connections.
 
 use libp2p::{PeerId, Stream, StreamProtocol};
+use tokio::sync::{mpsc, oneshot};
 
-/// Opens and accepts streams of protocols that this crate does not know. Only connected peers are reached.
+use super::handle::Command;
+
+/// Opens and accepts streams of protocols that this crate does not know.
 #[derive(Clone)]
-pub struct Streams(libp2p_stream::Control);
+pub struct Streams(libp2p_stream::Control, mpsc::WeakSender<Command>);
 
 impl std::fmt::Debug for Streams {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -13,8 +16,11 @@ impl std::fmt::Debug for Streams {
 }
 
 impl Streams {
-    pub(super) fn new(control: libp2p_stream::Control) -> Self {
-        Self(control)
+    pub(super) fn new(
+        control: libp2p_stream::Control,
+        commands: mpsc::WeakSender<Command>,
+    ) -> Self {
+        Self(control, commands)
     }
 
     /// Accepts inbound streams for a protocol; `None` if it is already registered. Streams not consumed in time are refused.
@@ -22,11 +28,20 @@ impl Streams {
         self.0.accept(StreamProtocol::new(protocol)).ok()
     }
 
-    /// Opens a stream to a peer that is connected or being dialled; see [`crate::Node::keep_connected`].
+    /// Opens a stream to a peer, connecting to it first if an address is known.
     ///
     /// # Errors
     /// When the peer is not reached or does not speak the protocol.
     pub async fn open(&mut self, peer: PeerId, protocol: &'static str) -> Result<Stream, String> {
+        // kvdb's own protocols retry often, and leave dialling and its backoff to discovery.
+        if !protocol.starts_with("/kvdb/")
+            && let Some(commands) = self.1.upgrade()
+        {
+            let (reply, dialling) = oneshot::channel();
+            // These fail only if the network has stopped, which opening reports.
+            let _ = commands.send(Command::Connect(peer, reply)).await;
+            let _ = dialling.await;
+        }
         self.negotiate(peer, protocol)
             .await
             .map_err(|error| error.to_string())

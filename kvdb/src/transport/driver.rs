@@ -113,7 +113,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         behind_at,
         ..Shared::default()
     }));
-    let streams = Streams::new(network.control());
+    let streams = Streams::new(network.control(), commands.downgrade());
     let (durable, _) = broadcast::channel(MAX_DURABLE_CHANGES);
     let handle = NetHandle {
         peer: me,
@@ -717,6 +717,11 @@ impl<B: Backend> Driver<B> {
 
     fn command(&mut self, command: Command) {
         match command {
+            Command::Connect(peer, reply) => {
+                let outputs = self.machine.connect(peer);
+                self.execute(outputs);
+                let _ = reply.send(());
+            }
             Command::Discover(event) => self.discover(event),
             Command::Dial(address, reply, taken) => {
                 self.next_dial += 1;

@@ -152,6 +152,8 @@ pub(super) enum Command {
         oneshot::Sender<bool>,
     ),
     Durable(DatabaseId, oneshot::Sender<Vec<(PeerId, VersionVector)>>),
+    /// Dials a disconnected peer's known addresses, and replies without waiting for the result.
+    Connect(PeerId, oneshot::Sender<()>),
     Discover(discovery::Event),
     Dropped(Vec<DatabaseId>),
     DiscardStaged(DatabaseId),

@@ -4,11 +4,20 @@ use crdt::DatabaseId;
 use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
 
-use super::{Moment, NetMachine};
+use super::{Moment, NetMachine, Output};
 use crate::discovery::{DialFailure, Replication};
 use crate::replication::access::Access;
 
 impl<R> NetMachine<R> {
+    /// Dials a disconnected peer at its last known addresses.
+    pub fn connect(&mut self, peer: PeerId) -> Vec<Output<R>> {
+        if self.is_connected(&peer) {
+            return Vec::new();
+        }
+        let known = self.book.get_mut(&peer);
+        Vec::from_iter(known.map(|known| Output::Redial(peer, known.addresses.clone())))
+    }
+
     /// Replaces the addresses that the DNS seeds resolve to.
     pub fn set_seed_records(&mut self, records: &[Multiaddr], now: Moment) {
         self.book.set_records(records, now);
