@@ -346,3 +346,28 @@ async fn f02_what_has_expired_is_deleted_for_good_also_after_a_restart() {
     assert_eq!(database.stats().unwrap().revision, revision + 2);
     node.close().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cached_get_reports_a_miss_instead_of_an_absent_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = ["/small", "/large"].map(|key| kvdb::Key::parse(key).unwrap());
+    for reopened in [false, true] {
+        let node = kvdb::Node::open(kvdb::NodeOptions::new(dir.path()))
+            .await
+            .unwrap();
+        let db = node.database(&"a".parse().unwrap()).await.unwrap();
+        for (key, len) in keys.iter().zip([10, 10_000]) {
+            if reopened {
+                assert_eq!(db.get_cached(key), Err(kvdb::NotCached));
+                assert_eq!(db.get(key).unwrap().unwrap().value.len(), len);
+            } else {
+                assert_eq!(db.get_cached(key), Ok(None));
+                db.put(key, vec![7; len]).await.unwrap();
+                assert_eq!(db.get_cached(key), Ok(db.get(key).unwrap()));
+            }
+        }
+        assert_eq!(db.get_cached(&keys[0]), Ok(db.get(&keys[0]).unwrap()));
+        node.close().await.unwrap();
+        assert_eq!(db.get_cached(&keys[0]), Err(kvdb::NotCached));
+    }
+}
