@@ -93,7 +93,12 @@ fn forgotten_member_is_disconnected_everywhere_and_after_restarts() {
 
     // Neither a stale allow list nor discarding the membership readmits it.
     third.0.kill();
-    std::fs::remove_file(third.data().join("fleet.roster")).unwrap();
+    let identity = third.data().join("identity.key");
+    let saved = third.data().with_file_name("identity.key");
+    std::fs::rename(&identity, &saved).unwrap();
+    std::fs::remove_dir_all(third.data()).unwrap();
+    std::fs::create_dir(third.data()).unwrap();
+    std::fs::rename(saved, identity).unwrap();
     first.0.kill();
     third.spawn_standalone(&first);
     third.put("/removed");

@@ -152,6 +152,10 @@ fn member_that_was_offline_learns_new_tokens_and_revocations() {
         || old.at(&nodes[2].url()).send("GET", "/v1/token", ""),
         |answer| answer.json()["name"] == "tenant",
     );
+    // A new fleet needs all members until each has synced once, which this request waits for.
+    for node in &nodes {
+        root.at(&node.url()).check("GET", "/v1/tokens", 200);
+    }
     nodes[2].stop();
     root.check("DELETE", "/v1/tokens/tenant", 200);
     let new = root.create_tenant();
