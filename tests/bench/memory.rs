@@ -66,7 +66,7 @@ pub(crate) fn large(scale: &Scale, report: &mut Report) {
             .map(|dir| Remote::start(dir.path(), DEFAULT_CACHES));
         let mut last = String::new();
         let [peak, _] = watch([full.id(), empty.id()], || {
-            last = full.tell(&format!("load {keys} 64"))
+            last = full.tell(&format!("load {keys} 64"));
         });
         let start = Instant::now();
         empty.tell(&format!("dial {}", full.address));

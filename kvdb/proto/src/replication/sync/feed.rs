@@ -1,7 +1,10 @@
 //! Streaming blocks both ways: reading the log, credit, round robin, acknowledgements.
 
 use super::round::raise_bounded;
-use super::*;
+use super::{
+    Block, DatabaseId, Delivery, Dot, Frame, Local, LogChunk, Misbehaviour, Mutation, Output,
+    PeerId, ReplicaId, Report, SessionId, SyncMachine, active,
+};
 use crate::replication::limits::{MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, PEER_QUEUE_BYTES};
 use crate::replication::pop_due;
 
