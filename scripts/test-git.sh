@@ -43,6 +43,9 @@ cargo tree --depth 1
 
 # Cargo ignores this file outside the checkout, and different C++ flags would rebuild RocksDB.
 config=(--config "$repo/.cargo/config.toml")
+# Cargo assumes that git sources never change, and would reuse this workspace's crates from another commit.
+cargo clean --manifest-path "$repo/Cargo.toml" --release \
+  -p crdt -p kvdb-proto -p kvdb -p hoarder-proto -p hoarder -p kvdb-client -p kvdb-import -p daemon
 cargo install "${config[@]}" --locked --git "$url" --rev "$rev" --root installed daemon
 "$repo/scripts/test-fleet.sh" installed/bin/kvdb
 cargo run "${config[@]}" --release
