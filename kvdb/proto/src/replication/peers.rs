@@ -1,6 +1,6 @@
 //! Connected peers, dial scheduling and temporary bans.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use crdt::Backoff;
@@ -86,11 +86,16 @@ pub(super) struct PeerRecord {
     reopen: Option<Backoff>,
 }
 
+/// Disconnected peers whose addresses are kept for dialling on demand.
+const MAX_DEPARTED: usize = 100;
+
 /// The peer book.
 #[derive(Debug, Default)]
 pub(super) struct PeerBook {
     targets: Vec<Target>,
     known: BTreeMap<PeerId, PeerRecord>,
+    /// Newest first.
+    departed: VecDeque<(PeerId, Vec<Multiaddr>)>,
     /// Outcomes for callers that wait.
     dial_results: Vec<(Ticket, Result<(), String>)>,
 }
@@ -320,6 +325,11 @@ impl PeerBook {
             if left == 0 {
                 known.open_at = None;
                 known.opening = false;
+                if !known.guest && !known.addresses.is_empty() {
+                    self.departed.retain(|(other, _)| *other != peer);
+                    self.departed.push_front((peer, known.addresses.clone()));
+                    self.departed.truncate(MAX_DEPARTED);
+                }
             }
         }
         if left > 0 {
@@ -344,6 +354,12 @@ impl PeerBook {
             target.next = now + jittered(target.backoff.next_delay(), jitter);
         }
         self.forget();
+    }
+
+    /// The addresses that a peer had when it last disconnected.
+    pub(super) fn last_addresses(&self, peer: &PeerId) -> Option<Vec<Multiaddr>> {
+        let found = self.departed.iter().find(|(other, _)| other == peer);
+        found.map(|(_, addresses)| addresses.clone())
     }
 
     /// Keeps only connected peers and a bounded number of penalized ones.

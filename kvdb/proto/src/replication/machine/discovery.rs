@@ -10,12 +10,12 @@ use crate::replication::access::Access;
 
 impl<R> NetMachine<R> {
     /// Dials a disconnected peer at its last known addresses.
-    pub fn connect(&mut self, peer: PeerId) -> Vec<Output<R>> {
+    pub fn connect(&self, peer: PeerId) -> Vec<Output<R>> {
         if self.is_connected(&peer) {
             return Vec::new();
         }
-        let known = self.book.get_mut(&peer);
-        Vec::from_iter(known.map(|known| Output::Redial(peer, known.addresses.clone())))
+        let known = self.book.last_addresses(&peer);
+        Vec::from_iter(known.map(|addresses| Output::Redial(peer, addresses)))
     }
 
     /// Replaces the addresses that the DNS seeds resolve to.
