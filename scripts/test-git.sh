@@ -30,7 +30,8 @@ tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 [workspace]
 
 END
-sed -n '/^\[profile.release\]/,$p' "$repo/Cargo.toml" | grep -v '^simulations' >>Cargo.toml
+sed -n '/^\[profile.release\]/,$p' "$repo/Cargo.toml" |
+  sed '/^simulations/d; s/= {.*}/= { opt-level = 0 }/' >>Cargo.toml
 # The README's example writes a key and reads it back.
 awk '/^```rust/ { inside = 1; next } inside && /^```/ { exit } inside' "$repo/README.md" >src/main.rs
 grep -q 'fn main' src/main.rs
