@@ -54,9 +54,10 @@ sim: setup ## simulate clusters under faults: fixed seeds, then random seeds (pr
 	$(BIN)/simulations run --scenario swarm --seeds 0..80
 	$(BIN)/simulations run --scenario chaos-fleet --seeds 0..10
 	for scenario in swarm-fleet quorum-recency quorum-changes failover-kill failover-freeze failover-cut failover-restart \
-		readers-recency readers-failover readers-swarm growth growth-override fleet-invitations quorum-read-lease; do \
+		readers-recency readers-failover growth growth-override fleet-invitations quorum-read-lease; do \
 		$(BIN)/simulations run --scenario $$scenario --seeds 0..10 || exit 1; \
 	done
+	$(BIN)/simulations run --scenario readers-swarm --seeds 0..30
 	$(BIN)/simulations run --scenario chaos --fresh 30
 	$(BIN)/simulations run --scenario swarm --fresh 20
 
