@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, Dot, WriteSet};
 
 use super::{Check, Copy, Model, Verdict};
+use crate::faults::number_of;
 use crate::fleet::FleetObservation;
 use crate::observe::{End, NodeId, Observation};
 
@@ -64,6 +65,10 @@ impl Check for History {
                 node, lied: true, ..
             } => {
                 self.unsure.insert(*node);
+            }
+            // A node cannot verify the acknowledgements of an admitted peer.
+            Observation::Fault { number, node } if number_of("hostile-peer") == Some(*number) => {
+                self.unsure.extend(*node);
             }
             _ => {}
         }
