@@ -135,14 +135,6 @@ pub enum NetworkError {
         /// The address.
         address: Multiaddr,
     },
-    /// An advertised address is unusable, or there are too many.
-    #[error(
-        "cannot advertise {address}: give at most {MAX_DIRECT_ADDRESSES} addresses, each with one host and port, such as /dns4/kv1.example.com/tcp/7071"
-    )]
-    Advertise {
-        /// The address.
-        address: Multiaddr,
-    },
     /// An address cannot be listened on.
     #[error("cannot listen on {address}: {cause}")]
     Listen {
@@ -150,6 +142,14 @@ pub enum NetworkError {
         address: Multiaddr,
         /// The failure.
         cause: String,
+    },
+    /// An advertised address is unusable, or there are too many.
+    #[error(
+        "cannot advertise {address}: give at most {MAX_DIRECT_ADDRESSES} addresses, each with one host and port, such as /dns4/kv1.example.com/tcp/7071"
+    )]
+    Advertise {
+        /// The address.
+        address: Multiaddr,
     },
 }
 
