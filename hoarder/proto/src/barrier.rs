@@ -1,7 +1,7 @@
 //! The write barrier: the wait between a local commit and its confirmation, until k holders have the write on disk.
 //!
 //! Acknowledgements are version vectors, so writes are pipelined and one acknowledgement releases every write that it covers. Any
-//! k holders suffice; a slow additional holder adds no latency.
+//! k holders suffice; a slow additional holder adds no latency unless it has a read lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
