@@ -14,6 +14,7 @@ use libp2p::{PeerId, Transport as _, dns, noise, pnet, quic, relay, tcp, yamux};
 
 use super::errors::{handshake_failed, socket_failed};
 use super::handshakes::Handshakes;
+use super::muxer::SpawnedMuxer;
 use super::options::NetworkKey;
 
 type Stack = Boxed<(PeerId, StreamMuxerBox)>;
@@ -66,6 +67,10 @@ where
         .authenticate(noise)
         .multiplex(yamux)
         .timeout(HANDSHAKE_TIMEOUT)
+        .map(|(peer, muxer), _| {
+            let muxer = SpawnedMuxer::new(StreamMuxerBox::new(muxer));
+            (peer, StreamMuxerBox::new(muxer))
+        })
         .boxed()
 }
 

@@ -1,0 +1,218 @@
+//! Runs a stream multiplexer in its own task.
+//!
+//! libp2p drives the multiplexer from the connection's task, which polls every protocol handler and
+//! rebuilds the protocol list on each wakeup. Here, data on open streams does not wake that task.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures::channel::mpsc;
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _};
+use libp2p::core::muxing::{
+    StreamMuxer, StreamMuxerBox, StreamMuxerEvent, StreamMuxerExt as _, SubstreamBox,
+};
+use tokio::task::JoinHandle;
+
+/// For multiplexers whose address never changes. Dropping it drops the connection.
+pub(super) struct SpawnedMuxer {
+    task: Task,
+    inbound: mpsc::Receiver<SubstreamBox>,
+    outbound: mpsc::UnboundedReceiver<SubstreamBox>,
+    /// Asks for one outbound stream at a time. Closing the channel closes the connection.
+    requests: mpsc::UnboundedSender<()>,
+    requested: bool,
+}
+
+enum Task {
+    /// Nothing is read from a connection until the swarm has admitted it.
+    New(BoxFuture<'static, io::Result<()>>),
+    Running(JoinHandle<io::Result<()>>),
+    Ended,
+}
+
+impl SpawnedMuxer {
+    pub(super) fn new(muxer: StreamMuxerBox) -> Self {
+        let (accepted, inbound) = mpsc::channel(0);
+        let (opened, outbound) = mpsc::unbounded();
+        let (requests, requested) = mpsc::unbounded();
+        Self {
+            task: Task::New(run(muxer, accepted, opened, requested).boxed()),
+            inbound,
+            outbound,
+            requests,
+            requested: false,
+        }
+    }
+
+    fn poll_task(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut task = match std::mem::replace(&mut self.task, Task::Ended) {
+            Task::New(future) => tokio::spawn(future),
+            Task::Running(task) => task,
+            Task::Ended => return Poll::Ready(Ok(())),
+        };
+        let ended = task.poll_unpin(cx)?;
+        if ended.is_pending() {
+            self.task = Task::Running(task);
+        }
+        ended
+    }
+
+    /// Pending for as long as the connection is open.
+    fn poll_failure<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+        ready!(self.poll_task(cx))?;
+        Poll::Ready(Err(io::ErrorKind::NotConnected.into()))
+    }
+}
+
+async fn run(
+    mut muxer: StreamMuxerBox,
+    mut accepted: mpsc::Sender<SubstreamBox>,
+    opened: mpsc::UnboundedSender<SubstreamBox>,
+    mut requests: mpsc::UnboundedReceiver<()>,
+) -> io::Result<()> {
+    let mut opening = false;
+    let serve = poll_fn(|cx| {
+        loop {
+            while let Poll::Ready(request) = requests.poll_next_unpin(cx) {
+                if request.is_none() {
+                    return Poll::Ready(io::Result::Ok(()));
+                }
+                opening = true;
+            }
+            if opening && let Poll::Ready(stream) = muxer.poll_outbound_unpin(cx)? {
+                opening = false;
+                drop(opened.unbounded_send(stream));
+            }
+            // Either call moves the data of open streams.
+            if accepted.poll_ready(cx).is_ready() {
+                drop(accepted.start_send(ready!(muxer.poll_inbound_unpin(cx))?));
+            } else {
+                ready!(muxer.poll_unpin(cx))?;
+            }
+        }
+    });
+    serve.await?;
+    muxer.close().await
+}
+
+impl StreamMuxer for SpawnedMuxer {
+    type Substream = SubstreamBox;
+    type Error = io::Error;
+
+    fn poll_inbound(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<SubstreamBox>> {
+        match self.inbound.poll_next_unpin(cx) {
+            Poll::Ready(Some(stream)) => Poll::Ready(Ok(stream)),
+            _ => self.poll_failure(cx),
+        }
+    }
+
+    fn poll_outbound(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<SubstreamBox>> {
+        if let Poll::Ready(Some(stream)) = self.outbound.poll_next_unpin(cx) {
+            self.requested = false;
+            return Poll::Ready(Ok(stream));
+        }
+        if !self.requested {
+            self.requested = self.requests.unbounded_send(()).is_ok();
+        }
+        self.poll_failure(cx)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.requests.close_channel();
+        self.poll_task(cx)
+    }
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<StreamMuxerEvent>> {
+        self.poll_failure(cx)
+    }
+}
+
+impl Drop for SpawnedMuxer {
+    fn drop(&mut self) {
+        if let Task::Running(task) = &self.task {
+            task.abort();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures::{AsyncReadExt as _, AsyncWriteExt as _};
+    use libp2p::core::upgrade::{InboundConnectionUpgrade as _, OutboundConnectionUpgrade as _};
+    use libp2p::{tcp, yamux};
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(30);
+
+    async fn pair() -> [SpawnedMuxer; 2] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await;
+        let (server, _) = listener.accept().await.unwrap();
+        let [client, server] = [client.unwrap(), server].map(tcp::tokio::TcpStream);
+        let client = yamux::Config::default().upgrade_outbound(client, "").await;
+        let server = yamux::Config::default().upgrade_inbound(server, "").await;
+        [client, server].map(|muxer| SpawnedMuxer::new(StreamMuxerBox::new(muxer.unwrap())))
+    }
+
+    async fn open(muxer: &mut SpawnedMuxer, byte: u8) -> SubstreamBox {
+        let mut stream = poll_fn(|cx| muxer.poll_outbound_unpin(cx)).await.unwrap();
+        stream.write_all(&[byte]).await.unwrap();
+        stream
+    }
+
+    async fn accept(muxer: &mut SpawnedMuxer) -> io::Result<SubstreamBox> {
+        let accepted = poll_fn(|cx| muxer.poll_inbound_unpin(cx));
+        timeout(TIMEOUT, accepted).await.unwrap()
+    }
+
+    async fn read(stream: &mut SubstreamBox) -> u8 {
+        let mut byte = [0];
+        let read = timeout(TIMEOUT, stream.read_exact(&mut byte));
+        read.await.unwrap().unwrap();
+        byte[0]
+    }
+
+    #[tokio::test]
+    async fn data_flows_while_other_streams_wait_to_be_accepted() {
+        let [mut client, mut server] = pair().await;
+        let mut streams = vec![open(&mut client, 0).await];
+        let mut first = accept(&mut server).await.unwrap();
+        for byte in 1..5 {
+            streams.push(open(&mut client, byte).await);
+        }
+        streams[0].write_all(&[9]).await.unwrap();
+        assert_eq!([read(&mut first).await, read(&mut first).await], [0, 9]);
+        for byte in 1..5 {
+            assert_eq!(read(&mut accept(&mut server).await.unwrap()).await, byte);
+        }
+    }
+
+    #[tokio::test]
+    async fn closing_or_dropping_ends_the_connection_despite_open_streams() {
+        for graceful in [true, false] {
+            let [mut client, mut server] = pair().await;
+            let _streams = (open(&mut client, 0).await, accept(&mut server).await);
+            if graceful {
+                timeout(TIMEOUT, client.close()).await.unwrap().unwrap();
+            } else {
+                drop(client);
+            }
+            assert!(accept(&mut server).await.is_err());
+            assert!(poll_fn(|cx| server.poll_outbound_unpin(cx)).await.is_err());
+        }
+    }
+}
