@@ -1,5 +1,6 @@
 //! The libp2p swarm. Other modules see only [`Event`]s and peers.
 
+mod on_wake;
 mod presence;
 
 use std::collections::VecDeque;
@@ -7,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
 use kvdb_proto::discovery::address::{is_quic, is_relayed};
 use kvdb_proto::discovery::limits::PING_INTERVAL;
 use kvdb_proto::discovery::{self, DiscoveryOptions, Route};
@@ -35,6 +35,7 @@ use super::options::{NetworkError, NetworkOptions};
 use super::routing::{self, Routing};
 use super::stack;
 use super::throttle::Throttled;
+use on_wake::OnWake;
 use presence::{Presence, relay_service};
 
 /// The protocol family, for identify.
@@ -126,7 +127,7 @@ impl From<Input<OwnedSemaphorePermit>> for Event {
 
 /// The swarm.
 pub(super) struct Network {
-    swarm: Swarm<Gate<Behaviour>>,
+    swarm: OnWake<Swarm<Gate<Behaviour>>>,
     presence: Presence,
     /// One swarm event can concern both machines.
     events: VecDeque<Event>,
@@ -202,7 +203,7 @@ impl Network {
         let presence = Presence::new(discovery.advertise.clone());
         let events = [Event::Announced(presence.announce(&mut swarm))].into();
         Ok(Self {
-            swarm,
+            swarm: OnWake::new(swarm),
             presence,
             events,
         })
@@ -224,7 +225,7 @@ impl Network {
             if let Some(event) = self.events.pop_front() {
                 return event;
             }
-            let event = self.swarm.select_next_some().await;
+            let event = std::future::poll_fn(|cx| self.swarm.poll_item(cx)).await;
             if let SwarmEvent::Behaviour(BehaviourEvent::Ping(ping::Event {
                 connection,
                 result: Err(error),
