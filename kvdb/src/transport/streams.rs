@@ -13,7 +13,7 @@ use futures::io::{
 };
 use kvdb_proto::replication::limits::{
     ALL_WRITE_QUEUES_BYTES, BLOCKS_FRAME_BYTES, FAREWELL, FRAME_TIMEOUT, HELLO_TIMEOUT,
-    MAX_FRAME_ENTRIES, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
+    MAX_FRAME_ENTRIES, PEER_QUEUE_BYTES, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
 };
 use kvdb_proto::replication::wire::{Frame, SnapshotFrame, WireError, frame_len, header};
 use libp2p::PeerId;
@@ -28,6 +28,10 @@ use super::verifier::CachingVerifier;
 const VERIFY_INLINE: usize = 4;
 /// The same for bytes.
 const VERIFY_INLINE_BYTES: usize = 64 << 10;
+
+/// Written blocks are reported in steps, because each report wakes the driver. The unreported rest
+/// is too small to fill the peer's queue.
+const REPORT_BYTES: usize = PEER_QUEUE_BYTES / 8;
 
 /// Initial buffer size for a frame; enough for a typical frame of small blocks.
 const INITIAL_BUFFER_BYTES: usize = BLOCKS_FRAME_BYTES + (4 << 10);
@@ -240,6 +244,7 @@ impl Writer {
         stream: &mut W,
         frames: &mut mpsc::UnboundedReceiver<(Frame, Queued)>,
     ) -> std::io::Result<()> {
+        let mut unreported = 0;
         while let Some((frame, counted)) = frames.recv().await {
             let size = counted.bytes;
             let body = frame.encode();
@@ -258,10 +263,11 @@ impl Writer {
                 patiently(stream.flush()).await?;
             }
             if matches!(frame, Frame::Blocks { .. }) {
-                let _ = self
-                    .reports
-                    .send((self.peer, self.epoch, StreamEvent::Written(size)))
-                    .await;
+                unreported += size;
+            }
+            if unreported >= REPORT_BYTES {
+                let event = StreamEvent::Written(std::mem::take(&mut unreported));
+                let _ = self.reports.send((self.peer, self.epoch, event)).await;
             }
         }
         patiently(stream.close()).await
