@@ -335,8 +335,8 @@ impl<B: Backend> Driver<B> {
         let durable = input.tells_durable();
         let outputs = self.machine.handle(input, self.now());
         self.execute(outputs);
-        if let Some(database) = durable {
-            // There may be no subscriber.
+        if let Some(database) = durable.filter(|_| self.durable.receiver_count() > 0) {
+            self.shared.lock().latest_durable = Some((database, self.machine.durable(&database)));
             let _ = self.durable.send(database);
         }
     }
@@ -346,12 +346,14 @@ impl<B: Backend> Driver<B> {
         let outputs = self
             .machine
             .handle(Input::Gossip(from, topic, data), self.now());
+        self.shared.lock().latest_durable = None;
         for output in outputs {
             self.output(output, Some((id, &from)));
         }
     }
 
     fn execute(&mut self, outputs: Vec<Output<OwnedSemaphorePermit>>) {
+        self.shared.lock().latest_durable = None;
         for output in outputs {
             self.output(output, None);
         }
@@ -716,6 +718,7 @@ impl<B: Backend> Driver<B> {
     }
 
     fn command(&mut self, command: Command) {
+        self.shared.lock().latest_durable = None;
         match command {
             Command::Connect(peer, reply) => {
                 let outputs = self.machine.connect(peer);
@@ -783,6 +786,7 @@ impl<B: Backend> Driver<B> {
     }
 
     async fn close(mut self) {
+        self.shared.lock().latest_durable = None;
         let peers: Vec<PeerId> = self.machine.connected_peers().collect();
         self.links.clear();
         for peer in peers {

@@ -48,6 +48,9 @@ pub enum DialError {
 /// Status that the driver publishes to the handles.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
+    /// The answer to [`NetHandle::durable`] for the database that changed last, which subscribers
+    /// are about to ask for. The driver clears it before any later change has a visible effect.
+    pub(super) latest_durable: Option<(DatabaseId, Vec<(PeerId, VersionVector)>)>,
     pub(super) listen: Vec<Multiaddr>,
     pub(super) announced: Vec<Multiaddr>,
     pub(super) dial_failures: Vec<DialFailure>,
@@ -326,6 +329,11 @@ impl NetHandle {
 
     /// The durable version vector acknowledged by each peer, and this node's own if the database is open.
     pub async fn durable(&self, database: DatabaseId) -> Vec<(PeerId, VersionVector)> {
+        if let Some((latest, durable)) = &self.shared.lock().latest_durable
+            && *latest == database
+        {
+            return durable.clone();
+        }
         let command = |reply| Command::Durable(database, reply);
         self.request(command).await.unwrap_or_default()
     }

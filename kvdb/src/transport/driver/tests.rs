@@ -606,3 +606,20 @@ fn addresses_found_beyond_the_limit_are_counted() {
         (MAX_FOUND_ADDRESSES, 1)
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn durable_state_omits_a_peer_that_left_after_its_last_acknowledgement() {
+    let db = database("d");
+    let a = Node::start(1, options()).await;
+    let b = Node::start(2, dialling(options(), &[&a])).await;
+    let _changes = a.net.durable_changes();
+    a.backend.open(db);
+    b.backend.open(db);
+    b.backend.put(db, "/k", b"v");
+    equal(&[&a, &b], &db).await;
+    eventually("connected", || !a.net.peers().is_empty()).await;
+    assert_eq!(a.net.durable(db).await.len(), 2);
+    b.net.close().await;
+    eventually("disconnected", || a.net.peers().is_empty()).await;
+    assert_eq!(a.net.durable(db).await.len(), 1);
+}
