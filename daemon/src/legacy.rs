@@ -101,7 +101,7 @@ impl Client {
         call: &Call,
     ) -> Result<Option<Outcome<T>>, BoxError> {
         let mut streams = self.streams.clone();
-        let stream = timeout(FORWARD_HEAD_TIMEOUT, streams.open(peer, PROTOCOL)).await??;
+        let stream = timeout(FORWARD_HEAD_TIMEOUT, streams.open_passive(peer, PROTOCOL)).await??;
         let io = TokioIo::new(stream.compat());
         let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
         tokio::spawn(connection);

@@ -233,9 +233,9 @@ struct Outbound {
 
 impl Outbound {
     async fn open(streams: &mut Streams, peer: PeerId) -> Result<Self, String> {
-        let (stream, codec) = match streams.open(peer, FLEET_WITH_DELTAS).await {
+        let (stream, codec) = match streams.open_passive(peer, FLEET_WITH_DELTAS).await {
             Ok(stream) => (stream, Some(DeltaCodec::default())),
-            Err(_) => (streams.open(peer, FLEET).await?, None),
+            Err(_) => (streams.open_passive(peer, FLEET).await?, None),
         };
         Ok(Self {
             stream: BufWriter::new(stream),

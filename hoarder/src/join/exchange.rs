@@ -40,7 +40,7 @@ pub(super) async fn request(
 ) -> Result<SignedResponse, String> {
     let exchange = async {
         let mut streams = node.streams().ok_or("this node has no network")?;
-        let mut stream = streams.open(peer, PROTOCOL).await?;
+        let mut stream = streams.open_passive(peer, PROTOCOL).await?;
         let sent = send(&mut stream, &request.encode()).await;
         sent.map_err(|error| error.to_string())?;
         let response = receive(&mut stream).await.ok_or("the connection closed")?;

@@ -182,7 +182,7 @@ impl Fleet {
     ) -> Option<(BufReader<Stream>, Response)> {
         let mut streams = self.reads.streams.clone()?;
         for _ in 0..MAX_SENDS {
-            let Ok(stream) = streams.open(holder, PROTOCOL).await else {
+            let Ok(stream) = streams.open_passive(holder, PROTOCOL).await else {
                 continue;
             };
             let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 /// Asks a member for this node's standing; `None` if it does not respond.
 pub(crate) async fn poll(node: &Node, member: PeerId, poll: &Poll) -> Option<Standing> {
     let exchange = async {
-        let mut stream = node.streams()?.open(member, PROTOCOL).await.ok()?;
+        let mut stream = node.streams()?.open_passive(member, PROTOCOL).await.ok()?;
         write(&mut stream, &poll.encode()).await?;
         Standing::decode(&read(&mut stream, MAX_STANDING_BYTES).await?).ok()
     };

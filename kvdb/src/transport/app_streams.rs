@@ -33,21 +33,30 @@ impl Streams {
     /// # Errors
     /// When the peer is not reached or does not speak the protocol.
     pub async fn open(&mut self, peer: PeerId, protocol: &'static str) -> Result<Stream, String> {
-        // kvdb's own protocols retry often, and leave dialling and its backoff to discovery.
-        if !protocol.starts_with("/kvdb/")
-            && let Some(commands) = self.1.upgrade()
-        {
+        if let Some(commands) = self.1.upgrade() {
             let (reply, dialling) = oneshot::channel();
             // These fail only if the network has stopped, which opening reports.
             let _ = commands.send(Command::Connect(peer, reply)).await;
             let _ = dialling.await;
         }
+        self.open_passive(peer, protocol).await
+    }
+
+    /// As [`Self::open`], but leaves dialling and its backoff to discovery. For callers that retry often.
+    ///
+    /// # Errors
+    /// The peer is unreachable or does not support the protocol.
+    pub async fn open_passive(
+        &mut self,
+        peer: PeerId,
+        protocol: &'static str,
+    ) -> Result<Stream, String> {
         self.negotiate(peer, protocol)
             .await
             .map_err(|error| error.to_string())
     }
 
-    /// As [`Self::open`], with a typed error.
+    /// As [`Self::open_passive`], with a typed error.
     pub(super) async fn negotiate(
         &mut self,
         peer: PeerId,
