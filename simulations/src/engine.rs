@@ -430,7 +430,7 @@ impl World {
             }
         };
         if let Some((began, commits)) = process.sync_began.take() {
-            let beside = process.engine.commits() != commits;
+            let beside = process.engine.has_only_background_commits(commits);
             process.sync_schedule.synced(
                 began.since(process.started).duration(),
                 now.since(began).duration(),

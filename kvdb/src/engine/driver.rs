@@ -750,8 +750,7 @@ impl<S: Store + Clone> Inner<S> {
         }
     }
 
-    /// Syncs what is not synced yet, if there is something: when that began, how long the disk took, and whether anything was
-    /// committed meanwhile.
+    /// Syncs any unsynced commits. Returns the sync's start, its duration, and whether it counts toward the rate limit.
     fn sync_once(&self) -> Option<(Instant, Duration, bool)> {
         // First, so that a debt that nobody can pay any more is not looked at again and again.
         self.sync.owed.lock().owed = false;
@@ -774,7 +773,7 @@ impl<S: Store + Clone> Inner<S> {
                 let mut engine = self.engine.lock().ok()?;
                 if let Some(engine) = engine.as_mut() {
                     let synced = engine.synced(unsynced);
-                    beside = engine.commits() != commits;
+                    beside = engine.has_only_background_commits(commits);
                     self.news.put(|buffer| buffer.synced(&synced));
                 }
             }

@@ -14,6 +14,7 @@ use crdt::{
 };
 
 use super::join::Staging;
+use super::queue::has_request_id;
 use super::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
 use crate::limits::MAX_WRITERS_KEPT;
 
@@ -192,6 +193,8 @@ pub struct Engine<S> {
     /// Whether received blocks are among them, which a peer waits to see acknowledged.
     pub(super) owes_sync: bool,
     commits: u64,
+    /// The number of the latest commit with a request id.
+    awaited_commit: u64,
     poison: Option<String>,
     /// Databases whose changed keys somebody wants to know.
     pub(super) watched: BTreeSet<DatabaseId>,
@@ -212,6 +215,7 @@ impl<S: Store> Engine<S> {
             unsynced: BTreeMap::new(),
             owes_sync: false,
             commits: 0,
+            awaited_commit: 0,
             poison: None,
             watched: BTreeSet::new(),
             join_rows: MAX_JOIN_ROWS,
@@ -299,6 +303,12 @@ impl<S: Store> Engine<S> {
         self.commits
     }
 
+    /// Whether there were commits after the first `commits`, none with a request id. Only their syncs are rate-limited: every
+    /// fleet write has a request id, and its client waits for the sync.
+    pub fn has_only_background_commits(&self, commits: u64) -> bool {
+        (self.awaited_commit..self.commits).contains(&commits)
+    }
+
     /// An open database's durable version vector entries: those present at opening or synced since. Empty after a failed
     /// commit or sync, because the on-disk state is then unknown.
     pub fn durable(&self, database: &DatabaseId) -> Vec<(ReplicaId, u64)> {
@@ -319,6 +329,9 @@ impl<S: Store> Engine<S> {
             self.join_piece(env, &mut outcome);
             outcome.owes_sync = self.owes_sync;
             return outcome;
+        }
+        if works.iter().any(has_request_id) {
+            self.awaited_commit = self.commits + 1;
         }
         let mut replies: Vec<Option<Reply>> = Vec::new();
         replies.resize_with(works.len(), || None);

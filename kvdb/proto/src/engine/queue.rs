@@ -82,6 +82,14 @@ pub fn is_received(work: &Work) -> bool {
     matches!(work, Work::Blocks { .. } | Work::Stage { .. })
 }
 
+pub(super) fn has_request_id(work: &Work) -> bool {
+    match work {
+        Work::Write { request, .. } => request.is_some(),
+        Work::Blocks { blocks, .. } => blocks.iter().any(|block| !block.answers().is_empty()),
+        _ => false,
+    }
+}
+
 /// Queue capacity in bytes for local or received work.
 pub fn inbox_room(received: bool) -> usize {
     if received {

@@ -20,7 +20,8 @@ impl SyncSchedule {
         self.due.saturating_sub(now).min(SYNC_DELAY)
     }
 
-    /// Records a completed sync. `beside` is whether any commit ran concurrently.
+    /// Records a completed sync. `beside` is whether to charge it; see
+    /// [`Engine::has_only_background_commits`](super::machine::Engine::has_only_background_commits).
     pub fn synced(&mut self, began: Duration, took: Duration, beside: bool) {
         if !beside {
             return;

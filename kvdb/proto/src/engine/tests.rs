@@ -784,3 +784,24 @@ fn what_a_failed_commit_left_in_the_store_is_not_called_durable() {
     assert_eq!(rig.value("one", "/k").as_deref(), Some(&b"w"[..]));
     assert!(rig.engine.durable(&database("one")).is_empty());
 }
+
+#[test]
+fn only_commits_without_request_ids_are_background_load() {
+    let (mut author, mut peer) = (Rig::new(1), Rig::new(2));
+    for id in [None, Some(RequestId([1; 16])), None] {
+        let before = [&author, &peer].map(|rig| rig.engine.commits());
+        assert!(!author.engine.has_only_background_commits(before[0]));
+        let mut write = put("one", "/k", "v", Durability::Buffered);
+        if let Work::Write { request, .. } = &mut write {
+            *request = id;
+        }
+        peer.turn(vec![Work::Blocks {
+            database: database("one"),
+            blocks: author.turn(vec![write]).advanced.remove(0).sealed,
+            source: Source(1),
+        }]);
+        for (rig, before) in [&author, &peer].into_iter().zip(before) {
+            assert_eq!(rig.engine.has_only_background_commits(before), id.is_none());
+        }
+    }
+}
