@@ -56,7 +56,7 @@ impl<R> NetMachine<R> {
             return;
         }
         if known.is_some_and(|(since, outgoing)| outgoing && now < since + SHORT_CONNECTION) {
-            tracing::warn!(%peer, "peer closed the connection immediately; check that this node is on its allow list (option `allow`)");
+            tracing::warn!(%peer, "peer closed the connection immediately; if this repeats, check that it admits this node (fleet membership or option `allow`)");
         }
         self.count("disconnections");
         self.subscriptions.remove(&peer);
