@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crdt::{Durability, Order};
 use kvdb_proto::format::layout::{Family, Malformed};
@@ -35,6 +36,8 @@ pub(super) struct Inner {
     watermark: WatermarkFile,
     /// The sequence number after recovery.
     opened_at: u64,
+    /// The sum of the families' version numbers at the last synced write.
+    versions: AtomicU64,
     pub(super) fsync_times: Histogram,
 }
 
@@ -46,6 +49,7 @@ impl Inner {
             cache_only,
             opened_at: rocks.latest_sequence_number(),
             rocks,
+            versions: AtomicU64::new(0),
             watermark: WatermarkFile::default(),
             read: ReadOptions::default(),
             poison: OnceLock::new(),
@@ -213,6 +217,9 @@ impl Inner {
         durability: Durability,
     ) -> Result<(), StoreError> {
         self.check_poison()?;
+        if durability == Durability::Sync {
+            self.close_old_logs()?;
+        }
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Sync);
         // A lower bound for the batch's last sequence number. Reading it afterwards could include another thread's unsynced write.
@@ -224,6 +231,20 @@ impl Inner {
         if let Some(began) = sync_began {
             self.fsync_times.observe(began.elapsed());
             self.watermark.advance(sequence);
+        }
+        Ok(())
+    }
+
+    /// A synced write leaves earlier WAL files open, and records each of them in the manifest again,
+    /// with a second fsync. Only an explicit sync closes them. A new WAL comes with a new memtable,
+    /// and so with a new version of its family.
+    fn close_old_logs(&self) -> Result<(), StoreError> {
+        let version = |family| self.property(family, "rocksdb.current-super-version-number");
+        let versions = Family::ALL.into_iter().flat_map(version).sum();
+        if self.versions.swap(versions, Ordering::Relaxed) != versions {
+            self.rocks
+                .flush_wal(true)
+                .map_err(|error| self.fail(error))?;
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::process::Command;
 use crdt::{Store as _, View as _};
 
 use super::{Fixture, Writer, files, name, noise, open};
-use crate::store::{Family, Reclaim, RocksStore, files::on_disk};
+use crate::store::{Family, Reclaim, RocksStore, files::on_disk, watermark::open_manifest};
 
 const VALUE_BYTES: usize = 100_000;
 
@@ -199,4 +199,24 @@ fn erase_is_pending_while_a_snapshot_or_iterator_pins_the_values() {
         scope.spawn(|| run(true));
         run(false);
     });
+}
+
+#[test]
+fn synced_writes_leave_the_manifest_alone_after_a_wal_switch() {
+    let mut fixture = Fixture::new();
+    // Filling one row memtable starts a new WAL without a flush.
+    let wals = |store: &RocksStore| on_disk(store.path(), "log").unwrap().len();
+    let before = wals(&fixture.store);
+    for number in 0.. {
+        fixture.put(&format!("/{number:0900}"), &[0; 500]);
+        if number % 100 == 0 && wals(&fixture.store) > before {
+            break;
+        }
+    }
+    let manifest_bytes = ["a", "b", "c"].map(|database| {
+        fixture.store.open_database(&name(database)).unwrap();
+        let (_, manifest) = open_manifest(fixture.store.path()).unwrap();
+        manifest.metadata().unwrap().len()
+    });
+    assert_eq!(manifest_bytes, [manifest_bytes[0]; 3]);
 }
