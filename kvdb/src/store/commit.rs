@@ -16,10 +16,13 @@ pub(super) struct Assembly<'a> {
 }
 
 impl<'a> Assembly<'a> {
-    pub(super) fn new(inner: &'a Inner) -> Self {
+    /// Reserves space for `sets`. Each value is written twice: in its block and with its row.
+    pub(super) fn new(inner: &'a Inner, sets: &[WriteSet]) -> Self {
+        let blocks = sets.iter().flat_map(|set| &set.blocks);
+        let block_bytes: usize = blocks.map(|(_, block)| block.bytes().len()).sum();
         Self {
             inner,
-            batch: WriteBatch::default(),
+            batch: WriteBatch::with_capacity_bytes(3 * block_bytes + (1 << 10)),
             key: Writer::with_capacity(1 << 7),
             record: Writer::with_capacity(1 << 10),
         }

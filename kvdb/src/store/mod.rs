@@ -371,7 +371,7 @@ impl Store for RocksStore {
             .map(|set| self.numbers(&set.database))
             .collect::<Result<Vec<_>, _>>()?;
         let inner = &self.0.inner;
-        let mut assembly = Assembly::new(inner);
+        let mut assembly = Assembly::new(inner, writes);
         let mut switches = Vec::new();
         for (set, numbers) in writes.iter().zip(&numbers) {
             if !set.snapshot.is_empty() {
