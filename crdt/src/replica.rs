@@ -307,6 +307,9 @@ impl Replica {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
+        let keys = writes.iter().flat_map(|write| &write.ops).map(|op| &op.key);
+        // A retried or refused write needs no row. Any other repeats the lookup and reports the error.
+        drop(turn.prefetch(view, keys.take(crate::limits::MAX_BLOCK_OPS)));
         let mut group = Group::default();
         for write in writes {
             let token = write.token;
@@ -707,6 +710,7 @@ impl Replica {
                 });
             }
         }
+        turn.prefetch(view, block.ops().iter().map(|op| &op.key))?;
         self.merge(&block, view, turn)?;
         turn.effect(Effect::Merged {
             revision: self.meta.revision,

@@ -1,5 +1,6 @@
 //! Turns and steps. A turn collects one database's changes; a step is a finished turn, whose effects only its commit releases.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::block::{Block, RequestId};
@@ -15,6 +16,9 @@ use crate::store::{
     Dropped, Durability, LogEntry, Meta, RequestRecord, RowWrite, SnapshotWrite, Store, Truncation,
     View, VvEntry, WriteSet,
 };
+
+/// Fewer rows do not repay the setup of a batched lookup.
+const MIN_PREFETCH_ROWS: usize = 4;
 
 /// One database's uncommitted changes. Later inputs in a turn see the writes of earlier ones.
 ///
@@ -79,26 +83,26 @@ impl Turn {
 
     /// The row as this turn leaves it so far.
     pub(crate) fn row<V: View>(&mut self, view: &V, key: &Key) -> Result<&mut TurnRow, V::Error> {
-        // Two look-ups, because the entry API would need an owned key for the common hit too.
-        if !self.rows.contains_key(key) {
-            let row = view.row(key)?;
-            let stored = row.siblings().iter().map(Dropped::of).collect();
-            let winner = self
-                .watched
-                .and_then(|now| row.winner(now))
-                .map(|sibling| sibling.dot);
-            self.rows.insert(
-                key.clone(),
-                TurnRow {
-                    row,
-                    stored,
-                    winner,
-                    changed: false,
-                },
-            );
+        Ok(match self.rows.entry(key.clone()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(TurnRow::stored(view.row(key)?, self.watched)),
+        })
+    }
+
+    /// Reads the rows that this turn lacks in one batch, which is cheaper than a lookup for each.
+    pub(crate) fn prefetch<'a, V: View>(
+        &mut self,
+        view: &V,
+        keys: impl Iterator<Item = &'a Key>,
+    ) -> Result<(), V::Error> {
+        let keys: Vec<_> = keys.filter(|key| !self.rows.contains_key(key)).collect();
+        if keys.len() >= MIN_PREFETCH_ROWS {
+            for (row, key) in view.rows_at(&keys)?.into_iter().zip(keys) {
+                let row = TurnRow::stored(row, self.watched);
+                self.rows.insert(key.clone(), row);
+            }
         }
-        #[expect(clippy::expect_used, reason = "inserted just above")]
-        Ok(self.rows.get_mut(key).expect("present"))
+        Ok(())
     }
 
     /// Writes a row as it is, for a mutation.
@@ -151,6 +155,16 @@ impl Turn {
 }
 
 impl TurnRow {
+    fn stored(row: Row, watched: Option<WallTime>) -> Self {
+        let winner = watched.and_then(|now| row.winner(now));
+        Self {
+            winner: winner.map(|sibling| sibling.dot),
+            stored: row.siblings().iter().map(Dropped::of).collect(),
+            row,
+            changed: false,
+        }
+    }
+
     pub(crate) fn change(&mut self) -> &mut Row {
         self.changed = true;
         &mut self.row

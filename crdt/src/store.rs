@@ -86,6 +86,14 @@ pub trait View {
     /// When the store cannot read.
     fn row(&self, key: &Key) -> Result<Row, Self::Error>;
 
+    /// The row at each key, in order. Stores override this with a batched lookup.
+    ///
+    /// # Errors
+    /// The store cannot read one of the rows.
+    fn rows_at(&self, keys: &[&Key]) -> Result<Vec<Row>, Self::Error> {
+        keys.iter().map(|key| self.row(key)).collect()
+    }
+
     /// The value of a sibling that the store keeps apart from its row; `None` when there is none.
     ///
     /// # Errors

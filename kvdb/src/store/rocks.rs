@@ -16,6 +16,9 @@ use super::error::{Failure, FailureKind, Locate as _, StoreError};
 use super::staging::StagingArea;
 use super::watermark::WatermarkFile;
 
+/// Each result of a batched lookup pins a block in the cache until it is decoded.
+const MAX_PINNED_RECORDS: usize = 128;
+
 /// All column families are opened at the start, so handles need no lock.
 pub(super) type Rocks = DBWithThreadMode<SingleThreaded>;
 pub(super) type Snapshot<'a> = rocksdb::SnapshotWithThreadMode<'a, Rocks>;
@@ -143,6 +146,32 @@ impl Inner {
         found
             .map(|bytes| decode(&bytes).map_err(|error| error.at(family, key)))
             .transpose()
+    }
+
+    /// One result per key. RocksDB probes each file's filter for many keys at once.
+    pub(super) fn get_many<T>(
+        &self,
+        snapshot: Option<&Snapshot<'_>>,
+        family: Family,
+        keys: &[Vec<u8>],
+        decode: impl Fn(&[u8]) -> Result<T, Malformed>,
+    ) -> Result<Vec<Option<T>>, StoreError> {
+        let mut options = ReadOptions::default();
+        if let Some(snapshot) = snapshot {
+            options.set_snapshot(snapshot);
+        }
+        let handle = self.family(family);
+        let mut records = Vec::with_capacity(keys.len());
+        for keys in keys.chunks(MAX_PINNED_RECORDS) {
+            let found = self
+                .rocks
+                .batched_multi_get_cf_opt(handle, keys, false, &options);
+            for (key, found) in keys.iter().zip(found) {
+                let record = found?.map(|bytes| decode(&bytes)).transpose();
+                records.push(record.map_err(|error| error.at(family, key))?);
+            }
+        }
+        Ok(records)
     }
 
     /// All records of a range, ascending.

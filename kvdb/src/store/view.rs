@@ -237,6 +237,16 @@ impl View for RocksView<'_> {
         Ok(row.unwrap_or_default())
     }
 
+    fn rows_at(&self, keys: &[&Key]) -> Result<Vec<Row>, StoreError> {
+        let mut buffer = Writer::with_capacity(KEY_CAPACITY);
+        let encode = |key: &&Key| buffer.row_key(self.numbers.rows, key).bytes().to_vec();
+        let keys: Vec<_> = keys.iter().map(encode).collect();
+        let decode = |bytes: &[u8]| layout::read_row(bytes, Projection::Rows);
+        let snapshot = self.snapshot.as_ref();
+        let rows = self.inner.get_many(snapshot, Family::Rows, &keys, decode)?;
+        Ok(rows.into_iter().map(Option::unwrap_or_default).collect())
+    }
+
     fn value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
         let write_key = |buffer: &mut Writer| _ = buffer.value_key(self.numbers.rows, key, dot);
         self.get(Family::Values, write_key, layout::read_value)

@@ -523,3 +523,39 @@ fn truncate(through: u64) -> crdt::Input {
         limit: usize::MAX,
     }
 }
+
+#[test]
+fn batched_lookup_keeps_order_and_reads_its_snapshot() {
+    let mut fixture = Fixture::new();
+    let (store, id) = (fixture.store.clone(), fixture.writer.replica.database());
+    let inner = &store.0.inner;
+    for number in (0..300).step_by(3) {
+        fixture.put(&format!("/{number}"), b"old");
+        if number == 150 {
+            inner.rocks().flush_cf(inner.family(Family::Rows)).unwrap();
+        }
+    }
+    let snapshot = store.snapshot(&id).unwrap();
+    fixture.delete("/3");
+    let keys: Vec<_> = (0..400).map(|n| key(&format!("/{}", n % 300))).collect();
+    for (view, found) in [(snapshot, 134), (store.view(&id).unwrap(), 132)] {
+        let rows = view.rows_at(&Vec::from_iter(&keys)).unwrap();
+        let singly: Vec<_> = keys.iter().map(|key| view.row(key).unwrap()).collect();
+        assert_eq!(rows, singly);
+        assert_eq!(rows.iter().filter(|row| !row.is_empty()).count(), found);
+    }
+}
+
+#[test]
+fn batched_lookup_reports_a_corrupt_row() {
+    let mut fixture = Fixture::new();
+    fixture.put("/b", b"1");
+    let inner = &fixture.store.0.inner;
+    let (rocks, rows) = (inner.rocks(), inner.family(Family::Rows));
+    let mut records = rocks.iterator_cf(rows, rocksdb::IteratorMode::Start);
+    let (stored, _) = records.next().unwrap().unwrap();
+    rocks.put_cf(rows, stored, [0xff]).unwrap();
+    let view = fixture.store.view(&fixture.writer.replica.database());
+    let read = view.unwrap().rows_at(&[&key("/a"), &key("/b")]);
+    assert!(matches!(read, Err(StoreError::Corrupt { .. })), "{read:?}");
+}
