@@ -243,7 +243,7 @@ impl Reader {
                             deadline,
                             ..self.options
                         };
-                        let done = fleet.get(&self.database, key, options).await?;
+                        let done = Box::pin(fleet.get(&self.database, key, options)).await?;
                         return Ok(Served {
                             value: done.entry,
                             served_by: done.served_by,
@@ -253,7 +253,8 @@ impl Reader {
                     opened => opened,
                 }
             }
-            _ => self.open(query).await,
+            // Boxed, like forwarding, to keep the future of a local get small.
+            _ => Box::pin(self.open(query)).await,
         };
         Ok(opened?
             .entries()

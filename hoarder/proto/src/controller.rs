@@ -505,15 +505,18 @@ impl Controller {
     /// The holders that count toward the barrier: those with ready claims, and this node only while
     /// it is ready.
     fn ready_holders(&self, database: &DatabaseId) -> BTreeSet<PeerId> {
+        self.each_ready_holder(database).copied().collect()
+    }
+
+    fn each_ready_holder(&self, database: &DatabaseId) -> impl Iterator<Item = &PeerId> {
         let claims = self.registry.claims(database).iter();
         let counts =
             |state: ClaimState| state == ClaimState::Ready || active(Mutation::FleetUnreadyCounts);
-        let ready =
-            claims.filter(|(peer, claim)| counts(claim.state) && self.membership.is_member(peer));
+        let ready = claims
+            .filter(move |(peer, claim)| counts(claim.state) && self.membership.is_member(peer));
         ready
-            .map(|(peer, _)| *peer)
-            .filter(|peer| *peer != self.me || self.readiness(database) == Readiness::Ready)
-            .collect()
+            .map(|(peer, _)| peer)
+            .filter(move |peer| **peer != self.me || self.readiness(database) == Readiness::Ready)
     }
 
     /// The live, ready holders in routing order, with draining holders last. The first is the decider.
@@ -560,8 +563,7 @@ impl Controller {
     }
 
     fn reachable_holders(&self, database: &DatabaseId) -> usize {
-        self.ready_holders(database)
-            .iter()
+        self.each_ready_holder(database)
             .filter(|peer| self.is_reachable(peer))
             .count()
     }

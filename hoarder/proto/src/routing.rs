@@ -78,7 +78,8 @@ enum Stage {
 /// All calls of one node.
 #[derive(Debug, Default)]
 pub struct Calls {
-    open: BTreeMap<u64, Call>,
+    /// Boxed, because calls are large and each removal shifts its neighbours.
+    open: BTreeMap<u64, Box<Call>>,
     by_request: BTreeMap<(DatabaseId, RequestId), u64>,
     next: u64,
     in_use: BTreeMap<DatabaseId, Use>,
@@ -156,7 +157,7 @@ impl Calls {
             waits: None,
             stage: Stage::Routed,
         };
-        self.open.insert(self.next, call);
+        self.open.insert(self.next, Box::new(call));
         self.by_request
             .entry((database, request))
             .or_insert(self.next);
@@ -410,7 +411,7 @@ impl Calls {
     /// Looks up a call in progress.
     #[must_use]
     pub fn get(&self, number: u64) -> Option<&Call> {
-        self.open.get(&number)
+        self.open.get(&number).map(Box::as_ref)
     }
 
     /// Whether an earlier, unanswered attempt may have been executed.

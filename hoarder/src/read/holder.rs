@@ -24,7 +24,7 @@ impl Fleet {
         }
         let (database, stale) = self.checked_replica(request).await?;
         if let Query::Purge { start, wait } = request.query {
-            let progress = self.purge_here(database, request, start, wait).await?;
+            let progress = Box::pin(self.purge_here(database, request, start, wait)).await?;
             return Ok(served(progress, stale));
         }
         let located = driver::now();

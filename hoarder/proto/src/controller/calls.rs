@@ -321,8 +321,7 @@ impl Controller {
 
     /// How many holders may confirm a write.
     fn able(&self, database: &DatabaseId, now: Moment) -> usize {
-        self.ready_holders(database)
-            .iter()
+        self.each_ready_holder(database)
             .filter(|peer| !self.is_gone(peer, now))
             .count()
     }
@@ -663,8 +662,9 @@ impl Controller {
             && answer.served_by == self.me
             && self.readiness(&call.database) != Readiness::Ready;
         self.withdraw(number);
-        for origin in self.calls.end(number) {
-            self.reply(origin, code, answer.clone());
+        let origins = self.calls.end(number);
+        for (answer, origin) in std::iter::repeat_n(answer, origins.len()).zip(origins) {
+            self.reply(origin, code, answer);
         }
         self.payloads.remove(&number);
         self.agreeing.remove(&number);
