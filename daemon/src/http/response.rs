@@ -34,6 +34,24 @@ pub(super) fn etag(dot: &str) -> HeaderValue {
     text_header(["\"", dot, "\""].concat())
 }
 
+/// A response with capacity for the headers that a get or put goes on to add.
+pub(super) fn presized(content_type: &'static str, body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    let headers = response.headers_mut();
+    headers.reserve(12);
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// For frequent responses: serializing into a `Vec` is faster than [`Json`]'s writer.
+pub(super) fn json(document: &impl Serialize) -> Response {
+    let mut body = Vec::with_capacity(512);
+    match serde_json::to_writer(&mut body, document) {
+        Ok(()) => presized("application/json", body),
+        Err(error) => Problem::new(Code::Internal, error.to_string()).into_response(),
+    }
+}
+
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);

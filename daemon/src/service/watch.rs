@@ -7,6 +7,7 @@ use kvdb_client::api::{DeletedKey, KeyRecord, Reason, WatchData};
 use tokio::sync::watch;
 
 use super::grant::Target;
+use super::peer_text;
 use super::read::{Read, ReadResult, Values};
 use crate::problem::Problem;
 
@@ -115,7 +116,9 @@ impl Events {
             update.change = Some(WatchChange::Reset);
         }
         let id = match update.cursor {
-            Some(cursor) if self.in_fleet => Some(format!("{cursor}@{}", served.served_by)),
+            Some(cursor) if self.in_fleet => {
+                Some(format!("{cursor}@{}", peer_text(served.served_by)))
+            }
             Some(cursor) => Some(cursor.to_string()),
             None => (update.change == Some(WatchChange::Reset)).then(String::new),
         };

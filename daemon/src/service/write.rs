@@ -110,7 +110,7 @@ impl Write<'_> {
         let outcome = member.fleet.batch(&self.database, batch, options).await;
         let took = began.elapsed();
         service.metrics.fleet_write(outcome.as_ref().err(), took);
-        let request = hex::encode(request.0);
+        let request = format!("{:032x}", u128::from_be_bytes(request.0));
         match outcome {
             Ok(done) => Ok(Written {
                 holders: Some(done.holders.into_iter().map(peer_text).collect()),

@@ -14,7 +14,7 @@ use crate::http::call::Call;
 use crate::http::conditions;
 use crate::http::params::Kind::{Number, Text};
 use crate::http::params::{Param, param, parse};
-use crate::http::response::{NDJSON, SERVED_BY, etag, text_header};
+use crate::http::response::{NDJSON, SERVED_BY, etag, json, presized, text_header};
 use crate::http::route::{KEY, Route, route};
 use crate::limits::{MAX_BATCH_BODY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES};
 use crate::problem::{Code, Problem};
@@ -31,6 +31,8 @@ const DEFAULT_BLOCKS: u8 = 50;
 const MAX_BLOCKS: u64 = 250;
 const BLOCKS: Param = param("limit", Number(1, MAX_BLOCKS), "Blocks to return");
 const DOT: HeaderName = HeaderName::from_static("kvdb-dot");
+const STAMP: HeaderName = HeaderName::from_static("kvdb-stamp");
+const SIBLINGS: HeaderName = HeaderName::from_static("kvdb-siblings");
 
 pub(super) fn all() -> Vec<Route> {
     vec![
@@ -83,13 +85,13 @@ fn value(entry: Entry, request: &HeaderMap) -> Response {
     let mut response = if conditions::is_cached(request, &dot) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
-        entry.value.into_response()
+        presized("application/octet-stream", entry.value)
     };
     let headers = response.headers_mut();
     headers.insert(header::ETAG, etag(&dot));
     headers.insert(DOT, text_header(dot));
-    headers.insert("kvdb-stamp", text_header(entry.stamp.to_string()));
-    headers.insert("kvdb-siblings", entry.siblings.into());
+    headers.insert(STAMP, text_header(entry.stamp.to_string()));
+    headers.insert(SIBLINGS, entry.siblings.into());
     if let Some(expiry) = entry.expiry {
         headers.insert("kvdb-expires-ms", expiry.unix_ms().into());
     }
@@ -224,7 +226,7 @@ fn preconditions(call: &Call) -> Result<impl FnOnce(Op) -> Op, Problem> {
 }
 
 fn written(body: api::WriteResponse) -> Response {
-    let mut response = Json(&body).into_response();
+    let mut response = json(&body);
     let written = body.written;
     let headers = response.headers_mut();
     if let Some(holder) = written.served_by {

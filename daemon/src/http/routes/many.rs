@@ -1,6 +1,6 @@
 //! Many independent gets or writes in one request.
 
-use axum::Json;
+use axum::response::Response;
 use kvdb::Op;
 use kvdb_client::api;
 use utoipa_axum::routes;
@@ -8,7 +8,7 @@ use utoipa_axum::routes;
 use super::options::{CONFIRMATION, READ, read, request_id, wall_time, write};
 use crate::config::Scope::{Read, Write};
 use crate::http::call::Call;
-use crate::http::response::Reply;
+use crate::http::response::json;
 use crate::http::route::{Route, route};
 use crate::limits::MAX_BATCH_BODY_BYTES;
 use crate::problem::{Code, Problem};
@@ -28,16 +28,16 @@ pub(super) fn all() -> Vec<Route> {
 /// Reads several keys with one quorum check.
 #[utoipa::path(post, path = "/v1/databases/{db}/get-many", request_body = api::GetMany,
     responses((status = 200, body = api::GetResults)))]
-async fn get_many(call: Call) -> ReadResult<Json<api::GetResults>> {
+async fn get_many(call: Call) -> ReadResult<Response> {
     let read = read(&call)?;
     let request = parse(&call, |body| api::GetMany::read(body).map_err(Problem)).await?;
-    Ok(read.many(&request.keys).await?.map(Json))
+    Ok(read.many(&request.keys).await?.map(|found| json(&found)))
 }
 
 /// Runs independent writes concurrently. The status is 200 even if some or all of them fail.
 #[utoipa::path(post, path = "/v1/databases/{db}/write-many", request_body = api::WriteMany,
     responses((status = 200, body = api::WriteResults)))]
-async fn write_many(call: Call) -> Reply<api::WriteResults> {
+async fn write_many(call: Call) -> Result<Response, Problem> {
     if call.headers.contains_key("kvdb-request") {
         let detail = "kvdb-request identifies one write; give each write its own `request` field";
         return Err(Problem::bad_request(detail));
@@ -52,7 +52,7 @@ async fn write_many(call: Call) -> Reply<api::WriteResults> {
         let request = api::WriteMany::read(body).map_err(Problem)?;
         Ok(request.writes.into_iter().map(decode).collect())
     });
-    write.many(writes.await?).await.map(Json)
+    Ok(json(&write.many(writes.await?).await?))
 }
 
 async fn parse<T: Send + 'static>(
