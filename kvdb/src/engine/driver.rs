@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, TryLockError};
+use std::sync::{Arc, MutexGuard, OnceLock, PoisonError, TryLockError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -260,7 +260,8 @@ where
         }
         self.0.submit_all(coalesced);
         let mut written = Vec::with_capacity(answers.len());
-        for answer in answers {
+        // Replies are sent in order, so waiting for the last one first takes a single wakeup.
+        for answer in answers.into_iter().rev() {
             written.push(match answer {
                 Ok(answer) => match answer.await {
                     Ok(Reply::Written(result)) => result,
@@ -270,6 +271,7 @@ where
                 Err(error) => Err(error),
             });
         }
+        written.reverse();
         written
     }
 
@@ -520,6 +522,7 @@ where
             drop(self.0.submit(Work::Sync, 0, nobody, false));
         }
         *engine = Some(renewed);
+        self.0.news.notify();
         Some(Ok(()))
     }
 
@@ -661,11 +664,10 @@ impl<S: Store + Clone> Inner<S> {
         }
         if inline && queue.works.is_empty() {
             match self.engine.try_lock() {
-                Ok(mut engine) => {
+                Ok(engine) => {
                     drop(queue);
-                    let engine = engine.as_mut().ok_or(WriteError::Closed)?;
-                    self.turn(engine, vec![work], vec![caller]);
-                    return Ok(());
+                    let turn = self.turn(engine, vec![work], vec![caller]);
+                    return turn.map(drop).ok_or(WriteError::Closed);
                 }
                 Err(TryLockError::Poisoned(_)) => return Err(panicked()),
                 Err(TryLockError::WouldBlock) => {}
@@ -710,20 +712,18 @@ impl<S: Store + Clone> Inner<S> {
             }
             drop(queue);
             // Taken only once the engine is free: what arrives while a caller's turn runs joins the group.
-            let Ok(mut engine) = self.engine.lock() else {
-                return;
-            };
-            let Some(engine) = engine.as_mut() else {
+            let Ok(engine) = self.engine.lock() else {
                 return;
             };
             let (works, callers) = self.inbox.queue.lock().works.take();
-            if !works.is_empty() {
-                self.turn(engine, works, callers);
+            let had_work = !works.is_empty();
+            let mut turn = self.turn(engine, works, callers);
+            if had_work && turn == Some(true) {
+                let engine = self.engine.lock().ok();
+                turn = engine.and_then(|engine| self.turn(engine, Vec::new(), Vec::new()));
             }
-            if engine.joining() {
-                self.turn(engine, Vec::new(), Vec::new());
-            }
-            joining = engine.joining();
+            let Some(unfinished) = turn else { return };
+            joining = unfinished;
         }
     }
 
@@ -776,6 +776,8 @@ impl<S: Store + Clone> Inner<S> {
                     beside = engine.has_only_background_commits(commits);
                     self.news.put(|buffer| buffer.synced(&synced));
                 }
+                drop(engine);
+                self.news.notify();
             }
             Err(error) => {
                 tracing::error!(%error, "a sync failed; the store refuses writes from now on");
@@ -828,16 +830,28 @@ impl<S: Store + Clone> Inner<S> {
         outcome
     }
 
-    fn turn(&self, engine: &mut Engine<S>, works: Vec<Work>, callers: Vec<Caller>) {
+    /// Runs a turn and replies. Returns whether a snapshot is being joined, or `None` if the engine has stopped.
+    fn turn(
+        &self,
+        mut lock: MutexGuard<'_, Option<Engine<S>>>,
+        works: Vec<Work>,
+        callers: Vec<Caller>,
+    ) -> Option<bool> {
+        let engine = lock.as_mut()?;
         let outcome = self.run_turn(engine, works);
         self.publish(engine, &outcome);
+        let joining = engine.joining();
+        // A woken thread may preempt this one. So unlock first, and wake the most urgent thread first.
+        drop(lock);
+        if outcome.owes_sync {
+            self.owe_sync();
+        }
+        self.news.notify();
         for (caller, reply) in callers.into_iter().zip(outcome.replies) {
             // A caller that has gone does not want its reply.
             drop(caller.reply.send(reply));
         }
-        if outcome.owes_sync {
-            self.owe_sync();
-        }
+        Some(joining)
     }
 
     /// Rings the syncing thread, unless it has been rung already.
@@ -850,7 +864,7 @@ impl<S: Store + Clone> Inner<S> {
         }
     }
 
-    /// Lets readers and the network know, before any reply goes out.
+    /// Updates readers and buffers the events for replication. Must precede the replies.
     fn publish(&self, engine: &Engine<S>, outcome: &TurnOutcome) {
         for database in &outcome.opened {
             let shared = Shared::new(whole_vv(engine, database), stats(engine, database));

@@ -42,15 +42,19 @@ impl EventSender {
         self.0.more.notify_one();
     }
 
-    /// Buffers events if there is a receiver.
+    /// Buffers events if there is a receiver. Call [`Self::notify`] afterwards.
     pub(crate) fn put(&self, gather: impl FnOnce(&mut EventBuffer)) {
         let mut waiting = self.0.waiting.lock();
         if waiting.read {
             gather(&mut waiting.buffer);
-            if !waiting.buffer.is_empty() {
-                drop(waiting);
-                self.0.more.notify_one();
-            }
+        }
+    }
+
+    /// Wakes the receiver if there are unread events.
+    pub(crate) fn notify(&self) {
+        let unread = !self.0.waiting.lock().buffer.is_empty();
+        if unread {
+            self.0.more.notify_one();
         }
     }
 }
