@@ -30,6 +30,8 @@ enum { BEFORE, AFTER, TORN };
 struct file {
     char path[512];
     off_t synced;
+    // A log's write position, and its synced length including the zeros that follow that position.
+    off_t end, padded;
     int log, table;
 };
 
@@ -77,11 +79,11 @@ static void opened(int fd, const char *path, int flags) {
         found = &files[file_count++];
         struct stat st;
         strcpy(found->path, path);
-        found->synced = fstat(fd, &st) ? 0 : st.st_size;
+        found->synced = found->end = found->padded = fstat(fd, &st) ? 0 : st.st_size;
         found->log = ends(path, ".log");
         found->table = ends(path, ".sst") || ends(path, ".blob");
     } else if (found && (flags & (O_TRUNC | O_CREAT)) && (flags & O_TRUNC)) {
-        found->synced = 0;
+        found->synced = found->end = found->padded = 0;
     }
     fds[fd] = found;
     pthread_mutex_unlock(&lock);
@@ -96,10 +98,14 @@ static void die(void) {
         for (int i = 0; i < file_count; i++) {
             struct stat st;
             off_t synced = files[i].synced;
-            if (stat(files[i].path, &st) || st.st_size <= synced) continue;
+            if (stat(files[i].path, &st)) continue;
+            off_t end = files[i].log ? files[i].end : st.st_size;
+            if (end <= synced) continue;
             // 1: all of it is lost; 2: the half of it got to the disk.
-            if (ctl[POWER] == 2) synced += (st.st_size - synced) / 2;
+            if (ctl[POWER] == 2) synced += (end - synced) / 2;
             if (truncate(files[i].path, synced)) continue;
+            // Lost overwrites leave the zeros that were there.
+            if (files[i].log && files[i].padded > synced && truncate(files[i].path, files[i].padded)) continue;
         }
     }
     kill(getpid(), SIGKILL);
@@ -200,6 +206,7 @@ ssize_t write(int fd, const void *bytes, size_t len) {
     if (last && ctl[KILL_WHEN] == BEFORE) die();
     spend(granted);
     ssize_t done = REAL(write)(fd, bytes, last && ctl[KILL_WHEN] == TORN ? len / 2 : (size_t)granted);
+    if (done > 0 && file->log && !(fcntl(fd, F_GETFL) & O_APPEND)) file->end = lseek(fd, 0, SEEK_CUR);
     if (last) die();
     return done;
 }
@@ -247,11 +254,12 @@ static int synced(int fd, int (*call)(int)) {
     if (last && ctl[KILL_WHEN] == BEFORE) die();
     struct stat st;
     // What is written meanwhile need not be covered.
-    off_t size = fstat(fd, &st) ? 0 : st.st_size;
+    off_t size = fstat(fd, &st) ? 0 : st.st_size, end = file->log ? file->end : size;
     uint64_t began = now();
     int done = call(fd);
     wait_for_sync(began);
-    if (!done && size > file->synced) file->synced = size;
+    if (!done && end > file->synced) file->synced = end;
+    if (!done) file->padded = size;
     if (last) die();
     // What comes after a sync, such as the removal of old files, does not come after the end.
     halt_if_dead();

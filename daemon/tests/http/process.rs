@@ -389,7 +389,8 @@ fn s07_a_damaged_log_is_refused_with_a_number_and_what_is_lost_by_it_is_shown() 
         .max()
         .unwrap();
     let mut bytes = std::fs::read(&log).unwrap();
-    let middle = bytes.len() / 2;
+    // The log may end in padding.
+    let middle = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&log, bytes).unwrap();
     let (code, line) = refused(

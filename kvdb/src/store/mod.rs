@@ -25,6 +25,7 @@ mod slot;
 mod staging;
 mod verify;
 mod view;
+mod wal_padding;
 mod watermark;
 
 use std::collections::BTreeMap;

@@ -34,10 +34,7 @@ impl Survey {
         let (manifest, file) = watermark::open_manifest(path)?;
         let flushed = Flushed::read(file)?;
         let logs = files::on_disk(path, "log")?.split_off(&flushed.first_log);
-        let mut replay = Replay {
-            sequence: flushed.sequence,
-            gap: None,
-        };
+        let mut replay = Replay::after(flushed.sequence);
         for (number, log) in &logs {
             replay.read(*number, File::open(log)?)?;
         }

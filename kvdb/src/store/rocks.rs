@@ -14,6 +14,7 @@ use rocksdb::{
 
 use super::error::{Failure, FailureKind, Locate as _, StoreError};
 use super::staging::StagingArea;
+use super::wal_padding::WalPadding;
 use super::watermark::WatermarkFile;
 
 /// Each result of a batched lookup pins a block in the cache until it is decoded.
@@ -37,6 +38,7 @@ pub(super) struct Inner {
     poison: OnceLock<Failure>,
     staging_area: StagingArea,
     watermark: WatermarkFile,
+    padding: WalPadding,
     /// The sequence number after recovery.
     opened_at: u64,
     /// The sum of the families' version numbers at the last synced write.
@@ -54,6 +56,7 @@ impl Inner {
             rocks,
             versions: AtomicU64::new(0),
             watermark: WatermarkFile::default(),
+            padding: WalPadding::default(),
             read: ReadOptions::default(),
             poison: OnceLock::new(),
             fsync_times: Histogram::default(),
@@ -248,14 +251,17 @@ impl Inner {
         self.check_poison()?;
         if durability == Durability::Sync {
             self.close_old_logs()?;
+            self.padding.before_sync(self.rocks.path());
         }
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Sync);
         // A lower bound for the batch's last sequence number. Reading it afterwards could include another thread's unsynced write.
         let sequence = self.rocks.latest_sequence_number() + batch.len() as u64;
         let sync_began = (durability == Durability::Sync).then(crate::clock::now);
-        self.rocks
-            .write_opt(batch, &options)
+        self.padding
+            .write(batch.size_in_bytes(), || {
+                self.rocks.write_opt(batch, &options)
+            })
             .map_err(|error| self.fail(error))?;
         if let Some(began) = sync_began {
             self.fsync_times.observe(began.elapsed());
@@ -291,6 +297,7 @@ impl Inner {
                 ..Failure::of(error)
             })
         };
+        self.padding.before_sync(self.rocks.path());
         let sequence = self.rocks.latest_sequence_number();
         let began = crate::clock::now();
         self.rocks.flush_wal(true).map_err(failed)?;

@@ -5,11 +5,12 @@
 //!
 //! Both files consist of 32 KiB blocks of fragments: masked CRC-32C (u32 le) of the rest, length (u16 le), kind, data. A long
 //! record spans several fragments. A log record is a write batch, which starts with its sequence number (u64 le) and its
-//! number of writes (u32 le). A manifest record is a list of tagged fields.
+//! number of writes (u32 le). A manifest record is a list of tagged fields. Zeros at the end of a file are padding.
 
 use std::io::{self, Read};
 
-const BLOCK_BYTES: usize = 32 << 10;
+/// The size of a block of the log and of the manifest.
+pub const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
 const FULL: u8 = 1;
 const FIRST: u8 = 2;
@@ -94,9 +95,21 @@ pub struct Replay {
     /// The highest sequence number recovered. Starts at [`Flushed::sequence`].
     pub sequence: u64,
     pub gap: Option<Gap>,
+    /// The last sequence number read from a log.
+    logged: Option<u64>,
+    /// Zeros that ended a log, until the next write shows whether they replaced any.
+    padding: Option<Gap>,
 }
 
 impl Replay {
+    /// Starts after the highest sequence number in tables.
+    pub fn after(sequence: u64) -> Self {
+        Self {
+            sequence,
+            ..Self::default()
+        }
+    }
+
     /// Continues with the next log.
     pub fn read(&mut self, log: u64, contents: impl Read) -> io::Result<()> {
         let mut here = Gap {
@@ -107,9 +120,19 @@ impl Replay {
         };
         scan(contents, |item| {
             let Item::Record { head, end } = item else {
-                self.gap.get_or_insert(here);
+                if matches!(item, Item::Padding) && self.gap.is_none() {
+                    self.padding.get_or_insert(here);
+                } else {
+                    self.gap.get_or_insert(here);
+                }
                 return;
             };
+            if let Some((first, count @ 1..)) = batch(head) {
+                // Tables cannot vouch for zeroed writes, since families are flushed separately.
+                let skips = self.logged != first.checked_sub(1);
+                self.gap = self.padding.take().filter(|_| skips).or(self.gap);
+                self.logged = Some(first.saturating_add(count - 1));
+            }
             match (batch(head), &mut self.gap) {
                 // RocksDB starts a log with an empty batch after a recovery.
                 (None | Some((_, 0)), _) => {}
@@ -141,8 +164,13 @@ fn batch(head: &[u8]) -> Option<(u64, u64)> {
 }
 
 enum Item<'a> {
-    Record { head: &'a [u8], end: u64 },
+    Record {
+        head: &'a [u8],
+        end: u64,
+    },
     Corrupt,
+    /// Zeros up to the end of the file.
+    Padding,
 }
 
 /// Reports each complete record, and the corruption between them.
@@ -151,6 +179,8 @@ fn scan(mut file: impl Read, mut report: impl FnMut(Item<'_>)) -> io::Result<()>
     let mut head = Vec::with_capacity(HEAD_BYTES);
     let mut read = 0;
     let mut in_record = false;
+    // Zeros are corruption only if something follows them.
+    let mut after_zeros = false;
     loop {
         block.clear();
         read += file
@@ -159,11 +189,21 @@ fn scan(mut file: impl Read, mut report: impl FnMut(Item<'_>)) -> io::Result<()>
             .read_to_end(&mut block)? as u64;
         let mut rest = block.as_slice();
         while rest.len() >= HEADER_BYTES {
+            if is_zero(rest) {
+                (after_zeros, rest) = (true, &[]);
+                break;
+            }
+            if std::mem::take(&mut after_zeros) {
+                report(Item::Corrupt);
+                in_record = false;
+            }
             let Some((kind, data)) = fragment(rest) else {
                 report(Item::Corrupt);
                 in_record = false;
-                // The length may be corrupt, so the next fragment could start at any byte.
-                rest = rest.get(1..).unwrap_or_default();
+                // The length may be corrupt, so the next fragment could start at any byte. Its kind is not zero.
+                let zeros = rest.iter().take_while(|byte| **byte == 0).count();
+                let skipped = zeros.saturating_sub(HEADER_BYTES).max(1);
+                rest = rest.get(skipped..).unwrap_or_default();
                 continue;
             };
             rest = rest.get(HEADER_BYTES + data.len()..).unwrap_or_default();
@@ -189,10 +229,16 @@ fn scan(mut file: impl Read, mut report: impl FnMut(Item<'_>)) -> io::Result<()>
             // The rest of a full block is padding; here it is the start of a header.
             if in_record || !rest.is_empty() {
                 report(Item::Corrupt);
+            } else if after_zeros {
+                report(Item::Padding);
             }
             return Ok(());
         }
     }
+}
+
+fn is_zero(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
 }
 
 /// The kind and data of the intact fragment at the start of the bytes.
@@ -235,6 +281,7 @@ pub fn judge_any(data: &[u8]) {
         .map(|len| usize::from(u16::from_be_bytes(*len)));
     let (mut log, starts) = write_log(1, lens);
     assert_eq!(followed(&log), None);
+    assert_eq!(followed(&padded(&log)), None);
     let cut = (usize::from(u16::from_be_bytes([high, low])) * log.len()) >> 16;
     assert_ne!(followed(&log[..cut]), Some(true), "cut at {cut}");
     if let Some((_, before @ [_, ..])) = starts.split_last() {
@@ -245,11 +292,13 @@ pub fn judge_any(data: &[u8]) {
 }
 
 #[cfg(any(test, feature = "fuzzing"))]
+fn padded(log: &[u8]) -> Vec<u8> {
+    [log, &vec![0; 2 * BLOCK_BYTES - log.len() % BLOCK_BYTES]].concat()
+}
+
+#[cfg(any(test, feature = "fuzzing"))]
 fn replay(sequence: u64, logs: &[&[u8]]) -> Replay {
-    let mut replay = Replay {
-        sequence,
-        gap: None,
-    };
+    let mut replay = Replay::after(sequence);
     for (number, log) in (0..).zip(logs) {
         assert!(replay.read(number, *log).is_ok());
     }
@@ -343,10 +392,26 @@ mod tests {
                 (1, Some(true))
             );
         }
-        assert_eq!(
-            outcome(&[&[log, vec![0; 70_000]].concat()]),
-            (2, Some(false))
-        );
+    }
+
+    #[test]
+    fn trailing_zeros_are_padding_unless_they_replace_writes() {
+        let (log, starts) = write_log(1, [100, 100]);
+        let (next, _) = write_log(3, [9]);
+        assert_eq!(outcome(&[&padded(&log)]), (2, None));
+        assert_eq!(outcome(&[&padded(&log), &padded(&next)]), (3, None));
+        let torn = padded(&log[..log.len() - 1]);
+        assert_eq!(outcome(&[&torn]), (1, Some(false)));
+        let hole = [padded(&log), next.clone()].concat();
+        assert_eq!(outcome(&[&hole]), (2, Some(true)));
+        // Another family's flush has covered the sequence numbers of the zeroed writes.
+        for offset in starts {
+            let gap = replay(2, &[&padded(&log[..offset]), &next]).gap.unwrap();
+            assert_eq!(
+                (gap.log, gap.offset, gap.followed),
+                (0, offset as u64, true)
+            );
+        }
     }
 
     #[test]
@@ -369,12 +434,7 @@ mod tests {
             missing: true,
         };
         assert_eq!(replay(3, &logs).gap, Some(gap));
-        assert_eq!(
-            replay(4, &logs),
-            Replay {
-                sequence: 5,
-                gap: None
-            }
-        );
+        let complete = replay(4, &logs);
+        assert_eq!((complete.sequence, complete.gap), (5, None));
     }
 }

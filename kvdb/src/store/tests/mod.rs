@@ -6,6 +6,7 @@ mod damage;
 mod lost_files;
 mod migrate;
 mod open;
+mod padding;
 mod reads;
 mod removal;
 mod space;
