@@ -27,14 +27,15 @@ use libp2p::identity::Keypair;
 use libp2p::swarm::dial_opts::PeerCondition;
 use libp2p::{PeerId, Stream, StreamProtocol};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc, oneshot};
 
 use super::EventSource;
 use super::app_streams::Streams;
 use super::handle::{Command, NetHandle, Shared};
 use super::options::{NetworkError, NetworkOptions};
-use super::streams::{Link, StreamEvent, longest_queue, verifiers};
+use super::streams::{Link, StreamEvent, longest_queue};
 use super::swarm::{Event, Network};
+use super::verifier::BlockVerifier;
 
 /// The sync protocol.
 const SYNC: StreamProtocol = StreamProtocol::new("/kvdb/sync/1");
@@ -157,7 +158,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         shared,
         durable,
         reports,
-        verifiers: verifiers(),
+        verifier: Arc::default(),
         queued: Arc::default(),
         done,
     };
@@ -209,7 +210,7 @@ pub(super) struct Driver<B: Backend> {
     shared: Arc<Mutex<Shared>>,
     durable: broadcast::Sender<DatabaseId>,
     reports: mpsc::Sender<(PeerId, u64, StreamEvent)>,
-    verifiers: Arc<Semaphore>,
+    verifier: Arc<BlockVerifier>,
     /// Bytes queued for all peers.
     queued: Arc<AtomicUsize>,
     done: mpsc::Sender<Done<B::View>>,
@@ -272,8 +273,8 @@ impl<B: Backend> Driver<B> {
     }
 
     fn link(&self, stream: Stream, peer: PeerId, epoch: u64) -> Link {
-        let (verifiers, queued) = (Arc::clone(&self.verifiers), Arc::clone(&self.queued));
-        Link::start(stream, peer, epoch, self.reports.clone(), verifiers, queued)
+        let (verifier, queued) = (Arc::clone(&self.verifier), Arc::clone(&self.queued));
+        Link::start(stream, peer, epoch, self.reports.clone(), verifier, queued)
     }
 
     fn now(&self) -> Moment {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::snapshot::Chunk;
-use crdt::{Block, Zip215};
 use futures::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 };
@@ -22,12 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::verifier::CachingVerifier;
-
-/// Up to this many signatures are verified inline, which is cheaper than a thread switch.
-const VERIFY_INLINE: usize = 4;
-/// The same for bytes.
-const VERIFY_INLINE_BYTES: usize = 64 << 10;
+use super::verifier::BlockVerifier;
 
 /// Written blocks are reported in steps, because each report wakes the driver. The unreported rest
 /// is too small to fill the peer's queue.
@@ -39,13 +33,6 @@ const INITIAL_BUFFER_BYTES: usize = BLOCKS_FRAME_BYTES + (4 << 10);
 /// would stop large blocks on slow links; a per-byte timeout would let a trickling peer hold a
 /// stream and its buffer for days.
 const PIECE_BYTES: usize = 128 << 10;
-
-/// Permits for signature verification: one fewer than the cores, so that a flood leaves one for
-/// other work.
-pub(super) fn verifiers() -> Arc<Semaphore> {
-    let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    Arc::new(Semaphore::new(threads.saturating_sub(1).max(1)))
-}
 
 /// A stream event. Blocks hold part of their peer's memory budget until merged.
 pub(super) type StreamEvent = kvdb_proto::replication::machine::StreamEvent<OwnedSemaphorePermit>;
@@ -113,7 +100,7 @@ impl Link {
         peer: PeerId,
         epoch: u64,
         reports: Reports,
-        verifiers: Arc<Semaphore>,
+        verifier: Arc<BlockVerifier>,
         all: Arc<AtomicUsize>,
     ) -> Self
     where
@@ -130,7 +117,7 @@ impl Link {
         tokio::spawn(writer.run(BufWriter::new(writing), queue, gone));
         let reader = tokio::spawn(async move {
             let reading = BufReader::with_capacity(64 << 10, reading);
-            if let Err(error) = read(reading, peer, epoch, &reports, &verifiers).await {
+            if let Err(error) = read(reading, peer, epoch, &reports, &verifier).await {
                 let event = match error {
                     ReadError::Wire(error) => StreamEvent::Garbage(error.to_string()),
                     error => StreamEvent::Ended(error.to_string()),
@@ -291,7 +278,7 @@ async fn read<R: AsyncRead + Unpin>(
     peer: PeerId,
     epoch: u64,
     reports: &Reports,
-    verifiers: &Arc<Semaphore>,
+    verifier: &BlockVerifier,
 ) -> Result<(), ReadError> {
     let room = Arc::new(Semaphore::new(PEER_UNMERGED_BYTES));
     let mut wait = Some(HELLO_TIMEOUT);
@@ -319,7 +306,7 @@ async fn read<R: AsyncRead + Unpin>(
                 let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else {
                     return Ok(());
                 };
-                match verify(blocks, verifiers).await {
+                match verifier.verify(blocks).await {
                     Ok(blocks) => StreamEvent::Blocks(database, blocks, permit),
                     Err(error) => StreamEvent::Garbage(error),
                 }
@@ -330,34 +317,6 @@ async fn read<R: AsyncRead + Unpin>(
             return Ok(());
         }
     }
-}
-
-async fn verify(blocks: Vec<Bytes>, verifiers: &Arc<Semaphore>) -> Result<Vec<Block>, String> {
-    let small = blocks.len() <= VERIFY_INLINE
-        && blocks.iter().map(Bytes::len).sum::<usize>() <= VERIFY_INLINE_BYTES;
-    let turn = Arc::clone(verifiers)
-        .acquire_owned()
-        .await
-        .map_err(|error| error.to_string())?;
-    let check = move || -> Result<Vec<Block>, String> {
-        // Hold the permit until verification ends, even if the reader is cancelled.
-        let _turn = turn;
-        let verdicts = if small {
-            Block::verify_all(blocks, &mut CachingVerifier)
-        } else {
-            Block::verify_all(blocks, &mut Zip215(rand::rng()))
-        };
-        verdicts
-            .into_iter()
-            .map(|verdict| verdict.map_err(|error| error.to_string()))
-            .collect()
-    };
-    if small {
-        return check();
-    }
-    tokio::task::spawn_blocking(check)
-        .await
-        .unwrap_or_else(|error| Err(error.to_string()))
 }
 
 async fn read_exact<R: AsyncRead + Unpin>(
@@ -589,7 +548,7 @@ mod tests {
             PeerId::random(),
             1,
             reports,
-            verifiers(),
+            Arc::default(),
             Arc::clone(&all),
         );
         let frame = Frame::Blocks {
@@ -627,7 +586,7 @@ mod tests {
                     peer,
                     1,
                     reports.clone(),
-                    verifiers(),
+                    Arc::default(),
                     Arc::clone(&all),
                 ),
             )
@@ -676,14 +635,15 @@ mod tests {
         }
         .encode();
         let stream = futures::io::Cursor::new(framed(&frame).repeat(room + 10));
-        let ((reports, mut events), verifiers) = (mpsc::channel(room + 10), verifiers());
+        let ((reports, mut events), verifier) =
+            (mpsc::channel(room + 10), BlockVerifier::default());
         // Without tokio's budget it goes on until it has to wait.
         let reader = tokio::task::coop::unconstrained(read(
             stream,
             PeerId::random(),
             1,
             &reports,
-            &verifiers,
+            &verifier,
         ));
         let mut reader = pin!(reader);
         assert!(futures::poll!(reader.as_mut()).is_pending());
@@ -700,9 +660,10 @@ mod tests {
 
     #[tokio::test]
     async fn forged_blocks_are_rejected() {
-        let verifiers = verifiers();
+        let verifier = BlockVerifier::default();
         assert!(
-            verify(vec![Bytes::from_static(b"no block")], &verifiers)
+            verifier
+                .verify(vec![Bytes::from_static(b"no block")])
                 .await
                 .is_err()
         );
@@ -712,12 +673,12 @@ mod tests {
         let good: Vec<Bytes> = (0..10)
             .map(|i| engine.put(db, &format!("/k{i}"), b"v").0.bytes().clone())
             .collect();
-        assert_eq!(verify(good.clone(), &verifiers).await.unwrap().len(), 10);
+        assert_eq!(verifier.verify(good.clone()).await.unwrap().len(), 10);
         let mut bad = good;
         let mut last = bad[9].to_vec();
         *last.last_mut().unwrap() ^= 1;
         bad[9] = last.into();
-        assert!(verify(bad, &verifiers).await.is_err());
+        assert!(verifier.verify(bad).await.is_err());
     }
 
     #[tokio::test]
@@ -728,7 +689,7 @@ mod tests {
             PeerId::random(),
             1,
             reports,
-            verifiers(),
+            Arc::default(),
             Arc::default(),
         );
         let part = Frame::Ack {

@@ -1,36 +1,88 @@
-//! Signature verification that skips blocks which another peer has just delivered.
+//! Verifies the blocks of all sync streams, skipping signatures that another peer has just delivered.
 
-use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
-use crdt::{Signed, Verifier, Zip215};
+use bytes::Bytes;
+use crdt::{Block, Signed, Verifier, Zip215};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
-/// Valid signatures that each thread remembers. A signed message is a short hash.
-const REMEMBERED: usize = 16;
+/// Up to this many signatures are verified inline, which is cheaper than a thread switch.
+const MAX_INLINE_BLOCKS: usize = 4;
+/// The same for bytes.
+const MAX_INLINE_BYTES: usize = 64 << 10;
+/// Valid signatures that are cached. A signed message is a short hash.
+const CACHED_SIGNATURES: usize = 32;
 
-thread_local! {
-    static VALID: RefCell<VecDeque<Signed>> = const { RefCell::new(VecDeque::new()) };
+#[derive(Debug)]
+pub(super) struct BlockVerifier {
+    /// One permit fewer than the cores, so that a flood leaves one for other work.
+    permits: Arc<Semaphore>,
+    cache: SignatureCache,
+}
+
+impl Default for BlockVerifier {
+    fn default() -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        Self {
+            permits: Arc::new(Semaphore::new(cores.saturating_sub(1).max(1))),
+            cache: SignatureCache::default(),
+        }
+    }
+}
+
+impl BlockVerifier {
+    /// Decodes and verifies the blocks of a frame, or describes the first invalid one.
+    pub(super) async fn verify(&self, blocks: Vec<Bytes>) -> Result<Vec<Block>, String> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let permit = permit.map_err(|error| error.to_string())?;
+        if blocks.len() <= MAX_INLINE_BLOCKS
+            && blocks.iter().map(Bytes::len).sum::<usize>() <= MAX_INLINE_BYTES
+        {
+            return verify_all(blocks, &mut &self.cache);
+        }
+        let verify = move || {
+            // Hold the permit until verification ends, even if the reader is cancelled.
+            let _permit = permit;
+            verify_all(blocks, &mut Zip215(rand::rng()))
+        };
+        tokio::task::spawn_blocking(verify)
+            .await
+            .unwrap_or_else(|error| Err(error.to_string()))
+    }
+}
+
+fn verify_all(blocks: Vec<Bytes>, verifier: &mut dyn Verifier) -> Result<Vec<Block>, String> {
+    Block::verify_all(blocks, verifier)
+        .into_iter()
+        .map(|verdict| verdict.map_err(|error| error.to_string()))
+        .collect()
 }
 
 /// For live traffic, which has few blocks per frame and gains little from batch verification.
-pub(super) struct CachingVerifier;
+#[derive(Debug, Default)]
+struct SignatureCache(Mutex<VecDeque<Signed>>);
 
-impl Verifier for CachingVerifier {
-    fn verify(&mut self, batch: &[Signed]) -> Vec<bool> {
-        VALID.with_borrow_mut(|valid| batch.iter().map(|signed| verify(valid, signed)).collect())
+impl SignatureCache {
+    fn is_valid(&self, signed: &Signed) -> bool {
+        if self.0.lock().contains(signed) {
+            return true;
+        }
+        let is_valid = Zip215(rand::rng()).verify(std::slice::from_ref(signed)) == [true];
+        if is_valid {
+            let mut valid = self.0.lock();
+            valid.push_front(signed.clone());
+            valid.truncate(CACHED_SIGNATURES);
+        }
+        is_valid
     }
 }
 
-fn verify(valid: &mut VecDeque<Signed>, signed: &Signed) -> bool {
-    if valid.contains(signed) {
-        return true;
+impl Verifier for &SignatureCache {
+    fn verify(&mut self, batch: &[Signed]) -> Vec<bool> {
+        batch.iter().map(|signed| self.is_valid(signed)).collect()
     }
-    let is_valid = Zip215(rand::rng()).verify(std::slice::from_ref(signed)) == [true];
-    if is_valid {
-        valid.push_front(signed.clone());
-        valid.truncate(REMEMBERED);
-    }
-    is_valid
 }
 
 #[cfg(test)]
@@ -51,8 +103,9 @@ mod tests {
         message.message = b"b".to_vec();
         key.public_key = Ed25519Signer::from_seed([2; 32]).public_key();
         let batch = [good, message, key];
+        let mut cache = &SignatureCache::default();
         for _ in 0..2 {
-            assert_eq!(CachingVerifier.verify(&batch), [true, false, false]);
+            assert_eq!(cache.verify(&batch), [true, false, false]);
         }
     }
 }
