@@ -27,7 +27,7 @@ mod stage;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use crdt::mutation::Defect;
@@ -68,7 +68,9 @@ pub fn registry_name() -> DatabaseName {
 /// The registry's id as a database.
 #[must_use]
 pub fn registry_id() -> DatabaseId {
-    DatabaseId::of(&registry_name(), 0)
+    // Drivers compare with it on every acknowledgement, and it is a hash.
+    static ID: LazyLock<DatabaseId> = LazyLock::new(|| DatabaseId::of(&registry_name(), 0));
+    *ID
 }
 
 /// More than half.
