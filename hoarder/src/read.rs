@@ -228,38 +228,32 @@ impl Reader {
     /// The winning value at a key.
     pub async fn get(&self, key: &Key) -> Result<Served<Option<Entry>>, ReadFailure> {
         let query = Query::Get(key.clone());
-        let opened = match &self.source {
-            // A forwarded call shares the member's link, which is cheaper than a stream per get.
-            Source::AnyHolder(fleet) if self.options.at.is_none() => {
-                let started = driver::now();
-                let request = self.request(query);
-                match fleet.open_here(&request).await {
-                    Err(failure) if matches!(failure.kind, FailureKind::NotHolder(_)) => {
-                        let deadline = request.timeout.saturating_sub(started.elapsed());
-                        if deadline.is_zero() {
-                            return Err(request.timed_out());
-                        }
-                        let options = ReadOptions {
-                            deadline,
-                            ..self.options
-                        };
-                        let done = Box::pin(fleet.get(&self.database, key, options)).await?;
-                        return Ok(Served {
-                            value: done.entry,
-                            served_by: done.served_by,
-                            stale: done.stale,
-                        });
-                    }
-                    opened => opened,
-                }
-            }
+        let (Source::AnyHolder(fleet), None) = (&self.source, self.options.at) else {
             // Boxed, like forwarding, to keep the future of a local get small.
-            _ => Box::pin(self.open(query)).await,
+            let entries = Box::pin(async { self.open(query).await?.entries().await });
+            return Ok(entries.await?.map(|entries| entries.into_iter().next()));
         };
-        Ok(opened?
-            .entries()
-            .await?
-            .map(|entries| entries.into_iter().next()))
+        let started = driver::now();
+        let request = self.request(query);
+        match fleet.get_here(&request, key).await {
+            Err(failure) if matches!(failure.kind, FailureKind::NotHolder(_)) => {}
+            served => return served,
+        }
+        let deadline = request.timeout.saturating_sub(started.elapsed());
+        if deadline.is_zero() {
+            return Err(request.timed_out());
+        }
+        let options = ReadOptions {
+            deadline,
+            ..self.options
+        };
+        // A forwarded call shares the member's link, which is cheaper than a stream per get.
+        let done = Box::pin(fleet.get(&self.database, key, options)).await?;
+        Ok(Served {
+            value: done.entry,
+            served_by: done.served_by,
+            stale: done.stale,
+        })
     }
 
     /// Every live value at a key with its author, winner first.

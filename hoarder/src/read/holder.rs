@@ -1,10 +1,11 @@
 //! Serves a request on this member, for a local or remote requester.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use crdt::Key;
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, Version, needs_recheck};
-use kvdb::{Database, WatchCursors};
+use kvdb::{Database, Entry, WatchCursors};
 
 use super::{FailureKind, Opened, ReadFailure, ReadStream, Served, replica};
 use crate::limits::WATCH_REPLICATION_TIMEOUT;
@@ -31,20 +32,46 @@ impl Fleet {
         let is_watch = matches!(request.query, Query::Watch(..));
         let cursors = is_watch.then(|| cursors(&database, request));
         let opened = replica::open(database, request, &self.reads.demand, cursors).await;
-        let mut records = opened.map_err(|failure| match failure.kind {
-            // The replica was handed off after it was located.
-            FailureKind::Closed | FailureKind::Dropped => ReadFailure::not_holder(Vec::new()),
-            _ => failure,
-        })?;
-        if needs_recheck(stale, located.elapsed())
-            && self.served(&request.database).await?.is_none()
-        {
-            return Err(ReadFailure::not_holder(Vec::new()));
-        }
+        let mut records = opened.map_err(redirect_if_closed)?;
+        self.recheck(request, stale, located).await?;
         if is_watch && !request.allows_stale() {
             records = until(records, self.cut_off(&request.database));
         }
         Ok(served(records, stale))
+    }
+
+    /// As [`Self::open_here`] for a get that waits for no write, but without the cost of a stream.
+    pub(super) async fn get_here(
+        &self,
+        request: &Request,
+        key: &Key,
+    ) -> Result<Served<Option<Entry>>, ReadFailure> {
+        let (database, stale) = self.checked_replica(request).await?;
+        let located = driver::now();
+        let value = replica::get(database, key)
+            .await
+            .map_err(redirect_if_closed)?;
+        self.recheck(request, stale, located).await?;
+        Ok(Served {
+            value,
+            served_by: self.me,
+            stale,
+        })
+    }
+
+    /// Fails if the read was slow and this member is no longer a ready holder.
+    async fn recheck(
+        &self,
+        request: &Request,
+        stale: bool,
+        located: Instant,
+    ) -> Result<(), ReadFailure> {
+        if needs_recheck(stale, located.elapsed())
+            && Box::pin(self.served(&request.database)).await?.is_none()
+        {
+            return Err(ReadFailure::not_holder(Vec::new()));
+        }
+        Ok(())
     }
 
     /// The local replica after any quorum check, and whether it is stale.
@@ -56,9 +83,8 @@ impl Fleet {
             at: None,
             deadline: request.timeout,
         };
-        let readable = self.readable(&request.database, options);
-        let serving = tokio::time::timeout(request.timeout, readable).await;
-        match serving.unwrap_or(Err(FleetError::NotReady)) {
+        let readable = self.readable_within(&request.database, options, Duration::ZERO);
+        match readable.await {
             Ok(Serving::Here(database)) => Ok((database, false)),
             Ok(Serving::Stale(database, _)) if request.allows_stale() => Ok((database, true)),
             Ok(Serving::There(holders) | Serving::Stale(_, holders)) => {
@@ -67,6 +93,14 @@ impl Fleet {
             Err(FleetError::NotReady) => Err(ReadFailure::not_holder(Vec::new())),
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+/// The replica may have been handed off after it was located.
+fn redirect_if_closed(failure: ReadFailure) -> ReadFailure {
+    match failure.kind {
+        FailureKind::Closed | FailureKind::Dropped => ReadFailure::not_holder(Vec::new()),
+        _ => failure,
     }
 }
 

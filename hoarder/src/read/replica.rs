@@ -6,7 +6,8 @@ use crdt::{Dot, Key};
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::read::{Query, Record, Request};
 use kvdb::{
-    Database, HoldersError, ListItem, WaitError, WatchCursors, WatchFrom, WatchStream, WriteError,
+    Database, Entry, HoldersError, ListItem, WaitError, WatchCursors, WatchFrom, WatchStream,
+    WriteError,
 };
 use tokio::time::timeout;
 
@@ -51,10 +52,7 @@ pub(super) async fn open(
             return Ok(updates(events, cursors));
         }
         Query::Get(key) => {
-            let entry = match database.get_cached(&key) {
-                Ok(entry) => entry,
-                Err(kvdb::NotCached) => blocking(move || Ok(database.get(&key)?)).await?,
-            };
+            let entry = get(database, &key).await?;
             Vec::from_iter(entry.map(ListItem::Entry).map(Record::Item))
         }
         Query::Siblings { key, authors } => {
@@ -85,6 +83,15 @@ pub(super) async fn open(
         }
     };
     Ok(stream::iter(records).map(Ok).boxed())
+}
+
+/// Reads a key, on a blocking thread unless it is cached.
+pub(super) async fn get(database: Database, key: &Key) -> Result<Option<Entry>, ReadFailure> {
+    if let Ok(entry) = database.get_cached(key) {
+        return Ok(entry);
+    }
+    let key = key.clone();
+    blocking(move || Ok(database.get(&key)?)).await
 }
 
 fn siblings(database: &Database, key: &Key, authors: bool) -> Result<Vec<Record>, ReadFailure> {
