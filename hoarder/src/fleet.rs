@@ -10,6 +10,7 @@ mod reading;
 mod recovery;
 mod replicas;
 mod types;
+mod writes;
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
@@ -143,12 +144,22 @@ impl Fleet {
         database: &DatabaseName,
         options: ReadOptions,
     ) -> Result<Serving, FleetError> {
+        self.readable_within(database, options, ANSWER_GRACE).await
+    }
+
+    /// As [`Fleet::readable`], waiting for the driver until `grace` after the deadline.
+    pub(crate) async fn readable_within(
+        &self,
+        database: &DatabaseName,
+        options: ReadOptions,
+        grace: Duration,
+    ) -> Result<Serving, FleetError> {
         let options = ReadOptions {
             deadline: options.deadline.min(MAX_DEADLINE),
             ..options
         };
         let asked = self.ask_synced(|reply| Command::Readable(database.clone(), options, reply));
-        tokio::time::timeout(options.deadline + ANSWER_GRACE, asked)
+        tokio::time::timeout(options.deadline + grace, asked)
             .await
             .map_err(|_| FleetError::NotReady)?
     }
@@ -248,7 +259,8 @@ impl Fleet {
     ) -> Result<T, FleetError> {
         match self.ask(&command).await?.map_err(Into::into) {
             Err(FleetError::NoDatabase | FleetError::Registry(RegistryError::NotThere)) => {
-                self.sync_registry(DEFAULT_DEADLINE).await?;
+                // Boxed to keep the future of every read small.
+                Box::pin(self.sync_registry(DEFAULT_DEADLINE)).await?;
                 self.ask(&command).await?.map_err(Into::into)
             }
             answered => answered,

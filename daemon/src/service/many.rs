@@ -1,7 +1,6 @@
 //! Many independent gets or writes, each with its own authorization and result.
 
-use futures::future::join_all;
-use kvdb::{Entry, Expiry, Key, Op, RequestId};
+use kvdb::{Batch, Entry, Expiry, Key, Op, RequestId};
 use kvdb_client::api::{FoundValue, GetResult, GetResults, WriteResult, WriteResults};
 
 use super::grant::Target;
@@ -58,7 +57,7 @@ fn get_result(entry: Option<Entry>) -> GetResult {
 }
 
 impl Write<'_> {
-    /// Submits all valid writes before waiting for any, so that they share group commits.
+    /// Runs the valid writes concurrently.
     pub(crate) async fn many(
         &self,
         writes: Vec<Result<(Op, Option<RequestId>), Problem>>,
@@ -66,18 +65,21 @@ impl Write<'_> {
         let service = self
             .caller
             .authorize_in(Scope::Write, &self.database, Target::NoKeys)?;
-        let calls = writes.into_iter().map(|write| async move {
+        let mut admitted = Vec::with_capacity(writes.len());
+        let admit = |write: Result<_, Problem>| {
             let (op, request) = write?;
-            let write = Write {
-                database: self.database.clone(),
-                request,
-                ..*self
-            };
-            write.one(op).await
+            let batch = Batch::from(op);
+            self.authorize(&batch)?;
+            admitted.push((batch, request));
+            Ok(())
+        };
+        let verdicts: Vec<Result<(), Problem>> = writes.into_iter().map(admit).collect();
+        let mut responses = self.each(service, admitted).await.into_iter();
+        let results = verdicts.into_iter().filter_map(|verdict| match verdict {
+            Ok(()) => responses.next(),
+            Err(problem) => Some(Err(problem)),
         });
-        // The scheduler's budget would otherwise interrupt the submission of a large request.
-        let results = tokio::task::unconstrained(join_all(calls)).await;
-        let results = results.into_iter().map(|result| match result {
+        let results = results.map(|result| match result {
             Ok(written) => WriteResult::Written(written.into()),
             Err(problem) => WriteResult::Error(problem.0.into()),
         });

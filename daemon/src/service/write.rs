@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use hoarder::limits::MAX_HOLDERS;
+use hoarder::{FleetError, WriteDone};
 use kvdb::{Batch, DatabaseName, Dot, Op, OpOutcome, RequestId};
 use kvdb_client::api::WriteResponse;
 use kvdb_client::{Durability, Written};
@@ -29,29 +31,65 @@ pub(crate) struct Write<'a> {
 impl Write<'_> {
     /// Puts or deletes one key.
     pub(crate) async fn one(&self, op: Op) -> Result<WriteResponse, Problem> {
-        let mut response = self.batch(op.into()).await?;
-        let written = &mut response.written;
-        written.op = written.ops.take().and_then(|mut ops| ops.pop());
-        Ok(response)
+        self.batch(op.into()).await.map(single)
     }
 
     /// Writes a batch atomically.
     pub(crate) async fn batch(&self, batch: Batch) -> Result<WriteResponse, Problem> {
-        let service =
-            self.caller
-                .authorize_in(Scope::Write, &self.database, Target::Ops(batch.ops()))?;
-        let (durability, written) = match service.member() {
-            Some(member) => {
-                let written = self.in_fleet(service, member, batch).await?;
-                (self.applied_durability(member, &written).await, written)
-            }
-            None => (None, self.standalone(service, batch).await?),
+        let service = self.authorize(&batch)?;
+        let Some(member) = service.member() else {
+            return Ok(WriteResponse {
+                written: self.standalone(service, batch).await?,
+                durability: None,
+            });
         };
-        let durability = durability.map(durability_name);
-        Ok(WriteResponse {
-            written,
-            durability,
-        })
+        let began = Instant::now();
+        let (request, batch) = self.for_fleet(batch, self.request);
+        let options = self.fleet_options(member);
+        let outcome = member.fleet.batch(&self.database, batch, options).await;
+        self.fleet_response(service, member, (request, began), outcome)
+            .await
+    }
+
+    /// Runs independent writes together, so that they share group commits. Returns one result for each.
+    pub(super) async fn each(
+        &self,
+        service: &Service,
+        writes: Vec<(Batch, Option<RequestId>)>,
+    ) -> Vec<Result<WriteResponse, Problem>> {
+        let Some(member) = service.member() else {
+            let write = |(batch, request)| async move {
+                let database = self.database.clone();
+                let write = Write {
+                    database,
+                    request,
+                    ..*self
+                };
+                write.batch(batch).await.map(single)
+            };
+            // The scheduler's budget would otherwise interrupt the submission of a large request.
+            return tokio::task::unconstrained(join_all(writes.into_iter().map(write))).await;
+        };
+        let began = Instant::now();
+        let identify = |(batch, request)| self.for_fleet(batch, request);
+        let (requests, batches): (Vec<_>, Vec<_>) = writes.into_iter().map(identify).unzip();
+        let options = self.fleet_options(member);
+        let outcomes = member
+            .fleet
+            .batches(&self.database, &batches, options)
+            .await;
+        let mut responses = Vec::with_capacity(outcomes.len());
+        for (request, outcome) in requests.into_iter().zip(outcomes) {
+            let response = self.fleet_response(service, member, (request, began), outcome);
+            responses.push(response.await.map(single));
+        }
+        responses
+    }
+
+    pub(super) fn authorize(&self, batch: &Batch) -> Result<&Service, Problem> {
+        let target = Target::Ops(batch.ops());
+        self.caller
+            .authorize_in(Scope::Write, &self.database, target)
     }
 
     async fn applied_durability(
@@ -91,39 +129,59 @@ impl Write<'_> {
         Ok(written(done.dot, &done.ops))
     }
 
-    async fn in_fleet(
-        &self,
-        service: &Service,
-        member: &Member,
-        batch: Batch,
-    ) -> Result<Written, Problem> {
-        let began = Instant::now();
-        // Every fleet write has an id, so that an error can say how to retry it safely.
-        let request = self.request.unwrap_or_else(hoarder::new_request);
-        let options = hoarder::WriteOptions {
+    /// Every fleet write has an id, so that an error can say how to retry it safely.
+    fn for_fleet(&self, batch: Batch, request: Option<RequestId>) -> (RequestId, Batch) {
+        let request = request.unwrap_or_else(hoarder::new_request);
+        (request, batch.request(self.caller.request_id(request)))
+    }
+
+    fn fleet_options(&self, member: &Member) -> hoarder::WriteOptions {
+        hoarder::WriteOptions {
             durability: self.durability.map(fleet_durability),
             attempt: self.attempt,
             deadline: self.deadline.unwrap_or(member.deadline),
             ..Default::default()
-        };
-        let batch = batch.request(self.caller.request_id(request));
-        let outcome = member.fleet.batch(&self.database, batch, options).await;
-        let took = began.elapsed();
-        service.metrics.fleet_write(outcome.as_ref().err(), took);
-        let request = format!("{:032x}", u128::from_be_bytes(request.0));
-        match outcome {
-            Ok(done) => Ok(Written {
-                holders: Some(done.holders.into_iter().map(peer_text).collect()),
-                confirmed: Some(done.confirmed),
-                stale: done.stale.then_some(true),
-                served_by: Some(peer_text(done.served_by)),
-                request: Some(request),
-                took_ms: Some((took.as_secs_f64() * 1e6).round() / 1e3),
-                ..written(done.dot, &done.ops)
-            }),
-            Err(error) => Err(in_database(&self.database, error).with_request(request)),
         }
     }
+
+    async fn fleet_response(
+        &self,
+        service: &Service,
+        member: &Member,
+        (request, began): (RequestId, Instant),
+        outcome: Result<WriteDone, FleetError>,
+    ) -> Result<WriteResponse, Problem> {
+        let took = outcome
+            .as_ref()
+            .map_or_else(|_| began.elapsed(), |done| done.took);
+        service.metrics.fleet_write(outcome.as_ref().err(), took);
+        let request = format!("{:032x}", u128::from_be_bytes(request.0));
+        let done = match outcome {
+            Ok(done) => done,
+            Err(error) => return Err(in_database(&self.database, error).with_request(request)),
+        };
+        let written = Written {
+            holders: Some(done.holders.into_iter().map(peer_text).collect()),
+            confirmed: Some(done.confirmed),
+            stale: done.stale.then_some(true),
+            served_by: Some(peer_text(done.served_by)),
+            request: Some(request),
+            took_ms: Some((took.as_secs_f64() * 1e6).round() / 1e3),
+            ..written(done.dot, &done.ops)
+        };
+        let durability = self.applied_durability(member, &written).await;
+        Ok(WriteResponse {
+            written,
+            durability: durability.map(durability_name),
+        })
+    }
+}
+
+/// Reports the outcome of a batch's only op as `op`.
+fn single(mut response: WriteResponse) -> WriteResponse {
+    let written = &mut response.written;
+    written.op = written.ops.take().and_then(|mut ops| ops.pop());
+    response
 }
 
 fn written(dot: Option<Dot>, ops: &[OpOutcome]) -> Written {

@@ -16,6 +16,9 @@ use crate::fleet::{DatabaseSettings, FleetError, Placement, ReadOptions, Serving
 
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 
+/// One attempt of a call, with the channel for its response.
+type Attempt = (RequestId, Operation, oneshot::Sender<(Code, Answer)>);
+
 /// A request, with the channel for its result.
 pub(crate) enum Command {
     Call(
@@ -25,6 +28,8 @@ pub(crate) enum Command {
         Duration,
         oneshot::Sender<(Code, Answer)>,
     ),
+    /// Calls that share a database and a timeout, and so can share a group commit.
+    Calls(DatabaseName, Duration, Vec<Attempt>),
     Serving(DatabaseName, oneshot::Sender<Result<Serving, FleetError>>),
     Readable(
         DatabaseName,
@@ -74,8 +79,10 @@ impl Driver {
                 let _ = reply.send(Err(FleetError::NotReady));
             }
             Command::Call(name, request, operation, patience, reply) => {
-                self.call(&name, request, operation, patience, reply).await;
+                self.call(&name, patience, [(request, operation, reply)])
+                    .await;
             }
+            Command::Calls(name, timeout, attempts) => self.call(&name, timeout, attempts).await,
             Command::Serving(name, reply) => self.locate(name, reply),
             Command::Readable(name, options, reply) => {
                 self.readable(token, name, options, reply).await;
@@ -165,32 +172,35 @@ impl Driver {
     async fn call(
         &mut self,
         name: &DatabaseName,
-        request: RequestId,
-        operation: Operation,
-        patience: Duration,
-        reply: oneshot::Sender<(Code, Answer)>,
+        timeout: Duration,
+        attempts: impl IntoIterator<Item = Attempt>,
     ) {
-        let token = self.token;
-        let importing = self.controller.is_importing(name);
-        let current = self.controller.registry().current(name);
-        let Some((database, _)) = current.filter(|_| !importing) else {
-            let code = if importing {
-                Code::NotReady
-            } else {
-                Code::NoDatabase
-            };
-            let answer = Answer::plain(self.node.peer_id(), Bytes::new());
-            return drop(reply.send((code, answer)));
+        let database = if self.controller.is_importing(name) {
+            Err(Code::NotReady)
+        } else {
+            let current = self.controller.registry().current(name);
+            current.map(|(id, _)| id).ok_or(Code::NoDatabase)
         };
-        self.callers.insert(token, reply);
-        self.input(Input::Call {
-            token,
-            request,
-            database,
-            operation,
-            patience,
-        })
-        .await;
+        for (request, operation, reply) in attempts {
+            match database {
+                Ok(database) => {
+                    self.token += 1;
+                    self.callers.insert(self.token, reply);
+                    let call = Input::Call {
+                        token: self.token,
+                        request,
+                        database,
+                        operation,
+                        patience: timeout,
+                    };
+                    self.input(call).await;
+                }
+                Err(code) => {
+                    let answer = Answer::plain(self.node.peer_id(), Bytes::new());
+                    drop(reply.send((code, answer)));
+                }
+            }
+        }
     }
 
     async fn change(&mut self, reply: RegistryReply, input: Input) {

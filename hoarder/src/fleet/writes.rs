@@ -1,0 +1,279 @@
+//! Writes: their validation, encoding and results.
+
+use std::pin::Pin;
+
+use bytes::Bytes;
+use crdt::{DatabaseName, Key, RequestId};
+use futures::future::{MaybeDone, join_all, maybe_done};
+use hoarder_proto::wire::{Code, Operation, decode_outcomes, encode_ops};
+use kvdb::{Batch, Op, WriteRefusal};
+use tokio::sync::oneshot;
+
+use super::calls::{Call, Response, failure};
+use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions};
+use crate::driver::{Command, new_request};
+use crate::limits::{MAX_CALL_BYTES, MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
+use crate::{Durability, UnconfirmedReason};
+
+impl Fleet {
+    /// Puts a value.
+    ///
+    /// # Errors
+    /// As [`Fleet::batch`].
+    pub async fn put(
+        &self,
+        database: &DatabaseName,
+        key: &Key,
+        value: impl Into<Bytes>,
+        options: impl Into<WriteOptions>,
+    ) -> Result<WriteDone, FleetError> {
+        self.batch(database, Op::put(key.clone(), value), options)
+            .await
+    }
+
+    /// Deletes the values that the serving holder has at the key. With default options, that includes all confirmed ones.
+    ///
+    /// # Errors
+    /// As [`Fleet::batch`].
+    pub async fn delete(
+        &self,
+        database: &DatabaseName,
+        key: &Key,
+        options: impl Into<WriteOptions>,
+    ) -> Result<WriteDone, FleetError> {
+        self.batch(database, Op::delete(key.clone()), options).await
+    }
+
+    /// Writes a batch or a single [`Op`] atomically. Each op carries its own condition, seen dots and expiry. Fleet writes are
+    /// always synced, so the batch's own durability is ignored. A write that asks for at least the write quorum first catches up
+    /// with a read quorum, so it observes earlier confirmed writes.
+    ///
+    /// A batch without a request id gets a random one. Any holder that has the first attempt returns its outcome to a retry. If a
+    /// holder fails after committing but before replicating, a retry or failover can commit the write twice.
+    ///
+    /// Only the decider evaluates conditions, and only holders that agree on the decider confirm the write. A condition is not a
+    /// lock: a partition with a different view may commit a write under the same condition.
+    ///
+    /// # Errors
+    /// See [`FleetError`]; each variant says whether the write may exist.
+    ///
+    /// # Durability
+    /// A write confirmed under `require(k)` is on the disks of k nodes and survives the loss of any k − 1.
+    ///
+    /// # Cancel safety
+    /// Once the future is polled, the batch may be written even if the future is dropped. It is never written in part.
+    pub async fn batch(
+        &self,
+        database: &DatabaseName,
+        batch: impl Into<Batch>,
+        options: impl Into<WriteOptions>,
+    ) -> Result<WriteDone, FleetError> {
+        let options = options.into();
+        let (request, operation) = encode(&batch.into(), &options)?;
+        let call = Call::new(self, database, options.deadline)?;
+        written(request, call.run(request, |_| operation.clone()).await?)
+    }
+
+    /// Writes independent batches concurrently, in no particular order, and returns the result of each as [`Fleet::batch`] would.
+    /// This is cheaper than a call for each. A batch's `took` may include up to 100 ms of waiting for the others.
+    ///
+    /// # Cancel safety
+    /// As [`Fleet::batch`], for each.
+    pub async fn batches(
+        &self,
+        database: &DatabaseName,
+        batches: &[Batch],
+        options: impl Into<WriteOptions>,
+    ) -> Vec<Result<WriteDone, FleetError>> {
+        let options = options.into();
+        let groups = batches.chunks(MAX_GROUP_WRITES);
+        let groups = groups.map(|group| self.write_group(database, group, &options));
+        join_all(groups).await.into_iter().flatten().collect()
+    }
+
+    /// Submits the first attempts in one command. Each write then retries on its own.
+    async fn write_group(
+        &self,
+        database: &DatabaseName,
+        batches: &[Batch],
+        options: &WriteOptions,
+    ) -> Vec<Result<WriteDone, FleetError>> {
+        let call = match Call::new(self, database, options.deadline) {
+            Ok(call) => call,
+            Err(error) => return vec![Err(error); batches.len()],
+        };
+        let mut attempts = Vec::with_capacity(batches.len());
+        let submit = |batch| {
+            let (request, operation) = encode(batch, options)?;
+            let (reply, response) = oneshot::channel();
+            attempts.push((request, operation.clone(), reply));
+            Ok((request, operation, maybe_done(response)))
+        };
+        let mut writes: Vec<Result<_, FleetError>> = batches.iter().map(submit).collect();
+        let command = Command::Calls(database.clone(), call.remaining(), attempts);
+        let unsent = match tokio::time::timeout(call.remaining(), self.commands.send(command)).await
+        {
+            Ok(sent) => sent.err().map(|_| FleetError::Closed),
+            Err(_) => Some(FleetError::NotReady),
+        };
+        if let Some(error) = unsent {
+            let fail = |write: Result<_, _>| write.and(Err(error.clone()));
+            return writes.into_iter().map(fail).collect();
+        }
+        // Responses mostly arrive in order, so waiting for the last one first takes a single wakeup.
+        let responses = async {
+            for (_, _, response) in writes.iter_mut().flatten().rev() {
+                response.await;
+            }
+        };
+        // A slow write must not delay the retry of another for long.
+        let _ = tokio::time::timeout(RETRY_DELAY.min(call.remaining() / 4), responses).await;
+        let finish = |write: Result<(_, Operation, MaybeDone<oneshot::Receiver<_>>), _>| async {
+            let (request, operation, mut response) = write?;
+            let first = async {
+                (&mut response).await;
+                Pin::new(&mut response).take_output()?.ok()
+            };
+            let unknown = FleetError::Unknown { request };
+            let first = call.within(first).await.flatten().ok_or(unknown)?;
+            written(
+                request,
+                call.finish(request, |_| operation.clone(), first).await?,
+            )
+        };
+        // The scheduler's budget would otherwise interrupt a large group.
+        tokio::task::unconstrained(join_all(writes.into_iter().map(finish))).await
+    }
+}
+
+fn encode(batch: &Batch, options: &WriteOptions) -> Result<(RequestId, Operation), FleetError> {
+    if let Some(refusal) = WriteRefusal::of(batch.ops()) {
+        return Err(FleetError::Refused(refusal.into()));
+    }
+    let payload = encode_ops(batch.ops());
+    if payload.len() > MAX_CALL_BYTES {
+        let bytes = payload.len();
+        let refusal = WriteRefusal::BatchTooLarge { bytes };
+        return Err(FleetError::Refused(refusal.into()));
+    }
+    let conditional = batch
+        .ops()
+        .iter()
+        .filter_map(|op| op.terms.as_ref())
+        .any(|terms| terms.condition.is_some());
+    if let Some(needed) = options.durability.map(Durability::needed)
+        && !(1..=MAX_HOLDERS).contains(&needed)
+    {
+        return Err(FleetError::Durability { needed });
+    }
+    let operation = Operation::Write {
+        durability: options.durability,
+        conditional,
+        attempt: options.attempt,
+        stale: options.stale,
+        payload,
+    };
+    Ok((batch.request_id().unwrap_or_else(new_request), operation))
+}
+
+fn written(request: RequestId, (code, answer, took): Response) -> Result<WriteDone, FleetError> {
+    match code {
+        Code::Done => Ok(WriteDone {
+            dot: answer.dot,
+            ops: decode_outcomes(answer.payload).map_err(|_| FleetError::Unknown { request })?,
+            holders: answer.holders,
+            confirmed: answer.reason.is_none(),
+            served_by: answer.served_by,
+            stale: answer.stale,
+            request,
+            took,
+        }),
+        Code::Unconfirmed => Err(FleetError::Unconfirmed(Box::new(Unconfirmed {
+            dot: answer.dot,
+            holders: answer.holders,
+            served_by: answer.served_by,
+            reason: answer.reason.unwrap_or(UnconfirmedReason::Deadline),
+            request,
+            took,
+        }))),
+        code => Err(failure(code, answer).unwrap_or(FleetError::Unknown { request })),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use hoarder_proto::wire::{Answer, encode_outcomes};
+    use kvdb::{OpOutcome, PeerId};
+
+    use super::*;
+
+    fn put(id: u8, bytes: usize) -> Batch {
+        let op = Op::put(Key::parse("/k").unwrap(), vec![0; bytes]);
+        Batch::from(op).request(RequestId([id; 16]))
+    }
+
+    fn response(code: Code) -> (Code, Answer) {
+        let outcomes = encode_outcomes(&[OpOutcome::Put]);
+        (code, Answer::plain(PeerId::random(), outcomes))
+    }
+
+    #[tokio::test]
+    async fn grouped_writes_fail_and_retry_independently() {
+        let (fleet, mut commands) = Fleet::detached();
+        let driver = tokio::spawn(async move {
+            let Some(Command::Calls(_, _, attempts)) = commands.recv().await else {
+                panic!("the writes were not submitted together")
+            };
+            let attempts: Vec<_> = attempts.into_iter().map(|(.., reply)| reply).collect();
+            let [done, retried, lost, slow] = attempts.try_into().unwrap();
+            done.send(response(Code::Done)).unwrap();
+            retried.send(response(Code::NotReady)).unwrap();
+            drop(lost);
+            // The slow write ends only after the other's retry.
+            loop {
+                if let Command::Call(_, request, _, _, reply) = commands.recv().await.unwrap() {
+                    assert_eq!(request, RequestId([3; 16]));
+                    reply.send(response(Code::Done)).unwrap();
+                    return slow.send(response(Code::Unconfirmed)).unwrap();
+                }
+            }
+        });
+        let batches = [put(1, 1), put(2, 2 << 20), put(3, 1), put(4, 1), put(5, 1)];
+        let name = "a".parse().unwrap();
+        let results = fleet
+            .batches(&name, &batches, WriteOptions::default())
+            .await;
+        let [
+            Ok(done),
+            Err(FleetError::Refused(_)),
+            Ok(retried),
+            Err(FleetError::Unknown { request }),
+            Err(FleetError::Unconfirmed(slow)),
+        ] = &results[..]
+        else {
+            panic!("{results:?}")
+        };
+        let requests = [done.request, retried.request, *request, slow.request];
+        assert_eq!(requests, [1, 3, 4, 5].map(|id| RequestId([id; 16])));
+        driver.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn grouped_writes_end_at_the_deadline_if_the_driver_hangs() {
+        let (fleet, _commands) = Fleet::detached();
+        let options = WriteOptions {
+            deadline: Duration::from_millis(10),
+            ..WriteOptions::default()
+        };
+        let (name, request) = ("a".parse().unwrap(), RequestId([1; 16]));
+        // The first command fills the queue, so the second is known not to be written.
+        for error in [FleetError::Unknown { request }, FleetError::NotReady] {
+            assert_eq!(
+                fleet.batches(&name, &[put(1, 1)], options).await,
+                [Err(error)]
+            );
+        }
+    }
+}
