@@ -405,6 +405,8 @@ impl Controller {
             self.advance_changes(now);
             self.advance_leases(now);
             self.want_claimed();
+            // Until promotion, every quorum needs half of the old members, which may be the founder alone.
+            self.promote_learners();
         } else {
             self.settle(database);
             if from == self.me {
