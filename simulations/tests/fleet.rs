@@ -14,6 +14,11 @@ fn fleet_invariants_hold_under_random_faults() {
 }
 
 #[test]
+fn hand_off_may_finish_after_the_holder_count_rises() {
+    check("growth-override", 372..373);
+}
+
+#[test]
 fn member_paused_during_shutdown_restarts() {
     let script = "40 freeze 1 100\n40.01 farewell 1 2".to_owned();
     let scenario = Scenario {

@@ -586,7 +586,9 @@ impl World {
                 let controller = self.controller(id);
                 let dropped = controller
                     .is_none_or(|controller| controller.registry().live(&database).is_none());
-                let holders = controller.map_or(0, |controller| controller.holders_of(&database));
+                let known = controller.map_or(0, |controller| controller.holders_of(&database));
+                let withdrawn = self.fleet.withdrawals.remove(&(id, database));
+                let holders = withdrawn.map_or(known, |holders| holders.min(known));
                 self.observe_fleet(&FleetObservation::Releases {
                     node: id,
                     database,
@@ -762,6 +764,10 @@ impl World {
             return;
         }
         let dropped = controller.registry().live(&database).is_none();
+        if !put {
+            let holders = controller.holders_of(&database);
+            self.fleet.withdrawals.insert((id, database), holders);
+        }
         let up_for = self.since_start(id);
         let alone_for = self
             .fleet

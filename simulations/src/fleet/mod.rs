@@ -186,6 +186,8 @@ pub(crate) struct Fleet {
     pub(crate) calm_since: Option<Time>,
     /// Since when fewer than half of the members can be reached from a node.
     pub(crate) alone: BTreeMap<NodeId, Time>,
+    /// The holder count under which each claim was withdrawn. A higher one may arrive before the copy is deleted.
+    pub(crate) withdrawals: BTreeMap<(NodeId, DatabaseId), u8>,
 }
 
 impl Fleet {
