@@ -1,0 +1,54 @@
+//! Polling with a timeout.
+
+use std::fmt::Debug;
+use std::time::{Duration, Instant};
+
+/// Limits every wait. It is generous because test machines are often overloaded, and measures nothing.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The result of one poll. `true`, `Some` and `Ok` end the wait.
+pub trait Attempt {
+    type Value;
+
+    /// # Errors
+    /// With the text to show if this attempt was the last.
+    fn into_result(self) -> Result<Self::Value, String>;
+}
+
+impl Attempt for bool {
+    type Value = ();
+
+    fn into_result(self) -> Result<(), String> {
+        self.then_some(()).into_result()
+    }
+}
+
+impl<T> Attempt for Option<T> {
+    type Value = T;
+
+    fn into_result(self) -> Result<T, String> {
+        self.ok_or_else(String::new)
+    }
+}
+
+impl<T, E: Debug> Attempt for Result<T, E> {
+    type Value = T;
+
+    fn into_result(self) -> Result<T, String> {
+        self.map_err(|error| format!("; last result: {error:?}"))
+    }
+}
+
+/// Repeats an attempt until it succeeds. Panics after [`TIMEOUT`].
+#[track_caller]
+pub fn wait_for<A: Attempt>(goal: &str, mut attempt: impl FnMut() -> A) -> A::Value {
+    let end = Instant::now() + TIMEOUT;
+    loop {
+        match attempt().into_result() {
+            Ok(value) => return value,
+            Err(last) => assert!(Instant::now() < end, "timed out waiting for {goal}{last}"),
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
