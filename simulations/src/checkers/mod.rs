@@ -52,6 +52,8 @@ pub use model::{Copy, Model, Put, needs, switches};
 
 #[doc(hidden)]
 pub use crate::compat::Truth;
+#[doc(hidden)]
+pub use fleet::recency::register;
 
 /// What a checker says: nothing, or what is wrong.
 pub type Verdict = Result<(), String>;

@@ -6,7 +6,7 @@ mod liveness;
 mod once;
 mod reads;
 mod ready;
-mod recency;
+pub(super) mod recency;
 mod releases;
 #[cfg(test)]
 mod tests;

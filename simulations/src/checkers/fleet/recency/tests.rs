@@ -1,5 +1,6 @@
 //! Hand-written histories of one key. Write `n` has the value `n` and the dot `n`.
 
+use bytes::Bytes;
 use crdt::{LocalOp, ReplicaId, Terms};
 use hoarder_proto::{Durability, PeerId};
 
@@ -170,6 +171,14 @@ fn delete_removes_earlier_puts_only() {
             .unwrap_err()
             .contains("misses the confirmed put #1")
     );
+}
+
+#[test]
+fn expiry_removes_earlier_puts_only() {
+    let (value, expiry) = ("2".into(), crdt::Expiry::at_unix_ms(1));
+    let expiring = call(2, Some(Change::Put { value, expiry }));
+    Recency::after(&[put(1), expiring.clone()]).assert_reads(&[&[], &[2]], &[&[1]]);
+    Recency::after(&[expiring, put(3)]).assert_reads(&[&[3]], &[&[]]);
 }
 
 #[test]
