@@ -4,7 +4,7 @@ COPY scripts/setup.sh scripts/
 RUN scripts/setup.sh
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --release --locked --bin kvdb && install -s target/release/kvdb /usr/local/bin/kvdb
+    cargo build --profile dist --locked --bin kvdb && install -s target/dist/kvdb /usr/local/bin/kvdb
 
 FROM debian:bookworm-slim
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl libstdc++6 \

@@ -1,14 +1,16 @@
 # Shortcuts for plain cargo commands.
 
-BUILD := cargo build --release --locked
+TARGET := $(or $(CARGO_TARGET_DIR),target)
 TEST := cargo test --locked --no-fail-fast
-BIN := $(or $(CARGO_TARGET_DIR),target)/release
+# Packages and benchmarks use link-time optimization.
+DIST := cargo build --profile dist --locked
+SIM := $(TARGET)/release/simulations
 # Rows of `make bench`, separated by commas; empty for all.
 ROWS ?=
 # A kvdb binary for `make dist` and `make test-dist`; empty to build one.
 BINARY ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
-PEERS_TARGET := $(dir $(BIN))peers
+PEERS_TARGET := $(TARGET)/peers
 # Flags of `make bench-peers`.
 ARGS ?= --page docs/benchmarks.md
 
@@ -35,35 +37,35 @@ test-full: test ## also run the slow tests and fault injection (needs Linux and 
 test-e2e: setup ## test with Chromium, nginx, Schemathesis, Python and Go (needs Linux and root; installs them)
 	scripts/setup.sh --ci
 	$(TEST) --no-run --test http
-	KVDB_TEST_BINARY=$(BIN:/release=/debug)/kvdb tests/e2e/.venv/bin/pytest tests/e2e
+	KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/pytest tests/e2e
 
 dist: $(if $(BINARY),,setup) ## build a tarball and a Debian package in dist/
-	$(if $(BINARY),,$(BUILD) --bin kvdb)
-	scripts/dist.sh "$(or $(BINARY),$(BIN)/kvdb)" dist
+	$(if $(BINARY),,$(DIST) --bin kvdb)
+	scripts/dist.sh "$(or $(BINARY),$(TARGET)/dist/kvdb)" dist
 
 test-dist: setup ## package the test build, then install, run and remove it in a sandbox (needs root and scripts/setup.sh --ci)
 	$(if $(BINARY),,$(TEST) --no-run)
-	scripts/test-dist.sh "$(or $(BINARY),$(dir $(BIN))debug/kvdb)"
+	scripts/test-dist.sh "$(or $(BINARY),$(TARGET)/debug/kvdb)"
 
 test-git: setup ## test `cargo install --git` and a dependency by git URL, on the last commit (needs jq)
 	scripts/test-git.sh
 
 sim: setup ## simulate clusters under faults: fixed seeds, then random seeds (printed for replay)
-	$(BUILD) -p simulations
-	$(BIN)/simulations run --scenario chaos --seeds 0..120
-	$(BIN)/simulations run --scenario swarm --seeds 0..80
-	$(BIN)/simulations run --scenario chaos-fleet --seeds 0..10
+	scripts/build.sh simulations
+	$(SIM) run --scenario chaos --seeds 0..120
+	$(SIM) run --scenario swarm --seeds 0..80
+	$(SIM) run --scenario chaos-fleet --seeds 0..10
 	for scenario in swarm-fleet quorum-recency quorum-changes failover-kill failover-freeze failover-cut failover-restart \
 		readers-recency readers-failover growth growth-override fleet-invitations quorum-read-lease; do \
-		$(BIN)/simulations run --scenario $$scenario --seeds 0..10 || exit 1; \
+		$(SIM) run --scenario $$scenario --seeds 0..10 || exit 1; \
 	done
-	$(BIN)/simulations run --scenario readers-swarm --seeds 0..30
-	$(BIN)/simulations run --scenario chaos --fresh 30
-	$(BIN)/simulations run --scenario swarm --fresh 20
+	$(SIM) run --scenario readers-swarm --seeds 0..30
+	$(SIM) run --scenario chaos --fresh 30
+	$(SIM) run --scenario swarm --fresh 20
 
 check: check-quick test sim ## run all pre-commit checks: lints, tests, simulations and a quick benchmark
-	$(BUILD) --bin bench --bin kvdb
-	$(BIN)/bench --quick --out /dev/null
+	scripts/build.sh bench kvdb
+	$(TARGET)/release/bench --quick --out /dev/null
 
 check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crdt; runs no tests
 	cargo fmt --all --check
@@ -71,7 +73,7 @@ check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crd
 	@scripts/setup.sh --peers
 	cargo fmt $(PEERS) --check
 	cargo clippy $(PEERS) --target-dir $(PEERS_TARGET) --locked -- -D warnings
-	RUSTFLAGS='--cfg fuzzing' cargo check --manifest-path fuzz/Cargo.toml --locked
+	cargo check --manifest-path fuzz/Cargo.toml --locked
 	RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --locked
 	@if rustup target list --installed 2>/dev/null | grep -qx wasm32-unknown-unknown; then \
 	  echo 'cargo build -p crdt --target wasm32-unknown-unknown'; \
@@ -84,16 +86,16 @@ check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crd
 	@if [ -d tests/e2e/.venv ]; then cd tests/e2e && .venv/bin/ruff format --check && .venv/bin/ruff check && .venv/bin/mypy .; \
 	else echo 'skipped: Ruff and mypy (scripts/setup.sh --ci)'; fi
 
-compat: setup ## check the public API and a rolling upgrade against the last release (needs cargo-semver-checks)
+compat: setup ## check the public API and a rolling upgrade against every release (needs cargo-semver-checks)
 	scripts/compat.sh api
 	scripts/compat.sh upgrade
 
 bench: setup ## benchmark against plain RocksDB and measure failover (select with ROWS=get,list); writes bench-report.json
-	$(BUILD) --bin bench --bin kvdb
-	$(BIN)/bench $(if $(ROWS),--rows $(ROWS)) --out bench-report.json
+	$(DIST) --bin bench --bin kvdb
+	$(TARGET)/dist/bench $(if $(ROWS),--rows $(ROWS)) --out bench-report.json
 
 bench-peers: ## benchmark against etcd and NATS KV (needs Linux and Go; see ARGS=--help); updates docs/benchmarks.md
 	@scripts/setup.sh --peers
-	$(BUILD) --bin kvdb
-	$(BUILD) $(PEERS) --target-dir $(PEERS_TARGET)
-	scripts/bench-peers.sh $(PEERS_TARGET)/release/bench-peers --kvdb $(BIN)/kvdb $(ARGS)
+	$(DIST) --bin kvdb
+	cargo build --release --locked $(PEERS) --target-dir $(PEERS_TARGET)
+	scripts/bench-peers.sh $(PEERS_TARGET)/release/bench-peers --kvdb $(TARGET)/dist/kvdb $(ARGS)

@@ -22,7 +22,8 @@ readonly SECONDS_AFTER_KILL=8
 for name in "${!KVDB_@}"; do
   case "$name" in KVDB_DEMO_*) ;; *) unset "$name" ;; esac
 done
-KVDB="${KVDB_DEMO_BINARY:-$(realpath -m "${CARGO_TARGET_DIR:-target}")/release/kvdb}"
+KVDB="${KVDB_DEMO_BINARY:-${CARGO_TARGET_DIR:-target}/release/kvdb}"
+case "$KVDB" in /*) ;; *) KVDB="$PWD/$KVDB" ;; esac
 readonly KVDB
 
 say() { printf '\n== %s\n' "$*"; }
@@ -292,8 +293,8 @@ on_exit() {
 start() {
   prepare
   if [ -z "${KVDB_DEMO_BINARY:-}" ]; then
-    say 'Building kvdb'
-    cargo build --release --locked --bin kvdb
+    say 'Building kvdb (several minutes the first time)'
+    scripts/build.sh kvdb
   fi
   [ -x "$KVDB" ] || die "$KVDB is not an executable; unset KVDB_DEMO_BINARY to build it"
 
