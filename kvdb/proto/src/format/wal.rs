@@ -16,8 +16,6 @@ const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
-/// Kinds that say how the log is written and hold no data.
-const META_KINDS: [u8; 3] = [9, 10, 130];
 /// The leading bytes of a record that are decoded.
 const HEAD_BYTES: usize = 256;
 
@@ -207,7 +205,7 @@ fn scan(mut file: impl Read, mut report: impl FnMut(Item<'_>)) -> io::Result<()>
                 continue;
             };
             rest = rest.get(HEADER_BYTES + data.len()..).unwrap_or_default();
-            if META_KINDS.contains(&kind) {
+            if is_metadata(kind) {
                 continue;
             }
             if in_record != matches!(kind, MIDDLE | LAST) {
@@ -237,6 +235,11 @@ fn scan(mut file: impl Read, mut report: impl FnMut(Item<'_>)) -> io::Result<()>
     }
 }
 
+/// Whether a kind only says how the log is written. RocksDB ignores unknown kinds from 128 up.
+fn is_metadata(kind: u8) -> bool {
+    matches!(kind, 9 | 10 | 128..)
+}
+
 fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
@@ -248,7 +251,7 @@ fn fragment(bytes: &[u8]) -> Option<(u8, &[u8])> {
         return None;
     };
     let len = usize::from(u16::from_le_bytes([low, high]));
-    if !(FULL..=LAST).contains(kind) && !META_KINDS.contains(kind) {
+    if !(FULL..=LAST).contains(kind) && !is_metadata(*kind) {
         return None;
     }
     let summed = bytes.get(6..HEADER_BYTES + len)?;
@@ -258,6 +261,11 @@ fn fragment(bytes: &[u8]) -> Option<(u8, &[u8])> {
 
 fn unmask(masked: u32) -> u32 {
     masked.wrapping_sub(0xa282_ead8).rotate_left(15)
+}
+
+#[cfg(any(test, feature = "fuzzing"))]
+fn mask(crc: u32) -> u32 {
+    crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
 /// Scans arbitrary bytes. Short inputs also describe a valid log, in which truncation must read as a torn write and earlier
@@ -330,12 +338,7 @@ fn write_log(first: u64, lens: impl IntoIterator<Item = usize>) -> (Vec<u8>, Vec
                 (false, true) => LAST,
             };
             let summed = [&[kind], data].concat();
-            log.extend(
-                crc32c::crc32c(&summed)
-                    .rotate_right(15)
-                    .wrapping_add(0xa282_ead8)
-                    .to_le_bytes(),
-            );
+            log.extend(mask(crc32c::crc32c(&summed)).to_le_bytes());
             log.extend(data.len().to_le_bytes().iter().take(2));
             log.extend(summed);
         }
@@ -421,6 +424,17 @@ mod tests {
             let mut torn = log.clone();
             torn[page * 4096..][..4096].fill(0);
             assert_eq!(outcome(&[&torn]), (1, Some(false)), "{page}");
+        }
+    }
+
+    #[test]
+    fn unknown_kinds_are_skipped_from_128_up() {
+        let (log, starts) = write_log(1, [9, 9]);
+        let (first, second) = log.split_at(starts[1]);
+        for (kind, expected) in [(127, (1, Some(true))), (128, (2, None)), (255, (2, None))] {
+            let crc = mask(crc32c::crc32c(&[kind, 7])).to_le_bytes();
+            let log = [first, &crc, &[1, 0, kind, 7], second].concat();
+            assert_eq!(outcome(&[&log]), expected, "{kind}");
         }
     }
 
