@@ -105,7 +105,7 @@ pub(crate) async fn start(
     counters: Arc<Counters>,
 ) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), Failure> {
     let home = directory.clone();
-    let mut state = tokio::task::spawn_blocking(move || State::open(&home)).await??;
+    let mut state = kvdb::task::spawn_blocking(move || State::open(&home)).await??;
     disks::check(&node, &directory, &mut state).await?;
     node.reserve_database(registry_id()).await;
     let registry = import::open_registry(&node, &directory, state.store, imports.exclusive).await?;
@@ -132,7 +132,7 @@ pub(crate) async fn start(
     driver.controller.import_with(imports.settings);
     driver.begin().await?;
     driver.spawn_access_tasks();
-    tokio::spawn(driver.run(asked, happened));
+    kvdb::task::spawn(driver.run(asked, happened));
     Ok((commands, async move { ended.closed().await }.boxed()))
 }
 

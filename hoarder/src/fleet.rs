@@ -81,7 +81,18 @@ impl Fleet {
         Self::start_with(node, directory, options, imports, None).await
     }
 
-    pub(crate) async fn start_with(
+    /// An `async fn` is compiled in each crate that awaits it, along with the tasks it spawns. Boxing keeps those in this crate.
+    pub(crate) fn start_with(
+        node: Node,
+        directory: PathBuf,
+        options: Options,
+        imports: Imports,
+        secret: Option<FleetSecret>,
+    ) -> futures::future::BoxFuture<'static, Result<Self, FleetError>> {
+        Box::pin(Self::start_tasks(node, directory, options, imports, secret))
+    }
+
+    async fn start_tasks(
         node: Node,
         directory: PathBuf,
         options: Options,
@@ -114,7 +125,7 @@ impl Fleet {
             me,
             reads: Arc::new(Reads::new(streams)),
         };
-        tokio::spawn(health::report(WeakFleet::new(&fleet), monitor));
+        kvdb::task::spawn(health::report(WeakFleet::new(&fleet), monitor));
         let ended = ended.shared();
         fleet.serve_reads(ended.clone())?;
         join::server::spawn(node, &fleet, secret, ended).await?;

@@ -77,7 +77,7 @@ impl Replica {
         let driver = Driver::load(node, directory.join(STATE_FILE), sender).await;
         let driver = driver.map_err(|cause| FleetError::Start { cause })?;
         let stop = Arc::new(Notify::new());
-        tokio::spawn(driver.run(Arc::clone(&stop)));
+        kvdb::task::spawn(driver.run(Arc::clone(&stop)));
         let assigned = status.wait_for(|it| it.removed || !it.databases.is_empty());
         if tokio::time::timeout(FIRST_CONTACT, assigned).await.is_err() {
             tracing::warn!(

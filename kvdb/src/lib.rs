@@ -34,6 +34,8 @@ pub mod options;
 mod shards;
 #[doc(hidden)]
 pub mod store;
+#[doc(hidden)]
+pub mod task;
 mod transport;
 
 /// The types of [`Node::health`] and [`Node::disk_stats`].

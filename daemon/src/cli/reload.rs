@@ -32,7 +32,7 @@ impl Reloader {
 
     async fn reload(&self, daemon: &Daemon) -> Result<(), String> {
         let args = self.args.clone();
-        let read = tokio::task::spawn_blocking(|| configuration(args)).await;
+        let read = kvdb::task::spawn_blocking(|| configuration(args)).await;
         let config = read
             .map_err(|error| error.to_string())?
             .map_err(|failure| failure.message)?;

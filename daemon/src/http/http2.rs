@@ -106,7 +106,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams
         }
         self.active.send_modify(|active| *active += 1);
         let (streams, stream) = (self.clone(), Box::pin(stream));
-        tokio::spawn(async move {
+        kvdb::task::spawn(async move {
             streams
                 .closed
                 .run_until_cancelled(streams.run(stream))

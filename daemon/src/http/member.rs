@@ -25,10 +25,10 @@ pub(super) fn listen(mut streams: Streams, service: Arc<Service>, id: HeaderValu
     let Some(mut incoming) = streams.accept(PROTOCOL) else {
         return tracing::error!("{PROTOCOL} already has a handler");
     };
-    tokio::spawn(async move {
+    kvdb::task::spawn(async move {
         // Await nothing else here: libp2p-stream drops inbound streams while one is waiting.
         while let Some((peer, stream)) = incoming.next().await {
-            tokio::spawn(serve(peer, stream, Arc::clone(&service), id.clone()));
+            kvdb::task::spawn(serve(peer, stream, Arc::clone(&service), id.clone()));
         }
     });
 }

@@ -63,7 +63,7 @@ impl Server {
             crowded: watch::Sender::new(()),
         };
         let (tls, reloaded) = tls.map(watch::channel).unzip();
-        let accepting = tokio::spawn(accept(listener, shared.into(), reloaded, stopped));
+        let accepting = kvdb::task::spawn(accept(listener, shared.into(), reloaded, stopped));
         Ok(Self {
             address,
             stop,
@@ -136,7 +136,7 @@ async fn accept(
                 drop(stream.set_nodelay(true));
                 let connection = Connection::new(Arc::clone(&shared), stopped.clone());
                 let tls = tls.clone();
-                tokio::spawn(async move {
+                kvdb::task::spawn(async move {
                     match tls {
                         // Boxed, so that plain connections do not pay for its buffers.
                         Some(config) => Box::pin(tls::serve(connection, stream, config)).await,

@@ -257,7 +257,7 @@ pub(crate) fn create_configured(service: Arc<Service>, names: Vec<DatabaseName>)
     if service.member().is_none() {
         return;
     }
-    tokio::spawn(async move {
+    kvdb::task::spawn(async move {
         for name in names {
             loop {
                 match try_create_configured(&service, &name).await {

@@ -20,7 +20,7 @@ use crate::problem::{Code, Problem, Whereabouts};
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
 ) -> Result<T, Problem> {
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = kvdb::task::spawn_blocking(work).await;
     result.unwrap_or_else(|error| {
         tracing::error!(%error, "a blocking task panicked");
         Err(Problem::new(Code::Internal, "a task failed; see the log"))

@@ -24,7 +24,7 @@ fn with_progress<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
 ) -> BoxStream<'static, T> {
     let (sender, mut receiver) = mpsc::channel(STREAM_CHUNKS);
     let task = task(sender.clone());
-    tokio::spawn(async move {
+    kvdb::task::spawn(async move {
         tokio::select! {
             last = task => drop(sender.send(last).await),
             () = sender.closed() => {}

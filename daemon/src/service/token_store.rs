@@ -62,7 +62,7 @@ impl TokenStore {
         if let Some(fleet) = &store.fleet {
             let (mut changes, weak) = (fleet.access_records(), Arc::downgrade(&store));
             store.load_fleet();
-            tokio::spawn(async move {
+            kvdb::task::spawn(async move {
                 while changes.changed().await.is_ok()
                     && let Some(store) = weak.upgrade()
                 {
@@ -162,7 +162,7 @@ impl TokenStore {
     async fn save_requirement(self: &Arc<Self>) {
         let store = Arc::clone(self);
         // Fails only while the runtime shuts down, and the next start repeats it.
-        drop(tokio::task::spawn_blocking(move || store.save_requirement_blocking()).await);
+        drop(kvdb::task::spawn_blocking(move || store.save_requirement_blocking()).await);
     }
 
     /// Keeps a closed API closed if the node later starts without its fleet or its first data directory.

@@ -73,5 +73,5 @@ async fn verify(node: &Node, info: &DatabaseInfo) -> Result<(), Failure> {
 
 async fn write(path: &Path, text: String) -> io::Result<()> {
     let path = path.to_owned();
-    tokio::task::spawn_blocking(move || replace_file(&path, &text)).await?
+    kvdb::task::spawn_blocking(move || replace_file(&path, &text)).await?
 }

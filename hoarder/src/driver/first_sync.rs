@@ -40,7 +40,7 @@ impl Driver {
     async fn record_first_sync(&mut self, state: &'static [u8]) {
         let node = self.node.clone();
         let write = move || node.put_local_record(RECORD, state, &[]);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+        if let Ok(Err(error)) = kvdb::task::spawn_blocking(write).await {
             tracing::warn!(%error, "cannot record whether the registry has been synced; check the disk");
         }
     }

@@ -118,7 +118,7 @@ impl Links {
         );
         let allowed = Arc::new(RwLock::new(members.clone()));
         let known = Arc::clone(&allowed);
-        tokio::spawn(async move {
+        kvdb::task::spawn(async move {
             let mut readers: BTreeMap<PeerId, tokio::task::AbortHandle> = BTreeMap::new();
             while let Some((peer, stream)) = incoming.next().await {
                 if !known.read().contains(&peer) {
@@ -126,7 +126,7 @@ impl Links {
                     continue;
                 }
                 // One stream per member: the newest.
-                let reader = tokio::spawn(read(peer, stream, events.clone())).abort_handle();
+                let reader = kvdb::task::spawn(read(peer, stream, events.clone())).abort_handle();
                 if let Some(before) = readers.insert(peer, reader) {
                     before.abort();
                 }
@@ -149,7 +149,7 @@ impl Links {
         self.queues.entry(peer).or_insert_with(|| {
             let (outbox, frames) = Outbox::new(Arc::clone(&self.lost));
             let lost = Arc::clone(&self.lost);
-            tokio::spawn(write(peer, self.streams.clone(), frames, lost));
+            kvdb::task::spawn(write(peer, self.streams.clone(), frames, lost));
             outbox
         });
         self.members.write().insert(peer);

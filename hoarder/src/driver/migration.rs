@@ -75,7 +75,7 @@ async fn unstage(
 async fn copy(from: &Database, to: &Database) -> Result<(), Failure> {
     let (from, to, runtime) = (from.clone(), to.clone(), tokio::runtime::Handle::current());
     // Reads block on the disk.
-    tokio::task::spawn_blocking(move || runtime.block_on(copy_pages(&from, &to))).await?
+    kvdb::task::spawn_blocking(move || runtime.block_on(copy_pages(&from, &to))).await?
 }
 
 async fn copy_pages(from: &Database, to: &Database) -> Result<(), Failure> {

@@ -155,7 +155,7 @@ impl Driver {
             return;
         };
         let events = self.events.clone();
-        tokio::spawn(async move {
+        kvdb::task::spawn(async move {
             let told = open.close_and_tell().await;
             if let Err(error) = &told {
                 tracing::error!(%database, %error, "closed an idle database, but its latest writes may not be on disk");

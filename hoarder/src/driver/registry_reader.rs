@@ -48,7 +48,7 @@ impl RegistryReader {
             return Ok(Vec::new());
         }
         let (registry, follower) = (self.registry.clone(), self.follower.take());
-        let look = tokio::task::spawn_blocking(move || read_changes(&registry, follower)).await;
+        let look = kvdb::task::spawn_blocking(move || read_changes(&registry, follower)).await;
         let (follower, found) = look.map_err(|error| ReadError::Store {
             cause: error.to_string(),
         })??;

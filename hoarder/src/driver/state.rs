@@ -70,7 +70,7 @@ impl State {
 
     async fn keep(&self) -> std::io::Result<()> {
         let state = self.clone();
-        tokio::task::spawn_blocking(move || state.write()).await?
+        kvdb::task::spawn_blocking(move || state.write()).await?
     }
 
     /// Durably changes the store id.

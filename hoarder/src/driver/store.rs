@@ -55,7 +55,7 @@ pub(crate) fn list_all(database: &Database) -> Result<BTreeMap<Key, Bytes>, Read
 }
 
 fn tell(events: mpsc::Sender<Event>, answer: impl Future<Output = Input> + Send + 'static) {
-    tokio::spawn(async move {
+    kvdb::task::spawn(async move {
         let input = answer.await;
         // Fails only if the driver has stopped.
         let _ = events.send(input.into()).await;
@@ -69,7 +69,7 @@ pub(super) fn open(
     events: mpsc::Sender<Event>,
 ) {
     let (database, name, generation) = place;
-    tokio::spawn(async move {
+    kvdb::task::spawn(async move {
         while !events.is_closed() {
             match node.database_at(&name, generation).await {
                 Ok(open) => return drop(events.send(Event::Opened(open.id(), open)).await),
@@ -100,7 +100,7 @@ pub(super) fn destroy(
     events: mpsc::Sender<Event>,
 ) {
     let (name, generation, database) = place;
-    tokio::spawn(async move {
+    kvdb::task::spawn(async move {
         while !events.is_closed() {
             let gone = if dropped {
                 node.drop_generation(&name, generation).await
@@ -169,7 +169,7 @@ pub(super) fn write_registry(
 
 /// Commits a group of writes.
 pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sender<Event>) {
-    tokio::spawn(async move {
+    kvdb::task::spawn(async move {
         let (mut answers, mut calls, mut batches) =
             (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
         for (call, request, payload) in group {
@@ -222,7 +222,7 @@ async fn check_replay(database: Database, call: u64, dot: Dot, keys: Vec<Key>) -
         ),
         Err(_) => unknown(),
     };
-    tokio::task::spawn_blocking(move || keys.iter().find_map(check))
+    kvdb::task::spawn_blocking(move || keys.iter().find_map(check))
         .await
         .unwrap_or_else(|_| unknown())
 }
@@ -271,7 +271,7 @@ pub(super) fn read(
         let found = match database.get_cached(&get.key) {
             Ok(entry) => Ok(Ok(entry)),
             Err(kvdb::NotCached) => {
-                tokio::task::spawn_blocking(move || database.get(&get.key)).await
+                kvdb::task::spawn_blocking(move || database.get(&get.key)).await
             }
         };
         match found {

@@ -165,7 +165,7 @@ async fn mark_private(node: Node) -> io::Result<()> {
         }
         node.set_local_flag(PRIVATE)
     };
-    tokio::task::spawn_blocking(mark)
+    kvdb::task::spawn_blocking(mark)
         .await?
         .map_err(io::Error::other)
 }

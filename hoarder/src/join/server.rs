@@ -36,7 +36,7 @@ pub(crate) async fn spawn(
         fleet,
         secret,
     };
-    tokio::spawn(async move {
+    kvdb::task::spawn(async move {
         let server = &server;
         let serve = exchange::serve(&server.node, incoming, |peer, request| {
             server.handle(peer, request)

@@ -67,6 +67,6 @@ impl StreamDemand {
 pub(super) async fn blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, ReadFailure> + Send + 'static,
 ) -> Result<T, ReadFailure> {
-    let joined = tokio::task::spawn_blocking(read).await;
+    let joined = kvdb::task::spawn_blocking(read).await;
     joined.map_err(|error| FailureKind::Internal.because(error))?
 }

@@ -35,7 +35,7 @@ impl Fleet {
         })?;
         let fleet = WeakFleet::new(self);
         let slots = Arc::new(Semaphore::new(MAX_READERS));
-        tokio::spawn(async move {
+        kvdb::task::spawn(async move {
             let mut incoming = Box::pin(incoming.take_until(ended));
             // Await nothing else here: libp2p-stream drops inbound streams while one is queued.
             while let Some((peer, stream)) = incoming.next().await {
@@ -45,7 +45,7 @@ impl Fleet {
                     tracing::warn!(%peer, limit = MAX_READERS, "rejecting a read: too many are in progress");
                     continue;
                 };
-                tokio::spawn(async move {
+                kvdb::task::spawn(async move {
                     if let Err(error) = serve(fleet, peer, stream).await {
                         tracing::debug!(%peer, %error, "a member's read was interrupted");
                     }

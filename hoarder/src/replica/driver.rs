@@ -11,9 +11,9 @@ use crdt::Backoff;
 use futures::future::join_all;
 use hoarder_proto::replicas::{Follower, MAX_STANDING_BYTES, POLL_INTERVAL, Poll, Standing};
 use kvdb::health::{Reason, Subject};
+use kvdb::task::spawn_blocking;
 use kvdb::{Database, DatabaseId, DatabaseName, DropError, LocalRole, Multiaddr, Node, PeerId};
 use tokio::sync::{Notify, watch};
-use tokio::task::spawn_blocking;
 
 use super::{ReplicaStatus, exchange};
 use crate::FleetError;

@@ -40,7 +40,7 @@ impl Database {
                     return Ok::<_, ReadError>(None);
                 }
                 let step = move || database.with_view(|view| dag::history_step(view, &key, last));
-                let step = tokio::task::spawn_blocking(step).await;
+                let step = crate::task::spawn_blocking(step).await;
                 let (items, next) = step.map_err(|error| read_error(&error))??;
                 Ok(Some((stream::iter(items.into_iter().map(Ok)), next)))
             }

@@ -49,7 +49,7 @@ impl ListStream {
     ) -> Self {
         let (sender, chunks) = mpsc::channel(2);
         let runtime = Handle::current();
-        tokio::task::spawn_blocking(move || {
+        crate::task::spawn_blocking(move || {
             let recalls = store.recalls();
             let is_recalled = || recalls.has_changed().unwrap_or(true);
             let mut chunk = Vec::with_capacity(LIST_CHUNK_ITEMS);

@@ -97,7 +97,7 @@ impl Node {
         let (node, to, keep) = (self.clone(), to.to_owned(), options.keep.max(1));
         let wanted = CancelOnDrop(Arc::new(AtomicBool::new(true)));
         let still = Arc::clone(&wanted.0);
-        let task = tokio::task::spawn_blocking(move || {
+        let task = crate::task::spawn_blocking(move || {
             let mut report = |at| {
                 progress(at);
                 if still.load(Ordering::Acquire) {

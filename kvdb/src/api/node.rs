@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crdt::{DatabaseId, DatabaseName, Durability, Store as _, View as _};
+use futures::future::BoxFuture;
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::{
@@ -108,13 +109,13 @@ pub struct NodeStatus {
 
 /// Loads the saved addresses and progress of peers, and starts the tasks that save them.
 async fn restore_peers(net: &NetHandle, home: &Path) -> Result<(), OpenError> {
-    tokio::spawn(peer_addresses::run(net.clone(), home.to_owned()));
+    crate::task::spawn(peer_addresses::run(net.clone(), home.to_owned()));
     let from = home.to_owned();
-    let known = tokio::task::spawn_blocking(move || peer_progress::load(&from))
+    let known = crate::task::spawn_blocking(move || peer_progress::load(&from))
         .await
         .map_err(|error| OpenError::Thread(error.into()))?;
     net.recall(known.clone()).await;
-    tokio::spawn(peer_progress::run(net.clone(), home.to_owned(), known));
+    crate::task::spawn(peer_progress::run(net.clone(), home.to_owned(), known));
     Ok(())
 }
 
@@ -132,6 +133,15 @@ impl Node {
     /// # Errors
     /// As [`Self::open`].
     pub async fn open_with(config: NodeConfig) -> Result<Self, OpenError> {
+        Self::start_boxed(config).await
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it, along with the tasks it spawns. Boxing keeps those in this crate.
+    fn start_boxed(config: NodeConfig) -> BoxFuture<'static, Result<Self, OpenError>> {
+        Box::pin(Self::start(config))
+    }
+
+    async fn start(config: NodeConfig) -> Result<Self, OpenError> {
         let NodeOptions {
             data_dir,
             directories,
@@ -149,7 +159,7 @@ impl Node {
         }
         let health = HealthOptions::new(network.as_ref(), history.clone());
         let (home, stores) = (data_dir.clone(), directories.len() + 1);
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = crate::task::spawn_blocking(move || {
             let directory = |source| OpenError::Directory {
                 path: data_dir.clone(),
                 source,
@@ -201,8 +211,8 @@ impl Node {
         let purger = Purger::load(Arc::clone(&shards), net.clone(), Arc::clone(&lifecycle)).await;
         let purging = Arc::clone(&purger).run();
         let (monitor, health) = HealthTask::new(Arc::clone(&shards), net.clone(), health).await;
-        let upkeep = tokio::spawn(async {
-            tokio::join!(upkeep.run(), heal, removal, purging, monitor.run())
+        let upkeep = crate::task::spawn(async {
+            tokio::join!(upkeep.run(), heal, removal, purging, monitor.run());
         })
         .abort_handle();
         let compactor = Compactor::start(Arc::clone(&shards), net.clone(), history);
@@ -356,7 +366,7 @@ impl Node {
         let _one = self.0.lifecycle.lock().await;
         let (shards, wanted) = (Arc::clone(&self.0.shards), name.clone());
         let open = shards.open_databases();
-        let found = tokio::task::spawn_blocking(move || {
+        let found = crate::task::spawn_blocking(move || {
             let there = shards.find(&wanted)?;
             if which == Wanted::Existing && there.is_none() {
                 return Err(OpenDatabaseError::NotFound(wanted));
@@ -615,7 +625,7 @@ impl Node {
         let closed = self.0.shards.close().await.map_err(CloseError::Sync);
         let shards = Arc::clone(&self.0.shards);
         // Flushes the stores. If the task cannot run, dropping the node does the same.
-        drop(tokio::task::spawn_blocking(move || shards.release()).await);
+        drop(crate::task::spawn_blocking(move || shards.release()).await);
         closed
     }
 }
@@ -649,7 +659,7 @@ async fn drop_database(
     let _one = node.lifecycle.lock().await;
     let dropped_for_all = leaves == Leaves::Generation;
     let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
-    let found = tokio::task::spawn_blocking(move || shards.find(&wanted)).await;
+    let found = crate::task::spawn_blocking(move || shards.find(&wanted)).await;
     let found = found.map_err(drop_failed)??;
     let found =
         found.filter(|(_, record)| generation.is_none_or(|wanted| wanted == record.generation));
@@ -666,7 +676,7 @@ async fn drop_database(
     let dropped = match place.engine.close_database(record.id).await {
         Ok(()) => {
             let shards = Arc::clone(&node.shards);
-            tokio::task::spawn_blocking(move || shards.unlink(&place, &name, dropped_for_all))
+            crate::task::spawn_blocking(move || shards.unlink(&place, &name, dropped_for_all))
                 .await
                 .unwrap_or_else(|error| Err(read_error(&error).into()))
                 .map_err(DropError::from)
@@ -699,7 +709,7 @@ fn drop_failed(cause: impl std::fmt::Display) -> DropError {
 /// Removes the data of dropped databases in the background, in each directory on its own.
 pub(crate) fn remove_dropped(node: &Inner) {
     for shard in node.shards.all().iter().map(Arc::clone) {
-        tokio::task::spawn_blocking(move || match shard.read(RocksStore::remove_dropped) {
+        crate::task::spawn_blocking(move || match shard.read(RocksStore::remove_dropped) {
             Ok(()) | Err(ReadError::Closed) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot remove a dropped database's data; it will be removed at the next start");

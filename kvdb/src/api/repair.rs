@@ -279,7 +279,7 @@ async fn save(
     keys: Option<BTreeSet<Key>>,
     mut salvage: Box<dyn Salvage>,
 ) -> Result<(u64, Unreadable), RepairError> {
-    let saved = tokio::task::spawn_blocking(move || {
+    let saved = crate::task::spawn_blocking(move || {
         let saved = store()?.salvage(&id, keys.as_ref(), &mut |key, siblings| {
             salvage.save(key, siblings)
         });

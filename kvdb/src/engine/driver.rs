@@ -342,7 +342,7 @@ where
             }
             replies.next().ok_or_else(no_answer)
         };
-        tokio::task::spawn_blocking(turn)
+        crate::task::spawn_blocking(turn)
             .await
             .map_err(|_| no_answer())?
     }
@@ -543,7 +543,7 @@ where
         let synced = self.sync().await;
         let handle = self.clone();
         // Only a runtime that is shutting down drops this task, and then the process ends.
-        drop(tokio::task::spawn_blocking(move || handle.stop()).await);
+        drop(crate::task::spawn_blocking(move || handle.stop()).await);
         match synced {
             // Closed already: nothing is left to do.
             Err(WriteError::Closed) => Ok(()),

@@ -186,7 +186,7 @@ async fn look(
             })
         })
     };
-    match tokio::task::spawn_blocking(read).await {
+    match crate::task::spawn_blocking(read).await {
         Ok(Ok(look)) => Ok(look),
         Ok(Err(ReadError::Closed)) => Err(WriteError::Closed),
         Ok(Err(error)) => Err(WriteError::Read {

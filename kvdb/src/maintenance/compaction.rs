@@ -111,7 +111,7 @@ impl Compactor {
             started: clock::now(),
             wake: Arc::clone(&wake),
         });
-        tokio::spawn(schedule(Arc::downgrade(&compactor), interval, wake));
+        crate::task::spawn(schedule(Arc::downgrade(&compactor), interval, wake));
         compactor
     }
 

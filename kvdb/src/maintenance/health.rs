@@ -110,7 +110,7 @@ impl HealthTask {
         self.shards.observe(&self.options.history, &mut sample);
         if self.shards.has_unopenable(&sample) {
             let (shards, mut copy) = (Arc::clone(&self.shards), sample.clone());
-            let read = tokio::task::spawn_blocking(move || {
+            let read = crate::task::spawn_blocking(move || {
                 shards.observe_closed(&mut copy);
                 copy
             });

@@ -34,7 +34,7 @@ fn load(path: &Path) -> PeerAddresses {
 pub(crate) async fn run(net: NetHandle, data_dir: PathBuf) {
     let path = data_dir.join(FILE);
     let from = path.clone();
-    let Ok(mut remembered) = tokio::task::spawn_blocking(move || load(&from)).await else {
+    let Ok(mut remembered) = crate::task::spawn_blocking(move || load(&from)).await else {
         return;
     };
     net.discover(Event::Saved(remembered.0.clone())).await;
@@ -53,7 +53,7 @@ pub(crate) async fn run(net: NetHandle, data_dir: PathBuf) {
             net.discover(Event::Saved(remembered.0.clone())).await;
             let (dir, to, text) = (data_dir.clone(), path.clone(), remembered.encode());
             let written =
-                tokio::task::spawn_blocking(move || write_synced(&dir, &to, text.as_bytes())).await;
+                crate::task::spawn_blocking(move || write_synced(&dir, &to, text.as_bytes())).await;
             if let Ok(Err(error)) = written {
                 tracing::warn!(path = %path.display(), %error, "cannot save peer addresses");
             }

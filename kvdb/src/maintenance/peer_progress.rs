@@ -45,7 +45,7 @@ async fn save(data_dir: &Path, holders: &Holders) {
     }
     let (dir, path) = (data_dir.to_owned(), data_dir.join(FILE));
     let written =
-        tokio::task::spawn_blocking(move || write_synced(&dir, &path, text.as_bytes())).await;
+        crate::task::spawn_blocking(move || write_synced(&dir, &path, text.as_bytes())).await;
     if let Ok(Err(error)) = written {
         tracing::warn!(%error, "cannot save the peer progress file");
     }

@@ -39,7 +39,7 @@ async fn repeat(
                     Some(_) => Ok(()),
                 })
             };
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(run).await
+            if let Ok(Err(error)) = crate::task::spawn_blocking(run).await
                 && !matches!(error, ReadError::Closed)
             {
                 tracing::warn!(%error, "cannot free the space of replaced data; will retry");

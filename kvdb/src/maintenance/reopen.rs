@@ -55,7 +55,7 @@ pub(crate) async fn run(
             } else {
                 Readers::Recalled
             };
-            let look = tokio::task::spawn_blocking(move || look(&one, &options, readers)).await;
+            let look = crate::task::spawn_blocking(move || look(&one, &options, readers)).await;
             *held = if matches!(look, Ok(Look::Held)) {
                 *held + 1
             } else {

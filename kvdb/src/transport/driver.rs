@@ -163,7 +163,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         done,
     };
     driver.change_access(|policy| policy.allow.clone_from(&options.allow));
-    tokio::spawn(driver.run(events, command_queue, stream_events, finished));
+    crate::task::spawn(driver.run(events, command_queue, stream_events, finished));
     Ok(handle)
 }
 
@@ -175,7 +175,7 @@ fn accept<V: Send + Sync + 'static>(
     let mut incoming = incoming.map_err(|error| NetworkError::Setup {
         cause: error.to_string(),
     })?;
-    tokio::spawn(async move {
+    crate::task::spawn(async move {
         while let Some((peer, stream)) = incoming.next().await {
             if done.send(Done::Incoming(peer, stream)).await.is_err() {
                 return;
@@ -424,7 +424,7 @@ impl<B: Backend> Driver<B> {
             Output::CloseView(id) => {
                 if let Some(view) = self.views.remove(&id) {
                     // Waits for a read under way.
-                    tokio::task::spawn_blocking(move || drop(view));
+                    crate::task::spawn_blocking(move || drop(view));
                 }
             }
             Output::ReadLog { .. } | Output::Deliver(_) | Output::DeliverGossip { .. } => {
@@ -581,13 +581,13 @@ impl<B: Backend> Driver<B> {
     /// Runs a task and queues its result, which is dropped if the driver has stopped.
     fn spawn(&self, task: impl Future<Output: Into<Done<B::View>> + Send> + Send + 'static) {
         let done = self.done.clone();
-        tokio::spawn(async move { drop(done.send(task.await.into()).await) });
+        crate::task::spawn(async move { drop(done.send(task.await.into()).await) });
     }
 
     /// Like [`Self::spawn`], on the blocking pool.
     fn spawn_blocking<T: Into<Done<B::View>>>(&self, task: impl FnOnce() -> T + Send + 'static) {
         let done = self.done.clone();
-        tokio::task::spawn_blocking(move || drop(done.blocking_send(task().into())));
+        crate::task::spawn_blocking(move || drop(done.blocking_send(task().into())));
     }
 
     fn open_stream(&self, peer: PeerId) {

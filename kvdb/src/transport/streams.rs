@@ -114,8 +114,8 @@ impl Link {
             epoch,
         };
         let (alive, gone) = oneshot::channel();
-        tokio::spawn(writer.run(BufWriter::new(writing), queue, gone));
-        let reader = tokio::spawn(async move {
+        crate::task::spawn(writer.run(BufWriter::new(writing), queue, gone));
+        let reader = crate::task::spawn(async move {
             let reading = BufReader::with_capacity(64 << 10, reading);
             if let Err(error) = read(reading, peer, epoch, &reports, &verifier).await {
                 let event = match error {
@@ -291,7 +291,7 @@ async fn read<R: AsyncRead + Unpin>(
                     return Ok(());
                 };
                 let verdict =
-                    tokio::task::spawn_blocking(move || Chunk::verify(&database, hash, bytes))
+                    crate::task::spawn_blocking(move || Chunk::verify(&database, hash, bytes))
                         .await;
                 match verdict {
                     Ok(Ok(chunk)) => StreamEvent::Chunk(database, name, chunk, permit),

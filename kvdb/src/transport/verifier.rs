@@ -47,7 +47,7 @@ impl BlockVerifier {
             let _permit = permit;
             verify_all(blocks, &mut Zip215(rand::rng()))
         };
-        tokio::task::spawn_blocking(verify)
+        crate::task::spawn_blocking(verify)
             .await
             .unwrap_or_else(|error| Err(error.to_string()))
     }

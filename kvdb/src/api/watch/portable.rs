@@ -55,7 +55,7 @@ impl WatchCursors {
             return last.clone();
         }
         let (database, mut writers) = (self.database.clone(), std::mem::take(&mut self.writers));
-        let read = tokio::task::spawn_blocking(move || {
+        let read = crate::task::spawn_blocking(move || {
             (
                 database.with_view(|view| writers.cursor(token, view)),
                 writers,

@@ -17,7 +17,6 @@ use kvdb_proto::watch::{
     Watcher,
 };
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
-use tokio::task::JoinHandle;
 
 use crate::api::database::Database;
 use crate::api::list_stream::ListStream;
@@ -73,7 +72,7 @@ enum Phase {
     Listing(Position, ListStream),
     /// To look whether there is something to tell.
     Look,
-    Reading(JoinHandle<(Watcher, Result<Vec<Pending>, ReadError>)>),
+    Reading(crate::task::Blocking<(Watcher, Result<Vec<Pending>, ReadError>)>),
     Waiting(Pin<Box<dyn Future<Output = ()> + Send + Sync>>),
     Ended,
 }
@@ -276,7 +275,7 @@ impl WatchStream {
             return;
         }
         let database = self.database.clone();
-        self.phase = Phase::Reading(tokio::task::spawn_blocking(move || {
+        self.phase = Phase::Reading(crate::task::spawn_blocking(move || {
             let events = database.with_view(|view| watcher.read_with_expiry(view, wall_time()));
             (watcher, events)
         }));
