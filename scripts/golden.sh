@@ -5,12 +5,16 @@
 #   standalone/{data,backup}     a node that was backed up, written to once more, and killed
 #   standalone/expected          `kvdb export --siblings` of each database in the backup
 #   standalone/after-backup      the same for the database that is only in the write-ahead log of `data`
-#   fleet/node-N/{data,backup}   three members that were backed up and then stopped together
+#   fleet/node-N/{data,backup}   three invited members that were backed up and then stopped together
+#   fleet/replica/data           an edge replica of `demo`, with the key /offline that it has not synced
 #   fleet/expected               `kvdb export --siblings` of each database
 #   fleet/members                the peer ids of nodes 1 to 3, one per line
+#   fleet/tokens/NAME            the secrets of the tokens `root`, `hosts` (reads /hosts in `demo`) and `revoked`
+#   fleet/token.json             `kvdb token list`
 #
-# The fixtures contain the nodes' private keys. Never use these identities outside tests.
-# KVDB_GOLDEN_PORT is the first of the eight loopback ports used (7300).
+# The fixtures contain private keys and tokens. Never use them outside tests.
+# KVDB_GOLDEN_PORT is the first of the ten loopback ports used (7300); the test expects the default.
+# Release 0.1.0 has no invitations, tokens or replicas; its fixtures come from this script as of release 0.2.0.
 set -euo pipefail
 
 die() { printf 'golden: %s\n' "$*" >&2; exit 1; }
@@ -31,9 +35,9 @@ stop_nodes() {
 }
 trap 'stop_nodes KILL; rm -rf "$WORK"' EXIT
 
-# Node 0 is the standalone node; nodes 1 to 3 are the fleet.
+# Node 0 is the standalone node; nodes 1 to 3 are the fleet, and node 4 is its replica.
 at() { KVDB_SERVER="http://127.0.0.1:$((PORT + $1))" "$BINARY" "${@:2}"; }
-peer_address() { echo "/ip4/127.0.0.1/tcp/$((PORT + 4 + $1))"; }
+peer_address() { echo "/ip4/127.0.0.1/tcp/$((PORT + 5 + $1))"; }
 
 retry() {
   local end=$((SECONDS + TIMEOUT_SECONDS))
@@ -45,9 +49,10 @@ retry() {
 
 # The data directory is relative because backups record it as it was configured.
 start_node() {
-  local node=$1 home=$2
-  (cd "$home" && exec "$BINARY" run --data-dir data --databases '' --http-listen "127.0.0.1:$((PORT + node))" \
-    --p2p-listen "$(peer_address "$node")" "${@:3}") >"$WORK/node-$node.log" 2>&1 &
+  local node=$1 home=$2 command=$3
+  mkdir -p "$home"
+  (cd "$home" && exec "$BINARY" "$command" --data-dir data --databases '' --http-listen "127.0.0.1:$((PORT + node))" \
+    --p2p-listen "$(peer_address "$node")" "${@:4}") >"$WORK/node-$node.log" 2>&1 &
   PIDS+=($!)
   retry grep -q '^ready ' "$WORK/node-$node.log"
 }
@@ -79,7 +84,7 @@ export_databases() {
 standalone() {
   local database
   "$BINARY" init --data-dir standalone/data
-  start_node 0 standalone
+  start_node 0 standalone run
   for database in demo empty recreated dropped; do at 0 database create "$database"; done
   fill 0 demo
   for database in recreated dropped; do
@@ -101,17 +106,16 @@ has_expected_contents() { at "$1" export --siblings --db "$2" | cmp - "fleet/exp
 
 fleet() {
   local node database
-  mkdir fleet
-  for node in 1 2 3; do "$BINARY" init --data-dir "fleet/node-$node/data" | sed -n 's/^peer //p'; done >fleet/members
-  for node in 1 2 3; do
-    start_node "$node" "fleet/node-$node" --fleet-members "$(paste -sd, fleet/members)" \
-      --p2p-bootstrap "$(peer_address 1),$(peer_address 2),$(peer_address 3)"
+  start_node 1 fleet/node-1 up --fleet-name node-1 --fleet-zone zone-1
+  for node in 2 3; do
+    start_node "$node" "fleet/node-$node" up --fleet-name "node-$node" --fleet-zone "zone-$node" --join "$(at 1 invite --ttl 365d)"
+    retry at "$node" members
   done
+  for node in 1 2 3; do sed -n 's/^ready .* //p' "$WORK/node-$node.log"; done >fleet/members
   for database in demo empty dropped; do retry at 1 database create "$database"; done
   retry at 1 database create quorum --holders 3 --durability 'require(2)'
   for node in 1 2 3; do
-    for database in demo empty dropped; do retry has_ready_holders "$node" "$database" 2; done
-    retry has_ready_holders "$node" quorum 3
+    for database in demo empty dropped quorum; do retry has_ready_holders "$node" "$database" 3; done
   done
   at 1 put /old dropped --db dropped
   at 1 drop dropped --yes
@@ -121,12 +125,30 @@ fleet() {
     at "$node" put "/via/$node" "node $node" --db demo
     at "$node" put "/via/$node" "node $node" --db quorum --require 3
   done
+  at 1 put /purged secret --db quorum
+  at 1 purge /purged --db quorum
+  start_node 4 fleet/replica up --fleet-name replica --join "$(at 1 invite --replica demo)"
+  retry at 4 put /via/replica edge --db demo
+  retry at 1 get /via/replica --db demo
   export_databases 1 fleet/expected demo empty quorum
+  retry has_expected_contents 4 demo
+  mkdir fleet/tokens
+  at 1 token create root --scope read,write,admin --require-tokens >fleet/tokens/root
+  local -x KVDB_TOKEN
+  KVDB_TOKEN=$(cat fleet/tokens/root)
+  at 2 token create hosts --scope read --db demo --prefix /hosts >fleet/tokens/hosts
+  at 3 token create revoked --scope read >fleet/tokens/revoked
+  at 3 token revoke revoked
+  at 3 token list --json >fleet/token.json
   for node in 1 2 3; do
     for database in demo empty quorum; do retry has_expected_contents "$node" "$database"; done
   done
   for node in 1 2 3; do at "$node" backup "fleet/node-$node/backup"; done
   at 1 placement
+  stop_nodes TERM
+  unset KVDB_TOKEN
+  start_node 4 fleet/replica up --fleet-name replica
+  at 4 put /offline unsynced --db demo
   stop_nodes TERM
 }
 
@@ -135,7 +157,7 @@ cd "$WORK/fixtures"
 standalone
 fleet
 # These files describe the machine, not the data. `peers` would make tests dial the ports of this run.
-find standalone/data fleet/node-*/data \
+find standalone/data fleet/{node-*,replica}/data \
   \( -name 'LOG*' -o -name 'OPTIONS-*' -o -name LOCK -o -name kvdb.lock -o -name kvdb.toml -o -name peers \) -delete
 if grep -rlF "$WORK" .; then die 'the files above contain a path of this machine'; fi
 cp -R . "$OUTPUT"

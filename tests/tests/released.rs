@@ -1,24 +1,41 @@
-//! Data directories and backups written by release d7badaa keep opening. `scripts/golden.sh` generated them and describes them.
+//! Data directories and backups written by the releases keep opening. `scripts/golden.sh` generated them and describes them.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 
 use crate::cluster::{Node, PATIENCE, program};
 
 /// The CLI's exit code for "nothing was written, try again".
 const RETRY: i32 = 3;
+/// The peer port of a fixture's first member; the others follow.
+const RECORDED_PORT: u16 = 7306;
 
-fn fixture(path: &str) -> PathBuf {
-    // Read at run time: one target directory serves several checkouts.
-    Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").unwrap())
-        .join("golden/d7badaa")
-        .join(path)
+/// The fixtures of a release.
+#[derive(Clone, Copy)]
+struct Release {
+    commit: &'static str,
+    default_holders: u8,
+    /// Whether the fleet was formed by invitation and requires tokens. Otherwise it has a configured member list.
+    invited: bool,
 }
+
+const V0_1: Release = Release {
+    commit: "d7badaa",
+    default_holders: 2,
+    invited: false,
+};
+const V0_2: Release = Release {
+    commit: "98b8e6a",
+    default_holders: 3,
+    invited: true,
+};
+const RELEASES: [Release; 2] = [V0_1, V0_2];
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -34,31 +51,29 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A stopped node whose directory holds a copy of the fixture's `part`, `data` or `backup`.
-fn node_with(home: &str, part: &str) -> Node {
-    let node = Node::new();
-    copy(&fixture(home).join(part), &node.dir.path().join(part));
-    node
+/// Runs the CLI in the node's directory, with the token that is stored there, if any.
+fn try_cli(node: &Node, args: &[&str]) -> Output {
+    let token = fs::read_to_string(node.dir.path().join("token")).ok();
+    Command::new(program())
+        .env_clear()
+        .env("KVDB_SERVER", format!("http://127.0.0.1:{}", node.http))
+        .envs(token.as_ref().map(|token| ("KVDB_TOKEN", token.trim())))
+        .current_dir(node.dir.path())
+        .args(args)
+        .output()
+        .unwrap()
 }
 
-/// Runs the CLI in the node's directory and returns its output. Retries only while the node is not ready.
-fn cli(node: &Node, args: &[&str]) -> String {
+/// Returns the CLI's output. Retries while it exits with one of `codes`.
+fn cli_until(node: &Node, args: &[&str], codes: &[i32]) -> String {
     let end = Instant::now() + PATIENCE;
     loop {
-        let mut command = Command::new(program());
-        command
-            .env_clear()
-            .env("KVDB_SERVER", format!("http://127.0.0.1:{}", node.http));
-        let output = command
-            .current_dir(node.dir.path())
-            .args(args)
-            .output()
-            .unwrap();
+        let output = try_cli(node, args);
         if output.status.success() {
             return String::from_utf8(output.stdout).unwrap();
         }
         assert!(
-            output.status.code() == Some(RETRY) && Instant::now() < end,
+            codes.contains(&output.status.code().unwrap()) && Instant::now() < end,
             "{args:?}: {output:?}\n{}",
             node.log()
         );
@@ -66,35 +81,18 @@ fn cli(node: &Node, args: &[&str]) -> String {
     }
 }
 
-fn document(node: &Node, path: &str) -> Value {
-    serde_json::from_str(&node.get(path).unwrap().1).unwrap()
+fn cli(node: &Node, args: &[&str]) -> String {
+    cli_until(node, args, &[RETRY])
 }
 
-/// Checks every key, value, sibling, dot, stamp and expiry against the exports in a fixture directory.
-fn assert_contents(node: &Node, expected: &str, databases: &[&str]) {
-    for database in databases {
-        let expected =
-            fs::read_to_string(fixture(expected).join(format!("{database}.ndjson"))).unwrap();
-        let found = cli(node, &["export", "--siblings", "--db", database]);
-        assert_eq!(
-            found.lines().count(),
-            expected.lines().count(),
-            "{database}"
-        );
-        for (found, expected) in found.lines().zip(expected.lines()) {
-            assert_eq!(found, expected, "{database}");
-        }
-    }
+fn document(node: &Node, args: &[&str]) -> Value {
+    serde_json::from_str(&cli(node, &[args, &["--json"]].concat())).unwrap()
 }
 
 fn assert_databases(node: &Node, expected: &[&str]) {
-    let listing = document(node, "/v1/databases");
-    let names: Vec<_> = listing["databases"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|entry| entry["name"].as_str().unwrap())
-        .collect();
+    let listing = document(node, &["databases"]);
+    let entries = listing["databases"].as_array().unwrap();
+    let names: Vec<_> = entries.iter().map(|entry| &entry["name"]).collect();
     assert_eq!(names, expected);
 }
 
@@ -115,116 +113,245 @@ fn stop_and_verify(node: &mut Node) {
     cli(node, &["verify", "--data-dir", "data"]);
 }
 
-fn restored(home: &str) -> Node {
-    let node = node_with(home, "backup");
-    cli(&node, &["backup", "verify", "backup"]);
-    cli(&node, &["restore", "backup", "data", "--keep-identity"]);
-    let identity = |home: &Path| fs::read(home.join("data/identity.key")).unwrap();
-    assert_eq!(identity(node.dir.path()), identity(&fixture(home)));
-    node
-}
-
-#[test]
-fn standalone_directory_keeps_its_contents_and_accepts_writes() {
-    let mut node = node_with("standalone", "data");
-    node.start(&[]);
-    assert_databases(&node, &["demo", "empty", "recent", "recreated"]);
-    assert_contents(
-        &node,
-        "standalone/expected",
-        &["demo", "empty", "recreated"],
-    );
-    assert_contents(&node, "standalone/after-backup", &["recent"]);
-    assert_writable(&node, "demo");
-    stop_and_verify(&mut node);
-}
-
-#[test]
-fn standalone_backup_restores_and_accepts_further_backups() {
-    let mut node = restored("standalone");
-    node.start(&[]);
-    assert_databases(&node, &["demo", "empty", "recreated"]);
-    assert_contents(
-        &node,
-        "standalone/expected",
-        &["demo", "empty", "recreated"],
-    );
-    assert_writable(&node, "demo");
-    assert!(cli(&node, &["backup", "backup"]).starts_with("backup=2 "));
-    cli(&node, &["backup", "verify", "backup"]);
-    stop_and_verify(&mut node);
-}
-
-#[test]
-fn fleet_directories_keep_their_contents_and_settings_and_accept_writes() {
-    let members = fs::read_to_string(fixture("fleet/members"))
-        .unwrap()
-        .trim()
-        .replace('\n', ",");
-    let mut nodes = [1, 2, 3].map(|number| node_with(&format!("fleet/node-{number}"), "data"));
-    let ports = nodes.each_ref().map(|node| node.peer);
-    for node in &mut nodes {
-        node.env
-            .push(("KVDB_FLEET_MEMBERS", members.clone().into()));
-        node.spawn(&ports);
-    }
-    nodes.iter_mut().for_each(Node::wait_ready);
-    for node in &nodes {
-        assert_contents(node, "fleet/expected", &["demo", "empty", "quorum"]);
-        assert_databases(node, &["demo", "empty", "quorum"]);
-        for (database, holders) in [("demo", 2), ("empty", 2), ("quorum", 3)] {
-            let placement = document(node, &format!("/v1/fleet/placement/{database}"));
-            assert_eq!(placement["holders"], holders, "{placement}");
-            assert_eq!(placement["durability"], "require(2)", "{placement}");
+/// Points the member addresses in a node's files at this test's ports, and leaves the other bytes as the release wrote them.
+fn relocate(node: &Node, ports: [u16; 3]) {
+    let address = |port: u16| [&[4, 127, 0, 0, 1, 6][..], &port.to_be_bytes()].concat();
+    let patch = |bytes: &mut [u8]| {
+        for at in 0..bytes.len() {
+            let mut moves = (RECORDED_PORT..).zip(ports);
+            if let Some((_, new)) = moves.find(|(old, _)| bytes[at..].starts_with(&address(*old))) {
+                bytes[at..][..8].copy_from_slice(&address(new));
+            }
         }
+    };
+    let path = node.dir.path().join("data/fleet.roster");
+    if let Ok(text) = fs::read_to_string(&path) {
+        let mut roster = hex::decode(text.split_once(' ').unwrap().0).unwrap();
+        patch(&mut roster);
+        let checksum = crc32c::crc32c(&roster);
+        fs::write(path, format!("{} {checksum:08x}\n", hex::encode(roster))).unwrap();
     }
-    assert_writable(&nodes[0], "demo");
-    assert_writable(&nodes[2], "quorum");
-    nodes.iter_mut().for_each(stop_and_verify);
+    let path = node.dir.path().join("data/replica.state");
+    if let Ok(mut bytes) = fs::read(&path) {
+        let (standing, checksum) = bytes.split_last_chunk_mut::<32>().unwrap();
+        patch(standing);
+        *checksum = Sha256::digest(standing).into();
+        fs::write(path, bytes).unwrap();
+    }
 }
 
-#[test]
-fn backup_of_a_fleet_member_is_readable_as_a_standalone_node() {
-    for number in 1..=3 {
-        let mut node = restored(&format!("fleet/node-{number}"));
-        node.start(&[]);
-        assert_contents(&node, "fleet/expected", &["quorum"]);
-        stop_and_verify(&mut node);
+impl Release {
+    fn path(self, path: &str) -> PathBuf {
+        // Read at run time: one target directory serves several checkouts.
+        let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap());
+        package.join("golden").join(self.commit).join(path)
     }
-}
 
-#[test]
-fn fleet_backups_restore_to_a_serving_fleet_with_old_or_new_identities() {
-    for keep_identity in [true, false] {
-        let mut nodes =
-            [1, 2, 3].map(|number| node_with(&format!("fleet/node-{number}"), "backup"));
-        for node in &nodes {
-            let args: Vec<_> = ["restore", "backup", "data"]
-                .into_iter()
-                .chain(keep_identity.then_some("--keep-identity"))
-                .collect();
-            cli(node, &args);
+    fn read(self, path: &str) -> String {
+        fs::read_to_string(self.path(path)).unwrap()
+    }
+
+    fn members(self) -> String {
+        self.read("fleet/members").trim().replace('\n', ",")
+    }
+
+    /// A stopped node whose directory holds a copy of the fixture's `part`, `data` or `backup`.
+    fn node(self, home: &str, part: &str) -> Node {
+        let node = Node::new();
+        copy(&self.path(home).join(part), &node.dir.path().join(part));
+        if self.invited && home.starts_with("fleet/node") {
+            self.use_token(&node, "root");
         }
-        let members = if keep_identity {
-            fs::read_to_string(fixture("fleet/members"))
-                .unwrap()
-                .trim()
-                .replace('\n', ",")
+        node
+    }
+
+    fn use_token(self, node: &Node, name: &str) {
+        let token = self.path(&format!("fleet/tokens/{name}"));
+        fs::copy(token, node.dir.path().join("token")).unwrap();
+    }
+
+    fn restored(self, home: &str) -> Node {
+        let node = self.node(home, "backup");
+        cli(&node, &["backup", "verify", "backup"]);
+        cli(&node, &["restore", "backup", "data", "--keep-identity"]);
+        let identity = |home: &Path| fs::read(home.join("data/identity.key")).unwrap();
+        assert_eq!(identity(node.dir.path()), identity(&self.path(home)));
+        node
+    }
+
+    /// Starts the members on their data directories. Invited members get neither a member list nor a seed.
+    fn fleet(self) -> [Node; 3] {
+        let mut nodes = [1, 2, 3].map(|number| self.node(&format!("fleet/node-{number}"), "data"));
+        if self.invited {
+            let ports = nodes.each_ref().map(|node| node.peer);
+            for node in &mut nodes {
+                relocate(node, ports);
+                node.spawn(&[]);
+            }
+            nodes.iter_mut().for_each(Node::wait_ready);
         } else {
-            nodes.each_ref().map(Node::init).join(",")
-        };
-        let ports = nodes.each_ref().map(|node| node.peer);
-        for node in &mut nodes {
-            node.env
-                .push(("KVDB_FLEET_MEMBERS", members.clone().into()));
-            node.spawn(&ports);
+            start_configured(&mut nodes, &self.members());
         }
-        nodes.iter_mut().for_each(Node::wait_ready);
-        for node in &nodes {
-            assert_contents(node, "fleet/expected", &["demo", "empty", "quorum"]);
+        nodes
+    }
+
+    /// Checks every key, value, sibling, dot, stamp and expiry against the exports in a fixture directory.
+    fn assert_contents(self, node: &Node, expected: &str, databases: &[&str]) {
+        for database in databases {
+            let path = format!("{expected}/{database}.ndjson");
+            let expected = self.read(&path);
+            let found = cli(node, &["export", "--siblings", "--db", database]);
+            let place = format!("{}/{path}", self.commit);
+            assert_eq!(found.lines().count(), expected.lines().count(), "{place}");
+            for (found, expected) in found.lines().zip(expected.lines()) {
+                assert_eq!(found, expected, "{place}");
+            }
+        }
+    }
+
+    fn assert_fleet_serves(self, nodes: &[Node; 3]) {
+        for node in nodes {
+            self.assert_contents(node, "fleet/expected", &["demo", "empty", "quorum"]);
             assert_databases(node, &["demo", "empty", "quorum"]);
         }
         assert_writable(&nodes[0], "demo");
         assert_writable(&nodes[2], "quorum");
     }
+}
+
+fn start_configured(nodes: &mut [Node; 3], members: &str) {
+    let ports = nodes.each_ref().map(|node| node.peer);
+    for node in nodes.iter_mut() {
+        node.env.push(("KVDB_FLEET_MEMBERS", members.into()));
+        node.spawn(&ports);
+    }
+    nodes.iter_mut().for_each(Node::wait_ready);
+}
+
+#[test]
+fn standalone_directory_keeps_its_contents_and_accepts_writes() {
+    for release in RELEASES {
+        let mut node = release.node("standalone", "data");
+        node.start(&[]);
+        assert_databases(&node, &["demo", "empty", "recent", "recreated"]);
+        release.assert_contents(
+            &node,
+            "standalone/expected",
+            &["demo", "empty", "recreated"],
+        );
+        release.assert_contents(&node, "standalone/after-backup", &["recent"]);
+        assert_writable(&node, "demo");
+        stop_and_verify(&mut node);
+    }
+}
+
+#[test]
+fn standalone_backup_restores_and_accepts_further_backups() {
+    for release in RELEASES {
+        let mut node = release.restored("standalone");
+        node.start(&[]);
+        assert_databases(&node, &["demo", "empty", "recreated"]);
+        release.assert_contents(
+            &node,
+            "standalone/expected",
+            &["demo", "empty", "recreated"],
+        );
+        assert_writable(&node, "demo");
+        assert!(cli(&node, &["backup", "backup"]).starts_with("backup=2 "));
+        cli(&node, &["backup", "verify", "backup"]);
+        stop_and_verify(&mut node);
+    }
+}
+
+#[test]
+fn fleet_directories_keep_their_contents_and_settings_and_accept_writes() {
+    for release in RELEASES {
+        let mut nodes = release.fleet();
+        let default = release.default_holders;
+        for node in &nodes {
+            for (database, holders) in [("demo", default), ("empty", default), ("quorum", 3)] {
+                let placement = &document(node, &["placement", database])["databases"][0];
+                assert_eq!(placement["holders"], holders, "{placement}");
+                assert_eq!(placement["durability"], "require(2)", "{placement}");
+            }
+        }
+        release.assert_fleet_serves(&nodes);
+        nodes.iter_mut().for_each(stop_and_verify);
+    }
+}
+
+#[test]
+fn invited_fleet_keeps_its_tokens() {
+    let expected: Value = serde_json::from_str(&V0_2.read("fleet/token.json")).unwrap();
+    let nodes = V0_2.fleet();
+    for node in &nodes {
+        assert_eq!(document(node, &["token", "list"]), expected);
+        assert_eq!(node.get("/v1/databases").unwrap().0, 401);
+        V0_2.use_token(node, "hosts");
+        let value = cli(node, &["get", "/hosts/15", "--db", "demo"]);
+        assert_eq!(value, "overwritten");
+        for (token, key, reason) in [
+            ("hosts", "/lock", "limited to keys below /hosts"),
+            ("revoked", "/hosts/15", "unknown"),
+        ] {
+            V0_2.use_token(node, token);
+            let refused = try_cli(node, &["get", key, "--db", "demo"]);
+            assert!(format!("{refused:?}").contains(reason), "{refused:?}");
+        }
+    }
+}
+
+#[test]
+fn edge_replica_keeps_its_grant_and_syncs_its_offline_write() {
+    const ABSENT: i32 = 1;
+    let nodes = V0_2.fleet();
+    let mut replica = V0_2.node("fleet/replica", "data");
+    relocate(&replica, nodes.each_ref().map(|node| node.peer));
+    replica.start(&[]);
+    assert_databases(&replica, &["demo"]);
+    let wait_for = |node, key| cli_until(node, &["get", key, "--db", "demo"], &[ABSENT, RETRY]);
+    assert_eq!(wait_for(&nodes[1], "/offline"), "unsynced");
+    cli(&nodes[1], &["rm", "/offline", "--db", "demo"]);
+    V0_2.assert_contents(&nodes[1], "fleet/expected", &["demo"]);
+    cli(&nodes[1], &["put", "/new", "upgraded", "--db", "demo"]);
+    assert_eq!(wait_for(&replica, "/new"), "upgraded");
+    assert_writable(&replica, "demo");
+    stop_and_verify(&mut replica);
+}
+
+#[test]
+fn backup_of_a_fleet_member_is_readable_as_a_standalone_node() {
+    for release in RELEASES {
+        for number in 1..=3 {
+            let mut node = release.restored(&format!("fleet/node-{number}"));
+            // The data of an invited fleet is private, so it opens only offline. The fleet's tokens do not apply there.
+            fs::remove_file(node.dir.path().join("token")).ok();
+            let online = (!release.invited).to_string();
+            node.env.push(("KVDB_P2P_ENABLED", online.into()));
+            node.start(&[]);
+            release.assert_contents(&node, "fleet/expected", &["quorum"]);
+            stop_and_verify(&mut node);
+        }
+    }
+}
+
+#[test]
+fn fleet_backups_restore_to_a_serving_fleet_with_their_identities() {
+    for release in RELEASES {
+        let mut nodes = [1, 2, 3].map(|number| release.restored(&format!("fleet/node-{number}")));
+        start_configured(&mut nodes, &release.members());
+        release.assert_fleet_serves(&nodes);
+    }
+}
+
+/// An invited fleet would also need `kvdb fleet recover`, since its registry lists the old identities.
+#[test]
+fn backups_of_a_configured_fleet_restore_with_new_identities() {
+    let mut nodes = [1, 2, 3].map(|number| V0_1.node(&format!("fleet/node-{number}"), "backup"));
+    for node in &nodes {
+        cli(node, &["restore", "backup", "data"]);
+    }
+    let members = nodes.each_ref().map(Node::init).join(",");
+    start_configured(&mut nodes, &members);
+    V0_1.assert_fleet_serves(&nodes);
 }
