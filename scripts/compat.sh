@@ -1,20 +1,23 @@
 #!/usr/bin/env bash
-# Checks this checkout against the last release.
+# Checks this checkout against every release, or those whose commits are given as further arguments.
 #
 #   compat.sh api       the library crates' public API has only grown (needs cargo-semver-checks)
 #   compat.sh upgrade   a running fleet of the release is upgraded under writes and loses no confirmed write
 #
-# KVDB_OLD_BINARY names the release's `kvdb`; without it the binary is built from git.
-# The release is built in the usual target directory, so that it shares RocksDB and the other dependencies. Its binary
-# and API description are cached there under compat/.
+# KVDB_OLD_BINARY names the only `kvdb` to upgrade from; without it the binaries are built from git.
+# A release is built in the usual target directory with this checkout's dev profile, so that it shares RocksDB and most other
+# dependencies. Its binary and API description are cached there under compat/.
 set -euo pipefail
 
-readonly RELEASE=d7badaa
-readonly CRATES=(crdt kvdb hoarder kvdb_client daemon simulations)
+RELEASES=(d7badaa 98b8e6a)
+[ $# -le 1 ] || RELEASES=("${@:2}")
+readonly CRATES=(crdt kvdb_proto kvdb hoarder_proto hoarder kvdb_client kvdb_import daemon simulations)
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$ROOT/target}")
 export CARGO_TARGET_DIR
-readonly ROOT CACHE="$CARGO_TARGET_DIR/compat/$RELEASE"
+WORK=$(mktemp -d)
+readonly ROOT WORK CACHE="$CARGO_TARGET_DIR/compat"
+trap 'rm -rf "$WORK"' EXIT
 
 die() { printf 'compat: %s\n' "$*" >&2; exit 1; }
 
@@ -22,68 +25,87 @@ die() { printf 'compat: %s\n' "$*" >&2; exit 1; }
 cargo_in() { (cd "$ROOT" && cargo "$2" --manifest-path "$1/Cargo.toml" "${@:3}"); }
 
 extract_release() {
-  git -C "$ROOT" cat-file -e "$RELEASE^{commit}" || die "commit $RELEASE is not in this clone; run: git fetch --unshallow"
-  SOURCE=$(mktemp -d)
-  trap 'rm -rf "$SOURCE"' EXIT
-  git -C "$ROOT" archive "$RELEASE" | tar -x -m -C "$SOURCE"
+  local release=$1 source=$WORK/$1
+  git -C "$ROOT" cat-file -e "$release^{commit}" || die "commit $release is not in this clone; run: git fetch --unshallow"
+  mkdir -p "$source" "$CACHE/$release"
+  git -C "$ROOT" archive "$release" | tar -x -m -C "$source"
   # A distinct version keeps the release's artifacts apart from this checkout's.
-  sed -i 's/^\(version = ".*\)"/\1+release"/' "$SOURCE/Cargo.toml"
-  cargo_in "$SOURCE" update --workspace --quiet
-  mkdir -p "$CACHE"
+  sed -i -e "s/^\(version = \".*\)\"/\1+$release\"/" -e '/^\[profile/,$d' "$source/Cargo.toml"
+  sed -n '/^\[profile/,$p' "$ROOT/Cargo.toml" >>"$source/Cargo.toml"
+  cargo_in "$source" update --workspace --quiet
 }
 
-# Writes doc/CRATE.json in the target directory. Left to itself, cargo-semver-checks would build RocksDB for each version.
+# Writes CRATE.json for each crate of a source tree to a new directory. Left to itself, cargo-semver-checks would build RocksDB
+# for each version.
 describe_api() {
-  rm -f "$CARGO_TARGET_DIR"/doc/*.json
+  local doc=$CARGO_TARGET_DIR/doc crate parts
+  rm -f "$doc"/*.json
   RUSTDOC="$ROOT/scripts/rustdoc-unstable" \
     RUSTDOCFLAGS='-Z unstable-options --output-format json --document-private-items --document-hidden-items --cap-lints allow' \
-    cargo_in "$1" doc --release --workspace --lib --no-deps --locked
+    cargo_in "$1" doc --workspace --lib --no-deps --locked
+  mkdir -p "$2.partial"
+  for crate in "${CRATES[@]}"; do
+    [ -f "$doc/$crate.json" ] || continue
+    parts=("$doc/$crate.json")
+    [ ! -f "$doc/${crate}_proto.json" ] || parts+=("$doc/${crate}_proto.json")
+    "$CARGO_TARGET_DIR/debug/inline-api" "${parts[@]}" >"$2.partial/$crate.json"
+  done
+  mv "$2.partial" "$2"
 }
 
 api() {
-  local baseline crate parts failed=()
+  local release baseline file crate failed=()
   cargo semver-checks --version ||
     die 'cargo-semver-checks is not installed; run: cargo install --locked cargo-semver-checks'
-  # The JSON format depends on the toolchain.
-  baseline="$CACHE/api-$(cargo --version | cut -d' ' -f2)"
-  if [ ! -d "$baseline" ]; then
-    extract_release
-    describe_api "$SOURCE"
-    mkdir -p "$baseline.partial"
-    cp "$CARGO_TARGET_DIR"/doc/*.json "$baseline.partial"
-    mv "$baseline.partial" "$baseline"
-  fi
-  describe_api "$ROOT"
-  for crate in "${CRATES[@]}"; do
-    echo "compat: checking $crate"
-    parts=("$CARGO_TARGET_DIR/doc/$crate.json")
-    [ ! -d "$ROOT/$crate/proto" ] || parts+=("$CARGO_TARGET_DIR/doc/${crate}_proto.json")
-    cargo_in "$ROOT" run --release --locked --quiet --bin inline-api -- "${parts[@]}" >"$CACHE/current.json"
-    cargo semver-checks --release-type minor \
-      --baseline-rustdoc "$baseline/$crate.json" --current-rustdoc "$CACHE/current.json" || failed+=("$crate")
+  cargo_in "$ROOT" build --workspace --locked --bin inline-api
+  describe_api "$ROOT" "$WORK/api"
+  for release in "${RELEASES[@]}"; do
+    # The JSON format depends on the toolchain.
+    baseline="$CACHE/$release/inlined-api-$(cargo --version | cut -d' ' -f2)"
+    if [ ! -d "$baseline" ]; then
+      extract_release "$release"
+      describe_api "$WORK/$release" "$baseline"
+    fi
+    for file in "$baseline"/*.json; do
+      crate=$(basename "$file" .json)
+      echo "compat: checking $crate against $release"
+      cargo semver-checks --release-type minor --baseline-rustdoc "$file" --current-rustdoc "$WORK/api/$crate.json" ||
+        failed+=("$crate ($release)")
+    done
   done
-  [ "${#failed[@]}" -eq 0 ] || die "the API check against $RELEASE failed for: ${failed[*]}; see the findings above"
-  echo "compat: the API is compatible with $RELEASE"
+  [ "${#failed[@]}" -eq 0 ] || die "the API check failed for: ${failed[*]}; see the findings above"
+  echo "compat: the API is compatible with ${RELEASES[*]}"
 }
 
 build_release() {
-  [ ! -x "$CACHE/kvdb" ] || return 0
-  extract_release
-  cargo_in "$SOURCE" build --release --workspace --locked --bin kvdb
-  cp "$CARGO_TARGET_DIR/release/kvdb" "$CACHE/kvdb.partial"
-  mv "$CACHE/kvdb.partial" "$CACHE/kvdb"
+  local binary=$CACHE/$1/kvdb
+  [ ! -x "$binary" ] || return 0
+  extract_release "$1"
+  cargo_in "$WORK/$1" build --workspace --locked --bin kvdb
+  cp "$CARGO_TARGET_DIR/debug/kvdb" "$binary.partial"
+  mv "$binary.partial" "$binary"
 }
 
 upgrade() {
-  local old="${KVDB_OLD_BINARY:-$CACHE/kvdb}"
-  [ -n "${KVDB_OLD_BINARY:-}" ] || build_release
-  [ -x "$old" ] || die "KVDB_OLD_BINARY=$old is not an executable; unset it to build $RELEASE from git"
-  cargo_in "$ROOT" build --release --workspace --locked --bin kvdb --bin upgrade
-  "$CARGO_TARGET_DIR/release/upgrade" "$(realpath "$old")"
+  local release old binaries=()
+  if [ -n "${KVDB_OLD_BINARY:-}" ]; then
+    [ -x "$KVDB_OLD_BINARY" ] || die "KVDB_OLD_BINARY=$KVDB_OLD_BINARY is not an executable; unset it to build the releases from git"
+    binaries=("$(realpath "$KVDB_OLD_BINARY")")
+  else
+    for release in "${RELEASES[@]}"; do
+      build_release "$release"
+      binaries+=("$CACHE/$release/kvdb")
+    done
+  fi
+  cargo_in "$ROOT" build --workspace --locked --bin kvdb --bin upgrade
+  for old in "${binaries[@]}"; do
+    echo "compat: upgrading from $old"
+    "$CARGO_TARGET_DIR/debug/upgrade" "$old"
+  done
 }
 
 case "${1:-}" in
   api) api ;;
   upgrade) upgrade ;;
-  *) die 'usage: compat.sh api | upgrade' ;;
+  *) die 'usage: compat.sh api | upgrade [COMMIT...]' ;;
 esac

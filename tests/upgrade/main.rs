@@ -1,4 +1,4 @@
-//! Rolling upgrade: `upgrade OLD_BINARY` starts a fleet of the last release and replaces one member at a time, under writes,
+//! Rolling upgrade: `upgrade OLD_BINARY` starts a fleet of a release and replaces one member at a time, under writes,
 //! with the `kvdb` built beside this program. `make compat` runs it.
 
 #![allow(clippy::expect_used, reason = "the check fails by panicking")]
@@ -40,6 +40,7 @@ fn main() -> ExitCode {
         create(&fleet, "default", Settings::DEFAULT),
         create(&fleet, "quorum", Settings::two_of(3)),
     ];
+    let old_default = fleet.placement(0, "default").holders;
     check_stage(&fleet, &workloads, 0);
 
     for member in fleet.members() {
@@ -70,8 +71,13 @@ fn main() -> ExitCode {
             .expect("no confirmed write is lost");
         fleet.settle(workload.database);
     }
-    // Existing databases keep their settings, and the new default applies only once all members support it.
-    for (database, holders) in [("default", 2), ("quorum", 3), ("mixed", 2), ("upgraded", 3)] {
+    // Existing databases keep their settings, and a new default applies only once all members support it.
+    for (database, holders) in [
+        ("default", old_default),
+        ("quorum", 3),
+        ("mixed", old_default),
+        ("upgraded", 3),
+    ] {
         let placement = fleet.placement(0, database);
         assert_eq!(
             (placement.holders, placement.durability.as_str()),
@@ -96,7 +102,7 @@ fn check_stage(fleet: &Daemons, workloads: &[Workload], upgraded: usize) {
     for workload in workloads {
         workload.wait_for_progress();
         let history = workload.history();
-        // A member of the old release may serve a copy that lags.
+        // A member of release 0.1.0 may serve a copy that lags.
         retry("find all confirmed writes", || {
             history.check(fleet, workload.database)
         });
