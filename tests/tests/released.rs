@@ -324,10 +324,12 @@ fn backup_of_a_fleet_member_is_readable_as_a_standalone_node() {
     for release in RELEASES {
         for number in 1..=3 {
             let mut node = release.restored(&format!("fleet/node-{number}"));
-            // The data of an invited fleet is private, so it opens only offline. The fleet's tokens do not apply there.
-            fs::remove_file(node.dir.path().join("token")).ok();
-            let online = (!release.invited).to_string();
-            node.env.push(("KVDB_P2P_ENABLED", online.into()));
+            if release.invited {
+                // Private data opens only offline. The API stays closed, but the fleet's tokens do not apply.
+                let token = format!("read={}", release.read("fleet/tokens/root").trim());
+                node.env.push(("KVDB_P2P_ENABLED", "false".into()));
+                node.env.push(("KVDB_HTTP_TOKENS", token.into()));
+            }
             node.start(&[]);
             release.assert_contents(&node, "fleet/expected", &["quorum"]);
             stop_and_verify(&mut node);
