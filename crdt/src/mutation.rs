@@ -130,6 +130,7 @@ mutations! {
     ListingSkipsQuorum "fleet-listing-skips-quorum" "Listings, sibling reads and watches open without the quorum check."
     ListingNoFailover "fleet-listing-no-failover" "A forwarded listing waits for an unresponsive holder until it times out."
     WatchResumesFromNow "fleet-watch-resumes-from-now" "A watch that fails over skips the changes since its last event."
+    CheckNeverSyncs "fleet-check-never-syncs" "A quorum check waits for a local write that is never synced."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -1,36 +1,34 @@
-//! The driver: one task that owns the controller and performs its actions on a [`kvdb::Node`].
+//! The driver: one task that owns the [`Member`] and performs its actions on a [`kvdb::Node`].
 //!
 //! Each pair of members uses one stream per direction, which also carries heartbeats.
 
 mod access;
 mod commands;
-mod commits;
+
 mod disks;
 mod first_sync;
-mod handle_cache;
+
 mod import;
 mod links;
 mod migration;
-mod on_demand;
-mod readers;
+
 mod recovery;
 mod registry_reader;
 pub(crate) mod state;
 mod store;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use crdt::{DatabaseId, DatabaseName, RequestId, Signer, VersionVector, Zip215};
+use crdt::{DatabaseId, RequestId, Zip215};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use hoarder_proto::Moment;
-use hoarder_proto::controller::{
-    Controller, Input, Options, Output, RecordDone, RegistryError, Start,
-};
+use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
+use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::replicas::{Poll, Standing};
 use hoarder_proto::wire::{Answer, Code, Frame};
@@ -39,47 +37,39 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::fleet::{FleetError, Serving};
-use crate::limits::{READERS_PATIENCE, RETRY_DELAY};
+use crate::limits::{MEMBER_TICK, RETRY_DELAY};
 
 pub(crate) use commands::Command;
-use commits::Commits;
-use handle_cache::HandleCache;
 pub(crate) use import::Imports;
 use links::Links;
 pub(crate) use links::{DroppedFrames, put, receive, send};
 use migration::Failure;
-use on_demand::Deferred;
-use registry_reader::{Record, RegistryReader};
+use registry_reader::RegistryReader;
 use state::State;
 pub(crate) use state::replace_file;
 pub(crate) use store::list_all;
 
-/// Interval of controller ticks and of polling durable state.
-const TICK: Duration = Duration::from_millis(500);
 /// Maximum commands or events handled before the other sources are polled.
 const BURST: usize = 256;
-/// Databases polled per tick. Changes are also notified, so idle databases cost little.
-const SLICE: usize = 8;
 
 /// The results of background tasks.
 #[derive(Debug)]
 enum Event {
-    Input(Box<Input>),
-    /// What became of a group of writes.
-    Committed(DatabaseId, Vec<Input>),
-    Opened(DatabaseId, Database),
-    /// Opening failed because the database was dropped or the node is closed.
-    NotOpened(DatabaseId),
-    /// An idle database was closed, with its durable state if known.
-    Closed(DatabaseId, Option<VersionVector>),
+    Member(Box<member::Event<Database>>),
     Polled(PeerId, Poll, oneshot::Sender<Standing>),
     /// This member reports that the local one was forgotten.
     RemovedBy(PeerId),
 }
 
+impl From<member::Event<Database>> for Event {
+    fn from(event: member::Event<Database>) -> Self {
+        Self::Member(Box::new(event))
+    }
+}
+
 impl From<Input> for Event {
     fn from(input: Input) -> Self {
-        Self::Input(Box::new(input))
+        member::Event::Input(input).into()
     }
 }
 
@@ -121,16 +111,53 @@ pub(crate) async fn start(
         .ok_or("a fleet is already running on this node")?;
     let durable_changes = node.durable_changes().ok_or("the node has no network")?;
     let ended = events.clone();
-    let mut driver = Driver::new(
-        (node, registry, state),
-        options,
+    let (started, limit) = (now(), options.max_open_databases);
+    let mut controller = new_controller(&node, &state, options);
+    controller.import_with(imports.settings);
+    if state.draining {
+        // An empty controller has no actions yet.
+        controller.handle(Input::Drain(true), Moment::ZERO);
+    }
+    let mut records = RegistryReader::new(registry.clone());
+    let entries = records.changes().await?;
+    let mut stored = Registry::default();
+    for (key, value) in &entries {
+        stored.apply(key, value.as_ref());
+    }
+    let synced = first_sync::check(&node, &stored).await?;
+    let mut access = access::AccessState::default();
+    access.apply(&node, controller.access_rules(&stored)).await;
+    let found = load(&node, &stored, limit).await?;
+    let whole = (registry.merged(), entries);
+    let mut driver = Driver {
+        member: Member::new(
+            controller,
+            found,
+            whole,
+            Database::is_shared,
+            started.elapsed(),
+        ),
+        node,
+        registry,
+        state,
         links,
         durable_changes,
         events,
+        started,
         counters,
-    );
-    driver.controller.import_with(imports.settings);
-    driver.begin().await?;
+        records,
+        access,
+        recovery: recovery::Tasks::default(),
+        callers: BTreeMap::new(),
+        readers: BTreeMap::new(),
+        changes: BTreeMap::new(),
+        token: 0,
+        measuring: None,
+        declined: 0,
+        is_member: true,
+    };
+    driver.drive().await;
+    driver.publish_access_records(synced);
     driver.spawn_access_tasks();
     kvdb::task::spawn(driver.run(asked, happened));
     Ok((commands, async move { ended.closed().await }.boxed()))
@@ -178,173 +205,91 @@ async fn next_in_burst(commands: &mut mpsc::Receiver<Command>, linger: bool) -> 
     commands.try_recv().ok()
 }
 
+fn new_controller(node: &Node, state: &State, options: Options) -> Controller {
+    let start = Start {
+        me: node.peer_id(),
+        boot: rand::random::<u64>() >> 1,
+        store: state.store,
+        opening: state.opening,
+        databases: Vec::new(),
+    };
+    let signer = Box::new(store::NodeSigner(node.signer()));
+    let verifier = Box::new(Zip215(rand::make_rng::<rand::rngs::StdRng>()));
+    Controller::new(
+        start,
+        options,
+        signer,
+        verifier,
+        Box::new(rand::random),
+        Moment::ZERO,
+    )
+}
+
+/// Loads the fleet's local databases. One that cannot be read is left out, so that the others are still served.
+async fn load(
+    node: &Node,
+    registry: &Registry,
+    mut slots: usize,
+) -> Result<Vec<(DatabaseId, Found<Database>)>, Failure> {
+    let mut all = Vec::new();
+    for info in node.databases()? {
+        let found = match Load::of(&info.id, &info.name, &node.peer_id(), registry, slots > 0) {
+            Load::Skip => continue,
+            Load::Report => Ok(Found::Closed(None)),
+            Load::Inspect => node
+                .stored(&info.name)
+                .map(Found::Closed)
+                .map_err(Failure::from),
+            Load::Open => {
+                let opened = node.database_at(&info.name, info.generation).await;
+                slots -= usize::from(opened.is_ok());
+                opened.map(Found::Open).map_err(Failure::from)
+            }
+        };
+        match found {
+            Ok(found) => all.push((info.id, found)),
+            Err(error) => tracing::error!(name = %info.name, %error, "cannot read a database"),
+        }
+    }
+    Ok(all)
+}
+
 struct Driver {
     node: Node,
     registry: Database,
     state: State,
-    controller: Controller,
+    member: Member<Database>,
     links: Links,
     durable_changes: DurableChanges,
     events: mpsc::Sender<Event>,
     started: std::time::Instant,
-    handles: HandleCache<Database>,
     counters: Arc<Counters>,
-    commits: Commits,
-    /// Work that waits for a database to open, with its deadline.
-    waiting: BTreeMap<DatabaseId, Vec<(Moment, Deferred)>>,
-    /// The position of the search for idle databases.
-    searched: Option<(Moment, DatabaseId)>,
-    /// Freezes that wait for an open or close in progress.
-    freezing: BTreeMap<DatabaseId, u64>,
-    /// Freezes that wait for readers, with their deadlines.
-    reading: BTreeMap<DatabaseId, (u64, Moment)>,
-    /// Open databases in which a live member lags.
-    behind: BTreeSet<DatabaseId>,
-    /// Closed databases in which an absent member lags.
-    owed: BTreeSet<DatabaseId>,
-    /// When a member was last asked to open a database.
-    woken: BTreeMap<(DatabaseId, PeerId), Moment>,
     records: RegistryReader,
     access: access::AccessState,
     recovery: recovery::Tasks,
-    /// What was last said to be on disk.
-    durable: BTreeMap<DatabaseId, BTreeMap<PeerId, VersionVector>>,
-    /// Where the looking at all of them stands.
-    cursor: Option<DatabaseId>,
     callers: BTreeMap<u64, oneshot::Sender<(Code, Answer)>>,
-    /// Local readers that wait for their quorum check.
-    readers: BTreeMap<u64, (DatabaseName, oneshot::Sender<Result<Serving, FleetError>>)>,
+    readers: BTreeMap<u64, oneshot::Sender<Result<Serving, FleetError>>>,
     changes: BTreeMap<u64, oneshot::Sender<Result<RecordDone, RegistryError>>>,
     token: u64,
     /// The free-space measurement in progress. A hung disk blocks at most one.
     measuring: Option<JoinHandle<()>>,
+    /// The number of declined databases, as last logged.
+    declined: usize,
+    is_member: bool,
 }
 
 impl Driver {
-    fn new(
-        (node, registry, state): (Node, Database, State),
-        options: Options,
-        links: Links,
-        durable_changes: DurableChanges,
-        events: mpsc::Sender<Event>,
-        counters: Arc<Counters>,
-    ) -> Self {
-        let (me, limit) = (node.peer_id(), options.max_open_databases);
-        let start = Start {
-            me,
-            boot: rand::random::<u64>() >> 1,
-            store: state.store,
-            opening: state.opening,
-            databases: Vec::new(),
-        };
-        let signer: Box<dyn Signer + Send> = Box::new(store::NodeSigner(node.signer()));
-        let verifier = Box::new(Zip215(rand::make_rng::<rand::rngs::StdRng>()));
-        let controller = Controller::new(
-            start,
-            options,
-            signer,
-            verifier,
-            Box::new(rand::random),
-            Moment::ZERO,
-        );
-        Self {
-            node,
-            records: RegistryReader::new(registry.clone()),
-            registry,
-            state,
-            controller,
-            links,
-            durable_changes,
-            events,
-            started: now(),
-            handles: HandleCache::new(limit),
-            counters,
-            commits: Commits::default(),
-            waiting: BTreeMap::new(),
-            searched: None,
-            freezing: BTreeMap::new(),
-            reading: BTreeMap::new(),
-            behind: BTreeSet::new(),
-            owed: BTreeSet::new(),
-            woken: BTreeMap::new(),
-            durable: BTreeMap::new(),
-            cursor: None,
-            callers: BTreeMap::new(),
-            readers: BTreeMap::new(),
-            changes: BTreeMap::new(),
-            token: 0,
-            measuring: None,
-            access: access::AccessState::default(),
-            recovery: recovery::Tasks::default(),
-        }
-    }
-
-    /// Loads the registry and the fleet's local databases.
-    async fn begin(&mut self) -> Result<(), Failure> {
-        if self.state.draining {
-            self.input(Input::Drain(true)).await;
-        }
-        let records = self.records.changes().await?;
-        let mut registry = Registry::default();
-        for (key, value) in &records {
-            registry.apply(key, value.as_ref());
-        }
-        let synced = self.check_first_sync(&registry).await?;
-        self.apply_access(self.controller.access_rules(&registry))
-            .await;
-        // The controller must know the local databases before it sees the claims. A database that
-        // was dropped in the meantime is deleted without being opened.
-        let mut stored = Vec::new();
-        for info in self.node.databases()? {
-            let live = registry.live(&info.id).is_some();
-            let offered = registry
-                .offers(&info.name)
-                .contains_key(&self.node.peer_id());
-            let unreadable = if !live && !offered {
-                None
-            } else if !offered && self.handles.free_slots() > 0 {
-                let open = self.node.database_at(&info.name, info.generation).await;
-                open.map(|open| self.handles.opened(info.id, open, Moment::ZERO))
-                    .err()
-                    .map(|error| error.to_string())
-            } else {
-                let found = self.node.stored(&info.name);
-                found
-                    .map(|vv| stored.extend(vv.map(|vv| (info.id, vv))))
-                    .err()
-                    .map(|error| error.to_string())
-            };
-            if let Some(error) = unreadable {
-                // Treat it as absent, so that the other databases are still served.
-                tracing::error!(name = %info.name, error, "cannot read a database");
-                continue;
-            }
-            if offered || registry.name_of(&info.id).is_some() {
-                self.controller.found(info.id);
-            }
-        }
-        self.apply_registry(records).await;
-        self.publish_access_records(synced);
-        for (database, vv) in stored {
-            self.stored(database, vv).await;
-        }
-        let all: Vec<DatabaseId> = self.handles.after(None).chain([registry_id()]).collect();
-        self.poll_durable(all).await;
-        self.counters.open.store(self.handles.len(), Relaxed);
-        Ok(())
-    }
-
     async fn run(
         mut self,
         mut commands: mpsc::Receiver<Command>,
         mut events: mpsc::Receiver<Event>,
     ) {
-        let mut ticks = tokio::time::interval(TICK);
+        let mut ticks = tokio::time::interval(MEMBER_TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         loop {
             let deadline = self
-                .controller
+                .controller()
                 .deadline()
                 .map(|at| (self.started + at).into());
             // Registering a timer can cost a system call, so an unchanged one is kept.
@@ -363,7 +308,7 @@ impl Driver {
                         }
                         self.command(command).await;
                         left -= 1;
-                        next = if left > 0 { next_in_burst(&mut commands, self.commits.is_filling()).await } else { None };
+                        next = if left > 0 { next_in_burst(&mut commands, self.member.is_filling()).await } else { None };
                     }
                 }
                 Some(event) = events.recv() => {
@@ -375,34 +320,22 @@ impl Driver {
                 }
                 Some(change) = self.durable_changes.next() => {
                     let changed = match change {
-                        DurableChange::Of(changed) => changed.into_iter().filter(|id| self.is_ours(id)).collect(),
-                        DurableChange::Missed => self.handles.after(None).chain([registry_id()]).collect(),
+                        DurableChange::Of(changed) => changed.into_iter().map(Some).collect(),
+                        DurableChange::Missed => vec![None],
                     };
-                    self.poll_durable(changed).await;
+                    for database in changed {
+                        self.handle(member::Event::Changed(database)).await;
+                    }
                 }
                 () = &mut alarm, if deadline.is_some() => self.input(Input::Tick(wall_ms())).await,
                 _ = ticks.tick() => {
-                    let wanted = self.slice();
-                    self.forget_former_holders(&wanted).await;
-                    self.poll_durable(wanted).await;
-                    self.reopen_lagging();
-                    self.advance_freezes().await;
-                    self.poll_recovery().await;
-                    self.input(Input::Refuses(self.node.refuses_writes().is_some())).await;
-                    self.measure();
-                    self.input(Input::Tick(wall_ms())).await;
+                    self.poll_recovery();
+                    let (wall_ms, refuses) = (wall_ms(), self.node.refuses_writes().is_some());
+                    self.handle(member::Event::Tick { wall_ms, refuses }).await;
                 }
             }
-            self.commit().await;
-        }
-    }
-
-    async fn forget_former_holders(&mut self, databases: &[DatabaseId]) {
-        for id in databases {
-            if self.controller.is_sole_holder(id)
-                && let Some(database) = self.handles.get(id)
-            {
-                database.forget_absent_peers().await;
+            while self.member.flush(self.now()) {
+                self.drive().await;
             }
         }
     }
@@ -415,292 +348,148 @@ impl Driver {
     }
 
     async fn event(&mut self, event: Event) {
+        let now = self.now();
         match event {
-            Event::Input(input) => {
-                match &*input {
-                    // Acknowledgements bypass the controller. A report older than them would look
-                    // like a rollback.
-                    Input::Frame(_, Frame::State { database, .. }) => {
-                        self.poll_durable(vec![*database]).await;
-                        // Either side may have blocks that the other lacks.
-                        self.wake(*database);
-                    }
-                    // The controller must see its write before the completion, or it would write
-                    // again.
-                    Input::RegistryWritten(..) => self.read_registry().await,
-                    _ => {}
-                }
-                self.input(*input).await;
-            }
-            Event::Committed(id, answers) => {
-                self.commits.done(&id);
-                for answer in answers {
-                    self.input(answer).await;
-                }
-            }
-            // Dropped while it was being opened.
-            Event::Opened(id, _) if self.controller.registry().is_dropped(&id) => {
-                self.not_opened(id);
-                self.destroy(id);
-                self.open_and_evict();
-            }
-            Event::Opened(id, database) => self.opened(id, database).await,
-            Event::NotOpened(id) => {
-                self.not_opened(id);
-                self.open_and_evict();
-            }
+            Event::Member(event) => self.member.handle(*event, now),
             Event::Polled(peer, poll, reply) => drop(reply.send(self.polled(peer, &poll))),
-            Event::RemovedBy(peer) => {
-                let outputs = self.controller.removed_by(&peer);
-                self.outputs(outputs).await;
-            }
-            Event::Closed(id, vv) => self.closed(id, vv).await,
+            Event::RemovedBy(peer) => self.member.run(now, |it, _| ((), it.removed_by(&peer))),
         }
+        self.drive().await;
     }
 
     fn now(&self) -> Moment {
         self.started.elapsed()
     }
 
-    async fn outputs(&mut self, outputs: Vec<Output>) {
-        for output in outputs {
-            for input in self.output(output).await {
-                self.input(input).await;
-            }
-        }
+    fn controller(&self) -> &Controller {
+        self.member.controller()
     }
 
-    /// Processes an input and the inputs that immediately result from it.
     async fn input(&mut self, input: Input) {
-        let (mut first, mut inputs) = (Some(input), std::collections::VecDeque::new());
-        while let Some(input) = first.take().or_else(|| inputs.pop_front()) {
-            let now = self.now();
-            for output in self.controller.handle(input, now) {
-                inputs.extend(self.output(output).await);
+        self.handle(member::Event::Input(input)).await;
+    }
+
+    async fn handle(&mut self, event: member::Event<Database>) {
+        self.member.handle(event, self.now());
+        self.drive().await;
+    }
+
+    /// Performs the member's actions until it is idle.
+    async fn drive(&mut self) {
+        loop {
+            let actions = self.member.poll(self.now());
+            if actions.is_empty() {
+                break;
+            }
+            for action in actions {
+                self.perform(action).await;
             }
         }
+        let (open, closed) = self.member.open_databases();
+        self.counters.open.store(open, Relaxed);
+        self.counters.closed.store(closed, Relaxed);
     }
 
-    /// Measures free space for the databases that may not fit.
-    fn measure(&mut self) {
-        let cramped = self.controller.cramped();
-        let idle = self.measuring.as_ref().is_none_or(JoinHandle::is_finished);
-        if cramped.is_empty() || !idle {
-            return;
-        }
-        let registry = self.controller.registry();
-        let named = |database| Some((database, registry.name_of(&database)?.0.clone()));
-        let named = cramped.into_iter().filter_map(named).collect();
-        self.measuring = Some(store::measure(
-            self.node.clone(),
-            named,
-            self.events.clone(),
-        ));
-    }
-
-    fn is_ours(&self, database: &DatabaseId) -> bool {
-        *database == registry_id() || self.handles.get(database).is_some()
-    }
-
-    /// The databases to poll: the registry, those with lagging members, and the next few others.
-    fn slice(&mut self) -> Vec<DatabaseId> {
-        let mut slice: Vec<DatabaseId> = self.handles.after(self.cursor).take(SLICE).collect();
-        self.cursor = if slice.len() < SLICE {
-            None
-        } else {
-            slice.last().copied()
-        };
-        slice.extend(self.behind.iter().copied().chain([registry_id()]));
-        slice
-    }
-
-    /// Reports changes in the local and remote durable state of these databases to the controller.
-    async fn poll_durable(&mut self, wanted: Vec<DatabaseId>) {
-        for database in wanted {
-            let changed = self.node.durable(database).await;
-            // Registry entries must precede the version vector that covers them.
-            if database == registry_id() {
-                self.read_registry().await;
-            }
-            let connected: Vec<PeerId> = changed.iter().map(|(peer, _)| *peer).collect();
-            let me = self.node.peer_id();
-            // Forget members that closed the database, so that their state is reported again.
-            if let Some(known) = self.durable.get_mut(&database) {
-                known.retain(|peer, _| *peer == me || connected.contains(peer));
-            }
-            for (peer, vv) in changed {
-                let known = self.durable.entry(database).or_default();
-                if known.get(&peer) != Some(&vv) {
-                    known.insert(peer, vv.clone());
-                    self.handles.touch(&database, self.started.elapsed());
-                    Box::pin(self.input(Input::Durable(database, peer, vv))).await;
-                }
-            }
-            if self.handles.get(&database).is_some() {
-                self.wake_others(database, &connected);
-            }
-        }
-    }
-
-    /// Hands in what has changed in the registry.
-    async fn read_registry(&mut self) {
-        match self.records.changes().await {
-            Ok(changes) => self.apply_registry(changes).await,
-            Err(error) => tracing::warn!(%error, "cannot read the fleet's registry; retrying"),
-        }
-    }
-
-    async fn apply_registry(&mut self, changes: Vec<Record>) {
-        if !changes.is_empty() {
-            let (was_member, me) = (self.controller.is_member(), self.node.peer_id());
-            let declined = self.controller.registry().declined_by(&me).count();
-            self.counters.durabilities.write().clear();
-            Box::pin(self.input(Input::RegistryMerged(self.registry.merged()))).await;
-            Box::pin(self.input(Input::Registry(changes))).await;
-            self.update_access_records().await;
-            let rules = self.controller.access_rules(self.controller.registry());
-            self.apply_access(rules).await;
-            if was_member && !self.controller.is_member() {
-                tracing::error!(
-                    "this node was forgotten and is no longer a fleet member; rejoin with a new identity"
-                );
-            }
-            if self.controller.registry().declined_by(&me).count() > declined {
-                tracing::warn!(
-                    "not enough free disk space for a database; leaving it to other members"
-                );
-            }
-        }
-    }
-
-    /// Reports the durable state of a closed database.
-    async fn stored(&mut self, database: DatabaseId, vv: VersionVector) {
-        let me = self.node.peer_id();
-        self.durable
-            .entry(database)
-            .or_default()
-            .insert(me, vv.clone());
-        self.input(Input::Durable(database, me, vv)).await;
-    }
-
-    /// Performs an action, and returns its completions if they are immediate.
-    async fn output(&mut self, output: Output) -> Vec<Input> {
-        match output {
-            Output::Publish(beat) => self.links.all(&Frame::Beat(beat)),
-            Output::Send(peer, frame) => self.links.send(peer, &frame),
-            Output::LetIn(peer) => {
-                self.node.let_in(peer).await;
-                self.node.keep_connected(peer, Vec::new()).await;
+    async fn perform(&mut self, action: Action<Database>) {
+        let (node, events) = (&self.node, &self.events);
+        match action {
+            Action::Publish(heartbeat) => self.links.all(&Frame::Beat(heartbeat)),
+            Action::Send(peer, frame) => self.links.send(peer, &frame),
+            Action::LetIn(peer) => {
+                node.let_in(peer).await;
+                node.keep_connected(peer, Vec::new()).await;
                 self.links.add(peer);
             }
-            Output::Open(database) | Output::Thaw(database) => {
-                self.freezing.remove(&database);
-                self.reading.remove(&database);
-                self.handles.want(database);
-                self.open_and_evict();
-                // Before anything of a new one has come.
-                self.measure();
+            Action::Poll(database) => {
+                let states = node.durable(database).await;
+                self.member
+                    .handle(member::Event::Durable(database, states), self.now());
             }
-            Output::Freeze(database, number)
-                if self.handles.get(&database).is_some_and(Database::is_shared) =>
-            {
-                self.reading
-                    .insert(database, (number, self.now() + READERS_PATIENCE));
+            Action::ReadRegistry => match self.records.changes().await {
+                Ok(entries) => {
+                    if !entries.is_empty() {
+                        self.counters.durabilities.write().clear();
+                        let event = member::Event::Registry(self.registry.merged(), entries);
+                        self.member.handle(event, self.now());
+                    }
+                }
+                Err(error) => tracing::warn!(%error, "cannot read the fleet's registry; retrying"),
+            },
+            Action::RegistryChanged => self.registry_changed().await,
+            Action::WriteRegistry(token, entries) => {
+                store::write_registry(self.registry.clone(), token, entries, events.clone());
             }
-            Output::Freeze(database, number) => return self.freeze(database, number).await,
-            Output::Destroy(database) => self.destroy(database),
-            Output::WriteRegistry(token, changes) => {
-                store::write_registry(self.registry.clone(), token, changes, self.events.clone());
+            Action::SetStore(store) => self.state.renew(store).await,
+            Action::Open(database, name, generation) => {
+                store::open(node.clone(), (database, name, generation), events.clone());
             }
-            Output::SetStore(store) => {
-                self.state.renew(store).await;
+            Action::Close(handle) => store::close(handle, events.clone()),
+            Action::Destroy {
+                database,
+                name,
+                generation,
+                dropped,
+            } => {
+                store::destroy(
+                    node.clone(),
+                    (database, name, generation),
+                    dropped,
+                    events.clone(),
+                );
             }
-            Output::Commit(call, database, request, payload) => {
-                self.use_open(database, Deferred::Commit(call, request, payload));
+            Action::Commit(handle, group) => store::commit(handle, group, events.clone()),
+            Action::Read(handle, call, payload) => {
+                store::read(handle, call, payload, events.clone())
             }
-            Output::Read(call, database, payload) => {
-                self.use_open(database, Deferred::Read(call, payload));
-            }
-            Output::Reply(token, code, answer) => {
-                if let Some(caller) = self.callers.remove(&token) {
-                    // The caller may have given up.
-                    let _ = caller.send((code, answer));
-                } else {
-                    self.checked(token, code);
+            Action::Sync(handle) => handle.sync_soon(),
+            Action::ForgetAbsentPeers(handle) => handle.forget_absent_peers().await,
+            Action::Measure(databases) => {
+                if self.measuring.as_ref().is_none_or(JoinHandle::is_finished) {
+                    self.measuring = Some(store::measure(node.clone(), databases, events.clone()));
                 }
             }
-            Output::Record(token, outcome) => {
-                if let Some(caller) = self.changes.remove(&token) {
-                    let _ = caller.send(outcome);
-                }
-            }
-        }
-        Vec::new()
-    }
-
-    /// Deletes a dropped database, or the local copy after a hand-off.
-    fn destroy(&mut self, database: DatabaseId) {
-        self.handles.remove(&database);
-        self.freezing.remove(&database);
-        self.reading.remove(&database);
-        self.behind.remove(&database);
-        self.owed.remove(&database);
-        self.durable.remove(&database);
-        self.run_deferred(database);
-        let Some((name, generation)) = self.controller.registry().name_of(&database) else {
-            return;
-        };
-        let dropped = self.controller.registry().is_dropped(&database);
-        store::destroy(
-            self.node.clone(),
-            (name.clone(), generation, database),
-            dropped,
-            self.events.clone(),
-        );
-    }
-
-    /// Freezes the databases whose readers have finished or run out of time.
-    async fn advance_freezes(&mut self) {
-        let now = self.now();
-        let read =
-            |database: &DatabaseId| self.handles.get(database).is_some_and(Database::is_shared);
-        let due = self
-            .reading
-            .iter()
-            .filter(|(database, (_, until))| now >= *until || !read(database));
-        for database in due.map(|(database, _)| *database).collect::<Vec<_>>() {
-            let Some((number, _)) = self.reading.remove(&database) else {
-                continue;
-            };
-            for input in self.freeze(database, number).await {
-                self.input(input).await;
-            }
+            Action::Reply(token, code, answer) => respond(&mut self.callers, token, (code, answer)),
+            Action::Record(token, outcome) => respond(&mut self.changes, token, outcome),
+            Action::Located(token, source) => respond(&mut self.readers, token, serving(source)),
         }
     }
 
-    /// A closed database merges and accepts nothing more.
-    async fn freeze(&mut self, database: DatabaseId, number: u64) -> Vec<Input> {
-        let Some(open) = self.handles.remove(&database) else {
-            // Wait for an open or close in progress. A closed database is already frozen.
-            let under_way =
-                self.handles.is_opening(&database) || self.handles.is_closing(&database);
-            if under_way {
-                self.freezing.insert(database, number);
-                return Vec::new();
-            }
-            self.run_deferred(database);
-            return vec![Input::Frozen(database, number)];
-        };
-        // Read the version vector after closing, so that the hand-off covers every block.
-        match open.close_and_tell().await {
-            Ok(vv) => vec![
-                Input::Durable(database, self.node.peer_id(), vv),
-                Input::Frozen(database, number),
-            ],
-            Err(error) => {
-                tracing::warn!(%database, %error, "cannot close a database for hand-off");
-                Vec::new()
-            }
+    async fn registry_changed(&mut self) {
+        self.update_access_records().await;
+        let controller = self.member.controller();
+        let rules = controller.access_rules(controller.registry());
+        self.access.apply(&self.node, rules).await;
+        let controller = self.member.controller();
+        if std::mem::replace(&mut self.is_member, controller.is_member()) && !self.is_member {
+            tracing::error!(
+                "this node was forgotten and is no longer a fleet member; rejoin with a new identity"
+            );
         }
+        let declined = controller
+            .registry()
+            .declined_by(&self.node.peer_id())
+            .count();
+        if std::mem::replace(&mut self.declined, declined) < declined {
+            tracing::warn!(
+                "not enough free disk space for a database; leaving it to other members"
+            );
+        }
+    }
+}
+
+/// A caller may have given up, so a failure to respond is ignored.
+fn respond<T>(callers: &mut BTreeMap<u64, oneshot::Sender<T>>, token: u64, response: T) {
+    if let Some(caller) = callers.remove(&token) {
+        let _ = caller.send(response);
+    }
+}
+
+fn serving(source: Source<Database>) -> Result<Serving, FleetError> {
+    match source {
+        Source::Ready(database) => Ok(Serving::Here(database)),
+        Source::Stale(database, holders) => Ok(Serving::Stale(database, holders)),
+        Source::Elsewhere(holders) if holders.is_empty() => Err(FleetError::NotReady),
+        Source::Elsewhere(holders) => Ok(Serving::There(holders)),
+        Source::Unknown => Err(FleetError::NoDatabase),
     }
 }

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use crdt::DatabaseName;
 use futures::FutureExt as _;
+use hoarder_proto::member::Freshness;
 use hoarder_proto::{Controller, Moment, Output};
 use kvdb::{Database, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
@@ -139,7 +140,8 @@ impl Fleet {
     /// [`FleetError::NoDatabase`]; [`FleetError::NotReady`] if no holder is ready; [`RegistryError::NotReady`] if this node cannot
     /// know whether there is such a database.
     pub async fn serving(&self, database: &DatabaseName) -> Result<Serving, FleetError> {
-        let asked = self.ask_synced(|reply| Command::Serving(database.clone(), reply));
+        let asked =
+            self.ask_synced(|reply| Command::Locate(database.clone(), Freshness::Ready, reply));
         tokio::time::timeout(DEFAULT_DEADLINE + ANSWER_GRACE, asked)
             .await
             .map_err(|_| FleetError::NotReady)?
@@ -165,12 +167,14 @@ impl Fleet {
         options: ReadOptions,
         grace: Duration,
     ) -> Result<Serving, FleetError> {
-        let options = ReadOptions {
-            deadline: options.deadline.min(MAX_DEADLINE),
-            ..options
+        let (confirmed, timeout) = (options.confirmed, options.deadline.min(MAX_DEADLINE));
+        let freshness = if options.stale && !confirmed {
+            Freshness::Stale
+        } else {
+            Freshness::Checked { confirmed, timeout }
         };
-        let asked = self.ask_synced(|reply| Command::Readable(database.clone(), options, reply));
-        tokio::time::timeout(options.deadline + grace, asked)
+        let asked = self.ask_synced(|reply| Command::Locate(database.clone(), freshness, reply));
+        tokio::time::timeout(timeout + grace, asked)
             .await
             .map_err(|_| FleetError::NotReady)?
     }
@@ -185,7 +189,7 @@ impl Fleet {
     /// # Errors
     /// [`FleetError::Closed`].
     pub async fn served(&self, database: &DatabaseName) -> Result<Option<Database>, FleetError> {
-        let asked = self.ask(|reply| Command::Serving(database.clone(), reply));
+        let asked = self.ask(|reply| Command::Locate(database.clone(), Freshness::Ready, reply));
         match tokio::time::timeout(DEFAULT_DEADLINE, asked).await {
             Ok(Ok(Ok(Serving::Here(database)))) => Ok(Some(database)),
             Ok(Err(closed)) => Err(closed),

@@ -34,7 +34,6 @@ mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
@@ -44,7 +43,7 @@ use kvdb_proto::histogram::Histogram;
 
 use crate::barrier::{Barrier, Refused};
 use crate::claims::{Holding, Readiness};
-use crate::limits::{FAILOVER_TICK, HOUSEKEEPING_INTERVAL, MIN_LINK_TIMEOUT};
+use crate::limits::{FAILOVER_TICK, HOUSEKEEPING_INTERVAL, MEMBER_TICK, MIN_LINK_TIMEOUT};
 use crate::links::{Cuts, Links};
 use crate::membership::Membership;
 use crate::placement;
@@ -109,6 +108,9 @@ pub struct Controller {
     barrier_times: Histogram,
     /// Conditional writes that wait for the others' agreement.
     agreeing: BTreeMap<u64, calls::Agreeing>,
+    /// Since when each database's quorum checks have waited without one passing.
+    waiting_checks: BTreeMap<DatabaseId, Moment>,
+    stalled_writes: Option<DatabaseId>,
     dead_since: BTreeMap<PeerId, Moment>,
     links: Links,
     cuts: Cuts,
@@ -190,6 +192,8 @@ impl Controller {
             payloads: BTreeMap::new(),
             barrier_times: Histogram::default(),
             agreeing: BTreeMap::new(),
+            waiting_checks: BTreeMap::new(),
+            stalled_writes: None,
             dead_since: BTreeMap::new(),
             links: Links::default(),
             cuts: Cuts::default(),
@@ -398,6 +402,7 @@ impl Controller {
         self.ask_restarted();
         self.read_leases.prune(now);
         self.retry_agreement(now);
+        self.probe_stalled_checks(now);
         for database in &self.databases.unsettled {
             self.reconcile.want(*database);
         }
@@ -568,6 +573,19 @@ impl Controller {
             .count()
     }
 
+    pub(crate) fn me(&self) -> PeerId {
+        self.me
+    }
+
+    pub(crate) fn options(&self) -> &Options {
+        &self.options
+    }
+
+    /// Records a database whose writes do not reach the disk, if there is one.
+    pub(crate) fn writes_stalled(&mut self, database: Option<DatabaseId>) {
+        self.stalled_writes = database;
+    }
+
     /// The fleet as this node sees it.
     #[must_use]
     pub fn membership(&self) -> &Membership {
@@ -589,9 +607,7 @@ impl Controller {
     /// When the next regular tick is due.
     #[must_use]
     pub fn wake(&self) -> Moment {
-        let next = self
-            .next_heartbeat
-            .min(self.last + Duration::from_millis(500));
+        let next = self.next_heartbeat.min(self.last + MEMBER_TICK);
         let next = self.deadline().map_or(next, |at| at.min(next));
         if self.reconcile.is_empty() {
             next

@@ -11,6 +11,7 @@ mod ids;
 pub mod join;
 pub mod limits;
 mod links;
+pub mod member;
 pub mod membership;
 pub mod names;
 pub mod placement;

@@ -57,6 +57,8 @@ pub const SETTLE_WINDOW: Duration = Duration::from_secs(8);
 /// Number of boot ids, with their heartbeat counters, remembered per member.
 pub const MAX_BOOTS_PER_MEMBER: usize = 32;
 
+/// Time between a member's regular ticks, which also poll durable state.
+pub const MEMBER_TICK: Duration = Duration::from_millis(500);
 /// Time between ticks while calls or probes are outstanding.
 pub const FAILOVER_TICK: Duration = Duration::from_millis(50);
 /// Shortest time between two passes over the databases that are joining or leaving.
@@ -111,6 +113,8 @@ pub const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Default deadline of a call.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a quorum check or a write may make no progress before the member is not ready.
+pub const STALL_TIMEOUT: Duration = DEFAULT_DEADLINE;
 /// Longest deadline of a call.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent calls on a node, local and forwarded.
@@ -196,3 +200,5 @@ pub const OPEN_PATIENCE: Duration = Duration::from_secs(2);
 pub const IDLE_LOOKS: usize = 64;
 /// Time after which an open database that is waiting for other members yields its slot to a requested one.
 pub const ROTATE_AFTER: Duration = Duration::from_secs(10);
+/// Delay before a failed open or deletion of a local copy is retried.
+pub const STORE_RETRY: Duration = Duration::from_secs(1);

@@ -286,6 +286,13 @@ impl Calls {
         }
     }
 
+    /// Lets the call continue without a caller.
+    pub(crate) fn detach(&mut self, number: u64) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.origins.clear();
+        }
+    }
+
     /// The call goes to the store.
     pub(crate) fn release(&mut self, number: u64) {
         if let Some(call) = self.open.get_mut(&number) {

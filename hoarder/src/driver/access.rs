@@ -26,18 +26,20 @@ pub(super) struct AccessState {
     tasks: JoinSet<()>,
 }
 
-impl Driver {
-    pub(super) async fn apply_access(&mut self, rules: AccessRules) {
-        if rules == self.access.applied {
+impl AccessState {
+    pub(super) async fn apply(&mut self, node: &Node, rules: AccessRules) {
+        if rules == self.applied {
             return;
         }
-        self.node.set_access(rules.clone()).await;
+        node.set_access(rules.clone()).await;
         for (peer, _) in rules.peers.iter().filter(|(_, it)| !it.replicates()) {
-            self.node.release_peer(*peer).await;
+            node.release_peer(*peer).await;
         }
-        self.access.applied = rules;
+        self.applied = rules;
     }
+}
 
+impl Driver {
     pub(super) fn spawn_access_tasks(&mut self) {
         let (node, events) = (self.node.clone(), self.events.clone());
         self.access.tasks.spawn(async move {
@@ -46,7 +48,7 @@ impl Driver {
     }
 
     pub(super) fn polled(&mut self, peer: PeerId, poll: &Poll) -> Standing {
-        let mut standing = self.controller.standing_of(&peer);
+        let mut standing = self.member.replica_polled(&peer, poll);
         let Standing::Replica(assignment) = &mut standing else {
             return standing;
         };
@@ -70,16 +72,6 @@ impl Driver {
                     .flatten()
                     .cloned(),
             );
-        }
-        for (name, granted) in &assignment.databases {
-            let id = crdt::DatabaseId::of(name, granted.generation);
-            let stored = self.durable.get(&id).and_then(|all| all.get(&me));
-            if stored
-                .zip(poll.0.get(&id))
-                .is_some_and(|(vv, hash)| vv.hash() != *hash)
-            {
-                self.wake(id);
-            }
         }
         standing
     }

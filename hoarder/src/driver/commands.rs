@@ -6,13 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use crdt::{DatabaseName, RequestId};
 use hoarder_proto::controller::{RecordDone, RegistryError};
+use hoarder_proto::member::Freshness;
 use hoarder_proto::wire::{Answer, Code, Operation};
 use hoarder_proto::{Controller, Durability, Input, Moment, Output};
 use kvdb::PeerId;
 use tokio::sync::oneshot;
 
 use super::{Driver, recovery};
-use crate::fleet::{DatabaseSettings, FleetError, Placement, ReadOptions, Serving};
+use crate::fleet::{DatabaseSettings, FleetError, Placement, Serving};
 
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 
@@ -30,10 +31,9 @@ pub(crate) enum Command {
     ),
     /// Calls that share a database and a timeout, and so can share a group commit.
     Calls(DatabaseName, Duration, Vec<Attempt>),
-    Serving(DatabaseName, oneshot::Sender<Result<Serving, FleetError>>),
-    Readable(
+    Locate(
         DatabaseName,
-        ReadOptions,
+        Freshness,
         oneshot::Sender<Result<Serving, FleetError>>,
     ),
     Create(DatabaseName, Option<DatabaseSettings>, RegistryReply),
@@ -70,22 +70,17 @@ impl Command {
 impl Driver {
     pub(super) async fn command(&mut self, command: Command) {
         self.token += 1;
-        let token = self.token;
+        let (token, now) = (self.token, self.now());
         let patience = crate::limits::DEFAULT_DEADLINE;
         match command {
-            Command::Serving(name, reply) | Command::Readable(name, _, reply)
-                if self.controller.is_importing(&name) =>
-            {
-                let _ = reply.send(Err(FleetError::NotReady));
-            }
             Command::Call(name, request, operation, patience, reply) => {
                 self.call(&name, patience, [(request, operation, reply)])
                     .await;
             }
             Command::Calls(name, timeout, attempts) => self.call(&name, timeout, attempts).await,
-            Command::Serving(name, reply) => self.locate(name, reply),
-            Command::Readable(name, options, reply) => {
-                self.readable(token, name, options, reply).await;
+            Command::Locate(name, freshness, reply) => {
+                self.readers.insert(token, reply);
+                self.member.locate(token, &name, freshness, now);
             }
             Command::Drop(name, reply) => {
                 let input = Input::Drop {
@@ -97,19 +92,21 @@ impl Driver {
             }
             Command::Create(name, settings, reply) => {
                 self.changes.insert(token, reply);
-                let deadline = self.now() + patience;
-                let outputs = self
-                    .controller
-                    .create_database(token, &name, settings, deadline);
-                self.outputs(outputs).await;
+                self.member.run(now, |it, _| {
+                    (
+                        (),
+                        it.create_database(token, &name, settings, now + patience),
+                    )
+                });
             }
             Command::Holders(name, holders, durability, reply) => {
                 self.changes.insert(token, reply);
-                let deadline = self.now() + patience;
-                let outputs = self
-                    .controller
-                    .reconfigure(token, &name, holders, durability, deadline);
-                self.outputs(outputs).await;
+                self.member.run(now, |it, _| {
+                    (
+                        (),
+                        it.reconfigure(token, &name, holders, durability, now + patience),
+                    )
+                });
             }
             Command::Durability(name, durability, reply) => {
                 let input = Input::SetDurability {
@@ -121,11 +118,15 @@ impl Driver {
                 self.change(reply, input).await;
             }
             Command::Placement(name, reply) => {
-                let database = self.controller.registry().current(&name).map(|(id, _)| id);
+                let database = self
+                    .controller()
+                    .registry()
+                    .current(&name)
+                    .map(|(id, _)| id);
                 let placement = database.map(|database| Placement {
                     database,
-                    desired: self.controller.desired(&database),
-                    ready: self.controller.serving(&database),
+                    desired: self.controller().desired(&database),
+                    ready: self.controller().serving(&database),
                 });
                 let _ = reply.send(placement.ok_or(FleetError::NoDatabase));
             }
@@ -157,16 +158,13 @@ impl Driver {
             Command::Recover(forget, reply) => self.begin_recovery(forget, reply),
             Command::Change(start, reply) => {
                 self.changes.insert(token, reply);
-                let outputs = start(&mut self.controller, token, self.started.elapsed());
-                self.outputs(outputs).await;
+                self.member.run(now, |it, _| ((), start(it, token, now)));
             }
             Command::Node(reply) => drop(reply.send(self.node.clone())),
-            Command::Run(task) => {
-                let outputs = task(&mut self.controller, self.started.elapsed());
-                self.outputs(outputs).await;
-            }
+            Command::Run(task) => self.member.run(now, |it, _| ((), task(it, now))),
             Command::Close(_) => {}
         }
+        self.drive().await;
     }
 
     async fn call(
@@ -175,12 +173,7 @@ impl Driver {
         timeout: Duration,
         attempts: impl IntoIterator<Item = Attempt>,
     ) {
-        let database = if self.controller.is_importing(name) {
-            Err(Code::NotReady)
-        } else {
-            let current = self.controller.registry().current(name);
-            current.map(|(id, _)| id).ok_or(Code::NoDatabase)
-        };
+        let database = self.member.resolve(name);
         for (request, operation, reply) in attempts {
             match database {
                 Ok(database) => {

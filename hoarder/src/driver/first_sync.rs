@@ -2,6 +2,7 @@
 //! synced registry can have store records and still lack the access records.
 
 use hoarder_proto::registry::Registry;
+use kvdb::Node;
 
 use super::Driver;
 use super::migration::Failure;
@@ -11,37 +12,36 @@ const RECORD: &str = "fleet-first-sync";
 const PENDING: &[u8] = b"pending";
 const DONE: &[u8] = b"done";
 
-impl Driver {
-    /// Whether the registry on disk was ever synced. Call it before the registry replicates.
-    pub(super) async fn check_first_sync(&mut self, registry: &Registry) -> Result<bool, Failure> {
-        if !registry.has_stores() {
-            self.record_first_sync(PENDING).await;
-            return Ok(false);
-        }
-        let records = self.node.local_records()?;
-        Ok(records.get(RECORD).is_none_or(|state| state != PENDING))
+/// Whether the registry on disk was ever synced. Call it before the registry replicates.
+pub(super) async fn check(node: &Node, registry: &Registry) -> Result<bool, Failure> {
+    if !registry.has_stores() {
+        record(node.clone(), PENDING).await;
+        return Ok(false);
     }
+    let records = node.local_records()?;
+    Ok(records.get(RECORD).is_none_or(|state| state != PENDING))
+}
 
+async fn record(node: Node, state: &'static [u8]) {
+    let write = move || node.put_local_record(RECORD, state, &[]);
+    if let Ok(Err(error)) = kvdb::task::spawn_blocking(write).await {
+        tracing::warn!(%error, "cannot record whether the registry has been synced; check the disk");
+    }
+}
+
+impl Driver {
     /// Publishes the access records after a change to the registry.
     pub(super) async fn update_access_records(&mut self) {
-        let synced = self.controller.has_synced_registry();
+        let synced = self.controller().has_synced_registry();
         let loaded = self.counters.access.borrow().loaded;
         if synced && !loaded {
-            self.record_first_sync(DONE).await;
+            record(self.node.clone(), DONE).await;
         }
         self.publish_access_records(synced);
     }
 
     pub(super) fn publish_access_records(&self, loaded: bool) {
-        let (access, registry) = (&self.counters.access, self.controller.registry());
+        let (access, registry) = (&self.counters.access, self.controller().registry());
         access.send_if_modified(|view| view.update(registry, loaded));
-    }
-
-    async fn record_first_sync(&mut self, state: &'static [u8]) {
-        let node = self.node.clone();
-        let write = move || node.put_local_record(RECORD, state, &[]);
-        if let Ok(Err(error)) = kvdb::task::spawn_blocking(write).await {
-            tracing::warn!(%error, "cannot record whether the registry has been synced; check the disk");
-        }
     }
 }

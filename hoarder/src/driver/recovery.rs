@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crdt::{DatabaseId, DatabaseName, VersionVector};
+use hoarder_proto::member::Event;
+
 use kvdb::{Node, PeerId};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -26,7 +28,8 @@ pub(super) struct Tasks {
 
 impl Driver {
     pub(super) fn begin_recovery(&mut self, forget: Option<BTreeSet<PeerId>>, reply: Reply) {
-        match self.controller.begin_recovery(forget, self.now()) {
+        let now = self.now();
+        match self.member.controller_mut().begin_recovery(forget, now) {
             Ok(()) => self.recovery.caller = Some(reply),
             Err(error) => drop(reply.send(Err(error))),
         }
@@ -35,25 +38,25 @@ impl Driver {
 
     fn report_connections(&mut self) {
         if self.recovery.caller.is_some() {
-            self.controller
-                .recovery_connections(self.node.peers().iter().map(|status| status.peer).collect());
+            let connected = self.node.peers().iter().map(|status| status.peer).collect();
+            self.member.controller_mut().recovery_connections(connected);
         }
     }
 
-    pub(super) async fn poll_recovery(&mut self) {
+    pub(super) fn poll_recovery(&mut self) {
         self.report_connections();
-        if let Some(outcome) = self.controller.take_recovery()
+        if let Some(outcome) = self.member.controller_mut().take_recovery()
             && let Some(caller) = self.recovery.caller.take()
         {
             drop(caller.send(outcome));
         }
         if let Some(Ok((name, generation, vv))) = self.recovery.migration.try_join_next() {
             let database = DatabaseId::of(&name, generation);
-            self.controller.migrated(name, generation);
-            self.stored(database, vv).await;
+            self.member.controller_mut().migrated(name, generation);
+            self.member.handle(Event::Stored(database, vv), self.now());
         }
         if self.recovery.migration.is_empty()
-            && let Some((name, generation)) = self.controller.migration()
+            && let Some((name, generation)) = self.controller().migration()
         {
             self.recovery
                 .migration

@@ -9,18 +9,18 @@ use kvdb::{Database, Follower, ReadError, WatchChange, WatchError};
 use super::store::list_all;
 
 /// An entry as it is now; `None` if the key is gone.
-pub(super) type Record = (Key, Option<Bytes>);
+type Record = (Key, Option<Bytes>);
 
-/// Knows what of the registry was told last.
+/// Tracks the entries that were last reported.
 #[derive(Debug)]
 pub(super) struct RegistryReader {
     registry: Database,
     /// `None` at first and after a failure, which causes a full scan.
     follower: Option<Follower>,
-    told: BTreeMap<Key, Bytes>,
+    reported: BTreeMap<Key, Bytes>,
 }
 
-/// What one look has found.
+/// The result of one read.
 enum Found {
     All(BTreeMap<Key, Bytes>),
     Changes(Vec<Record>),
@@ -31,14 +31,14 @@ impl RegistryReader {
         Self {
             registry,
             follower: None,
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
         }
     }
 
-    /// What is different from what was told last, of all that is merged by now.
+    /// The merged entries that changed since the last call.
     ///
     /// # Errors
-    /// When the registry cannot be read. What was not told then comes with the next look.
+    /// When the registry cannot be read. The next call returns the missed changes.
     pub(super) async fn changes(&mut self) -> Result<Vec<Record>, WatchError> {
         if self
             .follower
@@ -56,24 +56,24 @@ impl RegistryReader {
         let mut changes: Vec<Record> = match found {
             Found::Changes(changes) => changes,
             Found::All(all) => {
-                let gone = self.told.keys().filter(|key| !all.contains_key(*key));
+                let gone = self.reported.keys().filter(|key| !all.contains_key(*key));
                 let mut changes: Vec<Record> = gone.map(|key| (key.clone(), None)).collect();
                 changes.extend(all.into_iter().map(|(key, value)| (key, Some(value))));
                 changes
             }
         };
-        changes.retain(|(key, value)| self.tell(key, value.as_ref()));
+        changes.retain(|(key, value)| self.report(key, value.as_ref()));
         Ok(changes)
     }
 
     /// Records a value; returns whether it changed.
-    fn tell(&mut self, key: &Key, value: Option<&Bytes>) -> bool {
-        if self.told.get(key) == value {
+    fn report(&mut self, key: &Key, value: Option<&Bytes>) -> bool {
+        if self.reported.get(key) == value {
             return false;
         }
         match value {
-            Some(value) => drop(self.told.insert(key.clone(), value.clone())),
-            None => drop(self.told.remove(key)),
+            Some(value) => drop(self.reported.insert(key.clone(), value.clone())),
+            None => drop(self.reported.remove(key)),
         }
         true
     }
@@ -94,7 +94,7 @@ fn read_changes(
     Ok((follower, Found::All(list_all(registry)?)))
 }
 
-/// `None` if all is to be listed again.
+/// `None` if a full scan is needed.
 fn record(change: WatchChange) -> Option<Record> {
     match change {
         // A value too large for an event is too large for a record, and is rejected as invalid.

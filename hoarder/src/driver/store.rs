@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Dot, Key, Signer};
 use hoarder_proto::controller::Input;
+use hoarder_proto::member::{self, Commit};
 use hoarder_proto::replay;
 use hoarder_proto::wire::{Code, Get, Refusal, decode_ops, encode_entry, encode_outcomes};
 use kvdb::{
@@ -17,11 +18,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::Event;
-use super::commits::Commit;
-use crate::limits::DOT_PATIENCE;
 
-/// Pause after the store has failed.
-const RETRY: Duration = Duration::from_secs(1);
+use crate::limits::{DOT_PATIENCE, STORE_RETRY};
+
+/// A database with its name and generation.
+type Place = (DatabaseId, DatabaseName, u64);
 
 /// Signs with the node's identity.
 pub(super) struct NodeSigner(pub(super) Arc<dyn Signer + Send + Sync>);
@@ -54,52 +55,65 @@ pub(crate) fn list_all(database: &Database) -> Result<BTreeMap<Key, Bytes>, Read
     }
 }
 
-fn tell(events: mpsc::Sender<Event>, answer: impl Future<Output = Input> + Send + 'static) {
+/// Runs a task, and reports its result to the driver unless that has stopped.
+fn report(
+    events: mpsc::Sender<Event>,
+    task: impl Future<Output: Into<Event> + Send> + Send + 'static,
+) {
     kvdb::task::spawn(async move {
-        let input = answer.await;
-        // Fails only if the driver has stopped.
-        let _ = events.send(input.into()).await;
+        let event = task.await.into();
+        let _ = events.send(event).await;
     });
 }
 
-/// Opens or creates a database. Any older local generation must have been dropped.
-pub(super) fn open(
-    node: Node,
-    place: (DatabaseId, DatabaseName, u64),
-    events: mpsc::Sender<Event>,
-) {
-    let (database, name, generation) = place;
-    kvdb::task::spawn(async move {
-        while !events.is_closed() {
-            match node.database_at(&name, generation).await {
-                Ok(open) => return drop(events.send(Event::Opened(open.id(), open)).await),
-                Err(OpenDatabaseError::Generation { here }) if here < generation => {
-                    if let Err(error) = node.drop_generation(&name, here).await {
-                        tracing::error!(%name, %error, "cannot drop an older generation");
-                        tokio::time::sleep(RETRY).await;
-                    }
-                }
-                // Dropped here meanwhile, or the node is closed.
-                Err(OpenDatabaseError::Generation { .. } | OpenDatabaseError::Closed) => {
-                    return drop(events.send(Event::NotOpened(database)).await);
-                }
-                Err(error) => {
-                    tracing::error!(%name, %error, "cannot open a database assigned to this node");
-                    tokio::time::sleep(RETRY).await;
-                }
+/// Opens or creates a database, first dropping any older local generation.
+pub(super) fn open(node: Node, (database, name, generation): Place, events: mpsc::Sender<Event>) {
+    report(events, async move {
+        let error = match node.database_at(&name, generation).await {
+            Ok(open) => return member::Event::Opened(database, open),
+            Err(OpenDatabaseError::Generation { here }) if here < generation => {
+                let dropped = node.drop_generation(&name, here).await;
+                dropped
+                    .err()
+                    .map(|error| format!("cannot drop an older generation: {error}"))
             }
+            // It was dropped here meanwhile, or the node is closed.
+            Err(OpenDatabaseError::Generation { .. } | OpenDatabaseError::Closed) => {
+                return member::Event::NotOpened {
+                    database,
+                    retry: false,
+                };
+            }
+            Err(error) => Some(error.to_string()),
+        };
+        if let Some(error) = error {
+            tracing::error!(%name, error, "cannot open a database assigned to this node");
+            tokio::time::sleep(STORE_RETRY).await;
         }
+        member::Event::NotOpened {
+            database,
+            retry: true,
+        }
+    });
+}
+
+pub(super) fn close(database: Database, events: mpsc::Sender<Event>) {
+    report(events, async move {
+        let closed = database.close_and_tell().await;
+        if let Err(error) = &closed {
+            tracing::error!(database = %database.name(), %error, "closed a database, but its latest writes may not be on disk");
+        }
+        member::Event::Closed(database.id(), closed.ok())
     });
 }
 
 /// Deletes the local copy of one generation, and reports when the deletion is durable.
 pub(super) fn destroy(
     node: Node,
-    place: (DatabaseName, u64, DatabaseId),
+    (database, name, generation): Place,
     dropped: bool,
     events: mpsc::Sender<Event>,
 ) {
-    let (name, generation, database) = place;
     kvdb::task::spawn(async move {
         while !events.is_closed() {
             let gone = if dropped {
@@ -114,7 +128,7 @@ pub(super) fn destroy(
                 Err(DropError::Closed) => return,
                 Err(error) => {
                     tracing::error!(%name, %error, "cannot delete the local copy of a database");
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(STORE_RETRY).await;
                 }
             }
         }
@@ -150,7 +164,7 @@ pub(super) fn write_registry(
     changes: Vec<(Key, Option<Bytes>)>,
     events: mpsc::Sender<Event>,
 ) {
-    tell(events, async move {
+    report(events, async move {
         let batch = changes
             .into_iter()
             .fold(Batch::new(), |batch, (key, value)| match value {
@@ -169,7 +183,7 @@ pub(super) fn write_registry(
 
 /// Commits a group of writes.
 pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sender<Event>) {
-    kvdb::task::spawn(async move {
+    report(events, async move {
         let (mut answers, mut calls, mut batches) =
             (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
         for (call, request, payload) in group {
@@ -206,8 +220,7 @@ pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sende
                 answers.push(answer(&database, call, written));
             }
         }
-        // Fails only if the driver has stopped.
-        let _ = events.send(Event::Committed(database.id(), answers)).await;
+        member::Event::Committed(database.id(), answers)
     });
 }
 
@@ -233,29 +246,19 @@ fn answer(database: &Database, call: u64, written: Result<Written, WriteError>) 
             Some(dot) => Input::Committed(call, dot, encode_outcomes(&ops)),
             None => Input::Needless(call, database.merged(), encode_outcomes(&ops)),
         },
-        Err(error @ WriteError::Unknown { .. }) => {
-            tracing::error!(database = %database.name(), %error, "a write failed");
-            Input::Answered(call, Code::Broken, Bytes::new())
+        Err(error) => {
+            if matches!(error, WriteError::Unknown { .. }) {
+                tracing::error!(database = %database.name(), %error, "a write failed");
+            }
+            member::failed_commit(call, &error)
         }
-        Err(error) => match Refusal::of(&error) {
-            Some(refusal) => Input::Answered(call, Code::Refused, refusal.encode()),
-            // Another holder may be able to.
-            None => Input::Answered(call, Code::NotReady, Bytes::new()),
-        },
     }
 }
 
-pub(super) fn read(
-    database: Option<Database>,
-    call: u64,
-    payload: Bytes,
-    events: mpsc::Sender<Event>,
-) {
-    tell(events, async move {
+pub(super) fn read(database: Database, call: u64, payload: Bytes, events: mpsc::Sender<Event>) {
+    report(events, async move {
         let said = |code, payload: Bytes| Input::Answered(call, code, payload);
-        let Some(database) = database else {
-            return said(Code::NotReady, Bytes::new());
-        };
+
         let get = match Get::decode(payload) {
             Ok(get) => get,
             Err(error) => return said(Code::Refused, Refusal::from(error).encode()),

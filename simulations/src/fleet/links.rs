@@ -227,7 +227,7 @@ impl World {
             .or_insert(id);
         if newest == id {
             match Frame::decode(bytes) {
-                Ok(frame) => self.fleet_event_input(to, Input::Frame(peer, frame)),
+                Ok(frame) => self.fleet_input(to, Input::Frame(peer, frame)),
                 Err(_) => self.count("fleet_frames_malformed"),
             }
         }

@@ -1,4 +1,4 @@
-//! Simulated fleets: each member runs a [`Controller`] beside its engine and replication machine.
+//! Simulated fleets: each member runs the production [`member::Member`] beside its engine and replication machine.
 
 mod access;
 mod clients;
@@ -9,6 +9,7 @@ mod faults;
 mod invitations;
 mod links;
 pub(crate) mod listing;
+mod monitor;
 mod observation;
 mod reads;
 mod script;
@@ -17,12 +18,13 @@ mod store;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, DatabaseName, Dot, Key, RequestId, VersionVector};
+use crdt::{DatabaseId, DatabaseName, Dot, Key, RequestId};
 use hoarder_proto::controller::Options;
 use hoarder_proto::registry::registry_id;
-use hoarder_proto::{Controller, Durability, Input, PeerId};
+use hoarder_proto::{Durability, Input, member};
 
 use crate::net::ConnId;
 use crate::observe::NodeId;
@@ -119,29 +121,26 @@ pub(crate) struct MemberStream {
     pub(crate) last_arrival: Time,
 }
 
-/// The controller of a process, and what its driver remembers.
+/// A handle to an open database. As in production, clones keep the database open.
+pub(crate) type Handle = Arc<DatabaseId>;
+
+/// The state machine of a process, and its driver's state.
 #[derive(Debug)]
 pub(crate) struct Member {
-    pub(crate) controller: Controller,
-    /// The registry as last handed in, and the revision that it was read at.
+    machine: member::Member<Handle>,
+    /// The registry as last reported, and the revision that it was read at.
     entries: BTreeMap<Key, Bytes>,
     revision: u64,
-    /// What was last said to be on disk.
-    durable: BTreeMap<(DatabaseId, PeerId), VersionVector>,
     links: BTreeMap<NodeId, Link>,
-    /// The stream that is read, of each member.
+    /// The inbound stream of each member.
     accepted: BTreeMap<NodeId, u64>,
-    /// Databases of which something may be new on a disk.
+    /// Databases whose durable state may have changed.
     dirty: BTreeSet<DatabaseId>,
-    poll_due: bool,
     /// When the timer for the controller's deadline fires.
     wake_at: Option<Time>,
-    /// When its controller last heard anything, be it that time passes.
-    heard: Time,
-    /// Databases for which it was ready when last looked at.
-    ready: BTreeSet<DatabaseId>,
-    /// Databases that are closed to be let go of.
-    frozen: BTreeSet<DatabaseId>,
+    /// The group commits in progress.
+    groups: BTreeMap<DatabaseId, store::Group>,
+    observed: monitor::Observed,
     reads: reads::Reads,
 }
 

@@ -1,29 +1,29 @@
-//! Executes a controller's reads, writes and database operations on the node's engine.
+//! Executes a member's reads, writes and database operations on the node's engine.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use crdt::{
     Change, DatabaseId, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection, RequestId,
-    Store as _, VersionVector, View as _, WriteRefusal,
+    Store as _, VersionVector, View as _,
 };
+use hoarder_proto::member::{self, Commit};
 use hoarder_proto::registry::registry_id;
-use hoarder_proto::wire::{Code, Refusal};
+use hoarder_proto::wire::Code;
 use hoarder_proto::{Input, replay};
 use kvdb_proto::engine::machine::{Reply, Work};
-use kvdb_proto::engine::types::WriteError;
+use kvdb_proto::engine::types::{WriteError, Written};
 
 use super::listing::{self, Version};
-use super::{FleetEvent, FleetObservation};
+use super::{FleetObservation, Handle};
 use crate::node::Sender;
 use crate::observe::{NodeId, Observation};
-use crate::time::Time;
-use crate::world::{Event, World};
+use crate::world::World;
 
 /// Clients of members' engines have numbers from here on, one for each write.
 const CALLERS: usize = 1_000_000;
 
-/// Who of a member waits for its engine's answer.
+/// The purpose of work that a member submitted to its engine.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum FleetWork {
@@ -37,10 +37,19 @@ pub enum FleetWork {
         question: Question,
     },
     Opened(DatabaseId),
-    /// All of a closed database is on disk; the number of the freezing that asked for it.
+    /// A closed database is synced. The number is unused.
     Synced(DatabaseId, u64),
-    /// Closed, to be let go of, or to be deleted if without a number.
+    /// A database is closed. It is synced next, or deleted if there is no number.
     Closed(DatabaseId, Option<u64>),
+}
+
+/// A group commit in progress.
+#[derive(Debug)]
+pub(super) struct Group {
+    /// Keeps the database open.
+    _handle: Handle,
+    writes: usize,
+    responses: Vec<Input>,
 }
 
 /// A write as the checkers see it.
@@ -121,43 +130,67 @@ impl World {
         );
     }
 
-    pub(crate) fn member_commit(
-        &mut self,
-        id: NodeId,
-        call: u64,
-        database: DatabaseId,
-        request: RequestId,
-        payload: &Bytes,
-    ) {
-        let number = payload.as_ref().try_into().map_or(0, u64::from_be_bytes);
-        let asked = self.fleet.asked.get(&number).map(|asked| asked.ops.clone());
-        let open = self
-            .nodes
-            .get(id)
-            .and_then(|node| node.process()?.engine.replica(&database))
-            .is_some();
-        let frozen = self
-            .member(id)
-            .is_some_and(|member| member.frozen.contains(&database));
-        let Some(ops) = asked.filter(|_| open && !frozen) else {
-            let incarnation = self.incarnation(id);
-            let input = Input::Answered(call, Code::NotReady, Bytes::new());
-            return self.after(
-                Time(10),
-                Event::Fleet(FleetEvent::Input(id, incarnation, Box::new(input))),
-            );
+    /// Submits a group of writes for one engine turn.
+    pub(super) fn member_commit(&mut self, id: NodeId, handle: Handle, group: Vec<Commit>) {
+        let database = *handle;
+        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+            return;
         };
-        let question = self.question(database, request, ops, Durability::Buffered);
-        let work = self.member_write(id, &question);
-        self.submit(
-            id,
-            work,
-            Sender::Fleet(FleetWork::Commit {
-                call,
-                number,
-                question,
-            }),
-        );
+        let was_busy = std::mem::replace(&mut process.busy, true);
+        if let Some(member) = &mut process.member {
+            let group = Group {
+                _handle: handle,
+                writes: group.len(),
+                responses: Vec::new(),
+            };
+            member.groups.insert(database, group);
+        }
+        if group.len() > 1 {
+            self.count("fleet_groups");
+        }
+        for (call, request, payload) in group {
+            let number = payload.as_ref().try_into().map_or(0, u64::from_be_bytes);
+            let Some(asked) = self.fleet.asked.get(&number) else {
+                let response = Input::Answered(call, Code::NotReady, Bytes::new());
+                self.write_ended(id, database, response);
+                continue;
+            };
+            let question =
+                self.question(database, request, asked.ops.clone(), Durability::Buffered);
+            let work = self.member_write(id, &question);
+            self.submit(
+                id,
+                work,
+                Sender::Fleet(FleetWork::Commit {
+                    call,
+                    number,
+                    question,
+                }),
+            );
+        }
+        if let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) {
+            process.busy = was_busy;
+        }
+        self.lobby(id, self.incarnation(id));
+    }
+
+    fn write_ended(&mut self, id: NodeId, database: DatabaseId, response: Input) -> Option<()> {
+        let groups = &mut self.member_mut(id)?.groups;
+        let group = groups.get_mut(&database)?;
+        group.responses.push(response);
+        if group.responses.len() == group.writes {
+            let responses = groups.remove(&database)?.responses;
+            self.sync_soon(id);
+            self.member_event(id, member::Event::Committed(database, responses));
+        }
+        Some(())
+    }
+
+    /// The version vector of a database on a node's disk.
+    pub(super) fn stored(&self, id: NodeId, database: &DatabaseId) -> Option<VersionVector> {
+        let view = self.nodes.get(id)?.disk().contents().view(database).ok()?;
+        let state = view.state().ok()?;
+        Some(state.vv.iter().map(|it| (*it.0, it.1.seq)).collect())
     }
 
     /// Reads a key for a call.
@@ -238,7 +271,7 @@ impl World {
             .collect()
     }
 
-    /// The engine has answered.
+    /// Handles the engine's reply to a member's work.
     pub(crate) fn member_replied(&mut self, id: NodeId, work: FleetWork, reply: Reply) {
         match (work, reply) {
             (
@@ -247,82 +280,33 @@ impl World {
                     number,
                     question,
                 },
-                Reply::Written(answer),
+                Reply::Written(result),
             ) => {
-                self.said(id, &question, &answer);
-                let input = match answer {
-                    Ok(written) => {
-                        if let Some(dot) = written.dot {
-                            let durability = self.waited_for(id, &question.database, number);
-                            self.fleet
-                                .dots
-                                .insert((id, dot, number), (question.database, durability));
-                        }
-                        // As the real driver does: what is confirmed is what `Durable` tells.
-                        self.sync_soon(id);
-                        // The answer says what it answers: one block may answer several questions.
-                        let payload = Bytes::copy_from_slice(&number.to_be_bytes());
-                        let node = self.nodes.get(id).and_then(|node| node.process());
-                        let merged = node.and_then(|process| {
-                            Some(process.engine.replica(&question.database)?.vv())
-                        });
-                        match written.dot {
-                            Some(dot) if replay::is_replay(&written.ops) => self
-                                .check_replay(id, call, dot, &question)
-                                .unwrap_or(Input::Committed(call, dot, payload)),
-                            Some(dot) => Input::Committed(call, dot, payload),
-                            None => Input::Needless(call, merged.unwrap_or_default(), payload),
-                        }
-                    }
-                    Err(WriteError::Refused(WriteRefusal::Arriving { .. })) => {
-                        Input::Answered(call, Code::NotReady, Bytes::new())
-                    }
-                    Err(WriteError::Refused(refusal)) => {
-                        Input::Answered(call, Code::Refused, Refusal::Write(refusal).encode())
-                    }
-                    Err(WriteError::Unknown { .. }) => {
-                        Input::Answered(call, Code::Broken, Bytes::new())
-                    }
-                    Err(_) => Input::Answered(call, Code::NotReady, Bytes::new()),
+                self.observe_answer(id, &question, &result);
+                let response = match result {
+                    Ok(written) => self.written(id, (call, number), &question, &written),
+                    Err(error) => member::failed_commit(call, &error),
                 };
-                self.fleet_event_input(id, input);
+                self.write_ended(id, question.database, response);
             }
-            (FleetWork::Registry { token, question }, Reply::Written(answer)) => {
-                self.said(id, &question, &answer);
-                let dot = answer.ok().and_then(|written| written.dot);
-                self.fleet_event_input(id, Input::RegistryWritten(token, dot));
+            (FleetWork::Registry { token, question }, Reply::Written(result)) => {
+                self.observe_answer(id, &question, &result);
+                let dot = result.ok().and_then(|written| written.dot);
+                self.fleet_input(id, Input::RegistryWritten(token, dot));
             }
             (FleetWork::Opened(database), Reply::Done(Ok(()))) => {
-                if let Some(member) = self.member_mut(id) {
-                    member.frozen.remove(&database);
-                }
-                // Also when it was closed after that was asked for.
-                if let Some(node) = self.nodes.get_mut(id) {
-                    node.databases.insert(database);
-                }
-                self.mark_dirty(id, database);
+                self.member_event(id, member::Event::Opened(database, Handle::new(database)));
             }
-            (FleetWork::Synced(database, number), Reply::Done(Ok(()))) => {
-                // What is on disk is told before nothing more is said of it.
-                let view = self
-                    .nodes
-                    .get(id)
-                    .and_then(|node| node.disk().contents().view(&database).ok());
-                let vv = view
-                    .and_then(|view| view.state().ok())
-                    .map(|state| state.vv.iter().map(|it| (*it.0, it.1.seq)).collect());
-                let own = self.peer_of(id).zip(vv);
-                if let Some((own, vv)) = own {
-                    self.fleet_input(id, Input::Durable(database, own, vv));
-                    self.fleet_input(id, Input::Frozen(database, number));
-                }
+            (FleetWork::Synced(database, _), Reply::Done(synced)) => {
+                let vv = synced.ok().and_then(|()| self.stored(id, &database));
+                self.member_event(id, member::Event::Closed(database, vv));
             }
-            (FleetWork::Closed(database, freeze), Reply::Done(_)) => {
+            (FleetWork::Closed(database, keep), Reply::Done(_)) => {
                 if let Some(node) = self.nodes.get_mut(id) {
                     node.databases.remove(&database);
                 }
                 self.close_reads(id, database);
-                match freeze {
+                match keep {
                     None => self.delete_database(id, database),
                     Some(number) => self.submit(
                         id,
@@ -333,6 +317,34 @@ impl World {
             }
             _ => {}
         }
+    }
+
+    /// The response to a write that the engine accepted.
+    fn written(
+        &mut self,
+        id: NodeId,
+        (call, number): (u64, u64),
+        question: &Question,
+        written: &Written,
+    ) -> Input {
+        // One block may contain several writes, so the payload names this one.
+        let payload = Bytes::copy_from_slice(&number.to_be_bytes());
+        let database = question.database;
+        let Some(dot) = written.dot else {
+            return Input::Needless(
+                call,
+                self.stored(id, &database).unwrap_or_default(),
+                payload,
+            );
+        };
+        let durability = self.waited_for(id, &database, number);
+        self.fleet
+            .dots
+            .insert((id, dot, number), (database, durability));
+        replay::is_replay(&written.ops)
+            .then(|| self.check_replay(id, call, dot, question))
+            .flatten()
+            .unwrap_or(Input::Committed(call, dot, payload))
     }
 
     fn check_replay(
@@ -356,11 +368,11 @@ impl World {
         Some(objection)
     }
 
-    fn said(
+    fn observe_answer(
         &mut self,
         id: NodeId,
         question: &Question,
-        answer: &Result<kvdb_proto::engine::types::Written, WriteError>,
+        answer: &Result<Written, WriteError>,
     ) {
         let Question {
             client,
@@ -394,23 +406,14 @@ impl World {
         );
     }
 
-    /// Nothing more is merged or accepted: the database is closed, what there is is synced, and told.
-    pub(crate) fn freeze_database(&mut self, id: NodeId, database: DatabaseId, number: u64) {
-        if let Some(member) = self.member_mut(id) {
-            member.frozen.insert(database);
-        }
-        self.submit(
-            id,
-            Work::Close(database),
-            Sender::Fleet(FleetWork::Closed(database, Some(number))),
-        );
+    /// Closes a database and then syncs it.
+    pub(super) fn close_database(&mut self, id: NodeId, database: DatabaseId) {
+        self.count("databases_closed");
+        let closed = FleetWork::Closed(database, Some(0));
+        self.submit(id, Work::Close(database), Sender::Fleet(closed));
     }
 
     pub(crate) fn destroy_database(&mut self, id: NodeId, database: DatabaseId) {
-        if let Some(member) = self.member_mut(id) {
-            member.durable.retain(|(of, _), _| *of != database);
-            member.frozen.insert(database);
-        }
         self.submit(
             id,
             Work::Close(database),
@@ -418,14 +421,12 @@ impl World {
         );
     }
 
-    /// The bytes go, for good from this moment on.
+    /// The deletion is durable at once.
     fn delete_database(&mut self, id: NodeId, database: DatabaseId) {
         if let Some(node) = self.nodes.get_mut(id) {
             node.disk_mut().drop_database(database);
         }
-        if let Some(member) = self.member_mut(id) {
-            member.frozen.remove(&database);
-        }
+
         self.count("databases_deleted");
         self.observe_fleet(&FleetObservation::Released { node: id, database });
         self.fleet_input(id, Input::Destroyed(database));
@@ -451,7 +452,7 @@ pub(super) fn registry_revision(world: &World, id: NodeId) -> Option<u64> {
     )
 }
 
-/// What is in a node's store of the registry.
+/// The registry on a node's disk.
 pub(super) fn entries(world: &World, id: NodeId) -> Option<Registered> {
     let view = world
         .nodes

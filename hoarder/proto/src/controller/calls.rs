@@ -49,19 +49,28 @@ impl Controller {
         now: Moment,
     ) -> Vec<Output> {
         self.notice_pause(now);
+        if let Some(call) = self.begin_check(token, database, confirmed, deadline) {
+            self.route(call, now);
+        }
+        std::mem::take(&mut self.out)
+    }
+
+    pub(super) fn begin_check(
+        &mut self,
+        token: u64,
+        database: DatabaseId,
+        confirmed: bool,
+        deadline: Moment,
+    ) -> Option<u64> {
         let request = RequestId(u128::from(self.id()).to_be_bytes());
         let operation = Operation::Read {
             stale: false,
             confirmed,
             payload: NOTHING,
         };
-        if let Some(call) =
-            self.begin_call(Origin::Here(token), request, database, operation, deadline)
-        {
-            self.calls.check_only(call);
-            self.route(call, now);
-        }
-        std::mem::take(&mut self.out)
+        let call = self.begin_call(Origin::Here(token), request, database, operation, deadline)?;
+        self.calls.check_only(call);
+        Some(call)
     }
 
     /// Registers a call, unless it is refused or joins an earlier attempt.

@@ -5,6 +5,7 @@ use kvdb_proto::health::Reason;
 
 use super::Controller;
 use crate::claims::Readiness;
+use crate::limits::STALL_TIMEOUT;
 use crate::registry::{Claim, ClaimState, REGISTRY_NAME};
 use crate::{Durability, Moment};
 
@@ -26,6 +27,9 @@ impl Controller {
     pub fn unready_cause(&self, now: Moment) -> Option<String> {
         if let Some(problem) = self.member_problem(now) {
             return Some(problem.to_owned());
+        }
+        if let Some((_, message)) = self.stall(now) {
+            return Some(message);
         }
         if let Some(name) = self.imports().next() {
             return Some(format!(
@@ -67,6 +71,25 @@ impl Controller {
         })
         .take(limit)
         .collect()
+    }
+
+    /// Why default calls fail at this member although it reaches a quorum.
+    pub(super) fn stall(&self, now: Moment) -> Option<(Reason, String)> {
+        let seconds = STALL_TIMEOUT.as_secs();
+        if let Some(database) = &self.stalled_writes {
+            let name = self.name(database);
+            let message = format!(
+                "a write to database {name} has not reached this node's disk for {seconds} s; check the disk"
+            );
+            return Some((Reason::DiskFault, message));
+        }
+        let mut checks = self.waiting_checks.iter();
+        let (database, _) = checks.find(|(_, since)| now >= **since + STALL_TIMEOUT)?;
+        let name = self.name(database);
+        let message = format!(
+            "calls to database {name} fail: this node has not caught up with a read quorum for {seconds} s; check its disk and its links to the other holders"
+        );
+        Some((Reason::NoQuorum, message))
     }
 
     pub(super) fn member_problem(&self, now: Moment) -> Option<&'static str> {

@@ -33,6 +33,9 @@ impl Controller {
         {
             sample.findings.add_node(reason, message);
         }
+        if let Some((reason, message)) = self.stall(now) {
+            sample.findings.add_node(reason, message);
+        }
         sample
     }
 

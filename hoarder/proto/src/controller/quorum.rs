@@ -12,7 +12,7 @@ use kvdb_proto::PeerId;
 use super::{Controller, Output};
 use crate::Moment;
 use crate::claims::{Readiness, is_enough, read_quorum};
-use crate::limits::{BEST_EFFORT_CHECK, CHECK_RETRY, REGISTRY_LEASE};
+use crate::limits::{BEST_EFFORT_CHECK, CHECK_RETRY, DEFAULT_DEADLINE, MAX_CALLS, REGISTRY_LEASE};
 use crate::wire::{Frame, Report};
 
 /// How much a call depends on its check.
@@ -89,6 +89,7 @@ impl Controller {
             && self.has_lease(&database, now)
         {
             self.renew_leases(now, now);
+            self.waiting_checks.remove(&database);
             return self.execute(call, now);
         }
         let left = self
@@ -105,6 +106,7 @@ impl Controller {
             gives_up: (need == Need::BestEffort).then(|| now + BEST_EFFORT_CHECK.min(left / 4)),
         };
         self.calls.hold(call, now);
+        self.waiting_checks.entry(database).or_insert(now);
         match &mut self.databases.entry(database).check {
             Some(check) => check.next.push(waiter),
             idle => {
@@ -146,6 +148,11 @@ impl Controller {
             check.restart();
         }
         let hopeless = !ready || !self.can_check(&database);
+        if hopeless || (!passed.is_empty() && check.waiters.is_empty()) {
+            self.waiting_checks.remove(&database);
+        } else if !passed.is_empty() {
+            self.waiting_checks.insert(database, now);
+        }
         let mut failed = Vec::new();
         for waiters in [&mut check.waiters, &mut check.next] {
             waiters.retain(|waiter| self.calls.get(waiter.call).is_some());
@@ -173,6 +180,24 @@ impl Controller {
                 self.calls.unable(waiter.call);
             }
             self.route(waiter.call, now);
+        }
+    }
+
+    /// Repeats the checks whose callers gave up. A member that is not ready gets no calls, and
+    /// must find out by itself that it has recovered.
+    pub(super) fn probe_stalled_checks(&mut self, now: Moment) {
+        for database in self.waiting_checks.keys().copied().collect::<Vec<_>>() {
+            if self.readiness(&database) != Readiness::Ready
+                || self.registry.live(&database).is_none()
+            {
+                self.waiting_checks.remove(&database);
+            } else if self.databases.check_mut(&database).is_none()
+                && self.calls.len() < MAX_CALLS
+                && let Some(call) = self.begin_check(0, database, false, now + DEFAULT_DEADLINE)
+            {
+                self.calls.detach(call);
+                self.check(call, database, Need::Required, now);
+            }
         }
     }
 

@@ -2,15 +2,16 @@
 //!
 //! Unlike a real holder, it sends watch events without waiting for them to replicate, so more failovers end in a reset.
 
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
 
-use crdt::{DatabaseId, Store as _, View as _, WallTime};
+use crdt::{DatabaseId, DatabaseName, Store as _, View as _, WallTime};
+use hoarder_proto::Controller;
 use hoarder_proto::limits::{WATCH_CATCH_UP, WATCH_CHECK_FAILURES, WATCH_CHECK_INTERVAL};
+use hoarder_proto::member::{Freshness, Source};
 use hoarder_proto::read::{
     FailureKind, Location, Query, ReadFailure, Record, Request, Response, Version, WatchUpdate,
     needs_recheck,
 };
-use hoarder_proto::wire::Code;
 use kvdb_proto::error::read_error;
 use kvdb_proto::watch::{Recent, RecentWriters, Watcher};
 use kvdb_proto::{
@@ -20,6 +21,7 @@ use kvdb_proto::{
 
 use super::stream::StreamEnd;
 use crate::disk::SimView;
+use crate::fleet::Handle;
 use crate::observe::NodeId;
 use crate::time::Time;
 use crate::watchers::end_position;
@@ -34,11 +36,7 @@ pub(super) struct ServedRead {
 #[derive(Debug)]
 enum Phase {
     Accepted,
-    Checking {
-        request: Request,
-        replica: Replica,
-        check: QuorumCheck,
-    },
+    Locating(Request, Lookup),
     /// A resumed watch waits here for the blocks that its cursor names.
     Located {
         request: Request,
@@ -60,7 +58,7 @@ impl ServedRead {
     }
 
     pub(super) fn replica_closed(&mut self, database: DatabaseId) {
-        if matches!(&self.phase, Phase::Watching(replica, _) if replica.database == database) {
+        if matches!(&self.phase, Phase::Watching(replica, _) if *replica.database == database) {
             self.phase = Phase::ReplicaClosed;
         }
     }
@@ -85,23 +83,37 @@ impl ServedRead {
                 Some(Err(error)) => world.note_violation("read codec", Err(error.to_string())),
                 None => {}
             },
-            Phase::Checking {
-                ref request,
-                replica,
-                check,
-            } => match check.passed(world) {
-                Some(true) => return self.locate(world, request.clone(), replica),
-                Some(false) => {
-                    let holders = world
-                        .controller(replica.node)
-                        .map(|it| it.other_holders(&replica.database));
-                    return Err(ReadFailure::not_holder(holders.unwrap_or_default()));
-                }
-                None => {}
-            },
+            Phase::Locating(ref request, ref lookup) => {
+                let (database, stale) = match lookup.0.get().cloned() {
+                    None => return Ok(phase),
+                    Some(Source::Ready(database)) => (database, false),
+                    Some(Source::Stale(database, _)) if request.allows_stale() => (database, true),
+                    Some(Source::Stale(_, holders) | Source::Elsewhere(holders)) => {
+                        return Err(ReadFailure::not_holder(holders));
+                    }
+                    Some(Source::Unknown) => {
+                        return Err(FailureKind::RegistryNotReady.because("unknown database"));
+                    }
+                };
+                let replica = Replica {
+                    node: self.stream.node,
+                    name: request.database.clone(),
+                    database,
+                };
+                let (request, at) = (request.clone(), world.now);
+                return self.advance(
+                    world,
+                    Phase::Located {
+                        request,
+                        replica,
+                        stale,
+                        at,
+                    },
+                );
+            }
             Phase::Located {
                 ref request,
-                replica,
+                ref replica,
                 stale,
                 at,
             } => {
@@ -110,20 +122,18 @@ impl ServedRead {
                     || elapsed >= WATCH_CATCH_UP.min(request.timeout)
                 {
                     let (records, feed) = replica.snapshot(world)?.run(&request.query)?;
-                    if needs_recheck(stale, elapsed)
-                        && replica.locate(world, false) != Location::Ready
-                    {
+                    if needs_recheck(stale, elapsed) && !replica.is_ready(world) {
                         return Err(ReadFailure::not_holder(Vec::new()));
                     }
                     self.send(world, [Response::Started { stale }]);
                     self.send(world, records.into_iter().map(Response::Record));
                     self.send(world, feed.is_none().then_some(Response::End));
-                    return Ok(
-                        feed.map_or(Phase::Ended, |feed| Phase::Watching(replica, feed.into()))
-                    );
+                    return Ok(feed.map_or(Phase::Ended, |feed| {
+                        Phase::Watching(replica.clone(), feed.into())
+                    }));
                 }
             }
-            Phase::Watching(replica, ref mut feed) => {
+            Phase::Watching(ref replica, ref mut feed) => {
                 let records = feed.changes(&replica.snapshot(world)?)?;
                 self.send(world, records.into_iter().map(Response::Record));
                 if feed.is_cut_off(world, replica) {
@@ -137,45 +147,16 @@ impl ServedRead {
     }
 
     fn begin(&self, world: &mut World, request: Request) -> Result<Phase, ReadFailure> {
-        let node = self.stream.node;
-        let current = world
-            .controller(node)
-            .and_then(|it| it.registry().current(&request.database));
-        let (database, _) =
-            current.ok_or_else(|| FailureKind::RegistryNotReady.because("unknown database"))?;
-        let replica = Replica { node, database };
-        if !request.needs_quorum_check() {
-            return self.locate(world, request, replica);
-        }
-        let check = replica.check(world, request.confirmed, request.timeout);
-        Ok(Phase::Checking {
-            request,
-            replica,
-            check,
-        })
-    }
-
-    fn locate(
-        &self,
-        world: &mut World,
-        request: Request,
-        replica: Replica,
-    ) -> Result<Phase, ReadFailure> {
-        let stale = match replica.locate(world, request.allows_stale()) {
-            Location::Ready => false,
-            Location::Stale => true,
-            Location::Elsewhere(holders) => return Err(ReadFailure::not_holder(holders)),
+        let freshness = if request.needs_quorum_check() {
+            Freshness::Checked {
+                confirmed: request.confirmed,
+                timeout: request.timeout,
+            }
+        } else {
+            Freshness::Stale
         };
-        let at = world.now;
-        self.advance(
-            world,
-            Phase::Located {
-                request,
-                replica,
-                stale,
-                at,
-            },
-        )
+        let lookup = Lookup::start(world, self.stream.node, &request.database, freshness);
+        self.advance(world, Phase::Locating(request, lookup))
     }
 
     fn send(&self, world: &mut World, responses: impl IntoIterator<Item = Response>) {
@@ -185,40 +166,20 @@ impl ServedRead {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 struct Replica {
     node: NodeId,
-    database: DatabaseId,
+    name: DatabaseName,
+    database: Handle,
 }
 
 impl Replica {
-    fn check(self, world: &mut World, confirmed: bool, timeout: Duration) -> QuorumCheck {
-        let Self { node, database } = self;
-        let token = world.fleet.number();
-        if let Some(reads) = world.reads(node) {
-            reads.checks.insert(token, None);
-        }
-        world.run_controller(node, |it, now| {
-            (
-                (),
-                it.check_read(token, database, confirmed, now + timeout, now),
-            )
-        });
-        QuorumCheck { node, token }
+    fn is_ready(&self, world: &mut World) -> bool {
+        let locate = |it: &mut Controller, _| (it.locate_read(&self.database, false), Vec::new());
+        world.run_controller(self.node, locate) == Some(Location::Ready)
     }
 
-    fn locate(self, world: &mut World, allow_stale: bool) -> Location {
-        let location = world.run_controller(self.node, |controller, now| {
-            controller.notice_pause(now);
-            (
-                controller.locate_read(&self.database, allow_stale),
-                Vec::new(),
-            )
-        });
-        location.unwrap_or(Location::Elsewhere(Vec::new()))
-    }
-
-    fn covers(self, world: &World, query: &Query) -> bool {
+    fn covers(&self, world: &World, query: &Query) -> bool {
         match (query, world.view().replica(self.node, &self.database)) {
             (Query::Watch(_, Some(cursor)), Some(open)) => {
                 cursor.dots().all(|dot| open.vv().covers(&dot))
@@ -227,14 +188,14 @@ impl Replica {
         }
     }
 
-    fn snapshot(self, world: &mut World) -> Result<Snapshot<'_>, ReadFailure> {
+    fn snapshot<'a>(&self, world: &'a mut World) -> Result<Snapshot<'a>, ReadFailure> {
         let snapshot = world.nodes.get_mut(self.node).and_then(|node| {
             let now = node.clock.read(world.now);
             let process = node.process_mut()?;
-            process.recent_of(self.database)?;
+            process.recent_of(*self.database)?;
             Some(Snapshot {
                 view: process.engine.store().view(&self.database).ok()?,
-                recent: process.recent.get(&self.database)?,
+                recent: process.recent.get(&*self.database)?,
                 now,
             })
         });
@@ -242,19 +203,20 @@ impl Replica {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
-struct QuorumCheck {
-    node: NodeId,
-    token: u64,
-}
+/// Receives the member's response to a reader.
+#[derive(Debug, Default)]
+struct Lookup(Arc<OnceLock<Source<Handle>>>);
 
-impl QuorumCheck {
-    /// `None` while the check is in progress.
-    fn passed(self, world: &mut World) -> Option<bool> {
-        let checks = &mut world.reads(self.node)?.checks;
-        let code = (*checks.get(&self.token)?)?;
-        checks.remove(&self.token);
-        Some(code == Code::Done)
+impl Lookup {
+    fn start(world: &mut World, node: NodeId, name: &DatabaseName, freshness: Freshness) -> Self {
+        let (lookup, token) = (Self::default(), world.fleet.number());
+        if let Some(reads) = world.reads(node) {
+            reads.locating.insert(token, Arc::downgrade(&lookup.0));
+        }
+        world.run_member(node, |member, now| {
+            member.locate(token, name, freshness, now)
+        });
+        lookup
     }
 }
 
@@ -350,7 +312,7 @@ struct Feed {
     watcher: Watcher,
     writers: RecentWriters,
     next_check: Option<Time>,
-    check: Option<QuorumCheck>,
+    check: Option<Lookup>,
     failed_checks: u32,
 }
 
@@ -380,7 +342,7 @@ impl Feed {
     }
 
     /// Whether confirmed writes may no longer reach the replica.
-    fn is_cut_off(&mut self, world: &mut World, replica: Replica) -> bool {
+    fn is_cut_off(&mut self, world: &mut World, replica: &Replica) -> bool {
         if let Some(receives) = self.receives_writes(world, replica) {
             self.check = None;
             self.next_check = None;
@@ -390,9 +352,12 @@ impl Feed {
     }
 
     /// The result of the periodic check, when one ends.
-    fn receives_writes(&mut self, world: &mut World, replica: Replica) -> Option<bool> {
-        if let Some(check) = self.check {
-            return check.passed(world);
+    fn receives_writes(&mut self, world: &mut World, replica: &Replica) -> Option<bool> {
+        if let Some(check) = &self.check {
+            return check
+                .0
+                .get()
+                .map(|source| matches!(source, Source::Ready(_)));
         }
         let interval = Time::from_duration(WATCH_CHECK_INTERVAL);
         if world.now >= *self.next_check.get_or_insert(world.now + interval) {
@@ -401,7 +366,11 @@ impl Feed {
             })? {
                 return Some(true);
             }
-            self.check = Some(replica.check(world, false, WATCH_CHECK_INTERVAL));
+            let freshness = Freshness::Checked {
+                confirmed: false,
+                timeout: WATCH_CHECK_INTERVAL,
+            };
+            self.check = Some(Lookup::start(world, replica.node, &replica.name, freshness));
         }
         None
     }

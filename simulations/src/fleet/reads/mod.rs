@@ -9,13 +9,14 @@ mod requester;
 mod stream;
 
 use std::collections::BTreeMap;
+use std::sync::{OnceLock, Weak};
 
 use crdt::DatabaseId;
-use hoarder_proto::wire::Code;
+use hoarder_proto::member::Source;
 
 use self::clients::{Reader, WatchClient};
 use self::holder::ServedRead;
-use super::FleetEvent;
+use super::{FleetEvent, Handle};
 use crate::observe::NodeId;
 use crate::time::Time;
 use crate::world::{Event, World};
@@ -31,8 +32,8 @@ pub(super) struct Reads {
     reader: Reader,
     watches: Vec<WatchClient>,
     served: Vec<ServedRead>,
-    /// Quorum checks by token, with their result once they have ended.
-    checks: BTreeMap<u64, Option<Code>>,
+    /// Readers that wait for a copy, by token.
+    locating: BTreeMap<u64, Weak<OnceLock<Source<Handle>>>>,
     next_poll: Time,
 }
 
@@ -85,13 +86,11 @@ impl World {
         }
     }
 
-    /// Ignores replies other than those to a reader's quorum check.
-    pub(super) fn read_checked(&mut self, id: NodeId, token: u64, code: Code) {
-        if let Some(result) = self
-            .reads(id)
-            .and_then(|reads| reads.checks.get_mut(&token))
-        {
-            *result = Some(code);
+    /// Resumes a reader, unless it has given up.
+    pub(super) fn located(&mut self, id: NodeId, token: u64, source: Source<Handle>) {
+        let reader = self.reads(id).and_then(|it| it.locating.remove(&token));
+        if let Some(slot) = reader.and_then(|slot| slot.upgrade()) {
+            slot.get_or_init(|| source);
             self.wake_reads(id, self.now);
         }
     }

@@ -95,18 +95,18 @@ fn completion_of_an_earlier_freeze_is_ignored() {
         !fleet.has_claim(other, away, db) && fleet.ready(db).len() == 2
     });
     let deleted = fleet.deleted_copies();
-    fleet.faults().delayed_freezes = Some((away, Vec::new()));
+    fleet.faults().delayed_closes = Some((away, Vec::new()));
     fleet.start(away);
     fleet.drain(away);
+    fleet.until(120, |fleet| fleet.controller(away).stands_still(&db));
     // The first freeze times out, so the controller thaws the database and tries again.
-    fleet.until(120, |fleet| {
-        fleet.recorded().delayed_freezes.as_ref().unwrap().1.len() == 2
-    });
-    let (_, completions) = fleet.faults().delayed_freezes.take().unwrap();
-    fleet.input(away, completions[0].clone());
+    fleet.run(15 * SECOND);
+    assert!(fleet.controller(away).stands_still(&db));
+    fleet.input(away, Input::Frozen(db, 0));
     fleet.run(3 * SECOND);
     assert!(fleet.has_copy(away, db) && fleet.deleted_copies() == deleted);
-    fleet.input(away, completions[1].clone());
+    let (_, mut closes) = fleet.faults().delayed_closes.take().unwrap();
+    fleet.world.member_event(away, closes.remove(0));
     fleet.until(60, |fleet| fleet.deleted_copies() == deleted + 1);
 }
 

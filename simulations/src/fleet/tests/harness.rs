@@ -326,7 +326,7 @@ impl Harness {
             let event = FleetEvent::Input(id, node.incarnation, Box::new(input));
             node.stalled.push_front(Event::Fleet(event));
         } else {
-            self.world.fleet_event_input(id, input);
+            self.world.fleet_input(id, input);
         }
     }
 
@@ -585,7 +585,11 @@ impl Harness {
     }
 
     pub(super) fn controller_mut(&mut self, node: NodeId) -> &mut Controller {
-        &mut self.world.member_mut(node).unwrap().controller
+        self.world
+            .member_mut(node)
+            .unwrap()
+            .machine
+            .controller_mut()
     }
 
     pub(super) fn controllers(&self) -> impl Iterator<Item = &Controller> {

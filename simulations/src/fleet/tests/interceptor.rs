@@ -1,16 +1,17 @@
-//! Records what controllers output, and injects faults between a controller and its driver.
+//! Records the actions of members, and injects faults between a member and its driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::{DatabaseId, Store as _, View as _};
+use hoarder_proto::Input;
 use hoarder_proto::controller::{RecordDone, RegistryError};
+use hoarder_proto::member::{self, Action};
 use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::{Answer, Code, Frame, Report};
-use hoarder_proto::{Input, Output};
 use kvdb_proto::engine::machine::Work;
 
-use crate::fleet::FleetEvent;
+use crate::fleet::{FleetEvent, Handle};
 use crate::node::Sender;
 use crate::observe::NodeId;
 use crate::time::Time;
@@ -40,53 +41,56 @@ pub(crate) struct Interceptor {
     pub(super) capacity: BTreeMap<NodeId, u64>,
     /// Nodes whose registry writes fail, with the number of attempts.
     pub(super) failing_registry: BTreeMap<NodeId, usize>,
-    /// A node whose `Frozen` inputs are collected instead of delivered.
-    pub(super) delayed_freezes: Option<(NodeId, Vec<Input>)>,
+    /// A node whose `Closed` events are collected instead of delivered.
+    pub(super) delayed_closes: Option<(NodeId, Vec<member::Event<Handle>>)>,
     /// Two processes with one identity. Heartbeats reach both, and other frames either.
     pub(super) twins: Option<[NodeId; 2]>,
-    frozen: BTreeSet<(NodeId, DatabaseId)>,
+    closed: BTreeSet<(NodeId, DatabaseId)>,
     withheld: Vec<(NodeId, Work, Sender)>,
 }
 
 impl Interceptor {
     pub(super) fn process_ended(&mut self, id: NodeId) {
-        self.frozen.retain(|(node, _)| *node != id);
+        self.closed.retain(|(node, _)| *node != id);
         self.withheld.retain(|(node, ..)| *node != id);
     }
 }
 
 impl World {
-    pub(crate) fn intercept_input(&mut self, id: NodeId, input: Input) -> Option<Input> {
+    pub(crate) fn intercept_event(
+        &mut self,
+        id: NodeId,
+        mut event: member::Event<Handle>,
+    ) -> Option<member::Event<Handle>> {
         let Some(faults) = &mut self.fleet.interceptor else {
-            return Some(input);
+            return Some(event);
         };
-        match (&input, &mut faults.delayed_freezes) {
-            (Input::Refuses(_), _) if faults.full.contains(&id) => Some(Input::Refuses(true)),
-            (Input::Room(database, _), _) => Some(Input::Room(*database, self.free_blocks(id))),
-            (Input::Frozen(..), Some((node, delayed))) if *node == id => {
-                delayed.push(input);
-                None
+        match (&mut event, &mut faults.delayed_closes) {
+            (member::Event::Tick { refuses, .. }, _) => *refuses |= faults.full.contains(&id),
+            (member::Event::Input(Input::Room(_, free)), _) => *free = self.free_blocks(id),
+            (member::Event::Closed(..), Some((node, delayed))) if *node == id => {
+                delayed.push(event);
+                return None;
             }
-            _ => Some(input),
+            _ => {}
         }
+        Some(event)
     }
 
-    /// Returns whether the driver must skip the output.
-    pub(crate) fn intercept_output(&mut self, id: NodeId, output: &Output) -> bool {
+    /// Returns whether the driver must skip the action.
+    pub(crate) fn intercept_action(&mut self, id: NodeId, action: &Action<Handle>) -> bool {
         let Some(faults) = &mut self.fleet.interceptor else {
             return false;
         };
         let full = faults.full.contains(&id);
-        match output {
-            Output::Reply(token, code, answer) => {
+        match action {
+            Action::Reply(token, code, answer) => {
                 faults.replies.insert(*token, (*code, answer.clone()));
             }
-            Output::Record(token, result) => _ = faults.records.insert(*token, *result),
-            Output::Freeze(database, _) => _ = faults.frozen.insert((id, *database)),
-            Output::Thaw(database) | Output::Destroy(database) => {
-                faults.frozen.remove(&(id, *database));
-            }
-            Output::WriteRegistry(token, _)
+            Action::Record(token, result) => _ = faults.records.insert(*token, *result),
+            Action::Close(handle) => _ = faults.closed.insert((id, **handle)),
+            Action::Open(database, ..) => _ = faults.closed.remove(&(id, *database)),
+            Action::WriteRegistry(token, _)
                 if full || faults.failing_registry.contains_key(&id) =>
             {
                 faults
@@ -96,17 +100,23 @@ impl World {
                 self.input_soon(id, Input::RegistryWritten(*token, None));
                 return true;
             }
-            Output::Commit(call, database, ..) => {
+            Action::Commit(handle, group) => {
                 assert!(
-                    !faults.frozen.contains(&(id, *database)),
-                    "n{id} writes to a frozen database"
+                    !faults.closed.contains(&(id, **handle)),
+                    "n{id} writes to a closed database"
                 );
                 if full {
-                    self.input_soon(id, Input::Answered(*call, Code::NotReady, Bytes::new()));
+                    let refuse = |write: &member::Commit| {
+                        Input::Answered(write.0, Code::NotReady, Bytes::new())
+                    };
+                    self.member_event(
+                        id,
+                        member::Event::Committed(**handle, group.iter().map(refuse).collect()),
+                    );
                 }
                 return full;
             }
-            Output::Send(_, frame) => {
+            Action::Send(_, frame) => {
                 assert_eq!(Frame::decode(frame.encode()).as_ref(), Ok(frame));
                 if let Frame::StateIs {
                     id: STATE_REQUEST,

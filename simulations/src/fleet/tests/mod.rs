@@ -10,6 +10,7 @@ mod handoff;
 mod harness;
 mod interceptor;
 mod labels;
+mod local_copies;
 mod membership;
 mod pauses;
 mod placement;

@@ -1,17 +1,18 @@
-//! Tracks open databases and decides how many to evict. The driver opens and closes them.
+//! Tracks open databases and decides how many to evict.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use crdt::DatabaseId;
-use hoarder_proto::Moment;
+
+use crate::Moment;
 
 /// An LRU cache of at most `limit` database handles, including those being opened or closed.
 #[derive(Debug)]
 pub(super) struct HandleCache<H> {
     limit: usize,
     open: BTreeMap<DatabaseId, (H, Moment)>,
-    /// The open ones by their last use.
+    /// The open databases by their last use.
     ages: BTreeSet<(Moment, DatabaseId)>,
     opening: BTreeSet<DatabaseId>,
     closing: BTreeSet<DatabaseId>,
@@ -37,7 +38,7 @@ impl<H> HandleCache<H> {
         self.open.get(database).map(|(handle, _)| handle)
     }
 
-    /// The handle, for a use now.
+    /// Records a use, and returns the handle.
     pub(super) fn touch(&mut self, database: &DatabaseId, now: Moment) -> Option<&H> {
         let (handle, used) = self.open.get_mut(database)?;
         self.ages.remove(&(*used, *database));
@@ -51,7 +52,7 @@ impl<H> HandleCache<H> {
     }
 
     /// How many more may be opened at once.
-    pub(super) fn free_slots(&self) -> usize {
+    fn free_slots(&self) -> usize {
         self.limit
             .saturating_sub(self.open.len() + self.opening.len() + self.closing.len())
     }
@@ -91,7 +92,7 @@ impl<H> HandleCache<H> {
 
     pub(super) fn opened(&mut self, database: DatabaseId, handle: H, now: Moment) {
         self.opening.remove(&database);
-        self.take(&database);
+        self.remove(&database);
         self.ages.insert((now, database));
         self.open.insert(database, (handle, now));
     }
@@ -100,12 +101,14 @@ impl<H> HandleCache<H> {
         self.opening.remove(database);
     }
 
-    pub(super) fn is_opening(&self, database: &DatabaseId) -> bool {
-        self.opening.contains(database)
+    /// Whether an open or a close is in progress.
+    pub(super) fn is_changing(&self, database: &DatabaseId) -> bool {
+        self.opening.contains(database) || self.closing.contains(database)
     }
 
-    pub(super) fn is_closing(&self, database: &DatabaseId) -> bool {
-        self.closing.contains(database)
+    /// Whether the database is queued or being opened.
+    pub(super) fn is_wanted(&self, database: &DatabaseId) -> bool {
+        self.opening.contains(database) || self.queued.contains(database)
     }
 
     /// The number of evictions that the queued databases still need.
@@ -126,7 +129,7 @@ impl<H> HandleCache<H> {
 
     /// Takes a handle for closing. Call `closed` afterwards.
     pub(super) fn close(&mut self, database: &DatabaseId) -> Option<H> {
-        let handle = self.take(database)?;
+        let handle = self.remove(database)?;
         self.closing.insert(*database);
         Some(handle)
     }
@@ -135,15 +138,14 @@ impl<H> HandleCache<H> {
         self.closing.remove(database);
     }
 
-    /// Removes a database, and returns its handle if it was open.
-    pub(super) fn remove(&mut self, database: &DatabaseId) -> Option<H> {
+    /// Removes a database from the queue.
+    pub(super) fn cancel(&mut self, database: &DatabaseId) {
         if self.queued.remove(database) {
             self.wanted.retain(|wanted| wanted != database);
         }
-        self.take(database)
     }
 
-    fn take(&mut self, database: &DatabaseId) -> Option<H> {
+    pub(super) fn remove(&mut self, database: &DatabaseId) -> Option<H> {
         let (handle, used) = self.open.remove(database)?;
         self.ages.remove(&(used, *database));
         Some(handle)
@@ -162,7 +164,7 @@ mod tests {
         Moment::from_secs(seconds)
     }
 
-    /// Opens all that there is room for.
+    /// Fills the free slots.
     fn open(opened: &mut HandleCache<u8>, now: Moment) -> Vec<DatabaseId> {
         let begun: Vec<DatabaseId> = std::iter::from_fn(|| opened.begin()).collect();
         for database in &begun {
@@ -172,10 +174,10 @@ mod tests {
     }
 
     #[test]
-    fn no_more_are_open_or_on_their_way_than_the_limit() {
+    fn open_and_changing_databases_stay_within_the_limit() {
         let mut opened = HandleCache::new(4);
         (0..5).for_each(|number| opened.want(id(number)));
-        // Asked for twice is opened once.
+        // A repeated request opens it once.
         opened.want(id(0));
         assert_eq!(open(&mut opened, at(1)), (0..4).map(id).collect::<Vec<_>>());
         assert_eq!(
@@ -191,21 +193,21 @@ mod tests {
         assert_eq!(opened.oldest(Some((at(1), id(3)))), Some((at(2), id(0))));
         assert_eq!(opened.oldest(Some((at(2), id(0)))), None);
         assert_eq!(opened.close(&id(1)), Some(0));
-        // Until it is closed it takes its room.
+        // It keeps its slot until it is closed.
         assert_eq!((opened.missing(), opened.begin()), (0, None));
         opened.closed(&id(1));
         assert_eq!(open(&mut opened, at(3)), [id(4)]);
     }
 
     #[test]
-    fn one_that_is_wanted_while_it_is_closed_is_opened_again_after_that_and_before_nobody_else() {
+    fn database_wanted_while_closing_reopens_without_blocking_others() {
         let mut opened = HandleCache::new(2);
         opened.want(id(1));
         open(&mut opened, at(1));
         opened.close(&id(1));
         opened.want(id(1));
         opened.want(id(2));
-        assert_eq!(opened.begin(), Some(id(2)), "there is room for one");
+        assert_eq!(opened.begin(), Some(id(2)), "one slot is free");
         assert_eq!(opened.begin(), None);
         opened.closed(&id(1));
         assert_eq!(opened.begin(), Some(id(1)));

@@ -1,16 +1,13 @@
-//! Group commit, without I/O. Writes that arrive during a commit share the next block, signature and message to each holder.
+//! Group commit. Writes that arrive during a commit share the next block, signature and message to each holder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-use crdt::{DatabaseId, RequestId};
+use crdt::DatabaseId;
 
+use super::interface::Commit;
 use crate::limits::{MAX_GROUP_BYTES, MAX_GROUP_WRITES};
 
-/// A write: the call's number, its request id, its ops.
-pub(super) type Commit = (u64, RequestId, Bytes);
-
-/// What waits to be committed.
+/// The queued writes of each database.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
     waiting: BTreeMap<DatabaseId, Vec<Commit>>,
@@ -56,6 +53,9 @@ impl Commits {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use crdt::RequestId;
+
     use super::*;
 
     fn commits(numbers: std::ops::Range<usize>, bytes: usize) -> Commits {
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_meanwhile_goes_together_in_order_within_the_limits_of_a_group() {
+    fn queued_writes_are_grouped_in_order_within_the_limits() {
         assert_eq!(groups(commits(0..MAX_GROUP_WRITES, 1)), [MAX_GROUP_WRITES]);
         assert_eq!(
             groups(commits(0..MAX_GROUP_WRITES + 1, 1)),

@@ -1,0 +1,36 @@
+//! The member's unfinished work.
+
+use std::collections::VecDeque;
+
+use crdt::{DatabaseId, VersionVector};
+use kvdb_proto::PeerId;
+
+use super::interface::Action;
+use crate::Input;
+
+/// Work that runs once the driver has performed all earlier actions.
+#[derive(Debug)]
+pub(super) enum Step {
+    Input(Input),
+    Poll(DatabaseId),
+    Durable(DatabaseId, Vec<(PeerId, VersionVector)>),
+    ReadRegistry,
+    Wake(DatabaseId),
+    /// Continues whatever waited for an open or a close.
+    Resume(DatabaseId),
+    /// The part of a tick that follows its polls.
+    Maintain,
+}
+
+/// Empty between two events.
+#[derive(Debug)]
+pub(super) struct Queue<H> {
+    pub(super) steps: VecDeque<Step>,
+    pub(super) actions: Vec<Action<H>>,
+}
+
+impl<H> Queue<H> {
+    pub(super) fn input(&mut self, input: Input) {
+        self.steps.push_back(Step::Input(input));
+    }
+}

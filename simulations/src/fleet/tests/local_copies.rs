@@ -1,0 +1,152 @@
+//! Unsynced writes, stalled members, and the opening and closing of databases.
+
+use crdt::{DatabaseId, Durability, Key};
+use hoarder_proto::wire::Code;
+
+use super::harness::{Harness, Read, SECOND, Write, put};
+use crate::fleet::request;
+use crate::node::Sender;
+use crate::observe::NodeId;
+
+/// Three members that each hold `count` databases with a write quorum of two, and may open `limit`.
+fn majority_fleet(count: usize, limit: usize) -> (Harness, Vec<DatabaseId>) {
+    let mut fleet = Harness::stopped(1, 3);
+    fleet.world.fleet.options.max_open_databases = limit;
+    (0..3).for_each(|node| fleet.start(node));
+    fleet.run(15 * SECOND);
+    let create = |number| {
+        let (database, _) = fleet.create_with_quorum(0, &format!("d{number}"), 3, 2);
+        fleet.until_ready(database, 3, 90);
+        database
+    };
+    let databases = (0..count).map(create).collect();
+    (fleet, databases)
+}
+
+/// Commits a write that bypasses the member and is not synced, as the deletion of an expired value is.
+fn write_unsynced(fleet: &mut Harness, node: NodeId, database: DatabaseId) {
+    let number = fleet.world.fleet.number();
+    let ops = vec![put(Key::parse("/internal").unwrap(), "unsynced")];
+    let question = fleet
+        .world
+        .question(database, request(number), ops, Durability::Buffered);
+    let work = fleet.world.member_write(node, &question);
+    fleet.world.submit(node, work, Sender::Nobody);
+}
+
+fn unready_cause(fleet: &Harness, node: NodeId) -> Option<String> {
+    fleet.controller(node).unready_cause(fleet.uptime(node))
+}
+
+#[test]
+fn unsynced_local_write_does_not_stall_a_quorum_check() {
+    let (mut fleet, databases) = majority_fleet(1, 1);
+    write_unsynced(&mut fleet, 0, databases[0]);
+    fleet.until_exactly(1, |it| {
+        it.blocks(1, databases[0]) + it.blocks(2, databases[0]) == 2
+    });
+    fleet.run(100);
+    let token = fleet.read(0, databases[0], Read::Default);
+    assert_eq!(fleet.await_done(token, 1).served_by, fleet.peer(0));
+}
+
+#[test]
+fn unsynced_local_write_does_not_keep_a_database_open() {
+    let (mut fleet, databases) = majority_fleet(2, 1);
+    fleet.confirm(0, databases[0], 3);
+    write_unsynced(&mut fleet, 0, databases[0]);
+    fleet.run(2 * SECOND);
+    let token = fleet.write(1, databases[1], Write::require(3));
+    fleet.await_done(token, 2);
+}
+
+#[test]
+fn member_that_cannot_catch_up_is_not_ready_until_it_has() {
+    let (mut fleet, databases) = majority_fleet(1, 1);
+    fleet.faults().lagging.insert(0);
+    fleet.confirm(1, databases[0], 2);
+    let token = fleet.read(0, databases[0], Read::Default);
+    assert_eq!(fleet.await_reply(token, 10).0, Code::NotReady);
+    assert_eq!(
+        unready_cause(&fleet, 0),
+        None,
+        "one failed call is not enough"
+    );
+    fleet.run(30 * SECOND);
+    let cause = unready_cause(&fleet, 0).unwrap();
+    assert!(
+        cause.contains("d0 fail: this node has not caught up"),
+        "{cause}"
+    );
+    assert_eq!(unready_cause(&fleet, 1), None);
+    // No further call arrives, as behind a load balancer.
+    fleet.faults().lagging.clear();
+    fleet.until(5, |fleet| unready_cause(fleet, 0).is_none());
+}
+
+#[test]
+fn member_whose_writes_do_not_reach_its_disk_is_not_ready() {
+    let (mut fleet, databases) = majority_fleet(1, 1);
+    let factor = std::mem::replace(&mut fleet.world.nodes[0].sync_factor, 100_000);
+    fleet.write(0, databases[0], Write::default());
+    fleet.until(12, |fleet| unready_cause(fleet, 0).is_some());
+    let cause = unready_cause(&fleet, 0).unwrap();
+    assert!(
+        cause.contains("d0 has not reached this node's disk"),
+        "{cause}"
+    );
+    fleet.world.nodes[0].sync_factor = factor;
+    fleet.until(3_600, |fleet| unready_cause(fleet, 0).is_none());
+}
+
+#[test]
+fn calls_reopen_idle_databases_within_the_limit() {
+    let (mut fleet, databases) = majority_fleet(4, 2);
+    for round in 0..6 {
+        for database in &databases {
+            let write = fleet.confirm(round % 3, *database, 2);
+            let answer = fleet.assert_readable((round + 1) % 3, *database);
+            let reader = fleet.world.node_of(&answer.served_by).unwrap();
+            assert!(fleet.has_writes(reader, *database, &[write]));
+            // The registry is open too.
+            assert!(
+                fleet
+                    .members()
+                    .all(|node| fleet.world.nodes[node].databases.len() <= 3)
+            );
+        }
+        fleet.restart(round % 3);
+        fleet.until(60, |it| {
+            databases
+                .iter()
+                .all(|database| it.ready(*database).len() == 3)
+        });
+    }
+}
+
+#[test]
+fn closed_database_reopens_for_a_returning_holder() {
+    let (mut fleet, databases) = majority_fleet(2, 1);
+    fleet.crash(2);
+    fleet.run(10 * SECOND);
+    let writes = databases
+        .iter()
+        .map(|database| fleet.confirm(0, *database, 2));
+    let writes: Vec<_> = writes.collect();
+    fleet.start(2);
+    fleet.until(60, |it| {
+        (0..2).all(|at| it.has_writes(2, databases[at], &writes[at..=at]))
+    });
+}
+
+#[test]
+fn writes_that_arrive_during_a_commit_share_a_block() {
+    let (mut fleet, databases) = majority_fleet(1, 1);
+    let tokens: Vec<_> = (0..20)
+        .map(|_| fleet.write(0, databases[0], Write::default()))
+        .collect();
+    for token in tokens {
+        fleet.await_done(token, 5);
+    }
+    assert!(fleet.blocks(0, databases[0]) <= 3);
+}
