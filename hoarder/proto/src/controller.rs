@@ -1,146 +1,72 @@
-//! The I/O-free state machine of one member. It combines membership, the registry, claims, quorum checks, the barrier and
-//! routing.
+//! The I/O-free fleet protocol of one member. The [`Controller`] dispatches each input to its parts, which import only from
+//! those listed before them:
+//!
+//! | Part | State |
+//! | --- | --- |
+//! | `context` | Membership, the registry, acknowledgements, registry leases, the outbox |
+//! | `liveness` | Heartbeats and probes |
+//! | `holdings` | This node's claims, hand-offs and evictions |
+//! | `calls` | Reads and writes, from routing to confirmation |
+//! | `changes` | Changes to the registry, admission and recovery |
 
-mod access;
-mod admission;
-mod background_write;
+mod api;
 mod calls;
-mod database;
-mod decider;
-mod diagnosis;
-mod disk_space;
-mod eviction;
-mod failover;
-mod growth;
-mod health;
+mod changes;
+mod context;
 mod holdings;
-mod interface;
-mod labels;
-mod learners;
-mod lease;
+mod liveness;
 mod options;
-mod peer_access;
-mod quorum;
-mod read_lease;
-mod reads;
-mod recovery;
-mod registry_changes;
-mod registry_sync;
-mod rollback;
-mod rpc;
-mod settings;
-mod topology;
-mod view;
+mod status;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::time::Duration;
 
-use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
-use crdt::{DatabaseId, Signer, Verifier, VersionVector};
+use crdt::{DatabaseId, Dot, RequestId, Signer, Verifier, VersionVector};
 use kvdb_proto::PeerId;
-use kvdb_proto::histogram::Histogram;
 
-use crate::barrier::{Barrier, Refused};
-use crate::claims::{Holding, Readiness};
-use crate::limits::{FAILOVER_TICK, HOUSEKEEPING_INTERVAL, MEMBER_TICK, MIN_LINK_TIMEOUT};
-use crate::links::{Cuts, Links};
-use crate::membership::Membership;
-use crate::placement;
-use crate::reconcile::Reconcile;
-use crate::registry::{ClaimState, Registry, half, majority, registry_id};
-use crate::routing::{Calls, Origin};
-use crate::wire::{Code, Frame, Heartbeat};
-use crate::{Epoch, Moment, StoreId};
+use crate::claims::Want;
+use crate::limits::{HOUSEKEEPING_INTERVAL, MAX_DEADLINE, MIN_LINK_TIMEOUT};
+use crate::registry::{Entries, NewSettings, Touched, is_growth_key};
+use crate::routing::{NOTHING, Origin};
+use crate::wire::{Answer, Code, Frame, Operation, Refusal, Report};
+use crate::{Moment, StoreId};
 
-use admission::Admissions;
-use database::{ClaimWrite, Databases, Merging};
-use growth::Growth;
-use labels::Labels;
-use learners::Learners;
-use lease::Leases;
-use read_lease::ReadLeases;
-use recovery::Recovery;
-use registry_changes::Change;
-use registry_sync::RegistrySync;
-use rollback::Replicas;
-use rpc::Rpc;
-use topology::Topology;
+use calls::{CallPath, CallState};
+use changes::{Admissions, Changes, Labels, Learners, Proposal, Recovery, admin};
+use context::{Context, Leases, Outbox, Rpc};
+use holdings::{Databases, Growth, Holdings, Replicas, View, disk_space, eviction};
+use liveness::Liveness;
 
-pub use admission::Admission;
-pub use diagnosis::Waiting;
-pub use interface::{Input, Output, Start};
+pub use crate::interface::{Input, Output, RecordDone, RegistryError, Start};
+pub use crate::registry::DatabaseSettings;
+pub use changes::Admission;
 pub use options::{Options, OptionsError};
-pub use registry_changes::{RecordDone, RegistryError};
-pub use settings::DatabaseSettings;
-pub(crate) use settings::NewSettings;
-pub use view::{DatabaseView, FleetStats, MemberView};
+pub use status::{DatabaseView, FleetStats, MemberView, Waiting};
 
 /// The state of one node.
 pub struct Controller {
-    me: PeerId,
-    boot: u64,
-    options: Options,
-    store: StoreId,
-    opening: u64,
-    /// The store has been checked against its registry record.
-    store_checked: bool,
-    labels: Labels,
-    growth: Growth,
-    draining: bool,
-    /// The first and the latest time in the current period of refused writes.
-    refuses: Option<(Moment, Moment)>,
-    leaving: bool,
-    membership: Membership,
-    learners: Learners,
-    admissions: Admissions,
-    recovery: Recovery,
-    registry: Registry,
-    registry_id: DatabaseId,
-    databases: Databases,
-    barrier: Barrier,
-    calls: Calls,
-    reconcile: Reconcile,
-    registry_sync: RegistrySync,
-    rpcs: BTreeMap<u64, Rpc>,
-    /// The outcomes and commit times of writes that await confirmation.
-    payloads: BTreeMap<u64, (Bytes, Moment)>,
-    barrier_times: Histogram,
-    /// Conditional writes that wait for the others' agreement.
-    agreeing: BTreeMap<u64, calls::Agreeing>,
-    /// Since when each database's quorum checks have waited without one passing.
-    waiting_checks: BTreeMap<DatabaseId, Moment>,
-    stalled_writes: Option<DatabaseId>,
-    dead_since: BTreeMap<PeerId, Moment>,
-    links: Links,
-    cuts: Cuts,
+    cx: Context,
     leases: Leases,
-    read_leases: ReadLeases,
+    liveness: Liveness,
+    databases: Databases,
+    growth: Growth,
     replicas: Replicas,
-    registry_merged: VersionVector,
-    /// The databases of claim writes in progress, by token.
-    claim_writes: BTreeMap<u64, DatabaseId>,
-    changes: BTreeMap<u64, Change>,
-    next: u64,
-    last: Moment,
-    next_heartbeat: Moment,
-    beats: u64,
+    calls: CallState,
+    changes: Changes,
+    admissions: Admissions,
+    labels: Labels,
+    learners: Learners,
+    recovery: Recovery,
+    /// A database whose writes do not reach the disk.
+    stalled_writes: Option<DatabaseId>,
     last_tick: Moment,
     next_housekeeping: Moment,
-    /// The latest signed heartbeat.
-    heartbeat: Option<Bytes>,
-    topology: Topology,
-    epoch: Epoch,
-    signer: Box<dyn Signer + Send>,
-    verifier: Box<dyn Verifier + Send>,
-    random: Box<dyn FnMut() -> u64 + Send>,
-    out: Vec<Output>,
 }
 
 impl std::fmt::Debug for Controller {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Controller")
-            .field("me", &self.me)
+            .field("me", &self.cx.me)
             .field("databases", &self.databases)
             .finish_non_exhaustive()
     }
@@ -157,72 +83,54 @@ impl Controller {
         random: Box<dyn FnMut() -> u64 + Send>,
         now: Moment,
     ) -> Self {
-        let Start { me, boot, .. } = start;
         let mut databases = Databases::default();
+        // Ids must not collide with those of an earlier run, whose responses may still arrive.
+        let first = start.boot >> 1;
+        let cx = Context::new(&start, options, Outbox::new(first, random), now);
         for database in start.databases {
             databases.found(database);
         }
-        let membership = Membership::new(me, boot, &options.members, options.membership, now);
-        let epoch = membership.epoch();
-        // Ids must not collide with those of an earlier run, whose responses may still arrive.
-        let first = boot >> 1;
         Self {
-            me,
-            boot,
-            store: start.store,
-            opening: start.opening,
-            store_checked: false,
-            labels: Labels::default(),
-            growth: Growth::default(),
-            draining: false,
-            refuses: None,
-            leaving: false,
-            membership,
-            learners: Learners::default(),
-            admissions: Admissions::default(),
-            recovery: Recovery::default(),
-            registry: Registry::default(),
-            registry_id: registry_id(),
-            databases,
-            barrier: Barrier::new(me),
-            calls: Calls::after(first),
-            reconcile: Reconcile::default(),
-            registry_sync: RegistrySync::default(),
-            rpcs: BTreeMap::new(),
-            payloads: BTreeMap::new(),
-            barrier_times: Histogram::default(),
-            agreeing: BTreeMap::new(),
-            waiting_checks: BTreeMap::new(),
-            stalled_writes: None,
-            dead_since: BTreeMap::new(),
-            links: Links::default(),
-            cuts: Cuts::default(),
+            cx,
             leases: Leases::default(),
-            read_leases: ReadLeases::new(now),
+            liveness: Liveness::new(signer, verifier, now),
+            databases,
+            growth: Growth::default(),
             replicas: Replicas::default(),
-            registry_merged: VersionVector::default(),
-            claim_writes: BTreeMap::new(),
-            changes: BTreeMap::new(),
-            next: first,
-            last: now,
-            next_heartbeat: now,
-            beats: 0,
+            calls: CallState::new(first, now),
+            changes: Changes::default(),
+            admissions: Admissions::default(),
+            labels: Labels::default(),
+            learners: Learners::default(),
+            recovery: Recovery::default(),
+            stalled_writes: None,
             last_tick: now,
             next_housekeeping: now,
-            heartbeat: None,
-            topology: Topology::default(),
-            epoch,
-            options,
-            signer,
-            verifier,
-            random,
-            out: Vec::new(),
         }
     }
 
-    /// Registers a database that was found on disk at startup and is now open.
-    pub fn found(&mut self, database: DatabaseId) {
-        self.databases.found(database);
+    fn view(&self) -> View<'_> {
+        View {
+            cx: &self.cx,
+            databases: &self.databases,
+        }
+    }
+
+    fn holdings(&mut self) -> Holdings<'_> {
+        Holdings {
+            databases: &mut self.databases,
+            leases: &mut self.leases,
+            cx: &mut self.cx,
+        }
+    }
+
+    fn call_path(&mut self) -> CallPath<'_> {
+        CallPath {
+            state: &mut self.calls,
+            leases: &mut self.leases,
+            databases: &self.databases,
+            cx: &mut self.cx,
+        }
     }
 
     /// Processes one input and returns the actions to perform.
@@ -244,56 +152,49 @@ impl Controller {
                         | Frame::Reply { .. }
                 )
         );
-        self.take(input, now);
+        self.dispatch(input, now);
         if !plain {
-            self.membership.refresh(now);
+            self.cx.membership.refresh(now);
             self.update_topology(now);
         }
-        self.reconcile(now);
-        std::mem::take(&mut self.out)
+        for database in self.cx.reconcile.take() {
+            self.reconcile(database, now);
+        }
+        self.growth.record(&mut self.cx, &self.databases, now);
+        self.cx.out.take()
     }
 
     /// Detects a process pause and invalidates the state that predates it. Call this before relying on readiness or liveness.
     pub fn notice_pause(&mut self, now: Moment) {
-        if now >= self.last + self.options.membership.dead_after
+        if now >= self.cx.last + self.cx.options.membership.dead_after
             && !active(Mutation::FleetPauseUnnoticed)
         {
-            tracing::warn!(pause = ?now.saturating_sub(self.last), "this node was paused; it must catch up before it serves");
+            tracing::warn!(pause = ?now.saturating_sub(self.cx.last), "this node was paused; it must catch up before it serves");
             self.invalidate_readiness();
-            self.membership.unsettle(now);
-            self.want_all();
+            self.cx.membership.unsettle(now);
+            self.holdings().want_all();
         }
-        if now >= self.last + MIN_LINK_TIMEOUT {
-            self.links.stalled(now);
-            // A forwarded write may have moved to another holder meanwhile. A new round finds its request id.
-            for database in self.calls.databases() {
-                if let Some(check) = self.databases.check_mut(&database) {
-                    check.restart();
-                }
-            }
+        if now >= self.cx.last + MIN_LINK_TIMEOUT {
+            self.cx.links.stalled(now);
+            self.calls.restart_checks();
         }
-        self.last = self.last.max(now);
+        self.cx.last = self.cx.last.max(now);
     }
 
-    fn take(&mut self, input: Input, now: Moment) {
+    fn dispatch(&mut self, input: Input, now: Moment) {
+        let cx = &mut self.cx;
         match input {
-            Input::Beat(data) => {
-                self.membership.beat(data, self.verifier.as_mut(), now);
-            }
+            Input::Beat(heartbeat) => self.liveness.receive_heartbeat(cx, heartbeat, now),
             Input::Frame(from, frame) => self.frame(from, frame, now),
-            Input::Down(peer) => self.disconnected(peer, now),
-            Input::RegistryMerged(vv) => self.registry_merged = vv,
+            Input::Down(peer) => {
+                liveness::disconnected(cx, peer, now);
+                self.call_path().disconnected(&peer, now);
+            }
+            Input::RegistryMerged(vv) => cx.registry_merged = vv,
             Input::Registry(entries) => self.entries(&entries, now),
             Input::Durable(database, peer, vv) => self.durable(database, peer, &vv, now),
-            Input::Frozen(database, number) => {
-                if let Some(state) = self.databases.get_mut(&database)
-                    && state.merging == Merging::Freezing(number)
-                {
-                    state.merging = Merging::Frozen;
-                }
-                self.reconcile.want(database);
-            }
-            Input::Destroyed(database) => self.destroyed(database),
+            Input::Frozen(database, number) => self.holdings().frozen(database, number),
+            Input::Destroyed(database) => self.holdings().destroyed(database),
             Input::RegistryWritten(token, dot) => self.written(token, dot, now),
             Input::Call {
                 token,
@@ -302,13 +203,19 @@ impl Controller {
                 operation,
                 patience,
             } => {
-                let deadline = now + patience.min(crate::limits::MAX_DEADLINE);
-                let origin = Origin::Here(token);
-                self.call(origin, request, database, operation, deadline, now);
+                let (origin, deadline) = (Origin::Here(token), now + patience.min(MAX_DEADLINE));
+                self.call_path()
+                    .call(origin, request, database, operation, deadline, now);
             }
-            Input::Committed(call, dot, payload) => self.committed(call, dot, payload, now),
-            Input::Needless(call, merged, payload) => self.needless(call, &merged, payload, now),
-            Input::Answered(call, code, payload) => self.answered(call, code, payload, now),
+            Input::Committed(call, dot, payload) => {
+                self.call_path().committed(call, dot, payload, now)
+            }
+            Input::Needless(call, merged, payload) => {
+                self.call_path().unchanged(call, &merged, payload, now)
+            }
+            Input::Answered(call, code, payload) => {
+                self.call_path().answered(call, code, payload, now)
+            }
             Input::Create {
                 token,
                 name,
@@ -317,366 +224,458 @@ impl Controller {
                 patience,
             } => {
                 let settings = NewSettings::explicit(holders, durability);
-                self.create(token, &name, settings, now + patience);
+                let proposal = admin::create(cx, &self.databases, &name, settings);
+                self.changes.submit(cx, token, now + patience, proposal);
             }
             Input::Drop {
                 token,
                 name,
                 patience,
-            } => self.drop_database(token, &name, now + patience),
+            } => {
+                let proposal = admin::drop_database(cx, &name);
+                self.changes.submit(cx, token, now + patience, proposal);
+            }
             Input::SetHolders {
                 token,
                 name,
                 holders,
                 patience,
-            } => self.set_holders(token, &name, holders, None, now + patience),
+            } => {
+                let proposal = admin::set_holders(cx, &name, holders, None);
+                self.changes.submit(cx, token, now + patience, proposal);
+            }
             Input::SetDurability {
                 token,
                 name,
                 durability,
                 patience,
             } => {
-                self.set_durability(token, &name, durability, now + patience);
+                let proposal = admin::set_durability(cx, &name, durability);
+                self.changes.submit(cx, token, now + patience, proposal);
             }
             Input::AddMember {
                 token,
                 peer,
                 patience,
-            } => self.add_member(token, peer, now + patience),
+            } => {
+                let proposal = changes::member_entries(cx, peer)
+                    .map(|entries| Proposal::Write(RecordDone::Added, entries));
+                self.changes.submit(cx, token, now + patience, proposal);
+            }
             Input::Forget {
                 token,
                 peer,
                 patience,
-            } => self.forget(token, peer, now + patience),
-            Input::Compare { token, patience } => self.compare(token, now + patience),
+            } => {
+                let proposal = admin::forget(cx, peer);
+                self.changes.submit(cx, token, now + patience, proposal);
+            }
+            Input::Compare { token, patience } => {
+                self.changes.await_sync(cx, token, now + patience);
+                self.advance_registry_sync(now);
+            }
             Input::Drain(draining) => {
-                self.draining = draining;
-                self.next_heartbeat = now;
+                cx.local.draining = draining;
+                self.liveness.next_heartbeat = now;
             }
-            Input::Refuses(true) => {
-                self.refuses = Some((self.refuses.map_or(now, |(since, _)| since), now));
+            Input::Refuses(refuses) => {
+                cx.local
+                    .note_refusal(refuses, cx.options.claims.quiet_time, now)
             }
-            Input::Refuses(false) => drop(
-                self.refuses
-                    .take_if(|(_, last)| now >= *last + self.options.claims.quiet_time),
-            ),
-            Input::Room(database, free) => self.free_space_measured(database, free, now),
+            Input::Room(database, free) => {
+                disk_space::measured(cx, &mut self.databases, database, free, now)
+            }
             Input::Leave => {
-                self.leaving = true;
-                self.membership.leave();
-                self.send_heartbeat(0, now);
+                cx.local.leaving = true;
+                cx.membership.leave();
+                self.liveness.send_heartbeat(cx, 0, now);
             }
             Input::Tick(wall_ms) => self.tick(wall_ms, now),
         }
     }
 
     fn tick(&mut self, wall_ms: u64, now: Moment) {
-        if now >= self.next_heartbeat && !self.leaving {
-            self.send_heartbeat(wall_ms, now);
-            self.probe_unresponsive(now);
-        }
-        let random = (self.random)();
-        for action in self.membership.tick(random, now) {
-            self.probe(action, now);
-        }
+        self.liveness.tick(&mut self.cx, wall_ms, now);
         self.last_tick = now;
         self.update_topology(now);
-        self.fail_over(now);
+        self.call_path().fail_over(now);
         self.advance_registry_sync(now);
-        // Writes may have waited for a read lease to expire.
-        for database in self.calls.databases().collect::<Vec<_>>() {
-            self.settle(database);
-        }
-        self.expire(now);
+        self.call_path().expire(now);
+        self.advance_changes(now);
         if now >= self.next_housekeeping {
             self.next_housekeeping = now + HOUSEKEEPING_INTERVAL;
-            self.housekeeping(now);
+            self.learners.promote(&mut self.cx);
+            self.labels.publish(&mut self.cx);
+            self.recovery.advance(&mut self.cx, &self.databases, now);
+            liveness::notify_duplicates(&mut self.cx, now);
+            self.replicas.ask_restarted(&mut self.cx);
+            self.call_path().housekeeping(now);
+            self.holdings().schedule(now);
         }
     }
 
-    fn housekeeping(&mut self, now: Moment) {
-        self.promote_learners();
-        self.publish_labels();
-        self.advance_recovery(now);
-        self.notify_duplicates(now);
-        self.ask_restarted();
-        self.read_leases.prune(now);
-        self.retry_agreement(now);
-        self.probe_stalled_checks(now);
-        for database in &self.databases.unsettled {
-            self.reconcile.want(*database);
+    fn update_topology(&mut self, now: Moment) {
+        let zones = self.labels.zones(&self.cx);
+        if self.liveness.update_topology(&mut self.cx, zones, now) {
+            self.holdings().want_all();
         }
-        let all = &self.databases.all;
-        self.reconcile.round_over(
-            all.len(),
-            |start| all.range((start, Bound::Unbounded)).map(|(id, _)| *id),
-            now,
-        );
     }
 
-    fn send_heartbeat(&mut self, wall_ms: u64, now: Moment) {
-        self.beats += 1;
-        self.next_heartbeat = now + self.options.beat_interval;
-        let beat = Heartbeat {
-            member: [0; 32],
-            boot: self.boot,
-            counter: self.beats,
-            capacity: self.options.capacity,
-            draining: self.draining,
-            stuck: self.is_stuck(),
-            leaving: self.leaving,
-            view: self.epoch,
-            clock_ms: wall_ms,
-            signature: [0; 64],
+    /// Steps a database's holding, and resumes whatever waits for it.
+    fn reconcile(&mut self, database: DatabaseId, now: Moment) {
+        if database == self.cx.registry_id {
+            return;
+        }
+        let before = self.holdings().prepare(database, now);
+        if !changes::is_reserved(self.view(), &database) {
+            let (in_use, sync) = (
+                self.calls.calls.serves(&database),
+                self.changes.sync.progress(),
+            );
+            for want in self.holdings().step(database, in_use, sync, now) {
+                match want {
+                    Want::Compare(round) => {
+                        self.changes.sync.want(round);
+                        self.advance_registry_sync(now);
+                    }
+                    Want::Destroy => self.call_path().abort_writes(&database),
+                    _ => {}
+                }
+                self.holdings().perform(database, want);
+            }
+        }
+        self.holdings().stepped(database, before, now);
+        self.call_path().review_term(&database);
+        self.respond_to_deferred(database);
+        self.call_path().resume(database, now);
+        eviction::evict(&mut self.cx, &mut self.databases, database, now);
+        self.growth.review(&self.cx, &self.databases, database, now);
+        self.call_path().settle(database);
+        let blocks_calls = self.calls.is_blocked(&database);
+        self.holdings().index(database, blocks_calls);
+    }
+
+    fn respond_to_deferred(&mut self, database: DatabaseId) {
+        if self.databases.is_asked(&database) {
+            let is_deciding = self.calls.calls.is_deciding(&database);
+            self.holdings().respond_to_deferred(database, is_deciding);
+        }
+    }
+
+    fn frame(&mut self, from: PeerId, frame: Frame, now: Moment) {
+        let cx = &mut self.cx;
+        // A forgotten member may still be connected.
+        if !cx.membership.is_member(&from) || from == cx.me {
+            return;
+        }
+        liveness::observe_link(cx, from, &frame, now);
+        match frame {
+            Frame::Beat(heartbeat) => self.liveness.receive_heartbeat(cx, heartbeat, now),
+            Frame::Probe { id } => {
+                let (member, boot) = (cx.me, cx.local.boot);
+                cx.out.send(from, Frame::Alive { id, member, boot });
+            }
+            Frame::Alive { id, member, boot } => match cx.out.end_rpc(id) {
+                Some(Rpc::Probe(sent)) => {
+                    if member == from {
+                        cx.links.measured(from, now.saturating_sub(sent));
+                    }
+                    self.alive(member, boot, now);
+                }
+                Some(Rpc::ProbeFor(asker, id)) if member == from => {
+                    self.alive(member, boot, now);
+                    self.liveness
+                        .relay(&mut self.cx, asker, id, member, boot, now);
+                }
+                _ => {}
+            },
+            Frame::ProbeFor { id, target } => {
+                let id = cx.out.begin_rpc(Rpc::ProbeFor(from, id));
+                cx.out.send(target, Frame::Probe { id });
+            }
+            Frame::Lookup { id, epoch } if epoch != cx.epoch => liveness::send_view(cx, from, id),
+            Frame::Lookup { .. } => {}
+            Frame::View { live, .. } => cx.membership.hint(&live),
+            Frame::State { id, database } => {
+                let id = self.calls.read_leases.grant(cx, database, from, id, now);
+                let report = self.view().report(&database);
+                self.cx.out.send(
+                    from,
+                    Frame::StateIs {
+                        id,
+                        database,
+                        report,
+                    },
+                );
+            }
+            Frame::StateIs {
+                id,
+                database,
+                report,
+            } => self.report(from, id, database, report, now),
+            Frame::Cover(cover) => {
+                let database = cover.database;
+                self.holdings().asked_to_cover(from, cover);
+                self.respond_to_deferred(database);
+            }
+            Frame::Covered(answer) => {
+                self.holdings().covered(from, &answer);
+                self.call_path().covered(from, &answer);
+            }
+            Frame::Fallen { database, store } => {
+                // This store has less than it acknowledged, so none of its data can be trusted.
+                if store == cx.local.store
+                    && (database == cx.registry_id || self.databases.get(&database).is_some())
+                {
+                    self.renew_store();
+                }
+            }
+            Frame::Call {
+                call,
+                epoch,
+                deadline_ms,
+                request,
+                database,
+                body,
+            } => {
+                let (origin, request) = (Origin::Member(from, call), RequestId(request));
+                if deadline_ms == 0 && body == NOTHING {
+                    return self.calls.calls.withdrawn(origin, database, request);
+                }
+                if epoch != cx.epoch {
+                    liveness::send_view(cx, from, 0);
+                }
+                let (me, deadline) = (cx.me, crate::barrier::deadline(deadline_ms, now));
+                let mut path = self.call_path();
+                match Operation::decode(body) {
+                    Ok(operation) => path.call(origin, request, database, operation, deadline, now),
+                    Err(error) => {
+                        let refusal = Refusal::from(error).encode();
+                        path.reply(origin, Code::Refused, Answer::plain(me, refusal));
+                    }
+                }
+            }
+            Frame::Reply { call, code, body } => {
+                self.call_path().replied(from, call, code, body, now)
+            }
+        }
+    }
+
+    /// Records that a member is alive. After a restart it may have less data than before, and has missed what was sent.
+    fn alive(&mut self, member: PeerId, boot: u64, now: Moment) {
+        if !self.cx.membership.alive(&member, boot, now) {
+            return;
+        }
+        self.replicas.restarted(member);
+        self.replicas.ask_restarted(&mut self.cx);
+        if let Some(heartbeat) = self.liveness.heartbeat.clone() {
+            self.cx.out.send(member, Frame::Beat(heartbeat));
+        }
+        self.changes.sync.retry();
+        self.advance_registry_sync(now);
+    }
+
+    /// Passes a member's report to the part that requested it.
+    fn report(
+        &mut self,
+        from: PeerId,
+        id: u64,
+        database: DatabaseId,
+        report: Option<Report>,
+        now: Moment,
+    ) {
+        if self
+            .call_path()
+            .report(database, id, from, report.as_ref(), now)
+        {
+            return;
+        }
+        let cx = &mut self.cx;
+        let Some(rpc) = cx.out.end_rpc(id) else {
+            return;
         };
-        let beat = beat.signed(self.signer.as_ref()).encode();
-        self.heartbeat = Some(beat.clone());
-        self.out.push(Output::Publish(beat));
+        if let Some(report) = &report {
+            self.replicas.verify(cx, from, id, database, rpc, report);
+        }
+        match rpc {
+            Rpc::Lease(asked) if database == cx.registry_id => {
+                if let Some(report) = report {
+                    self.leases.report(from, asked, report);
+                    self.advance_leases(now);
+                }
+            }
+            Rpc::Survey => self
+                .recovery
+                .report(cx, &self.databases, from, database, report, now),
+            Rpc::Comparison(round) if database == cx.registry_id => {
+                let is_current = self.changes.sync.report(round, from, report);
+                if is_current {
+                    self.finish_registry_sync(now);
+                }
+            }
+            Rpc::Holding(asked, generation) if asked == database => {
+                self.holdings().report(database, generation, from, report)
+            }
+            Rpc::Eviction(asked, attempt) if asked == database => {
+                if let Some(eviction) = self.databases.eviction_mut(&database)
+                    && eviction.attempt() == attempt
+                {
+                    eviction.report(from, report.as_ref());
+                }
+                cx.reconcile.want(database);
+            }
+            Rpc::Deciding(asked, attempt) if asked == database => self
+                .calls
+                .deciders
+                .report(cx, database, attempt, from, report),
+            _ => {}
+        }
     }
 
-    /// Schedules the joiners that waited for the completed registry sync.
-    fn want_compared(&mut self) {
-        let done = self.registry_sync.done;
-        let waits = |holding: &Holding| holding.awaits_comparison(done);
-        for database in &self.databases.joining {
-            if self.databases.holding_is(database, waits) {
-                self.reconcile.want(*database);
+    /// A member, or this node, has this on disk.
+    fn durable(&mut self, database: DatabaseId, from: PeerId, vv: &VersionVector, now: Moment) {
+        if !self.cx.membership.is_member(&from) {
+            return;
+        }
+        self.replicas.acknowledged(&mut self.cx, database, from, vv);
+        if database == self.cx.registry_id {
+            self.finish_registry_sync(now);
+            self.advance_changes(now);
+            self.advance_leases(now);
+            self.holdings().want_claimed();
+            // Until promotion, every quorum needs half of the old members, which may be the founder alone.
+            return self.learners.promote(&mut self.cx);
+        }
+        self.call_path().settle(database);
+        if from == self.cx.me {
+            self.call_path().advance_check(database, now);
+        }
+        // This runs twice per write, so reconcile only if something waits.
+        if self.databases.is_asked(&database)
+            || self.databases.unsettled.contains(&database)
+            || self.calls.holds_writes(&database)
+        {
+            self.cx.reconcile.want(database);
+        }
+    }
+
+    /// Resumes what waits for a lease or a fence, after a registry version changed or was reported.
+    fn advance_leases(&mut self, now: Moment) {
+        self.leases.advance(&self.cx.own(&self.cx.registry_id));
+        for database in self.calls.calls.databases().collect::<Vec<_>>() {
+            self.call_path().advance_check(database, now);
+        }
+        for database in &self.databases.fenced {
+            self.cx.reconcile.want(*database);
+        }
+    }
+
+    fn entries(&mut self, entries: &Entries, now: Moment) {
+        // Growth records cap the settings that they were written with, so they come first.
+        let growth = entries.iter().filter(|(key, _)| is_growth_key(key));
+        let others = entries.iter().filter(|(key, _)| !is_growth_key(key));
+        for (key, value) in growth.chain(others) {
+            let cx = &mut self.cx;
+            match cx.registry.apply(key, value.as_ref()) {
+                Touched::Databases(databases) => {
+                    for database in databases {
+                        self.calls.refresh(&database);
+                        if self.holdings().touched(database) {
+                            self.call_path().raise_waiting_writes(database);
+                        }
+                        self.replicas.claims_changed(&mut self.cx, database);
+                    }
+                }
+                Touched::Store(peer) => {
+                    self.replicas.store_changed(cx, peer);
+                    self.learners.update(cx);
+                    for database in &self.growth.unfinished {
+                        cx.reconcile.want(*database);
+                    }
+                    self.holdings().retry_joins();
+                }
+                Touched::Added(peer) if !cx.registry.forgotten().contains(&peer) => {
+                    self.learners.member_added(cx, peer, now);
+                    self.holdings().want_all();
+                }
+                Touched::Forgotten(peer) => {
+                    cx.membership.forget(&peer, now);
+                    tracing::info!(%peer, "node forgotten by an operator");
+                    self.learners.update(cx);
+                    self.holdings().want_all();
+                }
+                Touched::Added(_) | Touched::Nothing => {}
             }
         }
     }
 
-    /// Schedules only the joiners whose claims a majority has stored. This runs on every registry
-    /// change, and there may be many joiners.
-    fn want_claimed(&mut self) {
-        for database in &self.databases.joining {
-            if let Some(state) = self.databases.get(database)
-                && state.holding.awaits_claim()
-                && state.admission.is_none()
-                && !matches!(&state.claim, ClaimWrite::Written(mark) if !self.is_durable(mark))
-            {
-                self.reconcile.want(*database);
-            }
+    /// A registry write is on disk here, or has failed.
+    fn written(&mut self, token: u64, dot: Option<Dot>, now: Moment) {
+        let mark: Option<VersionVector> =
+            dot.map(|dot| [(dot.replica, dot.seq)].into_iter().collect());
+        let next = now + dot.map_or(self.cx.options.claims.ask_again, |_| Duration::ZERO);
+        self.learners.written(token);
+        self.labels.write.ended(token, next);
+        self.growth.write.ended(token, next);
+        self.recovery
+            .written(&mut self.cx, &self.databases, token, dot.is_some(), now);
+        self.holdings().written(token, mark.as_ref(), now);
+        self.changes.written(&mut self.cx, token, mark);
+        self.advance_changes(now);
+    }
+
+    fn advance_changes(&mut self, now: Moment) {
+        self.admissions
+            .advance(&mut self.cx, &mut self.changes, now);
+        self.changes.advance(&mut self.cx, now);
+    }
+
+    fn advance_registry_sync(&mut self, now: Moment) {
+        self.changes.sync.request(&mut self.cx, now);
+        self.finish_registry_sync(now);
+    }
+
+    fn finish_registry_sync(&mut self, now: Moment) {
+        if self.changes.sync.try_finish(&self.cx, now) {
+            self.check_store();
+            let done = self.changes.sync.done;
+            self.holdings().want_compared(done);
+            self.advance_changes(now);
+            self.advance_registry_sync(now);
         }
     }
 
-    /// Makes every replica catch up before it serves again.
-    fn invalidate_readiness(&mut self) {
-        self.read_leases.release_all();
-        for state in self.databases.all.values_mut() {
-            state.holding.lost();
-            state.decider = None;
+    /// Detects a restored disk image: the registry then records a higher open count than the store.
+    fn check_store(&mut self) {
+        if std::mem::replace(&mut self.cx.local.store_checked, true) {
+            return;
         }
-    }
-
-    fn want_all(&mut self) {
-        for database in self.databases.all.keys() {
-            self.reconcile.want(*database);
-        }
-    }
-
-    fn id(&mut self) -> u64 {
-        self.next += 1;
-        self.next
-    }
-
-    /// What this node has of a database on disk.
-    fn own(&self, database: &DatabaseId) -> VersionVector {
-        self.barrier
-            .acked(database, &self.me)
-            .cloned()
-            .unwrap_or_default()
-    }
-
-    /// Whether a majority has this registry state on disk.
-    fn is_durable(&self, mark: &VersionVector) -> bool {
-        if active(Mutation::FleetClaimHere) {
-            return self.has_registry(&self.me, mark);
-        }
-        self.membership
-            .is_share(majority, |peer| self.has_registry(peer, mark))
-    }
-
-    fn has_registry(&self, peer: &PeerId, mark: &VersionVector) -> bool {
-        self.barrier.covers(&self.registry_id, peer, mark)
-    }
-
-    /// The merged registry state, which may not be durable yet.
-    fn registry_mark(&self) -> VersionVector {
-        let mut mark = self.own(&self.registry_id);
-        mark.merge(&self.registry_merged);
-        mark
-    }
-
-    /// The holders that count toward the barrier: those with ready claims, and this node only while
-    /// it is ready.
-    fn ready_holders(&self, database: &DatabaseId) -> BTreeSet<PeerId> {
-        self.each_ready_holder(database).copied().collect()
-    }
-
-    fn each_ready_holder(&self, database: &DatabaseId) -> impl Iterator<Item = &PeerId> {
-        let claims = self.registry.claims(database).iter();
-        let counts =
-            |state: ClaimState| state == ClaimState::Ready || active(Mutation::FleetUnreadyCounts);
-        let ready = claims
-            .filter(move |(peer, claim)| counts(claim.state) && self.membership.is_member(peer));
-        ready
-            .map(|(peer, _)| peer)
-            .filter(move |peer| **peer != self.me || self.readiness(database) == Readiness::Ready)
-    }
-
-    /// The live, ready holders in routing order, with draining holders last. The first is the decider.
-    #[must_use]
-    pub fn serving(&self, database: &DatabaseId) -> Vec<PeerId> {
-        let live = self.membership.live();
-        let ready = self
-            .ready_holders(database)
-            .into_iter()
-            .filter(|peer| live.contains(peer))
-            .map(|peer| (peer, 1));
-        let mut order = placement::order(database, &ready.collect());
-        order.sort_by_key(|peer| !self.topology.candidates.contains_key(peer));
-        order
-    }
-
-    /// The forwarding order: live holders, the latest responder first, then the other ready
-    /// claimants, since a node that just started has seen no heartbeats.
-    fn forwarding_order(&self, database: &DatabaseId) -> Vec<PeerId> {
-        let mut order = self
-            .calls
-            .order(database, self.serving(database), self.last);
-        let mut silent = self.ready_holders(database);
-        silent.retain(|peer| !order.contains(peer));
-        order.extend(silent);
-        order.sort_by_key(|peer| !self.links.is_responsive(peer));
-        order
-    }
-
-    /// This node's readiness for the database.
-    #[must_use]
-    pub fn readiness(&self, database: &DatabaseId) -> Readiness {
-        self.databases
-            .holding(database)
-            .map_or(Readiness::None, Holding::readiness)
-    }
-
-    /// While this node is a ready holder, a time before which it has every confirmed write.
-    #[must_use]
-    pub fn caught_up(&self, database: &DatabaseId) -> Option<Moment> {
-        self.databases
-            .holding(database)
-            .and_then(Holding::caught_up)
-    }
-
-    fn reachable_holders(&self, database: &DatabaseId) -> usize {
-        self.each_ready_holder(database)
-            .filter(|peer| self.is_reachable(peer))
-            .count()
-    }
-
-    pub(crate) fn me(&self) -> PeerId {
-        self.me
-    }
-
-    pub(crate) fn options(&self) -> &Options {
-        &self.options
-    }
-
-    /// Records a database whose writes do not reach the disk, if there is one.
-    pub(crate) fn writes_stalled(&mut self, database: Option<DatabaseId>) {
-        self.stalled_writes = database;
-    }
-
-    /// The fleet as this node sees it.
-    #[must_use]
-    pub fn membership(&self) -> &Membership {
-        &self.membership
-    }
-
-    /// The registry as this node sees it.
-    #[must_use]
-    pub fn registry(&self) -> &Registry {
-        &self.registry
-    }
-
-    /// The current store id.
-    #[must_use]
-    pub fn store(&self) -> StoreId {
-        self.store
-    }
-
-    /// When the next regular tick is due.
-    #[must_use]
-    pub fn wake(&self) -> Moment {
-        let next = self.next_heartbeat.min(self.last + MEMBER_TICK);
-        let next = self.deadline().map_or(next, |at| at.min(next));
-        if self.reconcile.is_empty() {
-            next
+        let record = self.cx.registry.store(&self.cx.me).copied();
+        let older = record.is_some_and(|record| {
+            record.store == self.cx.local.store && record.opening >= self.cx.local.opening
+        });
+        if older && !active(Mutation::FleetImageUnnoticed) {
+            self.renew_store();
         } else {
-            self.last
+            self.labels.write_own_records(&mut self.cx);
         }
+        self.holdings().want_all();
     }
 
-    /// When an extra tick is due: at the deadline of a waiting write, and frequently while a failover may be needed.
-    #[must_use]
-    pub fn deadline(&self) -> Option<Moment> {
-        // Until the others know of a drain, another holder may start to leave at the same time.
-        let announces_drain = self.draining && !self.leaving && self.next_heartbeat <= self.last;
-        let busy = announces_drain
-            || !self.calls.is_empty()
-            || self.links.awaited().next().is_some()
-            || self.membership.awaits_verdict();
-        self.barrier
-            .wake()
-            .into_iter()
-            .chain(busy.then(|| self.last_tick + FAILOVER_TICK))
-            .min()
+    /// Takes a new store id, which makes every replica catch up as if empty.
+    fn renew_store(&mut self) {
+        tracing::warn!("this store was rolled back; every database must catch up before it serves");
+        let (high, low) = (self.cx.out.random(), self.cx.out.random());
+        self.cx.local.store = StoreId((u128::from(high) << 64 | u128::from(low)).to_be_bytes());
+        self.cx.local.opening = 1;
+        self.cx.out.push(Output::SetStore(self.cx.local.store));
+        self.invalidate_readiness();
+        self.labels.write_own_records(&mut self.cx);
+        self.holdings().want_all();
     }
 
-    /// Whether the registry has been synced since startup. Until then, a database unknown to this node may still exist.
-    #[must_use]
-    pub fn is_compared(&self) -> bool {
-        self.store_checked
-    }
-
-    fn may_move(&self, now: Moment) -> bool {
-        let sure =
-            self.membership.is_settled(now) && !self.membership.is_frozen() && self.is_healthy(now);
-        sure && !self.membership.is_cut_off(now) && self.store_checked && !self.leaving
-    }
-
-    /// Whether this node is still a member. A forgotten node claims, confirms and serves nothing.
-    #[must_use]
-    pub fn is_member(&self) -> bool {
-        self.membership.is_member(&self.me)
-    }
-
-    /// Whether this node's databases should move to other members.
-    fn is_draining(&self) -> bool {
-        self.draining || self.is_stuck()
-    }
-
-    /// Whether the store has refused writes for `dead_after`. Clears only after the quiet time,
-    /// because a nearly full disk fails intermittently.
-    fn is_stuck(&self) -> bool {
-        self.refuses
-            .is_some_and(|(since, last)| last >= since + self.options.membership.dead_after)
-    }
-
-    /// Whether the other members could move databases without this node. One of two members never is isolated.
-    fn is_isolated(&self, now: Moment) -> bool {
-        self.membership.is_cut_off(now) && !self.membership.is_share(half, |peer| *peer == self.me)
-    }
-
-    fn is_healthy(&self, now: Moment) -> bool {
-        self.is_member() && !self.is_isolated(now) && !self.membership.is_twice(now)
-    }
-}
-
-impl From<Refused> for Code {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::NotEnoughHolders { .. } => Self::NotEnoughHolders,
-            Refused::MoreThanHolders { .. } | Refused::TooManyWaiting => Self::Refused,
-        }
+    fn invalidate_readiness(&mut self) {
+        self.calls.invalidate();
+        self.holdings().invalidate();
     }
 }

@@ -8,6 +8,7 @@ pub mod barrier;
 pub mod claims;
 pub mod controller;
 mod ids;
+mod interface;
 pub mod join;
 pub mod limits;
 mod links;
@@ -28,7 +29,9 @@ pub mod wire;
 mod testing;
 
 pub use barrier::{Durability, Outcome, UnconfirmedReason};
-pub use controller::{Controller, DatabaseSettings, Input, Output};
+pub use controller::Controller;
 pub use ids::{Epoch, Moment, StoreId};
+pub use interface::{Input, Output};
 pub use kvdb_proto::PeerId;
+pub use registry::DatabaseSettings;
 pub use wire::Refusal;

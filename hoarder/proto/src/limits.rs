@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-pub use crate::replicas::{MAX_REPLICA_DATABASES, MAX_REPLICAS};
-
 /// Maximum number of members.
 pub const MAX_MEMBERS: usize = 256;
 /// Databases that a health sample checks in one step of the controller.
@@ -202,3 +200,18 @@ pub const IDLE_LOOKS: usize = 64;
 pub const ROTATE_AFTER: Duration = Duration::from_secs(10);
 /// Delay before a failed open or deletion of a local copy is retried.
 pub const STORE_RETRY: Duration = Duration::from_secs(1);
+
+/// Replicas per fleet. All of them fit within a member's connection limit.
+pub const MAX_REPLICAS: usize = 200;
+/// Databases per replica.
+pub const MAX_REPLICA_DATABASES: usize = 16;
+/// Maximum number of invitations in the registry. Inactive ones are evicted first.
+pub const MAX_INVITATIONS: usize = 1_024;
+/// Maximum number of nodes that one invitation admits.
+pub const MAX_USES: u32 = 1_000;
+/// Longest lifetime of an invitation.
+pub const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// Maximum number of addresses of one member in a token or roster.
+pub const MAX_ADDRESSES: usize = 8;
+/// Longest address in a token or roster.
+pub const MAX_ADDRESS_BYTES: usize = 384;

@@ -17,7 +17,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::engine::types::WriteError;
 
 use crate::read::Location;
-use crate::registry::{Registry, registry_id};
+use crate::registry::{Entries, Registry, registry_id};
 use crate::replicas::{Poll, Standing};
 use crate::wire::{Code, Frame, Refusal};
 use crate::{Controller, Input, Moment, Output};
@@ -25,7 +25,7 @@ use crate::{Controller, Input, Moment, Output};
 use copies::{Copies, CopyState, Work};
 use queue::{Queue, Step};
 
-pub use interface::{Action, Commit, Entries, Event, Found, Freshness, Load, Source};
+pub use interface::{Action, Commit, Event, Found, Freshness, Load, Source};
 
 /// One member. `H` is the driver's handle to an open database.
 #[derive(Debug)]

@@ -16,7 +16,7 @@
 //! no standing: it only keeps the copy from being deleted until those holders have merged it.
 
 mod adoption;
-mod offer;
+
 mod plan;
 mod survey;
 mod trust;
@@ -25,17 +25,14 @@ use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
 use crate::StoreId;
-use crate::controller::NewSettings;
-use crate::membership::Membership;
-use crate::registry::Registry;
 
+use crate::membership::Membership;
+use crate::registry::{Entries, NewSettings, Registry};
+
+pub use crate::registry::{Offer, Origin, offer_key};
 pub(crate) use adoption::Adoption;
-pub use offer::{Offer, Origin, offer_key};
 pub use plan::{CopyKind, DatabasePlan, Plan, RecoveryError, Risk, TrustedCopy};
 pub(crate) use survey::Survey;
-
-/// Registry entries to put or delete in one block.
-pub(crate) type Changes = Vec<(crdt::Key, Option<bytes::Bytes>)>;
 
 /// A registry block takes no further database once it has this many changes.
 pub const MAX_BLOCK_CHANGES: usize = 2_048;

@@ -20,8 +20,12 @@
 //! | `/redeemed/<id>/<peer>` | when that node used the invitation |
 //! | `/forgotten/<peer>` | permanently removed by an operator |
 
+mod grant;
+pub(crate) mod invitations;
 mod keys;
+mod offer;
 mod records;
+mod settings;
 mod stage;
 
 use std::collections::btree_map::Entry;
@@ -34,12 +38,13 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
 
-use crate::join::{self, Invitations};
 use crate::names::{MemberName, Zone};
-use crate::recovery::Offer;
-use crate::replicas::ReplicaGrant;
+
 use crate::wire::WireError;
 
+pub use grant::ReplicaGrant;
+pub(crate) use grant::{list, name, versioned};
+use invitations::Invitations;
 use keys::parse_id;
 pub(crate) use keys::replica_key;
 pub use keys::{
@@ -47,10 +52,16 @@ pub use keys::{
     raised_key, store_key,
 };
 pub(crate) use keys::{is_growth_key, name_key, zone_key};
+pub use offer::{Offer, Origin, offer_key};
 use records::decode_number;
 pub(crate) use records::open;
 pub use records::{Claim, ClaimState, Settings, StoreRecord, encode_number};
+pub use settings::DatabaseSettings;
+pub(crate) use settings::NewSettings;
 pub use stage::Stage;
+
+/// Registry entries by key; `None` deletes the key.
+pub type Entries = Vec<(Key, Option<Bytes>)>;
 
 /// The registry's name as a database.
 pub const REGISTRY_NAME: &str = "_fleet";
@@ -317,7 +328,7 @@ impl Registry {
         let id = id.parse().ok()?;
         match (kind, peer) {
             ("invite", None) => {
-                let record = self.read(value, join::Record::decode);
+                let record = self.read(value, invitations::Record::decode);
                 set(&mut self.invitations.records, id, record);
             }
             ("redeemed", Some(peer)) => {

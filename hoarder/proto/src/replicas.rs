@@ -19,12 +19,11 @@ use kvdb_proto::{Multiaddr, PeerId};
 pub use codec::read_any;
 pub use follower::Follower;
 
+pub use crate::limits::{MAX_REPLICA_DATABASES, MAX_REPLICAS};
+pub use crate::registry::ReplicaGrant;
+
 /// One [`Poll`] and one [`Standing`] per stream.
 pub const PROTOCOL: &str = "/kvdb/access/1";
-/// Replicas per fleet. All of them fit within a member's connection limit.
-pub const MAX_REPLICAS: usize = 200;
-/// Databases per replica.
-pub const MAX_REPLICA_DATABASES: usize = 16;
 /// Size of an encoded [`Poll`].
 pub const MAX_POLL_BYTES: u64 = 2 << 10;
 /// Size of an encoded [`Standing`].
@@ -33,23 +32,6 @@ pub const MAX_STANDING_BYTES: u64 = 4 << 20;
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit for one poll.
 pub const POLL_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// A replica's rights.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReplicaGrant {
-    /// 1 to [`MAX_REPLICA_DATABASES`] names. The grant also covers databases that are later created under them.
-    pub databases: BTreeSet<DatabaseName>,
-    /// Members accept no writes from the replica.
-    pub read_only: bool,
-}
-
-impl ReplicaGrant {
-    /// Whether the number of databases is within the limit and the registry is not among them.
-    pub fn is_valid(&self) -> bool {
-        (1..=MAX_REPLICA_DATABASES).contains(&self.databases.len())
-            && !self.databases.contains(&crate::registry::registry_name())
-    }
-}
 
 /// A request for the sender's [`Standing`], with the version vector hash of each of its databases. A holder reopens an idle
 /// database whose hash differs.

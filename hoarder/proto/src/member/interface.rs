@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, DatabaseName, Key, RequestId, VersionVector};
+use crdt::{DatabaseId, DatabaseName, RequestId, VersionVector};
 use kvdb_proto::PeerId;
 
 use crate::controller::{RecordDone, RegistryError};
+use crate::registry::Entries;
 use crate::wire::{Answer, Code, Frame};
 use crate::{Input, StoreId};
-
-/// Registry entries by key; `None` if the key is deleted.
-pub type Entries = Vec<(Key, Option<Bytes>)>;
 
 /// A write in a group commit: the call's number, its request id and its encoded ops.
 pub type Commit = (u64, RequestId, Bytes);

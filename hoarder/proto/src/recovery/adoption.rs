@@ -6,7 +6,7 @@ use crdt::{DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 
 use super::trust::{Trust, fit};
-use super::{Changes, FleetView, MAX_BLOCK_CHANGES, Offer, Origin, offer_key};
+use super::{Entries, FleetView, MAX_BLOCK_CHANGES, Offer, Origin, offer_key};
 use crate::StoreId;
 use crate::limits::MAX_DATABASES;
 use crate::membership::Membership;
@@ -31,7 +31,7 @@ enum Phase {
 /// What the controller must do next.
 #[derive(Debug, Default)]
 pub(crate) struct Step {
-    pub(crate) changes: Changes,
+    pub(crate) changes: Entries,
     /// Databases to open, so that they replicate.
     pub(crate) open: Vec<DatabaseId>,
 }
@@ -74,7 +74,7 @@ impl Adoption {
         offer: &Offer,
         change: u64,
         open: &mut Vec<DatabaseId>,
-    ) -> Option<Changes> {
+    ) -> Option<Entries> {
         let (me, registry, phase) = (fleet.me(), fleet.registry(), self.phases.get(name));
         let generation = match phase {
             Some(Phase::Migrating(_)) => return None,
@@ -146,7 +146,7 @@ impl Adoption {
         offer: &Offer,
         change: u64,
         open: &mut Vec<DatabaseId>,
-    ) -> Option<Changes> {
+    ) -> Option<Entries> {
         let me = fleet.me();
         let registry = fleet.registry();
         let membership = fleet.membership();
@@ -199,7 +199,7 @@ impl Adoption {
         name: &DatabaseName,
         id: DatabaseId,
         open: &mut Vec<DatabaseId>,
-    ) -> Option<Changes> {
+    ) -> Option<Entries> {
         let Some(Phase::Merging(writes)) = self.phases.get(name) else {
             self.phases
                 .insert(name.clone(), Phase::Merging(fleet.copy(&id)?));
@@ -265,7 +265,7 @@ fn all_holders_restored(
             .all(|(holder, claim)| !claim.ever_ready || restored(holder))
 }
 
-fn withdraw(me: PeerId, name: &DatabaseName, reason: &str) -> Option<Changes> {
+fn withdraw(me: PeerId, name: &DatabaseName, reason: &str) -> Option<Entries> {
     tracing::info!(database = %name, reason, "no longer offering the local copy");
     Some(vec![(offer_key(name, &me)?, None)])
 }

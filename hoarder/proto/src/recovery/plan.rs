@@ -7,7 +7,7 @@ use kvdb_proto::PeerId;
 use thiserror::Error;
 
 use super::trust::{Trust, fit};
-use super::{Changes, MAX_BLOCK_CHANGES, Origin};
+use super::{Entries, MAX_BLOCK_CHANGES, Origin};
 use crate::claims::read_quorum;
 use crate::registry::{Claim, Live, Registry, encode_number, forgotten_key};
 use crate::{Durability, StoreId};
@@ -285,8 +285,8 @@ impl Plan {
     /// The registry blocks to write, in order.
     ///
     /// Members are forgotten last. That gives the others a quorum, and their own claims would then race with the ones written here.
-    pub(crate) fn blocks(&self, registry: &Registry, me: PeerId, change: u64) -> VecDeque<Changes> {
-        let (mut blocks, mut block) = (VecDeque::new(), Changes::new());
+    pub(crate) fn blocks(&self, registry: &Registry, me: PeerId, change: u64) -> VecDeque<Entries> {
+        let (mut blocks, mut block) = (VecDeque::new(), Entries::new());
         for database in self.recovered() {
             let DatabasePlan { name, risk, .. } = database;
             let holders = database.holders;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crdt::{DatabaseId, DatabaseName};
 use kvdb_proto::PeerId;
 
-use super::Changes;
+use super::Entries;
 use crate::registry::{Claim, ClaimState, Registry, Settings, Stage, claim_key};
 use crate::{Durability, StoreId};
 
@@ -30,7 +30,7 @@ impl Trust<'_> {
         me: PeerId,
         stays: impl Fn(&PeerId) -> bool,
         change: u64,
-    ) -> Changes {
+    ) -> Entries {
         let id = DatabaseId::of(self.name, self.generation);
         // The creator may become ready alone while no claim has ever been ready, so it must have a copy.
         let creator = self.copies.keys().next().copied().unwrap_or(me);

@@ -1,77 +1,24 @@
-//! CBOR encodings of grants, polls and standings, and the `replica.state` file.
+//! CBOR encodings of polls and standings, and the `replica.state` file.
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
-use crdt::limits::MAX_DATABASE_NAME_BYTES;
-use crdt::{DatabaseId, DatabaseName};
+
+use crdt::DatabaseId;
 use kvdb_proto::Multiaddr;
 use kvdb_proto::replication::limits::MAX_PEER_ADDRESSES;
 use sha2::{Digest as _, Sha256};
 
-use super::{Assignment, Granted, MAX_REPLICA_DATABASES, Poll, ReplicaGrant, Standing};
+use super::{Assignment, Granted, MAX_REPLICA_DATABASES, Poll, Standing};
 use crate::limits::MAX_MEMBERS;
+use crate::registry::{VERSION, list, name, versioned};
 use crate::wire::{WireError, flag, invalid, peer};
 
-const VERSION: u64 = 1;
 /// Longer addresses are not sent.
 const MAX_ADDRESS_BYTES: usize = 512;
-
-/// Decodes `[VERSION, …]`, passing `read` the number of items.
-fn versioned<T>(
-    bytes: &Bytes,
-    read: impl FnOnce(&mut Reader, usize) -> Result<T, WireError>,
-) -> Result<T, WireError> {
-    let mut reader = Reader::new(bytes.clone());
-    let items = reader.array("a record", 8)?;
-    if reader.uint("a version")? != VERSION {
-        return Err(invalid("the version"));
-    }
-    let value = read(&mut reader, items)?;
-    reader.finish()?;
-    Ok(value)
-}
-
-fn list<T, C: FromIterator<T>>(
-    reader: &mut Reader,
-    limit: usize,
-    item: impl Fn(&mut Reader) -> Result<T, WireError>,
-) -> Result<C, WireError> {
-    let count = reader.array("a list", limit)?;
-    (0..count).map(|_| item(reader)).collect()
-}
-
-fn name(reader: &mut Reader) -> Result<DatabaseName, WireError> {
-    let text = reader.text("a database name", MAX_DATABASE_NAME_BYTES)?;
-    DatabaseName::parse(&String::from_utf8_lossy(&text)).map_err(|_| invalid("a database name"))
-}
 
 fn address(reader: &mut Reader) -> Result<Multiaddr, WireError> {
     let bytes = reader.bytes("an address", MAX_ADDRESS_BYTES)?;
     Multiaddr::try_from(bytes.to_vec()).map_err(|_| invalid("an address"))
-}
-
-impl ReplicaGrant {
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.array(3).uint(VERSION).uint(self.read_only.into());
-        writer.array(self.databases.len());
-        for name in &self.databases {
-            writer.text(name.as_str());
-        }
-        writer.into_bytes()
-    }
-
-    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        versioned(bytes, |reader, items| {
-            let grant = Self {
-                read_only: flag(reader, "read-only")?,
-                databases: list(reader, MAX_REPLICA_DATABASES, name)?,
-            };
-            (items == 3 && grant.is_valid())
-                .then_some(grant)
-                .ok_or(invalid("a grant"))
-        })
-    }
 }
 
 impl Poll {

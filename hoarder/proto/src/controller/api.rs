@@ -1,0 +1,555 @@
+//! The controller's commands and queries other than inputs, as thin delegations to its parts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use crdt::mutation::Defect;
+use crdt::{DatabaseId, DatabaseName, Key};
+use kvdb_proto::PeerId;
+use kvdb_proto::replication::access::AccessRules;
+
+use super::calls::forwarding_order;
+use super::changes::{self, Admission, Proposal, access, admin};
+use super::holdings::disk_space;
+use super::{Controller, Options, Output, RecordDone, RegistryError};
+use crate::claims::{Holding, Readiness};
+use crate::join::Invitation;
+use crate::limits::{FAILOVER_TICK, MEMBER_TICK};
+use crate::membership::Membership;
+use crate::names::{MemberName, MemberNames, Zone};
+use crate::read::{Location, Version};
+use crate::recovery::{Plan, RecoveryError};
+use crate::registry::{DatabaseSettings, NewSettings, Registry};
+use crate::replicas::{ReplicaGrant, Standing};
+use crate::{Durability, Moment, StoreId};
+
+/// This member.
+impl Controller {
+    pub(crate) fn me(&self) -> PeerId {
+        self.cx.me
+    }
+
+    pub(crate) fn options(&self) -> &Options {
+        &self.cx.options
+    }
+
+    /// Records a database whose writes do not reach the disk, if there is one.
+    pub(crate) fn writes_stalled(&mut self, database: Option<DatabaseId>) {
+        self.stalled_writes = database;
+    }
+
+    /// The fleet as this node sees it.
+    #[must_use]
+    pub fn membership(&self) -> &Membership {
+        &self.cx.membership
+    }
+
+    /// The registry as this node sees it.
+    #[must_use]
+    pub fn registry(&self) -> &Registry {
+        &self.cx.registry
+    }
+
+    /// The current store id.
+    #[must_use]
+    pub fn store(&self) -> StoreId {
+        self.cx.local.store
+    }
+
+    /// When the next regular tick is due.
+    #[must_use]
+    pub fn wake(&self) -> Moment {
+        let next = self.liveness.next_heartbeat.min(self.cx.last + MEMBER_TICK);
+        let next = self.deadline().map_or(next, |at| at.min(next));
+        if self.cx.reconcile.is_empty() {
+            next
+        } else {
+            self.cx.last
+        }
+    }
+
+    /// When an extra tick is due: at the deadline of a waiting write, and frequently while a failover may be needed.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Moment> {
+        // Until the others know of a drain, another holder may start to leave at the same time.
+        let announces_drain = self.cx.local.draining
+            && !self.cx.local.leaving
+            && self.liveness.next_heartbeat <= self.cx.last;
+        let busy = announces_drain
+            || !self.calls.calls.is_empty()
+            || self.cx.links.awaited().next().is_some()
+            || self.cx.membership.awaits_verdict();
+        self.cx
+            .barrier
+            .wake()
+            .into_iter()
+            .chain(busy.then(|| self.last_tick + FAILOVER_TICK))
+            .min()
+    }
+
+    /// Whether the registry has been synced since startup. Until then, a database unknown to this node may still exist.
+    #[must_use]
+    pub fn is_compared(&self) -> bool {
+        self.cx.local.store_checked
+    }
+
+    /// Whether the registry has been synced with the fleet since startup.
+    #[must_use]
+    pub fn has_synced_registry(&self) -> bool {
+        self.cx.local.store_checked
+    }
+
+    /// Whether this node is still a member. A forgotten node claims, confirms and serves nothing.
+    #[must_use]
+    pub fn is_member(&self) -> bool {
+        self.cx.is_member()
+    }
+
+    /// Whether this node is isolated, and not merely resuming from a pause. Calls that need a quorum then fail at once.
+    #[must_use]
+    pub fn is_deserted(&self, now: Moment) -> bool {
+        self.cx.is_deserted(now)
+    }
+
+    /// Whether a member is live and responds on its direct link.
+    #[must_use]
+    pub fn is_reachable(&self, peer: &PeerId) -> bool {
+        self.cx.is_reachable(peer)
+    }
+
+    /// Whether every member that has ever started supports this release's protocol level.
+    #[must_use]
+    pub fn is_upgraded(&self) -> bool {
+        self.cx.is_upgraded()
+    }
+
+    /// The members that a new node starts with. It learns of the others from the registry.
+    pub fn roster(&self) -> Vec<PeerId> {
+        self.cx.membership.voters().copied().collect()
+    }
+
+    /// Sets this member's name, which is published once the registry has been synced.
+    pub fn set_name(&mut self, name: MemberName) -> Vec<Output> {
+        self.labels.name = Some(name);
+        self.labels.publish(&mut self.cx);
+        self.cx.out.take()
+    }
+
+    /// Sets or removes this member's zone, which is published like its name.
+    pub fn set_zone(&mut self, zone: Option<Zone>) -> Vec<Output> {
+        self.labels.zone = Some(zone);
+        self.labels.publish(&mut self.cx);
+        self.cx.out.take()
+    }
+
+    /// The members' names. A forgotten member's name is free again.
+    pub fn member_names(&self) -> MemberNames {
+        self.labels.names(&self.cx)
+    }
+
+    /// The zones of the members that have one.
+    pub fn member_zones(&self) -> BTreeMap<PeerId, Zone> {
+        self.labels.zones(&self.cx)
+    }
+}
+
+/// Databases and their holders.
+impl Controller {
+    /// Registers a database that was found on disk at startup and is now open.
+    pub fn found(&mut self, database: DatabaseId) {
+        self.databases.found(database);
+    }
+
+    /// Creates a database, which grows with the fleet unless it has `settings`. The outcome is an [`Output::Record`].
+    pub fn create_database(
+        &mut self,
+        token: u64,
+        name: &DatabaseName,
+        settings: Option<DatabaseSettings>,
+        deadline: Moment,
+    ) -> Vec<Output> {
+        let settings = settings.map_or_else(|| self.cx.default_settings(), NewSettings::from);
+        let proposal = admin::create(&mut self.cx, &self.databases, name, settings);
+        self.changes.submit(&mut self.cx, token, deadline, proposal);
+        self.cx.out.take()
+    }
+
+    /// Changes N and the durability in one record; the outcome is an [`Output::Record`].
+    pub fn reconfigure(
+        &mut self,
+        token: u64,
+        name: &DatabaseName,
+        holders: u8,
+        durability: Option<Durability>,
+        deadline: Moment,
+    ) -> Vec<Output> {
+        let proposal = admin::set_holders(&mut self.cx, name, holders, durability);
+        self.changes.submit(&mut self.cx, token, deadline, proposal);
+        self.cx.out.take()
+    }
+
+    /// The live, ready holders in routing order, with draining holders last. The first is the decider.
+    #[must_use]
+    pub fn serving(&self, database: &DatabaseId) -> Vec<PeerId> {
+        self.view().serving(database)
+    }
+
+    /// The members that should hold a database.
+    #[must_use]
+    pub fn desired(&self, database: &DatabaseId) -> Vec<PeerId> {
+        self.view().desired(database)
+    }
+
+    /// This node's readiness for the database.
+    #[must_use]
+    pub fn readiness(&self, database: &DatabaseId) -> Readiness {
+        self.databases.readiness(database)
+    }
+
+    /// While this node is a ready holder, a time before which it has every confirmed write.
+    #[must_use]
+    pub fn caught_up(&self, database: &DatabaseId) -> Option<Moment> {
+        self.databases
+            .holding(database)
+            .and_then(Holding::caught_up)
+    }
+
+    /// The number of holders N in force at this node.
+    #[must_use]
+    pub fn holders_of(&self, database: &DatabaseId) -> u8 {
+        self.databases.holders_of(database)
+    }
+
+    /// The write quorum W in force at this node.
+    #[must_use]
+    pub fn write_quorum(&self, database: &DatabaseId) -> u8 {
+        self.databases.write_quorum(database)
+    }
+
+    /// How many holders together have every confirmed write.
+    #[must_use]
+    pub fn read_quorum(&self, database: &DatabaseId) -> usize {
+        self.cx.read_quorum(database)
+    }
+
+    /// The durability of a write: its own, or else the database's with the write quorum in force.
+    #[must_use]
+    pub fn durability(&self, database: &DatabaseId, asked: Option<Durability>) -> Durability {
+        self.view().durability(database, asked)
+    }
+
+    /// Whether this node has a copy of the database, open or closed.
+    #[must_use]
+    pub fn has_data(&self, database: &DatabaseId) -> bool {
+        self.databases.has_data(database)
+    }
+
+    /// Whether no other member has a claim, so that history need not be kept for former holders.
+    pub fn is_sole_holder(&self, database: &DatabaseId) -> bool {
+        self.cx.registry.claims(database).keys().eq([&self.cx.me])
+    }
+
+    /// Whether merging into the database is paused.
+    #[must_use]
+    pub fn stands_still(&self, database: &DatabaseId) -> bool {
+        self.databases.stands_still(database)
+    }
+
+    /// The databases that need periodic [`super::Input::Room`] reports.
+    #[must_use]
+    pub fn cramped(&self) -> Vec<DatabaseId> {
+        disk_space::monitored(&self.cx, &self.databases)
+    }
+
+    /// Whether no call or member request on this node is waiting for the database.
+    #[must_use]
+    pub fn is_unused(&self, database: &DatabaseId) -> bool {
+        !self.databases.is_asked(database)
+            && !self.calls.calls.uses(database)
+            && self.cx.barrier.waiting(database) == 0
+    }
+
+    /// Whether this node is a ready holder with no catch-up pending.
+    #[must_use]
+    pub fn is_settled(&self, database: &DatabaseId) -> bool {
+        self.readiness(database) == Readiness::Ready && !self.calls.is_blocked(database)
+    }
+
+    /// The other claimants that have not acknowledged all of this node's blocks, and whether each is live.
+    pub fn lacking(&self, database: &DatabaseId) -> impl Iterator<Item = (PeerId, bool)> {
+        let own = self.cx.barrier.acked(database, &self.cx.me);
+        let has = move |peer: &PeerId| {
+            own.is_none_or(|own| own.is_empty() || self.cx.barrier.covers(database, peer, own))
+        };
+        let others = self
+            .cx
+            .registry
+            .claims(database)
+            .keys()
+            .filter(|peer| **peer != self.cx.me && self.cx.membership.is_member(peer));
+        others
+            .filter(move |peer| !has(peer))
+            .map(|peer| (*peer, self.cx.membership.live().contains(peer)))
+    }
+
+    /// The databases on which this node must catch up.
+    pub fn unready(&self) -> impl Iterator<Item = DatabaseId> {
+        let blocked = self
+            .calls
+            .calls
+            .databases()
+            .filter(|id| self.calls.is_blocked(id));
+        self.databases.joining.iter().copied().chain(blocked)
+    }
+}
+
+/// Reads that use a replica directly; see [`crate::read`].
+impl Controller {
+    /// Runs the quorum check for a reader of the local replica. The reply is `Done` if the replica may be read.
+    pub fn check_read(
+        &mut self,
+        token: u64,
+        database: DatabaseId,
+        confirmed: bool,
+        deadline: Moment,
+        now: Moment,
+    ) -> Vec<Output> {
+        self.notice_pause(now);
+        let mut path = self.call_path();
+        if let Some(call) = path.begin_check(token, database, confirmed, deadline) {
+            path.route(call, now);
+        }
+        self.cx.out.take()
+    }
+
+    /// Where a read can be served now. Call [`Self::notice_pause`] first.
+    pub fn locate_read(&self, database: &DatabaseId, allow_stale: bool) -> Location {
+        match self.databases.readiness(database) {
+            Readiness::Ready => Location::Ready,
+            Readiness::Stale if allow_stale && self.cx.is_member() => Location::Stale,
+            _ => Location::Elsewhere(self.other_holders(database)),
+        }
+    }
+
+    /// The other members with ready claims, in forwarding order.
+    pub fn other_holders(&self, database: &DatabaseId) -> Vec<PeerId> {
+        let mut holders = forwarding_order(self.view(), &self.calls.calls, database);
+        holders.retain(|peer| *peer != self.cx.me);
+        holders
+    }
+
+    /// The read messages that a member understands.
+    pub fn read_version(&self, peer: &PeerId) -> Version {
+        match self.cx.registry.protocol(peer) {
+            Some(..=1) => Version::V1,
+            _ => Version::V2,
+        }
+    }
+
+    /// Probes these members, except this one, and returns whether any is responsive so far.
+    pub fn any_responds(&mut self, peers: &[PeerId], now: Moment) -> (bool, Vec<Output>) {
+        (self.monitor(peers, now), self.cx.out.take())
+    }
+
+    /// Whether to abandon an attempt: `holder` is unresponsive and another of `holders` is not. A
+    /// slow holder without an alternative is never abandoned.
+    pub fn should_fail_over(
+        &mut self,
+        holder: PeerId,
+        holders: &[PeerId],
+        now: Moment,
+    ) -> (bool, Vec<Output>) {
+        let due = !self.monitor(&[holder], now)
+            && self.monitor(holders, now)
+            && !Defect::ListingNoFailover.is_active();
+        (due, self.cx.out.take())
+    }
+
+    /// Whether this member is ready and in contact with another ready holder. If not, its watches
+    /// must pass a quorum check to continue. A holder that merely lags could fail that check.
+    pub fn is_replicating(&mut self, database: &DatabaseId, now: Moment) -> (bool, Vec<Output>) {
+        let connected = self.monitor(&self.view().serving(database), now);
+        let ready = self.databases.readiness(database) == Readiness::Ready;
+        (connected && ready, self.cx.out.take())
+    }
+
+    fn monitor(&mut self, peers: &[PeerId], now: Moment) -> bool {
+        self.notice_pause(now);
+        let mut responds = false;
+        for peer in peers {
+            self.cx.probe_link(*peer, now);
+            responds |= *peer != self.cx.me
+                && self.cx.membership.is_member(peer)
+                && self.cx.links.is_responsive(peer);
+        }
+        responds
+    }
+}
+
+/// Admission and access.
+impl Controller {
+    /// Starts an operation whose outcome is an [`Output::Record`] with `token`. `wall_ms` is the Unix time, for expiry.
+    pub fn admission(
+        &mut self,
+        token: u64,
+        request: Admission,
+        wall_ms: u64,
+        now: Moment,
+    ) -> Vec<Output> {
+        self.notice_pause(now);
+        if self.admissions.begin(
+            &mut self.cx,
+            &mut self.changes,
+            token,
+            request,
+            wall_ms,
+            now,
+        ) {
+            self.advance_registry_sync(now);
+        }
+        self.cx.out.take()
+    }
+
+    /// All invitations in the registry, by expiry.
+    pub fn invitations(&self, wall_ms: u64) -> Vec<Invitation> {
+        changes::invitations(&self.cx, wall_ms)
+    }
+
+    /// Writes one access record and removes others in the same block. [`Output::Record`] reports when a majority has it.
+    pub fn put_access_record(
+        &mut self,
+        token: u64,
+        (name, value): (String, Bytes),
+        removed: &[String],
+        deadline: Moment,
+    ) -> Vec<Output> {
+        let proposal = access::put_record(&name, value, removed);
+        self.changes.submit(&mut self.cx, token, deadline, proposal);
+        self.cx.out.take()
+    }
+
+    /// This member's access rules under a registry, which at startup is not yet the controller's own.
+    pub fn access_rules(&self, registry: &Registry) -> AccessRules {
+        access::rules(&self.cx, registry)
+    }
+
+    /// Whether the peer is an edge replica.
+    pub fn is_replica(&self, peer: &PeerId) -> bool {
+        self.cx.is_replica(peer)
+    }
+
+    /// The edge replicas.
+    pub fn edge_replicas(&self) -> impl Iterator<Item = (&PeerId, &ReplicaGrant)> {
+        self.cx.edge_replicas()
+    }
+
+    /// The names of the edge replicas.
+    pub fn replica_names(&self) -> MemberNames {
+        let mut names = self.cx.registry.names().clone();
+        names.retain(|peer, _| self.cx.is_replica(peer));
+        MemberNames(names)
+    }
+
+    /// The registry entries that admit a replica or replace its grant.
+    ///
+    /// # Errors
+    /// The peer cannot be a replica, the grant is invalid, or the fleet has too many replicas.
+    pub fn replica_entries(
+        &self,
+        peer: PeerId,
+        grant: &ReplicaGrant,
+        name: Option<MemberName>,
+    ) -> Result<Vec<(Key, Option<Bytes>)>, RegistryError> {
+        access::replica_entries(&self.cx, peer, grant, name)
+    }
+
+    /// Admits a replica or replaces its grant; the outcome is an [`Output::Record`].
+    pub fn add_replica(
+        &mut self,
+        token: u64,
+        peer: PeerId,
+        grant: &ReplicaGrant,
+        name: Option<MemberName>,
+        deadline: Moment,
+    ) -> Vec<Output> {
+        let proposal = self
+            .replica_entries(peer, grant, name)
+            .map(|entries| Proposal::Write(RecordDone::Changed, entries));
+        self.changes.submit(&mut self.cx, token, deadline, proposal);
+        self.cx.out.take()
+    }
+
+    /// Removes a replica permanently, so that no concurrent grant can readmit it; the outcome is an [`Output::Record`].
+    pub fn remove_replica(&mut self, token: u64, peer: PeerId, deadline: Moment) -> Vec<Output> {
+        let proposal = Ok(access::remove_replica(&self.cx, peer));
+        self.changes.submit(&mut self.cx, token, deadline, proposal);
+        self.cx.out.take()
+    }
+
+    /// The response to a peer's poll. The driver adds the members' addresses.
+    pub fn standing_of(&self, peer: &PeerId) -> Standing {
+        access::standing_of(&self.cx, peer)
+    }
+
+    /// Records another member's report that this one was forgotten, since the registry no longer replicates here.
+    pub fn removed_by(&mut self, reporter: &PeerId) -> Vec<Output> {
+        if self.cx.is_member() && self.cx.membership.is_member(reporter) {
+            self.cx
+                .out
+                .write_registry(access::removal(&self.cx.me).into_iter().collect());
+        }
+        self.cx.out.take()
+    }
+}
+
+/// Recovery and imports.
+impl Controller {
+    /// Starts to plan a recovery. With `forget`, the members that may be forgotten, the plan is also applied. The work advances
+    /// with each tick, and [`Self::take_recovery`] returns the outcome.
+    ///
+    /// # Errors
+    /// [`RecoveryError::Busy`] until the previous outcome has been taken.
+    pub fn begin_recovery(
+        &mut self,
+        forget: Option<BTreeSet<PeerId>>,
+        now: Moment,
+    ) -> Result<(), RecoveryError> {
+        self.recovery.begin(&self.cx, forget, now)
+    }
+
+    /// Tells a running recovery which peers have an open connection. It never takes those for lost.
+    pub fn recovery_connections(&mut self, connected: BTreeSet<PeerId>) {
+        self.recovery.connections(connected);
+    }
+
+    /// The outcome of [`Self::begin_recovery`], once.
+    pub fn take_recovery(&mut self) -> Option<Result<Plan, RecoveryError>> {
+        self.recovery.take_outcome()
+    }
+
+    /// Whether calls for this name must wait, because the answer could miss keys that a standalone node has brought.
+    #[must_use]
+    pub fn is_importing(&self, name: &DatabaseName) -> bool {
+        self.view().is_importing(name)
+    }
+
+    /// Sets the settings of imported databases; `None` uses the defaults.
+    pub fn import_with(&mut self, settings: Option<DatabaseSettings>) {
+        self.recovery.import_settings = settings;
+    }
+
+    /// A local database whose keys the driver must copy into the given generation, and then call [`Self::migrated`].
+    pub fn migration(&self) -> Option<(DatabaseName, u64)> {
+        self.recovery.adoption.migration()
+    }
+
+    /// Completes a [`Self::migration`].
+    pub fn migrated(&mut self, name: DatabaseName, generation: u64) {
+        if let Some(offer) = self.cx.registry.offers(&name).get(&self.cx.me).copied() {
+            self.holdings()
+                .destroyed(DatabaseId::of(&name, offer.generation));
+        }
+        self.found(DatabaseId::of(&name, generation));
+        self.recovery.adoption.migrated(name, generation);
+    }
+}

@@ -1,0 +1,293 @@
+//! Quorum checks: before a holder serves a call, it catches up with a read quorum, which intersects every write quorum.
+//!
+//! One round serves all calls that arrived before it began. No round is needed while every holder acknowledges every write,
+//! or under a read lease.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use crdt::DatabaseId;
+use crdt::mutation::Defect;
+use kvdb_proto::PeerId;
+
+use crate::Moment;
+use crate::claims::{Readiness, is_enough};
+use crate::controller::context::{Context, Leases};
+use crate::controller::holdings::{Databases, View};
+use crate::limits::{BEST_EFFORT_CHECK, CHECK_RETRY, REGISTRY_LEASE, STALL_TIMEOUT};
+use crate::routing::Calls;
+use crate::wire::{Frame, Report};
+
+/// How much a call depends on its check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// The call proceeds unchecked if no quorum responds.
+    BestEffort,
+    Required,
+    /// Required, and an existing lease does not count.
+    Unleased,
+}
+
+/// What a call does after its check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Execute,
+    /// This node reaches no quorum, but another holder may.
+    NoQuorum,
+    /// This node is no longer a ready holder.
+    NotReady,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Waiter {
+    call: u64,
+    /// The time that the lease must cover.
+    lease: Moment,
+    /// When a best-effort call stops waiting.
+    gives_up: Option<Moment>,
+}
+
+/// The round in progress for one database.
+#[derive(Debug, Default)]
+struct Round {
+    /// The id of its requests and when they were last sent; `None` before the first.
+    asked: Option<(u64, Moment)>,
+    reports: BTreeMap<PeerId, Option<Report>>,
+    waiters: Vec<Waiter>,
+    /// Calls that arrived after the requests went out.
+    next: Vec<Waiter>,
+}
+
+impl Round {
+    /// Discards the reports and starts over with all calls.
+    fn restart(&mut self) {
+        self.asked = None;
+        self.reports.clear();
+        self.waiters.append(&mut self.next);
+    }
+
+    fn lease(&self) -> Moment {
+        self.waiters
+            .iter()
+            .map(|waiter| waiter.lease)
+            .max()
+            .unwrap_or_default()
+    }
+}
+
+/// The quorum checks of all databases.
+#[derive(Debug, Default)]
+pub(crate) struct Checks {
+    rounds: BTreeMap<DatabaseId, Round>,
+    /// Since when checks have waited without one passing. Outlasts the rounds, which end with their callers.
+    waiting: BTreeMap<DatabaseId, Moment>,
+}
+
+impl Checks {
+    pub(crate) fn is_running(&self, database: &DatabaseId) -> bool {
+        self.rounds.contains_key(database)
+    }
+
+    /// A database whose checks have not passed for a long time, although a quorum responds.
+    pub(crate) fn stalled(&self, now: Moment) -> Option<DatabaseId> {
+        let mut waiting = self.waiting.iter();
+        waiting.find_map(|(database, since)| (now >= *since + STALL_TIMEOUT).then_some(*database))
+    }
+
+    /// The databases whose callers gave up before a check passed.
+    pub(super) fn abandoned(&mut self, serves: impl Fn(&DatabaseId) -> bool) -> Vec<DatabaseId> {
+        self.waiting.retain(|database, _| serves(database));
+        self.waiting
+            .keys()
+            .copied()
+            .filter(|id| !self.is_running(id))
+            .collect()
+    }
+
+    /// A call needed no round.
+    pub(super) fn skipped(&mut self, database: &DatabaseId) {
+        self.waiting.remove(database);
+    }
+
+    /// Queues a call that has `left` until its deadline. Returns whether it starts a round.
+    pub(super) fn wait(
+        &mut self,
+        call: u64,
+        database: DatabaseId,
+        need: Need,
+        left: Moment,
+        now: Moment,
+    ) -> bool {
+        let waiter = Waiter {
+            call,
+            lease: if need == Need::Unleased {
+                now + REGISTRY_LEASE
+            } else {
+                now
+            },
+            gives_up: (need == Need::BestEffort).then(|| now + BEST_EFFORT_CHECK.min(left / 4)),
+        };
+        self.waiting.entry(database).or_insert(now);
+        let round = self.rounds.entry(database);
+        let starts = matches!(round, Entry::Vacant(_));
+        let round = round.or_default();
+        if starts {
+            round.waiters.push(waiter);
+        } else {
+            round.next.push(waiter);
+        }
+        starts
+    }
+
+    pub(super) fn restart(&mut self, database: &DatabaseId) {
+        if let Some(round) = self.rounds.get_mut(database) {
+            round.restart();
+        }
+    }
+
+    /// Records a response; `false` if it belongs to another request.
+    pub(super) fn report(
+        &mut self,
+        database: &DatabaseId,
+        id: u64,
+        from: PeerId,
+        report: Option<&Report>,
+    ) -> bool {
+        let is_ours = |round: &&mut Round| round.asked.is_some_and(|(asked, _)| asked == id);
+        let Some(round) = self.rounds.get_mut(database).filter(is_ours) else {
+            return false;
+        };
+        if let Some(report) = report.filter(|report| report.was_ready) {
+            round
+                .reports
+                .entry(from)
+                .or_insert_with(|| Some(report.clone()));
+        }
+        true
+    }
+
+    /// Completes the round if it can, and starts the next. Returns the calls that wait no longer.
+    pub(super) fn advance(
+        &mut self,
+        cx: &mut Context,
+        databases: &Databases,
+        leases: &mut Leases,
+        calls: &Calls,
+        database: DatabaseId,
+        now: Moment,
+    ) -> Vec<(u64, Verdict)> {
+        let mut ended = Vec::new();
+        let Some(round) = self.rounds.get_mut(&database) else {
+            return ended;
+        };
+        let ready = databases.readiness(&database) == Readiness::Ready;
+        while ready
+            && !round.waiters.is_empty()
+            && is_complete(cx, databases, leases, &database, round)
+        {
+            ended.extend(
+                round
+                    .waiters
+                    .drain(..)
+                    .map(|it| (it.call, Verdict::Execute)),
+            );
+            round.restart();
+        }
+        let hopeless = !ready || !can_check(cx, databases, &database);
+        if hopeless || (!ended.is_empty() && round.waiters.is_empty()) {
+            self.waiting.remove(&database);
+        } else if !ended.is_empty() {
+            self.waiting.insert(database, now);
+        }
+        for waiters in [&mut round.waiters, &mut round.next] {
+            waiters.retain(|waiter| calls.get(waiter.call).is_some());
+            let failed = waiters.extract_if(.., |waiter| {
+                hopeless || waiter.gives_up.is_some_and(|at| now >= at)
+            });
+            ended.extend(failed.map(|waiter| match waiter.gives_up {
+                _ if !ready => (waiter.call, Verdict::NotReady),
+                Some(_) => (waiter.call, Verdict::Execute),
+                None => (waiter.call, Verdict::NoQuorum),
+            }));
+        }
+        if round.waiters.is_empty() {
+            round.restart();
+        }
+        if round.waiters.is_empty() {
+            self.rounds.remove(&database);
+        } else {
+            request_reports(cx, leases, database, round, now);
+        }
+        ended
+    }
+}
+
+fn is_complete(
+    cx: &Context,
+    databases: &Databases,
+    leases: &Leases,
+    database: &DatabaseId,
+    round: &Round,
+) -> bool {
+    let Some(live) = cx.registry.live(database) else {
+        return false;
+    };
+    let least = if Defect::CheckWaitsForAll.is_active() {
+        1
+    } else {
+        live.least
+    };
+    is_enough(
+        cx.registry.claims(database),
+        &cx.me,
+        true,
+        least,
+        &round.reports,
+        &cx.own(database),
+    ) && leases.covers(
+        cx,
+        database,
+        databases.write_quorum(database),
+        round.lease(),
+    )
+}
+
+/// Whether enough members respond for a check to complete.
+fn can_check(cx: &Context, databases: &Databases, database: &DatabaseId) -> bool {
+    let responds = |peer: &PeerId| cx.membership.is_member(peer) && cx.links.is_responsive(peer);
+    let holders = cx
+        .registry
+        .claims(database)
+        .iter()
+        .filter(|(peer, claim)| claim.was_ready && responds(peer));
+    holders.count() >= cx.read_quorum(database)
+        && (View { cx, databases }).grants_lease(database, responds)
+}
+
+fn request_reports(
+    cx: &mut Context,
+    leases: &mut Leases,
+    database: DatabaseId,
+    round: &mut Round,
+    now: Moment,
+) {
+    let id = match round.asked {
+        Some((_, at)) if now < at + CHECK_RETRY => return,
+        Some((id, _)) => id,
+        None => cx.out.id(),
+    };
+    round.asked = Some((id, now));
+    leases.renew(cx, round.lease(), now);
+    if cx.read_quorum(&database) == 1 {
+        return;
+    }
+    for (peer, claim) in cx.registry.claims(&database) {
+        if *peer != cx.me
+            && claim.was_ready
+            && !round.reports.contains_key(peer)
+            && cx.links.is_responsive(peer)
+        {
+            cx.out.send(*peer, Frame::State { id, database });
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Derives access rules from the registry, admits and removes edge replicas, and stores the application's access records.
+
+use bytes::Bytes;
+use crdt::{DatabaseName, Key};
+use kvdb_proto::PeerId;
+use kvdb_proto::replication::access::{Access, AccessRules};
+
+use super::Proposal;
+use crate::controller::context::Context;
+use crate::interface::{RecordDone, RegistryError};
+use crate::membership::public_key;
+use crate::names::MemberName;
+use crate::registry::{Entries, Registry, encode_number, forgotten_key, name_key, replica_key};
+use crate::replicas::{Assignment, Granted, MAX_REPLICAS, ReplicaGrant, Standing};
+
+/// This member's access rules under a registry, which at startup is not yet the controller's own.
+pub(crate) fn rules(cx: &Context, registry: &Registry) -> AccessRules {
+    let mut rules = AccessRules::default();
+    rules.reserved.insert(cx.registry_id);
+    for (peer, grant) in &registry.replicas {
+        let current = grant.databases.iter().filter_map(|it| registry.current(it));
+        let access = Access::Replica {
+            databases: current.map(|(id, _)| id).collect(),
+            read_only: grant.read_only,
+        };
+        rules.peers.insert(*peer, access);
+    }
+    let added = registry.added().keys().copied();
+    for peer in cx.membership.others().chain(added) {
+        rules.peers.insert(peer, Access::Member);
+    }
+    // A removed node may connect as a guest, to learn that it was removed.
+    for peer in registry.forgotten() {
+        rules.peers.insert(*peer, Access::Guest);
+    }
+    if registry.forgotten().contains(&cx.me) {
+        for access in rules.peers.values_mut() {
+            *access = Access::Refused;
+        }
+    }
+    rules.peers.remove(&cx.me);
+    rules
+}
+
+/// The registry entries that admit a replica or replace its grant.
+pub(crate) fn replica_entries(
+    cx: &Context,
+    peer: PeerId,
+    grant: &ReplicaGrant,
+    name: Option<MemberName>,
+) -> Result<Entries, RegistryError> {
+    public_key(&peer).ok_or(RegistryError::Identity)?;
+    if cx.registry.forgotten().contains(&peer) {
+        return Err(RegistryError::Gone);
+    }
+    if cx.membership.is_member(&peer) {
+        return Err(RegistryError::IsMember);
+    }
+    if !grant.is_valid() {
+        return Err(RegistryError::InvalidGrant);
+    }
+    if !cx.is_replica(&peer) && cx.edge_replicas().count() >= MAX_REPLICAS {
+        return Err(RegistryError::TooManyReplicas);
+    }
+    let record = replica_key(&peer).map(|key| (key, grant.encode()));
+    let name = name_key(&peer).zip(name.map(|name| name.encode()));
+    let entries = record.into_iter().chain(name);
+    Ok(entries.map(|(key, value)| (key, Some(value))).collect())
+}
+
+pub(crate) fn remove_replica(cx: &Context, peer: PeerId) -> Proposal {
+    if !cx.is_replica(&peer) {
+        return Proposal::Redundant(RegistryError::NotThere);
+    }
+    let deleted = [replica_key(&peer), name_key(&peer)].into_iter().flatten();
+    let entries = deleted.map(|key| (key, None)).chain(removal(&peer));
+    Proposal::Write(RecordDone::Changed, entries.collect())
+}
+
+/// The response to a peer's poll. The driver adds the members' addresses.
+pub(crate) fn standing_of(cx: &Context, peer: &PeerId) -> Standing {
+    if cx.registry.forgotten().contains(peer) {
+        return Standing::Removed;
+    }
+    let is_current = cx.local.store_checked && cx.is_member();
+    let Some(grant) = cx.registry.replicas.get(peer).filter(|_| is_current) else {
+        return Standing::Unknown;
+    };
+    let members = cx.membership.others().chain([cx.me]);
+    let granted = |name: &DatabaseName| (name.clone(), granted(cx, name));
+    let blocks = cx.registry_merged.iter().map(|(_, seq)| seq);
+    Standing::Replica(Assignment {
+        version: blocks.fold(0, u64::saturating_add),
+        read_only: grant.read_only,
+        members: members.map(|peer| (peer, Vec::new())).collect(),
+        databases: grant.databases.iter().map(granted).collect(),
+    })
+}
+
+fn granted(cx: &Context, name: &DatabaseName) -> Granted {
+    let Some((id, live)) = cx.registry.current(name) else {
+        return Granted {
+            generation: cx.registry.dropped_below(name),
+            ..Granted::default()
+        };
+    };
+    let claims = cx.registry.claims(&id).keys().copied();
+    Granted {
+        generation: live.generation,
+        exists: true,
+        holders: claims.filter(|it| cx.membership.is_member(it)).collect(),
+    }
+}
+
+pub(crate) fn removal(peer: &PeerId) -> Option<(Key, Option<Bytes>)> {
+    Some((forgotten_key(peer)?, Some(encode_number(0))))
+}
+
+/// Writes one of the application's credentials, which the registry replicates without interpreting them.
+pub(crate) fn put_record(
+    name: &str,
+    value: Bytes,
+    removed: &[String],
+) -> Result<Proposal, RegistryError> {
+    let removed = removed.iter().filter_map(|name| access_key(name)).collect();
+    Proposal::put(RecordDone::Changed, access_key(name), value, removed)
+}
+
+fn access_key(name: &str) -> Option<Key> {
+    let key = Key::from_normal(format!("/access/{name}").as_bytes());
+    key.ok().filter(|_| !name.contains('/'))
+}

@@ -1,0 +1,288 @@
+//! Issues, revokes and redeems invitations, and admits nodes that know the fleet secret.
+//!
+//! The registry has no consensus, so only an invitation's issuer redeems it. The issuer first syncs the registry, which finds
+//! every confirmed revocation. It then writes the redemption and the new member in one block, so a repeated join finds both or
+//! neither.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::Key;
+use crdt::mutation::Defect;
+use kvdb_proto::PeerId;
+
+use super::access::replica_entries;
+use super::{Changes, Proposal, member_entries};
+use crate::controller::context::Context;
+use crate::interface::{RecordDone, RegistryError};
+use crate::join::{
+    Invitation, InvitationId, InvitationProof, InvitationSecret, InvitationState, InviteError,
+    InviteOptions, JoinRefusal, MAX_INVITATIONS, MAX_TTL, MAX_USES,
+};
+use crate::limits::DEFAULT_DEADLINE;
+use crate::names::MemberName;
+use crate::registry::invitations::Record;
+use crate::registry::{Entries, encode_number};
+use crate::{Moment, Output};
+
+/// How long an expired invitation stays listed, and is refused as expired instead of unknown.
+const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
+
+/// A request for [`Controller::admission`](crate::Controller::admission).
+#[derive(Debug, Clone)]
+pub enum Admission {
+    /// Create an invitation.
+    Invite(InvitationSecret, InviteOptions),
+    /// Revoke an invitation. Nodes that have used it stay.
+    Revoke(InvitationId),
+    /// Admit a node by invitation. The name applies to a replica.
+    Redeem(PeerId, InvitationProof, Option<MemberName>),
+    /// Admit a node that has proven the fleet secret.
+    Trusted(PeerId),
+}
+
+/// A request that waits for a registry sync.
+#[derive(Debug)]
+struct Queued {
+    token: u64,
+    request: Admission,
+    wall_ms: u64,
+    round: u64,
+    deadline: Moment,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Admissions {
+    queue: Vec<Queued>,
+    /// Redemptions by this process, which count before the registry shows them.
+    reserved: BTreeMap<InvitationId, BTreeSet<PeerId>>,
+}
+
+impl Admissions {
+    /// Responds at once, or queues the request behind a new registry sync and returns `true`.
+    pub(crate) fn begin(
+        &mut self,
+        cx: &mut Context,
+        changes: &mut Changes,
+        token: u64,
+        request: Admission,
+        wall_ms: u64,
+        now: Moment,
+    ) -> bool {
+        if let Some(outcome) = immediate_outcome(cx, &request) {
+            cx.out.push(Output::Record(token, outcome));
+            return false;
+        }
+        let round = changes.sync.next();
+        changes.sync.want(round);
+        self.queue.push(Queued {
+            token,
+            request,
+            wall_ms,
+            round,
+            deadline: now + DEFAULT_DEADLINE,
+        });
+        true
+    }
+
+    pub(crate) fn advance(&mut self, cx: &mut Context, changes: &mut Changes, now: Moment) {
+        let synced = changes.sync.done;
+        let is_due = |queued: &mut Queued| queued.round <= synced || now >= queued.deadline;
+        let due: Vec<_> = self.queue.extract_if(.., is_due).collect();
+        for queued in due {
+            let done = match queued.request {
+                Admission::Invite(..) | Admission::Revoke(_) => RecordDone::Changed,
+                Admission::Redeem(..) | Admission::Trusted(_) => RecordDone::Added,
+            };
+            let entries = if now < queued.deadline && cx.is_member() {
+                self.admission_entries(cx, queued.request, queued.wall_ms)
+            } else {
+                Err(RegistryError::NotReady)
+            };
+            let proposal = entries.map(|entries| Proposal::Write(done, entries));
+            changes.submit(cx, queued.token, queued.deadline, proposal);
+        }
+    }
+
+    fn admission_entries(
+        &mut self,
+        cx: &Context,
+        request: Admission,
+        wall_ms: u64,
+    ) -> Result<Entries, RegistryError> {
+        match request {
+            Admission::Invite(secret, options) => Ok(issue(cx, &secret, options, wall_ms)?),
+            Admission::Revoke(id) => {
+                let record = cx.registry.invitations.records.get(&id);
+                let mut record = record.ok_or(InviteError::NotFound)?.clone();
+                record.revoked = true;
+                Ok(Vec::from_iter(put(id.key(), record.encode())))
+            }
+            Admission::Redeem(peer, proof, name) => self.redeem(cx, peer, proof.id, name, wall_ms),
+            Admission::Trusted(peer) => member_entries(cx, peer),
+        }
+    }
+
+    fn redeem(
+        &mut self,
+        cx: &Context,
+        peer: PeerId,
+        id: InvitationId,
+        name: Option<MemberName>,
+        wall_ms: u64,
+    ) -> Result<Entries, RegistryError> {
+        let invitations = &cx.registry.invitations;
+        if invitations.used_by(id).any(|user| *user == peer) {
+            // A repeated join must not undo a removal.
+            let stays = cx.membership.is_member(&peer) || cx.is_replica(&peer);
+            return stays.then(Vec::new).ok_or(JoinRefusal::Removed.into());
+        }
+        let record = invitations.records.get(&id).ok_or(JoinRefusal::Unknown)?;
+        let mut invitation = describe_invitation(cx, id, record, wall_ms);
+        if !Defect::InvitationNotReserved.is_active() {
+            let reserved = self.reserved.get(&id).into_iter().flatten();
+            invitation.used_by.extend(reserved);
+        }
+        invitation.used_by.insert(peer);
+        match invitation.state {
+            InvitationState::Active if invitation.used_by.len() <= record.uses as usize => Ok(()),
+            InvitationState::Active | InvitationState::Used => Err(JoinRefusal::Used),
+            InvitationState::Revoked => Err(JoinRefusal::Revoked),
+            InvitationState::Expired => Err(JoinRefusal::Expired),
+        }?;
+        let mut entries = match &record.replica {
+            // Another invitation has admitted it already.
+            _ if cx.membership.is_member(&peer) => return Ok(Vec::new()),
+            Some(grant) => replica_entries(cx, peer, grant, name)?,
+            None => member_entries(cx, peer)?,
+        };
+        entries.extend(put(id.redemption_key(&peer), encode_number(wall_ms)));
+        let reserved = &mut self.reserved;
+        reserved.retain(|id, _| invitations.records.contains_key(id));
+        reserved.entry(id).or_default().insert(peer);
+        Ok(entries)
+    }
+}
+
+/// All invitations in the registry, by expiry.
+pub(crate) fn invitations(cx: &Context, wall_ms: u64) -> Vec<Invitation> {
+    let records = cx.registry.invitations.records.iter();
+    let mut all: Vec<_> = records
+        .map(|(id, record)| describe_invitation(cx, *id, record, wall_ms))
+        .collect();
+    all.sort_by_key(|invitation| invitation.expires_ms);
+    all
+}
+
+/// Decides what needs no quorum, so that strangers cause no work and founders can start.
+fn immediate_outcome(
+    cx: &Context,
+    request: &Admission,
+) -> Option<Result<RecordDone, RegistryError>> {
+    let peer = match request {
+        Admission::Invite(_, options) => return check_options(options).err().map(Err),
+        Admission::Revoke(_) => return None,
+        Admission::Trusted(peer) => peer,
+        Admission::Redeem(peer, proof, _) => {
+            let record = cx.registry.invitations.records.get(&proof.id);
+            if !record.is_some_and(|record| {
+                record.issuer == cx.me && proof.verify(&record.stored_key, peer, &cx.me)
+            }) {
+                return Some(Err(JoinRefusal::Unknown.into()));
+            }
+            peer
+        }
+    };
+    let established = cx.options.members.contains(peer) || cx.registry.store(peer).is_some();
+    (established && cx.is_member() && cx.membership.is_member(peer))
+        .then_some(Ok(RecordDone::Added))
+}
+
+fn check_options(options: &InviteOptions) -> Result<(), RegistryError> {
+    if !(1..=MAX_USES).contains(&options.uses) {
+        Err(InviteError::Uses.into())
+    } else if !(Duration::from_millis(1)..=MAX_TTL).contains(&options.ttl) {
+        Err(InviteError::Ttl.into())
+    } else if options.replica.as_ref().is_some_and(|it| !it.is_valid()) {
+        Err(RegistryError::InvalidGrant)
+    } else {
+        Ok(())
+    }
+}
+
+fn issue(
+    cx: &Context,
+    secret: &InvitationSecret,
+    options: InviteOptions,
+    wall_ms: u64,
+) -> Result<Entries, InviteError> {
+    // An older member would count a joiner in majorities before it has started.
+    if !cx.is_upgraded() {
+        return Err(InviteError::NotUpgraded);
+    }
+    let mut entries = evict_invitation(cx, wall_ms)?;
+    let record = Record {
+        stored_key: secret.stored_key(),
+        issuer: cx.me,
+        store: cx.local.store,
+        expires_ms: wall_ms.saturating_add(options.ttl.as_millis().try_into().unwrap_or(0)),
+        uses: options.uses,
+        revoked: false,
+        replica: options.replica,
+    };
+    entries.extend(put(secret.id().key(), record.encode()));
+    Ok(entries)
+}
+
+/// Deletes the oldest inactive invitation if it is past retention or its slot is needed.
+fn evict_invitation(cx: &Context, wall_ms: u64) -> Result<Entries, InviteError> {
+    let all = invitations(cx, wall_ms);
+    let full = all.len() >= MAX_INVITATIONS;
+    match all.iter().find(|it| it.state != InvitationState::Active) {
+        Some(old) if full || wall_ms.saturating_sub(old.expires_ms) > RETENTION_MS => {
+            let redemptions = old.used_by.iter().map(|peer| old.id.redemption_key(peer));
+            let keys = redemptions.chain([old.id.key()]).flatten();
+            Ok(keys.map(|key| (key, None)).collect())
+        }
+        None if full => Err(InviteError::TooMany),
+        _ => Ok(Vec::new()),
+    }
+}
+
+fn describe_invitation(
+    cx: &Context,
+    id: InvitationId,
+    record: &Record,
+    wall_ms: u64,
+) -> Invitation {
+    let used_by: BTreeSet<_> = cx.registry.invitations.used_by(id).copied().collect();
+    let store = if record.issuer == cx.me {
+        Some(cx.local.store)
+    } else {
+        cx.registry.store(&record.issuer).map(|it| it.store)
+    };
+    let orphaned = !cx.membership.is_member(&record.issuer) || store != Some(record.store);
+    let state = if used_by.len() >= record.uses as usize {
+        InvitationState::Used
+    } else if record.revoked || orphaned {
+        InvitationState::Revoked
+    } else if wall_ms >= record.expires_ms {
+        InvitationState::Expired
+    } else {
+        InvitationState::Active
+    };
+    Invitation {
+        id,
+        issuer: record.issuer,
+        expires_ms: record.expires_ms,
+        uses: record.uses,
+        used_by,
+        replica: record.replica.clone(),
+        state,
+    }
+}
+
+fn put(key: Option<Key>, value: Bytes) -> Option<(Key, Option<Bytes>)> {
+    key.map(|key| (key, Some(value)))
+}

@@ -1,0 +1,90 @@
+//! Publishes this member's name, zone and store record until the registry has them, and reads the other members' labels.
+
+use std::collections::BTreeMap;
+
+use kvdb_proto::PeerId;
+
+use crate::controller::context::{BackgroundWrite, Context};
+use crate::names::{MemberName, MemberNames, Zone};
+use crate::registry::{
+    PROTOCOL_LEVEL, StoreRecord, encode_number, name_key, protocol_key, store_key, zone_key,
+};
+
+/// The labels set since the start. The others keep their values from the last run.
+#[derive(Debug, Default)]
+pub(crate) struct Labels {
+    pub(crate) name: Option<MemberName>,
+    #[expect(clippy::option_option, reason = "`Some(None)` removes the zone")]
+    pub(crate) zone: Option<Option<Zone>>,
+    /// The registry has had this store record. Writing it again could hide a rollback or a duplicate identity.
+    recorded: Option<StoreRecord>,
+    pub(crate) write: BackgroundWrite,
+}
+
+impl Labels {
+    /// The members' names. A forgotten member's name is free again.
+    pub(crate) fn names(&self, cx: &Context) -> MemberNames {
+        let mut names = cx.registry.names().clone();
+        names.extend(self.name.clone().map(|name| (cx.me, name)));
+        names.retain(|peer, _| cx.membership.is_member(peer));
+        MemberNames(names)
+    }
+
+    /// The zones of the members that have one.
+    pub(crate) fn zones(&self, cx: &Context) -> BTreeMap<PeerId, Zone> {
+        let mut zones = cx.registry.zones().clone();
+        // A new member must not claim databases as if it had no zone.
+        if let Some(zone) = &self.zone {
+            zones.remove(&cx.me);
+            zones.extend(zone.clone().map(|zone| (cx.me, zone)));
+        }
+        zones.retain(|peer, _| cx.membership.is_member(peer));
+        zones
+    }
+
+    /// Waits for the first sync, so that the write supersedes the records of a lost disk. Two processes with one identity
+    /// would overwrite each other forever.
+    pub(crate) fn publish(&mut self, cx: &mut Context) {
+        if cx.local.store_checked
+            && cx.is_member()
+            && self.write.may_start(cx.last)
+            && !cx.membership.is_twice(cx.last)
+        {
+            self.write_own_records(cx);
+        }
+    }
+
+    /// Writes the records that the registry lacks, if any.
+    pub(crate) fn write_own_records(&mut self, cx: &mut Context) {
+        let (me, registry) = (&cx.me, &cx.registry);
+        let mut entries = Vec::new();
+        let record = StoreRecord {
+            store: cx.local.store,
+            opening: cx.local.opening,
+        };
+        if registry.store(me) == Some(&record) {
+            self.recorded = Some(record);
+        }
+        if self.recorded != Some(record) {
+            entries.push((store_key(me), Some(record.encode())));
+            entries.push((protocol_key(me), Some(encode_number(PROTOCOL_LEVEL))));
+        }
+        if let Some(name) = &self.name
+            && registry.names().get(me) != Some(name)
+        {
+            entries.push((name_key(me), Some(name.encode())));
+        }
+        if let Some(zone) = &self.zone
+            && registry.zones().get(me) != zone.as_ref()
+        {
+            entries.push((zone_key(me), zone.as_ref().map(|zone| zone.0.encode())));
+        }
+        if !entries.is_empty() {
+            let entries = entries
+                .into_iter()
+                .filter_map(|(key, value)| Some((key?, value)));
+            let token = cx.out.write_registry(entries.collect());
+            self.write.started(token);
+        }
+    }
+}

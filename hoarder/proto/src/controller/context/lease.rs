@@ -1,0 +1,193 @@
+//! Registry leases: how a holder knows the current holders and write quorum without asking on every call.
+//!
+//! A holder has a lease for [`REGISTRY_LEASE`] from the moment it asked for the registry versions of half of the members, or of
+//! a write quorum of holders, once it has merged those versions. A change that allows a write to be confirmed on other disks (a
+//! new holder, a lower quorum) waits behind a [`Fence`] until every claimant has seen it. Failing that, it waits until a majority
+//! of members and a read quorum of holders have it, which intersects every later lease, and then until earlier leases expire.
+//! Only the rates of monotonic clocks matter.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::mutation::Defect;
+use crdt::{DatabaseId, VersionVector};
+use kvdb_proto::PeerId;
+
+use super::{Context, Rpc};
+use crate::Moment;
+use crate::limits::{LEASE_EXPIRY, REGISTRY_LEASE};
+use crate::registry::half;
+use crate::wire::Report;
+
+/// The registry versions that other members reported.
+#[derive(Debug, Default)]
+pub(crate) struct Leases(BTreeMap<PeerId, Lease>);
+
+#[derive(Debug, Default)]
+struct Lease {
+    asked: Option<Moment>,
+    /// The oldest and the newest report not yet merged here. Keeping only the newest could starve while the registry is busy.
+    pending: Vec<(Moment, Report)>,
+    /// The latest report that is merged here, and when it was requested.
+    merged: Option<(Moment, Report)>,
+}
+
+/// Delays a registry change until no holder can serve under a lease that predates it.
+#[derive(Debug)]
+pub(crate) struct Fence {
+    /// A version of the registry that contains the change.
+    mark: VersionVector,
+    asked: BTreeSet<PeerId>,
+    /// Since when every new lease contains the change.
+    since: Option<Moment>,
+    /// The claimants that have not seen it are all reachable.
+    awaits_response: bool,
+}
+
+impl Fence {
+    pub(crate) fn new(mark: VersionVector) -> Self {
+        Self {
+            mark,
+            asked: BTreeSet::new(),
+            since: None,
+            awaits_response: true,
+        }
+    }
+
+    /// Whether only the passing of time can open the fence.
+    pub(crate) fn is_expiring(&self) -> bool {
+        self.since.is_some() && !self.awaits_response
+    }
+}
+
+impl Leases {
+    pub(crate) fn report(&mut self, from: PeerId, asked: Moment, report: Report) {
+        let pending = &mut self.0.entry(from).or_default().pending;
+        pending.truncate(1);
+        pending.push((asked, report));
+    }
+
+    pub(crate) fn advance(&mut self, own: &VersionVector) {
+        for Lease {
+            pending, merged, ..
+        } in self.0.values_mut()
+        {
+            let covered = pending.extract_if(.., |(_, report)| own.dominates(&report.vv));
+            *merged = merged
+                .take()
+                .into_iter()
+                .chain(covered)
+                .max_by_key(|(asked, _)| *asked);
+        }
+    }
+
+    fn merged(&self, peer: &PeerId) -> Option<&(Moment, Report)> {
+        self.0.get(peer)?.merged.as_ref()
+    }
+
+    /// A member on a new store may have lost registry entries, and vouches for nothing.
+    fn is_valid(&self, peer: &PeerId, at: Moment) -> bool {
+        self.merged(peer)
+            .is_some_and(|(asked, report)| report.was_ready && at <= *asked + REGISTRY_LEASE)
+    }
+
+    /// Whether this node knows every holder that could have acknowledged a write before `at`.
+    pub(crate) fn covers(
+        &self,
+        cx: &Context,
+        database: &DatabaseId,
+        write_quorum: u8,
+        at: Moment,
+    ) -> bool {
+        Defect::LeaseNeverExpires.is_active()
+            || Self::can_grant(cx, database, write_quorum, |peer| self.is_valid(peer, at))
+    }
+
+    /// Whether these members, together with this node, are enough for a lease.
+    pub(crate) fn can_grant(
+        cx: &Context,
+        database: &DatabaseId,
+        write_quorum: u8,
+        counts: impl Fn(&PeerId) -> bool,
+    ) -> bool {
+        let counts = |peer: &PeerId| *peer == cx.me || counts(peer);
+        cx.membership.is_share(half, counts) || {
+            let claims = cx.registry.claims(database).iter();
+            let holders = claims.filter(|(peer, claim)| {
+                claim.was_ready && counts(peer) && follows_registry(cx, peer)
+            });
+            holders.count() >= usize::from(write_quorum)
+        }
+    }
+
+    /// Renews leases that are half spent, or that end before `until`.
+    pub(crate) fn renew(&mut self, cx: &mut Context, until: Moment, now: Moment) {
+        let due = |peer: &PeerId| {
+            let asked = self.0.get(peer).and_then(|lease| lease.asked);
+            asked.is_none_or(|asked| {
+                now >= asked + REGISTRY_LEASE / 2 || until > asked + REGISTRY_LEASE
+            })
+        };
+        let peers: Vec<PeerId> = cx
+            .membership
+            .others()
+            .filter(|peer| due(peer) && cx.links.is_responsive(peer))
+            .collect();
+        for peer in peers {
+            self.request(cx, peer, now);
+        }
+    }
+
+    fn request(&mut self, cx: &mut Context, peer: PeerId, now: Moment) {
+        self.0.entry(peer).or_default().asked = Some(now);
+        cx.out.request_report(peer, cx.registry_id, Rpc::Lease(now));
+    }
+
+    /// Whether the change behind the fence may take effect.
+    pub(crate) fn pass_fence(
+        &mut self,
+        cx: &mut Context,
+        database: &DatabaseId,
+        fence: &mut Fence,
+        now: Moment,
+    ) -> bool {
+        if !cx.is_durable(&fence.mark) {
+            return false;
+        }
+        // The report must also be merged here: of two concurrent joiners, one then learns of the other and waits for it.
+        let has_seen = |peer: &PeerId| {
+            *peer == cx.me
+                || self
+                    .merged(peer)
+                    .is_some_and(|(_, report)| report.vv.dominates(&fence.mark))
+        };
+        let claims = cx.registry.claims(database);
+        let unaware: Vec<PeerId> = claims
+            .keys()
+            .copied()
+            .filter(|peer| !has_seen(peer))
+            .collect();
+        if unaware.is_empty() || fence.since.is_some_and(|since| now >= since + LEASE_EXPIRY) {
+            return true;
+        }
+        let aware = claims.iter().filter(|(peer, claim)| {
+            claim.ever_ready && (has_seen(peer) || !follows_registry(cx, peer))
+        });
+        if aware.count() >= cx.read_quorum(database) {
+            fence.since.get_or_insert(now);
+        }
+        fence.awaits_response = unaware.iter().all(|peer| cx.is_reachable(peer));
+        for peer in unaware {
+            if cx.has_registry(&peer, &fence.mark) && fence.asked.insert(peer) {
+                self.request(cx, peer, now);
+            }
+        }
+        self.renew(cx, now, now);
+        false
+    }
+}
+
+/// A member whose store refuses writes cannot merge the registry: it grants no lease as a holder, and no fence needs it.
+fn follows_registry(cx: &Context, peer: &PeerId) -> bool {
+    let stuck = cx.membership.is_stuck(peer, cx.last);
+    cx.membership.is_member(peer) && !stuck && !(*peer == cx.me && cx.is_stuck())
+}

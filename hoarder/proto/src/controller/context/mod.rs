@@ -1,0 +1,342 @@
+//! What every part of the controller works with: this node's knowledge of the fleet, and its outbox.
+
+mod background_write;
+mod lease;
+mod outbox;
+mod registry_sync;
+mod topology;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crdt::mutation::{Mutation, active};
+use crdt::{DatabaseId, VersionVector};
+use kvdb_proto::PeerId;
+use kvdb_proto::health::Reason;
+
+use super::options::Options;
+use crate::barrier::Barrier;
+use crate::claims::read_quorum;
+use crate::interface::Start;
+use crate::links::Links;
+use crate::membership::{Action, Membership};
+use crate::reconcile::Reconcile;
+use crate::registry::{
+    DatabaseSettings, NewSettings, PROTOCOL_LEVEL, REGISTRY_NAME, Registry, Stage, half, majority,
+    registry_id,
+};
+use crate::replicas::ReplicaGrant;
+use crate::wire::Frame;
+use crate::{Epoch, Moment, StoreId};
+
+pub(super) use background_write::BackgroundWrite;
+pub(super) use lease::{Fence, Leases};
+pub(super) use outbox::{Outbox, Rpc};
+pub(super) use registry_sync::{RegistrySync, SyncProgress};
+pub(super) use topology::{Absence, Topology};
+
+/// This process and its store.
+#[derive(Debug)]
+pub(crate) struct Local {
+    pub(crate) boot: u64,
+    pub(crate) store: StoreId,
+    pub(crate) opening: u64,
+    /// The store has been checked against its registry record.
+    pub(crate) store_checked: bool,
+    pub(crate) draining: bool,
+    /// The first and the latest time in the current period of refused writes.
+    pub(crate) refuses: Option<(Moment, Moment)>,
+    pub(crate) leaving: bool,
+}
+
+impl Local {
+    /// Records whether the store refuses writes. A period of refusals ends after `quiet_time` without one.
+    pub(crate) fn note_refusal(&mut self, refuses: bool, quiet_time: Duration, now: Moment) {
+        if refuses {
+            self.refuses = Some((self.refuses.map_or(now, |(since, _)| since), now));
+        } else {
+            self.refuses.take_if(|(_, last)| now >= *last + quiet_time);
+        }
+    }
+}
+
+pub(crate) struct Context {
+    pub(crate) me: PeerId,
+    pub(crate) options: Options,
+    pub(crate) local: Local,
+    /// The time of the latest input.
+    pub(crate) last: Moment,
+    pub(crate) membership: Membership,
+    pub(crate) dead_since: BTreeMap<PeerId, Moment>,
+    pub(crate) links: Links,
+    pub(crate) topology: Topology,
+    pub(crate) epoch: Epoch,
+    pub(crate) registry: Registry,
+    pub(crate) registry_id: DatabaseId,
+    pub(crate) registry_merged: VersionVector,
+    /// What each member has on disk, and the writes that wait for it.
+    pub(crate) barrier: Barrier,
+    /// The databases to reconcile after the current input.
+    pub(crate) reconcile: Reconcile,
+    pub(crate) out: Outbox,
+}
+
+impl Context {
+    pub(crate) fn new(start: &Start, options: Options, out: Outbox, now: Moment) -> Self {
+        let Start {
+            me,
+            boot,
+            store,
+            opening,
+            ..
+        } = *start;
+        let membership = Membership::new(me, boot, &options.members, options.membership, now);
+        Self {
+            me,
+            options,
+            local: Local {
+                boot,
+                store,
+                opening,
+                store_checked: false,
+                draining: false,
+                refuses: None,
+                leaving: false,
+            },
+            last: now,
+            epoch: membership.epoch(),
+            membership,
+            dead_since: BTreeMap::new(),
+            links: Links::default(),
+            topology: Topology::default(),
+            registry: Registry::default(),
+            registry_id: registry_id(),
+            registry_merged: VersionVector::default(),
+            barrier: Barrier::new(me),
+            reconcile: Reconcile::default(),
+            out,
+        }
+    }
+
+    /// This node's durable state of a database.
+    pub(crate) fn own(&self, database: &DatabaseId) -> VersionVector {
+        self.barrier
+            .acked(database, &self.me)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    /// Whether a majority has this registry state on disk.
+    pub(crate) fn is_durable(&self, mark: &VersionVector) -> bool {
+        if active(Mutation::FleetClaimHere) {
+            return self.has_registry(&self.me, mark);
+        }
+        self.membership
+            .is_share(majority, |peer| self.has_registry(peer, mark))
+    }
+
+    pub(crate) fn has_registry(&self, peer: &PeerId, mark: &VersionVector) -> bool {
+        self.barrier.covers(&self.registry_id, peer, mark)
+    }
+
+    /// The merged registry state, which may not be durable yet.
+    pub(crate) fn registry_mark(&self) -> VersionVector {
+        let mut mark = self.own(&self.registry_id);
+        mark.merge(&self.registry_merged);
+        mark
+    }
+
+    pub(crate) fn may_move(&self, now: Moment) -> bool {
+        let sure =
+            self.membership.is_settled(now) && !self.membership.is_frozen() && self.is_healthy(now);
+        sure && !self.membership.is_cut_off(now) && self.local.store_checked && !self.local.leaving
+    }
+
+    /// Whether this node is still a member. A forgotten node claims, confirms and serves nothing.
+    pub(crate) fn is_member(&self) -> bool {
+        self.membership.is_member(&self.me)
+    }
+
+    /// Whether this node's databases should move to other members.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.local.draining || self.is_stuck()
+    }
+
+    /// Whether the store has refused writes for `dead_after`. Clears only after the quiet time,
+    /// because a nearly full disk fails intermittently.
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.local
+            .refuses
+            .is_some_and(|(since, last)| last >= since + self.options.membership.dead_after)
+    }
+
+    /// Whether the other members could move databases without this node. One of two members never is isolated.
+    pub(crate) fn is_isolated(&self, now: Moment) -> bool {
+        self.membership.is_cut_off(now) && !self.membership.is_share(half, |peer| *peer == self.me)
+    }
+
+    pub(crate) fn is_healthy(&self, now: Moment) -> bool {
+        self.is_member() && !self.is_isolated(now) && !self.membership.is_twice(now)
+    }
+
+    /// Whether this node is isolated, and not merely resuming from a pause. Calls that need a quorum then fail at once.
+    pub(crate) fn is_deserted(&self, now: Moment) -> bool {
+        self.is_isolated(now)
+            && self
+                .membership
+                .others()
+                .all(|peer| self.is_gone(&peer, now))
+    }
+
+    /// Whether a claimant has been dead too long to be expected to confirm a write.
+    pub(crate) fn is_gone(&self, peer: &PeerId, now: Moment) -> bool {
+        let grace = self.options.membership.suspect_after + self.options.beat_interval;
+        self.is_dead_for(peer, grace, now)
+    }
+
+    pub(crate) fn is_dead_for(&self, peer: &PeerId, time: Duration, now: Moment) -> bool {
+        let since = self.dead_since.get(peer);
+        since.is_some_and(|since| now >= *since + time)
+    }
+
+    pub(crate) fn member_fault(&self, now: Moment) -> Option<(Reason, &'static str)> {
+        if !self.is_member() {
+            Some((
+                Reason::Removed,
+                "this node was forgotten and is no longer a fleet member; rejoin with a new identity",
+            ))
+        } else if self.membership.is_twice(now) {
+            Some((
+                Reason::DuplicateIdentity,
+                "another process runs under this node's identity; stop one of them",
+            ))
+        } else if self.is_isolated(now) {
+            Some((
+                Reason::Isolated,
+                "no other member of the fleet is reachable; start them, or run `kvdb fleet recover` if they are lost",
+            ))
+        } else if !self.local.store_checked {
+            Some((
+                Reason::RegistryNotSynced,
+                "the fleet's registry has not been synced with enough members yet; start the other members, or run `kvdb fleet recover` if they are lost",
+            ))
+        } else {
+            None
+        }
+    }
+
+    pub(crate) fn member_problem(&self, now: Moment) -> Option<&'static str> {
+        self.member_fault(now).map(|(_, message)| message)
+    }
+
+    /// Whether the registry has this store's record, and so has been synced before.
+    pub(crate) fn is_store_registered(&self) -> bool {
+        self.registry
+            .store(&self.me)
+            .is_some_and(|record| record.store == self.local.store)
+    }
+
+    /// Whether every member that has ever started supports this release's protocol level.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.membership.others().all(|peer| {
+            self.registry
+                .protocol(&peer)
+                .is_none_or(|level| level >= PROTOCOL_LEVEL)
+        })
+    }
+
+    /// Whether the peer is an edge replica.
+    pub(crate) fn is_replica(&self, peer: &PeerId) -> bool {
+        self.registry.replicas.contains_key(peer)
+            && !self.registry.forgotten().contains(peer)
+            && !self.membership.is_member(peer)
+    }
+
+    /// The edge replicas.
+    pub(crate) fn edge_replicas(&self) -> impl Iterator<Item = (&PeerId, &ReplicaGrant)> {
+        let all = self.registry.replicas.iter();
+        all.filter(|(peer, _)| self.is_replica(peer))
+    }
+
+    /// Whether a member is live and responds on its direct link.
+    pub(crate) fn is_reachable(&self, peer: &PeerId) -> bool {
+        self.membership.live().contains(peer) && self.links.is_responsive(peer)
+    }
+
+    pub(crate) fn probe_link(&mut self, peer: PeerId, now: Moment) {
+        if peer != self.me
+            && self.membership.is_member(&peer)
+            && self.links.is_probe_due(&peer, now)
+        {
+            self.probe(Action::Probe(peer), now);
+        }
+    }
+
+    pub(crate) fn probe(&mut self, action: Action, now: Moment) {
+        let id = self.out.begin_rpc(Rpc::Probe(now));
+        match action {
+            Action::Probe(peer) => {
+                self.links.probed(peer, now);
+                self.out.send(peer, Frame::Probe { id });
+            }
+            Action::ProbeFor { via, target } => self.out.send(via, Frame::ProbeFor { id, target }),
+        }
+    }
+
+    pub(crate) fn name(&self, database: &DatabaseId) -> &str {
+        let unlisted = if *database == self.registry_id {
+            REGISTRY_NAME
+        } else {
+            "(unknown)"
+        };
+        self.registry
+            .name_of(database)
+            .map_or(unlisted, |(name, _)| name.as_str())
+    }
+
+    /// The reachable holders that still have their copy.
+    pub(crate) fn copies(&self, database: &DatabaseId) -> usize {
+        self.registry
+            .claims(database)
+            .iter()
+            .filter(|(peer, claim)| claim.was_ready && self.is_reachable(peer))
+            .count()
+    }
+
+    /// How many holders together have every confirmed write.
+    pub(crate) fn read_quorum(&self, database: &DatabaseId) -> usize {
+        self.registry.live(database).map_or(1, |live| {
+            read_quorum(self.registry.claims(database), live.least)
+        })
+    }
+
+    /// Whether this node has declined the database for lack of space.
+    pub(crate) fn declines(&self, database: &DatabaseId) -> bool {
+        self.registry.declined(database).contains(&self.me)
+    }
+
+    /// Whether the fleet has the members for a later stage of the database.
+    pub(crate) fn is_growing(&self, database: &DatabaseId) -> bool {
+        let declined = self.registry.declined(database);
+        let eligible =
+            |peer: &&PeerId| self.registry.store(peer).is_some() && !declined.contains(peer);
+        let members = self.topology.candidates.keys().filter(eligible);
+        self.registry
+            .stage(database)
+            .is_some_and(|stage| stage < Stage::Full && stage < Stage::fitting(members.count()))
+    }
+
+    /// The defaults for the size and protocol level of this fleet.
+    pub(crate) fn default_settings(&self) -> NewSettings {
+        if !self.is_upgraded() {
+            return DatabaseSettings::default().into();
+        }
+        let stage = Stage::fitting(self.membership.voters().count());
+        let (holders, durability) = stage.sizes();
+        NewSettings {
+            holders,
+            durability,
+            stage: Some(stage),
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The controller's outputs, and the requests that await a response.
+
+use std::collections::BTreeMap;
+
+use crdt::DatabaseId;
+use kvdb_proto::PeerId;
+
+use crate::registry::Entries;
+use crate::wire::Frame;
+use crate::{Moment, Output};
+
+/// Maximum outstanding requests. The oldest is dropped, and its owner retries.
+const MAX_RPCS: usize = 16_384;
+
+/// The purpose of an outstanding request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rpc {
+    /// A registry sync, by its round.
+    Comparison(u64),
+    /// The survey of an operator's recovery.
+    Survey,
+    /// A joiner, at this generation of its catch-up.
+    Holding(DatabaseId, u64),
+    /// The removal of dead claims.
+    Eviction(DatabaseId, u64),
+    /// A takeover as decider, by its attempt.
+    Deciding(DatabaseId, u64),
+    /// A registry lease, requested at this time.
+    Lease(Moment),
+    /// Whether a restarted member still has what it acknowledged.
+    Rollback,
+    /// The second request, after a report that fell short.
+    ConfirmRollback,
+    /// A probe, sent at this time.
+    Probe(Moment),
+    /// An indirect probe, with the requester and its request id.
+    ProbeFor(PeerId, u64),
+}
+
+pub(crate) struct Outbox {
+    outputs: Vec<Output>,
+    rpcs: BTreeMap<u64, Rpc>,
+    next: u64,
+    random: Box<dyn FnMut() -> u64 + Send>,
+}
+
+impl Outbox {
+    /// Ids start after `first`.
+    pub(crate) fn new(first: u64, random: Box<dyn FnMut() -> u64 + Send>) -> Self {
+        Self {
+            outputs: Vec::new(),
+            rpcs: BTreeMap::new(),
+            next: first,
+            random,
+        }
+    }
+
+    pub(crate) fn id(&mut self) -> u64 {
+        self.next += 1;
+        self.next
+    }
+
+    pub(crate) fn random(&mut self) -> u64 {
+        (self.random)()
+    }
+
+    pub(crate) fn push(&mut self, output: Output) {
+        self.outputs.push(output);
+    }
+
+    pub(crate) fn take(&mut self) -> Vec<Output> {
+        std::mem::take(&mut self.outputs)
+    }
+
+    pub(crate) fn send(&mut self, to: PeerId, frame: Frame) {
+        self.push(Output::Send(to, frame));
+    }
+
+    /// Starts a registry write, and returns the token of its completion.
+    pub(crate) fn write_registry(&mut self, entries: Entries) -> u64 {
+        let token = self.id();
+        self.push(Output::WriteRegistry(token, entries));
+        token
+    }
+
+    /// Asks a member for its report on a database, and returns the request's id.
+    pub(crate) fn request_report(&mut self, peer: PeerId, database: DatabaseId, rpc: Rpc) -> u64 {
+        let id = self.begin_rpc(rpc);
+        self.send(peer, Frame::State { id, database });
+        id
+    }
+
+    pub(crate) fn begin_rpc(&mut self, ask: Rpc) -> u64 {
+        let id = self.id();
+        if self.rpcs.len() >= MAX_RPCS {
+            self.rpcs.pop_first();
+        }
+        self.rpcs.insert(id, ask);
+        id
+    }
+
+    pub(crate) fn end_rpc(&mut self, id: u64) -> Option<Rpc> {
+        self.rpcs.remove(&id)
+    }
+}

@@ -1,0 +1,172 @@
+//! Registry sync: catching up with at least half of the members, which intersects every majority.
+
+use std::collections::BTreeMap;
+
+use crdt::VersionVector;
+use crdt::mutation::{Mutation, active};
+use kvdb_proto::PeerId;
+
+use super::{Context, Rpc};
+use crate::Moment;
+use crate::limits::DEAD_AFTER;
+use crate::registry::half;
+use crate::wire::Report;
+
+/// Registry sync rounds. They are numbered so that a waiter can require a round that starts after
+/// it.
+#[derive(Debug, Default)]
+pub(crate) struct RegistrySync {
+    /// The latest completed round.
+    pub(crate) done: u64,
+    /// When it began.
+    done_at: Moment,
+    /// The latest round that a waiter requires.
+    wanted: u64,
+    running: Option<Running>,
+}
+
+#[derive(Debug)]
+struct Running {
+    number: u64,
+    started: Moment,
+    asked: Option<Moment>,
+    /// Each member's durable registry state, and whether its store is registered.
+    answers: BTreeMap<PeerId, (VersionVector, bool)>,
+}
+
+/// What a joiner needs to know of the rounds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SyncProgress {
+    pub(crate) done: u64,
+    pub(crate) done_at: Moment,
+    pub(crate) next: u64,
+}
+
+impl RegistrySync {
+    pub(crate) fn progress(&self) -> SyncProgress {
+        SyncProgress {
+            done: self.done,
+            done_at: self.done_at,
+            next: self.next(),
+        }
+    }
+
+    /// The number of the next round to start.
+    pub(crate) fn next(&self) -> u64 {
+        self.running
+            .as_ref()
+            .map_or(self.done, |running| running.number)
+            + 1
+    }
+
+    /// Repeats the outstanding requests at the next opportunity.
+    pub(crate) fn retry(&mut self) {
+        if let Some(running) = &mut self.running {
+            running.asked = None;
+        }
+    }
+
+    pub(crate) fn want(&mut self, number: u64) {
+        self.wanted = self.wanted.max(number);
+    }
+
+    /// Starts a round if one is needed, and sends the requests that are due.
+    pub(crate) fn request(&mut self, cx: &mut Context, now: Moment) {
+        if !cx.local.store_checked {
+            self.want(1);
+        }
+        if self.running.is_none() && self.wanted > self.done {
+            let number = self.next();
+            self.running = Some(Running {
+                number,
+                started: now,
+                asked: None,
+                answers: BTreeMap::new(),
+            });
+        }
+        let again = cx.options.claims.ask_again;
+        let Some(running) = &mut self.running else {
+            return;
+        };
+        if running.asked.is_none_or(|at| now >= at + again) {
+            running.asked = Some(now);
+            let number = running.number;
+            let missing: Vec<PeerId> = cx
+                .membership
+                .others()
+                .filter(|peer| !running.answers.contains_key(peer))
+                .collect();
+            for peer in missing {
+                cx.probe_link(peer, now);
+                cx.out
+                    .request_report(peer, cx.registry_id, Rpc::Comparison(number));
+            }
+        }
+    }
+
+    /// Records a response; `false` if it belongs to another round.
+    pub(crate) fn report(&mut self, number: u64, from: PeerId, report: Option<Report>) -> bool {
+        let Some(running) = self.running.as_mut().filter(|it| it.number == number) else {
+            return false;
+        };
+        running
+            .answers
+            .extend(report.map(|report| (from, (report.vv, report.was_ready))));
+        true
+    }
+
+    /// Completes the round once half of the members with registered stores are covered, or all
+    /// members, which is how a fleet starts. It briefly waits for every live member, in case one
+    /// registry was rolled back.
+    pub(crate) fn try_finish(&mut self, cx: &Context, now: Moment) -> bool {
+        let Some(running) = &self.running else {
+            return false;
+        };
+        let mine = cx.own(&cx.registry_id);
+        let covered: BTreeMap<&PeerId, bool> = running
+            .answers
+            .iter()
+            .filter(|(_, (vv, _))| mine.dominates(vv))
+            .map(|(peer, (_, registered))| (peer, *registered))
+            .collect();
+        let counts = |peer: &PeerId| {
+            let registered =
+                |registered: &bool| *registered || active(Mutation::FleetUnseasonedCounts);
+            if *peer == cx.me {
+                cx.is_store_registered()
+            } else {
+                covered.get(peer).is_some_and(registered)
+            }
+        };
+        let registered = cx.membership.is_share(half, counts);
+        let others = || {
+            cx.membership
+                .voters()
+                .copied()
+                .filter(|peer| *peer != cx.me)
+        };
+        let all = others().all(|peer| covered.contains_key(&peer));
+        // The first round waits for all members, since any may know that this store was rolled
+        // back.
+        let first = !cx.local.store_checked;
+        let awaited = others().filter(|peer| first || cx.is_reachable(peer));
+        let live = awaited.into_iter().all(|peer| covered.contains_key(&peer));
+        // Cap the wait for silent members even if `dead_after` is long.
+        let timeout = cx.options.membership.dead_after;
+        let waits = now
+            < running.started
+                + if first {
+                    timeout
+                } else {
+                    timeout.min(DEAD_AFTER)
+                };
+        let enough = all || (registered && (live || !waits));
+        if !enough && !active(Mutation::FleetComparesNothing) {
+            return false;
+        }
+        self.done = running.number;
+        self.done_at = running.started;
+        self.running = None;
+        true
+    }
+}

@@ -1,0 +1,98 @@
+//! The inputs of placement: which members can hold data, which are only briefly absent, and which cannot reach each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::DatabaseId;
+use kvdb_proto::PeerId;
+
+use crate::names::Zone;
+use crate::placement;
+use crate::registry::Registry;
+
+/// When this changes, every database is reconciled.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Topology {
+    pub(crate) live: BTreeSet<PeerId>,
+    /// Live members that accept databases, with their weights.
+    pub(crate) candidates: BTreeMap<PeerId, u64>,
+    /// Members that are down and expected back, with their weights.
+    pub(crate) absent: BTreeMap<PeerId, (u64, Absence)>,
+    pub(crate) cuts: BTreeSet<(PeerId, PeerId)>,
+    pub(crate) zones: BTreeMap<PeerId, Zone>,
+    pub(crate) may_move: bool,
+    pub(crate) problem: Option<&'static str>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Absence {
+    /// Probably a restart: the member keeps all its databases.
+    Brief,
+    /// It keeps the databases that have a write quorum without it.
+    Long,
+}
+
+impl Topology {
+    /// The members that should hold a database.
+    ///
+    /// An absent holder keeps its place for a while, so that a restart copies nothing. If every holder must acknowledge writes and
+    /// two of them cannot reach each other, the next member is added.
+    pub(crate) fn desired(
+        &self,
+        registry: &Registry,
+        database: &DatabaseId,
+        holders: u8,
+        quorum: u8,
+    ) -> Vec<PeerId> {
+        let Self {
+            live,
+            candidates,
+            absent,
+            cuts,
+            zones,
+            ..
+        } = self;
+
+        let claims = registry.claims(database);
+        let former = claims
+            .iter()
+            .filter(|(_, claim)| claim.was_ready)
+            .map(|(peer, _)| peer);
+        let present = former
+            .clone()
+            .filter(|peer| live.contains(peer) && !absent.contains_key(peer))
+            .count();
+        let declined = registry.declined(database);
+        let mut eligible = candidates.clone();
+        eligible.retain(|peer, _| !declined.contains(peer));
+        // A surplus copy, such as the creator's, completes the count without being a replacement that placement chose.
+        let would_copy = former.clone().any(|peer| absent.contains_key(peer))
+            && former
+                .clone()
+                .filter(|peer| eligible.contains_key(peer))
+                .count()
+                >= usize::from(holders)
+            && placement::spread(database, &eligible, zones, holders)
+                .iter()
+                .any(|peer| !claims.contains_key(peer));
+        if present < usize::from(holders) || would_copy {
+            eligible.extend(
+                former
+                    .filter(|peer| !declined.contains(peer))
+                    .filter_map(|peer| {
+                        let (weight, absence) = absent.get(peer)?;
+                        (*absence == Absence::Brief || present >= usize::from(quorum))
+                            .then_some((*peer, *weight))
+                    }),
+            );
+        }
+        let desired = placement::spread(database, &eligible, zones, holders);
+        if quorum == holders
+            && cuts
+                .iter()
+                .any(|(one, other)| desired.contains(one) && desired.contains(other))
+        {
+            return placement::spread(database, &eligible, zones, holders + 1);
+        }
+        desired
+    }
+}

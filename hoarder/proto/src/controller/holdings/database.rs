@@ -1,0 +1,256 @@
+//! The controller's state for each database, and the indexes that bound and schedule work on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::{DatabaseId, VersionVector};
+use kvdb_proto::PeerId;
+
+use crate::claims::{Eviction, Holding, Readiness};
+use crate::controller::context::{Context, Fence};
+use crate::limits::DEFAULT_HOLDERS;
+use crate::registry::{Claim, Settings};
+use crate::wire::Cover;
+use crate::{Moment, Output};
+
+/// One database at this node. Most databases are idle, so the larger transient parts are boxed.
+#[derive(Debug)]
+pub(crate) struct Database {
+    /// The phase: idle, joining, ready or leaving.
+    pub(crate) holding: Holding,
+    pub(crate) claim: ClaimWrite,
+    /// After a failed write of the claim: when to try again.
+    pub(crate) claim_retry: Option<Moment>,
+    pub(crate) merging: Merging,
+    /// N and W in force here; `None` until the settings are known.
+    pub(crate) sizes: Option<Sizes>,
+    /// Holds back a lower N or W.
+    pub(crate) lowering: Option<Box<(Sizes, Fence)>>,
+    /// Holds back this node's first acknowledgement as a holder.
+    pub(crate) admission: Option<Box<Fence>>,
+    /// Requests from members that are answered once this node has the blocks they name.
+    pub(crate) questions: Vec<(PeerId, Cover)>,
+    pub(crate) eviction: Option<Box<Eviction>>,
+    pub(crate) declined: Option<Declined>,
+    /// The readiness last logged.
+    pub(crate) logged: Readiness,
+}
+
+/// The latest write of this node's claim.
+#[derive(Debug)]
+pub(crate) enum ClaimWrite {
+    /// None has succeeded since the start.
+    Unknown,
+    /// In progress under this token; `None` removes the claim.
+    Writing(u64, Option<Claim>),
+    /// On disk here, and covered by this version of the registry.
+    Written(VersionVector),
+}
+
+/// Whether the local replica accepts blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Merging {
+    Running,
+    /// Waits for the response to the `Freeze` with this number.
+    Freezing(u64),
+    Frozen,
+}
+
+/// The number of holders N and the write quorum W.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Sizes {
+    pub(crate) holders: u8,
+    pub(crate) quorum: u8,
+}
+
+impl Sizes {
+    pub(crate) fn of(settings: &Settings) -> Self {
+        Self {
+            holders: settings.holders,
+            quorum: settings.write_quorum(),
+        }
+    }
+}
+
+/// A database that this node has no space for.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Declined {
+    /// When the registry was last asked to change its record.
+    pub(crate) written: Option<Moment>,
+    /// The free bytes after the copy was deleted, and when they were measured.
+    pub(crate) left: Option<(u64, Moment)>,
+}
+
+impl Database {
+    fn new(id: DatabaseId, has_data: bool) -> Self {
+        Self {
+            holding: Holding::new(id, has_data),
+            claim: ClaimWrite::Unknown,
+            claim_retry: None,
+            merging: Merging::Running,
+            sizes: None,
+            lowering: None,
+            admission: None,
+            questions: Vec::new(),
+
+            eviction: None,
+            declined: None,
+            logged: Readiness::None,
+        }
+    }
+}
+
+/// All databases known to this node. The sets are derived from the entries by [`Self::index`], so that no input scans them all.
+#[derive(Debug, Default)]
+pub(crate) struct Databases {
+    pub(crate) all: BTreeMap<DatabaseId, Database>,
+    pub(crate) joining: BTreeSet<DatabaseId>,
+    leaving: BTreeSet<DatabaseId>,
+    /// Joiners that have their copy and only wait for leases to expire; they free their slot.
+    copied: BTreeSet<DatabaseId>,
+    /// Reconciled whenever a member's registry advances.
+    pub(crate) fenced: BTreeSet<DatabaseId>,
+    /// Reconciled on every tick and acknowledgement.
+    pub(crate) unsettled: BTreeSet<DatabaseId>,
+    /// Queued for a free slot.
+    pub(crate) to_join: BTreeSet<DatabaseId>,
+    pub(crate) to_leave: BTreeSet<DatabaseId>,
+    /// The databases of claim writes in progress, by token.
+    pub(crate) claim_writes: BTreeMap<u64, DatabaseId>,
+}
+
+impl Databases {
+    pub(crate) fn get(&self, id: &DatabaseId) -> Option<&Database> {
+        self.all.get(id)
+    }
+
+    pub(crate) fn get_mut(&mut self, id: &DatabaseId) -> Option<&mut Database> {
+        self.all.get_mut(id)
+    }
+
+    pub(crate) fn holding(&self, id: &DatabaseId) -> Option<&Holding> {
+        self.get(id).map(|database| &database.holding)
+    }
+
+    pub(crate) fn holding_mut(&mut self, id: &DatabaseId) -> Option<&mut Holding> {
+        Some(&mut self.get_mut(id)?.holding)
+    }
+
+    pub(crate) fn eviction(&self, id: &DatabaseId) -> Option<&Eviction> {
+        self.get(id)?.eviction.as_deref()
+    }
+
+    pub(crate) fn eviction_mut(&mut self, id: &DatabaseId) -> Option<&mut Eviction> {
+        self.get_mut(id)?.eviction.as_deref_mut()
+    }
+
+    /// Whether the database is known and passes the test.
+    pub(crate) fn is(&self, id: &DatabaseId, test: impl FnOnce(&Database) -> bool) -> bool {
+        self.get(id).is_some_and(test)
+    }
+
+    pub(crate) fn holding_is(&self, id: &DatabaseId, test: impl FnOnce(&Holding) -> bool) -> bool {
+        self.holding(id).is_some_and(test)
+    }
+
+    pub(crate) fn entry(&mut self, id: DatabaseId) -> &mut Database {
+        self.all
+            .entry(id)
+            .or_insert_with(|| Database::new(id, false))
+    }
+
+    /// Registers a database found on disk.
+    pub(crate) fn found(&mut self, id: DatabaseId) {
+        let database = self.entry(id);
+        if database.holding.is_idle() {
+            database.holding = Holding::new(id, true);
+        }
+    }
+
+    pub(crate) fn joins(&self) -> usize {
+        self.joining.len().saturating_sub(self.copied.len())
+    }
+
+    pub(crate) fn leaves(&self) -> usize {
+        self.leaving.len()
+    }
+
+    /// Updates the indexes after an entry changed or was removed.
+    pub(crate) fn index(&mut self, id: DatabaseId, desired: bool, blocks_calls: bool) {
+        let is = |test: fn(&Database) -> bool| self.all.get(&id).is_some_and(test);
+        let joining = is(|database| database.holding.is_joining());
+        let leaving = is(|database| database.holding.readiness() == Readiness::Leaving);
+        let copied = is(|database| {
+            database
+                .admission
+                .as_deref()
+                .is_some_and(Fence::is_expiring)
+        });
+        let fenced = is(|database| database.admission.is_some() || database.lowering.is_some());
+        let surplus = !desired && is(|database| database.holding.has_data());
+        let pending = is(|database| database.claim_retry.is_some() || database.eviction.is_some());
+        let unsettled = joining || leaving || fenced || surplus || pending || blocks_calls;
+        for (set, member) in [
+            (&mut self.joining, joining),
+            (&mut self.leaving, leaving),
+            (&mut self.copied, copied),
+            (&mut self.fenced, fenced && !copied),
+            (&mut self.unsettled, unsettled),
+        ] {
+            if member {
+                set.insert(id);
+            } else {
+                set.remove(&id);
+            }
+        }
+    }
+
+    /// This node's readiness for the database.
+    pub(crate) fn readiness(&self, database: &DatabaseId) -> Readiness {
+        self.holding(database)
+            .map_or(Readiness::None, Holding::readiness)
+    }
+
+    /// Whether this node has a copy of the database, open or closed.
+    pub(crate) fn has_data(&self, database: &DatabaseId) -> bool {
+        self.holding_is(database, Holding::has_data)
+    }
+
+    /// The number of holders N in force at this node.
+    pub(crate) fn holders_of(&self, database: &DatabaseId) -> u8 {
+        let sizes = self.get(database).and_then(|state| state.sizes);
+        sizes.map_or(DEFAULT_HOLDERS, |sizes| sizes.holders)
+    }
+
+    /// The write quorum W in force at this node.
+    pub(crate) fn write_quorum(&self, database: &DatabaseId) -> u8 {
+        let sizes = self.get(database).and_then(|state| state.sizes);
+        sizes.map_or(DEFAULT_HOLDERS, |sizes| sizes.quorum)
+    }
+
+    /// Whether merging into the database is paused.
+    pub(crate) fn stands_still(&self, database: &DatabaseId) -> bool {
+        self.is(database, |state| state.merging != Merging::Running)
+    }
+
+    /// Whether the join is paused until space is free.
+    pub(crate) fn is_paused(&self, database: &DatabaseId) -> bool {
+        self.stands_still(database) && self.holding_is(database, Holding::is_joining)
+    }
+
+    /// Whether members wait for this node to cover their blocks.
+    pub(crate) fn is_asked(&self, database: &DatabaseId) -> bool {
+        self.is(database, |state| !state.questions.is_empty())
+    }
+
+    /// Stops merging into a database.
+    pub(super) fn freeze(&mut self, cx: &mut Context, database: DatabaseId) {
+        let number = cx.out.id();
+        self.entry(database).merging = Merging::Freezing(number);
+        cx.out.push(Output::Freeze(database, number));
+    }
+
+    pub(super) fn thaw(&mut self, cx: &mut Context, database: DatabaseId) {
+        self.entry(database).merging = Merging::Running;
+        cx.out.push(Output::Thaw(database));
+    }
+}

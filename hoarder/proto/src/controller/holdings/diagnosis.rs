@@ -1,0 +1,159 @@
+//! Why a member or a database cannot serve, in words for logs, readiness probes and status.
+
+use crdt::DatabaseId;
+
+use super::view::View;
+use crate::Moment;
+use crate::claims::{Holding, Readiness};
+use crate::registry::{Claim, ClaimState, Origin};
+
+pub(crate) struct Diagnosis<'a>(pub(crate) View<'a>);
+
+impl Diagnosis<'_> {
+    /// A database because of which this member should not be sent requests.
+    ///
+    /// One unavailable database among several does not count, or it would take every member out of a load balancer.
+    pub(crate) fn unready_database(&self, now: Moment) -> Option<String> {
+        let View { cx, databases } = self.0;
+
+        let mut offers = cx.registry.offers_by(cx.me);
+        if let Some((name, _)) = offers.find(|(_, offer)| offer.origin == Origin::Standalone) {
+            return Some(format!(
+                "database {name} is waiting for the fleet's holders to merge this node's standalone copy"
+            ));
+        }
+        // A rolling restart must not continue while this holder is catching up.
+        let behind =
+            |id: &DatabaseId| databases.readiness(id) == Readiness::Stale && self.0.is_readable(id);
+        let database = databases.joining.iter().copied().find(behind).or_else(|| {
+            let (first, _) = cx.registry.all().next()?;
+            cx.registry
+                .all()
+                .all(|(id, _)| !self.0.is_readable(&id))
+                .then_some(first)
+        })?;
+        Some(format!(
+            "database {} is waiting for {}",
+            cx.name(&database),
+            self.waiting_for(&database, now)?
+        ))
+    }
+
+    pub(crate) fn waiting_for(&self, database: &DatabaseId, now: Moment) -> Option<String> {
+        let View { cx, databases } = self.0;
+        let settings = cx.registry.live(database)?.settings;
+        if !cx
+            .registry
+            .claims(database)
+            .values()
+            .any(|claim| claim.ever_ready)
+        {
+            let settling = if cx.may_move(now) {
+                ""
+            } else {
+                ", once the membership has settled"
+            };
+            return Some(format!(
+                "its creator {} to become the first holder{settling}",
+                settings.creator
+            ));
+        }
+        let copies = cx.copies(database);
+        let quorum = cx.read_quorum(database);
+        let ready = self.0.reachable_holders(database);
+        let needed = self.0.required_holders(database);
+        let cause = if copies < quorum {
+            format!(
+                "a read quorum ({copies} of {quorum} copies available); start its holders, or run `kvdb fleet recover`"
+            )
+        } else if databases.is_paused(database) {
+            "free disk space on this node".to_owned()
+        } else if let Some(stage) = databases.holding(database).and_then(Holding::waiting_for) {
+            stage.to_owned()
+        } else if ready < usize::from(needed) {
+            format!("a write quorum ({ready} of {needed} holders ready)")
+        } else if !self.0.is_readable(database) {
+            "half of the members to be reachable".to_owned()
+        } else if ready < usize::from(settings.holders) {
+            format!(
+                "full redundancy ({ready} of {} holders ready, still serving)",
+                settings.holders
+            )
+        } else {
+            return None;
+        };
+        let mut parts = vec![cause];
+        parts.extend(self.missing_holders(database));
+        Some(parts.join("; "))
+    }
+
+    pub(crate) fn missing_holders(&self, database: &DatabaseId) -> impl Iterator<Item = String> {
+        let cx = self.0.cx;
+        cx.registry
+            .claims(database)
+            .iter()
+            .filter_map(|(peer, claim)| {
+                let state = match claim.state {
+                    _ if !cx.membership.is_member(peer) => "is no longer a member",
+                    _ if !cx.is_reachable(peer) => "is unreachable",
+                    _ if claim.ever_ready && !claim.was_ready => "has a new or restored store",
+                    ClaimState::Joining => "is joining",
+                    ClaimState::Ready | ClaimState::Leaving => return None,
+                };
+                Some(format!("{peer} {state}"))
+            })
+    }
+
+    pub(crate) fn log_readiness(&self, id: DatabaseId, now: Moment) {
+        let View { cx, databases } = self.0;
+        let readiness = databases.readiness(&id);
+
+        let waiting;
+        let (event, reason) = match readiness {
+            Readiness::Ready => ("holder is ready", "caught up with a read quorum"),
+            Readiness::Leaving => ("holder is leaving", self.why_leaving(&id)),
+            Readiness::None if !databases.has_data(&id) => {
+                ("local copy removed", self.why_leaving(&id))
+            }
+            Readiness::None | Readiness::Stale => {
+                let problem = cx.member_problem(now).map(str::to_owned);
+                waiting = problem
+                    .or_else(|| Some(format!("waiting for {}", self.waiting_for(&id, now)?)));
+                let reason = waiting.as_deref().unwrap_or("its claim was removed");
+                ("holder is not ready", reason)
+            }
+        };
+        tracing::info!(database = cx.name(&id), reason, "{event}");
+    }
+
+    pub(crate) fn log_claim(&self, id: &DatabaseId, claim: Option<Claim>) {
+        let cx = self.0.cx;
+        let (state, reason) = match claim {
+            None => ("none", self.why_leaving(id)),
+            Some(claim) if claim.state == ClaimState::Leaving => ("leaving", self.why_leaving(id)),
+            Some(claim) if claim.state == ClaimState::Ready => {
+                ("ready", "the fleet knows of this holder")
+            }
+            Some(claim) if claim.was_ready => ("joining", "this node has a full copy"),
+            Some(claim) if claim.ever_ready => ("joining", "the store is new or was restored"),
+            Some(_) if cx.registry.claims(id).is_empty() => {
+                ("joining", "this node created the database")
+            }
+            Some(_) => ("joining", "placement selected this node"),
+        };
+        tracing::info!(database = cx.name(id), state, reason, "changing claim");
+    }
+
+    fn why_leaving(&self, database: &DatabaseId) -> &'static str {
+        let cx = self.0.cx;
+        if cx.registry.is_dropped(database) {
+            "the database was dropped"
+        } else if cx.local.draining {
+            "this node is draining"
+        } else if cx.is_stuck() || cx.declines(database) {
+            "the disk is full or failing"
+        } else {
+            "placement selected other members"
+        }
+    }
+}

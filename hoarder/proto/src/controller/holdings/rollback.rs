@@ -1,0 +1,147 @@
+//! Detecting members that have less on disk than they acknowledged, such as after a disk image was rolled back.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::{DatabaseId, VersionVector};
+use kvdb_proto::PeerId;
+
+use crate::StoreId;
+use crate::controller::context::{Context, Rpc};
+use crate::limits::RECONCILE_BATCH;
+use crate::wire::{Frame, Report};
+
+/// The remote replicas that have acknowledged something, the registry's included.
+#[derive(Debug, Default)]
+pub(crate) struct Replicas {
+    all: BTreeMap<(DatabaseId, PeerId), Replica>,
+    /// Queued for verification because their member restarted.
+    restarted: BTreeSet<(DatabaseId, PeerId)>,
+}
+
+#[derive(Debug)]
+struct Replica {
+    /// The store that acknowledged.
+    store: StoreId,
+    /// The request that verifies a suspected rollback, and what was acknowledged before it.
+    suspected: Option<(u64, VersionVector)>,
+}
+
+impl Replicas {
+    fn store(&self, database: DatabaseId, peer: PeerId) -> Option<StoreId> {
+        self.all.get(&(database, peer)).map(|replica| replica.store)
+    }
+
+    fn record(&mut self, database: DatabaseId, peer: PeerId, store: Option<StoreId>) {
+        if let Some(store) = store.filter(|store| self.store(database, peer) != Some(*store)) {
+            let replica = Replica {
+                store,
+                suspected: None,
+            };
+            self.all.insert((database, peer), replica);
+        }
+    }
+
+    pub(crate) fn restarted(&mut self, member: PeerId) {
+        self.restarted
+            .extend(self.all.keys().filter(|(_, peer)| *peer == member));
+    }
+
+    /// Records an acknowledgement, and the store that it came from.
+    pub(crate) fn acknowledged(
+        &mut self,
+        cx: &mut Context,
+        database: DatabaseId,
+        from: PeerId,
+        vv: &VersionVector,
+    ) {
+        let store = if database == cx.registry_id {
+            cx.registry.store(&from).map(|record| record.store)
+        } else {
+            ready_store(cx, &database, &from)
+        };
+        self.record(database, from, store);
+        cx.barrier.ack(database, from, vv);
+    }
+
+    /// A new store id invalidates the member's acknowledgements of the registry.
+    pub(crate) fn store_changed(&mut self, cx: &mut Context, peer: PeerId) {
+        let store = cx.registry.store(&peer).map(|record| record.store);
+        let before = self.store(cx.registry_id, peer);
+        if peer != cx.me && before.is_some() && before != store {
+            cx.barrier.forget(&cx.registry_id, &peer);
+        }
+        self.record(cx.registry_id, peer, store);
+    }
+
+    /// A new store id or a removed claim invalidates the member's acknowledgements of the database.
+    pub(crate) fn claims_changed(&mut self, cx: &mut Context, database: DatabaseId) {
+        for peer in cx.membership.others() {
+            let store = self.store(database, peer);
+            if store.is_some() && store != ready_store(cx, &database, &peer) {
+                cx.barrier.forget(&database, &peer);
+                self.all.remove(&(database, peer));
+            }
+        }
+    }
+
+    /// Verifies one batch of the replicas of restarted members.
+    pub(crate) fn ask_restarted(&mut self, cx: &mut Context) {
+        for _ in 0..RECONCILE_BATCH {
+            let Some((database, peer)) = self.restarted.pop_first() else {
+                return;
+            };
+            cx.out.request_report(peer, database, Rpc::Rollback);
+        }
+    }
+
+    /// Notifies a member that reports less than it acknowledged on the same store. Acknowledgements can overtake a report, so
+    /// the member is asked again first, and only the response to the latest such request counts.
+    pub(crate) fn verify(
+        &mut self,
+        cx: &mut Context,
+        from: PeerId,
+        id: u64,
+        database: DatabaseId,
+        ask: Rpc,
+        report: &Report,
+    ) {
+        let key = (database, from);
+        let Some(replica) = self
+            .all
+            .get_mut(&key)
+            .filter(|replica| replica.store == report.store)
+        else {
+            return;
+        };
+        if ask == Rpc::ConfirmRollback {
+            if replica
+                .suspected
+                .take_if(|(last, _)| *last == id)
+                .is_some_and(|(_, acked)| !report.vv.dominates(&acked))
+            {
+                tracing::warn!(peer = %from, database = cx.name(&database), "member has lost writes that it acknowledged");
+                cx.barrier.forget(&database, &from);
+                let store = report.store;
+                cx.out.send(from, Frame::Fallen { database, store });
+            }
+        } else if let Some(acked) = cx
+            .barrier
+            .acked(&database, &from)
+            .filter(|acked| !report.vv.dominates(acked))
+            .cloned()
+        {
+            let id = cx.out.request_report(from, database, Rpc::ConfirmRollback);
+            let replica = Replica {
+                store: report.store,
+                suspected: Some((id, acked)),
+            };
+            self.all.insert(key, replica);
+        }
+    }
+}
+
+/// The store on which a claimant was ready.
+fn ready_store(cx: &Context, database: &DatabaseId, peer: &PeerId) -> Option<StoreId> {
+    let claim = cx.registry.claims(database).get(peer)?;
+    claim.was_ready.then_some(claim.store)
+}

@@ -1,0 +1,245 @@
+//! Heartbeats and probes between members, and the topology that follows from them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use crdt::mutation::Defect;
+use crdt::{Signer, Verifier};
+use kvdb_proto::PeerId;
+
+use super::context::{Absence, Context, Topology};
+use crate::limits::SUSPECT_AFTER;
+use crate::links::Cuts;
+use crate::membership::Action;
+use crate::names::Zone;
+use crate::wire::{Frame, Heartbeat};
+use crate::{Moment, Output};
+
+pub(super) struct Liveness {
+    pub(super) next_heartbeat: Moment,
+    beats: u64,
+    /// The latest signed heartbeat.
+    pub(super) heartbeat: Option<Bytes>,
+    cuts: Cuts,
+    signer: Box<dyn Signer + Send>,
+    verifier: Box<dyn Verifier + Send>,
+}
+
+impl Liveness {
+    pub(super) fn new(
+        signer: Box<dyn Signer + Send>,
+        verifier: Box<dyn Verifier + Send>,
+        now: Moment,
+    ) -> Self {
+        Self {
+            next_heartbeat: now,
+            beats: 0,
+            heartbeat: None,
+            cuts: Cuts::default(),
+            signer,
+            verifier,
+        }
+    }
+
+    /// Sends the heartbeat and the probes that are due.
+    pub(super) fn tick(&mut self, cx: &mut Context, wall_ms: u64, now: Moment) {
+        if now >= self.next_heartbeat && !cx.local.leaving {
+            self.send_heartbeat(cx, wall_ms, now);
+            probe_unresponsive(cx, now);
+        }
+        for action in cx.membership.tick(cx.out.random(), now) {
+            cx.probe(action, now);
+        }
+    }
+
+    pub(super) fn send_heartbeat(&mut self, cx: &mut Context, wall_ms: u64, now: Moment) {
+        self.beats += 1;
+        self.next_heartbeat = now + cx.options.beat_interval;
+        let beat = Heartbeat {
+            member: [0; 32],
+            boot: cx.local.boot,
+            counter: self.beats,
+            capacity: cx.options.capacity,
+            draining: cx.local.draining,
+            stuck: cx.is_stuck(),
+            leaving: cx.local.leaving,
+            view: cx.epoch,
+            clock_ms: wall_ms,
+            signature: [0; 64],
+        };
+        let beat = beat.signed(self.signer.as_ref()).encode();
+        self.heartbeat = Some(beat.clone());
+        cx.out.push(Output::Publish(beat));
+    }
+
+    pub(super) fn receive_heartbeat(&mut self, cx: &mut Context, heartbeat: Bytes, now: Moment) {
+        cx.membership.beat(heartbeat, self.verifier.as_mut(), now);
+    }
+
+    /// Completes an indirect probe. The signed heartbeat follows, so that an indirectly reachable
+    /// member still takes part in placement.
+    pub(super) fn relay(
+        &mut self,
+        cx: &mut Context,
+        asker: PeerId,
+        id: u64,
+        member: PeerId,
+        boot: u64,
+        now: Moment,
+    ) {
+        self.cuts.relayed(asker, member, now);
+        cx.out.send(asker, Frame::Alive { id, member, boot });
+        if let Some(heartbeat) = cx.membership.last_beat(&member, now) {
+            cx.out.send(asker, Frame::Beat(heartbeat.encode()));
+        }
+    }
+
+    /// Returns whether the topology changed.
+    pub(crate) fn update_topology(
+        &mut self,
+        cx: &mut Context,
+        mut zones: BTreeMap<PeerId, Zone>,
+        now: Moment,
+    ) -> bool {
+        let live = cx.membership.live().clone();
+        cx.dead_since.retain(|peer, _| !live.contains(peer));
+        for peer in cx.membership.others().filter(|peer| !live.contains(peer)) {
+            cx.dead_since.entry(peer).or_insert(now);
+        }
+        let candidates = cx
+            .membership
+            .candidates(cx.options.capacity, cx.is_draining(), now);
+        let others = cx
+            .membership
+            .others()
+            .filter(|peer| !candidates.contains_key(peer));
+        let absent = others
+            .filter_map(|peer| Some((peer, absence(cx, &peer, now)?)))
+            .collect();
+        let cuts = self.cuts.current(&cx.options.membership, now);
+
+        if !zones.is_empty() && !cx.is_upgraded() {
+            // Older members ignore zones, and all members must choose the same holders.
+            zones.clear();
+        }
+        let topology = Topology {
+            live,
+            candidates,
+            absent,
+            cuts,
+            zones,
+            may_move: cx.may_move(now),
+            problem: cx.member_problem(now),
+        };
+        let changed = topology != cx.topology;
+        if changed {
+            log_changes(cx, &topology, now);
+            cx.topology = topology;
+            cx.epoch = cx.membership.epoch();
+        }
+        changed
+    }
+}
+
+fn absence(cx: &Context, peer: &PeerId, now: Moment) -> Option<(u64, Absence)> {
+    let (heard, beat) = cx.membership.last_heard(peer);
+    let expired = cx.is_dead_for(peer, cx.options.claims.dead_claim_grace, now);
+    if expired
+        || beat.is_some_and(|beat| beat.draining || beat.stuck)
+        || Defect::ReplacesAtOnce.is_active()
+    {
+        return None;
+    }
+    // The member may have run for one more heartbeat interval after it was last heard.
+    let restart = cx.options.membership.suspect_after.min(SUSPECT_AFTER) + cx.options.beat_interval;
+    let absence = if now < heard + restart {
+        Absence::Brief
+    } else {
+        Absence::Long
+    };
+    Some((
+        beat.map_or(cx.options.capacity, |beat| beat.capacity),
+        absence,
+    ))
+}
+
+fn log_changes(cx: &Context, new: &Topology, now: Moment) {
+    let old = &cx.topology;
+    let is_other = |peer: &&PeerId| **peer != cx.me;
+    for peer in new.live.difference(&old.live).filter(is_other) {
+        tracing::info!(%peer, live = new.live.len(), members = cx.membership.known(), "member is up");
+    }
+    for peer in old.live.difference(&new.live).filter(is_other) {
+        tracing::warn!(%peer, reason = cx.membership.why_down(peer, now), live = new.live.len(), "member is down");
+    }
+    for peer in new.live.intersection(&old.live) {
+        match (
+            old.candidates.contains_key(peer),
+            new.candidates.contains_key(peer),
+        ) {
+            (true, false) if !new.absent.contains_key(peer) => {
+                tracing::info!(%peer, "member is draining, or its store refuses writes");
+            }
+            (false, true) => tracing::info!(%peer, "member accepts databases"),
+            _ => {}
+        }
+    }
+    for (one, other) in new.cuts.difference(&old.cuts) {
+        tracing::warn!(%one, %other, "two members cannot reach each other");
+    }
+    match new.problem {
+        same if same == old.problem => {}
+        Some(reason) => tracing::info!(reason, "this member cannot serve"),
+        None => tracing::info!("this member is in sync with the fleet"),
+    }
+}
+
+/// Lets an idle link recover before the next call needs it.
+fn probe_unresponsive(cx: &mut Context, now: Moment) {
+    for peer in cx.membership.live().clone() {
+        if !cx.links.is_responsive(&peer) {
+            cx.probe_link(peer, now);
+        }
+    }
+}
+
+pub(super) fn disconnected(cx: &mut Context, peer: PeerId, now: Moment) {
+    if cx.membership.is_member(&peer) {
+        tracing::info!(%peer, "connection to member closed");
+        cx.links.closed(peer);
+        cx.membership
+            .disconnected(&peer, cx.links.timeout(&peer), now);
+    }
+}
+
+/// Only a response proves that the link works in both directions.
+pub(super) fn observe_link(cx: &mut Context, from: PeerId, frame: &Frame, now: Moment) {
+    if matches!(
+        frame,
+        Frame::Alive { .. } | Frame::StateIs { .. } | Frame::Covered(_) | Frame::Reply { .. }
+    ) {
+        if cx.links.responded(from) {
+            tracing::info!(peer = %from, "member responds");
+            // This response was delayed, and says nothing about the round-trip time.
+            cx.probe(Action::Probe(from), now);
+        }
+    } else if !cx.is_reachable(&from) {
+        cx.probe_link(from, now);
+    }
+}
+
+/// Notifies processes that share an identity. Runs on ticks, because responding to heartbeats
+/// would loop between two duplicated members.
+pub(crate) fn notify_duplicates(cx: &mut Context, now: Moment) {
+    for peer in cx.membership.others() {
+        for beat in cx.membership.rivals(&peer, now) {
+            cx.out.send(peer, Frame::Beat(beat.encode()));
+        }
+    }
+}
+
+pub(super) fn send_view(cx: &mut Context, to: PeerId, id: u64) {
+    let live = cx.membership.live().iter().copied().collect();
+    let epoch = cx.epoch;
+    cx.out.send(to, Frame::View { id, epoch, live });
+}

@@ -1,0 +1,80 @@
+//! The registry record `/replica/<peer>`.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use crdt::DatabaseName;
+use crdt::codec::cbor::{Reader, Writer};
+use crdt::limits::MAX_DATABASE_NAME_BYTES;
+
+use super::{VERSION, registry_name};
+use crate::limits::MAX_REPLICA_DATABASES;
+use crate::wire::{WireError, flag, invalid};
+
+/// A replica's rights.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaGrant {
+    /// 1 to [`MAX_REPLICA_DATABASES`] names. The grant also covers databases that are later created under them.
+    pub databases: BTreeSet<DatabaseName>,
+    /// Members accept no writes from the replica.
+    pub read_only: bool,
+}
+
+impl ReplicaGrant {
+    /// Whether the number of databases is within the limit and the registry is not among them.
+    pub fn is_valid(&self) -> bool {
+        (1..=MAX_REPLICA_DATABASES).contains(&self.databases.len())
+            && !self.databases.contains(&registry_name())
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::default();
+        writer.array(3).uint(VERSION).uint(self.read_only.into());
+        writer.array(self.databases.len());
+        for name in &self.databases {
+            writer.text(name.as_str());
+        }
+        writer.into_bytes()
+    }
+
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
+        versioned(bytes, |reader, items| {
+            let grant = Self {
+                read_only: flag(reader, "read-only")?,
+                databases: list(reader, MAX_REPLICA_DATABASES, name)?,
+            };
+            (items == 3 && grant.is_valid())
+                .then_some(grant)
+                .ok_or(invalid("a grant"))
+        })
+    }
+}
+
+/// Decodes `[VERSION, …]`, passing `read` the number of items.
+pub(crate) fn versioned<T>(
+    bytes: &Bytes,
+    read: impl FnOnce(&mut Reader, usize) -> Result<T, WireError>,
+) -> Result<T, WireError> {
+    let mut reader = Reader::new(bytes.clone());
+    let items = reader.array("a record", 8)?;
+    if reader.uint("a version")? != VERSION {
+        return Err(invalid("the version"));
+    }
+    let value = read(&mut reader, items)?;
+    reader.finish()?;
+    Ok(value)
+}
+
+pub(crate) fn list<T, C: FromIterator<T>>(
+    reader: &mut Reader,
+    limit: usize,
+    item: impl Fn(&mut Reader) -> Result<T, WireError>,
+) -> Result<C, WireError> {
+    let count = reader.array("a list", limit)?;
+    (0..count).map(|_| item(reader)).collect()
+}
+
+pub(crate) fn name(reader: &mut Reader) -> Result<DatabaseName, WireError> {
+    let text = reader.text("a database name", MAX_DATABASE_NAME_BYTES)?;
+    DatabaseName::parse(&String::from_utf8_lossy(&text)).map_err(|_| invalid("a database name"))
+}

@@ -1,0 +1,194 @@
+//! The registry's invitations (`/invite/<id>`) and their redemptions (`/redeemed/<id>/<peer>`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::Key;
+use crdt::codec::cbor::{Reader, Writer};
+use kvdb_proto::{Multiaddr, PeerId};
+use thiserror::Error;
+
+use super::{ReplicaGrant, VERSION};
+use crate::StoreId;
+use crate::limits::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_INVITATIONS, MAX_USES};
+use crate::wire::{WireError, flag, invalid, number, peer, store};
+
+/// The public id of an invitation, written as 16 hex digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InvitationId(pub(crate) [u8; 8]);
+
+impl fmt::Display for InvitationId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex::encode(self.0))
+    }
+}
+
+impl std::str::FromStr for InvitationId {
+    type Err = InviteError;
+
+    fn from_str(text: &str) -> Result<Self, InviteError> {
+        let id = hex::FromHex::from_hex(text).ok();
+        // Each record has exactly one key.
+        id.filter(|_| !text.contains(char::is_uppercase))
+            .map(Self)
+            .ok_or(InviteError::NotFound)
+    }
+}
+
+impl InvitationId {
+    pub(crate) fn key(self) -> Option<Key> {
+        Key::parse(&format!("/invite/{self}")).ok()
+    }
+
+    pub(crate) fn redemption_key(self, peer: &PeerId) -> Option<Key> {
+        Key::parse(&format!("/redeemed/{self}/{peer}")).ok()
+    }
+}
+
+/// The options of a new invitation. The default admits one member within an hour.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct InviteOptions {
+    /// The lifetime, by the issuer's clock.
+    pub ttl: Duration,
+    /// How many nodes may join.
+    pub uses: u32,
+    /// Admit edge replicas instead of members.
+    pub replica: Option<ReplicaGrant>,
+    /// Where joiners reach the issuer; if empty, its dialable addresses.
+    pub addresses: Vec<Multiaddr>,
+}
+
+impl Default for InviteOptions {
+    fn default() -> Self {
+        Self {
+            ttl: Duration::from_secs(3_600),
+            uses: 1,
+            replica: None,
+            addresses: Vec::new(),
+        }
+    }
+}
+
+/// Whether an invitation admits further nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InvitationState {
+    /// It does.
+    Active,
+    /// No uses are left.
+    Used,
+    /// It was revoked, or its issuer was removed or lost its disk.
+    Revoked,
+    /// Its lifetime is over.
+    Expired,
+}
+
+/// An invitation, without its secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Invitation {
+    /// Its id.
+    pub id: InvitationId,
+    /// The member that redeems it.
+    pub issuer: PeerId,
+    /// Its expiry in Unix milliseconds.
+    pub expires_ms: u64,
+    /// How many nodes may join in total.
+    pub uses: u32,
+    /// The nodes that have used it.
+    pub used_by: BTreeSet<PeerId>,
+    /// The grant, if it admits edge replicas.
+    pub replica: Option<ReplicaGrant>,
+    /// Its state.
+    pub state: InvitationState,
+}
+
+/// The value of `/invite/<id>`. Only a revocation rewrites it, so concurrent values are equal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) stored_key: [u8; 32],
+    pub(crate) issuer: PeerId,
+    /// The issuer's store. On any other, the issuer may have lost a redemption.
+    pub(crate) store: StoreId,
+    pub(crate) expires_ms: u64,
+    pub(crate) uses: u32,
+    pub(crate) revoked: bool,
+    pub(crate) replica: Option<ReplicaGrant>,
+}
+
+impl Record {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::default();
+        writer.array(8).uint(VERSION).bytes(&self.stored_key);
+        writer.bytes(&self.issuer.to_bytes()).bytes(&self.store.0);
+        writer.uint(self.expires_ms).uint(self.uses.into());
+        writer.uint(self.revoked.into());
+        let grant = self.replica.as_ref().map(ReplicaGrant::encode);
+        writer.bytes(&grant.unwrap_or_default());
+        writer.into_bytes()
+    }
+
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(bytes.clone());
+        reader.array_of("an invitation", 8)?;
+        if reader.uint("a version")? != VERSION {
+            return Err(invalid("the version"));
+        }
+        let record = Self {
+            stored_key: reader.bytes_of("a hash")?,
+            issuer: peer(&mut reader)?,
+            store: store(&mut reader)?,
+            expires_ms: reader.uint("an expiry")?,
+            uses: number(&mut reader, "a number of uses")?,
+            revoked: flag(&mut reader, "revoked")?,
+            replica: match reader.bytes("a grant", bytes.len())? {
+                none if none.is_empty() => None,
+                grant => Some(ReplicaGrant::decode(&grant)?),
+            },
+        };
+        reader.finish()?;
+        Ok(record)
+    }
+}
+
+/// The index of both kinds of record.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(crate) struct Invitations {
+    pub(crate) records: BTreeMap<InvitationId, Record>,
+    /// The time of each redemption, in Unix milliseconds.
+    pub(crate) redeemed: BTreeMap<InvitationId, BTreeMap<PeerId, u64>>,
+}
+
+impl Invitations {
+    pub(crate) fn used_by(&self, id: InvitationId) -> impl Iterator<Item = &PeerId> {
+        self.redeemed.get(&id).into_iter().flat_map(BTreeMap::keys)
+    }
+}
+
+/// Why an invitation was not created or revoked. Nothing was written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum InviteError {
+    /// The number of uses is out of range.
+    #[error("an invitation must have 1 to {MAX_USES} uses")]
+    Uses,
+    /// The lifetime is out of range.
+    #[error("an invitation's lifetime must be from 1 ms to 365 days")]
+    Ttl,
+    /// The token would have no address or too many.
+    #[error(
+        "a token needs 1 to {MAX_ADDRESSES} addresses of at most {MAX_ADDRESS_BYTES} bytes; check --address and p2p.listen"
+    )]
+    Addresses,
+    /// Too many invitations are active.
+    #[error("the fleet has {MAX_INVITATIONS} active invitations; revoke one first")]
+    TooMany,
+    /// A member predates invitations.
+    #[error("a member runs a release without invitations; upgrade it, or use `kvdb members add`")]
+    NotUpgraded,
+    /// No invitation has this id.
+    #[error("no such invitation; see `kvdb invite list`")]
+    NotFound,
+}
