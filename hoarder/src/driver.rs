@@ -12,6 +12,7 @@ mod import;
 mod links;
 mod migration;
 
+pub(crate) mod polls;
 mod recovery;
 mod registry_reader;
 pub(crate) mod state;
@@ -36,8 +37,9 @@ use kvdb::{Database, DurableChange, DurableChanges, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::fleet::{FleetError, Serving};
+use crate::error::FleetError;
 use crate::limits::{MEMBER_TICK, RETRY_DELAY};
+use crate::types::{AccessRecords, Serving};
 
 pub(crate) use commands::Command;
 pub(crate) use import::Imports;
@@ -83,7 +85,7 @@ pub(crate) struct Counters {
     pub(crate) lost: Arc<DroppedFrames>,
     /// Cached default durabilities, cleared whenever the registry changes.
     pub(crate) durabilities: parking_lot::RwLock<BTreeMap<crdt::DatabaseName, crate::Durability>>,
-    pub(crate) access: tokio::sync::watch::Sender<crate::fleet::AccessRecords>,
+    pub(crate) access: tokio::sync::watch::Sender<AccessRecords>,
 }
 
 /// Starts the driver. Returns its command queue and a future that resolves when it ends.

@@ -3,38 +3,38 @@
 mod access;
 mod admin;
 mod calls;
-mod error;
-mod health;
+pub(crate) mod demand;
+pub(crate) mod health;
 mod invitations;
-mod reading;
+pub(crate) mod reads;
 mod recovery;
 mod replicas;
-mod types;
+
 mod writes;
 
-use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crdt::DatabaseName;
-use futures::FutureExt as _;
+
 use hoarder_proto::member::Freshness;
 use hoarder_proto::{Controller, Moment, Output};
-use kvdb::{Database, Node, PeerId};
+use kvdb::{Database, PeerId};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::driver::{self, Command, Counters, Imports};
-use crate::join::{self, FleetSecret};
-use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_DEADLINE, RETRY_DELAY};
-use crate::read::Reads;
-use crate::{Options, RegistryError};
+use crate::driver::{Command, Counters};
 
-pub use access::AccessRecords;
-pub use error::{FleetError, Unconfirmed};
+use crate::RegistryError;
+use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_DEADLINE, RETRY_DELAY};
+use reads::Reads;
+
+pub use crate::error::{FleetError, Unconfirmed};
+pub use crate::read::reading::Reading;
+pub use crate::types::{
+    AccessRecords, Placement, ReadDone, ReadOptions, Serving, WriteDone, WriteOptions,
+};
 pub use hoarder_proto::DatabaseSettings;
-pub use reading::Reading;
-pub use types::{Placement, ReadDone, ReadOptions, Serving, WriteDone, WriteOptions};
 
 /// A handle to a fleet member. Cloning is cheap. The member stops on [`Fleet::close`] or when the last handle is dropped.
 ///
@@ -43,96 +43,13 @@ pub use types::{Placement, ReadDone, ReadOptions, Serving, WriteDone, WriteOptio
 /// documentation](crate) for the consistency guarantee.
 #[derive(Debug, Clone)]
 pub struct Fleet {
-    commands: mpsc::Sender<Command>,
-    counters: Arc<Counters>,
+    pub(crate) commands: mpsc::Sender<Command>,
+    pub(crate) counters: Arc<Counters>,
     pub(crate) me: PeerId,
     pub(crate) reads: Arc<Reads>,
 }
 
 impl Fleet {
-    /// Starts the node as a fleet member. The node needs a network on which it connects to the other members. Restrict that
-    /// network to the members with [`kvdb::NetworkOptions::allow`], because any connected peer can write its databases. The file
-    /// `fleet.state` in `directory` identifies the store and must stay with the node's data.
-    ///
-    /// At its first start as a member, the node brings all its databases into the fleet, which may then move them to other members.
-    /// Databases that are later created directly on the node stay private.
-    ///
-    /// # Errors
-    /// [`FleetError::Options`] with the first invalid option; [`FleetError::Start`].
-    pub async fn start(
-        node: Node,
-        directory: PathBuf,
-        options: Options,
-    ) -> Result<Self, FleetError> {
-        Self::start_with(node, directory, options, Imports::default(), None).await
-    }
-
-    /// As [`Fleet::start`], for a node without private databases: every start imports the local databases that the fleet does not
-    /// know. They get `settings`, or else those of [`Fleet::create_default`].
-    ///
-    /// # Errors
-    /// As [`Fleet::start`]; [`FleetError::Registry`] if the settings are invalid.
-    pub async fn start_exclusive(
-        node: Node,
-        directory: PathBuf,
-        options: Options,
-        settings: Option<DatabaseSettings>,
-    ) -> Result<Self, FleetError> {
-        let imports = Imports::exclusive(settings)?;
-        Self::start_with(node, directory, options, imports, None).await
-    }
-
-    /// An `async fn` is compiled in each crate that awaits it, along with the tasks it spawns. Boxing keeps those in this crate.
-    pub(crate) fn start_with(
-        node: Node,
-        directory: PathBuf,
-        options: Options,
-        imports: Imports,
-        secret: Option<FleetSecret>,
-    ) -> futures::future::BoxFuture<'static, Result<Self, FleetError>> {
-        Box::pin(Self::start_tasks(node, directory, options, imports, secret))
-    }
-
-    async fn start_tasks(
-        node: Node,
-        directory: PathBuf,
-        options: Options,
-        imports: Imports,
-        secret: Option<FleetSecret>,
-    ) -> Result<Self, FleetError> {
-        options.check(node.peer_id())?;
-        if node.is_open_to_all() {
-            tracing::warn!(
-                "any peer that connects can read and write the fleet's databases; restrict `NetworkOptions::allow` to the members"
-            );
-        }
-        let monitor = node.fleet_health();
-        let counters = Arc::new(Counters::default());
-        let (me, streams) = (node.peer_id(), node.streams());
-        let started = driver::start(
-            node.clone(),
-            directory,
-            options,
-            imports,
-            Arc::clone(&counters),
-        )
-        .await;
-        let (commands, ended) = started.map_err(|error| FleetError::Start {
-            cause: error.to_string(),
-        })?;
-        let fleet = Self {
-            commands,
-            counters,
-            me,
-            reads: Arc::new(Reads::new(streams)),
-        };
-        kvdb::task::spawn(health::report(WeakFleet::new(&fleet), monitor));
-        let ended = ended.shared();
-        fleet.serve_reads(ended.clone())?;
-        join::server::spawn(node, &fleet, secret, ended).await?;
-        Ok(fleet)
-    }
-
     /// Locates a replica for direct reads. There is no quorum check, so the replica may lack confirmed writes; use
     /// [`Fleet::readable`] to observe them.
     ///

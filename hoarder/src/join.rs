@@ -20,7 +20,8 @@ mod files;
 mod formation;
 mod redeem;
 mod seed;
-pub(crate) mod server;
+mod server;
+mod start;
 
 use std::path::PathBuf;
 

@@ -11,10 +11,12 @@
 
 mod compat;
 mod driver;
+mod error;
 pub mod fleet;
 pub mod join;
 pub mod read;
 mod replica;
+mod types;
 
 #[doc(hidden)]
 pub use compat::*;

@@ -3,37 +3,35 @@
 //! A [`Reader`] uses the local replica if this member is a ready holder. Otherwise it opens a
 //! stream to a holder, which runs the same code on its replica.
 
-mod demand;
 mod holder;
 mod liveness;
 mod many;
 mod purge;
+pub(crate) mod reading;
 mod remote;
 mod replica;
 mod server;
 mod watch;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::{DatabaseName, Dot, Key};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, WatchResume};
-use kvdb::Streams;
+
 use kvdb::{
     BlockInfo, DagNode, Database, Entry, HistoryItem, ListItem, ListOptions, PeerId, WatchCursor,
     WatchOptions,
 };
-use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use crate::limits::{MAX_FORWARDED_READS, WATCH_FAILOVER_TIMEOUT};
 use crate::{Fleet, ReadOptions, driver};
 
-pub use demand::{StreamDemand, StreamKind};
+pub use crate::fleet::demand::{StreamDemand, StreamKind};
+pub use crate::fleet::reads::ForwardingStats;
 pub use hoarder_proto::read::{FailureKind, ReadFailure, ReplicaStats, Sibling, WatchUpdate};
 pub use purge::DeleteFailure;
-pub(crate) use watch::Failover;
+use watch::Failover;
 
 /// A listing or watch. An error is the last item, and means that the stream is incomplete.
 pub type ReadStream<T> = BoxStream<'static, Result<T, ReadFailure>>;
@@ -114,45 +112,6 @@ impl Served<ReadStream<Record>> {
             Record::Update(update) => Some(update),
             _ => None,
         })
-    }
-}
-
-/// Counts of the read requests exchanged with other members since startup.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ForwardingStats {
-    /// Sent and answered.
-    pub answered: u64,
-    /// Sent to a member that does not serve the database.
-    pub stale_view: u64,
-    /// Sent without a timely response.
-    pub missed: u64,
-    /// Received from members.
-    pub accepted: u64,
-    /// Rejected because too many were in progress.
-    pub overloaded: u64,
-    /// Rejected because the sender is not a member.
-    pub non_member: u64,
-}
-
-/// The state that a member's reads share.
-#[derive(Debug)]
-pub(crate) struct Reads {
-    /// `None` without a network.
-    streams: Option<Streams>,
-    forwarded: Arc<Semaphore>,
-    demand: StreamDemand,
-    stats: Mutex<ForwardingStats>,
-}
-
-impl Reads {
-    pub(crate) fn new(streams: Option<Streams>) -> Self {
-        Self {
-            streams,
-            forwarded: Arc::new(Semaphore::new(MAX_FORWARDED_READS)),
-            demand: StreamDemand::default(),
-            stats: Mutex::default(),
-        }
     }
 }
 

@@ -1,7 +1,6 @@
 //! The library API of an edge replica.
 
 mod driver;
-pub(crate) mod exchange;
 
 use std::collections::BTreeMap;
 use std::io;

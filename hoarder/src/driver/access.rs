@@ -10,8 +10,7 @@ use kvdb::{Access, AccessRules, Multiaddr, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::{Driver, Event};
-use crate::replica::exchange;
+use super::{Driver, Event, polls};
 
 /// Time between checks for members that refuse to sync with this one.
 const REMOVAL_CHECK: Duration = Duration::from_secs(1);
@@ -86,7 +85,7 @@ async fn serve(node: &Node, events: &mpsc::Sender<Event>) {
     let mut running: BTreeMap<PeerId, JoinHandle<Option<()>>> = BTreeMap::new();
     while let Some((peer, stream)) = incoming.next().await {
         let events = events.clone();
-        let task = exchange::respond(stream, move |poll| async move {
+        let task = polls::respond(stream, move |poll| async move {
             let (reply, standing) = oneshot::channel();
             events.send(Event::Polled(peer, poll, reply)).await.ok()?;
             standing.await.ok()
@@ -105,8 +104,7 @@ async fn detect_removal(node: &Node, events: &mpsc::Sender<Event>) {
         for status in node.peers() {
             if !status.syncing
                 && node.access(&status.peer) == Access::Member
-                && exchange::poll(node, status.peer, &Poll::default()).await
-                    == Some(Standing::Removed)
+                && polls::poll(node, status.peer, &Poll::default()).await == Some(Standing::Removed)
             {
                 // Fails only if the driver has stopped.
                 let _ = events.send(Event::RemovedBy(status.peer)).await;

@@ -8,12 +8,13 @@ use crdt::{DatabaseName, RequestId};
 use hoarder_proto::controller::{RecordDone, RegistryError};
 use hoarder_proto::member::Freshness;
 use hoarder_proto::wire::{Answer, Code, Operation};
-use hoarder_proto::{Controller, Durability, Input, Moment, Output};
+use hoarder_proto::{Controller, DatabaseSettings, Durability, Input, Moment, Output};
 use kvdb::PeerId;
 use tokio::sync::oneshot;
 
 use super::{Driver, recovery};
-use crate::fleet::{DatabaseSettings, FleetError, Placement, Serving};
+use crate::error::FleetError;
+use crate::types::{Placement, Serving};
 
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 

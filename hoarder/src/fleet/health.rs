@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use super::{Fleet, FleetError, WeakFleet};
 
 /// Publishes samples until the member stops.
-pub(super) async fn report(fleet: WeakFleet, monitor: watch::Sender<Option<FleetSample>>) {
+pub(crate) async fn report(fleet: WeakFleet, monitor: watch::Sender<Option<FleetSample>>) {
     while let Some(fleet) = fleet.upgrade() {
         let Ok((sample, pause)) = observe(fleet).await else {
             break;

@@ -1,12 +1,14 @@
 //! Creating, listing and revoking invitations.
 
 use hoarder_proto::controller::Admission;
-use hoarder_proto::join::{InvitationSecret, MAX_ADDRESSES};
+use hoarder_proto::join::{
+    Invitation, InvitationId, InvitationSecret, InviteOptions, MAX_ADDRESSES, Token,
+};
 
 use super::{Fleet, FleetError};
 use crate::RegistryError;
 use crate::driver::{Command, wall_ms};
-use crate::join::{Invitation, InvitationId, InviteOptions, Token};
+
 use crate::limits::DEFAULT_DEADLINE;
 
 impl Fleet {

@@ -50,6 +50,8 @@ impl Fleet {
     ///
     /// A batch without a request id gets a random one. Any holder that has the first attempt returns its outcome to a retry. If a
     /// holder fails after committing but before replicating, a retry or failover can commit the write twice.
+    /// So can an immediate retry of a write that is `Local` or waits for fewer holders than the write quorum, because it skips the
+    /// quorum check.
     ///
     /// Only the decider evaluates conditions, and only holders that agree on the decider confirm the write. A condition is not a
     /// lock: a partition with a different view may commit a write under the same condition.

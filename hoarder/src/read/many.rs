@@ -7,8 +7,8 @@ use hoarder_proto::read::{Query, Record};
 use kvdb::{Database, Entry, ListItem};
 use tokio::time::timeout;
 
-use super::demand::blocking;
 use super::{FailureKind, ReadFailure, Reader, Served};
+use crate::fleet::demand::blocking;
 use crate::limits::{MAX_DEADLINE, MAX_GET_BYTES, MAX_GET_KEYS};
 
 impl Reader {

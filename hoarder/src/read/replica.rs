@@ -11,11 +11,11 @@ use kvdb::{
 };
 use tokio::time::timeout;
 
-use super::demand::blocking;
 use super::{
     FailureKind, ReadFailure, ReadStream, ReplicaStats, Sibling, StreamDemand, StreamKind,
     WatchUpdate,
 };
+use crate::fleet::demand::blocking;
 use crate::limits::{MAX_DEADLINE, WATCH_CATCH_UP, WATCH_POSITION_INTERVAL};
 
 /// Waits for `request.at` and runs the query. With `cursors`, a watch accepts any replica's token

@@ -15,9 +15,9 @@ use kvdb::task::spawn_blocking;
 use kvdb::{Database, DatabaseId, DatabaseName, DropError, LocalRole, Multiaddr, Node, PeerId};
 use tokio::sync::{Notify, watch};
 
-use super::{ReplicaStatus, exchange};
+use super::ReplicaStatus;
 use crate::FleetError;
-use crate::driver::{now, state::replace_file};
+use crate::driver::{now, polls, state::replace_file};
 use crate::limits::RETRY_DELAY;
 
 pub(super) const STATE_FILE: &str = "replica.state";
@@ -120,7 +120,7 @@ impl Driver {
         let connected = self.node.peers().into_iter().map(|status| status.peer);
         let polls = connected
             .filter(|peer| self.targets.contains_key(peer))
-            .map(|peer| async move { Some((peer, exchange::poll(&self.node, peer, poll).await?)) });
+            .map(|peer| async move { Some((peer, polls::poll(&self.node, peer, poll).await?)) });
         join_all(polls).await.into_iter().flatten().collect()
     }
 

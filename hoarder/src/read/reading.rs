@@ -12,9 +12,9 @@ use kvdb::{
 };
 use tokio::time::timeout;
 
-use super::{Fleet, FleetError, ReadOptions};
+use super::{Failover, ReadStream, Served};
 use crate::limits::{ANSWER_GRACE, MAX_DEADLINE, MAX_READINGS};
-use crate::read::{Failover, ReadStream, Served};
+use crate::{Fleet, FleetError, ReadOptions};
 
 /// The stream of a listing or watch. An error is always the last item; the stream is complete only
 /// if it ends without one.

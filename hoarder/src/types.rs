@@ -1,8 +1,12 @@
 //! The options and results of fleet calls.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use crdt::{DatabaseId, Dot, OpOutcome, RequestId};
+use hoarder_proto::registry::Registry;
 use kvdb::{Database, Entry, PeerId};
 
 use crate::Durability;
@@ -129,4 +133,24 @@ pub struct Placement {
     pub desired: Vec<PeerId>,
     /// The live, ready holders in routing order.
     pub ready: Vec<PeerId>,
+}
+
+/// One member's view of the fleet's access records.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct AccessRecords {
+    /// The records by name.
+    pub records: Arc<BTreeMap<String, Bytes>>,
+    /// False from a start with an empty registry until the first sync. Until then, the absence of records means nothing.
+    pub loaded: bool,
+}
+
+impl AccessRecords {
+    /// Returns whether anything changed.
+    pub(crate) fn update(&mut self, registry: &Registry, loaded: bool) -> bool {
+        let changed = (loaded && !self.loaded) || !Arc::ptr_eq(&self.records, registry.access());
+        self.records = Arc::clone(registry.access());
+        self.loaded |= loaded;
+        changed
+    }
 }

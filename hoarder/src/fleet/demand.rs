@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hoarder_proto::read::{FailureKind, ReadFailure};
 use tokio::sync::Notify;
 
-use super::{FailureKind, ReadFailure};
 use crate::driver;
 use crate::limits::{RETRY_DELAY, STREAM_SLOT_WAIT};
 
@@ -39,7 +39,7 @@ impl StreamDemand {
     }
 
     /// Opens a stream on the blocking pool, retrying briefly while no slot is free.
-    pub(super) async fn open<T: Send + 'static>(
+    pub(crate) async fn open<T: Send + 'static>(
         &self,
         kind: StreamKind,
         timeout: Duration,
@@ -64,7 +64,7 @@ impl StreamDemand {
 }
 
 /// Runs a store read, which may wait for the disk.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, ReadFailure> + Send + 'static,
 ) -> Result<T, ReadFailure> {
     let joined = kvdb::task::spawn_blocking(read).await;

@@ -124,7 +124,7 @@ impl From<FleetError> for ReadFailure {
 
 impl FleetError {
     /// The error for a read that did not open. `at` is the write that it waited for.
-    pub(super) fn of_read(failure: ReadFailure, at: Option<Dot>) -> Self {
+    pub(crate) fn of_read(failure: ReadFailure, at: Option<Dot>) -> Self {
         let cause = failure.message;
         match failure.kind {
             FailureKind::NoDatabase => Self::NoDatabase,

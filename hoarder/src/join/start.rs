@@ -1,0 +1,87 @@
+//! Starts a member: its driver, its health reports, and its servers for reads and joins.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use kvdb::Node;
+
+use super::{FleetSecret, server};
+use crate::driver::{self, Counters, Imports};
+use crate::fleet::reads::Reads;
+use crate::fleet::{WeakFleet, health};
+use crate::{DatabaseSettings, Fleet, FleetError, Options};
+
+impl Fleet {
+    /// Starts the node as a fleet member. The node needs a network on which it connects to the other members. Restrict that
+    /// network to the members with [`kvdb::NetworkOptions::allow`], because any connected peer can write its databases. The file
+    /// `fleet.state` in `directory` identifies the store and must stay with the node's data.
+    ///
+    /// At its first start as a member, the node brings all its databases into the fleet, which may then move them to other members.
+    /// Databases that are later created directly on the node stay private.
+    ///
+    /// # Errors
+    /// [`FleetError::Options`] with the first invalid option; [`FleetError::Start`].
+    pub async fn start(
+        node: Node,
+        directory: PathBuf,
+        options: Options,
+    ) -> Result<Self, FleetError> {
+        Self::start_with(node, directory, options, Imports::default(), None).await
+    }
+
+    /// As [`Fleet::start`], for a node without private databases: every start imports the local databases that the fleet does not
+    /// know. They get `settings`, or else those of [`Fleet::create_default`].
+    ///
+    /// # Errors
+    /// As [`Fleet::start`]; [`FleetError::Registry`] if the settings are invalid.
+    pub async fn start_exclusive(
+        node: Node,
+        directory: PathBuf,
+        options: Options,
+        settings: Option<DatabaseSettings>,
+    ) -> Result<Self, FleetError> {
+        let imports = Imports::exclusive(settings)?;
+        Self::start_with(node, directory, options, imports, None).await
+    }
+
+    pub(super) async fn start_with(
+        node: Node,
+        directory: PathBuf,
+        options: Options,
+        imports: Imports,
+        secret: Option<FleetSecret>,
+    ) -> Result<Self, FleetError> {
+        options.check(node.peer_id())?;
+        if node.is_open_to_all() {
+            tracing::warn!(
+                "any peer that connects can read and write the fleet's databases; restrict `NetworkOptions::allow` to the members"
+            );
+        }
+        let monitor = node.fleet_health();
+        let counters = Arc::new(Counters::default());
+        let (me, streams) = (node.peer_id(), node.streams());
+        let started = driver::start(
+            node.clone(),
+            directory,
+            options,
+            imports,
+            Arc::clone(&counters),
+        )
+        .await;
+        let (commands, ended) = started.map_err(|error| FleetError::Start {
+            cause: error.to_string(),
+        })?;
+        let fleet = Self {
+            commands,
+            counters,
+            me,
+            reads: Arc::new(Reads::new(streams)),
+        };
+        kvdb::task::spawn(health::report(WeakFleet::new(&fleet), monitor));
+        let ended = ended.shared();
+        fleet.serve_reads(ended.clone())?;
+        server::spawn(node, &fleet, secret, ended).await?;
+        Ok(fleet)
+    }
+}
