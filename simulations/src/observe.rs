@@ -173,6 +173,15 @@ pub enum Observation<'a> {
         /// The entries.
         durable: &'a [(ReplicaId, u64)],
     },
+    /// A hostile node, or a bit flip in its frame, acknowledged blocks that it may not have.
+    AckForged {
+        /// The sender.
+        node: NodeId,
+        /// The database.
+        database: DatabaseId,
+        /// The entries as the receiver decodes them.
+        durable: &'a [(ReplicaId, u64)],
+    },
     /// Blocks from a peer were taken in.
     Delivered {
         /// The node.

@@ -360,7 +360,7 @@ impl World {
         if let Some(hostile) = &mut node.hostile {
             let frames = hostile.frames(frame);
             self.count("frames_of_hostile_peers");
-            return frames;
+            return self.tampered(from, frames);
         }
         let bytes = frame.encode();
         let corrupt = self.net.path(from, to).map_or(0, |path| path.corrupt);
@@ -374,7 +374,26 @@ impl World {
         if let Some(byte) = bytes.get_mut(at) {
             *byte ^= 1 << bit;
         }
-        vec![bytes.into()]
+        self.tampered(from, vec![bytes.into()])
+    }
+
+    /// Reports the acknowledgements among frames that a fault may have changed.
+    fn tampered(&mut self, node: NodeId, frames: Vec<Bytes>) -> Vec<Bytes> {
+        for frame in frames.iter().cloned().flat_map(Frame::decode) {
+            if let Frame::Ack {
+                database,
+                ref durable,
+                ..
+            } = frame
+            {
+                self.observe(&Observation::AckForged {
+                    node,
+                    database,
+                    durable,
+                });
+            }
+        }
+        frames
     }
 
     /// The connection breaks in the middle of a frame: both ends see it, what is on its way is lost.

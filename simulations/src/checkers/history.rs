@@ -1,38 +1,30 @@
-//! History is dropped only once enough other nodes have it on disk, or by a node without known peers.
+//! A node compacts a block only once enough other nodes have acknowledged it as durable, or while it knows no peers.
+//!
+//! The `acks` checker verifies that honest acknowledgements are true. A node cannot detect a forged one, nor a disk that is
+//! lost afterwards, so those count too, but only for the blocks that they name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, Dot, WriteSet};
+use crdt::{DatabaseId, Dot, ReplicaId, WriteSet};
 
-use super::{Check, Copy, Model, Verdict};
-use crate::faults::number_of;
-use crate::fleet::FleetObservation;
-use crate::observe::{End, NodeId, Observation};
+use super::{Check, Model, Verdict};
+use crate::observe::{NodeId, Observation};
 
-/// See the module.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct History {
-    nodes: usize,
     holders: usize,
-    /// Nodes whose disk was replaced, or has lied: what they once had they may have lost.
-    unsure: BTreeSet<NodeId>,
-    /// What members had on disk of databases that they let go of, which another rule judges. A block was held elsewhere all the
-    /// same, and no copy is lost that the fleet wants: with one holder no other is left.
-    let_go: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
+    /// The highest seq of each writer that each node has acknowledged.
+    acked: BTreeMap<(DatabaseId, ReplicaId), BTreeMap<NodeId, u64>>,
     /// The blocks that each node had when it last compacted without known peers.
     alone: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
     dropped: u64,
 }
 
 impl History {
-    pub(super) fn new(nodes: usize, holders: usize) -> Self {
+    pub(super) fn new(holders: usize) -> Self {
         Self {
-            nodes,
             holders,
-            unsure: BTreeSet::new(),
-            let_go: BTreeMap::new(),
-            alone: BTreeMap::new(),
-            dropped: 0,
+            ..Self::default()
         }
     }
 }
@@ -48,57 +40,41 @@ impl Check for History {
                 let had = model.copy(*node, *database).order.iter().copied();
                 self.alone.insert((*node, *database), had.collect());
             }
-            Observation::Fleet(FleetObservation::Released { node, database }) => {
-                let copy = model.copy(*node, *database);
-                let had = copy.order.iter().filter(|dot| on_disk(copy, dot));
-                self.let_go
-                    .entry((*node, *database))
-                    .or_default()
-                    .extend(had);
-            }
-            Observation::Ended {
+            Observation::Acked {
                 node,
-                how: End::Disk | End::Restored,
+                database,
+                durable,
                 ..
             }
-            | Observation::Synced {
-                node, lied: true, ..
+            | Observation::AckForged {
+                node,
+                database,
+                durable,
             } => {
-                self.unsure.insert(*node);
-            }
-            // A node cannot verify the acknowledgements of an admitted peer.
-            Observation::Fault { number, node } if number_of("hostile-peer") == Some(*number) => {
-                self.unsure.extend(*node);
+                for (replica, seq) in *durable {
+                    let nodes = self.acked.entry((*database, *replica)).or_default();
+                    let highest = nodes.entry(*node).or_default();
+                    *highest = (*highest).max(*seq);
+                }
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn trimming(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
-        let others = || (0..self.nodes).filter(|other| *other != node);
+    fn trimming(&mut self, node: NodeId, set: &WriteSet, _: &Model) -> Verdict {
         let alone = self.alone.get(&(node, set.database));
-        for entry in set
-            .truncation
-            .entries
-            .iter()
-            .filter(|entry| entry.names_block())
-            .filter(|entry| alone.is_none_or(|had| !had.contains(&entry.dot)))
-        {
-            let let_go = |other| {
-                self.let_go
-                    .get(&(other, set.database))
-                    .is_some_and(|dots| dots.contains(&entry.dot))
-            };
-            let holds = |other: &NodeId| {
-                self.unsure.contains(other)
-                    || on_disk(model.copy(*other, set.database), &entry.dot)
-                    || let_go(*other)
-            };
-            if others().filter(holds).count() < self.holders {
+        let entries = set.truncation.entries.iter();
+        for dot in entries.filter(|it| it.names_block()).map(|it| it.dot) {
+            let acks = self
+                .acked
+                .get(&(set.database, dot.replica))
+                .into_iter()
+                .flatten();
+            let copies = acks.filter(|(other, seq)| **other != node && **seq >= dot.seq);
+            if copies.count() < self.holders && alone.is_none_or(|had| !had.contains(&dot)) {
                 return Err(format!(
-                    "n{node} compacts {}, which too few other nodes have on disk",
-                    entry.dot
+                    "n{node} compacts {dot}, which too few other nodes have acknowledged"
                 ));
             }
         }
@@ -109,14 +85,4 @@ impl Check for History {
     fn marks(&self) -> Vec<(&'static str, u64)> {
         vec![("blocks_dropped", self.dropped)]
     }
-}
-
-fn on_disk(copy: &Copy, dot: &Dot) -> bool {
-    // What is not on disk is the short end of it.
-    copy.covers(dot)
-        && !copy
-            .order
-            .iter()
-            .skip(copy.said_synced)
-            .any(|late| late == dot)
 }

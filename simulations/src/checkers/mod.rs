@@ -156,7 +156,7 @@ pub trait Check {
 pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let script = Script::parse(&scenario.script).unwrap_or_default();
     let visible = visible::Visible::within(scenario.visible_within_ms);
-    let history = history::History::new(scenario.nodes, scenario.history.holders);
+    let history = history::History::new(scenario.history.holders);
     let retention = retention::Retention::new(scenario.upkeep.grace_ms);
     let mut all = Checkers::new();
     if scenario.fleet.members > 0 {

@@ -209,6 +209,45 @@ fn an_outcome_that_is_forgotten_before_an_older_one_is_noticed_and_one_that_is_o
 }
 
 #[test]
+fn compaction_is_excused_only_for_acknowledged_blocks() {
+    let (model, mut check) = (Model::default(), history::History::new(1));
+    let (database, replica) = (DATABASE, ReplicaId([9; 16]));
+    let compacts = |check: &mut history::History, seq| {
+        let mut set = empty_set();
+        let dot = Dot { replica, seq };
+        set.truncation.entries.push(crdt::LogEntry {
+            revision: seq,
+            dot,
+            bytes: 1,
+        });
+        check.trimming(0, &set, &model).is_ok()
+    };
+    // Neither a hostile peer nor a lost disk counts as a copy by itself.
+    let number = crate::faults::number_of("hostile-peer").unwrap();
+    let (node, how, lost) = (2, End::Disk, 1);
+    for fault in [
+        Observation::Fault {
+            number,
+            node: Some(1),
+        },
+        Observation::Ended { node, how, lost },
+    ] {
+        check.seen(&fault, &model).unwrap();
+    }
+    assert!(!compacts(&mut check, 1));
+    for (node, seq) in [(0, 9), (1, 2)] {
+        let durable = &[(replica, seq)];
+        let ack = Observation::AckForged {
+            node,
+            database,
+            durable,
+        };
+        check.seen(&ack, &model).unwrap();
+    }
+    assert!(compacts(&mut check, 2) && !compacts(&mut check, 3));
+}
+
+#[test]
 fn a_node_that_dials_in_vain_without_a_pause_is_noticed() {
     let address: kvdb_proto::Multiaddr = "/ip4/172.17.0.2/tcp/4001".parse().unwrap();
     let (mut model, mut check) = (Model::default(), dials::Dials::default());

@@ -271,6 +271,9 @@ fn describe(seen: &Observation<'_>) -> Described {
                 format!("durable {}", entries.join(" ")),
             )
         }
+        Observation::AckForged { node, durable, .. } => {
+            (Some(*node), None, "ack", format!("forges {durable:?}"))
+        }
         Observation::Delivered { node, delivery, .. } => (
             Some(*node),
             None,
