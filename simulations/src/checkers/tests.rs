@@ -17,6 +17,12 @@ use crate::stray::Stray;
 
 const DATABASE: DatabaseId = DatabaseId([7; 32]);
 
+#[track_caller]
+pub(super) fn assert_reports(verdict: Verdict, text: &str) {
+    let what = verdict.unwrap_err();
+    assert!(what.contains(text), "{what}");
+}
+
 fn key(text: &str) -> Key {
     Key::parse(text).unwrap()
 }
@@ -113,14 +119,9 @@ fn a_deleted_value_that_is_written_again_is_noticed() {
     let first = block(1, 1, 10, put("a"), &[]);
     let delete = block(2, 1, 20, Change::Tombstone, &[&first]);
     let model = truth_of(&[&first, &delete]);
-    let sibling = Reference::fold([&first]).rows[&key("/k")][0].clone();
     let mut set = empty_set();
     assert!(deleted::Deleted.committed(0, &set, &model).is_ok());
-    set.rows.push(RowWrite {
-        key: key("/k"),
-        row: Row::new(vec![sibling]),
-        dropped: Vec::new(),
-    });
+    set.rows.push(row_write(key("/k"), "a".into()));
     assert!(
         deleted::Deleted
             .committed(0, &set, &model)
@@ -130,7 +131,21 @@ fn a_deleted_value_that_is_written_again_is_noticed() {
     assert!(rows::Rows.committed(0, &set, &model).is_err());
 }
 
-fn empty_set() -> WriteSet {
+/// A row with one sibling.
+pub(super) fn row_write(at: Key, value: bytes::Bytes) -> RowWrite {
+    let change = Change::Put {
+        value,
+        expiry: None,
+    };
+    let fold = Reference::fold([&block(1, 1, 10, change, &[])]);
+    RowWrite {
+        key: at,
+        row: Row::new(fold.rows[&key("/k")].clone()),
+        dropped: Vec::new(),
+    }
+}
+
+pub(super) fn empty_set() -> WriteSet {
     WriteSet {
         database: DATABASE,
         rows: Vec::new(),
@@ -149,16 +164,11 @@ fn empty_set() -> WriteSet {
 fn housekeeping_that_writes_a_row_is_noticed() {
     let first = block(1, 1, 10, put("a"), &[]);
     let model = truth_of(&[&first]);
-    let sibling = Reference::fold([&first]).rows[&key("/k")][0].clone();
     let mut set = empty_set();
     set.snapshot.push(crdt::SnapshotWrite::Seal);
     let mut check = unchanged::Unchanged::default();
     assert!(check.committed(0, &set, &model).is_ok());
-    set.rows.push(RowWrite {
-        key: key("/k"),
-        row: Row::new(vec![sibling]),
-        dropped: Vec::new(),
-    });
+    set.rows.push(row_write(key("/k"), "a".into()));
     assert!(check.committed(0, &set, &model).unwrap_err().contains("/k"));
     set.snapshot
         .push(crdt::SnapshotWrite::Switch { revision: 3 });

@@ -1,22 +1,43 @@
-//! A holder that knows a request's outcome responds to retries with it. Without faults, each request has one outcome,
-//! unless it waited for a single disk: its retry can then reach another holder before its block does.
+//! A holder that knows a request's outcome responds to retries with it. Without faults, each request has one outcome, unless
+//! it skips the quorum check: the retry of a local write, or of one below the write quorum, can overtake its block.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, Dot, RequestId};
+use crdt::{DatabaseId, Dot, RequestId, WriteSet};
+use hoarder_proto::Durability;
+use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::Code;
 
 use super::super::{Check, Model, Verdict};
-use crate::fleet::FleetObservation;
-use crate::observe::{Observation, WorldView};
+use crate::fleet::{Asked, FleetObservation};
+use crate::observe::{NodeId, Observation, WorldView};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Once {
-    outcomes: BTreeMap<RequestId, BTreeSet<Dot>>,
-    single_disk: BTreeSet<RequestId>,
+    outcomes: BTreeMap<RequestId, Dot>,
+    /// The registry on each node's disk, until the first fault.
+    registries: BTreeMap<NodeId, Registry>,
+    /// Requests that may have skipped the quorum check.
+    exempt: BTreeSet<RequestId>,
     faults: bool,
-    twice: u64,
+}
+
+impl Once {
+    fn note_exemption(&mut self, database: &DatabaseId, asked: &Asked) {
+        let Some(durability) = asked.durability else {
+            return;
+        };
+        let mut known = self.registries.values().filter_map(|it| it.live(database));
+        if durability == Durability::Local
+            || known.any(|live| durability.needed() < live.settings.write_quorum())
+        {
+            self.exempt.insert(asked.request);
+        }
+    }
+
+    fn may_repeat(&self, request: &RequestId) -> bool {
+        self.faults || self.exempt.contains(request)
+    }
 }
 
 impl Check for Once {
@@ -24,15 +45,24 @@ impl Check for Once {
         "calls applied once"
     }
 
+    fn committed(&mut self, node: NodeId, set: &WriteSet, _: &Model) -> Verdict {
+        if !self.faults && set.database == registry_id() {
+            let registry = self.registries.entry(node).or_default();
+            for write in &set.rows {
+                let winner = write.row.siblings().first();
+                registry.apply(&write.key, winner.and_then(|it| it.value.as_ref()));
+            }
+        }
+        Ok(())
+    }
+
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
             Observation::Fault { .. } | Observation::Ended { .. } => self.faults = true,
-            Observation::Fleet(FleetObservation::Asked { asked, .. })
-                if asked
-                    .durability
-                    .is_some_and(|durability| durability.needed() == 1) =>
-            {
-                self.single_disk.insert(asked.request);
+            Observation::Fleet(FleetObservation::Asked {
+                database, asked, ..
+            }) => {
+                self.note_exemption(database, asked);
             }
             Observation::Fleet(FleetObservation::Served {
                 node,
@@ -42,10 +72,11 @@ impl Check for Once {
                 done,
                 ..
             }) => {
+                // The write quorum may have risen since the call began.
+                self.note_exemption(database, asked);
                 let copy = model.copy(*node, *database);
                 let first = copy.answers.get(&asked.request);
-                // Of two outcomes that one snapshot brings, from both sides of a partition, the one that its sender had first is
-                // told here too. Which that was does not follow from what is merged here; that it is one of them does.
+                // If one snapshot brings two outcomes, the node keeps its sender's choice, which the model cannot know.
                 let one_of_them = copy.unsure.contains(&asked.request)
                     && answers(model, *database, dot, &asked.request);
                 if !one_of_them
@@ -64,16 +95,12 @@ impl Check for Once {
                 ..
             }) => {
                 let Some(dot) = answer.dot else { return Ok(()) };
-                let outcomes = self.outcomes.entry(asked.request).or_default();
-                outcomes.insert(dot);
-                if outcomes.len() > 1 {
-                    self.twice += 1;
-                    if !self.faults && !self.single_disk.contains(&asked.request) {
-                        return Err(format!(
-                            "client {} received {outcomes:?} for one request",
-                            asked.client
-                        ));
-                    }
+                let first = *self.outcomes.entry(asked.request).or_insert(dot);
+                if first != dot && !self.may_repeat(&asked.request) {
+                    return Err(format!(
+                        "client {} received {first} and {dot} for one request",
+                        asked.client
+                    ));
                 }
             }
             _ => {}
@@ -82,16 +109,11 @@ impl Check for Once {
     }
 
     fn finish(&mut self, _: &WorldView<'_>, model: &Model) -> Verdict {
-        // One holder never has two answers to a request of its own making: `answers` looks at each merge. Here: no request is
-        // answered twice at all where nobody failed.
-        if self.faults {
-            return Ok(());
-        }
         let mut answers: BTreeMap<RequestId, Dot> = BTreeMap::new();
         for block in model.blocks.values() {
             for answer in block.answers() {
                 if let Some(other) = answers.insert(answer.request, block.dot())
-                    && !self.single_disk.contains(&answer.request)
+                    && !self.may_repeat(&answer.request)
                 {
                     return Err(format!(
                         "{other} and {} apply the same request",
@@ -104,7 +126,7 @@ impl Check for Once {
     }
 }
 
-/// Whether a block answers a request.
+/// Whether a block records the outcome of a request.
 fn answers(model: &Model, database: DatabaseId, dot: &Dot, request: &RequestId) -> bool {
     model.blocks.get(&(database, *dot)).is_some_and(|block| {
         block

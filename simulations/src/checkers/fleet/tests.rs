@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 use crdt::{Change, DatabaseId, Dot, Key, LocalOp, ReplicaId};
+use hoarder_proto::registry::{Settings, database_key, registry_id};
 use hoarder_proto::wire::{Answer, Code};
 use hoarder_proto::{Durability, Epoch, PeerId};
 
+use super::super::tests::{assert_reports, empty_set, row_write};
 use super::super::{Check, Model, Verdict};
 use super::{once, reads, winner};
 use crate::fleet::{Asked, FleetObservation};
@@ -121,25 +123,56 @@ fn two_winners_of_one_key_are_noticed_and_a_retry_of_the_first_is_none() {
 }
 
 #[test]
-fn a_request_with_two_outcomes_is_noticed() {
-    let mut check = once::Once::default();
-    let asked = put(1, "/keys/1");
-    assert!(answered(&mut check, &asked, Some(dot(1)), false).is_ok());
-    assert!(
-        answered(&mut check, &asked, Some(dot(1)), false).is_ok(),
-        "asked again"
-    );
-    assert!(
-        answered(&mut check, &asked, Some(dot(2)), false)
-            .unwrap_err()
-            .contains("for one request")
-    );
-    // A holder that confirms what no block of its own answers.
-    assert!(
-        served(&mut check, &Model::default(), &asked, dot(5), 1)
-            .unwrap_err()
-            .contains("its first outcome was")
-    );
+fn second_outcome_is_allowed_only_below_the_write_quorum() {
+    use Durability::{Local, Prefer, Require};
+    let name = crdt::DatabaseName::parse("a").unwrap();
+    for (quorum, durability, allowed) in [
+        (1, Some(Local), true),
+        (1, Some(Require(1)), false),
+        (2, Some(Prefer(1)), true),
+        (3, Some(Require(2)), true),
+        (3, Some(Require(3)), false),
+        (3, None, false),
+    ] {
+        let (model, mut check) = (Model::default(), once::Once::default());
+        let settings = Settings {
+            holders: 3,
+            least: quorum,
+            durability: Require(quorum),
+            creator: PeerId::random(),
+            change: 0,
+        };
+        let mut set = empty_set();
+        set.database = registry_id();
+        let key = database_key(&name, 0).unwrap();
+        set.rows.push(row_write(key, settings.encode()));
+        check.committed(NODE, &set, &model).unwrap();
+        let asked = &Asked {
+            durability,
+            ..put(1, "/keys/1")
+        };
+        let (node, database) = (NODE, DatabaseId::of(&name, 0));
+        let call = FleetObservation::Asked {
+            node,
+            database,
+            asked,
+        };
+        check.seen(&Observation::Fleet(&call), &model).unwrap();
+        let verdicts =
+            [1, 1, 2].map(|seq| answered(&mut check, asked, Some(dot(seq)), false).is_ok());
+        assert_eq!(
+            verdicts,
+            [true, true, allowed],
+            "{durability:?} of {quorum}"
+        );
+    }
+}
+
+#[test]
+fn confirmation_without_a_recorded_outcome_is_reported() {
+    let (model, mut check) = (Model::default(), once::Once::default());
+    let verdict = served(&mut check, &model, &put(1, "/keys/1"), dot(5), 1);
+    assert_reports(verdict, "its first outcome was");
 }
 
 #[test]
