@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, Durability};
 
-use super::{Check, Copy, Model, Verdict};
+use super::{Check, Copy, Model, Verdict, lacking};
 use crate::observe::{NodeId, Observation, WorldView};
 
 /// See the module.
@@ -74,11 +74,7 @@ impl Check for Confirmed {
         for ((by, database), dots) in &self.confirmed {
             // What a node that is gone for ever has told nobody is gone with it.
             for dot in dots.iter().filter(|_| world.is_up(*by)) {
-                let keeps = |node: &NodeId| world.is_up(*node) && world.keeps(*node, database);
-                if let Some(node) = (0..world.nodes())
-                    .filter(keeps)
-                    .find(|node| !model.copy(*node, *database).covers(dot))
-                {
+                if let Some(node) = lacking(*database, dot, world, model) {
                     return Err(format!("{dot}, confirmed by n{by}, never reached n{node}"));
                 }
             }

@@ -418,6 +418,20 @@ impl Checker for Checkers {
     }
 }
 
+/// A running node that keeps the database but lacks the block.
+fn lacking(
+    database: DatabaseId,
+    dot: &crdt::Dot,
+    world: &WorldView<'_>,
+    model: &Model,
+) -> Option<NodeId> {
+    (0..world.nodes()).find(|node| {
+        world.is_up(*node)
+            && world.keeps(*node, &database)
+            && !model.copy(*node, database).covers(dot)
+    })
+}
+
 /// What a node's log still keeps must be the last part of what it took, without a gap and with every block.
 fn stored_log(
     node: NodeId,

@@ -15,7 +15,7 @@ use crate::observe::Watched;
 use crate::runner::{Extras, run};
 use crate::stray::Stray;
 
-const DATABASE: DatabaseId = DatabaseId([7; 32]);
+pub(super) const DATABASE: DatabaseId = DatabaseId([7; 32]);
 
 #[track_caller]
 pub(super) fn assert_reports(verdict: Verdict, text: &str) {
@@ -35,7 +35,13 @@ fn put(value: &'static str) -> Change {
 }
 
 /// A block of one op, on top of `parents`, which it supersedes.
-fn block(writer: u8, seq: u64, stamp: u64, change: Change, superseded: &[&Block]) -> Block {
+pub(super) fn block(
+    writer: u8,
+    seq: u64,
+    stamp: u64,
+    change: Change,
+    superseded: &[&Block],
+) -> Block {
     answering(writer, seq, stamp, change, superseded, Vec::new())
 }
 

@@ -1,77 +1,92 @@
-//! A holder deletes its copy only when enough other holders have all of it on disk.
+//! A holder deletes its copy only when N other nodes have all of it on disk. N is the holder count at its decision.
 
-use crdt::DatabaseId;
+use std::collections::BTreeSet;
 
-use super::super::{Check, Copy, Model, Verdict};
+use crdt::{DatabaseId, Dot};
+
+use super::super::{Model, Verdict};
 use super::{Ledger, synced};
 use crate::fleet::FleetObservation;
-use crate::observe::{NodeId, Observation};
+use crate::observe::NodeId;
 use crate::time::Time;
 
-/// A disk destroyed so shortly before may have been one of those that were relied on.
-const LATELY: Time = Time::secs(60);
+pub(super) const NAME: &str = "hand-offs leave enough copies";
 
-/// See the module.
-#[derive(Debug, Default)]
-pub(super) struct Releases {
-    ledger: Ledger,
-    losses: Vec<Time>,
-    /// The least number of holders asked for.
-    lowest: std::collections::BTreeMap<DatabaseId, u8>,
+/// A copy that vanished this recently may have confirmed a hand-off that is still in progress.
+const RECENT: Time = Time::secs(60);
+
+#[derive(Debug)]
+struct Vanished {
+    node: NodeId,
+    database: DatabaseId,
+    dots: BTreeSet<Dot>,
+    at: Time,
+    /// The number of other copies that had to remain: 0 for a destroyed disk.
+    remaining: u8,
 }
 
-impl Check for Releases {
-    fn name(&self) -> &'static str {
-        "nothing is let go of too early"
-    }
+#[derive(Debug, Default)]
+pub(super) struct Releases(Vec<Vanished>);
 
-    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
-        self.ledger.seen(model.now, seen, model);
-        match seen {
-            Observation::Fleet(FleetObservation::Holders { database, holders }) => {
-                let lowest = self.lowest.entry(*database).or_insert(*holders);
-                *lowest = (*lowest).min(*holders);
-                Ok(())
-            }
-            Observation::Fleet(FleetObservation::Releases {
-                node,
-                database,
-                dropped: false,
-                holders,
-            }) => {
-                let own = synced(model.copy(*node, *database));
-                let covering = self.ledger.disks(*database, Some(*node), model);
-                let covering = covering
-                    .iter()
-                    .filter(|(_, dots)| dots.is_superset(&own))
-                    .count();
-                let since = Time(model.now.0.saturating_sub(LATELY.0));
-                let lately = self.losses.iter().filter(|at| **at >= since).count();
-                let holders =
-                    (*holders).min(self.lowest.get(database).copied().unwrap_or(*holders));
-                if !own.is_empty() && covering + lately < usize::from(holders) {
-                    return Err(format!(
-                        "n{node} deletes {database} while only {covering} of {holders} other holders have a full copy"
-                    ));
-                }
-                Ok(())
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn started(
+impl Releases {
+    pub(super) fn destroyed(
         &mut self,
         node: NodeId,
         database: DatabaseId,
-        before: &Copy,
-        image: bool,
+        dots: BTreeSet<Dot>,
+        at: Time,
+    ) {
+        self.0.push(Vanished {
+            node,
+            database,
+            dots,
+            at,
+            remaining: 0,
+        });
+    }
+
+    pub(super) fn check(
+        &mut self,
+        ledger: &Ledger,
+        seen: &FleetObservation<'_>,
         model: &Model,
     ) -> Verdict {
-        self.ledger.started(node, database, before, image, model);
-        if image {
-            self.losses.push(model.now);
+        let FleetObservation::Releases {
+            node,
+            database,
+            dropped: false,
+            holders,
+        } = *seen
+        else {
+            return Ok(());
+        };
+        let (dots, at) = (synced(model.copy(node, database)), model.now);
+        self.0.retain(|it| at.since(it.at) <= RECENT);
+        // A hand-off under the same N has passed its copy on, so it excuses nothing.
+        let vanished = self
+            .0
+            .iter()
+            .filter(|it| it.database == database && it.remaining < holders);
+        let disks = ledger.disks(database, None, model);
+        let copies = disks.iter().map(|(other, theirs)| (*other, theirs));
+        let full: BTreeSet<NodeId> = copies
+            .chain(vanished.map(|it| (it.node, &it.dots)))
+            .filter(|(other, theirs)| *other != node && theirs.is_superset(&dots))
+            .map(|(other, _)| other)
+            .collect();
+        if !dots.is_empty() && full.len() < usize::from(holders) {
+            return Err(format!(
+                "n{node} deletes {database} while only {} of {holders} other holders have a full copy",
+                full.len()
+            ));
         }
+        self.0.push(Vanished {
+            node,
+            database,
+            dots,
+            at,
+            remaining: holders,
+        });
         Ok(())
     }
 }

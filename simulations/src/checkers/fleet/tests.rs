@@ -6,14 +6,13 @@ use hoarder_proto::registry::{Settings, database_key, registry_id};
 use hoarder_proto::wire::{Answer, Code};
 use hoarder_proto::{Durability, Epoch, PeerId};
 
-use super::super::tests::{assert_reports, empty_set, row_write};
-use super::super::{Check, Model, Verdict};
-use super::{once, reads, winner};
+use super::super::tests::{DATABASE, assert_reports, block, empty_set, row_write};
+use super::super::{Check, Copy, Model, Verdict};
+use super::{Confirmations, once, winner};
 use crate::fleet::{Asked, FleetObservation};
 use crate::observe::Observation;
 use crate::time::Time;
 
-const DATABASE: DatabaseId = DatabaseId([7; 32]);
 const NODE: usize = 0;
 
 fn dot(seq: u64) -> Dot {
@@ -39,15 +38,6 @@ fn put(number: u64, key: &str) -> Asked {
         conditional: true,
         read: None,
         stale: false,
-    }
-}
-
-fn read(key: &str) -> Asked {
-    Asked {
-        ops: Vec::new(),
-        read: Some(Key::parse(key).unwrap()),
-        conditional: false,
-        ..put(9, key)
     }
 }
 
@@ -87,39 +77,21 @@ fn answered(check: &mut dyn Check, asked: &Asked, dot: Option<Dot>, stale: bool)
 }
 
 #[test]
-fn two_winners_of_one_key_are_noticed_and_a_retry_of_the_first_is_none() {
-    let (model, mut check) = (Model::default(), winner::Winner::default());
-    let (one, other) = (put(1, "/once/1"), put(2, "/once/1"));
-    assert!(served(&mut check, &model, &one, dot(1), 1).is_ok());
-    assert!(
-        served(&mut check, &model, &one, dot(1), 1).is_ok(),
-        "the same again"
-    );
-    assert!(
-        served(&mut check, &model, &put(3, "/once/2"), dot(2), 1).is_ok(),
-        "another key"
-    );
-    assert!(
-        served(&mut check, &model, &other, dot(3), 1)
-            .unwrap_err()
-            .contains("has won")
-    );
-    // While things go wrong views may differ, and then there is no promise; under one view there is.
-    let mut check = winner::Winner::default();
-    check
-        .seen(
-            &Observation::Fault {
-                number: 0,
-                node: None,
-            },
-            &model,
-        )
-        .unwrap();
-    assert!(
-        served(&mut check, &model, &one, dot(1), 1).is_ok()
-            && served(&mut check, &model, &other, dot(3), 2).is_ok()
-    );
-    assert!(served(&mut check, &model, &put(4, "/once/1"), dot(4), 2).is_err());
+fn second_winner_is_reported_unless_faults_split_the_view() {
+    let model = Model::default();
+    let wins = |check: &mut winner::Winner, number, key, epoch| {
+        served(check, &model, &put(number, key), dot(number), epoch)
+    };
+    let check = &mut winner::Winner::default();
+    assert_eq!(wins(check, 1, "/once/1", 1), Ok(()));
+    assert_eq!(wins(check, 1, "/once/1", 1), Ok(()), "a retry");
+    assert_eq!(wins(check, 2, "/once/2", 1), Ok(()), "another key");
+    assert_reports(wins(check, 3, "/once/1", 2), "has won");
+    let (number, node) = (0, None);
+    let fault = Observation::Fault { number, node };
+    check.seen(&fault, &model).unwrap();
+    assert_eq!(wins(check, 3, "/once/1", 2), Ok(()), "another view");
+    assert_reports(wins(check, 4, "/once/1", 2), "has won");
 }
 
 #[test]
@@ -175,52 +147,84 @@ fn confirmation_without_a_recorded_outcome_is_reported() {
     assert_reports(verdict, "its first outcome was");
 }
 
+/// A model in which each of these nodes has synced one block, and checkers that know nodes 0 to 3.
+fn fleet_with_copies(nodes: &[usize]) -> (Model, Confirmations, Dot) {
+    let (mut model, mut check) = (Model::default(), Confirmations::default());
+    let block = block(1, 1, 10, put(1, "/k").ops.remove(0).change, &[]);
+    for node in nodes {
+        model.take(*node, &block);
+        model.synced(*node, 1, 1);
+    }
+    for node in 0..4 {
+        check.seen(&Observation::Booted { node }, &model).unwrap();
+    }
+    (model, check, block.dot())
+}
+
 #[test]
-fn a_confirmed_value_that_is_not_there_is_noticed_and_so_is_a_stale_answer_that_nobody_allowed() {
-    let (mut model, mut check) = (Model::default(), reads::Reads::default());
-    let key = Key::parse("/kept/1").unwrap();
+fn confirmed_key_must_be_found_by_a_holder_that_caught_up_later() {
+    let (mut model, mut check, dot) = fleet_with_copies(&[0, 1]);
+    let asked = put(1, "/kept/1");
     model.now = Time::secs(10);
-    assert!(served(&mut check, &model, &put(1, "/kept/1"), dot(1), 1).is_ok());
-    model.now = Time::secs(20);
-    let looks = |check: &mut reads::Reads, since| {
+    served(&mut check, &model, &asked, dot, 1).unwrap();
+    let mut absent = |since: Option<u64>| {
         let seen = FleetObservation::Read {
             node: NODE,
             database: DATABASE,
-            key: &key,
+            key: &asked.ops[0].key,
             value: None,
-            since,
+            since: since.map(Time::secs),
         };
         check.seen(&Observation::Fleet(&seen), &model)
     };
-    assert!(
-        looks(&mut check, None).is_ok(),
-        "one that is not ready says nothing about what was confirmed"
-    );
-    assert!(
-        looks(&mut check, Some(Time::secs(5))).is_ok(),
-        "confirmed after it began to catch up"
-    );
-    assert!(
-        looks(&mut check, Some(Time::secs(15)))
-            .unwrap_err()
-            .contains("as absent")
-    );
-    assert!(answered(&mut check, &read("/kept/1"), None, false).is_ok());
-    assert!(
-        answered(
-            &mut check,
-            &Asked {
-                stale: true,
-                ..read("/kept/1")
-            },
-            None,
-            true
-        )
-        .is_ok()
-    );
-    assert!(
-        answered(&mut check, &read("/kept/1"), None, true)
-            .unwrap_err()
-            .contains("did not allow")
-    );
+    assert_eq!(absent(None), Ok(()), "the holder is not ready");
+    assert_eq!(absent(Some(5)), Ok(()), "confirmed during its catch-up");
+    assert_reports(absent(Some(15)), "as absent");
+}
+
+#[test]
+fn stale_read_is_reported_unless_the_client_allowed_it() {
+    let (mut check, mut asked) = (Confirmations::default(), put(1, "/kept/1"));
+    asked.read = asked.ops.pop().map(|op| op.key);
+    assert_eq!(answered(&mut check, &asked, None, false), Ok(()));
+    assert_reports(answered(&mut check, &asked, None, true), "did not allow");
+    asked.stale = true;
+    assert_eq!(answered(&mut check, &asked, None, true), Ok(()));
+}
+
+fn release(check: &mut Confirmations, model: &Model, node: usize, holders: u8) -> Verdict {
+    let (database, dropped) = (DATABASE, false);
+    let seen = FleetObservation::Releases {
+        node,
+        database,
+        dropped,
+        holders,
+    };
+    check.seen(&Observation::Fleet(&seen), model)
+}
+
+#[test]
+fn lower_holder_count_excuses_only_concurrent_releases() {
+    let (mut model, mut check, _) = fleet_with_copies(&[0, 1, 2]);
+    let database = DATABASE;
+    for holders in [1, 2] {
+        let seen = FleetObservation::Holders { database, holders };
+        check.seen(&Observation::Fleet(&seen), &model).unwrap();
+    }
+    release(&mut check, &model, 2, 1).unwrap();
+    model.forget(2, DATABASE);
+    assert_eq!(release(&mut check, &model, 0, 2), Ok(()));
+    model.now = Time::secs(61);
+    assert_reports(release(&mut check, &model, 0, 2), "only 1 of 2");
+}
+
+#[test]
+fn destroyed_disk_excuses_a_release_only_if_it_had_a_full_copy() {
+    let (mut model, mut check, _) = fleet_with_copies(&[0, 1, 2]);
+    let (full, empty) = (model.copy(2, DATABASE).clone(), Copy::default());
+    model.forget(2, DATABASE);
+    check.started(3, DATABASE, &empty, true, &model).unwrap();
+    assert_reports(release(&mut check, &model, 0, 2), "only 1 of 2");
+    check.started(2, DATABASE, &full, true, &model).unwrap();
+    assert_eq!(release(&mut check, &model, 0, 2), Ok(()));
 }
