@@ -12,7 +12,7 @@ use clap::{Args, Parser, Subcommand};
 #[derive(Debug, Parser)]
 #[command(name = "simulations", version)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -38,10 +38,10 @@ pub enum Command {
     Faults,
 }
 
-/// Which scenario.
+/// The scenario argument.
 #[derive(Debug, Clone, Args)]
 pub struct Which {
-    /// Scenario name or TOML file; `swarm` draws a different profile for each seed
+    /// Scenario name or TOML file; `swarm` draws a different profile for each seed; `run` also takes `all`
     #[arg(long, default_value = "chaos")]
     pub scenario: String,
 }
@@ -170,7 +170,7 @@ pub struct MutationArgs {
     pub jobs: Option<usize>,
 }
 
-/// `10..20`, or `7` for that one alone.
+/// `10..20`, or a single seed.
 fn seeds(text: &str) -> Result<Range<u64>, String> {
     let number = |text: &str| {
         text.parse::<u64>()
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_are_ranges_or_one() {
+    fn seeds_parse_as_a_range_or_a_single_seed() {
         assert_eq!(seeds("3..9"), Ok(3..9));
         assert_eq!(seeds("3"), Ok(3..4));
         assert!(seeds("a..9").is_err() && seeds("..").is_err());
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn argument_definitions_are_consistent() {
         use clap::CommandFactory as _;
         Cli::command().debug_assert();
     }

@@ -8,6 +8,7 @@ mod run;
 mod scale;
 mod shrink;
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Parser as _;
@@ -17,18 +18,18 @@ use crate::scenario::Scenario;
 use crate::scenarios;
 use args::{Cli, Command};
 
-/// What a command may end with besides success.
+/// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The simulation found something.
+    /// A violation, an unreached coverage mark, a missed mutation or a regression.
     #[error("{0}")]
     Found(String),
-    /// What was asked cannot be done.
+    /// Invalid input.
     #[error("{0}")]
     Input(String),
 }
 
-/// The program.
+/// Runs the command that the process arguments name.
 #[must_use]
 pub fn main() -> ExitCode {
     let ended = match Cli::parse().command {
@@ -39,48 +40,49 @@ pub fn main() -> ExitCode {
         Command::Scale(args) => scale::scale(&args),
         Command::Mutations(args) => mutations::mutations(&args),
         Command::Scenarios => {
-            list();
+            for scenario in scenarios::all() {
+                println!("{:<32} {}", scenario.name, scenario.about);
+            }
             Ok(())
         }
         Command::Faults => {
-            list_faults();
+            for (number, fault) in FAULTS.iter().enumerate() {
+                println!("{number:>2}  {:<32} {}", fault.name, fault.about);
+            }
             Ok(())
         }
     };
-    match ended {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("{failure}");
-            ExitCode::from(if matches!(failure, Failure::Found(_)) {
-                1
-            } else {
-                2
-            })
-        }
-    }
+    let Err(failure) = ended else {
+        return ExitCode::SUCCESS;
+    };
+    eprintln!("{failure}");
+    ExitCode::from(match failure {
+        Failure::Found(_) => 1,
+        Failure::Input(_) => 2,
+    })
 }
 
-fn list() {
-    for scenario in scenarios::all() {
-        println!("{:<32} {}", scenario.name, scenario.about);
-    }
-}
-
-fn list_faults() {
-    for (number, fault) in FAULTS.iter().enumerate() {
-        println!("{number:>2}  {:<32} {}", fault.name, fault.about);
-    }
-}
-
-/// A scenario by its name, or from a file.
 fn scenario(which: &args::Which) -> Result<Scenario, Failure> {
     scenarios::load(&which.scenario).map_err(Failure::Input)
 }
 
-/// The command that shows a seed again, by the program as it was called.
 fn replay_command(scenario: &str, seed: u64) -> String {
     let program = std::env::args()
         .next()
         .unwrap_or_else(|| "simulations".to_owned());
     format!("{program} replay {seed} --scenario {scenario}")
+}
+
+fn in_file<E: std::fmt::Display>(path: &Path) -> impl Fn(E) -> Failure {
+    move |error| Failure::Input(format!("{}: {error}", path.display()))
+}
+
+fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, Failure> {
+    let text = std::fs::read_to_string(path).map_err(in_file(path))?;
+    serde_json::from_str(&text).map_err(in_file(path))
+}
+
+fn write_json(path: &Path, value: &impl serde::Serialize) -> Result<(), Failure> {
+    let text = serde_json::to_string_pretty(value).map_err(in_file(path))?;
+    std::fs::write(path, text).map_err(in_file(path))
 }

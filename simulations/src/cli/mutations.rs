@@ -1,4 +1,4 @@
-//! `mutations`: each small fault in the engine must be found by a checker.
+//! `mutations`: a checker must detect each deliberate bug.
 
 use super::Failure;
 use super::args::MutationArgs;
@@ -32,253 +32,121 @@ pub(super) use switched::mutations;
 
 #[cfg(feature = "mutations")]
 mod switched {
+    use std::collections::BTreeMap;
+    use std::ops::Range;
+
     use crdt::mutation::{Defect, Mutation, switch};
 
     use super::{Failure, MutationArgs};
     use crate::cli::run::many;
     use crate::scenarios;
 
-    /// Where faults of the engine are looked for, in this order.
-    const SCENARIOS: &[&str] = &[
-        "chaos",
-        "mutation-hunt",
-        "calm",
-        "wide",
-        "gossip",
-        "announced",
-        "retries",
-        "snapshots",
-        "joins",
-        "compaction",
-        "conditions",
-        "upkeep",
-        "expiry",
-        "reads",
-        "hostile",
-        "strangers",
-        "crowd",
-    ];
+    /// This command's own earlier output, which names a scenario and a seed for each mutation.
+    const KNOWN: &str = include_str!("../../mutations.md");
+    /// Where the search continues if the known scenario misses, for mutations of the engine and of the fleet.
+    const ENGINE_SCENARIOS: &str = "chaos mutation-hunt calm wide gossip announced retries snapshots joins compaction \
+        conditions upkeep expiry reads hostile strangers crowd";
+    const FLEET_SCENARIOS: &str =
+        "chaos-fleet situation_14 situation_05 situation_07 situation_09 situation_01 situation_04";
 
-    /// Where faults of fleets are looked for.
-    const FLEETS: &[&str] = &[
-        "chaos-fleet",
-        "situation_14",
-        "situation_05",
-        "situation_07",
-        "situation_09",
-        "situation_01",
-        "situation_04",
-    ];
+    /// The violation, if any, of each scenario and seed that ran without a mutation.
+    type Baselines = BTreeMap<(String, u64), Option<String>>;
 
-    /// Where some are found soonest.
-    const FIRST: &[(&str, &str)] = &[
-        ("fleet-listing-skips-quorum", "readers-recency"),
-        ("fleet-listing-no-failover", "readers-failover"),
-        ("fleet-watch-resumes-from-now", "readers-failover"),
-        ("fleet-read-skips-quorum", "quorum-recency"),
-        ("fleet-write-skips-quorum", "quorum-recency"),
-        ("fleet-quorum-from-holders", "quorum-recency"),
-        ("fleet-lease-never-expires", "quorum-lease"),
-        ("fleet-read-lease-never-expires", "quorum-read-lease"),
-        ("fleet-write-ignores-read-lease", "quorum-read-lease"),
-        ("fleet-check-waits-for-all", "failover-freeze"),
-        ("fleet-no-fast-failover", "failover-freeze"),
-        ("fleet-replaces-at-once", "failover-restart"),
-        ("fleet-lowered-at-once", "quorum-lease"),
-        ("fleet-unseasoned-counts", "fleet-empty"),
-        ("fleet-weaker-retry", "fleet-retry"),
-        ("fleet-all-decide", "fleet-race"),
-        ("fleet-drain-ignored", "situation_08"),
-        ("fleet-invitation-not-reserved", "fleet-invitations"),
-        ("fleet-claim-here", "fleet-split"),
-        ("fleet-unready-counts", "quorum-joiner"),
-        ("fleet-releases-unasked", "fleet-late"),
-        ("fleet-never-freezes", "fleet-half"),
-        ("fleet-least-raised", "quorum-raise"),
-        ("fleet-serves-at-once", "quorum-two-winners"),
-        ("fleet-asks-nobody", "situation_14"),
-        ("fleet-image-unnoticed", "situation_14"),
-        ("fleet-store-ignored", "situation_14"),
-        ("fleet-compares-nothing", "situation_14"),
-        ("merge-before-superseded", "crowd"),
-        ("request-replaced", "retries"),
-        ("foreign-block-taken", "strangers"),
-        ("gossip-block-lost", "gossip"),
-        ("snapshot-unstaged", "snapshots"),
-        ("snapshot-other-view", "snapshots"),
-        ("snapshot-new-rows", "joins"),
-        ("snapshot-requests-lost", "snapshots"),
-        ("snapshot-heads-added", "snapshots"),
-        ("truncated-unheld", "snapshots"),
-        ("token-across-reset", "compaction"),
-        ("condition-ignored", "conditions"),
-        ("seen-ignored", "conditions"),
-        ("own-forgotten", "conditions"),
-        ("upkeep-takes-all", "upkeep"),
-        ("forgotten-early", "upkeep"),
-        ("credit-kept", "calm"),
-        ("announcement-ignored", "announced"),
-        ("expiry-ignored", "expiry"),
-        ("replica-kept-after-failed-read", "reads"),
-    ];
-
-    /// A [`Mutation`] or a [`Defect`].
-    #[derive(Clone, Copy)]
-    enum Bug {
-        Mutation(Mutation),
-        Defect(Defect),
-    }
-
-    impl Bug {
-        fn all() -> impl Iterator<Item = Self> {
-            Mutation::ALL
-                .iter()
-                .copied()
-                .map(Self::Mutation)
-                .chain(Defect::ALL.iter().copied().map(Self::Defect))
-        }
-
-        fn name(self) -> &'static str {
-            match self {
-                Self::Mutation(mutation) => mutation.name(),
-                Self::Defect(defect) => defect.name(),
-            }
-        }
-
-        fn about(self) -> &'static str {
-            match self {
-                Self::Mutation(mutation) => mutation.about(),
-                Self::Defect(defect) => defect.about(),
-            }
-        }
-
-        fn switch(self, on: bool) {
-            match self {
-                Self::Mutation(mutation) => switch(on.then_some(mutation)),
-                Self::Defect(defect) => Defect::switch(on.then_some(defect)),
-            }
-        }
-    }
-
-    struct Found {
-        scenario: String,
-        seeds: u64,
-        checker: String,
-    }
-
-    /// Prints the table; an error when one was missed, or something is found without any.
+    /// Prints the table. Fails if a mutation is missed, or a seed also fails without one.
     pub(in crate::cli) fn mutations(args: &MutationArgs) -> Result<(), Failure> {
-        let names: Vec<&str> = Bug::all().map(Bug::name).collect();
-        if let Some(name) = args
-            .only
-            .iter()
-            .find(|name| !names.contains(&name.as_str()))
-        {
+        let mutations = Mutation::ALL.iter().map(|it| (it.name(), it.about()));
+        let defects = Defect::ALL.iter().map(|it| (it.name(), it.about()));
+        let (names, abouts): (Vec<_>, Vec<_>) = mutations.chain(defects).unzip();
+        if let Some(name) = args.only.iter().find(|it| !names.contains(&it.as_str())) {
+            let names = names.join(", ");
             return Err(Failure::Input(format!(
-                "unknown mutation {name}; choose from {}",
-                names.join(", ")
+                "unknown mutation {name}; choose from {names}"
             )));
         }
-        let chosen =
-            |one: &Bug| args.only.is_empty() || args.only.iter().any(|name| name == one.name());
         // A panic of mutated code is expected here, and reported in the table.
         std::panic::set_hook(Box::new(|_| {}));
-        println!(
-            "| mutation | what it breaks | found by | scenario | seeds |\n| --- | --- | --- | --- | ---: |"
-        );
-        let mut missed = Vec::new();
-        let mut baseline_failures = Vec::new();
-        for mutation in Bug::all().filter(chosen) {
-            match hunt(mutation, args, &mut baseline_failures)? {
-                Some(Found {
-                    scenario,
-                    seeds,
-                    checker,
-                }) => {
-                    println!(
-                        "| {} | {} | {checker} | {scenario} | {seeds} |",
-                        mutation.name(),
-                        mutation.about()
-                    );
-                }
-                None => {
-                    println!(
-                        "| {} | {} | **missed** | | |",
-                        mutation.name(),
-                        mutation.about()
-                    );
-                    missed.push(mutation.name());
-                }
+        println!("| mutation | what it breaks | found by | scenario | seed |");
+        println!("| --- | --- | --- | --- | ---: |");
+        let (mut problems, mut baselines) = (Vec::new(), Baselines::new());
+        for (name, about) in names.into_iter().zip(abouts) {
+            if args.only.is_empty() || args.only.iter().any(|it| it == name) {
+                let found = hunt(name, args, &mut baselines)?.unwrap_or_else(|| {
+                    problems.push(format!("missed: {name}"));
+                    "**missed** | |".to_owned()
+                });
+                println!("| {name} | {about} | {found} |");
             }
         }
-        baseline_failures.sort();
-        baseline_failures.dedup();
-        match (missed.is_empty(), baseline_failures.is_empty()) {
-            (true, true) => Ok(()),
-            (false, _) => Err(Failure::Found(format!("missed: {}", missed.join(", ")))),
-            _ => Err(Failure::Found(format!(
-                "violations also occur without a mutation: {}",
-                baseline_failures.join("; ")
-            ))),
+        problems.extend(baselines.into_iter().filter_map(|((name, seed), what)| {
+            Some(format!(
+                "{name} fails without a mutation at seed {seed}: {}",
+                what?
+            ))
+        }));
+        if problems.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::Found(problems.join("\n")))
         }
     }
 
-    /// Tries one fault under each scenario until a checker finds it. What is found must be found because of the fault: a seed
-    /// that has something without it too is passed by, and told.
+    /// Finds a seed that fails only with the mutation, and returns the table's last three cells.
     fn hunt(
-        mutation: Bug,
+        mutation: &str,
         args: &MutationArgs,
-        baseline_failures: &mut Vec<String>,
-    ) -> Result<Option<Found>, Failure> {
-        for name in tried(mutation, args) {
+        baselines: &mut Baselines,
+    ) -> Result<Option<String>, Failure> {
+        for (name, mut seeds) in search_order(mutation, args) {
             let scenario = scenarios::load(name).map_err(Failure::Input)?;
-            let mut next = 0;
-            while next < args.seeds {
-                mutation.switch(true);
-                let report = many(&scenario, next..args.seeds, args.jobs, false);
-                mutation.switch(false);
-                let Some((seed, checker, _)) = report.violations.into_iter().next() else {
-                    break;
-                };
-                let without = many(&scenario, seed..seed + 1, args.jobs, false);
-                match without.violations.first() {
-                    Some((_, checker, what)) => {
-                        baseline_failures.push(format!("{name}, seed {seed}: {checker}: {what}"));
-                    }
-                    None => {
-                        return Ok(Some(Found {
-                            scenario: scenario.name,
-                            seeds: seed + 1,
-                            checker,
-                        }));
-                    }
+            let first_violation = |mutation, seeds| {
+                switch(Mutation::named(mutation));
+                Defect::switch(Defect::named(mutation));
+                many(&scenario, seeds, args.jobs, false)
+                    .violations
+                    .into_iter()
+                    .next()
+            };
+            while let Some((seed, checker, _)) = first_violation(mutation, seeds.clone()) {
+                let baseline = baselines.entry((name.to_owned(), seed)).or_insert_with(|| {
+                    first_violation("", seed..seed + 1)
+                        .map(|(_, rule, what)| format!("{rule}: {what}"))
+                });
+                if baseline.is_none() {
+                    return Ok(Some(format!("{checker} | {} | {seed}", scenario.name)));
                 }
-                next = seed + 1;
+                seeds.start = seed + 1;
             }
         }
         Ok(None)
     }
 
-    /// The scenarios under which it is looked for, in this order.
-    fn tried(mutation: Bug, args: &MutationArgs) -> Vec<&str> {
+    /// The known seed, then the other seeds of its scenario, then the fallback scenarios.
+    fn search_order<'a>(mutation: &str, args: &'a MutationArgs) -> Vec<(&'a str, Range<u64>)> {
+        let all_seeds = |name| (name, 0..args.seeds);
         if !args.scenario.is_empty() {
-            return args.scenario.iter().map(String::as_str).collect();
+            return args
+                .scenario
+                .iter()
+                .map(String::as_str)
+                .map(all_seeds)
+                .collect();
         }
-        let first = FIRST
-            .iter()
-            .filter(|(name, _)| *name == mutation.name())
-            .map(|(_, scenario)| *scenario);
-        let mut names: Vec<&str> = first.collect();
-        let others = if mutation.name().starts_with("fleet-") {
-            FLEETS
+        let known = KNOWN.lines().find_map(|row| {
+            let mut cells = row.split('|').map(str::trim);
+            cells.nth(1).filter(|name| *name == mutation)?;
+            Some((cells.nth(2)?, cells.next()?.parse::<u64>().ok()?))
+        });
+        let fallback = if mutation.starts_with("fleet-") {
+            FLEET_SCENARIOS
         } else {
-            SCENARIOS
+            ENGINE_SCENARIOS
         };
-        for name in others {
-            if !names.contains(name) {
-                names.push(name);
-            }
-        }
-        names
+        let first = known.map(|(name, _)| name);
+        let others = fallback.split(' ').filter(|name| Some(*name) != first);
+        let known = known.map(|(name, seed)| (name, seed..seed + 1));
+        known
+            .into_iter()
+            .chain(first.into_iter().chain(others).map(all_seeds))
+            .collect()
     }
 }

@@ -4,15 +4,14 @@ use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
 const WIDTH: usize = 30;
-const GAP: Duration = Duration::from_millis(100);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How far a number of runs has come.
 #[derive(Debug)]
 pub(super) struct Progress {
-    what: String,
-    all: usize,
+    label: String,
+    total: usize,
     done: usize,
-    bad: usize,
+    failed: usize,
     events: u64,
     began: Instant,
     drawn: Option<Instant>,
@@ -20,15 +19,13 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Nothing is done yet.
-    #[must_use]
-    pub(super) fn new(what: &str, all: usize) -> Self {
+    pub(super) fn new(label: &str, total: usize) -> Self {
         let shown = std::io::stderr().is_terminal();
         Self {
-            what: what.to_owned(),
-            all,
+            label: label.to_owned(),
+            total,
             done: 0,
-            bad: 0,
+            failed: 0,
             events: 0,
             began: Instant::now(),
             drawn: None,
@@ -36,13 +33,22 @@ impl Progress {
         }
     }
 
-    /// One run has ended.
-    pub(super) fn step(&mut self, events: u64, bad: bool) {
+    /// Only measures the time.
+    pub(super) fn hidden() -> Self {
+        Self {
+            shown: false,
+            ..Self::new("", 0)
+        }
+    }
+
+    pub(super) fn step(&mut self, events: u64, failed: bool) {
         self.done += 1;
         self.events += events;
-        self.bad += usize::from(bad);
+        self.failed += usize::from(failed);
         let now = Instant::now();
-        if self.shown && (self.drawn.is_none_or(|at| now >= at + GAP) || self.done == self.all) {
+        if self.shown
+            && (self.drawn.is_none_or(|at| now >= at + REDRAW_INTERVAL) || self.done == self.total)
+        {
             self.drawn = Some(now);
             // A terminal that cannot be written to is no reason to stop.
             let _ = write!(std::io::stderr(), "\r{}", self.line());
@@ -56,14 +62,14 @@ impl Progress {
         }
     }
 
-    /// Real seconds since the beginning.
+    /// Elapsed real time.
     #[must_use]
     pub(super) fn seconds(&self) -> f64 {
         self.began.elapsed().as_secs_f64()
     }
 
     fn line(&self) -> String {
-        let full = (WIDTH * self.done).checked_div(self.all).unwrap_or(WIDTH);
+        let full = (WIDTH * self.done).checked_div(self.total).unwrap_or(WIDTH);
         let bar: String = (0..WIDTH)
             .map(|at| if at < full { '#' } else { '.' })
             .collect();
@@ -72,15 +78,15 @@ impl Progress {
             #[expect(clippy::cast_precision_loss, reason = "an estimate")]
             done => format!(
                 ", {:.0} s left",
-                self.seconds() / done as f64 * self.all.saturating_sub(done) as f64
+                self.seconds() / done as f64 * self.total.saturating_sub(done) as f64
             ),
         };
         format!(
             "{} [{bar}] {}/{}, {} failed, {} M events{left} ",
-            self.what,
+            self.label,
             self.done,
-            self.all,
-            self.bad,
+            self.total,
+            self.failed,
             self.events / 1_000_000
         )
     }

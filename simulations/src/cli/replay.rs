@@ -1,8 +1,8 @@
-//! `replay`: one seed again, to read.
+//! `replay`: prints the trace of one seed.
 
 use super::args::ReplayArgs;
-use super::{Failure, scenario};
-use crate::faults::Plan;
+use super::shrink::Minimal;
+use super::{Failure, in_file, read_json, scenario};
 use crate::runner::{Extras, run};
 use crate::scenarios;
 use crate::time::Time;
@@ -12,7 +12,7 @@ use crate::tool::{diagram, pool};
 /// Runs the seed, prints what the filter shows, and the violation if there is one.
 pub(super) fn replay(args: &ReplayArgs) -> Result<(), Failure> {
     let scenario = scenario(&args.which)?;
-    // Of a swarm the seed's own profile has the number of nodes.
+    // A swarm draws the number of nodes from the seed.
     let nodes = scenarios::drawn(&scenario, args.seed).nodes;
     if let Some(node) = args.node.iter().find(|node| **node >= nodes) {
         return Err(Failure::Input(format!(
@@ -38,22 +38,16 @@ pub(super) fn replay(args: &ReplayArgs) -> Result<(), Failure> {
         until: args.until.map(seconds),
     };
     let recorder = Recorder::new(filter);
-    let plan = args.only.as_ref().map(|path| plan(path)).transpose()?;
-    let (plan, skip) = plan.map_or((None, std::collections::BTreeSet::new()), |small| {
-        (Some(small.plan), small.skip)
-    });
+    let minimal: Option<Minimal> = args.only.as_deref().map(read_json).transpose()?;
     let extras = Extras {
         checkers: vec![Box::new(recorder.clone())],
-        plan,
-        skip,
-        ..Extras::default()
+        ..minimal.map(Minimal::extras).unwrap_or_default()
     };
     let ended = pool::guarded(|| run(&scenario, args.seed, extras));
     let records = recorder.take();
     if let Some(path) = &args.svg {
         let svg = diagram::svg(nodes, &entries(&records));
-        std::fs::write(path, svg)
-            .map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?;
+        std::fs::write(path, svg).map_err(in_file(path))?;
         println!("written: {} ({} lines)", path.display(), records.len());
     } else if args.diagram {
         print!("{}", diagram::text(nodes, &entries(&records)));
@@ -79,22 +73,6 @@ pub(super) fn replay(args: &ReplayArgs) -> Result<(), Failure> {
             it.checker, it.at, it.what
         ))),
     }
-}
-
-/// What `shrink` writes: the faults that are left, and the writes that are left out.
-#[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
-pub(super) struct Small {
-    /// The faults.
-    pub(super) plan: Plan,
-    /// Writes left out: client and number.
-    pub(super) skip: std::collections::BTreeSet<(usize, u64)>,
-}
-
-fn plan(path: &std::path::Path) -> Result<Small, Failure> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?;
-    serde_json::from_str(&text)
-        .map_err(|error| Failure::Input(format!("{}: {error}", path.display())))
 }
 
 fn seconds(seconds: f64) -> Time {

@@ -4,54 +4,82 @@ use std::ops::Range;
 
 use super::args::{ReportArgs, RunArgs};
 use super::progress::Progress;
-use super::{Failure, replay_command, scenario};
+use super::{Failure, in_file, read_json, replay_command, scenario, write_json};
 use crate::observe::{Checker, Violation};
 use crate::runner::{Extras, Outcome, run as run_seed};
 use crate::scenario::Scenario;
+use crate::scenarios;
 use crate::tool::measure::Measure;
 use crate::tool::pool;
 use crate::tool::report::{Report, SampleSet, Samples};
 
-/// Runs the seeds, stops at the first violation unless told to go on, and says how to see it.
+/// The value of `run --scenario` that selects every built-in scenario.
+const ALL: &str = "all";
+/// With [`ALL`], a scenario gets up to this many further seeds to reach its coverage marks.
+const EXTRA_SEEDS: u64 = 100;
+
+/// Runs the seeds, and prints a replay command for each violation.
 pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
-    let scenario = scenario(&args.which)?;
     let seeds = args.fresh.map_or_else(|| args.seeds.clone(), fresh);
     if args.fresh.is_some() {
         println!("fresh seeds: {}..{}", seeds.start, seeds.end);
     }
+    if args.which.scenario == ALL {
+        return run_each(&scenarios::all(), &seeds, args.jobs, args.keep_going);
+    }
+    let scenario = scenario(&args.which)?;
     let report = many(&scenario, seeds, args.jobs, args.keep_going);
     print!("{}", report.text());
     verdict(&scenario, &args.which.scenario, &report)
 }
 
-/// As `run`, to the end, with the samples in files.
+/// Runs the scenarios in parallel and the seeds of each in order, so that the number of cores does not change which seeds run.
+fn run_each(
+    scenarios: &[Scenario],
+    seeds: &Range<u64>,
+    jobs: Option<usize>,
+    keep_going: bool,
+) -> Result<(), Failure> {
+    let cover = |scenario: &Scenario| {
+        let extended = seeds.start..seeds.end.saturating_add(EXTRA_SEEDS);
+        many_while(scenario, extended, 1, Progress::hidden(), |report| {
+            let unfinished =
+                report.runs < seeds.end - seeds.start || !scenario.missed(&report.marks).is_empty();
+            unfinished && (keep_going || report.violations.is_empty())
+        })
+    };
+    let (items, mut failed): (Vec<_>, Vec<_>) = (scenarios.iter().collect(), Vec::new());
+    pool::run(
+        &items,
+        jobs.unwrap_or_else(pool::cores),
+        cover,
+        |scenario, report| {
+            let result = report.map_err(Failure::Found).and_then(|report| {
+                println!("{}", report.text().lines().next().unwrap_or_default());
+                verdict(scenario, &scenario.name, &report)
+            });
+            failed.extend(result.err().map(|it| format!("{}: {it}", scenario.name)));
+            true
+        },
+    );
+    if failed.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Found(failed.join("\n")))
+    }
+}
+
+/// Runs all seeds, writes the report files and compares the metrics with a baseline.
 pub(super) fn report(args: &ReportArgs) -> Result<(), Failure> {
     let scenario = scenario(&args.which)?;
-    let input =
-        |what: String| move |error: std::io::Error| Failure::Input(format!("{what}: {error}"));
-    let baseline: Option<Report> = match &args.baseline {
-        None => None,
-        Some(path) => {
-            let text = std::fs::read_to_string(path).map_err(input(path.display().to_string()))?;
-            Some(
-                serde_json::from_str(&text)
-                    .map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?,
-            )
-        }
-    };
+    let baseline: Option<Report> = args.baseline.as_deref().map(read_json).transpose()?;
     let report = many(&scenario, args.seeds.clone(), args.jobs, true);
     print!("{}", report.text());
-    std::fs::create_dir_all(&args.out).map_err(input(args.out.display().to_string()))?;
-    let json =
-        serde_json::to_string_pretty(&report).map_err(|error| Failure::Input(error.to_string()))?;
-    for (name, text) in [
-        ("report.json", json),
-        ("report.html", report.html(baseline.as_ref())),
-    ] {
-        let path = args.out.join(name);
-        std::fs::write(&path, text).map_err(input(path.display().to_string()))?;
-        println!("written: {}", path.display());
-    }
+    std::fs::create_dir_all(&args.out).map_err(in_file(&args.out))?;
+    let (json, html) = (args.out.join("report.json"), args.out.join("report.html"));
+    write_json(&json, &report)?;
+    std::fs::write(&html, report.html(baseline.as_ref())).map_err(in_file(&html))?;
+    println!("written: {}\nwritten: {}", json.display(), html.display());
     verdict(&scenario, &args.which.scenario, &report)?;
     let worse = baseline
         .map(|baseline| report.worse_than(&baseline))
@@ -66,7 +94,7 @@ pub(super) fn report(args: &ReportArgs) -> Result<(), Failure> {
     }
 }
 
-/// Seeds by the time of day: other ones at each run.
+/// Seeds derived from the current time.
 fn fresh(count: u64) -> Range<u64> {
     let since = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -75,7 +103,7 @@ fn fresh(count: u64) -> Range<u64> {
     first..first + count
 }
 
-/// `name` is what the scenario was asked for by: perhaps a file.
+/// `name` is the `--scenario` argument, which may be a path.
 fn verdict(scenario: &Scenario, name: &str, report: &Report) -> Result<(), Failure> {
     for (seed, checker, what) in &report.violations {
         eprintln!(
@@ -100,101 +128,98 @@ fn verdict(scenario: &Scenario, name: &str, report: &Report) -> Result<(), Failu
     }
 }
 
-/// One seed with its samples; a panic is a violation.
-fn one(scenario: &Scenario, seed: u64) -> (Result<Outcome, Violation>, Samples) {
-    one_with(scenario, seed, Vec::new())
-}
-
-/// The same, with more checkers.
-pub(super) fn one_with(
+/// Runs one seed with further checkers, and returns its samples.
+pub(super) fn measured_run(
     scenario: &Scenario,
     seed: u64,
     mut checkers: Vec<Box<dyn Checker>>,
-) -> (Result<Outcome, Violation>, Samples) {
+) -> (Outcome, Samples) {
     let measure = Measure::default();
     checkers.push(Box::new(measure.clone()));
-    let ended = pool::guarded(|| {
-        run_seed(
-            scenario,
-            seed,
-            Extras {
-                checkers,
-                ..Extras::default()
-            },
-        )
-    });
-    match ended {
-        Ok(outcome) => {
-            let samples = measure.samples(outcome.equal_after);
-            (Ok(outcome), samples)
-        }
-        Err(what) => (
-            Err(Violation {
-                checker: "panic",
-                at: crate::time::Time::ZERO,
-                what,
-            }),
-            Samples::new(),
-        ),
-    }
+    let extras = Extras {
+        checkers,
+        ..Extras::default()
+    };
+    let outcome = run_seed(scenario, seed, extras);
+    let samples = measure.samples(outcome.equal_after);
+    (outcome, samples)
 }
 
-/// Runs many seeds side by side.
+/// Runs seeds in parallel, up to the first violation unless `keep_going`.
 pub(super) fn many(
     scenario: &Scenario,
     seeds: Range<u64>,
     jobs: Option<usize>,
     keep_going: bool,
 ) -> Report {
-    let seeds: Vec<u64> = seeds.collect();
-    let mut progress = Progress::new(&scenario.name, seeds.len());
-    let mut report = Report {
-        scenario: scenario.name.clone(),
-        ..Report::default()
-    };
-    let mut gathering = SampleSet::default();
-    pool::run(
-        &seeds,
-        jobs.unwrap_or_else(pool::cores),
-        |seed| one(scenario, seed),
-        |seed, ended| {
-            let (outcome, samples) =
-                ended.unwrap_or_else(|what| (Err(panicked(what)), Samples::new()));
-            report.runs += 1;
-            gathering.add(samples);
-            let (events, violation) = match outcome {
-                Ok(outcome) => {
-                    for (mark, times) in outcome.marks {
-                        *report.marks.entry(mark.to_owned()).or_default() += times;
-                    }
-                    (outcome.events, outcome.violation)
+    let progress = Progress::new(&scenario.name, seeds.clone().count());
+    let jobs = jobs.unwrap_or_else(pool::cores);
+    many_while(scenario, seeds, jobs, progress, |report| {
+        keep_going || report.violations.is_empty()
+    })
+}
+
+/// Starts further seeds while `proceed` holds. A panic counts as a violation.
+fn many_while(
+    scenario: &Scenario,
+    seeds: Range<u64>,
+    jobs: usize,
+    mut progress: Progress,
+    proceed: impl Fn(&Report) -> bool + Sync,
+) -> Report {
+    let (mut report, mut all_samples) = (Report::default(), SampleSet::default());
+    let job = |seed| measured_run(scenario, seed, Vec::new());
+    pool::run(&seeds.collect::<Vec<_>>(), jobs, job, |seed, ended| {
+        let (events, violation) = match ended {
+            Ok((outcome, samples)) => {
+                all_samples.add(samples);
+                for (mark, times) in outcome.marks {
+                    *report.marks.entry(mark.to_owned()).or_default() += times;
                 }
-                Err(violation) => (0, Some(violation)),
-            };
-            report.events += events;
-            progress.step(events, violation.is_some());
-            let found = violation.is_some();
-            report.violations.extend(violation.map(|it| {
-                (
-                    seed,
-                    it.checker.to_owned(),
-                    format!("{} (at {} s)", it.what, it.at),
-                )
-            }));
-            keep_going || !found
-        },
-    );
+                let describe =
+                    |it: Violation| (it.checker, format!("{} (at {} s)", it.what, it.at));
+                (outcome.events, outcome.violation.map(describe))
+            }
+            Err(what) => (0, Some(("panic", what))),
+        };
+        report.runs += 1;
+        report.events += events;
+        progress.step(events, violation.is_some());
+        let violation = violation.map(|(checker, what)| (seed, checker.to_owned(), what));
+        report.violations.extend(violation);
+        proceed(&report)
+    });
     progress.end();
+    report.scenario.clone_from(&scenario.name);
     report.seconds = progress.seconds();
-    report.metrics = gathering.metrics();
+    report.metrics = all_samples.metrics();
     report.violations.sort();
     report
 }
 
-fn panicked(what: String) -> Violation {
-    Violation {
-        checker: "panic",
-        at: crate::time::Time::ZERO,
-        what,
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_all_scenarios_reports_each_violation_and_unreached_mark() {
+        let scenario = |name: &str, script: &str, mark: &str| {
+            let mut scenario = scenarios::load("m01").unwrap();
+            (scenario.name, scenario.reached) = (name.into(), vec![mark.into()]);
+            scenario.script.push_str(script);
+            scenario
+        };
+        let all = [
+            scenario("wrong", "end /missing = a", "blocks_from_others"),
+            scenario("right", "", "blocks_from_others"),
+            scenario("shallow", "", "power-loss"),
+        ];
+        assert_eq!(
+            run_each(&all, &(0..2), Some(1), false)
+                .unwrap_err()
+                .to_string(),
+            "wrong: 1 of 1 seeds have a violation\n\
+             shallow: none of 102 seeds reached these coverage marks of shallow: power-loss"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! `scale`: how things grow with the number of nodes, databases or members of a fleet.
+//! `scale`: how time, traffic and memory grow with the number of nodes, databases or members of a fleet.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,58 +10,56 @@ use hoarder_proto::registry::registry_id;
 use serde::Serialize;
 
 use super::args::ScaleArgs;
-use super::run::one_with;
-use super::{Failure, scenario};
+use super::run::measured_run;
+use super::{Failure, write_json};
 use crate::observe::{Checker, Observation, WorldView};
 use crate::random::Random;
 use crate::scenario::Scenario;
 use crate::time::Time;
-use crate::tool::plot::{quantile, short};
+use crate::tool::plot::{as_f64, quantile, short};
+use crate::tool::pool;
 
 const MAX_NODES: usize = 1_000;
 const MAX_DATABASES: usize = 10_000;
 const MAX_MEMBERS: usize = 100;
-/// Databases of a fleet for each of its members.
 const DATABASES_PER_MEMBER: usize = 2;
-/// So many databases per node are placed in thought where all nodes keep all.
+/// Databases per node in the hypothetical placement of a cluster without a fleet.
 const PLACED_PER_NODE: usize = 10;
 
-/// One size.
+/// One row of the table.
 #[derive(Debug, Serialize)]
 struct Size {
     nodes: usize,
-    /// Of the nodes, members of a fleet that places its databases; 0 where every node keeps every database.
+    /// 0 without a fleet, where every node keeps every database.
     members: usize,
     databases: usize,
     events: u64,
-    /// From the last write to equality.
+    /// Time from the last write to convergence.
     equal_after_s: Option<f64>,
-    /// What a write costs at each node that it goes to.
+    /// Network bytes per write and replica.
     bytes_per_write: f64,
-    /// What each node sent, on average, in frames and gossip.
+    /// Mean bytes sent, in frames and gossip.
     bytes_per_node: u64,
     placement: Balance,
-    /// Memory of this program, all nodes together.
+    /// Peak memory of the whole process.
     memory_mib: u64,
     seconds: f64,
 }
 
-/// How evenly databases are spread: of the holders that each node is, the least, the mean and the most.
+/// The minimum, mean and maximum number of databases per node.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 struct Balance {
     databases: usize,
     least: u64,
     mean: f64,
     most: u64,
-    /// The share of databases that get another holder when one node goes, in percent.
+    /// The share of databases that move when one node fails.
     moved_percent: f64,
 }
 
 /// Runs a light workload at each size, without faults.
 pub(super) fn scale(args: &ScaleArgs) -> Result<(), Failure> {
-    let base = scenario(&super::args::Which {
-        scenario: "scale".to_owned(),
-    })?;
+    let base = crate::scenarios::load("scale").map_err(Failure::Input)?;
     let mut sizes: Vec<(usize, usize, usize)> =
         args.nodes.iter().map(|nodes| (*nodes, 0, 1)).collect();
     sizes.extend(args.databases.iter().map(|databases| (3, 0, *databases)));
@@ -95,7 +93,7 @@ pub(super) fn scale(args: &ScaleArgs) -> Result<(), Failure> {
         )));
     }
     println!(
-        "| nodes | members | databases | events | equal after | bytes per write | bytes per node | holders per node | moved at a death | memory | real time |"
+        "| nodes | members | databases | events | equal after | bytes per write | bytes per node | holders per node | moved on a failure | memory | real time |"
     );
     println!("| ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
     let mut table = Vec::new();
@@ -109,10 +107,7 @@ pub(super) fn scale(args: &ScaleArgs) -> Result<(), Failure> {
         table.push(size);
     }
     if let Some(path) = &args.out {
-        let text = serde_json::to_string_pretty(&table)
-            .map_err(|error| Failure::Input(error.to_string()))?;
-        std::fs::write(path, text)
-            .map_err(|error| Failure::Input(format!("{}: {error}", path.display())))?;
+        write_json(path, &table)?;
     }
     Ok(())
 }
@@ -143,20 +138,20 @@ impl Size {
     }
 }
 
-/// Every node keeps every database; where they would be in a fleet is computed besides.
+/// A cluster in which every node keeps every database.
 fn run(base: &Scenario, nodes: usize, databases: usize, seed: u64) -> Result<Size, Failure> {
     let mut light = Scenario {
         nodes,
         databases,
         ..base.clone()
     };
-    // Every database has something to do, within the time that there is.
+    // Enough clients and operations to write to every database in time.
     light.workload.clients = nodes.max(databases / 100).clamp(4, 64);
     light.workload.operations = light.workload.operations.max(databases as u64);
     measured(&light, seed)
 }
 
-/// A fleet that places its databases by itself, and clients that ask any member.
+/// A fleet whose clients call any member.
 fn fleet(base: &Scenario, members: usize, seed: u64) -> Result<Size, Failure> {
     let mut light = Scenario {
         nodes: members,
@@ -183,14 +178,13 @@ fn measured(light: &Scenario, seed: u64) -> Result<Size, Failure> {
     let failed =
         |what: String| Failure::Found(format!("{nodes} nodes, {databases} databases: {what}"));
     let placed = Placed::default();
-    let (outcome, samples) = one_with(light, seed, vec![Box::new(placed.clone())]);
-    let outcome = outcome.map_err(|it| failed(it.what))?;
+    let run = || measured_run(light, seed, vec![Box::new(placed.clone())]);
+    let (outcome, samples) = pool::guarded(run).map_err(failed)?;
     if let Some(it) = outcome.violation {
         return Err(failed(format!("{}: {}", it.checker, it.what)));
     }
     let bytes = |name: &str| outcome.marks.get(name).copied().unwrap_or(0);
-    #[expect(clippy::cast_precision_loss, reason = "a figure for the eye")]
-    let equal_after_s = outcome.equal_after.map(|time| time.0 as f64 / 1e6);
+    let equal_after_s = outcome.equal_after.map(|time| as_f64(time.0) / 1e6);
     let held = std::mem::take(&mut *placed.0.borrow_mut());
     Ok(Size {
         nodes,
@@ -215,7 +209,7 @@ fn measured(light: &Scenario, seed: u64) -> Result<Size, Failure> {
     })
 }
 
-/// A checker that finds nothing: how many databases each node keeps in the end.
+/// Records how many databases each node holds at the end.
 #[derive(Debug, Clone, Default)]
 struct Placed(Rc<RefCell<Vec<u64>>>);
 
@@ -242,7 +236,7 @@ impl Checker for Placed {
     }
 }
 
-/// How evenly databases are spread by rendezvous hashing: as the fleet has done it, or as one of these nodes would.
+/// The balance of rendezvous hashing: observed in a fleet, otherwise computed.
 fn balance(
     nodes: usize,
     databases: usize,
@@ -267,26 +261,23 @@ fn balance(
         .collect();
     let mut without = candidates.clone();
     peers.first().map(|peer| without.remove(peer));
-    let mut thought: BTreeMap<_, u64> = peers.iter().map(|peer| (*peer, 0)).collect();
+    let mut computed: BTreeMap<_, u64> = peers.iter().map(|peer| (*peer, 0)).collect();
     let mut moved = 0;
     for id in &ids {
         let now = desired(id, &candidates, holders);
         for peer in &now {
-            *thought.entry(*peer).or_default() += 1;
+            *computed.entry(*peer).or_default() += 1;
         }
         moved += u64::from(now != desired(id, &without, holders));
     }
     let per_node: Vec<u64> = if fleet {
         held.to_vec()
     } else {
-        thought.into_values().collect()
+        computed.into_values().collect()
     };
     let all: u64 = per_node.iter().sum();
-    #[expect(clippy::cast_precision_loss, reason = "figures for the eye")]
-    let (mean, moved_percent) = (
-        all as f64 / nodes.max(1) as f64,
-        moved as f64 * 100.0 / ids.len().max(1) as f64,
-    );
+    let mean = as_f64(all) / as_f64(nodes.max(1) as u64);
+    let moved_percent = as_f64(moved) * 100.0 / as_f64(ids.len().max(1) as u64);
     let (least, most) = (
         per_node.iter().min().copied().unwrap_or(0),
         per_node.iter().max().copied().unwrap_or(0),
@@ -300,7 +291,7 @@ fn balance(
     }
 }
 
-/// The most memory that this program has had; 0 where the system does not say.
+/// The peak resident memory; 0 if the system does not report it.
 fn memory_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status
@@ -319,14 +310,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn databases_are_spread_evenly_and_few_move_at_a_death() {
+    fn databases_are_spread_evenly_and_few_move_when_a_node_fails() {
         let spread = balance(20, 2_000, false, 2, 1, &[]);
         assert_eq!(spread.databases, 2_000);
         assert!(
             (spread.mean - 200.0).abs() < 1e-9 && spread.least > 140 && spread.most < 260,
             "{spread:?}"
         );
-        // Two in twenty of the holders were its own.
+        // The failed node held two in twenty databases.
         assert!(
             spread.moved_percent > 5.0 && spread.moved_percent < 15.0,
             "{spread:?}"
@@ -334,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_fleet_holds_is_counted() {
+    fn fleet_balance_uses_the_observed_placement() {
         let held = balance(3, 4, true, 2, 1, &[2, 3, 3]);
         assert_eq!((held.least, held.most), (2, 3));
     }
