@@ -9,10 +9,10 @@ use simulations::time::Time;
 use simulations::world::World;
 
 const WRITERS: u64 = 500;
-const BLOCKS_OF_EACH: u64 = 100;
+const BLOCKS_PER_WRITER: u64 = 100;
 const CHAIN: u64 = 200_000;
 
-/// The blocks of one writer who knows nobody else, one after the other.
+/// A chain of one writer's blocks, concurrent with all others.
 fn branch(database: DatabaseId, writer: u64, count: u64) -> Vec<Block> {
     let signer = FakeSigner([1; 32]);
     let author = Author {
@@ -53,7 +53,7 @@ fn branch(database: DatabaseId, writer: u64, count: u64) -> Vec<Block> {
         .collect()
 }
 
-/// One node has the blocks, the next gets them from it, and a third from that one.
+/// Replicates the blocks along a line of three nodes.
 fn spread(name: &str, make: impl Fn(DatabaseId) -> Vec<Block>) {
     let scenario = Scenario {
         nodes: 3,
@@ -93,10 +93,10 @@ fn spread(name: &str, make: impl Fn(DatabaseId) -> Vec<Block>) {
     assert_eq!(world.violation(), None, "{name}");
     assert!(
         all(&world) && world.all_equal(),
-        "{name}: not equal after {until} s"
+        "{name}: no convergence after {until} s"
     );
     let frames = world.counters().get("frames_sent").copied().unwrap_or(0);
-    // Acknowledgements of durable entries included; no question for each block.
+    // Blocks are not requested one by one. The count includes acknowledgements.
     assert!(
         frames < blocks.len() as u64 / 4 + 500,
         "{name}: {frames} frames for {} blocks",
@@ -106,13 +106,13 @@ fn spread(name: &str, make: impl Fn(DatabaseId) -> Vec<Block>) {
 
 #[test]
 #[ignore = "slow"]
-fn r21_very_many_concurrent_writers_and_a_long_chain() {
+fn r21_many_concurrent_writers_and_a_long_chain_replicate_in_few_frames() {
     spread("writers", |database| {
         let mut branches: Vec<_> = (0..WRITERS)
-            .map(|writer| branch(database, writer, BLOCKS_OF_EACH).into_iter())
+            .map(|writer| branch(database, writer, BLOCKS_PER_WRITER).into_iter())
             .collect();
-        // Turn by turn, as they would come.
-        (0..BLOCKS_OF_EACH)
+        // Interleave the writers.
+        (0..BLOCKS_PER_WRITER)
             .flat_map(|_| {
                 branches
                     .iter_mut()

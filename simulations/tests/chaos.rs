@@ -1,4 +1,4 @@
-//! A few seeds of everything, and what must be so of any run.
+//! Random faults in clusters without a fleet.
 
 use simulations::runner::{Extras, run};
 use simulations::scenarios::load;
@@ -24,7 +24,7 @@ fn invariants_hold_under_random_faults() {
 }
 
 #[test]
-fn a_run_without_its_faults_and_writes_still_ends_well() {
+fn run_without_faults_and_writes_passes() {
     let scenario = load("chaos").unwrap();
     let plan = simulations::faults::Plan::default();
     let skip = (0..8)
@@ -44,7 +44,7 @@ fn a_run_without_its_faults_and_writes_still_ends_well() {
 }
 
 #[test]
-fn a_mark_that_no_seed_reached_is_missed() {
+fn unreached_coverage_mark_is_reported() {
     let mut scenario = load("calm").unwrap();
     scenario.workload.operations = 10;
     scenario.reached = vec!["blocks_from_others".to_owned(), "power-loss".to_owned()];

@@ -38,7 +38,7 @@ fn service_continues_under_any_single_fault() {
 
 #[test]
 fn liveness_checker_reports_outages_copies_and_flapping() {
-    for (script, says) in [
+    for (script, message) in [
         (
             "quorum 2\nexpect plain 1\n6 down h0\n6 down h1",
             "did not succeed within",
@@ -52,7 +52,7 @@ fn liveness_checker_reports_outages_copies_and_flapping() {
             ..load("failover-kill").unwrap()
         };
         let violation = run(&scenario, 0, Extras::default()).violation.unwrap();
-        assert!(violation.what.contains(says), "{violation:?}");
+        assert!(violation.what.contains(message), "{violation:?}");
     }
 }
 
@@ -70,16 +70,6 @@ fn delayed_delete_is_unconfirmed_and_does_not_remove_a_later_put() {
     );
 }
 
-macro_rules! cases {
-    ($($(#[$attribute:meta])* $name:ident $scenario:literal)*) => {
-        $(#[test]
-        $(#[$attribute])*
-        fn $name() {
-            check($scenario, 0..SEEDS);
-        })*
-    };
-}
-
 #[test]
 #[ignore = "slow"]
 fn invariants_hold_in_edge_case_scenarios() {
@@ -87,12 +77,9 @@ fn invariants_hold_in_edge_case_scenarios() {
         "fewer", "more", "half", "split", "joiner", "late", "empty", "race", "retry",
     ];
     for name in edge_cases.map(|name| format!("fleet-{name}")) {
-        check(&name, 0..SEEDS);
+        check(&name, 0..2);
     }
 }
-
-/// Each situation is run under so many seeds here; `simulations run` tries more.
-const SEEDS: u64 = 2;
 
 cases! {
     listings_and_siblings_observe_confirmed_writes "readers-recency"

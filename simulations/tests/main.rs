@@ -1,10 +1,17 @@
-//! Scenarios as tests: each case from faults of other systems, and a little chaos at every run.
+//! Scenarios as named tests. `make sim` runs every scenario on further seeds.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "what tests are built from"
-)]
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "test helpers")]
+
+/// One test for each scenario, on two seeds.
+macro_rules! cases {
+    ($($(#[$attribute:meta])* $name:ident $scenario:literal)*) => {
+        $(#[test]
+        $(#[$attribute])*
+        fn $name() {
+            crate::check($scenario, 0..2);
+        })*
+    };
+}
 
 mod cases;
 mod cases_wide;
@@ -18,15 +25,14 @@ use std::ops::Range;
 use simulations::runner::{Extras, run};
 use simulations::scenarios::load;
 
-/// Where these seeds do not take the ways that a scenario names, so many further ones may.
-const MORE: u64 = 20;
+/// A scenario gets up to this many further seeds to reach its coverage marks.
+const EXTRA_SEEDS: u64 = 20;
 
-/// Runs a scenario: no seed may find anything, and together they must take the ways that it names. Which one does changes with
-/// every change of what is sent.
+/// Every seed must converge without a violation, and together they must reach the scenario's coverage marks.
 fn check(name: &str, seeds: Range<u64>) {
     let scenario = load(name).unwrap_or_else(|what| panic!("{what}"));
     let mut marks = BTreeMap::new();
-    for seed in seeds.start..seeds.end + MORE {
+    for seed in seeds.start..seeds.end + EXTRA_SEEDS {
         if seed >= seeds.end && scenario.missed(&marks).is_empty() {
             return;
         }
@@ -34,7 +40,7 @@ fn check(name: &str, seeds: Range<u64>) {
         assert_eq!(outcome.violation, None, "scenario {name}, seed {seed}");
         assert!(
             outcome.equal_after.is_some(),
-            "scenario {name}, seed {seed}: never equal"
+            "scenario {name}, seed {seed}: no convergence"
         );
         for (mark, times) in outcome.marks {
             *marks.entry(mark).or_default() += times;
@@ -43,6 +49,6 @@ fn check(name: &str, seeds: Range<u64>) {
     assert_eq!(
         scenario.missed(&marks),
         [""; 0],
-        "scenario {name}: no seed took these ways"
+        "scenario {name}: unreached coverage marks"
     );
 }

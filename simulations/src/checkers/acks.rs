@@ -12,7 +12,6 @@ use crate::time::Time;
 /// An acknowledgement that was queued when its replica was deleted goes out within this time.
 const QUEUED: Time = Time::ms(1);
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Acks {
     /// When each replica was last deleted, and what it had synced.
@@ -27,13 +26,8 @@ impl Check for Acks {
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         if let Observation::Fleet(FleetObservation::Released { node, database }) = seen {
             let copy = model.copy(*node, *database);
-            self.deleted.insert(
-                (*node, *database),
-                (
-                    model.now,
-                    copy.order.iter().take(copy.said_synced).copied().collect(),
-                ),
-            );
+            let synced = copy.order.iter().take(copy.said_synced).copied().collect();
+            self.deleted.insert((*node, *database), (model.now, synced));
         }
         let Observation::Acked {
             node,
@@ -49,20 +43,11 @@ impl Check for Acks {
             .deleted
             .get(&(*node, *database))
             .filter(|(at, _)| model.now <= *at + QUEUED);
-        for (replica, seq) in *durable {
-            let dot = Dot {
-                replica: *replica,
-                seq: *seq,
-            };
+        for &(replica, seq) in *durable {
+            let dot = Dot { replica, seq };
             let queued = deleted.is_some_and(|(_, synced)| synced.contains(&dot));
-            if !queued
-                && !copy
-                    .order
-                    .iter()
-                    .take(copy.said_synced)
-                    .rev()
-                    .any(|known| *known == dot)
-            {
+            let synced = copy.order.iter().take(copy.said_synced);
+            if !queued && !synced.rev().any(|known| *known == dot) {
                 return Err(format!(
                     "n{node} acknowledges {dot} as durable before the fsync completed"
                 ));

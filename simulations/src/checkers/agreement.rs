@@ -3,7 +3,6 @@
 use super::{Check, Model, Verdict};
 use crate::observe::{NodeId, Observation, WorldView};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Agreement {
     reports: u64,

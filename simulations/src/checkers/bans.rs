@@ -4,11 +4,10 @@ use super::{Check, Model, Verdict};
 use crate::faults::number_of;
 use crate::observe::Observation;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Bans {
-    /// Somebody's words were changed, so that verdicts may be just.
-    liars: bool,
+    /// A fault has tampered with frames, so a ban may be justified.
+    tampered: bool,
 }
 
 impl Check for Bans {
@@ -19,11 +18,11 @@ impl Check for Bans {
     fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
         match seen {
             Observation::Fault { number, .. } => {
-                let liars = ["hostile-peer", "corrupt-frame"];
-                self.liars |= liars.iter().any(|name| number_of(name) == Some(*number));
+                let faults = ["hostile-peer", "corrupt-frame"];
+                self.tampered |= faults.iter().any(|name| number_of(name) == Some(*number));
                 Ok(())
             }
-            Observation::CutOff { node, what } if !self.liars => {
+            Observation::CutOff { node, what } if !self.tampered => {
                 Err(format!("n{node} disconnects an honest peer: {what}"))
             }
             _ => Ok(()),

@@ -8,10 +8,9 @@ use crdt::{Change, Key, OpOutcome};
 use super::{Check, Model, Verdict};
 use crate::observe::Observation;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Batches {
-    /// Everything that anybody asked to put at a key.
+    /// Every value that a client submitted for each key.
     values: BTreeMap<Key, BTreeSet<Bytes>>,
 }
 

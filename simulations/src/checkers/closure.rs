@@ -5,7 +5,6 @@ use crdt::DatabaseId;
 use super::{Check, Copy, Merging, Model, Verdict, needs};
 use crate::observe::NodeId;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Closure;
 
@@ -15,12 +14,7 @@ impl Check for Closure {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
-        let Merging {
-            node,
-            block,
-            before,
-            ..
-        } = *merging;
+        let (node, block, before) = (merging.node, merging.block, merging.before);
         if block.database() != merging.database {
             return Err(format!(
                 "n{node} merges {} into the wrong database",

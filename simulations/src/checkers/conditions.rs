@@ -1,5 +1,4 @@
-//! A conditional write is done only where its condition holds, and refused only where it does not; what is refused leaves
-//! no trace.
+//! A conditional write is applied only if its condition holds, and refused only if it does not. A refused write leaves no trace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,20 +8,19 @@ use kvdb_proto::engine::types::WriteError;
 use super::{Check, Merging, Model, Verdict};
 use crate::observe::{ClientId, NodeId, Observation};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Conditions {
-    /// Whether anybody has asked under a condition: else there is nothing to look at.
+    /// Whether any write had a condition.
     any: bool,
-    /// The winners that each block found at its keys when it was made.
+    /// The winners that each block found at its keys when it was created.
     found: BTreeMap<(DatabaseId, Dot), BTreeMap<Key, Option<Dot>>>,
     /// How often each key was touched on each node.
     touched: BTreeMap<(NodeId, Key), u64>,
-    /// What a client found when it asked, and how often the key had been touched.
+    /// The key, its write count and its winner when each request arrived.
     asked: BTreeMap<(ClientId, RequestId), (Key, u64, Option<Dot>)>,
-    /// Refused and not asked again.
+    /// Refused requests that were not retried.
     refused: BTreeSet<(NodeId, RequestId)>,
-    done: u64,
+    judged: u64,
 }
 
 impl Check for Conditions {
@@ -34,22 +32,15 @@ impl Check for Conditions {
         if !self.any {
             return Ok(());
         }
-        let Merging {
-            node,
-            block,
-            before,
-            local,
-            wall,
-            ..
-        } = *merging;
+        let (node, block, before) = (merging.node, merging.block, merging.before);
         for op in block.ops() {
             *self.touched.entry((node, op.key.clone())).or_default() += 1;
         }
-        if local {
+        if merging.local {
             let found = block
                 .ops()
                 .iter()
-                .map(|op| (op.key.clone(), before.winner(&op.key, wall)))
+                .map(|op| (op.key.clone(), before.winner(&op.key, merging.wall)))
                 .collect();
             self.found.insert((merging.database, block.dot()), found);
             if let Some(answer) = block
@@ -91,7 +82,7 @@ impl Check for Conditions {
                     .get(&(*node, op.key.clone()))
                     .copied()
                     .unwrap_or(0);
-                // Expired or not is the clock's to say, which goes on.
+                // A value with an expiry can stop being the winner without a write.
                 let copy = model.copy(*node, *database);
                 let plain = copy
                     .alive
@@ -122,13 +113,13 @@ impl Check for Conditions {
                     };
                     match answer {
                         Ok(written) if written.ops.get(at) != Some(&OpOutcome::Repeated) => {
-                            self.done += 1;
+                            self.judged += 1;
                             self.held(*node, *database, &op.key, condition, written.dot)?;
                         }
                         Err(WriteError::Refused(WriteRefusal::Condition { key, current }))
                             if *key == op.key =>
                         {
-                            self.done += 1;
+                            self.judged += 1;
                             self.refused.insert((*node, *request));
                             self.failed(*node, condition, *current, asked.as_ref())?;
                         }
@@ -142,7 +133,14 @@ impl Check for Conditions {
     }
 
     fn marks(&self) -> Vec<(&'static str, u64)> {
-        vec![("conditions_judged", self.done)]
+        vec![("conditions_judged", self.judged)]
+    }
+}
+
+fn holds(condition: Condition, winner: Option<Dot>) -> bool {
+    match condition {
+        Condition::IfAbsent => winner.is_none(),
+        Condition::IfMatch(dot) => winner == Some(dot),
     }
 }
 
@@ -158,11 +156,7 @@ impl Conditions {
         let Some(found) = dot.and_then(|dot| self.found.get(&(database, dot))?.get(key)) else {
             return Ok(());
         };
-        let holds = match condition {
-            Condition::IfAbsent => found.is_none(),
-            Condition::IfMatch(must) => *found == Some(must),
-        };
-        if holds {
+        if holds(condition, *found) {
             Ok(())
         } else {
             Err(format!(
@@ -178,11 +172,7 @@ impl Conditions {
         current: Option<Dot>,
         asked: Option<&(Key, u64, Option<Dot>)>,
     ) -> Verdict {
-        let holds = |winner: Option<Dot>| match condition {
-            Condition::IfAbsent => winner.is_none(),
-            Condition::IfMatch(must) => winner == Some(must),
-        };
-        if holds(current) {
+        if holds(condition, current) {
             return Err(format!(
                 "n{node} refuses a write under {condition:?}, but reports the winner {current:?}"
             ));

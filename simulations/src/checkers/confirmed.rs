@@ -1,4 +1,4 @@
-//! A write confirmed as synced is there after every crash, and in the end on every node.
+//! A write confirmed as synced survives every crash, and eventually reaches every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,16 +7,15 @@ use crdt::{DatabaseId, Dot, Durability};
 use super::{Check, Copy, Model, Verdict, lacking};
 use crate::observe::{NodeId, Observation, WorldView};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Confirmed {
-    /// For each node what it has confirmed as synced, as long as its disk tells the model and was not replaced.
+    /// The writes that each node confirmed and really synced, until its disk is replaced.
     confirmed: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
 }
 
 impl Check for Confirmed {
     fn name(&self) -> &'static str {
-        "nothing confirmed is lost"
+        "synced writes survive"
     }
 
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
@@ -55,7 +54,7 @@ impl Check for Confirmed {
     ) -> Verdict {
         let now = model.copy(node, database);
         if image {
-            // What only this disk had is lost with it.
+            // Unreplicated writes are lost with the disk.
             self.confirmed.remove(&(node, database));
             return Ok(());
         }
@@ -72,7 +71,7 @@ impl Check for Confirmed {
 
     fn finish(&mut self, world: &WorldView<'_>, model: &Model) -> Verdict {
         for ((by, database), dots) in &self.confirmed {
-            // What a node that is gone for ever has told nobody is gone with it.
+            // A node that left for good may have had unreplicated writes.
             for dot in dots.iter().filter(|_| world.is_up(*by)) {
                 if let Some(node) = lacking(*database, dot, world, model) {
                     return Err(format!("{dot}, confirmed by n{by}, never reached n{node}"));

@@ -7,7 +7,6 @@ use crdt::{Change, WriteSet};
 use super::{Check, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
     counts: BTreeMap<&'static str, u64>,
@@ -24,7 +23,7 @@ impl Coverage {
 
 impl Check for Coverage {
     fn name(&self) -> &'static str {
-        "ways"
+        "coverage"
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
@@ -35,21 +34,14 @@ impl Check for Coverage {
             .filter(|op| op.change == Change::Tombstone && !op.superseded.is_empty());
         self.count("deletes_merged", deletes.count() as u64);
         self.count("blocks_from_others", u64::from(!merging.local));
-        self.count(
-            "merges_of_branches",
-            u64::from(merging.block.parents().len() > 1),
-        );
+        let parents = merging.block.parents().len();
+        self.count("merges_of_branches", u64::from(parents > 1));
         Ok(())
     }
 
     fn committed(&mut self, _: NodeId, set: &WriteSet, _: &Model) -> Verdict {
-        self.count(
-            "siblings",
-            set.rows
-                .iter()
-                .filter(|write| write.row.siblings().len() > 1)
-                .count() as u64,
-        );
+        let conflicts = set.rows.iter().filter(|it| it.row.siblings().len() > 1);
+        self.count("siblings", conflicts.count() as u64);
         Ok(())
     }
 

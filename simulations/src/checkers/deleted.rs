@@ -5,7 +5,6 @@ use crdt::{DatabaseId, WriteSet};
 use super::{Check, Model, Verdict, stored_rows};
 use crate::observe::{NodeId, WorldView};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Deleted;
 

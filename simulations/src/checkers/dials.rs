@@ -7,24 +7,23 @@ use crate::observe::{NodeId, Observation};
 use crate::stray::Stray;
 use crate::time::Time;
 
-/// The distance between two dials grows up to this.
-const MOST: Time = Time(kvdb_proto::replication::limits::MAX_REDIAL.as_secs() * 1_000_000);
+/// The upper limit of the backoff.
+const MAX_BACKOFF: Time = Time(kvdb_proto::replication::limits::MAX_REDIAL.as_secs() * 1_000_000);
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Dials {
-    /// The last dial of a process, and how long to wait for the next at least.
+    /// The last dial of each address, and the minimum delay before the next.
     last: BTreeMap<(NodeId, String), (Stray, Time, Time)>,
 }
 
 impl Check for Dials {
     fn name(&self) -> &'static str {
-        "stray addresses cost little"
+        "dial backoff"
     }
 
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
-            // Whoever loses a peer dials all its addresses at once again.
+            // A restart resets the backoff.
             Observation::Booted { node } => self
                 .last
                 .retain(|(of, _), (stray, _, _)| of != node && *stray == Stray::Itself),
@@ -35,8 +34,9 @@ impl Check for Dials {
             } => {
                 let now = model.now;
                 let first = Time::secs(kvdb_proto::replication::limits::MIN_REDIAL.as_secs());
-                let place = (*node, address.to_string());
-                let Some((_, before, wait)) = self.last.insert(place.clone(), (*stray, now, first))
+                let target = (*node, address.to_string());
+                let Some((_, before, wait)) =
+                    self.last.insert(target.clone(), (*stray, now, first))
                 else {
                     return Ok(());
                 };
@@ -47,7 +47,7 @@ impl Check for Dials {
                     ));
                 }
                 self.last
-                    .insert(place, (*stray, now, Time((wait.0 * 2).min(MOST.0))));
+                    .insert(target, (*stray, now, Time((wait.0 * 2).min(MAX_BACKOFF.0))));
             }
             _ => {}
         }

@@ -7,10 +7,9 @@ use crdt::RequestId;
 use super::{Check, Model, Verdict};
 use crate::observe::{ClientId, Observation};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Effects {
-    /// Questions without an answer.
+    /// Attempts without a response.
     open: BTreeMap<(ClientId, RequestId), u32>,
 }
 

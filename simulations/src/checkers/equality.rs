@@ -7,13 +7,12 @@ use crdt::DatabaseId;
 use super::{Check, Model, Verdict, stored_rows};
 use crate::observe::{NodeId, WorldView};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Equality;
 
 impl Check for Equality {
     fn name(&self) -> &'static str {
-        "equality in the end"
+        "convergence"
     }
 
     fn finish(&mut self, world: &WorldView<'_>, _: &Model) -> Verdict {

@@ -5,7 +5,7 @@ use crdt::Key;
 use super::{Check, Model, Verdict, stored_rows};
 use crate::observe::WorldView;
 
-/// Keys and what must be at them; nothing for `None`.
+/// The expected value of each key; `None` if it expected be absent.
 #[derive(Debug)]
 pub(super) struct Expected(pub(super) Vec<(Key, Option<String>)>);
 
@@ -20,7 +20,7 @@ impl Check for Expected {
         };
         for node in (0..world.nodes()).filter(|node| world.is_up(*node)) {
             let rows = stored_rows(node, database, world)?;
-            for (key, must) in &self.0 {
+            for (key, expected) in &self.0 {
                 let row = rows
                     .iter()
                     .find(|(at, _)| at == key)
@@ -28,10 +28,10 @@ impl Check for Expected {
                 let value = row
                     .and_then(<[_]>::first)
                     .and_then(|winner| winner.value.as_deref());
-                if value != must.as_deref().map(str::as_bytes) {
+                if value != expected.as_deref().map(str::as_bytes) {
                     let found = value.map(String::from_utf8_lossy);
                     return Err(format!(
-                        "n{node} has {found:?} at {key}, the script expects {must:?}"
+                        "n{node} has {found:?} at {key}, the script expects {expected:?}"
                     ));
                 }
             }

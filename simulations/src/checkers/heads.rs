@@ -8,7 +8,6 @@ use crdt::{DatabaseId, Dot};
 use super::{Check, Merging, Model, Verdict, stored_state};
 use crate::observe::{NodeId, WorldView};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Heads;
 
@@ -18,20 +17,14 @@ impl Check for Heads {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
-        let Merging {
-            node,
-            block,
-            before,
-            local,
-            ..
-        } = *merging;
-        if !local {
+        let (node, block, before) = (merging.node, merging.block, merging.before);
+        if !merging.local {
             return Ok(());
         }
         let named: BTreeSet<Dot> = block.parents().iter().map(|parent| parent.dot).collect();
-        if let Some(stranger) = named.iter().find(|dot| !before.heads.contains(dot)) {
+        if let Some(parent) = named.iter().find(|dot| !before.heads.contains(dot)) {
             return Err(format!(
-                "n{node} created {} with parent {stranger}, which was not a head",
+                "n{node} created {} with parent {parent}, which was not a head",
                 block.dot()
             ));
         }
@@ -59,8 +52,8 @@ impl Check for Heads {
             return Ok(());
         };
         let heads: BTreeSet<Dot> = state.heads.iter().map(|(dot, _)| *dot).collect();
-        let must = &model.copy(node, database).heads;
-        if let Some(dot) = heads.symmetric_difference(must).next() {
+        let expected = &model.copy(node, database).heads;
+        if let Some(dot) = heads.symmetric_difference(expected).next() {
             let what = if heads.contains(dot) {
                 "has a spurious head"
             } else {

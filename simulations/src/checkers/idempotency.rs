@@ -1,35 +1,23 @@
 //! A request is applied once on one node, and every retry gets the first outcome that the node knows.
 
-use crdt::{DatabaseId, Dot, Store as _, View as _};
+use crdt::{DatabaseId, Store as _, View as _};
 
 use super::{Check, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation, WorldView};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Idempotency;
 
 impl Check for Idempotency {
     fn name(&self) -> &'static str {
-        "requests once"
+        "requests applied once"
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
-        let Merging {
-            node,
-            block,
-            before,
-            local,
-            ..
-        } = *merging;
-        let sure = block
-            .answers()
-            .iter()
-            .filter(|answer| local && !before.unsure.contains(&answer.request));
-        let again = sure
-            .into_iter()
-            .find_map(|answer| before.answers.get(&answer.request));
-        match again {
+        let (node, block, before) = (merging.node, merging.block, merging.before);
+        let requests = block.answers().iter().map(|answer| &answer.request);
+        let mut applied = requests.filter(|it| merging.local && !before.unsure.contains(it));
+        match applied.find_map(|request| before.answers.get(request)) {
             Some(first) => Err(format!(
                 "n{node} applies a request in {} that it already applied in {first}",
                 block.dot()
@@ -50,13 +38,15 @@ impl Check for Idempotency {
             return Ok(());
         };
         let copy = model.copy(*node, *database);
-        if copy.unsure.contains(request) {
-            return Ok(());
+        match (written.dot, copy.answers.get(request)) {
+            (Some(dot), Some(first)) if dot != *first && !copy.unsure.contains(request) => Err(
+                format!("n{node} returns {dot} for a request whose first outcome was {first}"),
+            ),
+            _ => Ok(()),
         }
-        first_outcome(*node, written.dot, copy.answers.get(request))
     }
 
-    /// What is kept of requests is what their blocks say.
+    /// The stored outcomes match their blocks.
     fn glance(
         &mut self,
         node: NodeId,
@@ -75,52 +65,43 @@ impl Check for Idempotency {
         for found in view.requests(None) {
             let (request, record) = found.map_err(|error| error.to_string())?;
             if !copy.covers(&record.dot) {
-                // Of a snapshot that is being joined.
+                // The record belongs to a snapshot that is being joined.
                 continue;
             }
             let (first, unsure) = (copy.answers.get(&request), copy.unsure.contains(&request));
             known += usize::from(first.is_some() && !unsure);
-            let says = model.blocks.get(&(database, record.dot)).and_then(|block| {
+            let matches = model.blocks.get(&(database, record.dot)).and_then(|block| {
                 let answer = block
                     .answers()
                     .iter()
                     .find(|answer| answer.request == request)?;
                 Some(answer.ops == record.ops && block.stamp() == record.stamp)
             });
-            // What was forgotten here a snapshot may bring again.
+            // A snapshot may bring back a discarded outcome.
             if first.is_none() && !model.is_forgotten(&request) {
                 return Err(format!(
                     "n{node} keeps the outcome of {request:?}, which it has not merged"
                 ));
             }
             let first = unsure || first.is_none_or(|first| *first == record.dot);
-            if says != Some(true) || !first {
+            if matches != Some(true) || !first {
                 return Err(format!(
                     "n{node} stores {record:?} for {request:?}, expected {:?}",
                     copy.answers.get(&request)
                 ));
             }
         }
-        let must = copy
+        let expected = copy
             .answers
             .keys()
             .filter(|request| !copy.unsure.contains(*request))
             .count();
-        if known == must {
+        if known == expected {
             Ok(())
         } else {
             Err(format!(
-                "n{node} stores {known} request outcomes, expected {must}"
+                "n{node} stores {known} request outcomes, expected {expected}"
             ))
         }
-    }
-}
-
-fn first_outcome(node: NodeId, said: Option<Dot>, first: Option<&Dot>) -> Verdict {
-    match (said, first) {
-        (Some(said), Some(first)) if said != *first => Err(format!(
-            "n{node} returns {said} for a request whose first outcome was {first}"
-        )),
-        _ => Ok(()),
     }
 }

@@ -6,7 +6,6 @@ use crdt::limits::{MAX_PENDING_BLOCKS, MAX_PENDING_BYTES};
 use super::{Check, Model, Verdict};
 use crate::observe::{NodeId, WorldView};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Memory;
 
@@ -23,7 +22,7 @@ impl Check for Memory {
         model: &Model,
     ) -> Verdict {
         if world.databases().len() > 1 {
-            // What waits in a pool waits for blocks of this database.
+            // A pending block waits only for blocks of its own database.
             let wanted = world
                 .replica(node, &database)
                 .into_iter()
@@ -59,7 +58,7 @@ impl Check for Memory {
                 let Some(replica) = world.replica(node, database) else {
                     continue;
                 };
-                // What is on no honest disk may be waited for; what is here may not.
+                // A block may wait forever for a dependency that no honest node has.
                 if let Some(dot) = replica
                     .wanted()
                     .find(|dot| model.copy(node, *database).covers(dot))

@@ -55,10 +55,10 @@ pub use crate::compat::Truth;
 #[doc(hidden)]
 pub use fleet::recency::register;
 
-/// What a checker says: nothing, or what is wrong.
+/// A checker's result; the error describes the violation.
 pub type Verdict = Result<(), String>;
 
-/// A block that a node's disk is about to take.
+/// A block that a node is about to commit.
 #[derive(Debug, Clone, Copy)]
 pub struct Merging<'a> {
     /// The node.
@@ -67,57 +67,43 @@ pub struct Merging<'a> {
     pub database: DatabaseId,
     /// The block.
     pub block: &'a Block,
-    /// What the node had before it.
+    /// The node's copy before the merge.
     pub before: &'a Copy,
-    /// When.
+    /// The virtual time.
     pub at: Time,
     /// The node's clock.
     pub wall: WallTime,
-    /// Whether the block was made at this node.
+    /// Whether the block was created at this node.
     pub local: bool,
 }
 
-/// A rule. Every part has the model as it is at that moment.
+/// A rule. Each method receives the current model, and returns an error that describes a violation.
+#[expect(clippy::missing_errors_doc, reason = "the same for every method")]
 pub trait Check {
     /// Its name, in reports.
     fn name(&self) -> &'static str;
 
-    /// A node's disk is about to take a block.
-    ///
-    /// # Errors
-    /// What is wrong.
+    /// Runs before a node commits a block.
     fn merging(&mut self, _: &Merging<'_>, _: &Model) -> Verdict {
         Ok(())
     }
 
-    /// A node's disk took a batch; the model has its blocks.
-    ///
-    /// # Errors
-    /// What is wrong.
+    /// Runs after a commit.
     fn committed(&mut self, _: NodeId, _: &WriteSet, _: &Model) -> Verdict {
         Ok(())
     }
 
-    /// A node's disk took a batch; the model has its blocks, and still what it drops of history and requests.
-    ///
-    /// # Errors
-    /// What is wrong.
+    /// Runs after a commit, before the model discards the history and requests that it trims.
     fn trimming(&mut self, _: NodeId, _: &WriteSet, _: &Model) -> Verdict {
         Ok(())
     }
 
-    /// Something else was seen.
-    ///
-    /// # Errors
-    /// What is wrong.
+    /// Runs for every observation.
     fn seen(&mut self, _: &Observation<'_>, _: &Model) -> Verdict {
         Ok(())
     }
 
-    /// A node started and its disk was read: `before` is what it had when it ended; the model has what is there now.
-    ///
-    /// # Errors
-    /// What is wrong.
+    /// Runs when a node starts. `before` is its copy at shutdown, and `image` means that its disk was replaced.
     fn started(
         &mut self,
         _: NodeId,
@@ -129,29 +115,23 @@ pub trait Check {
         Ok(())
     }
 
-    /// Now and then, and at the end, for every replica of a node that is up.
-    ///
-    /// # Errors
-    /// What is wrong.
+    /// Audits a whole replica of a running node, periodically and at the end.
     fn glance(&mut self, _: NodeId, _: DatabaseId, _: &WorldView<'_>, _: &Model) -> Verdict {
         Ok(())
     }
 
-    /// Marks that it saw reached, with how often.
+    /// The coverage marks that the run reached, with their counts.
     fn marks(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
 
-    /// The run is over: all faults healed long ago.
-    ///
-    /// # Errors
-    /// What is wrong.
+    /// Runs at the end, after all faults have healed.
     fn finish(&mut self, _: &WorldView<'_>, _: &Model) -> Verdict {
         Ok(())
     }
 }
 
-/// All of them, fresh, for a run of this scenario.
+/// The checkers for one run of a scenario.
 #[must_use]
 pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let script = Script::parse(&scenario.script).unwrap_or_default();
@@ -170,8 +150,7 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     )]
 }
 
-/// So many commits pass between two looks at the whole of a replica, each time of another one: what a commit costs does not grow
-/// with the number of nodes and databases.
+/// Replicas are audited in turn, so that a commit's cost does not grow with the number of nodes and databases.
 const COMMITS_PER_AUDIT: u64 = 1_000;
 
 /// All checkers with the model that they share.
@@ -181,7 +160,7 @@ pub struct Checkers {
     /// Nodes whose disk was replaced since their process ended.
     replaced: BTreeSet<NodeId>,
     commits: u64,
-    /// The replica that was looked at last.
+    /// The replica that was audited last.
     audited: usize,
     switches: u64,
     broken: Option<&'static str>,
@@ -202,7 +181,7 @@ impl Default for Checkers {
 }
 
 impl Checkers {
-    /// Every rule there is.
+    /// The rules that need no scenario.
     #[must_use]
     pub fn new() -> Self {
         let checks: Vec<Box<dyn Check>> = vec![
@@ -219,7 +198,7 @@ impl Checkers {
             Box::new(effects::Effects::default()),
             Box::new(batches::Batches::default()),
             Box::new(idempotency::Idempotency),
-            Box::new(order::Callers::default()),
+            Box::new(order::ClientOrder::default()),
             Box::new(agreement::Agreement::default()),
             Box::new(bans::Bans::default()),
             Box::new(memory::Memory),
@@ -241,14 +220,14 @@ impl Checkers {
         }
     }
 
-    /// One more rule, of an application for instance.
+    /// Adds a rule, such as an application's invariant.
     #[must_use]
     pub fn with(mut self, check: Box<dyn Check>) -> Self {
         self.checks.push(check);
         self
     }
 
-    /// What must be so.
+    /// The reference model.
     #[must_use]
     pub fn model(&self) -> &Model {
         &self.model
@@ -319,7 +298,7 @@ impl Checkers {
         }
     }
 
-    /// Reads a started node's disk, which is the model about it from now on.
+    /// Rebuilds the model of a node from the disk that it starts with.
     fn booted(&mut self, node: NodeId, world: &WorldView<'_>) -> Verdict {
         let image = self.replaced.remove(&node);
         let (batches, synced) = world.history(node);
@@ -328,7 +307,7 @@ impl Checkers {
         for database in world.databases() {
             before.push((database, self.model.replace(node, *database, batches)?));
         }
-        // Only now: it changes what all copies of the node have on disk, also those of before.
+        // After the loop, because it changes every copy of the node.
         self.model.synced(node, batches.len(), synced);
         for (database, before) in &before {
             stored_log(node, database, &self.model, world)?;
@@ -397,7 +376,7 @@ impl Checker for Checkers {
                 return Ok(());
             }
             Observation::Healed => self.glance(world)?,
-            // Now that the turn is over: all that the new rows must be, at once.
+            // A snapshot switch can change every row.
             Observation::Switched { node, database } => {
                 self.each(|check, model| check.glance(*node, *database, world, model))?;
             }
@@ -432,7 +411,7 @@ fn lacking(
     })
 }
 
-/// What a node's log still keeps must be the last part of what it took, without a gap and with every block.
+/// A node's log must be a suffix of its merge order, without gaps or missing blocks.
 fn stored_log(
     node: NodeId,
     database: &DatabaseId,
@@ -465,8 +444,8 @@ fn stored_log(
         } else {
             None
         };
-        let must = model.blocks.get(&(*database, dot)).map(Block::hash);
-        if taken.is_some() && stored.map(|stored| stored.hash) != must {
+        let expected = model.blocks.get(&(*database, dot)).map(Block::hash);
+        if taken.is_some() && stored.map(|stored| stored.hash) != expected {
             return Err(format!(
                 "n{node} has {dot} in its log, but not the matching block"
             ));
@@ -480,7 +459,7 @@ fn stored_log(
     }
 }
 
-/// The state record that a start would find. What is in the engine's memory may be ahead of it after a failed commit.
+/// The state record on disk. After a failed commit, the engine's memory may be ahead of it.
 fn stored_state(
     node: NodeId,
     database: &DatabaseId,
@@ -489,7 +468,7 @@ fn stored_state(
     world.store(node)?.view(database).ok()?.state().ok()
 }
 
-/// Every row that a reader of this node finds.
+/// All rows of a replica, with their values.
 fn stored_rows(
     node: NodeId,
     database: &DatabaseId,
@@ -502,7 +481,7 @@ fn stored_rows(
         return Ok(Vec::new());
     };
     let whole = |(key, row): (Key, Row)| {
-        // One that came with a snapshot may stand apart where the same one, merged from its block, stands in its row.
+        // A value from a snapshot may be stored separately, where a merge would store it inline.
         let siblings = row.into_siblings().into_iter().map(|mut sibling| {
             if sibling.value.is_none() {
                 sibling.value = view.value(&key, &sibling.dot)?;

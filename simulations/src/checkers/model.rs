@@ -25,48 +25,47 @@ pub struct Put {
     pub expiry: Option<Expiry>,
 }
 
-/// One node's copy of one database, as it must be.
+/// One node's copy of one database, as the model expects it.
 #[derive(Debug, Clone, Default)]
 pub struct Copy {
-    /// The merged blocks in the order in which the disk took them; those that a snapshot brought at its switch.
+    /// The merged blocks in commit order, including those that snapshots brought.
     pub order: Vec<Dot>,
-    /// What was merged at each revision, from 1 on; a switch to a snapshot's rows has a revision too, and no block.
+    /// The block merged at each revision, from 1; `None` for a snapshot switch.
     pub log: Vec<Option<Dot>>,
-    /// The revision up to which log and blocks are not kept any more.
+    /// The revision up to which the history is compacted.
     pub floor: u64,
-    /// The revision after which nothing but blocks came.
+    /// The revision of the last snapshot switch.
     switched_at: u64,
-    /// The same as a set.
+    /// `order` as a set.
     pub merged: FxHashSet<Dot>,
-    /// How many of them, from the first on, are on disk for certain.
+    /// The length of the prefix of `order` that is durable.
     pub synced: usize,
-    /// How many the disk said to have synced, which a lying one has not.
+    /// The length that the disk reported as synced, which is higher if it lied.
     pub said_synced: usize,
     /// The puts alive at each key.
     pub alive: BTreeMap<Key, BTreeMap<Dot, Put>>,
-    /// What merged blocks supersede at each key.
+    /// The superseded puts.
     pub dead: FxHashSet<(Key, Dot)>,
     /// Merged blocks that no merged block names as a parent.
     pub heads: BTreeSet<Dot>,
-    /// For each request whose outcome is kept the first block that answers it.
+    /// The first block that applied each request whose outcome is retained.
     pub answers: BTreeMap<RequestId, Dot>,
-    /// Requests of which a snapshot brought several answers at once, or perhaps none since they were forgotten somewhere:
-    /// what is kept of them here is the sender's to say.
+    /// Requests whose outcome depends on a snapshot's sender, because it had several or may have discarded them.
     pub unsure: BTreeSet<RequestId>,
     vv: BTreeMap<ReplicaId, u64>,
     named: FxHashSet<Dot>,
-    /// In which batch of the disk each of `order` came.
+    /// The disk batch of each block in `order`.
     batches: Vec<usize>,
 }
 
 impl Copy {
-    /// Merges a block at the next revision, whatever came before.
+    /// Merges a block at the next revision, without checking its dependencies.
     pub fn take(&mut self, block: &Block) {
         self.log.push(Some(block.dot()));
         self.add(block);
     }
 
-    /// Takes in what a snapshot covers and this copy does not, at the next revision.
+    /// Adds the blocks that only the snapshot covers, at the next revision.
     fn switch(&mut self, brought: &[&Block], forgotten: &BTreeSet<RequestId>) {
         self.log.push(None);
         self.switched_at = self.revision();
@@ -83,7 +82,7 @@ impl Copy {
         }
     }
 
-    /// Drops history and outcomes of requests, as a write set says.
+    /// Discards the history and request outcomes that a write set trims.
     pub fn trim(&mut self, set: &WriteSet) {
         self.floor = set
             .truncation
@@ -184,7 +183,7 @@ impl Copy {
         self.log.len() as u64
     }
 
-    /// The revision after which nothing but blocks came.
+    /// The revision of the last snapshot switch.
     #[must_use]
     pub fn switched_at(&self) -> u64 {
         self.switched_at
@@ -200,55 +199,55 @@ impl Copy {
 /// The state that a set of blocks gives.
 type Folded = (FxHashSet<Dot>, Rc<Reference>);
 
-/// All copies of all nodes, and all blocks there ever were.
+/// All copies of all nodes, and every block ever committed.
 #[derive(Debug, Default)]
 pub struct Model {
     /// The time.
     pub now: Time,
-    /// Every block that a disk ever took, by its first form.
+    /// The first block committed under each dot.
     pub blocks: FxHashMap<(DatabaseId, Dot), Block>,
     names: FxHashMap<Bytes, Dot>,
     copies: BTreeMap<(NodeId, DatabaseId), Copy>,
     /// Complete batches of each node's disk.
     batches: BTreeMap<NodeId, usize>,
-    /// For each node the databases of which not everything is synced.
-    late: BTreeMap<NodeId, BTreeSet<DatabaseId>>,
+    /// Each node's databases with unsynced blocks.
+    unsynced: BTreeMap<NodeId, BTreeSet<DatabaseId>>,
     /// Requests whose outcomes any node has forgotten.
     forgotten: BTreeSet<RequestId>,
-    /// The last state computed of each database: most nodes have merged the same blocks.
+    /// A cache of the last fold of each database, since most nodes have merged the same blocks.
     folded: RefCell<BTreeMap<DatabaseId, Folded>>,
-    nothing: Copy,
+    empty: Copy,
 }
 
 impl Model {
     /// A node's copy, empty if it has none.
     #[must_use]
     pub fn copy(&self, node: NodeId, database: DatabaseId) -> &Copy {
-        self.copies.get(&(node, database)).unwrap_or(&self.nothing)
+        self.copies.get(&(node, database)).unwrap_or(&self.empty)
     }
 
-    /// The databases that a node has something of.
+    /// A node's copies.
     pub fn databases(&self, node: NodeId) -> impl Iterator<Item = (DatabaseId, &Copy)> {
         self.copies
             .range((node, DatabaseId([0; 32]))..=(node, DatabaseId([255; 32])))
             .map(|((_, id), copy)| (*id, copy))
     }
 
-    /// A node's disk took a block.
+    /// Records that a node committed a block.
     pub fn take(&mut self, node: NodeId, block: &Block) {
         let database = block.database();
-        self.know(block);
+        self.register(block);
         let batch = self.batches.get(&node).copied().unwrap_or(0);
         let copy = self.copies.entry((node, database)).or_default();
         copy.take(block);
         copy.batches.resize(copy.order.len(), batch);
-        self.late.entry(node).or_default().insert(database);
+        self.unsynced.entry(node).or_default().insert(database);
     }
 
-    /// A node's disk has switched to a snapshot's rows.
+    /// Records a snapshot switch.
     ///
     /// # Errors
-    /// When it claims what no disk ever had.
+    /// If a snapshot covers a block that no node ever committed.
     pub fn switch(&mut self, node: NodeId, set: &WriteSet) -> Result<(), String> {
         let batch = self.batches.get(&node).copied().unwrap_or(0);
         let mut copy = self
@@ -258,7 +257,7 @@ impl Model {
         let switched = self.switch_copy(&mut copy, set);
         copy.batches.resize(copy.order.len(), batch);
         self.copies.insert((node, set.database), copy);
-        self.late.entry(node).or_default().insert(set.database);
+        self.unsynced.entry(node).or_default().insert(set.database);
         switched.map_err(|what| format!("n{node} {what}"))
     }
 
@@ -295,20 +294,20 @@ impl Model {
         self.forgotten.contains(request)
     }
 
-    fn know(&mut self, block: &Block) {
+    fn register(&mut self, block: &Block) {
         self.names.insert(block.bytes().clone(), block.dot());
         self.blocks
             .entry((block.database(), block.dot()))
             .or_insert_with(|| block.clone());
     }
 
-    /// A node's disk says that it has synced so many of its batches, and really has synced so many.
+    /// Records how many batches a disk reported as synced, and how many it really synced.
     pub fn synced(&mut self, node: NodeId, said: usize, really: usize) {
         let copies = &mut self.copies;
-        let Some(late) = self.late.get_mut(&node) else {
+        let Some(unsynced) = self.unsynced.get_mut(&node) else {
             return;
         };
-        late.retain(|database| {
+        unsynced.retain(|database| {
             let Some(copy) = copies.get_mut(&(node, *database)) else {
                 return false;
             };
@@ -318,20 +317,20 @@ impl Model {
         });
     }
 
-    /// A batch of a node's disk is complete.
+    /// Records the end of a disk batch.
     pub fn batch(&mut self, node: NodeId) {
         *self.batches.entry(node).or_default() += 1;
     }
 
-    /// A node starts with so many batches on its disk.
+    /// Records the number of batches that a node starts with.
     pub fn restart(&mut self, node: NodeId, batches: usize) {
         self.batches.insert(node, batches);
     }
 
-    /// A node's disk is found to hold what these batches wrote. Returns what was known of the database before.
+    /// Rebuilds a node's copy from its disk, and returns the previous copy.
     ///
     /// # Errors
-    /// When it claims what no disk ever had.
+    /// If a snapshot covers a block that no node ever committed.
     pub fn replace(
         &mut self,
         node: NodeId,
@@ -345,35 +344,35 @@ impl Model {
                     self.switch_copy(&mut copy, set)?;
                 }
                 for (_, block) in &set.blocks {
-                    self.know(block);
+                    self.register(block);
                     copy.take(block);
                 }
                 copy.trim(set);
             }
             copy.batches.resize(copy.order.len(), at);
         }
-        self.late.entry(node).or_default().insert(database);
+        self.unsynced.entry(node).or_default().insert(database);
         Ok(self
             .copies
             .insert((node, database), copy)
             .unwrap_or_default())
     }
 
-    /// A node's disk has deleted a database.
+    /// Records that a node deleted its copy.
     pub fn forget(&mut self, node: NodeId, database: DatabaseId) {
         self.copies.remove(&(node, database));
     }
 
-    /// The name of a block that some disk has taken, by its bytes.
+    /// The dot of a committed block, by its bytes.
     #[must_use]
     pub fn name(&self, bytes: &[u8]) -> Option<Dot> {
         self.names.get(bytes).copied()
     }
 
-    /// The state that a node's merged set gives; an error when the set is not causally closed.
+    /// The state that a node's merged set gives.
     ///
     /// # Errors
-    /// What is missing.
+    /// If the set is not causally closed.
     pub fn fold(&self, node: NodeId, database: DatabaseId) -> Result<Rc<Reference>, String> {
         let copy = self.copy(node, database);
         if let Some((merged, fold)) = self.folded.borrow().get(&database)
@@ -386,7 +385,7 @@ impl Model {
             .iter()
             .filter_map(|dot| self.blocks.get(&(database, *dot)))
             .collect();
-        // The reference panics on a set that is not closed: look first.
+        // The reference panics on a set that is not closed.
         for block in &blocks {
             if let Some(missing) = needs(block).find(|dot| !copy.covers(dot)) {
                 return Err(format!("{} is merged, but {missing} is not", block.dot()));
@@ -400,7 +399,7 @@ impl Model {
     }
 }
 
-/// Whether a write set puts a snapshot's rows in the place of others.
+/// Whether a write set switches to a snapshot.
 #[must_use]
 pub fn switches(set: &WriteSet) -> bool {
     set.snapshot

@@ -7,15 +7,14 @@ use crdt::{DatabaseId, Dot, OpOutcome};
 use super::{Check, Model, Verdict};
 use crate::observe::{ClientId, NodeId, Observation};
 
-/// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Callers {
+pub(super) struct ClientOrder {
     last: BTreeMap<(NodeId, ClientId, DatabaseId), Dot>,
 }
 
-impl Check for Callers {
+impl Check for ClientOrder {
     fn name(&self) -> &'static str {
-        "order of one caller"
+        "per-client order"
     }
 
     fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {

@@ -8,11 +8,10 @@ use kvdb_proto::limits::{EXPIRY_PATIENCE, UPKEEP_KEYS};
 use super::{Check, Copy, Model, Verdict};
 use crate::observe::{NodeId, Observation};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Retention {
     grace_ms: u64,
-    /// The latest stamp that was to be forgotten, and how many were to be kept.
+    /// The most lenient retention so far: the latest cutoff stamp, and the lowest count to keep.
     keep: BTreeMap<(NodeId, DatabaseId), (Stamp, u64)>,
     forgotten: u64,
 }
@@ -26,8 +25,8 @@ impl Retention {
         }
     }
 
-    fn expired(&self, copy: &Copy, now: WallTime, patience: u64) -> BTreeSet<(Key, Dot)> {
-        let until = now.0.saturating_sub(self.grace_ms * patience);
+    fn expired(&self, copy: &Copy, now: WallTime, periods: u64) -> BTreeSet<(Key, Dot)> {
+        let until = now.0.saturating_sub(self.grace_ms * periods);
         let puts = copy
             .alive
             .iter()
@@ -40,7 +39,7 @@ impl Retention {
 
 impl Check for Retention {
     fn name(&self) -> &'static str {
-        "what goes with time"
+        "retention"
     }
 
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
@@ -93,13 +92,14 @@ impl Check for Retention {
     }
 
     fn trimming(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
-        // What a snapshot that was given up has left of a request goes when a block answers it: a record in the place of another.
-        let anew = |request: &RequestId| set.requests.iter().any(|(written, _)| written == request);
+        // A record that an abandoned snapshot left is replaced, not discarded, when its block arrives.
+        let replaced =
+            |request: &RequestId| set.requests.iter().any(|(written, _)| written == request);
         let forgotten: BTreeMap<RequestId, Stamp> = set
             .forgotten
             .iter()
             .copied()
-            .filter(|(request, _)| !anew(request))
+            .filter(|(request, _)| !replaced(request))
             .collect();
         let Some(last) = forgotten.values().max().copied() else {
             return Ok(());
@@ -117,7 +117,7 @@ impl Check for Retention {
                 .get(&(set.database, *dot))
                 .map_or(Stamp(0), crdt::Block::stamp)
         };
-        // What came in the same turn was not there yet when it was looked for.
+        // Cleanup chose its victims before the blocks of this turn arrived.
         let new: BTreeSet<Dot> = set.blocks.iter().map(|(_, block)| block.dot()).collect();
         let sure = |request: &RequestId, dot: &Dot| {
             !forgotten.contains_key(request) && !copy.unsure.contains(request) && !new.contains(dot)

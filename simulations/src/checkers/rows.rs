@@ -1,27 +1,26 @@
-//! The rows are a function of the merged blocks: after each commit those written, now and then and after each start all.
+//! The rows are a function of the merged blocks. Written rows are checked at each commit, and all rows at each audit.
 
 use crdt::{DatabaseId, Dot, WriteSet};
 
 use super::{Check, Model, Verdict, stored_rows, stored_state};
 use crate::observe::{NodeId, WorldView};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Rows;
 
 impl Check for Rows {
     fn name(&self) -> &'static str {
-        "rows are the fold"
+        "rows match the blocks"
     }
 
     fn committed(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
         let copy = model.copy(node, set.database);
         for write in &set.rows {
             let row: Vec<Dot> = write.row.dots().collect();
-            let must = copy.row(&write.key);
-            if row != must {
+            let expected = copy.row(&write.key);
+            if row != expected {
                 return Err(format!(
-                    "n{node} has {row:?} at {}, expected {must:?}",
+                    "n{node} has {row:?} at {}, expected {expected:?}",
                     write.key
                 ));
             }
@@ -47,15 +46,20 @@ impl Check for Rows {
                 fold.rows.len()
             ));
         }
-        for ((key, row), (must_key, must)) in rows.iter().zip(&fold.rows) {
-            let same = row.siblings().iter().zip(must).all(|(one, must)| {
+        for ((key, row), (model_key, expected)) in rows.iter().zip(&fold.rows) {
+            let same = row.siblings().iter().zip(expected).all(|(one, expected)| {
                 (one.dot, one.stamp, one.expiry, one.check)
-                    == (must.dot, must.stamp, must.expiry, must.check)
-                    && (one.value.is_none() || one.value == must.value)
+                    == (
+                        expected.dot,
+                        expected.stamp,
+                        expected.expiry,
+                        expected.check,
+                    )
+                    && (one.value.is_none() || one.value == expected.value)
             });
-            if key != must_key || row.siblings().len() != must.len() || !same {
+            if key != model_key || row.siblings().len() != expected.len() || !same {
                 return Err(format!(
-                    "n{node} has {:?} at {key}, but replaying its blocks gives {must:?} at {must_key}",
+                    "n{node} has {:?} at {key}, but replaying its blocks gives {expected:?} at {model_key}",
                     row.siblings()
                 ));
             }

@@ -4,7 +4,6 @@ use crdt::limits::MAX_CLOCK_DRIFT_MS;
 
 use super::{Check, Merging, Model, Verdict, needs};
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Stamps;
 
@@ -14,14 +13,8 @@ impl Check for Stamps {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
-        let Merging {
-            node,
-            block,
-            wall,
-            local,
-            ..
-        } = *merging;
-        if !local {
+        let (node, block, wall) = (merging.node, merging.block, merging.wall);
+        if !merging.local {
             return Ok(());
         }
         let (stamp, dot) = (block.stamp().0, block.dot());
@@ -41,7 +34,7 @@ impl Check for Stamps {
             ));
         }
         for before in needs(block).filter_map(|dot| model.blocks.get(&(block.database(), dot))) {
-            // What is too far ahead itself cannot be overtaken.
+            // A stamp beyond the drift limit cannot be overtaken.
             if before.stamp().0 >= stamp && before.stamp().0 < ceiling {
                 return Err(format!(
                     "{dot} of n{node} is stamped no later than {}, on which it builds",

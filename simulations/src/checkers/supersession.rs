@@ -8,8 +8,8 @@ use crdt::{Answer, Block, Change, DatabaseId, Dot, Key, Op};
 use super::{Check, Copy, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation};
 
-/// Whether an op only takes back what a request had put a second time: what was put the first time is gone.
-fn takes_back(
+/// Whether an op only removes duplicates of requests whose first value is gone.
+fn removes_duplicates(
     op: &Op,
     had: &BTreeSet<Dot>,
     before: &Copy,
@@ -36,12 +36,11 @@ fn takes_back(
     op.change == Change::Tombstone && !op.superseded.is_empty() && op.superseded.iter().all(again)
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Supersession {
-    /// Puts at a key that a node was asked for and has not answered.
+    /// The number of pending puts of each key.
     open: BTreeMap<(NodeId, Key), u64>,
-    /// What writes at a key that were asked for name as seen.
+    /// The seen dots of the submitted writes of each key.
     named: BTreeMap<(NodeId, Key), Vec<BTreeSet<Dot>>>,
 }
 
@@ -51,21 +50,16 @@ impl Check for Supersession {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
-        let Merging {
-            node,
-            block,
-            before,
-            local,
-            wall,
-            ..
-        } = *merging;
-        if !local {
+        let (node, block, before) = (merging.node, merging.block, merging.before);
+        if !merging.local {
             return Ok(());
         }
         for op in block.ops() {
             let named: BTreeSet<Dot> = op.superseded.iter().copied().collect();
             let had: BTreeSet<Dot> = before.row(&op.key).into_iter().collect();
-            if block.answers().is_empty() && takes_back(op, &had, before, model, block.database()) {
+            if block.answers().is_empty()
+                && removes_duplicates(op, &had, before, model, block.database())
+            {
                 continue;
             }
             let lost = |own: &&Dot| {
@@ -89,18 +83,21 @@ impl Check for Supersession {
                     .iter()
                     .position(|set| named.iter().eq(set.intersection(&had)))
             {
-                // It replaces what its author named, and of that what is there; unless that is all, as of any other write.
+                // The write superseded its seen dots. If those are all siblings, it may have been an ordinary write.
                 if named != had {
                     sets.swap_remove(at);
                 }
                 continue;
             }
-            // A put of the same group may have been there to delete.
+            // A delete may have found a put of the same group.
             let alone = self
                 .open
                 .get(&(node, op.key.clone()))
                 .is_none_or(|open| *open == 0);
-            if op.change == Change::Tombstone && alone && before.winner(&op.key, wall).is_none() {
+            if op.change == Change::Tombstone
+                && alone
+                && before.winner(&op.key, merging.wall).is_none()
+            {
                 return Err(format!(
                     "{} of n{node} deletes {}, which had no visible value",
                     block.dot(),

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use crdt::SnapshotWrite::{Seal, Switch};
 use crdt::testing::{FakeSigner, Reference};
 use crdt::{
-    Answer, Author, Block, Change, DatabaseId, Dot, Draft, Durability, Heads, Key, LocalOp, Meta,
-    Op, OpOutcome, ReplicaId, RequestId, RequestRecord, Row, RowWrite, Stamp, Truncation, WallTime,
+    Answer, Author, Block, Change, DatabaseId, Dot, Draft, Durability, Heads, Key, Meta, Op,
+    OpOutcome, ReplicaId, RequestId, RequestRecord, Row, RowWrite, Stamp, Truncation, WallTime,
     WriteSet,
 };
 use kvdb_proto::engine::types::Written;
 
 use super::*;
 use crate::observe::Watched;
-use crate::runner::{Extras, run};
 use crate::stray::Stray;
 
 pub(super) const DATABASE: DatabaseId = DatabaseId([7; 32]);
@@ -34,25 +34,8 @@ fn put(value: &'static str) -> Change {
     }
 }
 
-/// A block of one op, on top of `parents`, which it supersedes.
-pub(super) fn block(
-    writer: u8,
-    seq: u64,
-    stamp: u64,
-    change: Change,
-    superseded: &[&Block],
-) -> Block {
-    answering(writer, seq, stamp, change, superseded, Vec::new())
-}
-
-fn answering(
-    writer: u8,
-    seq: u64,
-    stamp: u64,
-    change: Change,
-    superseded: &[&Block],
-    answers: Vec<Answer>,
-) -> Block {
+/// A block with one op at `/k`, which supersedes its parents and applies the request `[writer; 16]`.
+pub(super) fn block(writer: u8, stamp: u64, change: Change, superseded: &[&Block]) -> Block {
     let signer = FakeSigner([writer; 32]);
     let op = Op {
         key: key("/k"),
@@ -72,16 +55,19 @@ fn answering(
     let draft = Draft {
         database: DATABASE,
         author,
-        seq,
+        seq: 1,
         stamp: Stamp(stamp),
         parents,
         ops: vec![op],
-        answers,
+        answers: vec![Answer {
+            request: RequestId([writer; 16]),
+            ops: vec![0],
+        }],
     };
     Block::seal(draft, &signer).unwrap()
 }
 
-fn truth_of(blocks: &[&Block]) -> Model {
+fn model_of(blocks: &[&Block]) -> Model {
     let mut model = Model::default();
     for block in blocks {
         model.take(0, block);
@@ -89,51 +75,36 @@ fn truth_of(blocks: &[&Block]) -> Model {
     model
 }
 
-fn answered<'a>(
-    answer: &'a Result<Written, kvdb_proto::WriteError>,
-    ops: &'a [LocalOp],
-) -> Observation<'a> {
-    let (request, durability) = (RequestId([1; 16]), Durability::Buffered);
-    Observation::Answered {
-        client: 3,
-        node: 0,
-        database: DATABASE,
-        request,
-        ops,
-        durability,
-        answer,
-    }
-}
-
 #[test]
-fn order_of_one_caller_notices_an_earlier_dot_after_a_later_one() {
-    let mut check = order::Callers::default();
+fn responses_out_of_order_are_reported() {
+    let mut check = order::ClientOrder::default();
     let replica = ReplicaId([9; 16]);
-    let mut say = |seq| {
-        let answer = Ok(Written {
-            dot: Some(Dot { replica, seq }),
-            ops: vec![OpOutcome::Put],
-        });
-        check.seen(&answered(&answer, &[]), &Model::default())
+    let mut respond = |seq| {
+        let (dot, ops) = (Some(Dot { replica, seq }), vec![OpOutcome::Put]);
+        let response = Observation::Answered {
+            client: 3,
+            node: 0,
+            database: DATABASE,
+            request: RequestId([1; 16]),
+            ops: &[],
+            durability: Durability::Buffered,
+            answer: &Ok(Written { dot, ops }),
+        };
+        check.seen(&response, &Model::default())
     };
-    assert!(say(4).is_ok() && say(5).is_ok());
-    assert!(say(3).unwrap_err().contains("after"));
+    assert!(respond(4).is_ok() && respond(5).is_ok());
+    assert_reports(respond(3), "out of order");
 }
 
 #[test]
-fn a_deleted_value_that_is_written_again_is_noticed() {
-    let first = block(1, 1, 10, put("a"), &[]);
-    let delete = block(2, 1, 20, Change::Tombstone, &[&first]);
-    let model = truth_of(&[&first, &delete]);
+fn resurrected_value_is_reported() {
+    let first = block(1, 10, put("a"), &[]);
+    let delete = block(2, 20, Change::Tombstone, &[&first]);
+    let model = model_of(&[&first, &delete]);
     let mut set = empty_set();
     assert!(deleted::Deleted.committed(0, &set, &model).is_ok());
     set.rows.push(row_write(key("/k"), "a".into()));
-    assert!(
-        deleted::Deleted
-            .committed(0, &set, &model)
-            .unwrap_err()
-            .contains("back")
-    );
+    assert_reports(deleted::Deleted.committed(0, &set, &model), "back");
     assert!(rows::Rows.committed(0, &set, &model).is_err());
 }
 
@@ -143,7 +114,7 @@ pub(super) fn row_write(at: Key, value: bytes::Bytes) -> RowWrite {
         value,
         expiry: None,
     };
-    let fold = Reference::fold([&block(1, 1, 10, change, &[])]);
+    let fold = Reference::fold([&block(1, 10, change, &[])]);
     RowWrite {
         key: at,
         row: Row::new(fold.rows[&key("/k")].clone()),
@@ -167,61 +138,30 @@ pub(super) fn empty_set() -> WriteSet {
 }
 
 #[test]
-fn housekeeping_that_writes_a_row_is_noticed() {
-    let first = block(1, 1, 10, put("a"), &[]);
-    let model = truth_of(&[&first]);
+fn snapshot_staging_that_changes_a_row_is_reported() {
+    let first = block(1, 10, put("a"), &[]);
+    let model = model_of(&[&first]);
     let mut set = empty_set();
-    set.snapshot.push(crdt::SnapshotWrite::Seal);
+    set.snapshot.push(Seal);
     let mut check = unchanged::Unchanged::default();
     assert!(check.committed(0, &set, &model).is_ok());
     set.rows.push(row_write(key("/k"), "a".into()));
     assert!(check.committed(0, &set, &model).unwrap_err().contains("/k"));
-    set.snapshot
-        .push(crdt::SnapshotWrite::Switch { revision: 3 });
-    assert!(
-        check.committed(0, &set, &model).is_ok(),
-        "a switch is meant to be seen"
-    );
+    set.snapshot.push(Switch { revision: 3 });
+    assert_eq!(check.committed(0, &set, &model), Ok(()));
 }
 
 #[test]
-fn an_outcome_that_is_forgotten_before_an_older_one_is_noticed_and_one_that_is_only_replaced_is_not()
- {
-    let (old, other) = (RequestId([1; 16]), RequestId([2; 16]));
-    let model = truth_of(&[&answering(
-        1,
-        1,
-        10,
-        put("a"),
-        &[],
-        vec![Answer {
-            request: old,
-            ops: vec![0],
-        }],
-    )]);
-    let mut check = retention::Retention::new(0);
-    let mut set = empty_set();
-    set.forgotten.push((other, Stamp(20)));
-    assert!(
-        check
-            .trimming(0, &set, &model)
-            .unwrap_err()
-            .contains("which is older")
-    );
-    // The record that a snapshot had left, which was given up.
-    let dot = Dot {
-        replica: ReplicaId([9; 16]),
-        seq: 1,
-    };
-    set.requests.push((
-        other,
-        RequestRecord {
-            dot,
-            ops: vec![0],
-            stamp: Stamp(30),
-        },
-    ));
-    assert!(check.trimming(0, &set, &model).is_ok());
+fn discarding_a_newer_outcome_first_is_reported_unless_it_is_replaced() {
+    let old = block(1, 10, put("a"), &[]);
+    let (model, newer) = (model_of(&[&old]), RequestId([2; 16]));
+    let (mut check, mut set) = (retention::Retention::new(0), empty_set());
+    set.forgotten.push((newer, Stamp(20)));
+    assert_reports(check.trimming(0, &set, &model), "which is older");
+    let (dot, ops, stamp) = (old.dot(), vec![0], Stamp(30));
+    set.requests
+        .push((newer, RequestRecord { dot, ops, stamp }));
+    assert_eq!(check.trimming(0, &set, &model), Ok(()));
 }
 
 #[test]
@@ -264,171 +204,78 @@ fn compaction_is_excused_only_for_acknowledged_blocks() {
 }
 
 #[test]
-fn a_node_that_dials_in_vain_without_a_pause_is_noticed() {
-    let address: kvdb_proto::Multiaddr = "/ip4/172.17.0.2/tcp/4001".parse().unwrap();
+fn redial_without_backoff_is_reported() {
+    let address = &"/ip4/172.17.0.2/tcp/4001".parse().unwrap();
     let (mut model, mut check) = (Model::default(), dials::Dials::default());
     let mut dial = |at, stray| {
         model.now = Time::ms(at);
         check.seen(
             &Observation::StrayDial {
                 node: 0,
-                address: &address,
+                address,
                 stray,
             },
             &model,
         )
     };
-    assert!(
-        dial(0, Stray::Nobody).is_ok()
-            && dial(1_000, Stray::Nobody).is_ok()
-            && dial(3_000, Stray::Nobody).is_ok()
-    );
-    assert!(
-        dial(4_000, Stray::Nobody)
-            .unwrap_err()
-            .contains("expected a backoff")
-    );
+    for at in [0, 1_000, 3_000] {
+        assert_eq!(dial(at, Stray::Nobody), Ok(()));
+    }
+    assert_reports(dial(4_000, Stray::Nobody), "expected a backoff");
     assert!(dial(90_000, Stray::Itself).is_ok() && dial(90_001, Stray::Itself).is_err());
 }
 
-/// Looks at the end of a run before it has come.
-#[derive(Debug, Default)]
-struct Early {
-    found: std::rc::Rc<std::cell::RefCell<Vec<String>>>,
-}
-
-impl Checker for Early {
-    fn name(&self) -> &'static str {
-        "early"
-    }
-
-    fn observe(&mut self, _: Time, seen: &Observation<'_>, world: &WorldView<'_>) -> Verdict {
-        if matches!(seen, Observation::Committed { .. })
-            && world.nodes() == 2
-            && world.is_up(0)
-            && world.is_up(1)
-        {
-            self.found
-                .borrow_mut()
-                .extend(equality::Equality.finish(world, &Model::default()).err());
-        }
-        Ok(())
-    }
+#[test]
+fn replicas_that_have_not_converged_are_reported() {
+    let mut scenario = crate::scenarios::load("m01").unwrap();
+    scenario.script = "1 cut 0 1\n2 put 0 /k a\n4 join 0 1".to_owned();
+    scenario.nodes = 2;
+    let mut world = crate::world::World::new(&scenario, 1, Vec::new());
+    let mut verdict_at = |seconds| {
+        while world.step(Time::secs(seconds)) {}
+        equality::Equality.finish(&world.view(), &Model::default())
+    };
+    assert_reports(verdict_at(3), "version vectors");
+    assert_eq!(verdict_at(60), Ok(()));
 }
 
 #[test]
-fn replicas_that_differ_are_noticed_and_those_that_do_not_are_not() {
-    let scenario = Scenario {
-        nodes: 2,
-        workload: crate::scenario::Workload {
-            clients: 1,
-            operations: 5,
-            ..Default::default()
-        },
-        faults: crate::scenario::Faults {
-            seconds: 5,
-            gap_ms: 0,
-            ..Default::default()
-        },
-        ..Scenario::default()
+fn wrong_listings_tokens_and_missed_watch_events_are_reported() {
+    let (one, two) = (block(1, 10, put("a"), &[]), block(2, 20, put("b"), &[]));
+    let (mut model, mut check) = (model_of(&[&one, &two]), watch::Watching::default());
+    let mut observe = |model: &Model, what: Watched<'_>| {
+        let seen = Observation::Watch {
+            watcher: 0,
+            node: 0,
+            database: DATABASE,
+            prefix: &Prefix::root(),
+            what,
+        };
+        check.seen(&seen, model)
     };
-    let early = Early::default();
-    let found = std::rc::Rc::clone(&early.found);
-    let outcome = run(
-        &scenario,
-        1,
-        Extras {
-            checkers: vec![Box::new(early)],
-            ..Extras::default()
-        },
-    );
-    // In the end they are equal, and just after a write they are not.
-    assert_eq!(outcome.violation, None);
-    assert!(
-        found
-            .borrow()
-            .iter()
-            .any(|what| what.contains("version vectors")),
-        "{:?}",
-        found.borrow()
-    );
-}
-
-#[test]
-fn watchers_that_are_told_less_or_go_on_from_nowhere_are_noticed() {
-    let (one, two) = (
-        block(1, 1, 10, put("a"), &[]),
-        block(2, 1, 20, put("b"), &[]),
-    );
-    let mut model = truth_of(&[&one, &two]);
-    let prefix = Prefix::root();
-    let says = |model: &Model, what: Watched<'_>, check: &mut watch::Watching| {
-        check.seen(
-            &Observation::Watch {
-                watcher: 0,
-                node: 0,
-                database: DATABASE,
-                prefix: &prefix,
-                what,
-            },
-            model,
-        )
-    };
-    let mut check = watch::Watching::default();
-    let (right, wrong) = (
-        BTreeMap::from([(key("/k"), two.dot())]),
-        BTreeMap::from([(key("/k"), one.dot())]),
-    );
-    assert!(
-        says(
-            &model,
-            Watched::Listed {
-                map: &right,
-                at: 2,
-                wall: WallTime(0)
-            },
-            &mut check
-        )
-        .is_ok()
-    );
-    assert!(
-        says(
-            &model,
-            Watched::Listed {
-                map: &wrong,
-                at: 2,
-                wall: WallTime(0)
-            },
-            &mut check
-        )
-        .is_err()
-    );
-    assert!(says(&model, Watched::CaughtUp { map: &right }, &mut check).is_ok());
-    let token = |text: String| text.parse::<kvdb_proto::WatchToken>().unwrap();
-    let good = token(format!("1-{}-0000000000000000", one.dot()));
-    assert!(says(&model, Watched::Resumed(good), &mut check).is_ok());
-    assert!(says(&model, Watched::CaughtUp { map: &wrong }, &mut check).is_err());
-    assert!(says(&model, Watched::TooOld(good), &mut check).is_err());
-    assert!(
-        says(
-            &model,
-            Watched::Resumed(token(format!("1-{}-0000000000000000", two.dot()))),
-            &mut check
-        )
-        .is_err()
-    );
+    let [wrong, right] = &[&one, &two].map(|it| BTreeMap::from([(key("/k"), it.dot())]));
+    let token = |block: &Block| format!("1-{}-0000000000000000", block.dot());
+    let [valid, foreign] = [&one, &two].map(|it| token(it).parse().unwrap());
+    let (at, wall) = (2, WallTime(0));
+    let listed = |map| Watched::Listed { map, at, wall };
+    for (what, allowed) in [
+        (listed(right), true),
+        (listed(wrong), false),
+        (Watched::CaughtUp { map: right }, true),
+        (Watched::Resumed(valid), true),
+        (Watched::CaughtUp { map: wrong }, false),
+        (Watched::TooOld(valid), false),
+        (Watched::Resumed(foreign), false),
+    ] {
+        let text = format!("{what:?}");
+        assert_eq!(observe(&model, what).is_ok(), allowed, "{text}");
+    }
+    // After a snapshot switch the token may be refused, or accepted and followed by a reset.
     let mut set = empty_set();
-    set.snapshot
-        .push(crdt::SnapshotWrite::Switch { revision: 3 });
+    set.snapshot.push(Switch { revision: 3 });
     model.switch(0, &set).unwrap();
-    assert!(says(&model, Watched::TooOld(good), &mut check).is_ok());
-    assert!(
-        says(&model, Watched::Resumed(good), &mut check).is_ok(),
-        "the log has it; what came after it ends in a reset"
-    );
-    assert!(
-        says(&model, Watched::CaughtUp { map: &right }, &mut check)
-            .unwrap_err()
-            .contains("snapshot")
-    );
+    assert_eq!(observe(&model, Watched::TooOld(valid)), Ok(()));
+    assert_eq!(observe(&model, Watched::Resumed(valid)), Ok(()));
+    let caught_up = Watched::CaughtUp { map: right };
+    assert_reports(observe(&model, caught_up), "snapshot");
 }

@@ -5,10 +5,9 @@ use crdt::{SnapshotWrite, WriteSet};
 use super::{Check, Model, Verdict};
 use crate::observe::NodeId;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Unchanged {
-    /// Batches that dropped history or worked on a snapshot and did nothing else.
+    /// Batches that only compacted history or staged a snapshot.
     quiet: u64,
 }
 

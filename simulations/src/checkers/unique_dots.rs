@@ -6,21 +6,20 @@ use crdt::{BlockHash, DatabaseId, Dot};
 
 use super::{Check, Merging, Model, Verdict};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct UniqueDots {
-    made: BTreeMap<(DatabaseId, Dot), BlockHash>,
+    hashes: BTreeMap<(DatabaseId, Dot), BlockHash>,
 }
 
 impl Check for UniqueDots {
     fn name(&self) -> &'static str {
-        "one block per name"
+        "unique dots"
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
         let (dot, hash) = (merging.block.dot(), merging.block.hash());
         let known = *self
-            .made
+            .hashes
             .entry((merging.block.database(), dot))
             .or_insert(hash);
         if known == hash {

@@ -1,5 +1,4 @@
-//! On a network without faults a block is on every node within the time that the scenario allows, once nodes have found each
-//! other.
+//! Without faults, a block reaches every node within the scenario's time limit.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +7,21 @@ use crdt::{DatabaseId, Dot};
 use super::{Check, Merging, Model, Verdict};
 use crate::time::Time;
 
-/// Until then connections come about.
-const BEGINNING: Time = Time::secs(5);
+/// Nodes are still connecting before this time.
+const WARM_UP: Time = Time::secs(5);
 
-/// See the module. Without a limit nothing is looked at.
 #[derive(Debug)]
 pub(super) struct Visible {
     limit: Option<Time>,
-    made: BTreeMap<(DatabaseId, Dot), Time>,
+    created: BTreeMap<(DatabaseId, Dot), Time>,
 }
 
 impl Visible {
-    /// With a limit in milliseconds; none for 0.
+    /// A limit of 0 disables the check.
     pub(super) fn within(ms: u64) -> Self {
         Self {
             limit: (ms > 0).then_some(Time::ms(ms)),
-            made: BTreeMap::new(),
+            created: BTreeMap::new(),
         }
     }
 }
@@ -38,12 +36,12 @@ impl Check for Visible {
             return Ok(());
         };
         let (dot, at) = (merging.block.dot(), merging.at);
-        let made = *self.made.entry((merging.database, dot)).or_insert(at);
-        if made >= BEGINNING && at.since(made) > limit {
+        let created = *self.created.entry((merging.database, dot)).or_insert(at);
+        if created >= WARM_UP && at.since(created) > limit {
             return Err(format!(
                 "{dot} reached n{} {} s after its creation, the limit is {limit} s",
                 merging.node,
-                at.since(made)
+                at.since(created)
             ));
         }
         Ok(())

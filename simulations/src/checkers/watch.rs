@@ -9,23 +9,21 @@ use kvdb_proto::watch::{WatchChange, WatchEvent};
 use super::{Check, Copy, Model, Verdict};
 use crate::observe::{NodeId, Observation, Watched};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Watching {
-    watchers: BTreeMap<usize, Known>,
-    /// How often each node's disk has lost something.
+    watchers: BTreeMap<usize, Watcher>,
+    /// How often each node's disk has lost batches.
     losses: BTreeMap<NodeId, u64>,
 }
 
-/// What is known of one watcher.
 #[derive(Debug, Default)]
-struct Known {
-    /// The revision up to which it has been told everything, at least.
-    told: u64,
+struct Watcher {
+    /// A revision up to which it has received every change.
+    position: u64,
     /// The revision at which its map was compared.
     compared: Option<u64>,
-    /// The keys that it was told of since.
-    heard: BTreeSet<Key>,
+    /// The keys of its events since then.
+    notified: BTreeSet<Key>,
     /// The losses of its node's disk when it last listed.
     losses: u64,
 }
@@ -54,123 +52,126 @@ impl Check for Watching {
         };
         let copy = model.copy(*node, *database);
         let losses = self.losses.get(node).copied().unwrap_or(0);
-        let Known {
-            told,
+        let Watcher {
+            position,
             compared,
-            heard,
+            notified,
             losses: before,
         } = self.watchers.entry(*watcher).or_default();
-        // Whether a token is good then depends on what was lost; that nothing is missed holds all the same.
+        // After a loss, a token may rightly be refused, but the watcher expected still miss nothing.
         let lost = *before != losses;
-        let said = |what: String| Err(format!("watcher {watcher} of n{node} {what}"));
+        let fail = |what: String| Err(format!("watcher {watcher} of n{node} {what}"));
         match what {
             Watched::Listed { map, at, wall } => {
-                (*told, *compared, *before) = (*at, None, losses);
-                let must = copy.alive.keys().filter(|key| prefix.covers(key));
-                let must: BTreeMap<Key, Dot> = must
+                (*position, *compared, *before) = (*at, None, losses);
+                let expected = copy.alive.keys().filter(|key| prefix.covers(key));
+                let expected: BTreeMap<Key, Dot> = expected
                     .filter_map(|key| Some((key.clone(), copy.winner(key, *wall)?)))
                     .collect();
-                if **map == must {
+                if **map == expected {
                     Ok(())
                 } else {
-                    said(format!(
+                    fail(format!(
                         "receives a listing of {} keys, expected {}",
                         map.len(),
-                        must.len()
+                        expected.len()
                     ))
                 }
             }
             Watched::Resumed(token) => {
                 let (revision, dot) = (token.revision(), token.dot());
-                (*told, *compared) = (revision, None);
-                if has(copy, revision, dot) {
+                (*position, *compared) = (revision, None);
+                if can_resume(copy, revision, dot) {
                     Ok(())
                 } else {
-                    said(format!("resumes from {token}, which is not in the log"))
+                    fail(format!("resumes from {token}, which is not in the log"))
                 }
             }
             Watched::TooOld(token) => {
                 let (revision, dot) = (token.revision(), token.dot());
-                let good = !lost && has(copy, revision, dot) && copy.switched_at() <= revision;
-                if good {
-                    said(format!(
+                let valid =
+                    !lost && can_resume(copy, revision, dot) && copy.switched_at() <= revision;
+                if valid {
+                    fail(format!(
                         "cannot resume from {token}, although all later history is retained"
                     ))
                 } else {
                     Ok(())
                 }
             }
-            Watched::Ready(event, wall) => ready(*told, event, copy, *wall).or_else(said),
+            Watched::Ready(event, wall) => ready(*position, event, copy, *wall).or_else(fail),
             Watched::Event(event) => {
-                *told = event
+                *position = event
                     .token
-                    .map_or(*told, |token| token.revision().max(*told));
+                    .map_or(*position, |token| token.revision().max(*position));
                 match &event.change {
-                    WatchChange::Put(put) => drop(heard.insert(put.key.clone())),
-                    WatchChange::Deleted(key) => drop(heard.insert(key.clone())),
+                    WatchChange::Put(put) => drop(notified.insert(put.key.clone())),
+                    WatchChange::Deleted(key) => drop(notified.insert(key.clone())),
                     WatchChange::Listed | WatchChange::Reset => *compared = None,
                 }
                 Ok(())
             }
             Watched::CaughtUp { .. } if *compared == Some(copy.revision()) => Ok(()),
             Watched::CaughtUp { map } => {
-                let heard = std::mem::take(heard);
-                // What was the same at the last comparison is so still, but for what was merged or told since.
+                let notified = std::mem::take(notified);
+                // Only keys that were merged or reported since the last comparison can differ.
                 let keys: BTreeSet<Key> = match compared
                     .replace(copy.revision())
                     .filter(|since| copy.switched_at() <= *since)
                 {
                     None => map.keys().chain(copy.alive.keys()).cloned().collect(),
-                    Some(since) => heard
+                    Some(since) => notified
                         .into_iter()
                         .chain(written(model, *database, copy, since))
                         .collect(),
                 };
                 caught_up(
-                    *told,
+                    *position,
                     map,
                     keys.iter().filter(|key| prefix.covers(key)),
                     copy,
                 )
-                .or_else(said)
+                .or_else(fail)
             }
         }
     }
 }
 
-/// An event tells of the key as it is at that moment; a reset that something cannot be told.
-fn ready(told: u64, event: &WatchEvent, copy: &Copy, wall: WallTime) -> Verdict {
-    let (key, says) = match &event.change {
-        WatchChange::Reset if copy.switched_at() > told || copy.floor > told => return Ok(()),
+/// An event carries the key's current winner. A reset requires a gap in the history.
+fn ready(position: u64, event: &WatchEvent, copy: &Copy, wall: WallTime) -> Verdict {
+    let (key, reported) = match &event.change {
+        WatchChange::Reset if copy.switched_at() > position || copy.floor > position => {
+            return Ok(());
+        }
         WatchChange::Reset => {
             return Err(format!(
-                "is reset at {told}, although all later history is retained"
+                "is reset at {position}, although all later history is retained"
             ));
         }
         WatchChange::Listed => return Ok(()),
         WatchChange::Put(put) => (&put.key, Some(put.dot)),
         WatchChange::Deleted(key) => (key, None),
     };
-    let must = copy.winner(key, wall);
-    if says == must {
+    let expected = copy.winner(key, wall);
+    if reported == expected {
         Ok(())
     } else {
         Err(format!(
-            "receives {says:?} at {key}, but a read returns {must:?}"
+            "receives {reported:?} at {key}, but a read returns {expected:?}"
         ))
     }
 }
 
-/// Nothing is left to tell: what was told is what is there. What has expired is told only with its tombstone.
+/// With no events pending, the map equals the rows. An expiry produces an event only with its tombstone.
 fn caught_up<'a>(
-    told: u64,
+    position: u64,
     map: &BTreeMap<Key, Dot>,
     keys: impl Iterator<Item = &'a Key>,
     copy: &Copy,
 ) -> Verdict {
-    if copy.switched_at() > told {
+    if copy.switched_at() > position {
         return Err(format!(
-            "misses the snapshot switch at revision {}; its position is {told}",
+            "misses the snapshot switch at revision {}; its position is {position}",
             copy.switched_at()
         ));
     }
@@ -179,17 +180,17 @@ fn caught_up<'a>(
         if puts.is_some_and(|puts| puts.values().any(|put| put.expiry.is_some())) {
             continue;
         }
-        let (has, must) = (map.get(key).copied(), copy.winner(key, WallTime(0)));
-        if has != must {
+        let (has, expected) = (map.get(key).copied(), copy.winner(key, WallTime(0)));
+        if has != expected {
             return Err(format!(
-                "has {has:?} at {key} with no events pending, expected {must:?}"
+                "has {has:?} at {key} with no events pending, expected {expected:?}"
             ));
         }
     }
     Ok(())
 }
 
-/// The keys that a copy's blocks name that were merged after this revision.
+/// The keys written after this revision.
 fn written(
     model: &Model,
     database: DatabaseId,
@@ -205,8 +206,8 @@ fn written(
     blocks.flat_map(|block| block.ops().iter().map(|op| op.key.clone()))
 }
 
-/// Whether the log has the token's block, or all from the beginning on.
-fn has(copy: &Copy, revision: u64, dot: Option<Dot>) -> bool {
+/// Whether the log has the token's block or, for a token without one, is complete.
+fn can_resume(copy: &Copy, revision: u64, dot: Option<Dot>) -> bool {
     match dot {
         None => copy.floor == 0,
         Some(_) => {

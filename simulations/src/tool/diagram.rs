@@ -1,4 +1,4 @@
-//! A run as a sequence diagram: a line of life per node, an arrow per message, a note per thing that happened at a node.
+//! A run as a sequence diagram: a lifeline per node, an arrow per message and a note per local event.
 
 use std::fmt::Write as _;
 
@@ -13,7 +13,7 @@ pub struct Entry {
     pub node: usize,
     /// The node that sent, for a message.
     pub from: Option<usize>,
-    /// What it is.
+    /// The label.
     pub text: String,
 }
 
@@ -128,26 +128,18 @@ mod tests {
     use super::*;
 
     fn entries() -> Vec<Entry> {
-        vec![
-            Entry {
-                at: 1_500,
-                node: 0,
-                from: None,
-                text: "put /a".to_owned(),
-            },
-            Entry {
-                at: 2_000,
-                node: 2,
-                from: Some(0),
-                text: "blocks <1>".to_owned(),
-            },
-            Entry {
-                at: 2_100,
-                node: 0,
-                from: Some(2),
-                text: "ack".to_owned(),
-            },
-        ]
+        let entry = |(at, node, from, text): (_, _, _, &str)| Entry {
+            at,
+            node,
+            from,
+            text: text.to_owned(),
+        };
+        let events = [
+            (1_500, 0, None, "put /a"),
+            (2_000, 2, Some(0), "blocks <1>"),
+            (2_100, 0, Some(2), "ack"),
+        ];
+        events.map(entry).into()
     }
 
     #[test]
@@ -163,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_picture_escapes_what_it_shows() {
+    fn svg_escapes_its_labels() {
         let svg = svg(3, &entries());
         assert!(svg.contains("blocks &lt;1&gt;") && svg.ends_with("</svg>\n"));
         assert_eq!(svg.matches("marker-end").count(), 2);

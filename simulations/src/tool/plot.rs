@@ -1,4 +1,4 @@
-//! Plots as inline SVG, for pages that need nothing else.
+//! Plots as inline SVG, for self-contained pages.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ const BOTTOM: f64 = 24.0;
 /// A line of a plot.
 #[derive(Debug, Clone)]
 pub struct Line<'a> {
-    /// What the legend says.
+    /// The label in the legend.
     pub name: &'a str,
     /// A CSS colour.
     pub colour: &'a str,
@@ -18,17 +18,19 @@ pub struct Line<'a> {
     pub points: Vec<(f64, f64)>,
 }
 
-/// The share of the samples at or below each value: one curve shows median, tail and outliers at once.
+fn sorted(samples: &[f64]) -> Vec<f64> {
+    let mut sorted = samples.to_vec();
+    sorted.retain(|sample| sample.is_finite());
+    sorted.sort_by(f64::total_cmp);
+    sorted
+}
+
+/// The cumulative distribution of the samples.
 #[must_use]
 pub fn distribution(samples: &[f64]) -> Vec<(f64, f64)> {
-    let mut sorted: Vec<f64> = samples
-        .iter()
-        .copied()
-        .filter(|sample| sample.is_finite())
-        .collect();
-    sorted.sort_by(f64::total_cmp);
+    let sorted = sorted(samples);
     let count = sorted.len();
-    // At most 200 points: more than the picture has room for only makes the page large.
+    // The plot cannot resolve more than about 200 points.
     let step = count.div_ceil(200).max(1);
     let chosen = (0..count).step_by(step).chain(count.checked_sub(1));
     chosen
@@ -39,18 +41,13 @@ pub fn distribution(samples: &[f64]) -> Vec<(f64, f64)> {
 /// The value below which this share of the samples lies; 0 without samples.
 #[must_use]
 pub fn quantile(samples: &[f64], share: f64) -> f64 {
-    let mut sorted: Vec<f64> = samples
-        .iter()
-        .copied()
-        .filter(|sample| sample.is_finite())
-        .collect();
-    sorted.sort_by(f64::total_cmp);
+    let sorted = sorted(samples);
     let last = sorted.len().saturating_sub(1);
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         clippy::cast_precision_loss,
-        reason = "a place in a list"
+        reason = "an index"
     )]
     let at = (last as f64 * share).round() as usize;
     sorted.get(at).copied().unwrap_or(0.0)
@@ -91,7 +88,7 @@ pub fn svg(title: &str, unit: &str, lines: &[Line<'_>]) -> String {
             short(x)
         );
     }
-    for (place_in_legend, line) in (0_u32..).zip(lines) {
+    for (legend_index, line) in (0_u32..).zip(lines) {
         let path: Vec<String> = line.points.iter().map(place).collect();
         let _ = write!(
             out,
@@ -99,7 +96,7 @@ pub fn svg(title: &str, unit: &str, lines: &[Line<'_>]) -> String {
              <text x=\"{}\" y=\"14\" fill=\"{}\" text-anchor=\"end\">{}</text>",
             path.join(" "),
             line.colour,
-            WIDTH - 10.0 - 90.0 * f64::from(place_in_legend),
+            WIDTH - 10.0 - 90.0 * f64::from(legend_index),
             line.colour,
             line.name
         );
@@ -124,7 +121,7 @@ pub fn short(number: f64) -> String {
     }
 }
 
-/// Text inside of HTML or SVG.
+/// Escapes text for HTML or SVG.
 #[must_use]
 pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
@@ -133,9 +130,9 @@ pub fn escape(text: &str) -> String {
         .replace('"', "&quot;")
 }
 
-/// A count as a number with a fraction.
+/// Converts a count for display.
 #[must_use]
-#[expect(clippy::cast_precision_loss, reason = "for the eye")]
+#[expect(clippy::cast_precision_loss, reason = "only displayed")]
 pub fn as_f64(count: u64) -> f64 {
     count as f64
 }
@@ -160,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plot_has_every_line_and_no_tag_from_outside() {
+    fn plot_has_every_line_and_text_is_escaped() {
         let line = |name| Line {
             name,
             colour: "#036",
@@ -173,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_distribution_is_thinned_and_ends_at_one() {
+    fn distribution_is_downsampled_and_ends_at_one() {
         let samples: Vec<f64> = (0..10_000).map(f64::from).collect();
         let curve = distribution(&samples);
         assert!(curve.len() <= 202);

@@ -1,14 +1,14 @@
-//! Independent runs side by side: one thread per core, each run in one thread.
+//! A thread pool for independent runs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// How a job ended: with its result, or with the message of the panic that ended it.
+/// A job's result, or its panic message.
 pub type Ended<R> = Result<R, String>;
 
-/// Works the items off on as many threads as asked, and gives each result to `each` on one thread at a time, in the order
-/// of their ending. When `each` answers `false` no further item is begun.
+/// Runs `job` for every item in parallel, and passes the results to `each` one at a time, in order of completion. Once `each`
+/// returns `false`, no further job starts.
 pub fn run<T: Copy + Send + Sync, R: Send>(
     items: &[T],
     threads: usize,
@@ -51,7 +51,7 @@ pub fn guarded<R>(job: impl FnOnce() -> R) -> Ended<R> {
     })
 }
 
-/// As many threads as there are cores.
+/// The number of available cores.
 #[must_use]
 pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_item_is_worked_off_once_and_a_panic_is_a_result() {
+    fn each_item_runs_once_and_a_panic_becomes_an_error() {
         let items: Vec<u32> = (0..100).collect();
         let mut seen = Vec::new();
         run(
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_begun_after_the_last_one_wanted() {
+    fn no_job_starts_after_a_stop() {
         let mut seen = 0;
         run(
             &[0; 1000],
@@ -98,7 +98,7 @@ mod tests {
                 seen < 10
             },
         );
-        // Those under way still end.
+        // Running jobs still finish.
         assert!((10..=12).contains(&seen), "{seen}");
     }
 }

@@ -20,33 +20,33 @@ pub const KINDS: &[&str] = &[
     "boot", "end", "fault", "alarm", "world",
 ];
 
-/// One thing that happened.
+/// One event.
 #[derive(Debug, Clone)]
 pub struct Record {
-    /// When.
+    /// The virtual time.
     pub at: Time,
-    /// Where; at the receiver for a message.
+    /// The node; for a message, its receiver.
     pub node: Option<NodeId>,
-    /// Who sent it.
+    /// A message's sender.
     pub from: Option<NodeId>,
     /// One of [`KINDS`].
     pub kind: &'static str,
-    /// The rest.
+    /// The description.
     pub text: String,
 }
 
-/// What of a run is to be seen.
+/// Selects the records to keep.
 #[derive(Debug, Clone, Default)]
 pub struct Filter {
-    /// At these nodes; at all if empty.
+    /// Empty selects all nodes.
     pub nodes: Vec<NodeId>,
-    /// Of these kinds; of all if empty.
+    /// Empty selects all kinds.
     pub kinds: Vec<String>,
-    /// Naming this key.
+    /// A key that the record must mention.
     pub key: Option<String>,
-    /// From then on.
+    /// The earliest time.
     pub from: Time,
-    /// Up to then.
+    /// The latest time.
     pub until: Option<Time>,
 }
 
@@ -66,7 +66,7 @@ fn names(text: &str, key: &str) -> bool {
     text.split([' ', ',', '=', '!']).any(|word| word == key)
 }
 
-/// A checker that finds nothing and remembers. Keep a clone to read it.
+/// A checker that only records. Keep a clone to read the records.
 #[derive(Debug, Clone, Default)]
 pub struct Recorder {
     filter: Filter,
@@ -74,7 +74,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// One that remembers what the filter shows.
+    /// Records the events that pass the filter.
     #[must_use]
     pub fn new(filter: Filter) -> Self {
         Self {
@@ -83,7 +83,7 @@ impl Recorder {
         }
     }
 
-    /// What happened.
+    /// Removes and returns the records.
     #[must_use]
     pub fn take(&self) -> Vec<Record> {
         std::mem::take(&mut *self.records.borrow_mut())
@@ -202,7 +202,7 @@ fn describe(seen: &Observation<'_>) -> Described {
             "ask",
             format!(
                 "{} requests, {durability:?}: {}",
-                who(*client),
+                client_text(*client),
                 ops_text(ops)
             ),
         ),
@@ -227,7 +227,7 @@ fn describe(seen: &Observation<'_>) -> Described {
                 "answer",
                 format!(
                     "responds to {}: {what}, for {}",
-                    who(*client),
+                    client_text(*client),
                     ops_text(ops)
                 ),
             )
@@ -360,7 +360,7 @@ fn watched_text(what: &Watched<'_>) -> String {
     }
 }
 
-fn who(client: crate::observe::ClientId) -> String {
+fn client_text(client: crate::observe::ClientId) -> String {
     if client == SCRIPT_CLIENT {
         "the script".to_owned()
     } else {
@@ -394,7 +394,7 @@ fn ops_text(ops: &[LocalOp]) -> String {
     ops.iter().map(text).collect::<Vec<_>>().join(", ")
 }
 
-/// Values here are made up, so that they may be shown; the first bytes are enough.
+/// Simulated values are not secret, so the trace shows their first bytes.
 fn value_text(value: &[u8]) -> String {
     let text =
         String::from_utf8_lossy(value.get(..value.len().min(16)).unwrap_or_default()).into_owned();

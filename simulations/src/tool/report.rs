@@ -5,18 +5,18 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-use super::plot::{Line, distribution, escape, quantile, short, svg};
+use super::plot::{Line, as_f64, distribution, escape, quantile, short, svg};
 
 #[doc(hidden)]
 pub use crate::compat::{Figures, Gathering};
 
-/// A figure that got worse by more than this is pointed out.
+/// A metric that grows by more than this factor is a regression.
 pub const TOLERANCE: f64 = 1.25;
 
 /// The samples of one run, by the name that they have in the report.
 pub type Samples = BTreeMap<&'static str, Vec<f64>>;
 
-/// What is measured: name, unit, heading. Of all of them less is better.
+/// The name, unit and heading of each metric. Lower is better.
 pub const METRICS: &[(&str, &str, &str)] = &[
     (
         "time_to_equality",
@@ -51,16 +51,16 @@ pub struct Report {
     pub metrics: BTreeMap<String, Metric>,
 }
 
-/// One figure over all runs.
+/// One metric over all runs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Metric {
-    /// Half of the samples are at or below.
+    /// The median.
     pub p50: f64,
-    /// 90 % are.
+    /// The 90th percentile.
     pub p90: f64,
-    /// 99 % are.
+    /// The 99th percentile.
     pub p99: f64,
-    /// All are.
+    /// The maximum.
     pub max: f64,
     /// The share of samples at or below a value, by value.
     pub curve: Vec<(f64, f64)>,
@@ -71,10 +71,10 @@ pub struct Metric {
 pub struct SampleSet(BTreeMap<&'static str, Vec<f64>>);
 
 impl SampleSet {
-    /// Most samples kept per figure; of more every other one goes.
+    /// Beyond this many samples of a metric, every second one is discarded.
     const SAMPLES: usize = 100_000;
 
-    /// Takes in one run.
+    /// Adds the samples of one run.
     pub fn add(&mut self, samples: Samples) {
         for (name, samples) in samples {
             let all = self.0.entry(name).or_default();
@@ -113,12 +113,10 @@ impl Report {
     /// Simulated events per real minute.
     #[must_use]
     pub fn events_per_minute(&self) -> f64 {
-        #[expect(clippy::cast_precision_loss, reason = "a rate")]
-        let events = self.events as f64;
-        events / self.seconds.max(1e-3) * 60.0
+        as_f64(self.events) / self.seconds.max(1e-3) * 60.0
     }
 
-    /// What is worse than in the baseline by more than [`TOLERANCE`], a line for each figure.
+    /// One line for each percentile that exceeds the baseline by more than [`TOLERANCE`].
     #[must_use]
     pub fn worse_than(&self, baseline: &Self) -> Vec<String> {
         let mut worse = Vec::new();
@@ -130,7 +128,7 @@ impl Report {
                 ("p50", metric.p50, before.p50),
                 ("p99", metric.p99, before.p99),
             ] {
-                if now > then * TOLERANCE && now > 1.0 {
+                if regressed(now, then) {
                     worse.push(format!(
                         "{name} {what}: {} instead of {}",
                         short(now),
@@ -150,7 +148,7 @@ impl Report {
             self.scenario,
             self.runs,
             self.violations.len(),
-            short_count(self.events),
+            short(as_f64(self.events)),
             self.seconds,
             short(self.events_per_minute())
         );
@@ -179,19 +177,19 @@ impl Report {
             name = escape(&self.scenario),
             runs = self.runs,
             violations = self.violations.len(),
-            events = short_count(self.events),
+            events = short(as_f64(self.events)),
             seconds = self.seconds,
             rate = short(self.events_per_minute()),
         );
         self.html_violations(&mut out);
-        out.push_str("<table><tr><th>figure<th>unit<th>p50<th>p90<th>p99<th>max</tr>");
+        out.push_str("<table><tr><th>metric<th>unit<th>p50<th>p90<th>p99<th>max</tr>");
         for (name, unit, heading) in METRICS {
             let Some(metric) = self.metrics.get(*name) else {
                 continue;
             };
             let before = baseline.and_then(|baseline| baseline.metrics.get(*name));
             let cell = |now: f64, then: Option<f64>| {
-                let bad = if then.is_some_and(|then| now > then * TOLERANCE && now > 1.0) {
+                let bad = if then.is_some_and(|then| regressed(now, then)) {
                     " class=\"bad\""
                 } else {
                     ""
@@ -257,9 +255,8 @@ impl Report {
     }
 }
 
-fn short_count(count: u64) -> String {
-    #[expect(clippy::cast_precision_loss, reason = "for the eye")]
-    short(count as f64)
+fn regressed(now: f64, baseline: f64) -> bool {
+    now > baseline * TOLERANCE && now > 1.0
 }
 
 #[cfg(test)]
@@ -267,18 +264,18 @@ mod tests {
     use super::*;
 
     fn report(samples: Vec<f64>) -> Report {
-        let mut gathering = SampleSet::default();
-        gathering.add(BTreeMap::from([("ack_latency", samples)]));
+        let mut set = SampleSet::default();
+        set.add(BTreeMap::from([("ack_latency", samples)]));
         Report {
             scenario: "a<b".to_owned(),
             runs: 1,
-            metrics: gathering.metrics(),
+            metrics: set.metrics(),
             ..Report::default()
         }
     }
 
     #[test]
-    fn a_figure_that_got_worse_is_pointed_out() {
+    fn regression_against_the_baseline_is_reported() {
         let (now, before) = (
             report(vec![30.0, 31.0, 40.0]),
             report(vec![10.0, 11.0, 39.0]),
@@ -292,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_survives_json_and_its_page_needs_nothing_else() {
+    fn report_round_trips_through_json_and_its_page_is_self_contained() {
         let mut report = report(vec![1.0, 2.0]);
         report
             .violations

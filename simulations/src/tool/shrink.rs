@@ -1,7 +1,7 @@
 //! Minimizes a failing run by removing items while it still fails.
 
-/// The smallest list that could be found: halves are left out first, then smaller parts, down to single items, until no
-/// single item can go or `tries` runs were made. `fails` is never asked about the list as it is.
+/// Delta debugging: removes halves, then smaller parts, until no single item can be removed or `tries` is used up. `fails` is
+/// never called with the original list.
 pub fn shrink<T: Clone>(
     mut items: Vec<T>,
     tries: &mut usize,
@@ -40,7 +40,7 @@ mod tests {
     use super::shrink;
 
     #[test]
-    fn only_what_is_needed_is_left() {
+    fn only_the_necessary_items_remain() {
         let mut tries = 10_000;
         let needed = [3, 500, 501];
         let left = shrink((0..1000).collect(), &mut tries, |items: &[i32]| {
@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spent_budget_ends_the_search() {
+    fn search_stops_when_the_budget_is_spent() {
         let mut tries = 3;
         let left = shrink((0..1000).collect(), &mut tries, |items: &[i32]| {
             items.contains(&0)
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_without_anything_needs_nothing() {
+    fn unconditional_failure_shrinks_to_an_empty_list() {
         assert!(shrink(vec![1, 2, 3], &mut 100, |_| true).is_empty());
     }
 }

@@ -8,12 +8,11 @@ use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 
-/// So long after its start a member makes no claim, unless it has seen every member.
+/// A member changes no claim for this long after its start, unless it has seen every member.
 const SETTLE: Time = Time(hoarder_proto::limits::SETTLE_WINDOW.as_secs() * 1_000_000);
-/// By then a member knows that the others are out of reach, also if their last words were long under way.
-const KNOWS: Time = Time::secs(20);
+/// A member has detected its isolation after this long, even if the last heartbeats were delayed.
+const DETECTION: Time = Time::secs(20);
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Claims {
     members: usize,
@@ -32,7 +31,7 @@ impl Claims {
 
 impl Check for Claims {
     fn name(&self) -> &'static str {
-        "claims on a whole view"
+        "claims need a complete view"
     }
 
     fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
@@ -70,7 +69,7 @@ impl Check for Claims {
                 "n{node} {what} {database} {up_for} s after its start"
             ));
         }
-        if *alone_for > KNOWS {
+        if *alone_for > DETECTION {
             return Err(format!(
                 "n{node} {what} {database}, out of reach of half of the members for {alone_for} s"
             ));

@@ -20,7 +20,6 @@ struct Pending {
     text: String,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
     expect: Expectations,

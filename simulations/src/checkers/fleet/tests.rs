@@ -150,7 +150,7 @@ fn confirmation_without_a_recorded_outcome_is_reported() {
 /// A model in which each of these nodes has synced one block, and checkers that know nodes 0 to 3.
 fn fleet_with_copies(nodes: &[usize]) -> (Model, Confirmations, Dot) {
     let (mut model, mut check) = (Model::default(), Confirmations::default());
-    let block = block(1, 1, 10, put(1, "/k").ops.remove(0).change, &[]);
+    let block = block(1, 10, put(1, "/k").ops.remove(0).change, &[]);
     for node in nodes {
         model.take(*node, &block);
         model.synced(*node, 1, 1);

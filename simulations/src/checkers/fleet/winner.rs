@@ -9,10 +9,10 @@ use super::super::{Check, Model, Verdict};
 use crate::fleet::FleetObservation;
 use crate::observe::Observation;
 
-/// A write that won: its block, its request, and the view under which it did.
+/// A winning write's block, request and view.
 type Won = (Dot, RequestId, Epoch);
 
-/// See the module. Nothing is ever deleted below `/once`.
+/// Nothing is ever deleted below `/once`.
 #[derive(Debug, Default)]
 pub(super) struct Winner {
     won: BTreeMap<(DatabaseId, Key), Vec<Won>>,

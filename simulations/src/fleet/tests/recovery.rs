@@ -197,7 +197,7 @@ fn one_restored_holder_is_not_trusted_while_the_other_is_away() {
 }
 
 #[test]
-fn a_restored_and_a_wiped_holder_wait_for_the_operator() {
+fn restored_and_wiped_holders_wait_for_the_operator() {
     for seed in seeds(3) {
         let mut fleet = with_write(seed, (3, 2, 2));
         let [restored, wiped] = fleet.holders(db());
