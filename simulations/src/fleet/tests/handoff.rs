@@ -1,9 +1,10 @@
 //! Holders that hand a database off and delete their copy.
 
 use hoarder_proto::Input;
+use hoarder_proto::registry::database_key;
 use hoarder_proto::wire::{Code, Frame};
 
-use super::harness::{Harness, SECOND, Write, seeds};
+use super::harness::{Harness, SECOND, Write, name, seeds};
 use super::interceptor::STATE_REQUEST;
 
 fn assert_no_call_failed(fleet: &Harness) {
@@ -72,6 +73,31 @@ fn drained_holder_hands_off_under_continuous_writes() {
     }
     fleet.run(10 * SECOND);
     assert_no_call_failed(&fleet);
+}
+
+#[test]
+fn handoff_decided_before_the_holder_count_rises_may_finish() {
+    for seed in seeds(3) {
+        let (mut fleet, db) = Harness::with_database(seed, 3, 1);
+        let [holder] = fleet.holders(db);
+        fleet.confirm(holder, db, 1);
+        // The holder deletes its copy once its withdrawal is synced, and learns of the new count before that.
+        fleet.world.nodes[holder].sync_factor = 300;
+        fleet.drain(holder);
+        fleet.until_exactly(90, |fleet| {
+            fleet.world.fleet.withdrawals.contains_key(&(holder, db))
+        });
+        let live = fleet.controller(holder).registry().live(&db).unwrap();
+        let mut settings = live.settings.clone();
+        settings.holders = 3;
+        let record = (
+            database_key(&name("a"), 0).unwrap(),
+            Some(settings.encode()),
+        );
+        fleet.input(holder, Input::Registry(vec![record]));
+        assert!(fleet.has_copy(holder, db) && fleet.controller(holder).holders_of(&db) == 3);
+        fleet.until(10, |fleet| !fleet.has_copy(holder, db));
+    }
 }
 
 #[test]
