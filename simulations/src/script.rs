@@ -252,6 +252,17 @@ pub(crate) fn act(world: &mut World, index: usize) {
     };
     let now = world.now;
     let act = world.resolved(act);
+    // Random faults may have used up the fleet's redundancy, so a scripted disk loss among them waits until it is survivable.
+    if let Act::Crash(node, End::Disk | End::Restored) = act
+        && world.fleet.is_enabled()
+        && world.scenario.faults.gap_ms > 0
+        && !world.may_lose(node)
+    {
+        if !world.healed {
+            world.after(Time::secs(1), Event::Script(index));
+        }
+        return;
+    }
     world.note(None, "script", || format!("{act:?}"));
     if let Some(number) = act.fault() {
         let node = if let Act::Freeze(node, _) = act {

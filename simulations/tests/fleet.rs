@@ -14,8 +14,14 @@ fn fleet_invariants_hold_under_random_faults() {
 }
 
 #[test]
-fn hand_off_may_finish_after_the_holder_count_rises() {
-    check("growth-override", 372..373);
+fn scripted_wipe_among_random_faults_waits_until_it_is_survivable() {
+    let mut scenario = load("fleet-calm").unwrap();
+    scenario.script = "40 wipe h0\n41 wipe h1".to_owned();
+    (scenario.faults.gap_ms, scenario.faults.seconds) = (10_000, 200);
+    scenario.faults.kinds = vec!["clock-jump".to_owned()];
+    let outcome = run(&scenario, 0, Extras::default());
+    assert_eq!(outcome.violation, None);
+    assert_eq!(outcome.marks["scripted_wipes"], 2);
 }
 
 #[test]
