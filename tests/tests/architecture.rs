@@ -18,14 +18,29 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
 ];
 const RUNTIME: &[&str] = &["kvdb", "hoarder", "daemon", "rocksdb", "libp2p", "tokio"];
 
-/// The modules of `kvdb/src`, lowest first.
-const KVDB_LAYERS: [&str; 6] = [
-    "store",
-    "engine",
-    "transport",
-    "shards",
-    "maintenance",
-    "api",
+/// A source directory, the prefixes with which its modules are imported, and those modules, lowest first.
+const LAYERS: [(&str, &[&str], &str); 4] = [
+    (
+        "kvdb/src",
+        &["crate"],
+        "store engine transport shards maintenance api",
+    ),
+    (
+        "hoarder/src",
+        &["crate"],
+        "error types driver fleet read replica join",
+    ),
+    (
+        "hoarder/proto/src",
+        &["crate"],
+        "names barrier read wire registry placement membership links reconcile claims routing \
+         replicas join recovery interface replay controller member",
+    ),
+    (
+        "hoarder/proto/src/controller",
+        &["super", "crate::controller"],
+        "context liveness holdings calls changes",
+    ),
 ];
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -45,7 +60,9 @@ fn forbid(dir: &str, text: &str, allowed: &[&str]) {
         let source = fs::read_to_string(&path).unwrap();
         for line in source.lines().take_while(|line| *line != "mod tests {") {
             let code = line.split("//").next().unwrap();
-            assert!(!code.contains(text), "{}: {line}", path.display());
+            // A re-export keeps a public path, and is no dependency.
+            let is_import = code.contains(text) && !code.starts_with("pub use crate::");
+            assert!(!is_import, "{}: {line}", path.display());
         }
     }
 }
@@ -67,14 +84,23 @@ fn crates_have_no_forbidden_dependencies() {
 }
 
 #[test]
-fn kvdb_layers_import_only_lower_layers() {
-    for (at, layer) in KVDB_LAYERS.iter().enumerate() {
-        for higher in &KVDB_LAYERS[at + 1..] {
-            forbid(
-                &format!("kvdb/src/{layer}"),
-                &format!("crate::{higher}"),
-                &[],
-            );
+fn layers_import_only_lower_layers() {
+    for (dir, prefixes, layers) in LAYERS {
+        let layers: Vec<_> = layers.split_whitespace().collect();
+        for (at, layer) in layers.iter().enumerate() {
+            let paths = [format!("{dir}/{layer}"), format!("{dir}/{layer}.rs")];
+            let exists = |path: &&String| Path::new(ROOT).join(path).exists();
+            let paths: Vec<_> = paths.iter().filter(exists).collect();
+            assert!(!paths.is_empty(), "{dir} has no module {layer}");
+            for (path, higher) in paths
+                .iter()
+                .flat_map(|it| layers[at + 1..].iter().map(move |higher| (it, higher)))
+            {
+                for prefix in prefixes {
+                    // The fuzzing entry point calls every decoder.
+                    forbid(path, &format!("{prefix}::{higher}::"), &["fuzzing"]);
+                }
+            }
         }
     }
 }
