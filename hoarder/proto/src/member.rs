@@ -306,7 +306,7 @@ impl<H: Clone> Member<H> {
                 self.copies(now).wake_others(database);
             }
             Step::ReadRegistry => self.queue.actions.push(Action::ReadRegistry),
-            Step::Wake(database) => self.copies(now).wake(database),
+            Step::Wake(database) => self.copies(now).summon(database),
             Step::Resume(database) => self.copies(now).resume(database),
             Step::Maintain => {
                 self.copies(now).maintain();

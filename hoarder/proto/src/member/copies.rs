@@ -3,8 +3,12 @@
 //! A database is idle when it is unused, no write awaits confirmation, and every live claimant has its blocks on disk. No member
 //! therefore needs blocks from a closed database. A holder with newer writes keeps its copy open and prompts the others until they
 //! have opened theirs and stored the writes.
+//!
+//! Members whose slots are all taken could wait for each other in this way. The one with the higher peer id therefore yields: it
+//! closes its database for now, and opens the one that it was asked for.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::mutation::Defect;
@@ -44,6 +48,8 @@ struct Local {
     durable: BTreeMap<PeerId, VersionVector>,
     /// Another claimant lacks blocks of this copy.
     lagging: bool,
+    /// The database was opened because a member asked for it.
+    summoned: bool,
     /// When each lagging member was last asked to open the database.
     woken: BTreeMap<PeerId, Moment>,
     /// The start of the oldest group commit that is not on disk, and its dot once committed.
@@ -309,10 +315,18 @@ impl<H: Clone> Copies<'_, H> {
     }
 
     /// Opens a closed copy so that it can replicate.
-    pub(super) fn wake(&mut self, database: DatabaseId) {
+    fn wake(&mut self, database: DatabaseId) {
         if self.state.handles.get(&database).is_none() && self.may_open(&database) {
             self.state.handles.want(database);
             self.open_and_evict();
+        }
+    }
+
+    /// Opens a closed copy for a member or a replica, and gives it time to sync.
+    pub(super) fn summon(&mut self, database: DatabaseId) {
+        if self.state.handles.get(&database).is_none() && self.may_open(&database) {
+            self.state.local(database).summoned = true;
+            self.wake(database);
         }
     }
 
@@ -354,6 +368,7 @@ impl<H: Clone> Copies<'_, H> {
         self.state.handles.closed(&database);
         let local = self.state.local(database);
         local.unsynced = None;
+        local.summoned = false;
         local.lagging = true;
         match vv {
             // Blocks may have arrived while the copy was closing.
@@ -442,15 +457,38 @@ impl<H: Clone> Copies<'_, H> {
             let Some((used, database)) = self.state.searched else {
                 break;
             };
-            if !self.state.has_readers(&database)
-                && self.controller.is_unused(&database)
-                && !self.has_live_laggard(&database)
-                && (self.controller.is_settled(&database) || self.now >= used + ROTATE_AFTER)
-            {
+            if self.may_evict(&database, self.now.saturating_sub(used)) {
                 self.close(database);
                 self.state.evicted += 1;
             }
         }
+    }
+
+    /// Whether a database that has been quiet for this long gives up its slot.
+    fn may_evict(&self, database: &DatabaseId, quiet: Duration) -> bool {
+        if self.state.has_readers(database) || !self.controller.is_unused(database) {
+            return false;
+        }
+        let local = self.state.locals.get(database);
+        let replicates = |peer: &PeerId| local.is_some_and(|it| it.durable.contains_key(peer));
+        let laggards = self.controller.lacking(database).filter(|(_, live)| *live);
+        let laggards: Vec<PeerId> = laggards.map(|(peer, _)| peer).collect();
+        let wait = if laggards.iter().any(replicates) {
+            return false;
+        } else if !self.controller.is_settled(database) {
+            ROTATE_AFTER
+        } else if let Some(lowest) = laggards.iter().min() {
+            if *lowest < self.controller.me() {
+                WAKE_AGAIN
+            } else {
+                ROTATE_AFTER
+            }
+        } else if local.is_some_and(|it| it.summoned) {
+            WAKE_AGAIN
+        } else {
+            Duration::ZERO
+        };
+        quiet >= wait
     }
 
     /// Polls the databases in which a member lags, and the next few others.

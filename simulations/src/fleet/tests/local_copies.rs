@@ -150,3 +150,16 @@ fn writes_that_arrive_during_a_commit_share_a_block() {
     }
     assert!(fleet.blocks(0, databases[0]) <= 3);
 }
+
+#[test]
+fn members_that_wait_for_each_others_slots_catch_up() {
+    let (mut fleet, databases) = majority_fleet(2, 1);
+    fleet.run(2 * SECOND);
+    let local = || Write::with(hoarder_proto::Durability::Local);
+    let tokens = [0, 1].map(|node| fleet.write(node, databases[node], local()));
+    let writes = tokens.map(|token| fleet.await_done(token, 5).dot.unwrap());
+    fleet.until(5, |it| {
+        let has_both = |node| (0..2).all(|at| it.has_writes(node, databases[at], &writes[at..=at]));
+        it.members().all(has_both)
+    });
+}
