@@ -41,9 +41,10 @@ fn unready_cause(fleet: &Harness, node: NodeId) -> Option<String> {
 #[test]
 fn unsynced_local_write_does_not_stall_a_quorum_check() {
     let (mut fleet, databases) = majority_fleet(1, 1);
+    fleet.confirm(0, databases[0], 3);
     write_unsynced(&mut fleet, 0, databases[0]);
     fleet.until_exactly(1, |it| {
-        it.blocks(1, databases[0]) + it.blocks(2, databases[0]) == 2
+        it.blocks(1, databases[0]) + it.blocks(2, databases[0]) == 4
     });
     fleet.run(100);
     let token = fleet.read(0, databases[0], Read::Default);
@@ -51,13 +52,12 @@ fn unsynced_local_write_does_not_stall_a_quorum_check() {
 }
 
 #[test]
-fn unsynced_local_write_does_not_keep_a_database_open() {
-    let (mut fleet, databases) = majority_fleet(2, 1);
-    fleet.confirm(0, databases[0], 3);
+fn unsynced_local_write_becomes_durable_in_a_quiet_fleet() {
+    let (mut fleet, databases) = majority_fleet(1, 1);
     write_unsynced(&mut fleet, 0, databases[0]);
     fleet.run(2 * SECOND);
-    let token = fleet.write(1, databases[1], Write::require(3));
-    fleet.await_done(token, 2);
+    fleet.crash(0);
+    assert_eq!(fleet.blocks(0, databases[0]), 1);
 }
 
 #[test]
