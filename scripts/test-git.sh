@@ -30,8 +30,8 @@ tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 [workspace]
 
 END
-sed -n '/^\[profile.release\]/,$p' "$repo/Cargo.toml" |
-  sed '/^simulations/d; s/= {.*}/= { opt-level = 0 }/' >>Cargo.toml
+sed -n '/^\[profile.release\]/,/^librocksdb-sys/p' "$repo/Cargo.toml" >>Cargo.toml
+printf '%s.opt-level = 0\n' crdt kvdb-proto kvdb hoarder-proto hoarder kvdb-client kvdb-import daemon >>Cargo.toml
 # The README's example writes a key and reads it back.
 awk '/^```rust/ { inside = 1; next } inside && /^```/ { exit } inside' "$repo/README.md" >src/main.rs
 grep -q 'fn main' src/main.rs
@@ -42,7 +42,7 @@ git -C "$repo" show "$rev:Cargo.lock" >Cargo.lock
 cargo tree --depth 1
 [ "${1:-}" != --resolve-only ] || exit 0
 
-# Cargo ignores this file outside the checkout, and different C++ flags would rebuild RocksDB.
+# Cargo ignores this file outside the checkout, and RocksDB would be compiled again without it.
 config=(--config "$repo/.cargo/config.toml")
 # Cargo assumes that git sources never change, and would reuse this workspace's crates from another commit.
 cargo clean --manifest-path "$repo/Cargo.toml" --release \
