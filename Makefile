@@ -14,10 +14,10 @@ PEERS_TARGET := $(TARGET)/peers
 # Flags of `make bench-peers`.
 ARGS ?= --page docs/benchmarks.md
 
-.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim check check-quick compat bench bench-peers
+.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim-build sim sim-fresh mutation-seeds check check-quick compat bench bench-peers
 
 help: ## show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-12s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-14s %s\n", $$1, $$2}' Makefile
 
 setup: ## install missing build dependencies other than Rust (Debian, Ubuntu)
 	@scripts/setup.sh
@@ -50,18 +50,21 @@ test-dist: setup ## package the test build, then install, run and remove it in a
 test-git: setup ## test `cargo install --git` and a dependency by git URL, on the last commit (needs jq)
 	scripts/test-git.sh
 
-sim: setup ## simulate clusters under faults: fixed seeds, then random seeds (printed for replay)
-	scripts/build.sh simulations
-	$(SIM) run --scenario chaos --seeds 0..120
-	$(SIM) run --scenario swarm --seeds 0..80
-	$(SIM) run --scenario chaos-fleet --seeds 0..10
-	for scenario in swarm-fleet quorum-recency quorum-changes failover-kill failover-freeze failover-cut failover-restart \
-		readers-recency readers-failover growth growth-override fleet-invitations quorum-read-lease; do \
-		$(SIM) run --scenario $$scenario --seeds 0..10 || exit 1; \
-	done
-	$(SIM) run --scenario readers-swarm --seeds 0..30
-	$(SIM) run --scenario chaos --fresh 30
-	$(SIM) run --scenario swarm --fresh 20
+sim-build: setup
+	KVDB_FEATURES=simulations/mutations scripts/build.sh simulations
+
+# `make test` runs seeds 0 and 1 of most scenarios.
+sim: sim-build ## simulate every scenario, and check that every mutation is caught, on fixed seeds
+	$(SIM) run --scenario all --seeds 2..6
+	for scenario in chaos swarm swarm-fleet; do $(SIM) run --scenario $$scenario --seeds 6..36 || exit 1; done
+	$(SIM) mutations
+
+sim-fresh: sim-build ## simulate every scenario on random seeds, printed for replay (SEEDS=10 of each)
+	$(SIM) run --scenario all --fresh $(or $(SEEDS),10)
+
+mutation-seeds: sim-build ## update the seeds that catch each mutation, in simulations/mutations.md
+	$(SIM) mutations >$(TARGET)/mutations.md
+	mv $(TARGET)/mutations.md simulations/mutations.md
 
 check: check-quick test sim ## run all pre-commit checks: lints, tests, simulations and a quick benchmark
 	scripts/build.sh bench kvdb
@@ -70,6 +73,7 @@ check: check-quick test sim ## run all pre-commit checks: lints, tests, simulati
 check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crdt; runs no tests
 	cargo fmt --all --check
 	cargo clippy --all-targets --locked -- -D warnings
+	cargo clippy --bin simulations --features simulations/mutations --locked -- -D warnings
 	@scripts/setup.sh --peers
 	cargo fmt $(PEERS) --check
 	cargo clippy $(PEERS) --target-dir $(PEERS_TARGET) --locked -- -D warnings
