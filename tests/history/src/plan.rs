@@ -1,0 +1,148 @@
+//! The features and the schedule that a seed selects.
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+
+use crate::Args;
+
+/// Long enough for the members to delete expired values, which they do 60 to 70 s after the expiry.
+const QUIET: Duration = Duration::from_secs(85);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum Feature {
+    Plain,
+    Ttl,
+    Counters,
+    Retries,
+    ConfirmedReads,
+    Watches,
+    Purge,
+    Edge,
+    Growth,
+    Quiet,
+    Kill,
+    Freeze,
+    Cut,
+    Delay,
+    PowerLoss,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Fault {
+    Kill(usize),
+    Freeze(usize),
+    /// Cuts the link between two nodes.
+    Cut(usize, usize),
+    Isolate(usize),
+    /// Delays one direction of a link.
+    Delay(usize, usize, Duration),
+    PowerLoss(usize),
+    /// All nodes lose power at once.
+    Blackout,
+    Upgrade(usize),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Step {
+    /// Starts the next node.
+    Join,
+    Run(Duration),
+    /// Clients only read.
+    Quiet(Duration),
+    Inject(Fault, Duration),
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct Plan {
+    pub features: Vec<Feature>,
+    pub members: usize,
+    /// The members, and then the edge replica if there is one.
+    pub nodes: usize,
+    pub steps: Vec<Step>,
+}
+
+impl Plan {
+    pub(crate) fn new(args: &Args) -> Self {
+        use Feature::{
+            Counters, Cut, Delay, Edge, Freeze, Growth, Kill, Plain, PowerLoss, Quiet, Ttl,
+        };
+        let mut random = StdRng::seed_from_u64(args.seed);
+        let mut features = Feature::value_variants().to_vec();
+        features.retain(|_| random.random_bool(0.6));
+        if !args.features.is_empty() {
+            features.clone_from(&args.features);
+        }
+        if ![Plain, Ttl, Counters]
+            .iter()
+            .any(|writes| features.contains(writes))
+        {
+            features.push(Plain);
+        }
+        let has = |feature| features.contains(&feature);
+        let members = random.random_range(3..=4);
+        let nodes = members + usize::from(has(Edge));
+        let pause = |random: &mut StdRng| Duration::from_millis(random.random_range(500..8_000));
+
+        let mut left = Duration::from_secs(args.seconds);
+        let quiet = Some(QUIET.min(left / 2)).filter(|_| has(Quiet));
+        left -= quiet.unwrap_or_default();
+        // Rounds of a fault and the calm after it. Each kind of fault occurs once before any repeats.
+        let (mut rounds, mut kinds) = (Vec::new(), Vec::new());
+        while !left.is_zero() {
+            if kinds.is_empty() {
+                kinds = [Kill, Freeze, Cut, Delay, PowerLoss]
+                    .into_iter()
+                    .filter(|kind| has(*kind))
+                    .collect();
+                kinds.shuffle(&mut random);
+            }
+            let node = random.random_range(0..nodes);
+            let other = (node + random.random_range(1..nodes)) % nodes;
+            let fault = kinds.pop().map(|kind| match (kind, random.random()) {
+                (Kill, _) => Fault::Kill(node),
+                (Freeze, _) => Fault::Freeze(node),
+                (Cut, true) => Fault::Cut(node, other),
+                (Cut, false) => Fault::Isolate(node),
+                (Delay, _) => Fault::Delay(node, other, pause(&mut random) / 3),
+                (_, true) => Fault::PowerLoss(node),
+                (_, false) => Fault::Blackout,
+            });
+            let (outage, calm) = (pause(&mut random), pause(&mut random));
+            left = left.saturating_sub(calm + fault.map_or(Duration::ZERO, |_| outage));
+            rounds.push([
+                fault.map(|fault| Step::Inject(fault, outage)),
+                Some(Step::Run(calm)),
+            ]);
+        }
+        for node in (0..nodes).filter(|_| args.upgrade_from.is_some()) {
+            let upgrade = Step::Inject(Fault::Upgrade(node), Duration::ZERO);
+            rounds.push([Some(upgrade), Some(Step::Run(pause(&mut random)))]);
+        }
+        rounds.push([quiet.map(Step::Quiet), None]);
+        rounds.shuffle(&mut random);
+
+        let mut steps = Vec::new();
+        for node in 1..=nodes {
+            steps.push(Step::Join);
+            if has(Growth) || node == nodes {
+                steps.push(Step::Run(pause(&mut random) / 2));
+            }
+        }
+        steps.extend(rounds.into_iter().flatten().flatten());
+        Self {
+            features,
+            members,
+            nodes,
+            steps,
+        }
+    }
+
+    pub(crate) fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+}

@@ -1,0 +1,139 @@
+//! What the clients saw. Times are microseconds since the start of the run.
+
+use std::fmt;
+use std::ops::Range;
+
+use crdt::Dot;
+
+pub(crate) type Time = u64;
+pub(crate) const SECOND: Time = 1_000_000;
+/// A dot and its value. Each request writes a different value.
+pub(crate) type Version = (Dot, String);
+
+pub(crate) fn seconds(time: Time) -> String {
+    format!("{}.{:03} s", time / SECOND, time / 1_000 % 1_000)
+}
+
+#[derive(Debug, Clone, PartialEq, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum Op {
+    Put(String),
+    /// With its TTL.
+    ExpiringPut(String, Time),
+    /// A conditional put that expects this version, or an absent key.
+    Swap(Option<Version>, String),
+    /// A put that only an edge replica acknowledges.
+    EdgePut(String),
+    Delete,
+    Purge,
+    Get,
+    ConfirmedGet,
+    Siblings,
+    /// One key of a listing after the run.
+    Listed,
+    Event,
+    /// The watch forgot this key, and lists again.
+    Reset,
+}
+
+impl Op {
+    pub(crate) fn value(&self) -> Option<&str> {
+        match self {
+            Self::Put(value)
+            | Self::ExpiringPut(value, _)
+            | Self::EdgePut(value)
+            | Self::Swap(_, value) => Some(value),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Outcome {
+    Written(Option<Dot>),
+    Saw(Vec<Version>),
+    /// The condition failed, because the key has this version.
+    Rejected(Option<Dot>),
+    Failed(String),
+    /// The call failed, but may have written.
+    Unknown(String),
+}
+
+/// One attempt of a request, or one watch event.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Call {
+    pub request: u64,
+    /// The node that was called, or that the watch started at.
+    pub node: usize,
+    pub key: String,
+    pub op: Op,
+    pub outcome: Outcome,
+    pub start: Time,
+    pub end: Time,
+}
+
+impl Call {
+    pub(crate) fn saw(&self) -> &[Version] {
+        match &self.outcome {
+            Outcome::Saw(versions) => versions,
+            _ => &[],
+        }
+    }
+
+    pub(crate) fn failed(&self) -> bool {
+        matches!(self.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
+    }
+}
+
+impl fmt::Display for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let short = |dot: &Dot| format!("{:.4}-{}", dot.to_string(), dot.seq);
+        let dot = |dot: &Option<Dot>| dot.as_ref().map_or("absent".into(), short);
+        let version = |(dot, value): &Version| format!("{value} ({})", short(dot));
+        let Self { request, node, .. } = self;
+        write!(f, "#{request} n{node} {} {}", self.key, self.op)?;
+        match &self.op {
+            Op::Put(value) | Op::EdgePut(value) => write!(f, " {value}")?,
+            Op::ExpiringPut(value, ttl) => write!(f, " {value} for {}", seconds(*ttl))?,
+            Op::Swap(None, value) => write!(f, " absent to {value}")?,
+            Op::Swap(Some(from), value) => write!(f, " {} to {value}", version(from))?,
+            _ => {}
+        }
+        let outcome = match &self.outcome {
+            Outcome::Written(None) => "ok".into(),
+            Outcome::Written(written) => format!("ok ({})", dot(written)),
+            Outcome::Saw(versions) if versions.is_empty() => "absent".into(),
+            Outcome::Saw(versions) => versions.iter().map(version).collect::<Vec<_>>().join(", "),
+            Outcome::Rejected(current) => format!("412 ({})", dot(current)),
+            Outcome::Failed(error) => format!("failed: {error}"),
+            Outcome::Unknown(error) => format!("unknown: {error}"),
+        };
+        write!(f, " → {outcome}")
+    }
+}
+
+/// A fault, from its injection until the fleet has recovered.
+#[derive(Debug, Clone)]
+pub(crate) struct Outage {
+    pub label: String,
+    pub start: Time,
+    pub end: Time,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct History {
+    /// In the order of their ends.
+    pub calls: Vec<Call>,
+    pub outages: Vec<Outage>,
+    /// The periods in which a node joined. A join is not a fault.
+    pub joins: Vec<Range<Time>>,
+    /// The nodes at which a watch of all keys started.
+    pub watches: Vec<usize>,
+}
+
+impl History {
+    pub(crate) fn overlaps_outage(&self, call: &Call) -> bool {
+        let overlaps = |outage: &Outage| outage.start <= call.end && call.start <= outage.end;
+        self.outages.iter().any(overlaps)
+    }
+}

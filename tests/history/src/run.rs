@@ -1,0 +1,285 @@
+//! Carries out a plan on a fleet of processes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::thread::{JoinHandle, sleep, spawn};
+use std::time::{Duration, Instant};
+
+use harness::disk::Disk;
+use harness::{Fleet, Links, Node, wait_for};
+use kvdb_client::api::InviteRequest;
+use kvdb_client::{Client, ClientError, Condition, Key, WriteOptions};
+
+use crate::Args;
+use crate::check::by_key;
+use crate::plan::{Fault, Feature, Plan, Step};
+use crate::record::{Call, History, Op, Outage, Outcome, SECOND, Time};
+use crate::workload::{Workload, database, version};
+
+const CLIENTS_PER_MEMBER: usize = 2;
+/// Calls may still fail for this long after every member has served one again: a watch reconnects once a second.
+const RECOVERY_MARGIN: Time = 2 * SECOND;
+/// How long the listings and watches may take to agree after the last write.
+const CONVERGENCE: Duration = Duration::from_secs(60);
+/// Each poll costs several requests to every node.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+struct Run<'a> {
+    args: &'a Args,
+    workload: Arc<Workload>,
+    fleet: Fleet,
+    links: Option<Links>,
+    disks: Vec<Disk>,
+    clients: Vec<JoinHandle<()>>,
+}
+
+/// Returns what the clients saw, and each node's log.
+pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
+    let program = args.upgrade_from.clone().unwrap_or_else(|| args.program());
+    let nodes = (0..plan.nodes).map(|_| Node::new(&program)).collect();
+    let mut fleet = Fleet {
+        nodes,
+        ids: Vec::new(),
+    };
+    let links =
+        (plan.has(Feature::Cut) || plan.has(Feature::Delay)).then(|| Links::install(&mut fleet));
+    let disks = fleet
+        .nodes
+        .iter_mut()
+        .filter(|_| plan.has(Feature::PowerLoss))
+        .map(Disk::under)
+        .collect();
+    let workload = Arc::new(Workload::new(plan));
+    let mut run = Run {
+        args,
+        workload: Arc::clone(&workload),
+        fleet,
+        links,
+        disks,
+        clients: Vec::new(),
+    };
+    for step in &workload.plan.steps {
+        println!("{:>4} s  {step:?}", workload.now() / SECOND);
+        match *step {
+            Step::Join => run.join(),
+            Step::Run(time) | Step::Quiet(time) => {
+                workload.quiet.store(matches!(step, Step::Quiet(_)), SeqCst);
+                run.start_clients();
+                sleep(time);
+                workload.quiet.store(false, SeqCst);
+            }
+            Step::Inject(fault, time) => run.inject(fault, time),
+        }
+    }
+    workload.stopped.store(true, SeqCst);
+    run.clients
+        .drain(..)
+        .for_each(|client| client.join().unwrap());
+    (
+        run.final_history(),
+        run.fleet.nodes.iter().map(Node::log).collect(),
+    )
+}
+
+impl Run<'_> {
+    fn started(&self) -> usize {
+        self.fleet.running().count()
+    }
+
+    fn join(&mut self) {
+        let (node, mut command) = (self.started(), vec!["up".to_owned()]);
+        let start = self.workload.now();
+        if node > 0 {
+            // The first bootstrap address, if there is any, is this node's proxy to the founder.
+            let proxies = self.fleet[node].env.get("KVDB_P2P_BOOTSTRAP");
+            let proxy = proxies.and_then(|proxies| proxies.to_str()?.split(',').next());
+            let request = InviteRequest {
+                addresses: proxy.into_iter().map(str::to_owned).collect(),
+                replica: (node == self.workload.plan.members).then(|| vec!["default".into()]),
+                ..InviteRequest::default()
+            };
+            let founder = Client::new([self.fleet[0].url()]).unwrap();
+            command.extend([
+                "--join".into(),
+                wait_for("an invitation", || founder.invite(&request)).token,
+            ]);
+        }
+        self.spawn(
+            node,
+            &command.iter().map(String::as_str).collect::<Vec<_>>(),
+        );
+        self.wait_recovered();
+        let end = self.workload.now() + RECOVERY_MARGIN;
+        self.workload.history.lock().joins.push(start..end);
+    }
+
+    fn spawn(&mut self, node: usize, command: &[&str]) {
+        let node = &mut self.fleet[node];
+        node.spawn_command(&mut node.server(command));
+    }
+
+    /// Gives clients to the nodes that have none yet.
+    fn start_clients(&mut self) {
+        let (plan, first) = (&self.workload.plan, self.workload.urls.read().len());
+        for node in first..self.started() {
+            self.workload.urls.write().push(self.fleet[node].url());
+            for _ in 0..if node < plan.members {
+                CLIENTS_PER_MEMBER
+            } else {
+                1
+            } {
+                let (workload, seed) = (
+                    Arc::clone(&self.workload),
+                    self.args.seed.rotate_left(8) ^ self.clients.len() as u64,
+                );
+                self.clients
+                    .push(spawn(move || workload.run_client(node, seed)));
+            }
+            if plan.has(Feature::Watches) {
+                let workload = Arc::clone(&self.workload);
+                workload.history.lock().watches.push(node);
+                spawn(move || workload.run_watch(node));
+            }
+        }
+    }
+
+    fn inject(&mut self, fault: Fault, time: Duration) {
+        let (start, links) = (self.workload.now(), || self.links.as_ref().unwrap());
+        match fault {
+            Fault::Kill(node) => self.fleet[node].kill(),
+            Fault::Freeze(node) => self.fleet[node].freeze(),
+            Fault::Cut(one, other) => {
+                links().cut(one, other);
+                links().cut(other, one);
+            }
+            Fault::Isolate(node) => links().isolate(node),
+            Fault::Delay(from, to, delay) => links().delay(from, to, delay),
+            Fault::PowerLoss(node) => self.disks[node].cut_power(&mut self.fleet[node]),
+            Fault::Blackout => {
+                self.fleet.nodes.iter().for_each(Node::freeze);
+                let nodes = self.disks.iter().zip(&mut self.fleet.nodes);
+                nodes.for_each(|(disk, node)| disk.cut_power(node));
+            }
+            Fault::Upgrade(node) => {
+                self.fleet[node].stop();
+                self.fleet[node].program = self.args.program();
+            }
+        }
+        sleep(time);
+        self.links.iter().for_each(Links::heal);
+        for node in self.fleet.members() {
+            if self.fleet[node].is_running() {
+                self.fleet[node].resume();
+            } else {
+                self.spawn(node, &["up"]);
+            }
+        }
+        self.wait_recovered();
+        let (label, end) = (format!("{fault:?}"), self.workload.now() + RECOVERY_MARGIN);
+        self.workload
+            .history
+            .lock()
+            .outages
+            .push(Outage { label, start, end });
+    }
+
+    /// Waits until every member sees all others and the same ready holders, and every node evaluates a condition.
+    fn wait_recovered(&mut self) {
+        let started = self.started();
+        self.fleet.nodes[..started]
+            .iter_mut()
+            .for_each(Node::wait_ready);
+        let members = started.min(self.workload.plan.members);
+        let urls: Vec<_> = self.fleet.nodes[..started].iter().map(Node::url).collect();
+        wait_for(
+            "the fleet to recover",
+            || -> Result<(), Box<dyn std::error::Error>> {
+                sleep(POLL_INTERVAL);
+                let mut views = BTreeSet::new();
+                for client in urls[..members]
+                    .iter()
+                    .map(|url| Client::new([url]).unwrap())
+                {
+                    let placement = client.placement(&"default".parse()?)?;
+                    let live = client
+                        .members()?
+                        .members
+                        .iter()
+                        .filter(|member| member.standing == "live")
+                        .count();
+                    let ready = placement
+                        .desired
+                        .iter()
+                        .filter(|id| placement.ready.contains(id))
+                        .count();
+                    views.insert((live, ready, placement.ready.clone()));
+                }
+                if views.len() > 1
+                    || !views
+                        .iter()
+                        .all(|view| (view.0, view.1) == (members, members.min(3)))
+                {
+                    return Err(format!("live members and ready holders: {views:?}").into());
+                }
+                let absent = WriteOptions {
+                    condition: Some(Condition::IfAbsent),
+                    ..WriteOptions::default()
+                };
+                for url in &urls {
+                    database([url]).delete(&Key::parse("/probe")?, &absent)?;
+                }
+                Ok(())
+            },
+        );
+    }
+
+    /// Adds a listing of every node, once they and the watches agree or time is up.
+    fn final_history(&self) -> History {
+        let deadline = Instant::now() + CONVERGENCE;
+        loop {
+            let mut history = self.workload.history.lock().clone();
+            let keys: BTreeSet<_> = history.calls.iter().map(|call| call.key.clone()).collect();
+            for node in self.fleet.members() {
+                let (start, request) = (self.workload.now(), self.workload.request());
+                let listing: BTreeMap<_, _> = wait_for("a listing", || {
+                    let entries = database([&self.fleet[node].url()]).list("/")?;
+                    entries
+                        .map(|entry| entry.map(|entry| (entry.key.clone(), version(&entry))))
+                        .collect::<Result<_, ClientError>>()
+                });
+                let end = self.workload.now();
+                for key in keys.iter().chain(listing.keys()).collect::<BTreeSet<_>>() {
+                    let outcome = Outcome::Saw(listing.get(key).cloned().into_iter().collect());
+                    history.calls.push(Call {
+                        request,
+                        node,
+                        key: key.clone(),
+                        op: Op::Listed,
+                        outcome,
+                        start,
+                        end,
+                    });
+                }
+            }
+            if by_key(&history)
+                .iter()
+                .all(|key| key.divergence().is_none())
+                || Instant::now() > deadline
+            {
+                return history;
+            }
+            sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+impl Drop for Run<'_> {
+    fn drop(&mut self) {
+        self.workload.stopped.store(true, SeqCst);
+        self.clients
+            .drain(..)
+            .for_each(|client| drop(client.join()));
+        self.workload.urls.write().clear();
+    }
+}

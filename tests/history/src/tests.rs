@@ -1,0 +1,216 @@
+//! Wrong histories of one key, which show that each check can fail and that each known anomaly is narrow.
+
+use clap::{Parser as _, ValueEnum as _};
+use crdt::{Dot, ReplicaId};
+
+use crate::plan::{Fault, Feature, Plan, Step};
+use crate::record::{Call, History, Op, Outage, Outcome};
+use crate::{Args, check, draw, known, run_and_report};
+
+/// Parses calls of the form `START-END OP ARGUMENTS`, in milliseconds. Request N writes the value N with the dot N, and its
+/// second copy is `N'`. A write ends in `?` if its outcome is unknown, `??` if its decider was disputed, `!` if it failed,
+/// and `!N` for a 412 that names N.
+fn parse(text: &str) -> History {
+    let mut history = History::default();
+    let version = |name: &str| {
+        let value = name.trim_end_matches('\'');
+        let replica = ReplicaId([u8::from(value != name); 16]);
+        Some((
+            Dot {
+                replica,
+                seq: value.parse().ok()?,
+            },
+            value.to_owned(),
+        ))
+    };
+    for (number, line) in (100..).zip(text.split("; ")) {
+        let words: Vec<_> = line.split([' ', '-']).collect();
+        let time = |at: usize| words[at].parse::<u64>().unwrap() * 1_000;
+        let (start, end) = (time(0), time(1));
+        let own = words.get(3).and_then(|name| version(name));
+        let value = || own.clone().unwrap().1;
+        let op = match words[2] {
+            "fault" => {
+                history.outages.push(Outage {
+                    label: "fault".into(),
+                    start,
+                    end,
+                });
+                continue;
+            }
+            "join" => {
+                history.joins.push(start..end);
+                continue;
+            }
+            "put" => Op::Put(value()),
+            "ttl" => Op::ExpiringPut(value(), time(4)),
+            "swap" => Op::Swap(version(words[4]), value()),
+            "delete" => Op::Delete,
+            "get" => Op::Get,
+            "confirmed" => Op::ConfirmedGet,
+            "list" => Op::Listed,
+            "reset" => Op::Reset,
+            "event" => Op::Event,
+            other => panic!("unknown op {other}"),
+        };
+        history
+            .watches
+            .extend((op == Op::Event && history.watches.is_empty()).then_some(0));
+        let writes = matches!(words[2], "put" | "ttl" | "swap" | "delete");
+        let outcome = match words[words.len() - 1].split_at(1) {
+            ("?", "") => Outcome::Unknown(String::new()),
+            ("?", _) => Outcome::Unknown("the holders disagree on the decider".into()),
+            ("!", "") => Outcome::Failed(String::new()),
+            ("!", current) => Outcome::Rejected(version(current).map(|current| current.0)),
+            _ if writes => Outcome::Written(own.as_ref().map(|own| own.0)),
+            _ => Outcome::Saw(words[3..].iter().filter_map(|name| version(name)).collect()),
+        };
+        let request = own.filter(|_| writes).map_or(number, |own| own.0.seq);
+        history.calls.push(Call {
+            request,
+            node: 0,
+            key: "/k".into(),
+            op,
+            outcome,
+            start,
+            end,
+        });
+    }
+    history.calls.sort_by_key(|call| call.end);
+    history
+}
+
+/// Each line is `CALLS => TEXT`. The report contains the text, and is empty if the text is.
+#[track_caller]
+fn assert_reports(cases: &str) {
+    for (calls, expected) in cases.lines().map(|case| case.split_once("=>").unwrap()) {
+        let (history, expected) = (parse(calls.trim()), expected.trim());
+        let key = &check::by_key(&history)[0];
+        let mut report = String::new();
+        for violation in key.violations() {
+            assert!(draw::svg(key, &violation).contains(&format!("{}</text></g>", violation.0)));
+            let cause = known::explain(key, &violation).unwrap_or("FAILS");
+            report.extend([&violation.1.to_string(), " [", cause, "]\n"]);
+        }
+        let matches = report.contains(expected) && report.is_empty() == expected.is_empty();
+        let fails = report.contains("FAILS") == expected.contains("FAILS");
+        assert!(
+            matches && fails,
+            "{calls}: expected {expected:?}, got:\n{report}"
+        );
+    }
+}
+
+#[test]
+fn reads_must_observe_confirmed_writes() {
+    assert_reports(
+        "1-2 put 1; 3-6 put 2; 4-5 get 1; 7-8 get 2 =>
+         1-2 put 1; 3-4 get => misses the confirmed put #1 [FAILS
+         1-2 put 1; 3-4 delete => misses the confirmed put #1 [FAILS
+         1-2 put 1; 3-4 get; 5-6 delete 2 => misses the confirmed put #1 [FAILS
+         0-9 fault; 1-2 put 1; 3-4 put 2; 5-6 get 1 => #2 replaced [FAILS
+         0-9 fault; 1-2 put 1 ?; 3-4 get 1; 5-6 get =>
+         0-9 fault; 1-2 put 1 !; 3-4 get 1 => which no client wrote [FAILS
+         0-9 fault; 1-2 delete; 3-4 put 1; 5-6 get => #1 [a late copy
+         3-9 fault; 1-2 delete; 3-4 put 1; 5-6 get => #1 [FAILS
+         0-9 fault; 1-2 put 1; 3-4 put 2; 5-6 get 1' => #2 [a late copy",
+    );
+}
+
+#[test]
+fn values_must_expire_on_time() {
+    assert_reports(
+        "1-2 ttl 1 900; 3-4 get 1; 910-911 get =>
+         1-2 ttl 1 900; 700-701 get => misses the confirmed put #1 [FAILS
+         1-2 ttl 1 900; 3-3 event 1; 700-700 event => misses the confirmed put #1 [FAILS
+         1-2 ttl 1 900; 3-4 put 2; 910-911 get => misses the confirmed put #2 [FAILS
+         1-2 ttl 1 900; 990-991 get 1 => after its TTL [FAILS",
+    );
+}
+
+#[test]
+fn requests_must_apply_once() {
+    assert_reports(
+        "1-2 put 1; 3-4 put 1; 5-6 get 1 =>
+         0-9 fault; 1-2 swap 1 x; 3-4 swap 1 x !1 => confirmed attempt [FAILS
+         1-2 put 1; 3-4 put 1' => applied twice [FAILS
+         1-2 put 1; 3-4 get 1 1' => applied twice [FAILS
+         1-600 put 1; 700-701 get 1 1' => applied twice [a write that failed over",
+    );
+}
+
+#[test]
+fn conditional_writes_and_confirmed_reads_must_be_linearizable() {
+    assert_reports(
+        "1-2 swap 1 x; 3-8 swap 2 1; 4-5 confirmed 1; 6-7 swap 3 1 !2 =>
+         0-9 fault; 1-2 swap 1 x ?; 3-4 confirmed; 5-6 confirmed 1 =>
+         1-4 swap 1 x; 2-3 swap 2 x => not linearizable [FAILS
+         1-2 swap 1 x; 3-4 swap 2 1 !1 => not linearizable [FAILS
+         0-9 fault; 1-2 confirmed 1; 3-4 swap 1 x; 5-6 swap 2 1 !1 => not linearizable [FAILS
+         0-9 fault; 1-4 swap 1 x; 2-3 swap 2 x => not linearizable [a conditional write that lost
+         0-9 fault; 1-2 swap 1 x; 1-3 swap 2 x !1; 4-5 get 2 => no client wrote [a conditional write that lost
+         1-8 swap 1 x; 2-3 confirmed 1; 4-5 confirmed => not linearizable [a confirmed read",
+    );
+}
+
+#[test]
+fn watches_must_move_forward_and_add_up() {
+    assert_reports(
+        "1-2 put 1; 3-4 put 2; 5-5 event 2; 6-6 reset; 7-7 event 1; 8-8 event 2; 9-9 list 2 =>
+         1-2 put 1; 3-4 put 2; 5-5 event 2; 6-6 event 1 => goes back to #1 [FAILS
+         1-2 put 1; 3-4 delete 2; 5-5 event 1; 6-6 event; 7-7 event 1 => goes back to #1 [FAILS
+         1-2 put 1; 3-4 put 2; 5-5 event 1; 6-7 list 2 => the watch at n0 [FAILS
+         1-3 put 1; 2-4 put 2; 5-6 list 1; 7-8 list 2 => final state of n0 [FAILS",
+    );
+}
+
+#[test]
+fn calls_must_succeed_without_a_fault() {
+    assert_reports(
+        "1-3 fault; 2-4 get ! =>
+         1-3 fault; 4-5 get ! => without a fault [FAILS
+         1-3 join; 2-4 swap 1 x ?? => without a fault [a conditional write ended unconfirmed
+         1-3 join; 4-5 swap 1 x ?? => without a fault [FAILS
+         1-3 join; 2-4 swap 1 x ? => without a fault [FAILS
+         4-5 put 1 ? => without a fault [FAILS",
+    );
+}
+
+fn args(flags: &str) -> Args {
+    Args::parse_from(["history"].into_iter().chain(flags.split(' ')))
+}
+
+#[test]
+fn printed_flags_repeat_the_plan() {
+    for seed in 0..100 {
+        let first = args(&format!("--seed {seed} --upgrade-from old"));
+        let plan = Plan::new(&first);
+        assert_eq!(plan, Plan::new(&args(&first.flags(&plan))));
+        let upgrade = |step: &&Step| matches!(step, Step::Inject(Fault::Upgrade(_), _));
+        assert_eq!(plan.steps.iter().filter(upgrade).count(), plan.nodes);
+    }
+}
+
+#[test]
+#[ignore = "takes over a minute"]
+#[cfg(target_os = "linux")]
+fn fleet_keeps_its_promises_under_all_features_and_faults() {
+    let features = Feature::value_variants()
+        .iter()
+        .filter(|feature| **feature != Feature::Quiet);
+    let features: Vec<_> = features.map(ToString::to_string).collect();
+    let args = args(&format!(
+        "--seed 1 --seconds 35 --features {}",
+        features.join(",")
+    ));
+    let (history, passed) = run_and_report(&args);
+    assert!(passed);
+    assert!(history.outages.len() >= 5, "every kind of fault occurs");
+    let swapped = |call: &Call| {
+        matches!(
+            (&call.op, &call.outcome),
+            (Op::Swap(..), Outcome::Written(_))
+        )
+    };
+    assert!(history.calls.iter().any(swapped));
+}
