@@ -1,5 +1,5 @@
-//! The other side: RocksDB by itself, with the caches and filters of our store, else with its own settings. (With the small
-//! memtables of our rows it puts about a sixth faster from 64 threads.)
+//! The baseline: plain RocksDB with our store's caches and filters. With our small memtables it
+//! would put about a sixth faster from 64 threads.
 
 use std::path::Path;
 use std::sync::Arc;

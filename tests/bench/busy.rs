@@ -1,18 +1,18 @@
-//! What clients of the program wait for while others trouble it: adversaries in a process of their own, or a slow disk.
+//! Client latency under attack, or with a slow disk.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use harness::{Process, cpu_seconds};
 use kvdb::DatabaseId;
 
-use crate::crash::executor;
-use crate::fleet::cpu_seconds;
 use crate::helpers::hostile::arena::{Arena, Report as Seen, Target};
 use crate::helpers::hostile::storms;
+use crate::helpers::slow_disk;
 use crate::report::{Bound, Report, median, quantile};
 use crate::rows::{Scale, runtime};
 
-/// What an adversary is started with, in the place of rows; address and peer id follow.
+/// The argument that starts an adversary. The address and the peer id follow.
 pub(crate) const ARGUMENT: &str = "--attack";
 
 /// The adversary's side.
@@ -26,7 +26,7 @@ pub(crate) fn attack_until_stopped(address: &str, peer: &str) {
     runtime().block_on(storms::attack(&target));
 }
 
-/// Lets the main thread, and whatever it starts from now on, run on these processors only; says why where that cannot be.
+/// Pins this process and its future children to these processors. Returns whether that worked.
 fn keep_to(processors: &str) -> bool {
     let mut taskset = Command::new("taskset");
     let kept = taskset
@@ -40,34 +40,22 @@ fn keep_to(processors: &str) -> bool {
     kept
 }
 
-/// Ends the adversary when it is dropped.
-struct Adversary(Child);
-
-impl Adversary {
-    fn against(arena: &Arena, processors: &str) -> Self {
-        let target = arena.target();
-        let mut command = Command::new("taskset");
-        command
-            .args(["-c", processors])
-            .arg(std::env::current_exe().expect("this program"));
-        command
-            .arg(ARGUMENT)
-            .arg(target.address.to_string())
-            .arg(target.peer.to_string());
-        // It panics when its victim goes first.
-        Self(command.stderr(Stdio::null()).spawn().expect("a child"))
-    }
+fn spawn_adversary(target: &Target, processors: &str) -> Process {
+    let mut command = Command::new("taskset");
+    command
+        .args(["-c", processors])
+        .arg(std::env::current_exe().expect("this program"));
+    command.args([
+        ARGUMENT,
+        &target.address.to_string(),
+        &target.peer.to_string(),
+    ]);
+    // It panics if its victim exits first.
+    Process::spawn(command.stderr(Stdio::null()))
 }
 
-impl Drop for Adversary {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
-/// Puts over HTTP while three adversaries attack the node, against the same in peace. Adversaries have machines of their own:
-/// half of the processors is theirs, and the node, an honest peer and the clients have the other half, in peace too.
+/// Put latency under three attacks, relative to no attack. The adversary gets half of the
+/// processors; the nodes and clients always use the other half.
 pub(crate) fn attack(scale: &Scale, report: &mut Report) {
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let (half, last) = (processors / 2, processors - 1);
@@ -80,18 +68,18 @@ pub(crate) fn attack(scale: &Scale, report: &mut Report) {
     runtime().block_on(async {
         let ms = |seen: &Seen| seen.p99.as_secs_f64() * 1e3;
         for _ in 0..scale.rounds.min(3) {
-            // What cannot be merged stays for good: an attack on a node that is full of it already would be a weaker one.
+            // Orphans stay in the pool, so each round needs a new node.
             let arena = Arena::new();
-            calm.push(ms(&arena.endures(
+            calm.push(ms(&arena.withstand(
                 "in peace",
                 u64::MAX,
                 tokio::time::sleep(time),
             )));
-            let (start, before) = (Instant::now(), cpu_seconds(arena.process()));
-            let adversary = Adversary::against(&arena, &format!("{half}-{last}"));
-            let seen = arena.endures("three attacks", u64::MAX, tokio::time::sleep(time));
-            busy =
-                busy.max((cpu_seconds(arena.process()) - before) / start.elapsed().as_secs_f64());
+            let (start, before) = (Instant::now(), cpu_seconds(arena.victim.pid()));
+            let adversary = spawn_adversary(&arena.target, &format!("{half}-{last}"));
+            let seen = arena.withstand("three attacks", u64::MAX, tokio::time::sleep(time));
+            busy = busy
+                .max((cpu_seconds(arena.victim.pid()) - before) / start.elapsed().as_secs_f64());
             drop(adversary);
             orphans = orphans.min(arena.orphans());
             attacked.push(ms(&seen));
@@ -104,7 +92,7 @@ pub(crate) fn attack(scale: &Scale, report: &mut Report) {
     let (calm, attacked) = (median(calm), median(attacked));
     report.add("attack-p99", attacked / calm, "ratio", Bound::AtMost(2.0));
     report.add("attack-p99.in-peace", calm, "ms", Bound::None);
-    // Tells a weak attack from a strong node.
+    // Distinguishes a weak attack from a strong node.
     report.add(
         "attack-p99.victim-busy",
         busy * 100.0,
@@ -123,7 +111,7 @@ pub(crate) fn attack(scale: &Scale, report: &mut Report) {
 
 /// Health, readiness and status of two nodes with disks of 5 MB a second: one is listed and written to, the other catches up.
 pub(crate) fn health(scale: &Scale, report: &mut Report) {
-    let busy = executor::busy(scale.listed);
+    let busy = slow_disk::busy(scale.listed);
     let mut all: Vec<f64> = busy
         .times
         .iter()

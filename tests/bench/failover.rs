@@ -3,12 +3,12 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use harness::{Fleet, Node, program, strings, wait_for};
 use kvdb_client::{
     ClientError, Condition, Database, Key, Op, ReadOptions, WriteOptions, new_request,
 };
+use tests::{database_client, default_fleet};
 
-use crate::cluster::program;
-use crate::daemons::{Daemons, Settings, retry};
 use crate::ours::typed_key;
 use crate::report::{Bound, Report, median};
 use crate::rows::{Scale, value};
@@ -99,9 +99,7 @@ impl Call {
         let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
         while last < end {
             std::thread::sleep(CALL_INTERVAL);
-            retry(&format!("complete a {} call", self.name()), || {
-                self.send(database)
-            });
+            wait_for(&format!("a {} call", self.name()), || self.send(database));
             longest = longest.max(last.elapsed());
             last = Instant::now();
         }
@@ -121,13 +119,15 @@ pub(crate) fn large(scale: &Scale, report: &mut Report) {
 fn failover(row: &str, keys: usize, scale: &Scale, report: &mut Report) {
     for size in FLEET_SIZES {
         let name = format!("{row}.{size}");
-        let mut fleet = Daemons::init(&program(), size);
-        fleet.start(&program());
-        fleet.create(0, DATABASE, Settings::DEFAULT);
+        let mut fleet = default_fleet(&program(), size);
+        fleet.create(DATABASE, "{}");
         load(&fleet, keys);
         report.add(
             format!("{name}.holders"),
-            fleet.placement(0, DATABASE).holders.into(),
+            fleet
+                .placement(0, DATABASE)
+                .and_then(|view| view["holders"].as_f64())
+                .expect("a placement"),
             "",
             Bound::AtLeast(3.0),
         );
@@ -146,12 +146,8 @@ fn failover(row: &str, keys: usize, scale: &Scale, report: &mut Report) {
             report,
         );
         // Members prefer the holder that responded last. A restart points them at the first holder again and keeps the data.
-        for member in fleet.members() {
-            if fleet.node(member).child.is_some() {
-                fleet.node(member).kill();
-            }
-        }
-        fleet.start(&program());
+        fleet.nodes.iter_mut().for_each(Node::kill);
+        fleet.start();
         measure(
             &name,
             &mut fleet,
@@ -162,10 +158,10 @@ fn failover(row: &str, keys: usize, scale: &Scale, report: &mut Report) {
     }
 }
 
-fn load(fleet: &Daemons, keys: usize) {
-    let (holder, next) = (fleet.settle(DATABASE), AtomicUsize::new(0));
+fn load(fleet: &Fleet, keys: usize) {
+    let (holder, next) = (fleet.wait_converged(DATABASE)[0], AtomicUsize::new(0));
     let client = || {
-        let database = fleet.database(holder, DATABASE);
+        let database = database_client(&fleet[holder], DATABASE);
         let batches = std::iter::repeat_with(|| next.fetch_add(LOAD_BATCH_KEYS, Ordering::Relaxed));
         for first in batches.take_while(|first| *first < keys) {
             let rows = first..keys.min(first + LOAD_BATCH_KEYS);
@@ -176,7 +172,7 @@ fn load(fleet: &Daemons, keys: usize) {
                 request: Some(new_request()),
                 ..WriteOptions::default()
             };
-            retry("load a batch", || database.batch(&ops, &options));
+            wait_for("a batch", || database.batch(&ops, &options));
         }
     };
     std::thread::scope(|scope| {
@@ -187,15 +183,15 @@ fn load(fleet: &Daemons, keys: usize) {
 }
 
 /// Runs one client for each kind of call and each surviving member, and reports the worst member.
-fn measure(name: &str, fleet: &mut Daemons, fault: Fault, window: Duration, report: &mut Report) {
-    let victim = fleet.settle(DATABASE);
+fn measure(name: &str, fleet: &mut Fleet, fault: Fault, window: Duration, report: &mut Report) {
+    let victim = fleet.wait_converged(DATABASE)[0];
     let clients = Call::ALL.map(|call| {
         let survivors = fleet.members().filter(|member| *member != victim);
         let databases: Vec<Database> = survivors
-            .map(|member| fleet.database(member, DATABASE))
+            .map(|member| database_client(&fleet[member], DATABASE))
             .collect();
         for database in &databases {
-            retry("warm up a client", || call.send(database));
+            wait_for("a warm-up call", || call.send(database));
         }
         (call, databases)
     });
@@ -207,8 +203,8 @@ fn measure(name: &str, fleet: &mut Daemons, fault: Fault, window: Duration, repo
     std::thread::sleep(LEAD_TIME);
     match fault {
         Fault::None => {}
-        Fault::Kill => fleet.node(victim).kill(),
-        Fault::Freeze => fleet.node(victim).signal("STOP"),
+        Fault::Kill => fleet[victim].kill(),
+        Fault::Freeze => fleet[victim].freeze(),
     }
     for (call, threads) in running {
         let name = format!("{name}.{}.{}", fault.name(), call.name());
@@ -231,14 +227,13 @@ pub(crate) fn first_write(scale: &Scale, report: &mut Report) {
     for size in FLEET_SIZES {
         let round = |_| {
             let start = Instant::now();
-            let fleet = Daemons::invited(&program(), size);
-            retry("grow to three holders", || {
-                let placement = fleet.placement(size - 1, "default");
-                let grown = placement.holders == 3 && placement.ready.len() >= 3;
-                grown.then_some(()).ok_or(format!("{placement:?}"))
+            let fleet = Fleet::invited(program(), size);
+            wait_for("three ready holders", || {
+                let view = fleet.placement(size - 1, "default");
+                view.filter(|view| view["holders"] == 3 && strings(&view["ready"]).len() >= 3)
             });
-            retry("confirm the first write", || {
-                Call::Write.send(&fleet.database(size - 1, "default"))
+            wait_for("the first write", || {
+                Call::Write.send(&database_client(&fleet[size - 1], "default"))
             });
             start.elapsed().as_secs_f64()
         };

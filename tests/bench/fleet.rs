@@ -1,4 +1,4 @@
-//! Fleets: what a confirmation costs beside a synced put of one node, a read that is passed on, and databases that nobody uses.
+//! The cost of confirmed writes, forwarded reads and idle databases in a fleet.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -7,111 +7,46 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
+use harness::disk::{Disk, Field};
+use harness::embedded::name as named;
+use harness::embedded::{Member, close, wait_holders};
+use harness::{cpu_seconds, wait_for};
 use hoarder::controller::Options;
 use hoarder::{DatabaseSettings, Durability, Fleet, ReadOptions, WriteOptions};
-use kvdb::{DatabaseName, Node};
+use kvdb::DatabaseName;
 use kvdb_client::{Durability as OnDisk, WriteOptions as WriteTerms};
 use tempfile::TempDir;
+use tests::database_client;
 
 use crate::bare::per_second;
-use crate::cluster::Node as Program;
-use crate::crash::{Disk, Field};
 use crate::ours::{self, Ours, typed_key};
 use crate::report::{Bound, Report, median, quantile};
 use crate::rows::{Scale, compare, runtime, temp, value};
 
-/// Puts of one side, before it is the other one's turn.
+/// The number of puts before the sides alternate.
 const IN_TURN: usize = 20;
-/// Longest wait for a fleet to settle.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Longest time for making all idle databases: 10,000 take minutes on a slow machine.
+
+/// The timeout for creating the idle databases. 10,000 take minutes on a slow machine.
 const MAKING: Duration = Duration::from_secs(900);
 
-struct Member {
-    node: Node,
-    fleet: Fleet,
-    _dir: TempDir,
-}
-
-/// A fleet in this process, its members connected over loopback.
-async fn fleet(members: usize) -> Vec<Member> {
-    let mut nodes = Vec::new();
-    for _ in 0..members {
-        let dir = temp();
-        nodes.push((ours::open_node(dir.path(), true).await, dir));
-    }
-    let ids = nodes.iter().map(|(node, _)| node.peer_id()).collect();
-    let mut options = Options {
-        members: ids,
-        ..Options::default()
-    };
+/// A fleet in this process, connected over loopback.
+async fn fleet(size: usize) -> Vec<Member> {
+    let mut options = Options::default();
     options.membership.settle_window = Duration::from_secs(1);
-    // What is measured is not how gently databases move.
+    // The rate at which databases move is not measured.
     options.max_joining = 256;
-    for (at, (node, _)) in nodes.iter().enumerate() {
-        for (other, _) in nodes.iter().take(at) {
-            node.dial(other.listen_addresses().first().expect("listens").clone())
-                .await
-                .expect("connects");
-        }
-    }
-    let mut started = Vec::new();
-    for (node, dir) in nodes {
-        let fleet = Fleet::start(node.clone(), dir.path().to_owned(), options.clone())
-            .await
-            .expect("a member starts");
-        started.push(Member {
-            node,
-            fleet,
-            _dir: dir,
-        });
-    }
-    started
+    let open = async |dir: &TempDir| ours::open_node(dir.path(), true).await;
+    Member::fleet(size, options, open).await
 }
 
-fn named(name: &str) -> DatabaseName {
-    name.parse().expect("a name")
-}
-
-/// Makes a database and waits until so many holders are ready by the view of each member.
+/// Creates a database and waits for its holders.
 async fn create(members: &[Member], name: &DatabaseName, holders: u8) {
-    let first = members.first().expect("a member");
-    let began = Instant::now();
-    while let Err(error) = first
-        .fleet
-        .create(
-            name,
-            DatabaseSettings {
-                holders,
-                ..DatabaseSettings::default()
-            },
-        )
-        .await
-    {
-        assert!(began.elapsed() < PATIENCE, "{error}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    for member in members {
-        while ready(member, name).await != usize::from(holders) {
-            assert!(began.elapsed() < PATIENCE, "no {holders} holders of {name}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    }
-}
-
-async fn ready(member: &Member, name: &DatabaseName) -> usize {
-    member
-        .fleet
-        .placement(name)
-        .await
-        .map_or(0, |placement| placement.ready.len())
-}
-
-async fn close(members: Vec<Member>) {
-    for member in members {
-        member.fleet.close().await;
-        member.node.close().await.expect("closes");
-    }
+    members
+        .first()
+        .expect("a member")
+        .create(name, holders)
+        .await;
+    wait_holders(members, name, holders.into()).await;
 }
 
 async fn put(fleet: &Fleet, name: &DatabaseName, row: usize) {
@@ -157,7 +92,7 @@ async fn put_each(
     per_second(rows, start)
 }
 
-/// Two holders, and a node that is alone.
+/// Two holders, and a standalone node.
 async fn beside(dir: &Path) -> (Vec<Member>, Ours, DatabaseName) {
     let (members, alone, name) = (fleet(2).await, ours::open(dir, false).await, named("bench"));
     create(&members, &name, 2).await;
@@ -186,13 +121,13 @@ pub(crate) fn confirmed64(scale: &Scale, report: &mut Report) {
     };
     compare("confirmed64", scale.rounds, 0.5, report, confirmed, local);
     runtime.block_on(async {
-        close(members).await;
+        close(&members).await;
         alone.node.close().await.expect("closes");
     });
 }
 
-/// One caller's confirmed puts and synced puts at one node, by the time of each in ms: `confirmed` and `local` put the rows from
-/// one number on.
+/// Compares one caller's latencies. `confirmed` and `local` put from a given row and return
+/// milliseconds.
 fn one_caller(
     name: &str,
     scale: &Scale,
@@ -203,7 +138,7 @@ fn one_caller(
     let (mut all_ours, mut all_theirs, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..scale.rounds {
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-        // In turn, a few at a time: a disk's mood changes within a round, and both are to meet the same.
+        // Alternates often, because disk latency drifts within a round.
         for first in (round * scale.latencies..(round + 1) * scale.latencies).step_by(IN_TURN) {
             ours.extend(confirmed(first));
             theirs.extend(local(first));
@@ -228,7 +163,7 @@ fn one_caller(
     );
 }
 
-/// By the library, with both holders, the other node and the caller in one process.
+/// Through the library, with all nodes in this process.
 pub(crate) fn confirmed1(scale: &Scale, report: &mut Report) {
     let (runtime, dir) = (runtime(), temp());
     let (members, alone, name) = runtime.block_on(beside(dir.path()));
@@ -246,30 +181,23 @@ pub(crate) fn confirmed1(scale: &Scale, report: &mut Report) {
     let local = |first| runtime.block_on(ours::put_times_ms(&alone.db, IN_TURN, first));
     one_caller("confirmed1", scale, report, confirmed, local);
     runtime.block_on(async {
-        close(members).await;
+        close(&members).await;
         alone.node.close().await.expect("closes");
     });
 }
 
-/// As a program's clients see it: each node a process of its own, and the client of this project, which keeps its connection.
+/// Through the blocking client, with each node in its own process.
 pub(crate) fn confirmed1_http(scale: &Scale, report: &mut Report) {
-    let (mut members, mut alone) = ([Program::new(), Program::new()], Program::new());
-    let ids = members.each_ref().map(Program::init).join(",");
-    let ports = members.each_ref().map(|member| member.peer);
-    for member in &mut members {
-        member.env.push(("KVDB_FLEET_MEMBERS", ids.clone().into()));
-        member.env.push(("KVDB_FLEET_HOLDERS", "2".into()));
-        member.spawn(&ports);
-    }
-    alone.start(&[]);
-    let database = |node: &Program| {
-        let client = kvdb_client::Client::new([format!("http://127.0.0.1:{}", node.http)])
-            .expect("a client");
-        client.database(&named("demo"))
-    };
+    let members = harness::Fleet::of(vec![harness::Node::demo(), harness::Node::demo()]);
+    let (mut members, mut alone) = (
+        members.with("KVDB_FLEET_HOLDERS", "2"),
+        harness::Node::demo(),
+    );
+    members.start();
+    alone.start();
     let (fleet, one) = (
-        database(members.first().expect("a member")),
-        database(&alone),
+        database_client(&members[0], "demo"),
+        database_client(&alone, "demo"),
     );
     let put = |database: &kvdb_client::Database, durability, first| -> Vec<f64> {
         let options = WriteTerms {
@@ -289,19 +217,15 @@ pub(crate) fn confirmed1_http(scale: &Scale, report: &mut Report) {
         durability: Some(OnDisk::Require(2)),
         ..WriteTerms::default()
     };
-    let began = Instant::now();
-    while let Err(error) = fleet.put(&typed_key(0), b"v", &both) {
-        assert!(began.elapsed() < PATIENCE, "{error}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    wait_for("the first put", || fleet.put(&typed_key(0), b"v", &both));
     let confirmed = |first| put(&fleet, OnDisk::Require(2), first);
     one_caller("confirmed1-http", scale, report, confirmed, |first| {
         put(&one, OnDisk::Sync, first)
     });
 }
 
-/// The same on disks that take a millisecond for a sync at least. A virtual disk that says "synced" after 40 µs leaves only
-/// the processors to be measured, which both holders share here and do not elsewhere.
+/// The same with syncs of at least 1 ms. A virtual disk that syncs in 40 µs measures only the CPU,
+/// which the holders share here.
 pub(crate) fn confirmed_1ms(scale: &Scale, report: &mut Report) {
     let dir = temp();
     let (disk, env) = Disk::below(dir.path().to_owned(), dir.path().join("disk"));
@@ -339,7 +263,7 @@ pub(crate) fn confirmed_1ms(scale: &Scale, report: &mut Report) {
     copy("confirmed1.ours", "ms p50", Bound::None);
 }
 
-/// A read at a member that passes it on, against the same read at the holder.
+/// A forwarded read against the same read at the holder.
 pub(crate) fn routed(scale: &Scale, report: &mut Report) {
     let (rows, runtime) = (scale.latencies.min(1_000), runtime());
     let (mut here, mut there) = runtime.block_on(async {
@@ -378,7 +302,7 @@ pub(crate) fn routed(scale: &Scale, report: &mut Report) {
                 assert!(read.entry.is_some() && read.served_by == holder.node.peer_id());
             }
         }
-        close(members).await;
+        close(&members).await;
         (here, there)
     });
     let (local, routed) = (quantile(&mut here, 0.5), quantile(&mut there, 0.5));
@@ -387,7 +311,7 @@ pub(crate) fn routed(scale: &Scale, report: &mut Report) {
     report.add("routed.local", local, "ms p50", Bound::None);
 }
 
-/// One more database with two holders; whether it came about in time.
+/// Creates a database with two holders. Returns whether it was ready in time.
 async fn make_idle(fleet: &Fleet, number: usize, began: Instant) -> bool {
     let name = named(&format!("idle-{number}"));
     let late = || began.elapsed() > MAKING;
@@ -395,7 +319,7 @@ async fn make_idle(fleet: &Fleet, number: usize, began: Instant) -> bool {
         holders: 2,
         ..DatabaseSettings::default()
     };
-    // A creation whose answer was lost is found by its holders.
+    // If the response is lost, the placement shows that the database exists.
     while !late()
         && fleet.create(&name, settings).await.is_err()
         && fleet.placement(&name).await.is_err()
@@ -417,7 +341,7 @@ async fn make_idle(fleet: &Fleet, number: usize, began: Instant) -> bool {
     }
 }
 
-/// What a node of a fleet spends on databases that nobody uses.
+/// The CPU that a member spends on idle databases.
 pub(crate) fn idle_databases(scale: &Scale, report: &mut Report) {
     let runtime = runtime();
     let (databases, seconds) = (scale.databases, scale.idle);
@@ -437,13 +361,13 @@ pub(crate) fn idle_databases(scale: &Scale, report: &mut Report) {
             "  idle-databases: made {made} of {databases} in {:.0} s",
             began.elapsed().as_secs_f64()
         );
-        // What was begun comes to its end, and announcements of what nobody uses are as rare as they get.
+        // Lets pending work finish and announcements back off.
         tokio::time::sleep(scale.settled).await;
         let (start, before) = (Instant::now(), cpu_seconds(std::process::id()));
         tokio::time::sleep(seconds).await;
         let spent = (cpu_seconds(std::process::id()) - before) / start.elapsed().as_secs_f64();
         let count = f64::from(u32::try_from(members.len()).unwrap_or(u32::MAX));
-        close(members).await;
+        close(&members).await;
         (spent / count, made)
     });
     report.add(
@@ -452,7 +376,7 @@ pub(crate) fn idle_databases(scale: &Scale, report: &mut Report) {
         "% core",
         Bound::AtMost(1.0),
     );
-    // Fewer cost less: the figure above counts only if all were made.
+    // The result above is valid only if all databases were created.
     let number = |count: usize| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
     report.add(
         "idle-databases.made",
@@ -460,18 +384,4 @@ pub(crate) fn idle_databases(scale: &Scale, report: &mut Report) {
         "",
         Bound::AtLeast(number(databases)),
     );
-}
-
-/// The time that a process has spent computing.
-pub(crate) fn cpu_seconds(process: u32) -> f64 {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("a Linux system");
-    let after = stat.rsplit(')').next().unwrap_or_default();
-    // utime and stime, in clock ticks; Linux has 100 of them a second wherever this runs.
-    after
-        .split_whitespace()
-        .skip(11)
-        .take(2)
-        .filter_map(|ticks| ticks.parse::<f64>().ok())
-        .sum::<f64>()
-        / 100.0
 }

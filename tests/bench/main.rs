@@ -1,17 +1,17 @@
-//! The performance budget: rows measured side by side with bare RocksDB in one run, as ratios.
+//! The performance budget: ratios to plain RocksDB, measured in one run.
 //!
-//! `bench [--rows get,list] [--out FILE] [--quick]`. Sides alternate and figures are medians, since the speed of a shared
-//! machine drifts. `--quick` runs every row once on little data, to see that it works; its figures mean nothing.
+//! `bench [--rows get,list] [--out FILE] [--quick]`. Sides alternate and results are medians, since
+//! the speed of a shared machine drifts. `--quick` only checks that every row runs.
 
 #![allow(
     clippy::expect_used,
+    clippy::indexing_slicing,
     reason = "a measurement that cannot go on ends the program"
 )]
 
 mod bare;
 mod busy;
 mod child;
-mod daemons;
 mod failover;
 mod fleet;
 mod memory;
@@ -22,7 +22,7 @@ mod report;
 mod rows;
 mod writers;
 
-/// The nodes, the faulty disk and the adversaries of the tests.
+/// Workloads that the tests share with the benchmark.
 #[path = "../tests"]
 #[allow(
     dead_code,
@@ -32,11 +32,10 @@ mod writers;
     reason = "as in the tests, of which these are parts"
 )]
 mod helpers {
-    pub(crate) mod cluster;
-    pub(crate) mod crash;
     pub(crate) mod hostile;
+    #[path = "crash/slow_disk.rs"]
+    pub(crate) mod slow_disk;
 }
-use helpers::{cluster, crash};
 
 use std::process::ExitCode;
 
@@ -105,7 +104,7 @@ fn main() -> ExitCode {
         eprintln!("cannot write {out}: {error}");
         return ExitCode::FAILURE;
     }
-    // Figures are for people and for comparisons over time; a slow machine is not a failure of the program.
+    // A missed bound is not a failure, because the machine may be slow.
     ExitCode::SUCCESS
 }
 

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::child::{DEFAULT_CACHES, Remote, SMALL, watch};
+use harness::resident;
+
+use crate::child::{DEFAULT_CACHES, Remote, SMALL, peak_memory};
 use crate::ours;
 use crate::report::{Bound, Report};
 use crate::rows::{Scale, temp};
@@ -12,32 +14,32 @@ fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// Memory that has had time to go back.
+/// The resident memory after the allocator has had time to release it.
 fn at_rest_now(node: &Remote) -> u64 {
     std::thread::sleep(Duration::from_secs(3));
-    node.memory()
+    resident(node.id())
 }
 
-/// What sender and receiver take above rest, by blocks and by snapshot, beyond the two small caches.
+/// The additional memory of sender and receiver during catch-up, by blocks and by snapshot.
 pub(crate) fn catch_up(scale: &Scale, report: &mut Report) {
     let dir = temp();
     let mut full = Remote::start(dir.path(), SMALL);
-    let last = full.tell(&format!("load {} 64", scale.keys));
+    let last = full.call(&format!("load {} 64", scale.keys));
     for way in ["blocks", "snapshot"] {
         let empty_dir = temp();
         let mut empty = Remote::start(empty_dir.path(), SMALL);
-        let rest = [at_rest_now(&full), empty.memory()];
+        let rest = [at_rest_now(&full), resident(empty.id())];
         let ids = [full.id(), empty.id()];
         let address = full.address.clone();
-        let peaks = watch(ids, || {
-            empty.tell(&format!("dial {address}"));
-            empty.tell(&format!("wait {last}"));
+        let peaks = peak_memory(ids, || {
+            empty.call(&format!("dial {address}"));
+            empty.call(&format!("wait {last}"));
         });
         let [sender, receiver] = [0, 1].map(|at: usize| {
             let of = |all: [u64; 2]| all.get(at).copied().unwrap_or_default();
             mib(of(peaks).saturating_sub(of(rest)))
         });
-        // The caches of a node that has just started are empty, and fill.
+        // The new node's caches start empty.
         let receiver = receiver - mib(2 * SMALL as u64);
         report.add(
             format!("catchup-memory.{way}.sender"),
@@ -52,7 +54,7 @@ pub(crate) fn catch_up(scale: &Scale, report: &mut Report) {
             Bound::AtMost(64.0),
         );
         empty.close();
-        full.tell("forget");
+        full.call("forget");
     }
     full.close();
 }
@@ -65,12 +67,12 @@ pub(crate) fn large(scale: &Scale, report: &mut Report) {
             .each_ref()
             .map(|dir| Remote::start(dir.path(), DEFAULT_CACHES));
         let mut last = String::new();
-        let [peak, _] = watch([full.id(), empty.id()], || {
-            last = full.tell(&format!("load {keys} 64"));
+        let [peak, _] = peak_memory([full.id(), empty.id()], || {
+            last = full.call(&format!("load {keys} 64"));
         });
         let start = Instant::now();
-        empty.tell(&format!("dial {}", full.address));
-        empty.tell(&format!("wait {last}"));
+        empty.call(&format!("dial {}", full.address));
+        empty.call(&format!("wait {last}"));
         let rate =
             f64::from(u32::try_from(keys).expect("few keys")) / start.elapsed().as_secs_f64();
         eprintln!("{keys} keys: {rate:.0} a second");
@@ -82,12 +84,12 @@ pub(crate) fn large(scale: &Scale, report: &mut Report) {
     report.add("large.memory", mib(peak), "MiB", Bound::AtMost(302.0));
 }
 
-/// What a node takes that has loaded so many keys and rests.
+/// The memory of an idle node after loading keys.
 pub(crate) fn at_rest(scale: &Scale, report: &mut Report) {
     let [few, many] = [scale.keys, scale.keys * 10].map(|keys| {
         let dir = temp();
         let mut node = Remote::start(dir.path(), SMALL);
-        node.tell(&format!("load {keys} 64"));
+        node.call(&format!("load {keys} 64"));
         let bytes = at_rest_now(&node);
         node.close();
         bytes
@@ -103,12 +105,12 @@ pub(crate) fn at_rest(scale: &Scale, report: &mut Report) {
     );
 }
 
-/// Opening a database of so many keys after a kill, up to the first read.
+/// The time from opening a killed node to the first read.
 pub(crate) fn open(scale: &Scale, report: &mut Report) {
     let dir = temp();
     let mut node = Remote::start(dir.path(), kvdb::StoreOptions::default().write_buffer_bytes);
-    node.tell(&format!("load {} 64", scale.keys));
-    node.kill();
+    node.call(&format!("load {} 64", scale.keys));
+    drop(node);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let start = Instant::now();
     let us = runtime.block_on(ours::open(dir.path(), false));

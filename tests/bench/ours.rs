@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
-use kvdb::{
-    Batch, Database, Dot, Durability, Key, ListOptions, NetworkOptions, Node, NodeOptions, Prefix,
-};
+use harness::embedded::{connect, network};
+use kvdb::{Batch, Database, Dot, Durability, Key, ListOptions, Node, NodeOptions, Prefix};
 
 use crate::bare::per_second;
 use crate::rows::{key, value};
@@ -28,20 +27,17 @@ pub(crate) async fn open(dir: &Path, network: bool) -> Ours {
     Ours { node, db }
 }
 
-pub(crate) async fn open_node(dir: &Path, network: bool) -> Node {
-    // History goes only where a row says so: a node that had dropped some would send a snapshot instead of blocks.
-    let history = kvdb::HistoryOptions {
+/// Compacts only on demand: a node without its history would send a snapshot instead of blocks.
+pub(crate) fn options(dir: &Path) -> NodeOptions {
+    NodeOptions::new(dir).history(kvdb::HistoryOptions {
         interval: None,
         ..kvdb::HistoryOptions::default()
-    };
-    let mut options = NodeOptions::new(dir).history(history);
-    if network {
-        let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().expect("an address")];
-        options = options.network(NetworkOptions {
-            listen,
-            ..NetworkOptions::default()
-        });
-    }
+    })
+}
+
+pub(crate) async fn open_node(dir: &Path, networked: bool) -> Node {
+    let mut options = options(dir);
+    options.network = networked.then(network);
     Node::open(options).await.expect("a node opens")
 }
 
@@ -96,7 +92,7 @@ pub(crate) async fn put_times_ms(db: &Database, rows: usize, first: usize) -> Ve
     times
 }
 
-/// Fills the database with blocks of `per_block` ops; returns the last block's name.
+/// Fills the database with blocks of `per_block` ops. Returns the last dot.
 pub(crate) async fn load(db: &Database, rows: usize, per_block: usize) -> Dot {
     let mut last = None;
     let mut row = 0;
@@ -140,13 +136,7 @@ pub(crate) async fn scan(db: &Database, keys: usize) -> f64 {
 pub(crate) async fn catch_up(full: &Ours, last: Dot, rows: usize, dir: &Path) -> f64 {
     let empty = open(dir, true).await;
     let start = Instant::now();
-    let address = full
-        .node
-        .listen_addresses()
-        .first()
-        .expect("listens")
-        .clone();
-    empty.node.dial(address).await.expect("connects");
+    connect(&empty.node, &full.node).await;
     empty
         .db
         .wait_for(last, Duration::from_secs(600))
@@ -180,7 +170,7 @@ pub(crate) async fn visible_ms(a: &Ours, b: &Ours, rounds: usize) -> Vec<f64> {
     times
 }
 
-/// The times of single buffered puts until `done`, or of so many, in milliseconds.
+/// The latencies of buffered puts in milliseconds, until `done` or `most` puts.
 pub(crate) async fn put_times_until(
     db: &Database,
     done: impl Future<Output = ()>,
@@ -198,7 +188,7 @@ pub(crate) async fn put_times_until(
             .await
             .expect("put");
         times.push(start.elapsed().as_secs_f64() * 1e3);
-        // Small writes of somebody who does other things as well.
+        // Models a client that also does other work.
         if row % 64 == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -206,7 +196,7 @@ pub(crate) async fn put_times_until(
     times
 }
 
-/// Drops all history, so that whoever comes needs a snapshot.
+/// Drops all history, so that a new peer needs a snapshot.
 pub(crate) async fn forget(db: &Database) {
     let options = kvdb::CompactOptions {
         alone: true,

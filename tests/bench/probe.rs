@@ -1,4 +1,4 @@
-//! What the disk itself takes: a raw `fdatasync`, between the runs of every durable figure.
+//! A raw `fdatasync`, measured between the runs of every durable row.
 
 use std::io::Write as _;
 use std::path::Path;

@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use harness::{Fleet, program, wait_for};
 use kvdb_client::{Database, ReadOptions, WriteOptions};
+use tests::{database_client, default_fleet};
 
 use crate::bare::per_second;
-use crate::cluster::program;
-use crate::daemons::{Daemons, Settings, retry};
 use crate::ours::typed_key;
 use crate::report::{Bound, Report, median};
 use crate::rows::{Scale, value};
@@ -26,12 +26,17 @@ struct Side {
 type Call = fn(&Side, &Database);
 
 impl Side {
-    fn create(fleet: &Daemons, name: &str, holders: u8) -> Self {
-        fleet.create(0, name, Settings::two_of(holders));
-        let holder = fleet.settle(name);
-        let clients: Vec<Database> = (0..CALLERS).map(|_| fleet.database(holder, name)).collect();
+    fn create(fleet: &Fleet, name: &str, holders: u8) -> Self {
+        fleet.create(
+            name,
+            &format!(r#"{{"holders":{holders},"durability":"require(2)"}}"#),
+        );
+        let holder = fleet.wait_converged(name)[0];
+        let clients: Vec<Database> = (0..CALLERS)
+            .map(|_| database_client(&fleet[holder], name))
+            .collect();
         for client in &clients {
-            retry("warm up a client", || {
+            wait_for("a warm-up call", || {
                 client.put(&typed_key(0), &value(0), &WriteOptions::default())
             });
         }
@@ -95,8 +100,7 @@ impl Side {
 
 /// Each ratio is N = 3 divided by N = 2: the latency of one caller, and the throughput of 64.
 pub(crate) fn cost(scale: &Scale, report: &mut Report) {
-    let mut fleet = Daemons::init(&program(), 3);
-    fleet.start(&program());
+    let fleet = default_fleet(&program(), 3);
     let (three, two) = (
         Side::create(&fleet, "three", 3),
         Side::create(&fleet, "two", 2),

@@ -1,13 +1,13 @@
-//! The table and the file of figures.
+//! The report, as a table and as JSON.
 
 use std::fmt::Write as _;
 
-/// What a figure must keep.
+/// The target of a result.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Bound {
     AtLeast(f64),
     AtMost(f64),
-    /// For information: what the ratio was made of.
+    /// Informational.
     None,
 }
 
@@ -99,7 +99,6 @@ fn verdict(holds: bool) -> &'static str {
     if holds { "yes" } else { "NO" }
 }
 
-/// The middle of several measurements.
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)

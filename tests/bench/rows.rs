@@ -157,9 +157,9 @@ pub(crate) struct Scale {
     pub latencies: usize,
     pub databases: usize,
     pub idle: Duration,
-    /// How long databases were not used before that is called idle.
+    /// How long databases must be unused to count as idle.
     pub settled: Duration,
-    /// How long clients put while somebody attacks.
+    /// How long clients put during an attack.
     pub seconds: u64,
     /// Keys that are listed while a disk is slow.
     pub listed: usize,
@@ -272,7 +272,7 @@ fn compare_puts(
     let us = runtime.block_on(ours::open(dir.path(), false));
     let them = Arc::new(bare::open(bare_dir.path()));
     let our = |round: usize| {
-        // Callers are tasks of the runtime, as in a program; the thread that started them only waits.
+        // Callers are runtime tasks, as in an application.
         let (db, first) = (us.db.clone(), round * rows);
         runtime.block_on(async move {
             tokio::spawn(async move { ours::put_each(&db, callers, rows, first, durability).await })
@@ -416,7 +416,7 @@ fn list(scale: &Scale, report: &mut Report) {
     });
 }
 
-/// An empty node gets everything from a full one: its blocks, or, if it has forgotten them, a snapshot.
+/// Catch-up of an empty node, by blocks or by snapshot.
 fn catch_up(
     name: &str,
     scale: &Scale,
@@ -538,8 +538,7 @@ fn compaction(scale: &Scale, report: &mut Report) {
     report.add("compaction.seconds", seconds, "s", Bound::None);
 }
 
-/// A full listing of what is left after five times as many other keys were deleted, against that of a database in which
-/// they never were.
+/// A full listing after deleting five sixths of the keys, against a database that never had them.
 fn list_after_deletes(scale: &Scale, report: &mut Report) {
     let (runtime, dirs) = (runtime(), (temp(), temp()));
     let keys = scale.keys / 5;
@@ -553,7 +552,7 @@ fn list_after_deletes(scale: &Scale, report: &mut Report) {
         ours::delete(&used.db, keys, keys * 6).await;
         let before = ours::scan(&fresh.db, keys).await / ours::scan(&used.db, keys).await;
         report.add("list-after-deletes.at-once", before, "", Bound::None);
-        // What a node does by itself within a minute or so.
+        // A node does this by itself within about a minute.
         used.db
             .compact(&kvdb::CompactOptions::default(), |_| {})
             .await

@@ -2,14 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use harness::{Fleet, Node, cpu_seconds, program, resident, wait_for};
 use kvdb_client::WriteOptions;
-use tests::add_past_writers;
+use tests::{add_past_writers, database_client, default_fleet};
 
 use crate::bare::per_second;
 use crate::child::{Remote, SMALL};
-use crate::cluster::program;
-use crate::daemons::{Daemons, Settings, retry};
-use crate::fleet::cpu_seconds;
 use crate::ours::typed_key;
 use crate::report::{Bound, Report, median};
 use crate::rows::{Scale, temp, value};
@@ -98,17 +96,18 @@ impl Pair {
         let dirs = [temp(), temp()];
         let last = add_past_writers(dirs[0].path(), DATABASE, writers);
         let [mut first, mut second] = dirs.each_ref().map(|dir| Remote::start(dir.path(), SMALL));
-        first.tell("forget");
+        first.call("forget");
         let dial = format!("dial {}", first.address);
         let catch_up = |node: &mut Remote, dot: &str| {
-            timed(|| [node.tell(&dial), node.tell(&format!("wait {dot}"))]).1
+            timed(|| [node.call(&dial), node.call(&format!("wait {dot}"))]).1
         };
         let join = catch_up(&mut second, &last.to_string());
         second.close();
-        let missed = first.tell("load 1 1");
+        let missed = first.call("load 1 1");
         let (mut second, open) = timed(|| Remote::start(dirs[1].path(), SMALL));
         let handshake = catch_up(&mut second, &missed);
-        let memory = f64::from(u32::try_from(second.memory() >> 20).expect("a plausible size"));
+        let memory =
+            f64::from(u32::try_from(resident(second.id()) >> 20).expect("a plausible size"));
         for (name, figure, unit) in [
             ("join", join, "s"),
             ("open", open, "s"),
@@ -132,8 +131,8 @@ impl Pair {
     /// Buffered puts by one caller, until the other node has them too.
     fn puts_per_second(&mut self, puts: usize) -> f64 {
         let start = Instant::now();
-        let last = self.first.tell(&format!("load {puts} 1"));
-        self.second.tell(&format!("wait {last}"));
+        let last = self.first.call(&format!("load {puts} 1"));
+        self.second.call(&format!("wait {last}"));
         per_second(puts, start)
     }
 
@@ -142,24 +141,21 @@ impl Pair {
     }
 }
 
-fn start_fleet(writers: u64) -> Daemons {
-    let mut fleet = Daemons::init(&program(), 3);
-    fleet.start(&program());
-    fleet.create(0, DATABASE, Settings::DEFAULT);
-    fleet.settle(DATABASE);
-    for member in fleet.members() {
-        assert_eq!(fleet.node(member).stop(), Some(0));
-    }
-    add_past_writers(&fleet.node(0).dir.path().join("data"), DATABASE, writers);
-    fleet.start(&program());
-    fleet.settle(DATABASE);
+fn start_fleet(writers: u64) -> Fleet {
+    let mut fleet = default_fleet(&program(), 3);
+    fleet.create(DATABASE, "{}");
+    fleet.wait_converged(DATABASE);
+    fleet.nodes.iter_mut().for_each(Node::stop);
+    add_past_writers(&fleet[0].path("data"), DATABASE, writers);
+    fleet.start();
+    fleet.wait_converged(DATABASE);
     fleet
 }
 
-fn confirmed_per_second(fleet: &Daemons) -> f64 {
-    let client = fleet.database(0, DATABASE);
+fn confirmed_per_second(fleet: &Fleet) -> f64 {
+    let client = database_client(&fleet[0], DATABASE);
     let put = |row| client.put(&typed_key(row), &value(row), &WriteOptions::default());
-    retry("warm up the client", || put(0));
+    wait_for("a warm-up call", || put(0));
     let start = Instant::now();
     let mut puts = 0;
     while start.elapsed() < TURN {

@@ -1,7 +1,7 @@
 // A faulty disk: stands between a program (LD_PRELOAD) and the files below one directory, and fails, fills, slows or
 // stops it as a control file says. It also stops the program at its n-th write, sync or send, as a power failure would.
 //
-// The control file is an array of u64, mapped and shared with the test that started the program; see tests/crash/sick.rs.
+// The control file is an array of u64, mapped and shared with the test that started the program; see tests/harness/src/disk.rs.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>

@@ -13,6 +13,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("simulations", RUNTIME),
     ("daemon/client", RUNTIME),
     ("daemon/import", RUNTIME),
+    ("tests/harness", RUNTIME),
     ("kvdb", &["hoarder-proto", "kvdb-client", "serde_json"]),
     ("hoarder", &["kvdb-client", "axum", "hyper"]),
 ];
@@ -74,7 +75,7 @@ fn crates_have_no_forbidden_dependencies() {
         let manifest: toml::Table = text.parse().unwrap();
         for name in *forbidden {
             let dependency = manifest["dependencies"].get(name);
-            let opt_in = (*dir, *name) == ("daemon/client", "tokio");
+            let opt_in = (*dir, *name) == ("daemon/client", "tokio") || *dir == "tests/harness";
             assert!(
                 dependency.is_none_or(|entry| opt_in && entry.get("optional").is_some()),
                 "{dir} depends on {name}"

@@ -1,17 +1,16 @@
-//! Backups of running nodes, what is restored from them, and what an end at any moment leaves.
+//! Backups of running nodes, restores, and interruptions of both.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
+use harness::embedded::key;
+use harness::{Process, program, stdout, wait_equal};
 use kvdb::backup::{RestoreOptions, restore, verify};
 use kvdb::{BackupError, BackupInfo, BackupOptions, Node, NodeOptions, OpenError};
 use tempfile::TempDir;
 
-use crate::cluster::{Node as Process, wait_equal};
-use crate::kills::{Aim, Hit};
-use crate::shards::{directories, key, name, options, rows};
+use crate::kills::{Hit, KillTimer};
+use crate::shards::{directories, options};
+use crate::support::{Mount, noise, open_db, put, rows, temp_dirs};
 
 async fn back_up(node: &Node, to: &Path, keep: usize) -> BackupInfo {
     node.backup(to, &BackupOptions { keep }, |_| {})
@@ -35,7 +34,7 @@ fn restore_to(
     )
 }
 
-/// Everything in every database.
+/// The contents of every database.
 async fn contents(node: &Node) -> Vec<(String, kvdb::Digest, Vec<kvdb::ListItem>)> {
     let mut all = Vec::new();
     for info in node.databases().unwrap() {
@@ -48,17 +47,12 @@ async fn contents(node: &Node) -> Vec<(String, kvdb::Digest, Vec<kvdb::ListItem>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_and_restore_accept_a_new_volume_with_lost_and_found() {
-    let [dir, backup, restored] = [(); 3].map(|()| TempDir::new().unwrap());
+    let [dir, backup, restored] = temp_dirs();
     for volume in [&backup, &restored] {
         std::fs::create_dir(volume.path().join("lost+found")).unwrap();
     }
     let node = Node::open(NodeOptions::new(dir.path())).await.unwrap();
-    node.database(&name("one"))
-        .await
-        .unwrap()
-        .put(&kvdb::Key::parse("/a").unwrap(), "1")
-        .await
-        .unwrap();
+    put(&open_db(&node, "one").await, "/a", "1").await;
     back_up(&node, backup.path(), 1).await;
     restore_to(backup.path(), &[restored.path().to_owned()], None).unwrap();
     assert!(restored.path().join("lost+found").is_dir());
@@ -68,56 +62,20 @@ async fn backup_and_restore_accept_a_new_volume_with_lost_and_found() {
     );
 }
 
-/// A file system of 4 MiB, as long as this lives.
-struct Small(PathBuf);
-
-impl Small {
-    fn mount(at: &Path) -> Self {
-        let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"])
-            .arg(at)
-            .status();
-        assert!(
-            mounted.unwrap().success(),
-            "cannot mount a tmpfs; run as root"
-        );
-        Self(at.to_owned())
-    }
-}
-
-impl Drop for Small {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root to mount a file system"]
-async fn f03_a_backup_for_which_there_is_no_room_says_so_and_harms_nothing() {
-    let (dir, backup) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let _mounted = Small::mount(backup.path());
+async fn backup_to_a_full_disk_fails_and_keeps_earlier_backups() {
+    let [dir, backup] = temp_dirs();
+    let _mounted = Mount::new(&["-t", "tmpfs", "-o", "size=4m", "tmpfs"], backup.path());
     let node = Node::open(options(dir.path(), 1)).await.unwrap();
-    let database = node.database(&name("one")).await.unwrap();
-    database.put(&key("/first"), "1").await.unwrap();
+    let database = open_db(&node, "one").await;
+    put(&database, "/first", "1").await;
     let first = contents(&node).await;
     let to = backup.path().join("made");
     back_up(&node, &to, 7).await;
-    // More than there is room for, and no two bytes alike.
+    // Incompressible values that exceed the free space.
     for at in 0..16_u64 {
-        let mut state = at * 2 + 1;
-        let noise = std::iter::repeat_with(|| {
-            state = state
-                .wrapping_mul(0x5851_f42d_4c95_7f2d)
-                .wrapping_add(0x1405_7b7e_f767_814f);
-            state.to_be_bytes()[0]
-        });
-        database
-            .put(
-                &key(&format!("/{at}")),
-                noise.take(500_000).collect::<Vec<u8>>(),
-            )
-            .await
-            .unwrap();
+        put(&database, &format!("/{at}"), noise(at, 500_000)).await;
     }
     let refused = node
         .backup(&to, &BackupOptions { keep: 7 }, |_| {})
@@ -127,7 +85,7 @@ async fn f03_a_backup_for_which_there_is_no_room_says_so_and_harms_nothing() {
         panic!("{refused}")
     };
     assert_eq!(source.kind(), std::io::ErrorKind::StorageFull, "{refused}");
-    // What was half copied is no backup, the one before is whole, and the node has taken no harm.
+    // The partial backup does not count, and the earlier backup and the node are intact.
     let checked = verify(&to, &mut |_| {}).unwrap();
     assert_eq!(
         (
@@ -140,7 +98,7 @@ async fn f03_a_backup_for_which_there_is_no_room_says_so_and_harms_nothing() {
         ),
         (vec![1], 0)
     );
-    database.put(&key("/after"), "1").await.unwrap();
+    put(&database, "/after", "1").await;
     assert_eq!((rows(&database).len(), node.status().poisoned), (18, None));
     node.close().await.unwrap();
     let restored = dir.path().join("restored");
@@ -151,23 +109,18 @@ async fn f03_a_backup_for_which_there_is_no_room_says_so_and_harms_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f03_a_backup_copies_what_is_new_and_restores_to_its_moment_as_another_node() {
-    let (dir, backup, target) = (
-        TempDir::new().unwrap(),
-        TempDir::new().unwrap(),
-        TempDir::new().unwrap(),
-    );
+async fn backups_are_incremental_and_restore_with_a_new_identity() {
+    let [dir, backup, target] = temp_dirs();
     let node = Node::open(options(dir.path(), 2)).await.unwrap();
     for text in ["one", "two"] {
-        let database = node.database(&name(text)).await.unwrap();
+        let database = open_db(&node, text).await;
         for at in 0..200 {
-            database
-                .put(
-                    &key(&format!("/{at}")),
-                    vec![b'v'; if at % 20 == 0 { 40_000 } else { 10 }],
-                )
-                .await
-                .unwrap();
+            put(
+                &database,
+                &format!("/{at}"),
+                vec![b'v'; if at % 20 == 0 { 40_000 } else { 10 }],
+            )
+            .await;
         }
     }
     let first = contents(&node).await;
@@ -177,15 +130,9 @@ async fn f03_a_backup_copies_what_is_new_and_restores_to_its_moment_as_another_n
         (one.number, one.copied, one.directories.len()),
         (1, one.bytes, 2)
     );
-    node.database(&name("one"))
+    put(&open_db(&node, "one").await, "/new", "1").await;
+    open_db(&node, "two")
         .await
-        .unwrap()
-        .put(&key("/new"), "1")
-        .await
-        .unwrap();
-    node.database(&name("two"))
-        .await
-        .unwrap()
         .delete(&key("/20"))
         .await
         .unwrap();
@@ -194,7 +141,7 @@ async fn f03_a_backup_copies_what_is_new_and_restores_to_its_moment_as_another_n
     assert!(two.number == 2 && two.copied < two.bytes / 2, "{two:?}");
     let checked = verify(&to, &mut |_| {}).unwrap();
     assert_eq!((checked.backups.len(), checked.damages.len()), (2, 0));
-    // Each restores to its moment, with an identity and store ids of its own.
+    // Each backup restores to its point in time, with a new identity and new store ids.
     for (number, expected) in [(None, &second), (Some(1), &first)] {
         let disks = directories(&target.path().join(format!("{number:?}")), 2);
         restore_to(&to, &disks, number).unwrap();
@@ -219,10 +166,10 @@ async fn f03_a_backup_copies_what_is_new_and_restores_to_its_moment_as_another_n
         let restored = Node::open(NodeOptions::new(&disks[0]).directories([disks[1].clone()]))
             .await
             .unwrap();
-        assert_eq!(ids(&restored), before, "and stays that");
+        assert_eq!(ids(&restored), before, "the new ids are stable");
         restored.close().await.unwrap();
     }
-    // The identity only if it is asked for, and only the last one is kept if that is.
+    // `keep` prunes older backups, and `keep_identity` restores the identity.
     let three = back_up(&node, &to, 1).await;
     let checked = verify(&to, &mut |_| {}).unwrap();
     assert_eq!(
@@ -254,15 +201,10 @@ async fn f03_a_backup_copies_what_is_new_and_restores_to_its_moment_as_another_n
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_a_backup_not_empty_or_damaged_is_told() {
-    let (dir, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+async fn foreign_nonempty_and_corrupt_directories_are_rejected() {
+    let [dir, other] = temp_dirs();
     let node = Node::open(options(dir.path(), 1)).await.unwrap();
-    node.database(&name("demo"))
-        .await
-        .unwrap()
-        .put(&key("/a"), vec![1; 100_000])
-        .await
-        .unwrap();
+    put(&open_db(&node, "demo").await, "/a", vec![1; 100_000]).await;
     std::fs::write(other.path().join("mine"), "precious").unwrap();
     let refused = node
         .backup(other.path(), &BackupOptions::default(), |_| {})
@@ -275,7 +217,7 @@ async fn what_is_not_a_backup_not_empty_or_damaged_is_told() {
     assert_eq!(
         std::fs::read_dir(other.path()).unwrap().count(),
         1,
-        "left as it was"
+        "the directory is unchanged"
     );
     assert!(matches!(
         verify(other.path(), &mut |_| {}),
@@ -295,7 +237,7 @@ async fn what_is_not_a_backup_not_empty_or_damaged_is_told() {
         restore_to(&to, &into("new"), Some(9)),
         Err(BackupError::NoSuchBackup { .. })
     ));
-    // One bit of one file.
+    // Flips one bit of one file.
     let objects = std::fs::read_dir(to.join("objects"))
         .unwrap()
         .map(|entry| entry.unwrap().path());
@@ -317,7 +259,7 @@ async fn what_is_not_a_backup_not_empty_or_damaged_is_told() {
         matches!(&error, BackupError::Damaged { what } if what.contains(&damaged)),
         "{error}"
     );
-    // What it left is no node, and a whole backup can be restored over it.
+    // The failed restore does not open as a node, and can be restored over.
     let error = Node::open(NodeOptions::new(dir.path().join("new")))
         .await
         .unwrap_err();
@@ -334,112 +276,88 @@ async fn what_is_not_a_backup_not_empty_or_damaged_is_told() {
     node.close().await.unwrap();
 }
 
-fn cli(args: &[&str]) -> std::process::Output {
-    Command::new(crate::kills::program())
-        .args(args)
-        .output()
-        .unwrap()
-}
-
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
 #[test]
-fn a_backup_restored_as_a_fourth_node_joins_and_is_equal() {
-    let mut nodes = [Process::new(), Process::new(), Process::new()];
-    nodes[0].start(&[]);
+fn node_restored_from_a_live_backup_converges_with_the_cluster() {
+    let mut nodes = [
+        harness::Node::demo(),
+        harness::Node::demo(),
+        harness::Node::demo(),
+    ];
+    nodes[0].start();
     let first = nodes[0].peer;
-    nodes[1].start(&[first]);
-    nodes[2].start(&[first]);
-    assert!(nodes[1].import("/before", 0, 2_000));
+    nodes[1].start_with(&[first]);
+    nodes[2].start_with(&[first]);
+    nodes[1].import("/before", 0, 2_000);
     wait_equal(&nodes.each_ref(), |keys| keys == 2_000);
-    // Others write while the backup is made.
-    let (backup, stop) = (TempDir::new().unwrap(), Arc::new(AtomicBool::new(false)));
-    let (http, stopped) = (nodes[2].http, Arc::clone(&stop));
-    let writer = std::thread::spawn(move || {
+    // Another node takes writes during the backup.
+    let backup = TempDir::new().unwrap();
+    let during = std::thread::scope(|scope| {
+        let client = scope.spawn(|| stdout(&mut nodes[1].cli(&["backup", text(backup.path())])));
         let mut written = 0;
-        while !stopped.load(Ordering::Acquire) {
-            let answer = crate::crash::ask(
-                http,
-                "PUT",
-                &crate::crash::at(&format!("/during/{written}")),
-                b"1",
+        while written == 0 || !client.is_finished() {
+            assert_eq!(
+                nodes[2]
+                    .put(&format!("/during/{written}"), "1", "")
+                    .unwrap()
+                    .status,
+                200
             );
-            assert_eq!(answer.unwrap().0, 200);
             written += 1;
         }
+        assert!(client.join().unwrap().starts_with("backup=1 "));
         written
     });
-    let server = format!("http://127.0.0.1:{}", nodes[1].http);
-    let made = cli(&["backup", text(backup.path()), "--server", &server]);
+    assert!(nodes[0].client(&["rm", "/before/000001"]).status.success());
+    nodes[2].import("/after", 0, 500);
     assert!(
-        made.status.success() && String::from_utf8_lossy(&made.stdout).starts_with("backup=1 "),
-        "{made:?}"
+        stdout(&mut nodes[0].cli(&["backup", "verify", text(backup.path())])).contains("sound: ")
     );
-    stop.store(true, Ordering::Release);
-    let during = writer.join().unwrap();
-    assert!(
-        nodes[0]
-            .client(&["rm", "/before/000001"], "")
-            .status
-            .success()
-    );
-    assert!(nodes[2].import("/after", 0, 500));
-    let checked = cli(&["backup", "verify", text(backup.path())]);
-    assert!(
-        checked.status.success() && String::from_utf8_lossy(&checked.stdout).contains("sound: "),
-        "{checked:?}"
-    );
-    let mut fourth = Process::new();
-    let data = fourth.dir.path().join("data");
-    let restored = cli(&["restore", text(backup.path()), text(&data)]);
-    assert!(restored.status.success(), "{restored:?}");
-    fourth.start(&[first]);
+    let mut fourth = harness::Node::demo();
+    stdout(&mut fourth.cli(&["restore", text(backup.path()), "data"]));
+    fourth.start_with(&[first]);
     let keys = 2_000 - 1 + during + 500;
     let all = [&nodes[0], &nodes[1], &nodes[2], &fourth];
     wait_equal(&all, |there| there == keys);
-    // It writes like any other.
-    assert!(fourth.import("/fourth", 0, 10));
+    // The restored node accepts writes.
+    fourth.import("/fourth", 0, 10);
     wait_equal(&all, |there| there == keys + 10);
     assert!(
         nodes[0]
             .get("/v1/databases/demo/keys/before/000001")
             .unwrap()
-            .0
+            .status
             == 404,
         "deleted since, and not brought back"
     );
 }
 
 #[test]
-fn a_backup_killed_at_any_moment_leaves_the_earlier_ones_whole() {
-    let mut node = Process::new();
-    node.start(&[]);
-    assert!(node.import("/k", 0, 3_000));
+fn killed_backup_leaves_earlier_backups_intact() {
+    let mut node = harness::Node::demo();
+    node.start();
+    node.import("/k", 0, 3_000);
     let backup = TempDir::new().unwrap();
     let dir = backup.path().join("backups");
-    let server = format!("http://127.0.0.1:{}", node.http);
-    assert!(
-        cli(&["backup", text(&dir), "--server", &server])
-            .status
-            .success()
-    );
-    let (mut aim, mut last) = (Aim::new(), 1);
-    while aim.goes_on() {
-        assert!(node.import(
+
+    stdout(&mut node.cli(&["backup", text(&dir)]));
+    let (mut timer, mut last) = (KillTimer::new(), 1);
+    while timer.needs_more() {
+        node.import(
             "/more",
-            usize::try_from(aim.kills()).unwrap() * 1_000,
-            1_000
-        ));
-        let mut client = Command::new(crate::kills::program());
-        let client = client
-            .args(["backup", text(&dir), "--server", &server])
-            .stdout(std::process::Stdio::null());
-        let mut client = client.stderr(std::process::Stdio::null()).spawn().unwrap();
-        aim.wait();
+            usize::try_from(timer.kills()).unwrap() * 1_000,
+            1_000,
+        );
+        let mut client = Process::logged(
+            &mut node.cli(&["backup", text(&dir)]),
+            &node.path("client.log"),
+        );
+        timer.wait();
         node.kill();
-        client.wait().unwrap();
+        client.wait();
         let checked = verify(&dir, &mut |_| {}).unwrap();
         assert!(
             !checked.backups.is_empty() && checked.damages.is_empty(),
@@ -447,63 +365,56 @@ fn a_backup_killed_at_any_moment_leaves_the_earlier_ones_whole() {
             checked.damages
         );
         let number = checked.backups.last().unwrap().number;
-        aim.hit(
+        timer.hit(
             match std::fs::read_dir(dir.join("objects")).unwrap().count() as u64 {
                 _ if std::mem::replace(&mut last, number) < number => Hit::After,
                 files if files > checked.files => Hit::Within,
                 _ => Hit::Before,
             },
         );
-        node.start(&[]);
+        node.start();
     }
-    aim.end("a backup");
-    // The next one works, and nothing of those that were killed is left.
-    assert!(
-        cli(&["backup", text(&dir), "--keep", "1", "--server", &server])
-            .status
-            .success()
-    );
+    timer.assert_hit("a backup");
+    // The next backup succeeds and removes the leftovers of the killed ones.
+    stdout(&mut node.cli(&["backup", text(&dir), "--keep", "1"]));
     let checked = verify(&dir, &mut |_| {}).unwrap();
     let left = std::fs::read_dir(dir.join("objects")).unwrap().count();
     assert_eq!((checked.backups.len(), checked.files), (1, left as u64));
-    assert!(!node.dir.path().join("data/backup-view").exists());
+    assert!(!node.path("data/backup-view").exists());
     let into = backup.path().join("into");
     restore_to(&dir, std::slice::from_ref(&into), None).unwrap();
-    assert_eq!(node.stop(), Some(0));
+    node.stop();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_killed_at_any_moment_is_whole_or_refused_and_can_be_repeated() {
+async fn killed_restore_is_complete_or_refused_and_can_be_repeated() {
     let dir = TempDir::new().unwrap();
     let node = Node::open(options(dir.path(), 2)).await.unwrap();
     for text in ["one", "two"] {
-        let database = node.database(&name(text)).await.unwrap();
+        let database = open_db(&node, text).await;
         for at in 0..100 {
-            database
-                .put(&key(&format!("/{at}")), vec![at; 20_000])
-                .await
-                .unwrap();
+            put(&database, &format!("/{at}"), vec![at; 20_000]).await;
         }
     }
     let (expected, backup) = (contents(&node).await, dir.path().join("backup"));
     back_up(&node, &backup, 7).await;
     node.close().await.unwrap();
-    let (disks, mut aim) = (directories(&dir.path().join("new"), 2), Aim::new());
+    let (disks, mut timer) = (directories(&dir.path().join("new"), 2), KillTimer::new());
     let open = || Node::open(NodeOptions::new(&disks[0]).directories([disks[1].clone()]));
-    while aim.goes_on() {
-        aim.kill(
-            Command::new(crate::kills::program())
+    while timer.needs_more() {
+        timer.kill(
+            harness::command(program())
                 .arg("restore")
                 .arg(&backup)
                 .args(&disks),
         );
-        // Before its first mark there is nothing, which would be a new node: not opened then.
+        // Killed before its first file: opening the directory would create a new node.
         if !disks[0].exists() || std::fs::read_dir(&disks[0]).unwrap().next().is_none() {
-            aim.hit(Hit::Before);
+            timer.hit(Hit::Before);
             continue;
         }
         let mut opened = open().await;
-        aim.hit(if opened.is_ok() {
+        timer.hit(if opened.is_ok() {
             Hit::After
         } else {
             Hit::Within
@@ -518,5 +429,5 @@ async fn a_restore_killed_at_any_moment_is_whole_or_refused_and_can_be_repeated(
         restored.close().await.unwrap();
         std::fs::remove_dir_all(dir.path().join("new")).unwrap();
     }
-    aim.end("a restore");
+    timer.assert_hit("a restore");
 }

@@ -1,82 +1,54 @@
 //! Discovery among standalone nodes on loopback.
 
-use std::process::Command;
-use std::time::{Duration, Instant};
-
+use harness::{Node, TIMEOUT, free_port, loopback, wait_equal, wait_for};
 use kvdb::{DiscoveryOptions, Multiaddr, NetworkKey, NetworkOptions, NodeOptions};
 use tempfile::TempDir;
 
-use crate::cluster::{Node, PATIENCE, free_port, wait_equal};
-
-pub(crate) fn until(condition: impl Fn() -> bool, failure: impl Fn() -> String) {
-    let end = Instant::now() + PATIENCE;
-    while !condition() {
-        assert!(Instant::now() < end, "{}", failure());
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
-/// Waits until the node has met the other and saved its address.
-pub(crate) fn wait_saved(node: &Node, other: &Node) {
-    let file = node.dir.path().join("data/peers");
-    let address = format!("/tcp/{}/", other.peer);
-    let is_saved = || std::fs::read_to_string(&file).is_ok_and(|text| text.contains(&address));
-    until(is_saved, || node.log());
-}
+use crate::support::{copy_dir, seeded};
 
 #[test]
 fn nodes_outlive_their_seed_through_restarts_and_an_address_change() {
-    let [mut seed, mut b, mut c] = [(); 3].map(|()| Node::new());
-    seed.start(&[]);
-    b.start(&[seed.peer]);
-    c.start(&[seed.peer]);
-    wait_saved(&b, &c);
-    wait_saved(&c, &b);
+    let [mut seed, mut b, mut c] = [(); 3].map(|()| Node::demo());
+    seed.start();
+    b.start_with(&[seed.peer]);
+    c.start_with(&[seed.peer]);
+    b.wait_saved(&c);
+    c.wait_saved(&b);
     seed.kill();
-    assert!(b.import("/alone", 0, 1));
+    b.import("/alone", 0, 1);
     wait_equal(&[&b, &c], |keys| keys == 1);
     b.kill();
     c.kill();
     c.peer = free_port();
-    c.spawn(&[seed.peer]);
-    b.start(&[seed.peer]);
-    assert!(b.import("/moved", 0, 1));
+    c.spawn_with(&[seed.peer]);
+    b.start_with(&[seed.peer]);
+    b.import("/moved", 0, 1);
     wait_equal(&[&b, &c], |keys| keys == 2);
-    wait_saved(&b, &c);
+    b.wait_saved(&c);
 }
 
 #[test]
 fn peer_that_vanished_without_closing_its_connections_returns_before_pings_time_out() {
-    let mut nodes = [Node::new(), Node::new()];
+    let mut nodes = [Node::demo(), Node::demo()];
     // The smaller id opens the sync stream, so it must notice that the stream is dead.
     nodes.sort_by_cached_key(|node| node.init().parse::<kvdb::PeerId>().unwrap());
     let [mut survivor, mut frozen] = nodes;
-    survivor.start(&[]);
-    assert!(survivor.import("/before", 0, 1));
-    frozen.start(&[survivor.peer]);
+    survivor.start();
+    survivor.import("/before", 0, 1);
+    frozen.start_with(&[survivor.peer]);
     wait_equal(&[&survivor, &frozen], |keys| keys == 1);
-    frozen.signal("STOP");
-    let mut moved = Node::new();
-    let mut copy = Command::new("cp");
-    copy.arg("-a").arg(frozen.dir.path().join("data"));
-    assert!(copy.arg(moved.dir.path()).status().unwrap().success());
-    assert!(survivor.import("/after", 0, 1));
-    moved.spawn(&[survivor.peer]);
+    frozen.freeze();
+    let mut moved = Node::demo();
+    copy_dir(&frozen.path("data"), &moved.path("data"));
+    survivor.import("/after", 0, 1);
+    moved.spawn_with(&[survivor.peer]);
     wait_equal(&[&survivor, &moved], |keys| keys == 2);
     let log = survivor.log();
     assert!(log.contains("connection to the peer is dead"), "{log}");
 }
 
-fn loopback(port: u16) -> Multiaddr {
-    format!("/ip4/127.0.0.1/tcp/{port}").parse().unwrap()
-}
-
-fn network(bootstrap: Vec<Multiaddr>) -> NetworkOptions {
-    NetworkOptions {
-        listen: vec![loopback(0)],
-        bootstrap,
-        ..NetworkOptions::default()
-    }
+fn address(port: u16) -> Multiaddr {
+    loopback(port).parse().unwrap()
 }
 
 async fn open(
@@ -97,12 +69,12 @@ async fn start(network: NetworkOptions) -> (kvdb::Node, TempDir) {
 async fn nodes_without_listeners_meet_through_a_relay_but_miss_one_with_discovery_off() {
     let mut relay = DiscoveryOptions::default();
     relay.open_relay = true;
-    let seed = open(network(Vec::new()), relay).await.unwrap();
-    let mut options = network(seed.0.dialable_addresses());
+    let seed = open(seeded(&[]), relay).await.unwrap();
+    let mut options = seeded(&seed.0.dialable_addresses());
     let hidden = open(options.clone(), DiscoveryOptions::disabled())
         .await
         .unwrap();
-    until(|| seed.0.peers().len() == 1, || "no connection".into());
+    wait_for("a connection", || seed.0.peers().len() == 1);
     options.listen.clear();
     let (a, b) = (start(options.clone()).await, start(options).await);
     let name = "demo".parse().unwrap();
@@ -114,7 +86,7 @@ async fn nodes_without_listeners_meet_through_a_relay_but_miss_one_with_discover
         .put(&"/large".parse().unwrap(), vec![7; 900_000])
         .await
         .unwrap();
-    at_b.wait_for(dot, PATIENCE).await.unwrap();
+    at_b.wait_for(dot, TIMEOUT).await.unwrap();
     assert_eq!(hidden.0.peers().len(), 1);
     assert_eq!(a.0.listen_addresses(), []);
     assert!(
@@ -126,24 +98,21 @@ async fn nodes_without_listeners_meet_through_a_relay_but_miss_one_with_discover
 
 #[tokio::test(flavor = "multi_thread")]
 async fn advertised_address_replaces_the_listen_address() {
-    let seed = start(network(Vec::new())).await;
-    let options = network(seed.0.listen_addresses());
+    let seed = start(seeded(&[])).await;
+    let options = seeded(&seed.0.listen_addresses());
     let mut discovery = DiscoveryOptions::disabled();
-    discovery.advertise = vec![loopback(0)];
+    discovery.advertise = vec![address(0)];
     let error = open(options.clone(), discovery.clone()).await.unwrap_err();
     assert!(error.contains("cannot advertise"), "{error}");
-    discovery.advertise = vec![loopback(free_port())];
+    discovery.advertise = vec![address(free_port())];
     let node = open(options, discovery.clone()).await.unwrap();
     assert_eq!(node.0.dialable_addresses(), discovery.advertise);
-    until(
-        || {
-            seed.0
-                .peers()
-                .iter()
-                .any(|peer| peer.addresses == discovery.advertise)
-        },
-        || format!("{:?}", seed.0.peers()),
-    );
+    wait_for("the advertised address", || {
+        seed.0
+            .peers()
+            .iter()
+            .any(|peer| peer.addresses == discovery.advertise)
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,7 +122,7 @@ async fn connection_errors_name_their_cause() {
     let quic: Multiaddr = format!("/ip4/127.0.0.1/udp/{port}/quic-v1")
         .parse()
         .unwrap();
-    let mut options = network(Vec::new());
+    let mut options = seeded(&[]);
     let keyless = start(options.clone()).await;
     options.listen = vec![quic.clone()];
     let error = open(options, DiscoveryOptions::default())
@@ -161,22 +130,19 @@ async fn connection_errors_name_their_cause() {
         .unwrap_err();
     assert!(error.contains("already in use"), "{error}");
 
-    let own = loopback(free_port());
+    let own = address(free_port());
     let seeds = [
         (quic, "QUIC is off"),
-        (loopback(free_port()), "Connection refused"),
+        (address(free_port()), "Connection refused"),
         (own.clone(), "leads to this node"),
         ("/ip4/127.0.0.1".parse().unwrap(), "unsupported address"),
         (keyless.0.listen_addresses().remove(0), "network_key"),
     ];
-    let mut options = network(seeds.iter().map(|seed| seed.0.clone()).collect());
+    let mut options = seeded(&seeds.each_ref().map(|seed| seed.0.clone()));
     (options.listen, options.network_key) = (vec![own], Some(NetworkKey::new([1; 32])));
     let node = start(options).await;
     let failures = || node.0.dial_failures();
-    until(
-        || failures().len() == seeds.len(),
-        || format!("{:?}", failures()),
-    );
+    wait_for("every dial to fail", || failures().len() == seeds.len());
     for (failure, (address, cause)) in failures().into_iter().zip(seeds) {
         assert!(
             failure.cause.contains(cause) && !failure.cause.contains('\n'),
@@ -189,17 +155,17 @@ async fn connection_errors_name_their_cause() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn opening_an_application_stream_dials_a_known_peer() {
-    let (node, _dir) = open(network(Vec::new()), DiscoveryOptions::disabled())
+    let (node, _dir) = open(seeded(&[]), DiscoveryOptions::disabled())
         .await
         .unwrap();
-    let mut options = network(node.listen_addresses());
-    options.listen = vec![loopback(free_port())];
+    let mut options = seeded(&node.listen_addresses());
+    options.listen = vec![address(free_port())];
     let (peer, dir) = start(options.clone()).await;
     let identified = || node.peers().iter().any(|peer| !peer.addresses.is_empty());
-    until(identified, || "no address".into());
+    wait_for("the peer's address", identified);
     peer.close().await.unwrap();
     drop(peer);
-    until(|| node.peers().is_empty(), || "still connected".into());
+    wait_for("the disconnect", || node.peers().is_empty());
     // The peer returns with its identity only, so it dials nobody.
     let empty = tempfile::tempdir().unwrap();
     let [from, to] = [&dir, &empty].map(|dir| dir.path().join("identity.key"));

@@ -1,48 +1,36 @@
-//! Databases that are dropped and made again.
+//! Dropping and recreating databases.
 
 use futures::StreamExt as _;
+use harness::embedded::{connect, eventually, key, name, network};
 use kvdb::{
-    Batch, Database, DatabaseName, DropError, Durability, Key, ListOptions, NetworkOptions, Node,
-    NodeOptions, OpenDatabaseError, Prefix, ReadError, WriteError,
+    Batch, Database, DropError, ListOptions, Node, OpenDatabaseError, Prefix, ReadError, WriteError,
 };
 use tempfile::TempDir;
 
-use crate::compact::until;
+use crate::support::{buffered, converge, open_db, put, temp_dirs};
 
-fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
-}
-
-fn name(text: &str) -> DatabaseName {
-    text.parse().unwrap()
-}
-
-async fn open(dir: &TempDir, network: bool) -> Node {
-    let mut options = NodeOptions::new(dir.path()).durability(Durability::Buffered);
-    let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
-    options.network = network.then(|| NetworkOptions {
-        listen,
-        ..NetworkOptions::default()
-    });
+async fn open(dir: &TempDir, networked: bool) -> Node {
+    let mut options = buffered(dir);
+    options.network = networked.then(network);
     Node::open(options).await.unwrap()
 }
 
 async fn fill(db: &Database, keys: u32) {
     for first in (0..keys).step_by(1_000) {
-        let put = |batch: Batch, n: u32| {
+        let add = |batch: Batch, n: u32| {
             batch.put(
                 key(&format!("/key/{n}")),
                 vec![7; if n.is_multiple_of(10) { 1_000 } else { 10 }],
             )
         };
-        db.batch((first..keys.min(first + 1_000)).fold(Batch::new(), put))
+        db.batch((first..keys.min(first + 1_000)).fold(Batch::new(), add))
             .await
             .unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_asks_for_a_database_while_it_is_dropped_does_not_make_it_again() {
+async fn open_during_a_drop_does_not_recreate_the_database() {
     let dir = TempDir::new().unwrap();
     let node = open(&dir, false).await;
     assert!(matches!(
@@ -50,7 +38,7 @@ async fn whoever_asks_for_a_database_while_it_is_dropped_does_not_make_it_again(
         Err(OpenDatabaseError::NotFound(_))
     ));
     for _ in 0..20 {
-        node.database(&name("demo")).await.unwrap();
+        open_db(&node, "demo").await;
         let demo = name("demo");
         let asked = node.clone();
         let asked =
@@ -63,10 +51,10 @@ async fn whoever_asks_for_a_database_while_it_is_dropped_does_not_make_it_again(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listing_of_a_copy_that_is_removed_never_looks_whole() {
+async fn listing_of_a_removed_copy_ends_with_an_error() {
     let dir = TempDir::new().unwrap();
     let node = open(&dir, false).await;
-    let db = node.database(&name("demo")).await.unwrap();
+    let db = open_db(&node, "demo").await;
     fill(&db, 20_000).await;
     let mut stream = db.list_stream(ListOptions::new(Prefix::root())).unwrap();
     stream.next().await.unwrap().unwrap();
@@ -84,13 +72,10 @@ async fn a_listing_of_a_copy_that_is_removed_never_looks_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn t05_a_dropped_database_is_gone_at_once_and_for_ever() {
+async fn drop_fails_open_handles_and_survives_a_restart() {
     let dir = TempDir::new().unwrap();
     let node = open(&dir, false).await;
-    let (db, other) = (
-        node.database(&name("demo")).await.unwrap(),
-        node.database(&name("other")).await.unwrap(),
-    );
+    let (db, other) = (open_db(&node, "demo").await, open_db(&node, "other").await);
     fill(&db, 20_000).await;
     fill(&other, 3_000).await;
     let untouched = other.stats().unwrap();
@@ -98,7 +83,7 @@ async fn t05_a_dropped_database_is_gone_at_once_and_for_ever() {
     stream.next().await.unwrap().unwrap();
     let mut watch = db.watch(kvdb::WatchOptions::new(Prefix::root())).unwrap();
     node.drop_database(&name("demo")).await.unwrap();
-    // Whoever still has a hold of it is told what happened.
+    // Open handles report the drop.
     assert!(matches!(db.get(&key("/key/1")), Err(ReadError::Dropped)));
     assert!(matches!(
         db.put(&key("/key/1"), "x").await,
@@ -128,23 +113,23 @@ async fn t05_a_dropped_database_is_gone_at_once_and_for_ever() {
         Err(DropError::NotFound(_))
     ));
 
-    let again = node.database(&name("demo")).await.unwrap();
+    let again = open_db(&node, "demo").await;
     assert_ne!(again.id(), db.id());
     assert_eq!(names(), [("demo".to_owned(), 1), ("other".to_owned(), 0)]);
     assert_eq!(again.stats().unwrap().keys, 0);
     assert_eq!(again.get(&key("/key/1")).unwrap(), None);
-    again.put(&key("/new"), "1").await.unwrap();
+    put(&again, "/new", "1").await;
     node.close().await.unwrap();
     let node = open(&dir, false).await;
-    let again = node.database(&name("demo")).await.unwrap();
+    let again = open_db(&node, "demo").await;
     assert_eq!(again.stats().unwrap().keys, 1);
-    let other = node.database(&name("other")).await.unwrap();
+    let other = open_db(&node, "other").await;
     assert_eq!(
         (other.stats().unwrap().digest, other.stats().unwrap().keys),
         (untouched.digest, 3_000)
     );
     node.drop_database(&name("demo")).await.unwrap();
-    let third = node.database(&name("demo")).await.unwrap();
+    let third = open_db(&node, "demo").await;
     assert_eq!(
         (third.stats().unwrap().keys, third.stats().unwrap().revision),
         (0, 0)
@@ -153,35 +138,29 @@ async fn t05_a_dropped_database_is_gone_at_once_and_for_ever() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn t05_a_peer_with_the_dropped_generation_never_brings_it_back() {
-    let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
+async fn peer_does_not_resurrect_a_dropped_generation() {
+    let dirs = temp_dirs::<2>();
     let (a, b) = (open(&dirs[0], true).await, open(&dirs[1], true).await);
-    let (db_a, db_b) = (
-        a.database(&name("demo")).await.unwrap(),
-        b.database(&name("demo")).await.unwrap(),
-    );
-    b.dial(a.listen_addresses()[0].clone()).await.unwrap();
+    let (db_a, db_b) = (open_db(&a, "demo").await, open_db(&b, "demo").await);
+    connect(&b, &a).await;
     fill(&db_a, 500).await;
-    until("both are equal", || {
-        db_a.stats().unwrap().vv_hash == db_b.stats().unwrap().vv_hash
-    })
-    .await;
+    converge(&[&db_a, &db_b]).await;
     a.drop_database(&name("demo")).await.unwrap();
-    until("the peer is told", || {
+    eventually("the peer to learn of the drop", async || {
         b.network_counters()
             .get("sync_dropped")
             .is_some_and(|count| *count > 0)
     })
     .await;
-    let again = a.database(&name("demo")).await.unwrap();
-    again.put(&key("/new"), "1").await.unwrap();
-    // Its own copy stays, and stays apart: also after it was away.
-    db_b.put(&key("/late"), "1").await.unwrap();
+    let again = open_db(&a, "demo").await;
+    put(&again, "/new", "1").await;
+    // The peer keeps its copy separate, even after a restart.
+    put(&db_b, "/late", "1").await;
     b.close().await.unwrap();
     let b = open(&dirs[1], true).await;
-    let db_b = b.database(&name("demo")).await.unwrap();
-    b.dial(a.listen_addresses()[0].clone()).await.unwrap();
-    until("the peer is told again", || {
+    let db_b = open_db(&b, "demo").await;
+    connect(&b, &a).await;
+    eventually("the restarted peer to learn of the drop", async || {
         b.network_counters()
             .get("sync_dropped")
             .is_some_and(|count| *count > 0)
@@ -191,11 +170,11 @@ async fn t05_a_peer_with_the_dropped_generation_never_brings_it_back() {
         (again.stats().unwrap().keys, db_b.stats().unwrap().keys),
         (1, 501)
     );
-    // Dropped there as well, it is the same database again.
+    // Once the peer drops it too, both have the same generation.
     b.drop_database(&name("demo")).await.unwrap();
-    let db_b = b.database(&name("demo")).await.unwrap();
+    let db_b = open_db(&b, "demo").await;
     assert_eq!(db_b.id(), again.id());
-    until("both are equal", || {
+    eventually("the new generation to replicate", async || {
         db_b.get(&key("/new")).unwrap().is_some()
     })
     .await;
@@ -206,17 +185,15 @@ async fn t05_a_peer_with_the_dropped_generation_never_brings_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn drops_beside_openings_and_writes_harm_nothing_else() {
+async fn concurrent_drops_leave_other_databases_intact() {
     let dir = TempDir::new().unwrap();
     let node = open(&dir, false).await;
     let tasks = (0..4).map(|task: u32| {
         let node = node.clone();
         tokio::spawn(async move {
             for round in 0..25 {
-                match node
-                    .database(&name("shared"))
+                match open_db(&node, "shared")
                     .await
-                    .unwrap()
                     .put(&key(&format!("/{task}/{round}")), "x")
                     .await
                 {
@@ -230,8 +207,8 @@ async fn drops_beside_openings_and_writes_harm_nothing_else() {
                     Ok(()) | Err(DropError::NotFound(_)) => {}
                     Err(error) => panic!("{error}"),
                 }
-                let own = node.database(&name(&format!("own{task}"))).await.unwrap();
-                own.put(&key(&format!("/{round}")), "x").await.unwrap();
+                let own = open_db(&node, &format!("own{task}")).await;
+                put(&own, &format!("/{round}"), "x").await;
             }
         })
     });
@@ -241,9 +218,8 @@ async fn drops_beside_openings_and_writes_harm_nothing_else() {
     assert_eq!(node.status().poisoned, None);
     for task in 0..4 {
         assert_eq!(
-            node.database(&name(&format!("own{task}")))
+            open_db(&node, &format!("own{task}"))
                 .await
-                .unwrap()
                 .stats()
                 .unwrap()
                 .keys,

@@ -5,27 +5,13 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use kvdb::store::RocksStore;
-use kvdb::{
-    Database, Durability, Expiry, HistoryOptions, Key, ListItem, ListOptions, Node, NodeOptions,
-    Prefix, StoreOptions,
-};
+use kvdb::{Database, Expiry, ListItem, ListOptions, Node, NodeOptions, Prefix};
 
-fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
-}
+use crate::support::{copy_dir, manual_history, open_store, put, value_at};
 
 async fn open(home: &Path) -> Node {
-    let history = HistoryOptions {
-        interval: None,
-        min_age: Duration::ZERO,
-        ..HistoryOptions::default()
-    };
-    let options = NodeOptions::new(home)
-        .durability(Durability::Sync)
-        .history(history);
+    let options = NodeOptions::new(home).history(manual_history());
     Node::open(options).await.unwrap()
 }
 
@@ -57,13 +43,13 @@ async fn describe(node: &Node) -> String {
             stats.revision, stats.log_floor, stats.history_bytes
         )
         .unwrap();
-        rows(&db, &mut text);
+        describe_rows(&db, &mut text);
         assert!(db.verify().await.unwrap().is_sound(), "{}", info.name);
     }
     text
 }
 
-fn rows(db: &Database, text: &mut String) {
+fn describe_rows(db: &Database, text: &mut String) {
     for item in db.list(&ListOptions::new(Prefix::root())).unwrap().items {
         let ListItem::Entry(entry) = item else {
             panic!("a prefix")
@@ -92,19 +78,8 @@ fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("golden")
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &to.join(entry.file_name()));
-        } else {
-            fs::write(to.join(entry.file_name()), fs::read(entry.path()).unwrap()).unwrap();
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn golden_directories_hold_what_they_held() {
+async fn stores_of_earlier_formats_open_unchanged() {
     let mut seen = 0;
     // The directories named after a release have another layout; `released.rs` opens those.
     let is_format = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with('v');
@@ -115,11 +90,10 @@ async fn golden_directories_hold_what_they_held() {
     {
         for kept in fs::read_dir(format.path()).unwrap().map(Result::unwrap) {
             let temp = tempfile::tempdir().unwrap();
-            copy(&kept.path(), temp.path());
+            copy_dir(&kept.path(), temp.path());
             {
-                // Before anything is opened, offline as well.
-                let store =
-                    RocksStore::open(&temp.path().join("store"), &StoreOptions::default()).unwrap();
+                // Offline verification, before a node has opened the store.
+                let store = open_store(temp.path());
                 for record in store.databases().unwrap() {
                     assert!(
                         store.verify(&record.id).unwrap().is_sound(),
@@ -132,18 +106,11 @@ async fn golden_directories_hold_what_they_held() {
             let node = open(temp.path()).await;
             let expected = fs::read_to_string(kept.path().join("expected.txt")).unwrap();
             assert_eq!(describe(&node).await, expected, "{:?}", kept.path());
-            // And it can be written on.
+            // The store accepts writes.
             for info in node.databases().unwrap() {
                 let db = node.database(&info.name).await.unwrap();
-                db.put(&key("/written/later"), "v").await.unwrap();
-                assert_eq!(
-                    db.get(&key("/written/later"))
-                        .unwrap()
-                        .unwrap()
-                        .value
-                        .as_ref(),
-                    b"v"
-                );
+                put(&db, "/written/later", "v").await;
+                assert_eq!(value_at(&db, "/written/later").as_ref(), b"v");
                 assert!(db.verify().await.unwrap().is_sound());
             }
             node.close().await.unwrap();

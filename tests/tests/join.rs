@@ -4,12 +4,10 @@ mod access;
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Output;
 
+use harness::{Node, program, stdout, wait_for};
 use kvdb_client::Client;
-
-use crate::cluster::{Node, PATIENCE, program};
 
 const SECRET: &str = "a-secret-for-these-tests";
 
@@ -18,7 +16,7 @@ struct Host(Node);
 
 impl Host {
     fn new() -> Self {
-        Self(Node::new())
+        Self(Node::new(program()))
     }
 
     fn started(args: &[&str]) -> Self {
@@ -27,35 +25,15 @@ impl Host {
         host
     }
 
-    fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.0.http)
-    }
-
     fn data(&self) -> PathBuf {
-        self.0.dir.path().join(".local/share/kvdb")
+        self.0.path(".local/share/kvdb")
     }
 
-    fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(program());
-        command
-            .args(args)
-            .current_dir(self.0.dir.path())
-            .env_clear();
-        command.env("HOME", self.0.dir.path()).envs([
-            ("KVDB_SERVER", self.url()),
-            ("KVDB_HTTP_LISTEN", format!("127.0.0.1:{}", self.0.http)),
-            (
-                "KVDB_P2P_LISTEN",
-                format!("/ip4/127.0.0.1/tcp/{}", self.0.peer),
-            ),
-        ]);
-        command
-    }
-
+    /// Starts with an empty log and the default data directory.
     fn spawn(&mut self, args: &[&str]) {
-        let log = fs::File::create(self.0.dir.path().join("log")).unwrap();
-        let child = self.command(args).stdout(Stdio::null()).stderr(log).spawn();
-        self.0.child = Some(child.unwrap());
+        fs::write(self.0.path("log"), "").unwrap();
+        self.0
+            .spawn_command(self.0.server(args).env_remove("KVDB_DATA_DIR"));
     }
 
     fn start(&mut self, args: &[&str]) {
@@ -69,49 +47,34 @@ impl Host {
     }
 
     fn output(&self, args: &[&str]) -> Output {
-        self.command(args).output().unwrap()
+        self.0.cli(args).output().unwrap()
     }
 
     #[track_caller]
     fn run(&self, args: &[&str]) -> String {
-        let output = self.output(args);
-        assert!(output.status.success(), "{output:?}\n{}", self.0.log());
-        String::from_utf8(output.stdout).unwrap().trim().to_owned()
-    }
-
-    fn exit_code(&mut self) -> Option<i32> {
-        self.0.child.as_mut()?.try_wait().unwrap()?.code()
+        stdout(&mut self.0.cli(args)).trim().to_owned()
     }
 
     #[track_caller]
     fn assert_refused(&mut self, args: &[&str], reason: &str) {
         self.spawn(args);
-        self.until(|host| host.exit_code().is_some());
-        assert!(self.0.log().contains(reason), "{}", self.0.log());
-        assert_eq!(self.exit_code(), Some(2));
-    }
-
-    #[track_caller]
-    fn until(&mut self, mut condition: impl FnMut(&mut Self) -> bool) {
-        let end = Instant::now() + PATIENCE;
-        while !condition(self) {
-            assert!(Instant::now() < end, "timed out:\n{}", self.0.log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let status = self.0.wait_exit();
+        assert!(self.0.log().contains(reason), "the log lacks {reason:?}");
+        assert_eq!(status.code(), Some(2));
     }
 
     /// The numbers of live and of all members.
     fn members(&self) -> (usize, usize) {
-        let members = Client::new([self.url()]).unwrap().members().unwrap();
+        let members = Client::new([self.0.url()]).unwrap().members().unwrap();
         (members.fleet.live, members.fleet.members)
     }
 
-    fn await_three_holders(&mut self) {
+    fn wait_three_holders(&self) {
         let (client, name) = (
-            Client::new([self.url()]).unwrap(),
+            Client::new([self.0.url()]).unwrap(),
             "default".parse().unwrap(),
         );
-        self.until(|_| {
+        wait_for("three holders", || {
             client
                 .placement(&name)
                 .is_ok_and(|it| it.holders == 3 && it.ready.len() == 3)
@@ -130,10 +93,10 @@ fn invited_nodes_get_the_data_restart_and_outlive_the_founder() {
     let token = first.run(&["invite"]);
     let mut second = Host::started(&join(&token));
     let mut third = Host::new();
-    let file = third.0.dir.path().join("token");
+    let file = third.0.path("token");
     fs::write(&file, second.run(&["invite"]) + "\r\n").unwrap();
     third.start(&["up", "--fleet-join-file", "token"]);
-    third.await_three_holders();
+    third.wait_three_holders();
     assert!(!(first.0.log() + &second.0.log()).contains(&token));
 
     for host in [&mut first, &mut second, &mut third] {
@@ -142,7 +105,9 @@ fn invited_nodes_get_the_data_restart_and_outlive_the_founder() {
     fs::remove_file(file).unwrap();
     second.spawn(&join(&token));
     third.start(&["up", "--fleet-join-file", "token"]);
-    third.until(|host| host.output(&["put", "/c", "d"]).status.success());
+    wait_for("a put to succeed", || {
+        third.output(&["put", "/c", "d"]).status.success()
+    });
     assert_eq!(second.run(&["get", "/a"]), "b");
 
     let data = first.data();
@@ -196,7 +161,9 @@ fn racing_joiners_cannot_exceed_the_uses_of_a_token() {
         joiner.spawn(&join(&token));
     }
     for joiner in &mut joiners {
-        joiner.until(|host| host.exit_code().is_some() || host.0.get("/healthz").is_some());
+        wait_for("the join to end", || {
+            joiner.0.exit_status().is_some() || joiner.0.get("/healthz").is_some()
+        });
     }
     let refused = joiners
         .iter()
@@ -216,7 +183,9 @@ fn join_killed_at_any_point_can_be_repeated_while_the_fleet_serves() {
         ("fleet.state", false),
     ] {
         third.spawn(&join(&token));
-        third.until(|host| host.data().join(file).exists());
+        wait_for("the file to be written", || {
+            third.data().join(file).exists()
+        });
         third.0.kill();
         if lose_response {
             let identity = fs::read(third.data().join("identity.key")).unwrap();
@@ -230,7 +199,7 @@ fn join_killed_at_any_point_can_be_repeated_while_the_fleet_serves() {
     third.start(&join(&token));
     assert_eq!(third.run(&["get", "/last"]), "fleet.state");
     for host in [&mut first, &mut second] {
-        host.until(|host| host.members() == (3, 3));
+        wait_for("the expected members", || host.members() == (3, 3));
     }
 }
 
@@ -243,18 +212,20 @@ fn identical_nodes_form_one_fleet_with_extra_and_wiped_nodes() {
     let seeds = seeds.collect::<Vec<_>>().join(",");
     hosts[0].form(SECRET, &seeds);
     hosts[1].form("another-secret-altogether", &seeds);
-    hosts[1].until(|host| host.0.log().contains("different fleet.secret"));
-    assert_eq!(hosts[1].0.stop(), Some(0));
+    wait_for("a log message", || {
+        hosts[1].0.log().contains("different fleet.secret")
+    });
+    hosts[1].0.stop();
 
     for host in hosts[1..].iter_mut().rev() {
         host.form(SECRET, &seeds);
     }
     for host in &mut hosts {
         host.0.wait_ready();
-        host.until(|host| host.members() == (4, 4));
+        wait_for("the expected members", || host.members() == (4, 4));
         assert!(!host.0.log().contains(SECRET));
     }
-    hosts[3].await_three_holders();
+    hosts[3].wait_three_holders();
     hosts[3].run(&["put", "/a", "b"]);
 
     let [wiped, ..] = &mut hosts;
@@ -263,7 +234,7 @@ fn identical_nodes_form_one_fleet_with_extra_and_wiped_nodes() {
     wiped.form(SECRET, &seeds);
     wiped.0.wait_ready();
     assert_eq!(wiped.run(&["get", "/a"]), "b");
-    wiped.until(|host| host.members() == (4, 5));
+    wait_for("the expected members", || wiped.members() == (4, 5));
 }
 
 #[test]

@@ -1,24 +1,23 @@
-//! The library as its users call it: one node on a real disk, without a network.
+//! The library API on one node without a network.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::limits::{MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use harness::embedded::{eventually, key};
 use kvdb::{
-    Batch, Database, DatabaseStats, Dot, Key, KeyError, ListItem, ListOptions, Node, NodeOptions,
-    Op, OpOutcome, Prefix, ReadAtError, WaitError, WriteError, WriteRefusal,
+    Batch, Database, Dot, Key, KeyError, ListItem, ListOptions, Node, NodeOptions, Op, OpOutcome,
+    Prefix, ReadAtError, WaitError, WriteError, WriteRefusal,
 };
 use tempfile::TempDir;
+
+use crate::support::{open_db, put, value_at};
 
 async fn open() -> (TempDir, Node, Database) {
     let dir = TempDir::new().unwrap();
     let node = Node::open(NodeOptions::new(dir.path())).await.unwrap();
-    let database = node.database(&"test".parse().unwrap()).await.unwrap();
+    let database = open_db(&node, "test").await;
     (dir, node, database)
-}
-
-fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
 }
 
 fn keys(database: &Database, prefix: &str) -> Vec<String> {
@@ -34,7 +33,7 @@ fn keys(database: &Database, prefix: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn k04_put_batch_and_read_take_a_key_for_the_same() {
+async fn put_batch_and_get_normalize_keys_alike() {
     let (_dir, node, database) = open().await;
     // The leading blank belongs to the key: it is the first segment.
     for (written, normal) in [
@@ -42,7 +41,7 @@ async fn k04_put_batch_and_read_take_a_key_for_the_same() {
         ("a//b/", "/a/b"),
         ("/c/d", "/c/d"),
     ] {
-        database.put(&key(written), "put").await.unwrap();
+        put(&database, written, "put").await;
         database
             .batch(Batch::new().put(key(written), "batch"))
             .await
@@ -64,12 +63,12 @@ async fn k04_put_batch_and_read_take_a_key_for_the_same() {
 }
 
 #[tokio::test]
-async fn k06_the_largest_pass_and_one_more_is_refused_with_the_number() {
+async fn size_limits_are_exact_and_named_in_errors() {
     let (_dir, node, database) = open().await;
     let longest = format!("/{}", "k".repeat(MAX_KEY_BYTES - 1));
     let value = Bytes::from(vec![7; MAX_VALUE_BYTES]);
-    database.put(&key(&longest), value.clone()).await.unwrap();
-    assert_eq!(database.get(&key(&longest)).unwrap().unwrap().value, value);
+    put(&database, &longest, value.clone()).await;
+    assert_eq!(value_at(&database, &longest), value);
     let error = Key::parse(&format!("{longest}k")).unwrap_err();
     assert_eq!(
         error,
@@ -81,7 +80,7 @@ async fn k06_the_largest_pass_and_one_more_is_refused_with_the_number() {
 
     let before = database.stats().unwrap();
     let over = Bytes::from(vec![7; MAX_VALUE_BYTES + 1]);
-    // In a batch, what is refused takes the rest with it.
+    // One invalid op rejects the whole batch.
     let refused = database
         .batch(Batch::new().put(key("/small"), "1").put(key("/over"), over))
         .await
@@ -144,7 +143,7 @@ async fn k06_the_largest_pass_and_one_more_is_refused_with_the_number() {
 }
 
 #[tokio::test]
-async fn r05_a_bad_batch_leaves_one_built_beside_it_alone() {
+async fn invalid_batch_does_not_affect_a_concurrent_one() {
     let (_dir, node, database) = open().await;
     let good = Batch::new().put(key("/good/1"), "1");
     let bad = Batch::new()
@@ -166,7 +165,7 @@ async fn r05_a_bad_batch_leaves_one_built_beside_it_alone() {
 }
 
 #[tokio::test]
-async fn conditions_dots_seen_and_expiry_as_a_caller_uses_them() {
+async fn conditions_siblings_and_expiry_work_through_the_library() {
     let (_dir, node, database) = open().await;
     let (k, j) = (key("/k"), key("/j"));
     let first = database
@@ -194,7 +193,7 @@ async fn conditions_dots_seen_and_expiry_as_a_caller_uses_them() {
         database.batch(both).await.unwrap().ops,
         [OpOutcome::Put, OpOutcome::Deleted]
     );
-    // A value that somebody else has put meanwhile stays beside that of a writer who has not seen it.
+    // A concurrent value remains as a sibling.
     let seen = database.put(&k, "read").await.unwrap();
     let beside = database
         .batch(Op::put(k.clone(), "theirs").seen([]))
@@ -223,7 +222,7 @@ async fn conditions_dots_seen_and_expiry_as_a_caller_uses_them() {
     assert!(
         matches!(conflicts.items.as_slice(), [ListItem::Entry(entry)] if entry.key == k && entry.siblings == 2)
     );
-    // What has expired is not there for a read nor for a condition; what was put without an expiry surfaces.
+    // Reads and conditions ignore an expired value, which reveals its sibling.
     database
         .batch(Op::put_for(k.clone(), "soon", Duration::ZERO).seen([]))
         .await
@@ -249,7 +248,7 @@ async fn conditions_dots_seen_and_expiry_as_a_caller_uses_them() {
 }
 
 #[tokio::test]
-async fn a_read_at_a_dot_waits_and_never_answers_from_before_it() {
+async fn read_at_a_dot_waits_for_that_write() {
     let (_dir, node, database) = open().await;
     let k = key("/k");
     let dot = database.put(&k, "1").await.unwrap();
@@ -286,7 +285,7 @@ async fn a_read_at_a_dot_waits_and_never_answers_from_before_it() {
 }
 
 #[tokio::test]
-async fn r16_values_stay_out_of_debug_output() {
+async fn values_stay_out_of_debug_output() {
     let (_dir, node, database) = open().await;
     let op = || Op::put(key("/k"), "hunter2").if_absent();
     database.batch(op()).await.unwrap();
@@ -297,7 +296,7 @@ async fn r16_values_stay_out_of_debug_output() {
         Batch::from(op()),
         database.get(&key("/k")).unwrap()
     );
-    // As text and as the bytes of it.
+    // Neither as text nor as bytes.
     assert!(
         shown.contains("/k") && !shown.contains("hunter2") && !shown.contains("104, 117"),
         "{shown}"
@@ -305,41 +304,34 @@ async fn r16_values_stay_out_of_debug_output() {
     node.close().await.unwrap();
 }
 
-/// Waits until a figure of the database is as wanted.
-async fn until(database: &Database, wanted: impl Fn(&DatabaseStats) -> bool) {
-    for _ in 0..3_000 {
-        if wanted(&database.stats().unwrap()) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("{:?}", database.stats().unwrap());
-}
-
 #[tokio::test]
-async fn f02_what_has_expired_is_deleted_for_good_also_after_a_restart() {
+async fn expired_values_are_deleted_after_a_restart() {
     let dir = TempDir::new().unwrap();
     let never = NodeOptions::new(dir.path());
     let node = Node::open(never.clone()).await.unwrap();
-    let database = node.database(&"test".parse().unwrap()).await.unwrap();
+    let database = open_db(&node, "test").await;
     let soon = |at: &str| Op::put_for(key(at), "x", Duration::from_millis(1));
     let both = Batch::new()
         .op(soon("/k").seen([]))
         .op(soon("/gone"))
         .put(key("/stays"), "x");
-    database.put(&key("/k"), "beside").await.unwrap();
+    put(&database, "/k", "beside").await;
     database.batch(both).await.unwrap();
     node.close().await.unwrap();
     let node = Node::open(never.expiry_grace(Duration::ZERO))
         .await
         .unwrap();
-    let database = node.database(&"test".parse().unwrap()).await.unwrap();
-    until(&database, |stats| stats.keys == 2).await;
+    let database = open_db(&node, "test").await;
+    eventually("the expired values to be deleted", async || {
+        database.stats().unwrap().keys == 2
+    })
+    .await;
     assert_eq!(keys(&database, "/"), ["/k", "/stays"]);
-    // Nothing is left to do: no block is made in vain.
+    // The cleanup writes no empty blocks.
     let revision = database.stats().unwrap().revision;
     database.batch(soon("/more")).await.unwrap();
-    until(&database, |stats| {
+    eventually("the next delete", async || {
+        let stats = database.stats().unwrap();
         stats.keys == 2 && stats.revision > revision
     })
     .await;
@@ -355,7 +347,7 @@ async fn cached_get_reports_a_miss_instead_of_an_absent_key() {
         let node = kvdb::Node::open(kvdb::NodeOptions::new(dir.path()))
             .await
             .unwrap();
-        let db = node.database(&"a".parse().unwrap()).await.unwrap();
+        let db = open_db(&node, "a").await;
         for (key, len) in keys.iter().zip([10, 10_000]) {
             if reopened {
                 assert_eq!(db.get_cached(key), Err(kvdb::NotCached));

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::process::Output;
 
-use crate::cluster::{Node, PATIENCE, program};
+use harness::{Node, wait_equal, wait_for};
 
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(directory)
@@ -19,7 +18,7 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 fn remove_logs(node: &Node) {
-    let mut logs = files(&node.dir.path().join("data/store"));
+    let mut logs = files(&node.path("data/store"));
     logs.retain(|path, _| path.extension().is_some_and(|extension| extension == "log"));
     assert!(!logs.is_empty());
     for log in logs.keys() {
@@ -29,11 +28,10 @@ fn remove_logs(node: &Node) {
 
 /// Runs offline verification, which must change no file.
 fn verify(node: &Node) -> Output {
-    let data = node.dir.path().join("data");
+    let data = node.path("data");
     let before = files(&data.join("store"));
-    let output = Command::new(program())
-        .args(["verify", "--data-dir"])
-        .arg(&data)
+    let output = node
+        .cli(&["verify", "--data-dir", "data"])
         .output()
         .unwrap();
     assert!(files(&data.join("store")) == before);
@@ -42,18 +40,15 @@ fn verify(node: &Node) -> Output {
 
 /// Whether the node becomes ready instead of refusing to start.
 fn starts(node: &mut Node) -> bool {
-    node.spawn(&[]);
-    let end = Instant::now() + PATIENCE;
-    while node.get("/readyz").is_none_or(|(status, _)| status != 200) {
-        if let Some(status) = node.child.as_mut().unwrap().try_wait().unwrap() {
-            assert_eq!(status.code(), Some(2), "{}", node.log());
-            node.child = None;
-            return false;
+    node.spawn();
+    let ready = wait_for("the node to be ready or to exit", || {
+        match node.exit_status() {
+            Some(_) => Some(false),
+            None => node.get("/readyz")?.ok().map(|_| true),
         }
-        assert!(Instant::now() < end, "{}", node.log());
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    true
+    });
+    assert!(ready || node.wait_exit().code() == Some(2));
+    ready
 }
 
 /// Deletes a killed node's logs, sees it refuse to start, and accepts the loss for its next start.
@@ -63,19 +58,19 @@ pub(crate) fn lose_log(node: &mut Node) {
     assert!(!starts(node));
     let log = node.log();
     let (_, number) = log.trim().rsplit_once("store.accept_loss = ").unwrap();
-    node.env.push(("KVDB_STORE_ACCEPT_LOSS", number.into()));
+    node.set("KVDB_STORE_ACCEPT_LOSS", number);
 }
 
 #[test]
 fn logs_are_needed_only_after_a_kill() {
-    let mut node = Node::new();
-    node.start(&[]);
-    assert!(node.import("/k", 0, 100));
+    let mut node = Node::demo();
+    node.start();
+    node.import("/k", 0, 100);
     node.stop();
     remove_logs(&node);
     assert!(verify(&node).status.success());
-    node.start(&[]);
-    assert!(node.import("/k", 100, 100));
+    node.start();
+    node.import("/k", 100, 100);
     node.kill();
     assert!(
         String::from_utf8(verify(&node).stdout)
@@ -83,23 +78,23 @@ fn logs_are_needed_only_after_a_kill() {
             .contains("keys=200")
     );
     lose_log(&mut node);
-    node.start(&[]);
+    node.start();
     assert_eq!(node.state().unwrap().0, 100);
 }
 
 #[test]
 fn node_keeps_its_data_or_names_the_file_it_lost() {
-    let mut node = Node::new();
-    node.env
-        .push(("KVDB_STORE_DIRECTORIES", node.dir.path().join("second")));
-    node.start(&[]);
-    let mut peer = Node::new();
-    peer.start(&[node.peer]);
-    assert!(node.import("/k", 0, 100));
-    let state = crate::cluster::wait_equal(&[&node, &peer], |keys| keys == 100);
+    let mut node = Node::demo();
+    let second = node.path("second");
+    node.set("KVDB_STORE_DIRECTORIES", second);
+    node.start();
+    let mut peer = Node::demo();
+    peer.start_with(&[node.peer]);
+    node.import("/k", 0, 100);
+    let state = wait_equal(&[&node, &peer], |keys| keys == 100);
     node.stop();
     drop(peer);
-    let original = files(&node.dir.path().join("data"));
+    let original = files(&node.path("data"));
     assert!(original.len() >= 3, "{:?}", original.keys());
     for kill in [false, true] {
         for (path, bytes) in &original {
@@ -109,7 +104,7 @@ fn node_keeps_its_data_or_names_the_file_it_lost() {
                     |len| fs::write(path, &bytes[..len]),
                 )
                 .unwrap();
-                fs::remove_file(node.dir.path().join("log")).unwrap();
+                fs::remove_file(node.path("log")).unwrap();
                 let started = starts(&mut node);
                 if started {
                     assert_eq!(node.state().as_ref(), Some(&state), "{path:?}");

@@ -1,4 +1,4 @@
-//! What crosses crates, in one binary: linking `RocksDB` and libp2p once is slow enough.
+//! Tests that span crates. They share one binary, because linking RocksDB and libp2p is slow.
 
 #![allow(clippy::too_many_lines, reason = "a scenario reads best in one piece")]
 #![allow(
@@ -35,4 +35,5 @@ mod replication;
 mod shards;
 mod snapshot;
 mod space;
+mod support;
 mod watch;

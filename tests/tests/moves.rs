@@ -1,39 +1,38 @@
-//! Moving databases between the data directories of a node, ended at every step and killed at any moment.
+//! Moving databases between data directories, with interruptions and kills.
 
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
+use harness::embedded::{key, name};
+use harness::program;
 use kvdb::{
     Batch, CompactOptions, Digest, Durability, Expiry, ListItem, MoveError, MoveStep, Node,
     OpOutcome, RequestId, move_database,
 };
 use tempfile::TempDir;
 
-use crate::kills::{Aim, Hit, has_leftovers};
-use crate::shards::{directories, key, name, options, rows};
+use crate::kills::{Hit, KillTimer, has_leftovers};
+use crate::shards::{directories, options};
+use crate::support::{open_db, open_demo, open_store, put, rows, value_at};
 
-/// Everything that can be seen of a database.
+/// The observable state of a database.
 #[derive(Debug, PartialEq)]
-struct Seen {
+struct Contents {
     rows: Vec<ListItem>,
     digest: Digest,
     vv_hash: [u8; 32],
-    figures: (u64, u64, u64, usize),
+    counts: (u64, u64, u64, usize),
 }
 
 const REQUEST: RequestId = RequestId([7; 16]);
 
-/// What a database has of every kind: large values, siblings of none, history with a floor, requests, what expires.
-async fn fill(dir: &Path) -> Seen {
-    let node = Node::open(options(dir, 2)).await.unwrap();
-    let db = node.database(&name("demo")).await.unwrap();
+/// Creates large values, a compacted history, a request id and an expiring value.
+async fn fill(dir: &Path) -> Contents {
+    let (node, db) = open_demo(options(dir, 2)).await;
     for at in 0..300 {
         let value = vec![b'v'; if at % 10 == 0 { 30_000 } else { 20 }];
-        db.put(&key(&format!("/k/{}", at % 200)), value)
-            .await
-            .unwrap();
+        put(&db, &format!("/k/{}", at % 200), value).await;
     }
     db.compact(
         &CompactOptions {
@@ -57,38 +56,36 @@ async fn fill(dir: &Path) -> Seen {
     )
     .await
     .unwrap();
-    assert!(db.stats().unwrap().log_floor > 0, "it has a floor");
-    node.database(&name("other"))
-        .await
-        .unwrap()
-        .put(&key("/stays"), "here")
-        .await
-        .unwrap();
-    let seen = see(&node).await;
+    assert!(
+        db.stats().unwrap().log_floor > 0,
+        "the history is compacted"
+    );
+    put(&open_db(&node, "other").await, "/stays", "here").await;
+    let seen = contents(&node).await;
     node.close().await.unwrap();
     seen
 }
 
-async fn see(node: &Node) -> Seen {
-    let db = node.database(&name("demo")).await.unwrap();
+async fn contents(node: &Node) -> Contents {
+    let db = open_db(node, "demo").await;
     assert!(db.verify().await.unwrap().is_sound());
     let stats = db.stats().unwrap();
-    let figures = (
+    let counts = (
         stats.revision,
         stats.log_floor,
         stats.history_bytes,
         stats.replicas,
     );
-    Seen {
+    Contents {
         rows: rows(&db),
         digest: stats.digest,
         vv_hash: stats.vv_hash,
-        figures,
+        counts,
     }
 }
 
-/// After a move, whole or not: everything is there once, and the other database too.
-async fn check(dir: &Path, expected: &Seen) {
+/// Checks that both databases are intact after a complete or interrupted move.
+async fn check(dir: &Path, expected: &Contents) {
     let node = Node::open(options(dir, 2)).await.unwrap();
     let names: Vec<String> = node
         .databases()
@@ -97,34 +94,29 @@ async fn check(dir: &Path, expected: &Seen) {
         .map(|info| info.name.to_string())
         .collect();
     assert_eq!(names, ["demo", "other"]);
-    assert_eq!(see(&node).await, *expected);
+    assert_eq!(contents(&node).await, *expected);
     assert!(
-        node.database(&name("other"))
+        open_db(&node, "other")
             .await
-            .unwrap()
             .get(&key("/stays"))
             .unwrap()
             .is_some()
     );
     node.close().await.unwrap();
-    // Neither store has anything of it that the other serves.
+    // Exactly one store has the database.
     let mut homes = 0;
     for disk in directories(dir, 2) {
-        let store =
-            kvdb::store::RocksStore::open(&disk.join("store"), &kvdb::StoreOptions::default())
-                .unwrap();
+        let store = open_store(&disk);
         homes += usize::from(store.has_database(&name("demo")).unwrap());
         assert_eq!(store.dropped().unwrap(), [], "a move ends no generation");
     }
     assert_eq!(homes, 1);
 }
 
-/// The directory in which it is not.
+/// The directory that does not have the database.
 fn other(dir: &Path) -> std::path::PathBuf {
     let here = |disk: &Path| {
-        let store =
-            kvdb::store::RocksStore::open(&disk.join("store"), &kvdb::StoreOptions::default())
-                .unwrap();
+        let store = open_store(disk);
         store.has_database(&name("demo")).unwrap()
     };
     directories(dir, 2)
@@ -134,7 +126,7 @@ fn other(dir: &Path) -> std::path::PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_that_ends_after_any_step_leaves_the_database_whole_in_one_directory() {
+async fn move_interrupted_at_any_step_leaves_one_intact_copy() {
     let dir = TempDir::new().unwrap();
     let expected = fill(dir.path()).await;
     let mut ends = 0;
@@ -165,28 +157,24 @@ async fn a_move_that_ends_after_any_step_leaves_the_database_whole_in_one_direct
         ends += 1;
     }
     assert!(ends >= 6, "each step was the last once");
-    // A retry is still recognised, and the next write has a name of its own.
-    let node = Node::open(options(dir.path(), 2)).await.unwrap();
-    let db = node.database(&name("demo")).await.unwrap();
+    // A retry is still recognized, and the next write uses a new writer.
+    let (node, db) = open_demo(options(dir.path(), 2)).await;
     let written = db
         .batch(Batch::new().put(key("/expires"), "again").request(REQUEST))
         .await
         .unwrap();
-    assert!(
-        matches!(written.ops[0], OpOutcome::Repeated)
-            && db.get(&key("/expires")).unwrap().unwrap().value == "soon"
-    );
-    let dot = db.put(&key("/new"), "1").await.unwrap();
+    assert!(matches!(written.ops[0], OpOutcome::Repeated) && value_at(&db, "/expires") == "soon");
+    let dot = put(&db, "/new", "1").await;
     assert_eq!(
         (dot.seq, db.stats().unwrap().replicas),
-        (1, expected.figures.3 + 1),
+        (1, expected.counts.3 + 1),
         "a new writer"
     );
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_of_what_is_not_there_or_to_nowhere_is_refused() {
+async fn move_of_an_unknown_database_or_to_an_unknown_directory_is_rejected() {
     let dir = TempDir::new().unwrap();
     fill(dir.path()).await;
     let disks = directories(dir.path(), 3);
@@ -207,36 +195,40 @@ async fn a_move_of_what_is_not_there_or_to_nowhere_is_refused() {
         .into_iter()
         .find(|disk| *disk != other(dir.path()))
         .unwrap();
-    assert_eq!(go("demo", &there).unwrap().bytes, 0, "it is there already");
+    assert_eq!(
+        go("demo", &there).unwrap().bytes,
+        0,
+        "the database is already there"
+    );
     let node = Node::open(options(dir.path(), 2)).await.unwrap();
     assert!(
         matches!(go("demo", &disks[1]), Err(MoveError::Open(_))),
-        "a running node has it"
+        "a running node locks the directory"
     );
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_killed_at_any_moment_leaves_the_database_whole_in_one_directory() {
+async fn killed_move_leaves_one_intact_copy() {
     let dir = TempDir::new().unwrap();
     let expected = fill(dir.path()).await;
-    let (disks, mut aim) = (directories(dir.path(), 2), Aim::new());
-    while aim.goes_on() {
+    let (disks, mut timer) = (directories(dir.path(), 2), KillTimer::new());
+    while timer.needs_more() {
         let to = other(dir.path());
-        let mut command = Command::new(crate::kills::program());
+        let mut command = harness::command(program());
         command
             .args(["db", "move", "demo", "--to"])
             .arg(&to)
             .arg("--data-dir")
             .arg(&disks[0]);
-        aim.kill(command.arg("--store-directories").arg(&disks[1]));
-        let within = disks.iter().any(|disk| has_leftovers(&disk.join("store")));
+        timer.kill(command.arg("--store-directories").arg(&disks[1]));
+        let within = disks.iter().any(|disk| has_leftovers(disk));
         check(dir.path(), &expected).await;
-        aim.hit(match other(dir.path()) == to {
+        timer.hit(match other(dir.path()) == to {
             _ if within => Hit::Within,
             true => Hit::Before,
             false => Hit::After,
         });
     }
-    aim.end("a move");
+    timer.assert_hit("a move");
 }

@@ -1,35 +1,28 @@
-//! Two daemons in network namespaces of their own, with a bad wire between them: loss, delay, reordering, cuts in one
-//! direction, flapping, other addresses. Needs Linux, root and a C compiler.
+//! Daemons in network namespaces, linked with loss, delay, reordering, cuts and address changes.
+//! Needs Linux, root and a C compiler.
 
 mod discovery;
 
-use std::fmt::Write as _;
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use harness::{Node, Process, compile_c, stdout, wait_for};
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::cluster::program;
-use crate::crash::c_program;
-
-/// How long anything may take over a bad wire on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(120);
 pub(crate) const DEVICE: &str = "wire0";
 
-/// What the wire does.
+/// Loss in percent; delay and jitter in milliseconds.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Weather {
+pub(crate) struct Faults {
     loss: u32,
     delay: u32,
     jitter: u32,
     cut: [bool; 2],
 }
 
-impl Weather {
-    /// Nothing gets through from the first to the second, or the other way round.
+impl Faults {
+    /// Drops all packets from the first host to the second, or from the second to the first.
     pub(crate) fn cut(cut: [bool; 2]) -> Self {
         Self {
             cut,
@@ -38,65 +31,33 @@ impl Weather {
     }
 }
 
-pub(crate) struct Wire {
-    process: Child,
-    input: ChildStdin,
-    output: BufReader<ChildStdout>,
-}
+/// The process of `tests/c/wire.c`, which links two namespaces.
+pub(crate) struct Wire(Process);
 
 impl Wire {
-    fn lay(spaces: &[String; 2]) -> Self {
-        let program = c_program("wire.c", &[]);
-        let mut command = Command::new(program);
-        command
-            .args([&spaces[0], &spaces[1], DEVICE])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped());
-        let mut process = command.spawn().unwrap();
-        let (input, output) = (
-            process.stdin.take().unwrap(),
-            BufReader::new(process.stdout.take().unwrap()),
+    fn connect(spaces: [&str; 2]) -> Self {
+        let program = compile_c("faulty-wire", include_str!("../c/wire.c"), &[]);
+        let mut process = Process::piped(Command::new(program).args(spaces).arg(DEVICE));
+        assert_eq!(
+            process.read_line().as_deref(),
+            Some("ready"),
+            "cannot create TAP devices"
         );
-        let mut this = Self {
-            process,
-            input,
-            output,
-        };
-        assert_eq!(this.answer(), "ready", "cannot create TAP devices");
-        this
+        Self(process)
     }
 
-    fn answer(&mut self) -> String {
-        let mut line = String::new();
-        let _ = self.output.read_line(&mut line);
-        line.trim().to_owned()
-    }
-
-    pub(crate) fn be(&mut self, weather: Weather) {
-        let Weather {
-            loss,
-            delay,
-            jitter,
-            cut: [a, b],
-        } = weather;
-        writeln!(
-            self.input,
-            "{loss} {delay} {jitter} {} {}",
-            u8::from(a),
-            u8::from(b)
-        )
-        .unwrap();
-        assert_eq!(self.answer(), "done");
+    pub(crate) fn set(&mut self, faults: Faults) {
+        let [a, b] = faults.cut.map(u8::from);
+        let line = format!("{} {} {} {a} {b}", faults.loss, faults.delay, faults.jitter);
+        assert_eq!(self.0.exchange(&line), "done");
     }
 }
 
-/// One daemon in its namespace.
+/// One daemon in its own namespace. Only its CLI can reach it.
 pub(crate) struct Host {
     space: String,
-    pub(crate) dir: TempDir,
+    pub(crate) node: Node,
     pub(crate) address: String,
-    listen: &'static str,
-    child: Option<Child>,
 }
 
 impl Host {
@@ -104,41 +65,37 @@ impl Host {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let space = format!("kvdb{}-{number}", std::process::id());
-        let made = Command::new("ip").args(["netns", "add", &space]).output();
-        assert!(
-            made.as_ref().is_ok_and(|output| output.status.success()),
-            "cannot create a network namespace; install iproute2 and run as root: {made:?}"
-        );
+        stdout(Command::new("ip").args(["netns", "add", &space]));
+        // Files in the node's directory replace those of /etc, in the private mount namespace of `ip netns exec`.
+        let script = r#"for f in hosts resolv.conf; do [ ! -e $f ] || mount --bind $f /etc/$f; done; exec "$0" "$@""#;
+        let mut node = Node::demo();
+        node.launcher = ["ip", "netns", "exec", &space, "sh", "-ec", script]
+            .map(String::from)
+            .into();
+        node.set("RESOLV_MULTI", "on")
+            .set("KVDB_P2P_LISTEN", "/ip4/0.0.0.0/tcp/7071")
+            .set("KVDB_P2P_REBROADCAST_SECONDS", "1");
+        let address = address.to_owned();
         let host = Self {
             space,
-            dir: tempfile::tempdir().unwrap(),
-            address: address.to_owned(),
-            listen: "/ip4/0.0.0.0/tcp/7071",
-            child: None,
+            node,
+            address,
         };
-        host.ip(&["link", "set", "lo", "up"]);
+        host.shell("ip link set lo up");
         host
     }
 
-    pub(crate) fn inside(&self, program: &str) -> Command {
-        let mut command = Command::new("ip");
-        command
-            .args(["netns", "exec", &self.space, program])
-            .stdin(Stdio::null());
-        command
+    pub(crate) fn shell(&self, script: &str) {
+        stdout(Command::new("ip").args(["netns", "exec", &self.space, "sh", "-ec", script]));
     }
 
-    pub(crate) fn ip(&self, args: &[&str]) {
-        let done = Command::new("ip")
-            .args(["-n", &self.space])
-            .args(args)
-            .output()
-            .unwrap();
-        assert!(
-            done.status.success(),
-            "ip {args:?}: {}",
-            String::from_utf8_lossy(&done.stderr)
-        );
+    /// The output of a CLI command, if it succeeds.
+    pub(crate) fn kvdb(&self, args: &[&str]) -> Option<String> {
+        let output = self.node.client(args);
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8(output.stdout).unwrap())
     }
 
     fn start(&mut self, bootstrap: &str) {
@@ -146,109 +103,33 @@ impl Host {
     }
 
     pub(crate) fn run(&mut self, args: &[&str]) {
-        let log = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.path().join("log"))
-            .unwrap();
-        // Files in the host's directory replace those of /etc, in the private mount namespace of `ip netns exec`.
-        let script = r#"for f in hosts resolv.conf; do [ ! -e $f ] || mount --bind $f /etc/$f; done; exec "$0" "$@""#;
-        let mut command = self.inside("sh");
-        command
-            .current_dir(self.dir.path())
-            .env("RESOLV_MULTI", "on")
-            .args(["-ec", script])
-            .arg(program())
-            .arg("run")
-            .arg("--data-dir")
-            .arg(self.dir.path().join("data"))
-            .args(["--databases", "demo"]);
-        command.args([
-            "--http-listen",
-            "127.0.0.1:7070",
-            "--p2p-listen",
-            self.listen,
-        ]);
-        command.args(["--p2p-rebroadcast-seconds", "1"]).args(args);
-        self.child = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
-        let end = Instant::now() + PATIENCE;
-        while self.status().is_none() {
-            assert!(Instant::now() < end, "does not answer:\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    }
-
-    pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+        self.node
+            .spawn_command(self.node.server(&["run"]).args(args));
+        wait_for("the node to respond", || self.status());
     }
 
     fn status(&self) -> Option<Value> {
-        let output = self
-            .inside(program().to_str()?)
-            .args(["status", "--json"])
-            .output()
-            .ok()?;
-        serde_json::from_slice(&output.stdout).ok()
+        serde_json::from_slice(&self.node.client(&["status", "--json"]).stdout).ok()
     }
 
     fn state(&self) -> Option<(u64, String)> {
-        let status = self.status()?;
-        let figures = status.get("databases")?.get(0)?;
-        Some((
-            figures.get("keys")?.as_u64()?,
-            figures.get("digest")?.as_str()?.to_owned(),
-        ))
+        let stats = &self.status()?["databases"][0];
+        Some((stats["keys"].as_u64()?, stats["digest"].as_str()?.into()))
     }
 
     fn put(&self, key: &str) {
-        let put = self
-            .inside(program().to_str().unwrap())
-            .args(["put", key, "value", "--db", "demo"])
-            .output()
-            .unwrap();
-        assert!(
-            put.status.success(),
-            "{}",
-            String::from_utf8_lossy(&put.stderr)
-        );
+        stdout(&mut self.node.cli(&["put", key, "value", "--db", "demo"]));
     }
 
     fn import(&self, prefix: &str, count: usize, len: usize) {
-        let mut lines = String::new();
-        for n in 0..count {
-            writeln!(
-                lines,
-                r#"{{"key":"{prefix}/{n:06}","encoding":"utf8","value":"{}"}}"#,
-                "v".repeat(len)
-            )
-            .unwrap();
-        }
-        let file = self.dir.path().join("import");
-        std::fs::write(&file, lines).unwrap();
-        let mut import = self.inside(program().to_str().unwrap());
-        let done = import
-            .args(["import", "--durability", "buffered", "--db", "demo"])
-            .arg(file)
-            .output()
-            .unwrap();
-        assert!(
-            done.status.success(),
-            "{}",
-            String::from_utf8_lossy(&done.stderr)
-        );
-    }
-
-    fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            drop(child.kill());
-            drop(child.wait());
-        }
+        let entry = |n| (format!("{prefix}/{n:06}"), "v".repeat(len));
+        self.node.import_entries((0..count).map(entry));
     }
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
-        self.kill();
+        self.node.kill();
         drop(
             Command::new("ip")
                 .args(["netns", "del", &self.space])
@@ -257,14 +138,7 @@ impl Drop for Host {
     }
 }
 
-impl Drop for Wire {
-    fn drop(&mut self) {
-        drop(self.process.kill());
-        drop(self.process.wait());
-    }
-}
-
-/// Two hosts and the wire between them; all of it is gone when this is dropped.
+/// Two hosts and their link.
 pub(crate) struct Net {
     pub(crate) hosts: [Host; 2],
     pub(crate) wire: Wire,
@@ -273,18 +147,13 @@ pub(crate) struct Net {
 impl Net {
     pub(crate) fn build() -> Self {
         let hosts = ["10.77.0.1", "10.77.0.2"].map(Host::new);
-        let spaces = hosts.each_ref().map(|host| host.space.clone());
-        let wire = Wire::lay(&spaces);
+        let wire = Wire::connect(hosts.each_ref().map(|host| host.space.as_str()));
         let this = Self { hosts, wire };
         for host in &this.hosts {
-            host.ip(&[
-                "addr",
-                "add",
-                &format!("{}/24", host.address),
-                "dev",
-                DEVICE,
-            ]);
-            host.ip(&["link", "set", DEVICE, "up"]);
+            let address = &host.address;
+            host.shell(&format!(
+                "ip addr add {address}/24 dev {DEVICE}; ip link set {DEVICE} up"
+            ));
         }
         this
     }
@@ -301,26 +170,15 @@ impl Net {
     }
 
     fn wait_equal(&self, when: &str, keys: u64) {
-        let end = Instant::now() + PATIENCE;
-        loop {
-            let states = self.hosts.each_ref().map(Host::state);
-            if states[0].is_some()
-                && states[0] == states[1]
-                && states[0].as_ref().is_some_and(|(count, _)| *count >= keys)
-            {
-                return;
+        wait_for(&format!("equal copies: {when}"), || {
+            match self.hosts.each_ref().map(Host::state) {
+                [Some(a), Some(b)] if a == b && a.0 >= keys => Ok(()),
+                states => Err(states),
             }
-            assert!(
-                Instant::now() < end,
-                "{when}: {states:?}\n{}\n---\n{}",
-                self.hosts[0].log(),
-                self.hosts[1].log()
-            );
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        });
     }
 
-    /// Both write, and both end equal, in this weather.
+    /// Writes on both hosts and waits until they converge.
     fn exchange(&self, when: &str, keys: &mut u64) {
         for (side, host) in self.hosts.iter().enumerate() {
             host.put(&format!("/{}/{side}", when.replace(' ', "/")));
@@ -332,43 +190,22 @@ impl Net {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn loss_delay_and_reordering_delay_and_lose_nothing() {
+fn replicas_converge_despite_loss_delay_and_reordering() {
     let mut net = Net::started();
     let mut keys = 1;
-    for (when, weather) in [
-        (
-            "loss",
-            Weather {
-                loss: 10,
-                ..Weather::default()
-            },
-        ),
-        (
-            "delay",
-            Weather {
-                delay: 200,
-                ..Weather::default()
-            },
-        ),
-        (
-            "reordering",
-            Weather {
-                delay: 5,
-                jitter: 40,
-                ..Weather::default()
-            },
-        ),
-        (
-            "all of it",
-            Weather {
-                loss: 5,
-                delay: 50,
-                jitter: 50,
-                ..Weather::default()
-            },
-        ),
+    let link = |loss, delay, jitter| Faults {
+        loss,
+        delay,
+        jitter,
+        cut: [false; 2],
+    };
+    for (when, faults) in [
+        ("loss", link(10, 0, 0)),
+        ("delay", link(0, 200, 0)),
+        ("reordering", link(0, 5, 40)),
+        ("all faults", link(5, 50, 50)),
     ] {
-        net.wire.be(weather);
+        net.wire.set(faults);
         net.hosts[0].import(&format!("/bulk/{}", when.replace(' ', "-")), 300, 1_000);
         keys += 300;
         net.exchange(when, &mut keys);
@@ -377,11 +214,11 @@ fn loss_delay_and_reordering_delay_and_lose_nothing() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn cuts_in_one_direction_and_flapping_heal_without_a_write() {
+fn replicas_converge_after_one_way_cuts_and_flapping() {
     let mut net = Net::started();
     let mut keys = 1;
     for cut in [[true, false], [false, true], [true, true]] {
-        net.wire.be(Weather::cut(cut));
+        net.wire.set(Faults::cut(cut));
         for (side, host) in net.hosts.iter().enumerate() {
             host.put(&format!("/cut/{}{}/{side}", cut[0], cut[1]));
             keys += 1;
@@ -389,38 +226,32 @@ fn cuts_in_one_direction_and_flapping_heal_without_a_write() {
         std::thread::sleep(Duration::from_secs(3));
         let states = net.hosts.each_ref().map(Host::state);
         assert_ne!(states[0], states[1], "the wire is not cut");
-        net.wire.be(Weather::default());
-        // Nobody writes any more: what was cut off must come by itself.
+        net.wire.set(Faults::default());
+        // No further write triggers the repair.
         net.wait_equal(&format!("after the cut {cut:?}"), keys);
     }
     for round in 0..10 {
-        net.wire.be(Weather {
-            cut: [round % 2 == 0; 2],
-            ..Weather::default()
-        });
+        net.wire.set(Faults::cut([round % 2 == 0; 2]));
         net.hosts[round % 2].put(&format!("/flap/{round}"));
         keys += 1;
         std::thread::sleep(Duration::from_millis(700));
     }
-    net.wire.be(Weather::default());
+    net.wire.set(Faults::default());
     net.wait_equal("after flapping", keys);
 }
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn c04_a_quick_restart_with_the_same_identity_over_a_dead_connection() {
+fn restarted_node_replaces_its_half_open_connection() {
     let mut net = Net::started();
     let mut keys = 1;
     for round in 0..3 {
-        // The end of the connection is never heard of on the other side.
-        net.wire.be(Weather {
-            cut: [true; 2],
-            ..Weather::default()
-        });
-        net.hosts[1].kill();
+        // The other host never sees the connection close.
+        net.wire.set(Faults::cut([true; 2]));
+        net.hosts[1].node.kill();
         net.hosts[0].put(&format!("/restart/{round}"));
         keys += 1;
-        net.wire.be(Weather::default());
+        net.wire.set(Faults::default());
         let bootstrap = net.hosts[0].address.clone();
         net.hosts[1].start(&bootstrap);
         net.exchange(&format!("restart {round}"), &mut keys);
@@ -429,13 +260,13 @@ fn c04_a_quick_restart_with_the_same_identity_over_a_dead_connection() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn g10_an_address_that_goes_another_that_comes_and_the_first_again() {
+fn replication_resumes_after_address_changes() {
     let net = Net::started();
     let mut keys = 1;
     let change = |from: &str, to: &str| {
-        net.hosts[1].ip(&["addr", "del", &format!("{from}/24"), "dev", DEVICE]);
+        net.hosts[1].shell(&format!("ip addr del {from}/24 dev {DEVICE}"));
         std::thread::sleep(Duration::from_secs(2));
-        net.hosts[1].ip(&["addr", "add", &format!("{to}/24"), "dev", DEVICE]);
+        net.hosts[1].shell(&format!("ip addr add {to}/24 dev {DEVICE}"));
     };
     change("10.77.0.2", "10.77.0.9");
     net.exchange("another address", &mut keys);
@@ -445,11 +276,11 @@ fn g10_an_address_that_goes_another_that_comes_and_the_first_again() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn nodes_of_a_local_network_find_each_other_when_they_are_told_to() {
+fn nodes_find_each_other_by_mdns() {
     let mut net = Net::build();
     for host in &mut net.hosts {
         host.run(&["--p2p-mdns", "true"]);
     }
     net.hosts[0].put("/found");
-    net.wait_equal("nobody was told of the other", 1);
+    net.wait_equal("without seeds", 1);
 }

@@ -4,49 +4,29 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use harness::embedded::{connect, eventually, key, network};
 use kvdb::limits::{MAX_LIST_STREAMS, MAX_OPEN_DATABASES, MAX_PAGE_ITEMS};
 use kvdb::{
-    After, BackupOptions, Batch, CompactOptions, Database, Durability, Key, ListItem, ListOptions,
-    NetworkOptions, Node, NodeOptions, OpOutcome, OpenError, Order, Prefix, ReadError, WaitError,
-    WriteError,
+    After, BackupOptions, Batch, Database, Durability, ListItem, ListOptions, Node, NodeOptions,
+    OpOutcome, OpenError, Order, Prefix, ReadError, WaitError, WriteError,
 };
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
-use crate::compact::until;
+use crate::support::{ALL_HISTORY, buffered, open_db, open_demo, put, value_at};
 
-fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
-}
-
-async fn open(dir: &TempDir) -> (Node, Database) {
-    let node = Node::open(NodeOptions::new(dir.path()).durability(Durability::Buffered))
-        .await
-        .unwrap();
-    let db = node.database(&"demo".parse().unwrap()).await.unwrap();
-    (node, db)
-}
-
-/// As `open`, with a network, once the listing streams of the last opening have let go of the directory.
+/// Opens the node with a network, once earlier listings have released the directory.
 async fn reopen(dir: &TempDir) -> (Node, Database) {
-    let network = NetworkOptions {
-        listen: vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()],
-        ..NetworkOptions::default()
-    };
-    let options = NodeOptions::new(dir.path())
-        .durability(Durability::Buffered)
-        .network(network);
-    for _ in 0..1_000 {
+    let options = buffered(dir).network(network());
+    let node = eventually("the directory lock", async || {
         match Node::open(options.clone()).await {
-            Ok(node) => {
-                let db = node.database(&"demo".parse().unwrap()).await.unwrap();
-                return (node, db);
-            }
-            Err(OpenError::Store(_)) => tokio::time::sleep(Duration::from_millis(20)).await,
-            Err(error) => panic!("{error}"),
+            Err(locked @ OpenError::Store(_)) => Err(locked),
+            other => Ok(other.unwrap()),
         }
-    }
-    panic!("the directory stayed locked");
+    })
+    .await;
+    let db = open_db(&node, "demo").await;
+    (node, db)
 }
 
 fn names(items: &[ListItem]) -> Vec<String> {
@@ -58,14 +38,14 @@ fn names(items: &[ListItem]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_written_is_there_after_a_restart() {
+async fn writes_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     let big = vec![7u8; 1 << 20];
-    db.put(&key("/a"), "1").await.unwrap();
-    db.put(&key("/empty"), "").await.unwrap();
-    db.put(&key("/big"), big.clone()).await.unwrap();
-    db.put(&key("/gone"), "x").await.unwrap();
+    put(&db, "/a", "1").await;
+    put(&db, "/empty", "").await;
+    put(&db, "/big", big.clone()).await;
+    put(&db, "/gone", "x").await;
     assert!(db.delete(&key("/gone")).await.unwrap().is_some());
     assert_eq!(db.delete(&key("/gone")).await.unwrap(), None);
     let stats = db.stats().unwrap();
@@ -77,31 +57,29 @@ async fn what_is_written_is_there_after_a_restart() {
         Err(WriteError::Closed)
     ));
 
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     assert_eq!(node.peer_id(), peer);
-    assert_eq!(db.get(&key("/a")).unwrap().unwrap().value, "1");
-    assert_eq!(db.get(&key("/empty")).unwrap().unwrap().value, "");
-    assert_eq!(db.get(&key("/big")).unwrap().unwrap().value, big);
+    assert_eq!(value_at(&db, "/a"), "1");
+    assert_eq!(value_at(&db, "/empty"), "");
+    assert_eq!(value_at(&db, "/big"), big);
     assert_eq!(db.get(&key("/gone")).unwrap(), None);
     let again = db.stats().unwrap();
     assert_eq!(
         (again.keys, again.digest, again.vv_hash),
         (stats.keys, stats.digest, stats.vv_hash)
     );
-    let dot = db.put(&key("/a"), "2").await.unwrap();
+    let dot = put(&db, "/a", "2").await;
     assert_eq!(dot.seq, 1, "a new opening writes as a new replica");
     assert_eq!(db.stats().unwrap().replicas, 2);
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m13_fast_successive_writes_are_all_visible_at_once() {
+async fn rapid_writes_are_visible_immediately() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     for n in 0..10_000 {
-        db.put(&key(&format!("/one/{n:05}")), format!("{n}"))
-            .await
-            .unwrap();
+        put(&db, &format!("/one/{n:05}"), format!("{n}")).await;
     }
     let count = |db: &Database, prefix: &str| {
         let options = ListOptions::new(Prefix::parse(prefix).unwrap()).keys_only();
@@ -131,7 +109,7 @@ async fn m13_fast_successive_writes_are_all_visible_at_once() {
     let stats = db.stats().unwrap();
     assert_eq!((stats.keys, stats.heads), (20_000, 1));
     node.close().await.unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     assert_eq!((count(&db, "/one"), count(&db, "/many")), (10_000, 10_000));
     let again = db.stats().unwrap();
     assert_eq!(
@@ -142,9 +120,9 @@ async fn m13_fast_successive_writes_are_all_visible_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_tells_the_outcome_of_each_op() {
+async fn batch_reports_the_outcome_of_each_op() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     let batch = Batch::new()
         .put(key("/good"), "1")
         .put(key("/good"), "2")
@@ -153,23 +131,23 @@ async fn a_batch_tells_the_outcome_of_each_op() {
         db.batch(batch).await.unwrap().ops,
         [OpOutcome::Overridden, OpOutcome::Put, OpOutcome::Absent]
     );
-    assert_eq!(db.get(&key("/good")).unwrap().unwrap().value, "2");
+    assert_eq!(value_at(&db, "/good"), "2");
     let nothing = db.batch(Batch::new().delete(key("/absent"))).await.unwrap();
     assert_eq!((nothing.dot, nothing.ops), (None, vec![OpOutcome::Absent]));
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r17_listing_equals_a_naive_reference() {
+async fn listing_matches_a_naive_reference() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     let texts = [
         "/a", "/a/1", "/a/2", "/a-b", "/ab", "/a/1/x", "/a/1/y", "/v", "/a/v", "/a/p", "/a/1-",
         "/a/é", "/z/q/r",
     ];
     let mut model = BTreeMap::new();
     for (n, text) in texts.iter().enumerate() {
-        db.put(&key(text), format!("{n}")).await.unwrap();
+        put(&db, text, format!("{n}")).await;
         model.insert((*text).to_owned(), format!("{n}"));
     }
     for prefix in ["", "/", "/a", "/a/", "/a/1", "/ab", "/nothing", "/z"] {
@@ -206,7 +184,7 @@ async fn r17_listing_equals_a_naive_reference() {
                 .collect()
                 .await;
             assert_eq!(names(&stream), expected, "{options:?}");
-            // The same in pages, by the place that each page gives and as it is written in a URL.
+            // The same in pages, with each cursor passed through its text form.
             let mut pages = Vec::new();
             let mut after: Option<After> = None;
             loop {
@@ -232,10 +210,10 @@ async fn r17_listing_equals_a_naive_reference() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_is_one_snapshot_however_slow_its_reader_and_their_number_is_bounded() {
+async fn list_streams_are_snapshots_and_their_number_is_bounded() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
-    // Values that are kept apart from their rows: rows and values must come from one state, not only the rows.
+    let (node, db) = open_demo(buffered(&dir)).await;
+    // Large values are stored apart from their rows, and must come from the same snapshot.
     let value = |text: &str| text.repeat(200);
     let fill = |from: usize, text: &str| {
         let half = from..from + MAX_PAGE_ITEMS / 2;
@@ -289,13 +267,11 @@ async fn a_stream_is_one_snapshot_however_slow_its_reader_and_their_number_is_bo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_is_bounded_in_bytes_and_says_where_to_go_on() {
+async fn page_is_bounded_in_bytes() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     for n in 0..20 {
-        db.put(&key(&format!("/big/{n:02}")), vec![7u8; 1 << 20])
-            .await
-            .unwrap();
+        put(&db, &format!("/big/{n:02}"), vec![7u8; 1 << 20]).await;
     }
     let mut options = ListOptions::new(Prefix::root());
     let mut pages = Vec::new();
@@ -310,9 +286,9 @@ async fn a_page_is_bounded_in_bytes_and_says_where_to_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_has_so_many_items_however_many_are_asked_for_and_the_next_one_goes_on() {
+async fn page_is_bounded_in_items_and_can_be_continued() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     let name = |n: usize| format!("/k/{n:05}");
     db.batch((0..MAX_PAGE_ITEMS).fold(Batch::new(), |batch, n| batch.put(key(&name(n)), "v")))
         .await
@@ -327,7 +303,7 @@ async fn a_page_has_so_many_items_however_many_are_asked_for_and_the_next_one_go
             page.items.len()
         );
     }
-    db.put(&key(&name(MAX_PAGE_ITEMS)), "v").await.unwrap();
+    put(&db, &name(MAX_PAGE_ITEMS), "v").await;
     for options in asked {
         let page = db.list(&options).unwrap();
         assert_eq!(page.items.len(), MAX_PAGE_ITEMS);
@@ -341,16 +317,16 @@ async fn a_page_has_so_many_items_however_many_are_asked_for_and_the_next_one_go
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k03_databases_do_not_leak_into_each_other() {
+async fn databases_are_isolated() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, first) = open(&dir).await;
+    let (node, first) = open_demo(buffered(&dir)).await;
     let mut all = vec![first];
     for name in ["sub1", "sub10", "rows", "heads", "blocks", "version"] {
-        all.push(node.database(&name.parse().unwrap()).await.unwrap());
+        all.push(open_db(&node, name).await);
     }
     for (n, db) in all.iter().enumerate() {
         for name in ["/heads", "/blocks", "/sub1/x", "/rows"] {
-            db.put(&key(name), format!("{n}")).await.unwrap();
+            put(db, name, format!("{n}")).await;
         }
     }
     assert!(all[1].delete(&key("/heads")).await.unwrap().is_some());
@@ -371,23 +347,23 @@ async fn k03_databases_do_not_leak_into_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_has_one_node_at_a_time() {
+async fn data_directory_is_locked_by_one_node() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
-    let dot = db.put(&key("/a"), "1").await.unwrap();
+    let (node, db) = open_demo(buffered(&dir)).await;
+    let dot = put(&db, "/a", "1").await;
     let error = Node::open(NodeOptions::new(dir.path())).await.unwrap_err();
     assert!(matches!(error, OpenError::Store(_)), "{error}");
     assert_eq!(
         db.get(&key("/a")).unwrap().unwrap().dot,
         dot,
-        "the first goes on"
+        "the first node still works"
     );
     node.close().await.unwrap();
     drop((node, db));
     for _ in 0..20 {
-        let (node, db) = open(&dir).await;
+        let (node, db) = open_demo(buffered(&dir)).await;
         assert!(db.get(&key("/a")).unwrap().is_some());
-        // Dropped without a close: the next opening must find the directory free.
+        // Dropping without closing must release the directory too.
         drop((node, db));
     }
     let file = dir.path().join("file");
@@ -397,10 +373,10 @@ async fn a_directory_has_one_node_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn waiting_for_a_dot_ends_when_it_comes_in_time_or_not() {
+async fn wait_for_a_dot_ends_on_arrival_timeout_or_close() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
-    let dot = db.put(&key("/a"), "1").await.unwrap();
+    let (node, db) = open_demo(buffered(&dir)).await;
+    let dot = put(&db, "/a", "1").await;
     db.wait_for(dot, Duration::from_secs(5)).await.unwrap();
     let next = kvdb::Dot {
         replica: dot.replica,
@@ -429,38 +405,38 @@ async fn waiting_for_a_dot_ends_when_it_comes_in_time_or_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_write_wedges_nobody() {
+async fn cancelled_write_blocks_no_later_write() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     for n in 0..1_000 {
         let key = key(&format!("/k{n}"));
-        // Dropped right after the first poll: the write may happen or not, never half.
+        // Cancelled after the first poll.
         let put = std::pin::pin!(db.put_with(&key, "v", Durability::Sync));
         drop(futures::future::select(put, futures::future::ready(())).await);
     }
-    db.put(&key("/last"), "v").await.unwrap();
+    put(&db, "/last", "v").await;
     db.sync().await.unwrap();
     assert!(db.stats().unwrap().keys >= 1);
     node.close().await.unwrap();
 }
 
-/// A new node that has begun to catch up with this one: by blocks, or by a snapshot if the first ones are gone.
+/// A new node that has started to catch up, by blocks or by snapshot.
 async fn newcomer(to: &Node) -> (Node, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let (node, db) = reopen(&dir).await;
-    node.dial(to.listen_addresses()[0].clone()).await.unwrap();
+    connect(&node, to).await;
     let asked = || {
         node.network_counters()
             .contains_key("sync_snapshots_asked_for")
     };
-    until("the new node catches up", || {
+    eventually("the catch-up to start", async || {
         asked() || db.stats().unwrap().revision > 0
     })
     .await;
     (node, dir)
 }
 
-/// Lists, compacts and backs up again and again, until the node is closed.
+/// Lists, compacts and backs up in loops until the node closes.
 fn work(node: &Node, db: &Database) -> [JoinHandle<()>; 3] {
     let (listed, compacted, saved) = (db.clone(), db.clone(), node.clone());
     let list = async move {
@@ -472,14 +448,7 @@ fn work(node: &Node, db: &Database) -> [JoinHandle<()>; 3] {
             }
         }
     };
-    let compact = async move {
-        let everything = CompactOptions {
-            alone: true,
-            max_bytes: Some(0),
-            ..CompactOptions::default()
-        };
-        while compacted.compact(&everything, |_| {}).await.is_ok() {}
-    };
+    let compact = async move { while compacted.compact(&ALL_HISTORY, |_| {}).await.is_ok() {} };
     let back_up = async move {
         let (dir, options) = (tempfile::tempdir().unwrap(), BackupOptions { keep: 1 });
         while saved.backup(dir.path(), &options, |_| {}).await.is_ok() {}
@@ -493,13 +462,13 @@ fn work(node: &Node, db: &Database) -> [JoinHandle<()>; 3] {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn r23_closing_during_writes_reads_and_waits_ends_them_and_the_next_start_is_clean() {
+async fn close_ends_all_operations_and_loses_no_acknowledged_write() {
     let dir = tempfile::tempdir().unwrap();
-    // Where was written, and how many writes were answered.
-    let mut answered: Vec<(String, u64)> = Vec::new();
+    // Each writer's prefix and number of acknowledged writes.
+    let mut acknowledged: Vec<(String, u64)> = Vec::new();
     for round in 0..15 {
         let (node, db) = reopen(&dir).await;
-        db.put(&key("/first"), "v").await.unwrap();
+        put(&db, "/first", "v").await;
         let (other, _other_dir) = newcomer(&node).await;
         let writers = [Durability::Sync, Durability::Buffered].map(|durability| {
             let (db, place) = (db.clone(), format!("/{round}/{durability:?}"));
@@ -531,7 +500,7 @@ async fn r23_closing_during_writes_reads_and_waits_ends_them_and_the_next_start_
             tokio::spawn(async move { waiting.wait_for(never, Duration::from_secs(600)).await });
         tokio::time::sleep(Duration::from_millis(round * 7)).await;
         let close = async {
-            // The database alone, the node, or both at once.
+            // Closes the database first, only the node, or both at once.
             match round % 3 {
                 0 => db.close().await.unwrap(),
                 1 => {}
@@ -543,7 +512,7 @@ async fn r23_closing_during_writes_reads_and_waits_ends_them_and_the_next_start_
             .await
             .expect("closing ends");
         for writer in writers {
-            answered.push(writer.await.unwrap());
+            acknowledged.push(writer.await.unwrap());
         }
         assert!(matches!(waiter.await.unwrap(), Err(WaitError::Closed)));
         for work in works {
@@ -553,11 +522,11 @@ async fn r23_closing_during_writes_reads_and_waits_ends_them_and_the_next_start_
         other.close().await.unwrap();
     }
     let (node, db) = reopen(&dir).await;
-    for (place, written) in answered {
+    for (place, written) in acknowledged {
         for n in 0..written {
             assert!(
                 db.get(&key(&format!("{place}/{n}"))).unwrap().is_some(),
-                "{place}/{n} was answered and is gone"
+                "the acknowledged write of {place}/{n} is lost"
             );
         }
     }
@@ -567,26 +536,26 @@ async fn r23_closing_during_writes_reads_and_waits_ends_them_and_the_next_start_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r23_a_database_is_opened_and_closed_a_thousand_times() {
+async fn reopening_a_database_keeps_its_writer() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, _) = open(&dir).await;
+    let (node, _) = open_demo(buffered(&dir)).await;
     let name = "demo".parse().unwrap();
     for n in 0..1_000 {
         let db = node.database(&name).await.unwrap();
         if n % 100 == 0 {
-            db.put(&key(&format!("/{n}")), "v").await.unwrap();
+            put(&db, &format!("/{n}"), "v").await;
         }
         db.close().await.unwrap();
     }
     assert_eq!(node.status().open_databases, 0);
     let stats = node.database(&name).await.unwrap().stats().unwrap();
-    // Each writer stays in all version vectors for ever: one for the process is enough.
+    // Version vectors keep every writer, so a process must reuse its own.
     assert_eq!((stats.keys, stats.replicas), (10, 1));
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn as_many_databases_are_open_as_may_be_and_one_more_is_refused_with_the_number() {
+async fn open_database_limit_is_exact_and_named() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::open(NodeOptions::new(dir.path())).await.unwrap();
     let name = |n: usize| format!("d{n}").parse().unwrap();
@@ -601,7 +570,7 @@ async fn as_many_databases_are_open_as_may_be_and_one_more_is_refused_with_the_n
         "{refused}"
     );
     let again = node.database(&name(0)).await.unwrap();
-    again.put(&key("/a"), "1").await.unwrap();
+    put(&again, "/a", "1").await;
     again.close().await.unwrap();
     node.database(&name(MAX_OPEN_DATABASES)).await.unwrap();
     assert!(node.database(&name(0)).await.is_err());

@@ -1,15 +1,16 @@
 //! Purge and prefix deletion through the library, checked by searching the files for the values.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::StreamExt as _;
-use kvdb::{
-    Batch, CompactOptions, Database, HistoryOptions, ListOptions, Node, Op, Prefix, PurgeState,
-};
+use harness::TIMEOUT;
+use harness::embedded::{connect, eventually, key, network};
+use kvdb::{Batch, CompactOptions, Database, ListOptions, Node, Op, Prefix, PurgeState};
 use tempfile::TempDir;
 
-use crate::compact::{PATIENCE, connect, key, network, noise, open, until};
+use crate::shards;
+use crate::support::{buffered, noise, open_demo, put, temp_dirs, value_at};
 
 /// Whether any file contains part of an incompressible value.
 pub(crate) fn on_disk(path: &Path, value: &[u8]) -> bool {
@@ -22,19 +23,17 @@ pub(crate) fn on_disk(path: &Path, value: &[u8]) -> bool {
 }
 
 async fn start(dir: &TempDir) -> (Node, Database) {
-    open(dir.path(), HistoryOptions::default(), network()).await
+    open_demo(buffered(dir).network(network())).await
 }
 
-async fn until_complete(db: &Database, nodes: usize) {
-    let end = Instant::now() + PATIENCE;
-    loop {
+async fn wait_complete(db: &Database, nodes: usize) {
+    eventually("the purge to complete", async || {
         let report = db.purge_status(&[], Duration::ZERO).await.unwrap();
-        if report.is_complete() && report.nodes.len() == nodes {
-            return;
-        }
-        assert!(Instant::now() < end, "{report:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        (report.is_complete() && report.nodes.len() == nodes)
+            .then_some(())
+            .ok_or(report)
+    })
+    .await;
 }
 
 /// Fully connected nodes that all have `secret` at `/secret`.
@@ -47,26 +46,18 @@ async fn cluster<const N: usize>(dirs: &[TempDir; N], secret: &[u8]) -> [(Node, 
         }
         nodes.push(started);
     }
-    let dot = nodes[0]
-        .1
-        .put(&key("/secret"), secret.to_vec())
-        .await
-        .unwrap();
+    let dot = put(&nodes[0].1, "/secret", secret.to_vec()).await;
     for (_, db) in &nodes {
-        db.wait_for_holders(dot, N, PATIENCE).await.unwrap();
+        db.wait_for_holders(dot, N, TIMEOUT).await.unwrap();
     }
     assert!(dirs.iter().all(|dir| on_disk(dir.path(), secret)));
     nodes.try_into().unwrap()
 }
 
-fn directories<const N: usize>() -> [TempDir; N] {
-    std::array::from_fn(|_| TempDir::new().unwrap())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn purge_erases_live_overwritten_deleted_and_expired_values() {
-    let [dir] = directories();
-    let (node, db) = open(dir.path(), HistoryOptions::default(), None).await;
+    let [dir] = temp_dirs();
+    let (node, db) = open_demo(buffered(dir.path())).await;
     let secrets = [100, 5_000, 100, 5_000, 5_000]
         .into_iter()
         .zip(1..)
@@ -88,12 +79,12 @@ async fn purge_erases_live_overwritten_deleted_and_expired_values() {
     db.compact(&CompactOptions::default(), |_| {})
         .await
         .unwrap();
-    db.put(&key("/s/blob"), secrets[4].clone()).await.unwrap();
+    put(&db, "/s/blob", secrets[4].clone()).await;
     db.delete(&key("/s/deleted")).await.unwrap();
     assert!(secrets.iter().all(|secret| on_disk(dir.path(), secret)));
 
     let report = db
-        .purge(Prefix::parse("/s").unwrap(), PATIENCE)
+        .purge(Prefix::parse("/s").unwrap(), TIMEOUT)
         .await
         .unwrap();
     assert_eq!(
@@ -101,14 +92,14 @@ async fn purge_erases_live_overwritten_deleted_and_expired_values() {
         (3, vec![(node.peer_id(), PurgeState::Done)])
     );
     assert!(!secrets.iter().any(|secret| on_disk(dir.path(), secret)));
-    assert_eq!(db.get(&key("/s")).unwrap().unwrap().value, kept);
+    assert_eq!(value_at(&db, "/s"), kept);
     assert!(db.verify().await.unwrap().is_sound());
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prefix_deletion_spans_batches_and_spares_neighbours() {
-    let [dir] = directories();
+    let [dir] = temp_dirs();
     let (node, db) = start(&dir).await;
     let keys = (0..2_500)
         .map(|n| format!("/a/{n}"))
@@ -128,7 +119,7 @@ async fn prefix_deletion_spans_batches_and_spares_neighbours() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn purge_blocked_by_a_listing_resumes_after_a_restart() {
-    let dirs = directories();
+    let dirs = temp_dirs();
     let secret = noise(1, 5_000);
     let [(node, db)] = cluster(&dirs, &secret).await;
     db.batch((0..8_000).fold(Batch::new(), |batch, n| {
@@ -151,18 +142,18 @@ async fn purge_blocked_by_a_listing_resumes_after_a_restart() {
     assert!(on_disk(dirs[0].path(), &secret));
 
     let (node, db) = start(&dirs[0]).await;
-    until_complete(&db, 1).await;
+    wait_complete(&db, 1).await;
     assert!(!on_disk(dirs[0].path(), &secret));
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn returning_peer_finishes_without_the_origin_and_keeps_its_own_writes() {
-    let dirs = directories();
+    let dirs = temp_dirs();
     let secret = noise(1, 5_000);
     let [(a, db_a), (b, db_b), (c, _)] = cluster(&dirs, &secret).await;
     c.close().await.unwrap();
-    let report = db_a.purge(key("/secret"), PATIENCE).await.unwrap();
+    let report = db_a.purge(key("/secret"), TIMEOUT).await.unwrap();
     let pending: Vec<_> = report
         .nodes
         .iter()
@@ -176,7 +167,7 @@ async fn returning_peer_finishes_without_the_origin_and_keeps_its_own_writes() {
     a.close().await.unwrap();
 
     // Without its history, the peer can only send a snapshot, which may contain the secret.
-    let (c, db_c) = open(dirs[2].path(), HistoryOptions::default(), None).await;
+    let (c, db_c) = open_demo(buffered(dirs[2].path())).await;
     db_c.batch(Op::put(key("/secret"), "concurrent").seen([]))
         .await
         .unwrap();
@@ -188,9 +179,12 @@ async fn returning_peer_finishes_without_the_origin_and_keeps_its_own_writes() {
     c.close().await.unwrap();
     let (c, db_c) = start(&dirs[2]).await;
     connect(&c, &b).await;
-    until("the replicas converge", || db_b.merged() == db_c.merged()).await;
+    eventually("equal replicas", async || db_b.merged() == db_c.merged()).await;
     for (node, db, dir) in [(&c, &db_c, &dirs[2]), (&b, &db_b, &dirs[1])] {
-        until("the secret is erased", || !on_disk(dir.path(), &secret)).await;
+        eventually("the secret to be erased", async || {
+            !on_disk(dir.path(), &secret)
+        })
+        .await;
         let siblings = db.siblings(&key("/secret")).unwrap();
         assert_eq!(
             siblings
@@ -205,14 +199,14 @@ async fn returning_peer_finishes_without_the_origin_and_keeps_its_own_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_and_removed_replicas_are_erased() {
-    let dirs = directories();
+    let dirs = temp_dirs();
     let secret = noise(1, 5_000);
     let [(a, db_a), (b, db_b), (c, db_c)] = cluster(&dirs, &secret).await;
     c.remove_copy(db_c.name(), 0).await.unwrap();
     db_a.delete(&key("/secret")).await.unwrap();
-    db_a.wait_for_peer(b.peer_id(), PATIENCE).await.unwrap();
+    db_a.wait_for_peer(b.peer_id(), TIMEOUT).await.unwrap();
     db_b.close().await.unwrap();
-    let report = db_a.purge(key("/secret"), PATIENCE).await.unwrap();
+    let report = db_a.purge(key("/secret"), TIMEOUT).await.unwrap();
     assert_eq!(
         (report.deleted, report.nodes.len(), report.is_complete()),
         (0, 3, true)
@@ -226,24 +220,22 @@ async fn closed_and_removed_replicas_are_erased() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn puts_during_a_purge_survive() {
-    let dirs = directories();
+    let dirs = temp_dirs();
     let secret = noise(1, 5_000);
     let [(a, db_a), (b, db_b)] = cluster(&dirs, &secret).await;
     let db = db_a.clone();
-    let purge = tokio::spawn(async move { db.purge(key("/secret"), PATIENCE).await.unwrap() });
+    let purge = tokio::spawn(async move { db.purge(key("/secret"), TIMEOUT).await.unwrap() });
     let mut written = 0;
     while written == 0 || !purge.is_finished() {
         for db in [&db_a, &db_b] {
-            db.put(&key(&format!("/secret/{written}")), vec![0; 600])
-                .await
-                .unwrap();
+            put(db, &format!("/secret/{written}"), vec![0; 600]).await;
             written += 1;
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     assert!(purge.await.unwrap().is_complete());
     assert!(!dirs.iter().any(|dir| on_disk(dir.path(), &secret)));
-    until("the replicas converge", || db_a.merged() == db_b.merged()).await;
+    eventually("equal replicas", async || db_a.merged() == db_b.merged()).await;
     for (node, db) in [(a, db_a), (b, db_b)] {
         assert_eq!(db.stats().unwrap().keys, written);
         assert!(db.verify().await.unwrap().is_sound());
@@ -251,52 +243,44 @@ async fn puts_during_a_purge_survive() {
     }
 }
 
-async fn open_two_directories(dir: &TempDir) -> (Node, Database) {
-    let node = Node::open(crate::shards::options(dir.path(), 2))
-        .await
-        .unwrap();
-    let db = node.database(&"demo".parse().unwrap()).await.unwrap();
-    (node, db)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn duplicate_in_another_directory_keeps_a_purge_pending() {
-    let [dir] = directories();
+    let [dir] = temp_dirs();
     let [home, second, foreign] = ["disk0", "disk1", "foreign"].map(|name| dir.path().join(name));
     for path in [&home, &foreign] {
-        let (node, db) = open(path, HistoryOptions::default(), None).await;
-        db.put(&key("/secret"), "v").await.unwrap();
+        let (node, db) = open_demo(buffered(path)).await;
+        put(&db, "/secret", "v").await;
         node.close().await.unwrap();
     }
     std::fs::create_dir(&second).unwrap();
     std::fs::rename(foreign.join("store"), second.join("store")).unwrap();
 
-    let (node, db) = open_two_directories(&dir).await;
-    let report = db.purge(key("/secret"), PATIENCE).await.unwrap();
+    let (node, db) = open_demo(shards::options(dir.path(), 2)).await;
+    let report = db.purge(key("/secret"), TIMEOUT).await.unwrap();
     assert_eq!(report.nodes, [(node.peer_id(), PurgeState::Failed)]);
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn purge_is_pending_until_an_unavailable_directory_returns() {
-    let [dir] = directories();
+    let [dir] = temp_dirs();
     let [second, unmounted] = ["disk1", "unmounted"].map(|name| dir.path().join(name));
     let secret = noise(1, 5_000);
-    let (node, db) = open_two_directories(&dir).await;
-    db.put(&key("/secret"), secret.clone()).await.unwrap();
+    let (node, db) = open_demo(shards::options(dir.path(), 2)).await;
+    put(&db, "/secret", secret.clone()).await;
     node.close().await.unwrap();
 
     std::fs::rename(&second, &unmounted).unwrap();
     std::fs::create_dir(&second).unwrap();
-    let (node, db) = open_two_directories(&dir).await;
-    let report = db.purge(key("/secret"), PATIENCE).await.unwrap();
+    let (node, db) = open_demo(shards::options(dir.path(), 2)).await;
+    let report = db.purge(key("/secret"), TIMEOUT).await.unwrap();
     assert_eq!(report.nodes, [(node.peer_id(), PurgeState::Failed)]);
     node.close().await.unwrap();
 
     std::fs::remove_dir_all(&second).unwrap();
     std::fs::rename(&unmounted, &second).unwrap();
-    let (node, db) = open_two_directories(&dir).await;
-    until_complete(&db, 1).await;
+    let (node, db) = open_demo(shards::options(dir.path(), 2)).await;
+    wait_complete(&db, 1).await;
     assert!(!on_disk(dir.path(), &secret));
     node.close().await.unwrap();
 }

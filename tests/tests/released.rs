@@ -3,13 +3,11 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::process::Output;
 
+use harness::{Node, wait_for};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
-
-use crate::cluster::{Node, PATIENCE, program};
 
 /// The CLI's exit code for "nothing was written, try again".
 const RETRY: i32 = 3;
@@ -53,32 +51,21 @@ fn copy(from: &Path, to: &Path) {
 
 /// Runs the CLI in the node's directory, with the token that is stored there, if any.
 fn try_cli(node: &Node, args: &[&str]) -> Output {
-    let token = fs::read_to_string(node.dir.path().join("token")).ok();
-    Command::new(program())
-        .env_clear()
-        .env("KVDB_SERVER", format!("http://127.0.0.1:{}", node.http))
+    let token = fs::read_to_string(node.path("token")).ok();
+    node.cli(args)
         .envs(token.as_ref().map(|token| ("KVDB_TOKEN", token.trim())))
-        .current_dir(node.dir.path())
-        .args(args)
         .output()
         .unwrap()
 }
 
 /// Returns the CLI's output. Retries while it exits with one of `codes`.
 fn cli_until(node: &Node, args: &[&str], codes: &[i32]) -> String {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        let output = try_cli(node, args);
-        if output.status.success() {
-            return String::from_utf8(output.stdout).unwrap();
-        }
-        assert!(
-            codes.contains(&output.status.code().unwrap()) && Instant::now() < end,
-            "{args:?}: {output:?}\n{}",
-            node.log()
-        );
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let output = wait_for(&format!("{args:?}"), || match try_cli(node, args) {
+        output if codes.contains(&output.status.code().unwrap()) => Err(output),
+        output => Ok(output),
+    });
+    assert!(output.status.success(), "{args:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 fn cli(node: &Node, args: &[&str]) -> String {
@@ -109,14 +96,14 @@ fn assert_writable(node: &Node, database: &str) {
 }
 
 fn stop_and_verify(node: &mut Node) {
-    assert_eq!(node.stop(), Some(0), "{}", node.log());
+    node.stop();
     cli(node, &["verify", "--data-dir", "data"]);
 }
 
 /// Points the member addresses in a node's files at this test's ports, and leaves the other bytes as the release wrote them.
 fn relocate(node: &Node, ports: [u16; 3]) {
     let address = |port: u16| [&[4, 127, 0, 0, 1, 6][..], &port.to_be_bytes()].concat();
-    let patch = |bytes: &mut [u8]| {
+    let rewrite = |bytes: &mut [u8]| {
         for at in 0..bytes.len() {
             let mut moves = (RECORDED_PORT..).zip(ports);
             if let Some((_, new)) = moves.find(|(old, _)| bytes[at..].starts_with(&address(*old))) {
@@ -124,17 +111,17 @@ fn relocate(node: &Node, ports: [u16; 3]) {
             }
         }
     };
-    let path = node.dir.path().join("data/fleet.roster");
+    let path = node.path("data/fleet.roster");
     if let Ok(text) = fs::read_to_string(&path) {
         let mut roster = hex::decode(text.split_once(' ').unwrap().0).unwrap();
-        patch(&mut roster);
+        rewrite(&mut roster);
         let checksum = crc32c::crc32c(&roster);
         fs::write(path, format!("{} {checksum:08x}\n", hex::encode(roster))).unwrap();
     }
-    let path = node.dir.path().join("data/replica.state");
+    let path = node.path("data/replica.state");
     if let Ok(mut bytes) = fs::read(&path) {
         let (standing, checksum) = bytes.split_last_chunk_mut::<32>().unwrap();
-        patch(standing);
+        rewrite(standing);
         *checksum = Sha256::digest(standing).into();
         fs::write(path, bytes).unwrap();
     }
@@ -157,8 +144,8 @@ impl Release {
 
     /// A stopped node whose directory holds a copy of the fixture's `part`, `data` or `backup`.
     fn node(self, home: &str, part: &str) -> Node {
-        let node = Node::new();
-        copy(&self.path(home).join(part), &node.dir.path().join(part));
+        let node = Node::demo();
+        copy(&self.path(home).join(part), &node.path(part));
         if self.invited && home.starts_with("fleet/node") {
             self.use_token(&node, "root");
         }
@@ -167,7 +154,7 @@ impl Release {
 
     fn use_token(self, node: &Node, name: &str) {
         let token = self.path(&format!("fleet/tokens/{name}"));
-        fs::copy(token, node.dir.path().join("token")).unwrap();
+        fs::copy(token, node.path("token")).unwrap();
     }
 
     fn restored(self, home: &str) -> Node {
@@ -186,7 +173,7 @@ impl Release {
             let ports = nodes.each_ref().map(|node| node.peer);
             for node in &mut nodes {
                 relocate(node, ports);
-                node.spawn(&[]);
+                node.spawn();
             }
             nodes.iter_mut().for_each(Node::wait_ready);
         } else {
@@ -222,8 +209,8 @@ impl Release {
 fn start_configured(nodes: &mut [Node; 3], members: &str) {
     let ports = nodes.each_ref().map(|node| node.peer);
     for node in nodes.iter_mut() {
-        node.env.push(("KVDB_FLEET_MEMBERS", members.into()));
-        node.spawn(&ports);
+        node.set("KVDB_FLEET_MEMBERS", members);
+        node.spawn_with(&ports);
     }
     nodes.iter_mut().for_each(Node::wait_ready);
 }
@@ -232,7 +219,7 @@ fn start_configured(nodes: &mut [Node; 3], members: &str) {
 fn standalone_directory_keeps_its_contents_and_accepts_writes() {
     for release in RELEASES {
         let mut node = release.node("standalone", "data");
-        node.start(&[]);
+        node.start();
         assert_databases(&node, &["demo", "empty", "recent", "recreated"]);
         release.assert_contents(
             &node,
@@ -249,7 +236,7 @@ fn standalone_directory_keeps_its_contents_and_accepts_writes() {
 fn standalone_backup_restores_and_accepts_further_backups() {
     for release in RELEASES {
         let mut node = release.restored("standalone");
-        node.start(&[]);
+        node.start();
         assert_databases(&node, &["demo", "empty", "recreated"]);
         release.assert_contents(
             &node,
@@ -286,7 +273,7 @@ fn invited_fleet_keeps_its_tokens() {
     let nodes = V0_2.fleet();
     for node in &nodes {
         assert_eq!(document(node, &["token", "list"]), expected);
-        assert_eq!(node.get("/v1/databases").unwrap().0, 401);
+        assert_eq!(node.get("/v1/databases").unwrap().status, 401);
         V0_2.use_token(node, "hosts");
         let value = cli(node, &["get", "/hosts/15", "--db", "demo"]);
         assert_eq!(value, "overwritten");
@@ -307,14 +294,14 @@ fn edge_replica_keeps_its_grant_and_syncs_its_offline_write() {
     let nodes = V0_2.fleet();
     let mut replica = V0_2.node("fleet/replica", "data");
     relocate(&replica, nodes.each_ref().map(|node| node.peer));
-    replica.start(&[]);
+    replica.start();
     assert_databases(&replica, &["demo"]);
-    let wait_for = |node, key| cli_until(node, &["get", key, "--db", "demo"], &[ABSENT, RETRY]);
-    assert_eq!(wait_for(&nodes[1], "/offline"), "unsynced");
+    let read = |node, key| cli_until(node, &["get", key, "--db", "demo"], &[ABSENT, RETRY]);
+    assert_eq!(read(&nodes[1], "/offline"), "unsynced");
     cli(&nodes[1], &["rm", "/offline", "--db", "demo"]);
     V0_2.assert_contents(&nodes[1], "fleet/expected", &["demo"]);
     cli(&nodes[1], &["put", "/new", "upgraded", "--db", "demo"]);
-    assert_eq!(wait_for(&replica, "/new"), "upgraded");
+    assert_eq!(read(&replica, "/new"), "upgraded");
     assert_writable(&replica, "demo");
     stop_and_verify(&mut replica);
 }
@@ -327,10 +314,10 @@ fn backup_of_a_fleet_member_is_readable_as_a_standalone_node() {
             if release.invited {
                 // Private data opens only offline. The API stays closed, but the fleet's tokens do not apply.
                 let token = format!("read={}", release.read("fleet/tokens/root").trim());
-                node.env.push(("KVDB_P2P_ENABLED", "false".into()));
-                node.env.push(("KVDB_HTTP_TOKENS", token.into()));
+                node.set("KVDB_P2P_ENABLED", "false");
+                node.set("KVDB_HTTP_TOKENS", token);
             }
-            node.start(&[]);
+            node.start();
             release.assert_contents(&node, "fleet/expected", &["quorum"]);
             stop_and_verify(&mut node);
         }

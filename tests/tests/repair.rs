@@ -1,78 +1,30 @@
-//! Replicas that are damaged on disk, by records changed behind the store's back: named, and replaced by a peer's.
+//! Detection and repair of corrupt records.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
+use harness::embedded::{connect, eventually, in_time, key, network};
+use harness::{TIMEOUT, wait_equal, wait_for};
 use kvdb::store::{DatabaseRecord, Family, RocksStore};
 use kvdb::{
-    CompactOptions, Database, Durability, Key, ListItem, ListOptions, NetworkOptions, Node,
-    NodeOptions, Prefix, RepairError, RepairFailure, RepairLoss, Salvage, SavedSibling,
-    StoreOptions, WatchChange, WatchOptions,
+    Database, Key, Node, Prefix, RepairError, RepairFailure, RepairLoss, Salvage, SavedSibling,
+    WatchChange, WatchOptions,
 };
 
-use crate::cluster;
-
-/// How long anything may take on a slow machine; nothing is measured by it.
-const PATIENCE: Duration = Duration::from_secs(120);
-
-fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
-}
+use crate::support::{
+    ALL_HISTORY, buffered, converge, open_db, open_store, put, rows, state, temp_dirs,
+};
 
 async fn open(dir: &Path) -> Node {
-    let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
-    let network = NetworkOptions {
-        listen,
-        ..NetworkOptions::default()
-    };
-    Node::open(
-        NodeOptions::new(dir)
-            .durability(Durability::Buffered)
-            .network(network),
-    )
-    .await
-    .unwrap()
+    Node::open(buffered(dir).network(network())).await.unwrap()
 }
 
-async fn connect(from: &Node, to: &Node) {
-    from.dial(to.listen_addresses().first().unwrap().clone())
-        .await
-        .unwrap();
-}
-
-fn state(db: &Database) -> (u64, kvdb::Digest, usize, [u8; 32]) {
-    let stats = db.stats().unwrap();
-    (stats.keys, stats.digest, stats.heads, stats.vv_hash)
-}
-
-fn rows(db: &Database) -> Vec<(String, Vec<u8>)> {
-    let row = |item: &ListItem| match item {
-        ListItem::Entry(entry) => (entry.key.to_string(), entry.value.to_vec()),
-        ListItem::CommonPrefix(prefix) => panic!("{prefix:?}"),
-    };
-    db.list(&ListOptions::new(Prefix::root()))
-        .unwrap()
-        .items
-        .iter()
-        .map(row)
-        .collect()
-}
-
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !condition() {
-        assert!(Instant::now() < end, "never {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// Whether both nodes have this database open with each other.
-async fn until_met(node: &Node, db: &Database) {
+/// Waits until the node has a sync session for this database.
+async fn wait_session(node: &Node, db: &Database) {
     let id = db.id();
-    until("in session", || {
+    eventually("a sync session", async || {
         node.peers()
             .iter()
             .any(|peer| peer.databases.iter().any(|status| status.database == id))
@@ -98,8 +50,8 @@ impl Salvage for Saved {
     }
 }
 
-/// A kind of damage: its name, a word of what `verify` says, and what is done to the records of one database.
-type Damage = (&'static str, &'static str, fn(&RocksStore, &DatabaseRecord));
+/// A name, a phrase that `verify` must report, and the change to a database's records.
+type Corruption = (&'static str, &'static str, fn(&RocksStore, &DatabaseRecord));
 
 fn records(store: &RocksStore, family: Family, start: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
     let all = store.raw_records(family).unwrap();
@@ -114,7 +66,7 @@ fn records(store: &RocksStore, family: Family, start: &[u8]) -> Vec<(Vec<u8>, Ve
     found
 }
 
-/// Changes the last record whose key begins so.
+/// Changes the last record with this key prefix.
 fn change(store: &RocksStore, family: Family, start: &[u8], change: impl Fn(&mut Vec<u8>)) {
     let (key, mut record) = records(store, family, start).pop().unwrap();
     change(&mut record);
@@ -136,13 +88,13 @@ fn tag(record: &DatabaseRecord, tag: u8) -> Vec<u8> {
 
 #[expect(
     clippy::ptr_arg,
-    reason = "it is one of several changes, of which some take bytes away"
+    reason = "other changes of the same type truncate the record"
 )]
 fn flip_last(record: &mut Vec<u8>) {
     *record.last_mut().unwrap() ^= 1;
 }
 
-const DAMAGES: &[Damage] = &[
+const CORRUPTIONS: &[Corruption] = &[
     ("value", "does not have its check", |store, record| {
         change(store, Family::Rows, &of_rows(record, "/k/1"), flip_last);
     }),
@@ -152,7 +104,6 @@ const DAMAGES: &[Damage] = &[
     ("no-value", "is missing", |store, record| {
         remove(store, Family::Values, &of_rows(record, ""));
     }),
-    // A hole, as one that was never filled.
     ("row", "keys, but", |store, record| {
         remove(store, Family::Rows, &of_rows(record, "/k/2"));
     }),
@@ -220,41 +171,35 @@ const DAMAGES: &[Damage] = &[
 ];
 
 async fn fill(node: &Node, peer: &Node, name: &str) -> (Database, Database) {
-    let (db, other) = (
-        node.database(&name.parse().unwrap()).await.unwrap(),
-        peer.database(&name.parse().unwrap()).await.unwrap(),
-    );
+    let (db, other) = (open_db(node, name).await, open_db(peer, name).await);
     for n in 0..6 {
-        db.put(&key(&format!("/k/{n}")), format!("value {n}"))
-            .await
-            .unwrap();
+        put(&db, &format!("/k/{n}"), format!("value {n}")).await;
     }
-    db.put(&key("/large"), vec![7; 2_000]).await.unwrap();
+    put(&db, "/large", vec![7; 2_000]).await;
     db.delete(&key("/k/5")).await.unwrap();
-    until("equal", || state(&db) == state(&other)).await;
+    converge(&[&db, &other]).await;
     (db, other)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d08_damage_of_every_kind_is_named_and_repaired_from_a_peer() {
-    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+async fn every_kind_of_corruption_is_detected_and_repaired_from_a_peer() {
+    let dirs = temp_dirs::<2>();
     let (a, b) = (open(dirs[0].path()).await, open(dirs[1].path()).await);
     connect(&a, &b).await;
     let mut others = BTreeMap::new();
-    for name in DAMAGES.iter().map(|(name, ..)| *name).chain(["sound"]) {
+    for name in CORRUPTIONS.iter().map(|(name, ..)| *name).chain(["sound"]) {
         others.insert(name, fill(&a, &b, name).await.1);
     }
     a.close().await.unwrap();
     {
-        let store =
-            RocksStore::open(&dirs[0].path().join("store"), &StoreOptions::default()).unwrap();
+        let store = open_store(dirs[0].path());
         for record in store.databases().unwrap() {
             assert!(
                 store.verify(&record.id).unwrap().is_sound(),
                 "{}",
                 record.name
             );
-            let Some((name, says, damage)) = DAMAGES
+            let Some((name, says, damage)) = CORRUPTIONS
                 .iter()
                 .find(|(name, ..)| *name == record.name.as_str())
             else {
@@ -271,14 +216,11 @@ async fn d08_damage_of_every_kind_is_named_and_repaired_from_a_peer() {
     }
     let a = open(dirs[0].path()).await;
     connect(&a, &b).await;
-    let sound = a.database(&"sound".parse().unwrap()).await.unwrap();
+    let sound = open_db(&a, "sound").await;
     let before = sound.stats().unwrap();
-    for (name, says, _) in DAMAGES {
-        let (db, other) = (
-            a.database(&name.parse().unwrap()).await.unwrap(),
-            &others[name],
-        );
-        until_met(&a, &db).await;
+    for (name, says, _) in CORRUPTIONS {
+        let (db, other) = (open_db(&a, name).await, &others[name]);
+        wait_session(&a, &db).await;
         let mut watch = db.watch(WatchOptions::new(Prefix::root())).unwrap();
         let found = db.verify().await.unwrap();
         assert!(
@@ -327,18 +269,11 @@ async fn d08_damage_of_every_kind_is_named_and_repaired_from_a_peer() {
             ),
             _ => {}
         }
-        // Whoever watched must list again.
-        while tokio::time::timeout(PATIENCE, watch.next())
-            .await
-            .unwrap()
-            .unwrap()
-            .unwrap()
-            .change
-            != WatchChange::Reset
-        {}
-        // A writer as any other from now on, under a name of its own.
-        let dot = db.put(&key("/after"), *name).await.unwrap();
-        other.wait_for(dot, PATIENCE).await.unwrap();
+        // Watchers must list again.
+        while in_time(watch.next()).await.unwrap().unwrap().change != WatchChange::Reset {}
+        // The repaired replica can write again.
+        let dot = put(&db, "/after", *name).await;
+        other.wait_for(dot, TIMEOUT).await.unwrap();
         assert_eq!(
             (rows(&db), state(&db)),
             (rows(other), state(other)),
@@ -349,7 +284,7 @@ async fn d08_damage_of_every_kind_is_named_and_repaired_from_a_peer() {
     assert_eq!(sound.stats().unwrap().revision, before.revision);
     a.close().await.unwrap();
     b.close().await.unwrap();
-    let store = RocksStore::open(&dirs[0].path().join("store"), &StoreOptions::default()).unwrap();
+    let store = open_store(dirs[0].path());
     for record in store.databases().unwrap() {
         assert!(
             store.verify(&record.id).unwrap().is_sound(),
@@ -366,106 +301,86 @@ async fn d08_damage_of_every_kind_is_named_and_repaired_from_a_peer() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn a_value_that_a_snapshot_s_join_cannot_read_keeps_nobody_from_writing_and_is_repaired() {
-    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+async fn unreadable_value_in_a_snapshot_join_blocks_no_write_and_is_repaired() {
+    let dirs = temp_dirs::<2>();
     let (a, b) = (open(dirs[0].path()).await, open(dirs[1].path()).await);
     let name = "demo".parse().unwrap();
     let (db, other) = (
         a.database(&name).await.unwrap(),
         b.database(&name).await.unwrap(),
     );
-    db.put(&key("/own"), vec![7; 2_000]).await.unwrap();
+    put(&db, "/own", vec![7; 2_000]).await;
     for n in 0..100 {
-        other.put(&key(&format!("/k/{n}")), "v").await.unwrap();
+        put(&other, &format!("/k/{n}"), "v").await;
     }
-    // What is here comes by a snapshot only, to which a copy of the other's own value is joined.
-    let everything = CompactOptions {
-        alone: true,
-        max_bytes: Some(0),
-        ..CompactOptions::default()
-    };
-    other.compact(&everything, |_| {}).await.unwrap();
+    // After compaction the peer can send only a snapshot, which is joined with the local value.
+
+    other.compact(&ALL_HISTORY, |_| {}).await.unwrap();
     a.close().await.unwrap();
     {
-        let store =
-            RocksStore::open(&dirs[0].path().join("store"), &StoreOptions::default()).unwrap();
+        let store = open_store(dirs[0].path());
         let record = store.databases().unwrap().remove(0);
         remove(&store, Family::Values, &of_rows(&record, ""));
-        // Nor can the other have it before it sends its snapshot.
+        // Without the block, the peer cannot learn the value first.
         remove(&store, Family::Blocks, &record.number.to_be_bytes());
     }
     let a = open(dirs[0].path()).await;
     let (db, second) = (
         a.database(&name).await.unwrap(),
-        a.database(&"second".parse().unwrap()).await.unwrap(),
+        open_db(&a, "second").await,
     );
     connect(&a, &b).await;
-    // The second time after the first has failed.
-    until("asked for again", || {
+    // A second request shows that the first snapshot failed.
+    eventually("a second snapshot request", async || {
         a.network_counters()
             .get("sync_snapshots_asked_for")
             .is_some_and(|times| *times > 1)
     })
     .await;
     assert_eq!(a.status().poisoned, None);
-    db.put(&key("/goes"), "on").await.unwrap();
-    second.put(&key("/goes"), "on").await.unwrap();
-    let end = Instant::now() + PATIENCE;
-    loop {
+    put(&db, "/goes", "on").await;
+    put(&second, "/goes", "on").await;
+    eventually("the repair to start", async || {
         match db
             .repair(b.peer_id(), RepairLoss::Accept, Box::new(Saved::default()))
             .await
         {
-            // It is being tried once more.
-            Err(RepairError::Failed(RepairFailure::Busy)) if Instant::now() < end => {}
-            repaired => break drop(repaired.unwrap()),
+            // Another snapshot attempt is running.
+            Err(RepairError::Failed(RepairFailure::Busy)) => None,
+            repaired => Some(repaired.unwrap()),
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    until("equal", || state(&db) == state(&other)).await;
+    })
+    .await;
+    converge(&[&db, &other]).await;
     assert!(db.verify().await.unwrap().is_sound());
     a.close().await.unwrap();
     b.close().await.unwrap();
 }
 
-/// Runs the program: exit code, output and errors.
-fn run(args: &[&str]) -> (Option<i32>, String, String) {
-    let output = std::process::Command::new(cluster::program())
-        .args(args)
-        .output()
-        .unwrap();
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
+/// Runs the CLI and returns its exit code, output and errors.
+fn run(node: &harness::Node, args: &[&str]) -> (Option<i32>, String, String) {
+    let output = node.cli(args).output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
     (
         output.status.code(),
-        text(&output.stdout),
-        text(&output.stderr),
+        text(output.stdout),
+        text(output.stderr),
     )
 }
 
-/// The same until the peer is there: until then it is told as such.
-fn run_on(args: &[&str]) -> (Option<i32>, String, String) {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        let done = run(args);
-        if done.0 != Some(3) {
-            return done;
-        }
-        assert!(Instant::now() < end, "{}", done.2);
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
-fn peer_id(node: &cluster::Node) -> String {
-    let status: serde_json::Value =
-        serde_json::from_str(&node.get("/v1/status").unwrap().1).unwrap();
-    status["peer_id"].as_str().unwrap().to_owned()
+/// As [`run`], but retries while the peer is not connected.
+fn run_retrying(node: &harness::Node, args: &[&str]) -> (Option<i32>, String, String) {
+    wait_for("the peer", || match run(node, args) {
+        result @ (Some(3), ..) => Err(result),
+        result => Ok(result),
+    })
 }
 
 /// Makes a record of a database unreadable.
-type Harm = fn(&RocksStore, &DatabaseRecord);
+type Corrupt = fn(&RocksStore, &DatabaseRecord);
 
-/// Kinds of that, and how many of the database's two values can then still be saved.
-const UNREADABLE: &[(&str, usize, Harm)] = &[
+/// Each corruption, with the number of the database's two values that can still be saved.
+const UNREADABLE: &[(&str, usize, Corrupt)] = &[
     ("figures", 2, |store, record| {
         change(store, Family::State, &tag(record, 1), |record| {
             record[0] = 9;
@@ -489,48 +404,34 @@ const UNREADABLE: &[(&str, usize, Harm)] = &[
 ];
 
 #[test]
-fn d08_a_database_that_cannot_be_opened_stops_no_other_and_begins_anew_from_a_peer() {
-    let (mut a, mut b) = (cluster::Node::new(), cluster::Node::new());
-    a.start(&[]);
-    b.start(&[a.peer]);
-    let (here, there) = (
-        format!("http://127.0.0.1:{}", a.http),
-        format!("http://127.0.0.1:{}", b.http),
-    );
+fn unreadable_database_blocks_no_other_and_is_rebuilt_from_a_peer() {
+    let (mut a, mut b) = (harness::Node::demo(), harness::Node::demo());
+    a.start();
+    b.start_with(&[a.peer]);
+
     let names = || UNREADABLE.iter().map(|(name, ..)| *name);
     for name in names() {
-        assert_eq!(run(&["db", "create", name, "--server", &there]).0, Some(0));
-        assert_eq!(run(&["db", "create", name, "--server", &here]).0, Some(0));
+        assert_eq!(run(&b, &["db", "create", name]).0, Some(0));
+        assert_eq!(run(&a, &["db", "create", name]).0, Some(0));
         for key in ["/a", "/b"] {
-            assert_eq!(
-                run(&["put", key, "value", "--server", &here, "--db", name]).0,
-                Some(0)
-            );
+            assert_eq!(run(&a, &["put", key, "value", "--db", name]).0, Some(0));
         }
     }
-    let digest = |node: &cluster::Node, name: &str| {
-        let (_, body) = node.get(&format!("/v1/databases/{name}"))?;
-        Some(
-            serde_json::from_str::<serde_json::Value>(&body)
-                .ok()?
-                .get("digest")?
-                .as_str()?
-                .to_owned(),
-        )
+    let wait_digests = |a: &harness::Node, b: &harness::Node, name: &str| {
+        let digest = |node: &harness::Node| {
+            node.json(&format!("/v1/databases/{name}"))
+                .map(|mut stats| stats["digest"].take())
+        };
+        wait_for(name, || {
+            digest(a).is_some_and(|own| own.is_string() && Some(own) == digest(b))
+        });
     };
-    let until_equal = |a: &cluster::Node, b: &cluster::Node, name: &str| {
-        let end = Instant::now() + PATIENCE;
-        while digest(a, name).is_none() || digest(a, name) != digest(b, name) {
-            assert!(Instant::now() < end, "{name} is never equal: {}", a.log());
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    };
-    names().for_each(|name| until_equal(&a, &b, name));
-    assert!(a.import("/k", 0, 50));
-    assert_eq!(a.stop(), Some(0));
-    let (data, peer) = (a.dir.path().join("data"), peer_id(&b));
+    names().for_each(|name| wait_digests(&a, &b, name));
+    a.import("/k", 0, 50);
+    a.stop();
+    let (data, peer) = (a.path("data"), b.peer_id());
     {
-        let store = RocksStore::open(&data.join("store"), &StoreOptions::default()).unwrap();
+        let store = open_store(&data);
         let records = store.databases().unwrap();
         for (name, _, damage) in UNREADABLE {
             damage(
@@ -542,59 +443,51 @@ fn d08_a_database_that_cannot_be_opened_stops_no_other_and_begins_anew_from_a_pe
             );
         }
     }
-    let (code, out, err) = run(&["verify", "--data-dir", data.to_str().unwrap()]);
+    let (code, out, err) = run(&a, &["verify", "--data-dir", data.to_str().unwrap()]);
     assert!(
         code == Some(1) && out.matches("cannot be read").count() == 4,
         "{out} {err}"
     );
-    // The others are served, and these are named.
-    a.start(&[b.peer]);
+    // The node serves the other databases and reports the unreadable ones.
+    a.start_with(&[b.peer]);
     assert_eq!(a.state().unwrap().0, 50);
-    let (_, listed, _) = run(&["databases", "--server", &here]);
+    let (_, listed, _) = run(&a, &["databases"]);
     assert_eq!(listed.matches("UNAVAILABLE").count(), 4, "{listed}");
-    a.reports("database_unavailable");
-    assert!(
-        run(&["status", "--server", &here])
-            .1
-            .contains("CANNOT READ")
-    );
-    let (code, out, _) = run(&["verify", "--server", &here]);
+    a.wait_condition("database_unavailable");
+    assert!(run(&a, &["status"]).1.contains("CANNOT READ"));
+    let (code, out, _) = run(&a, &["verify"]);
     assert!(
         code == Some(1) && out.matches("DAMAGED").count() == 4 && out.matches("sound").count() == 1,
         "{out}"
     );
     for (name, values, _) in UNREADABLE {
-        let (status, body) = a.get(&format!("/v1/databases/{name}/keys/a")).unwrap();
-        assert!(
-            status == 500 && body.contains("database_damaged"),
-            "{status} {body}"
+        let response = a.get(&format!("/v1/databases/{name}/keys/a")).unwrap();
+        assert_eq!(
+            (response.status, response.code().as_str()),
+            (500, "database_damaged")
         );
-        let repair = [
-            "verify", "--repair", "--from", &peer, "--db", name, "--server", &here,
-        ];
-        let (code, _, err) = run_on(&repair);
+        let repair = ["verify", "--repair", "--from", &peer, "--db", name];
+        let (code, _, err) = run_retrying(&a, &repair);
         assert!(
             code == Some(2) && err.contains("the local version vector is unreadable"),
             "{code:?} {err}"
         );
-        let (code, out, err) = run_on(&[&repair[..], &["--lose"]].concat());
+        let (code, out, err) = run_retrying(&a, &[&repair[..], &["--lose"]].concat());
         assert_eq!(code, Some(0), "{name}: {err}");
         let saved = std::fs::read_to_string(out.trim_end().rsplit(' ').next().unwrap()).unwrap();
         assert_eq!(saved.lines().count(), *values, "{name}: {saved}");
-        until_equal(&a, &b, name);
-        assert_eq!(
-            run(&["put", "/after", "1", "--server", &here, "--db", name]).0,
-            Some(0)
-        );
-        until_equal(&a, &b, name);
+        wait_digests(&a, &b, name);
+        assert_eq!(run(&a, &["put", "/after", "1", "--db", name]).0, Some(0));
+        wait_digests(&a, &b, name);
     }
     assert_eq!(
         std::fs::read_dir(data.join("salvage")).unwrap().count(),
         4,
-        "nothing is left of what was refused"
+        "refused repairs leave no file"
     );
-    assert_eq!((a.state().unwrap().0, a.stop()), (50, Some(0)));
-    let (code, out, _) = run(&["verify", "--data-dir", data.to_str().unwrap()]);
+    assert_eq!(a.state().unwrap().0, 50);
+    a.stop();
+    let (code, out, _) = run(&a, &["verify", "--data-dir", data.to_str().unwrap()]);
     assert_eq!(
         (code, out.matches("keys=3 ").count()),
         (Some(0), 4),
@@ -603,22 +496,17 @@ fn d08_a_database_that_cannot_be_opened_stops_no_other_and_begins_anew_from_a_pe
 }
 
 #[test]
-fn d08_the_command_line_names_damage_and_repairs_it_from_a_peer() {
-    let (mut a, mut b) = (cluster::Node::new(), cluster::Node::new());
-    a.start(&[]);
-    b.start(&[a.peer]);
-    assert!(a.import("/k", 0, 50));
-    let end = Instant::now() + PATIENCE;
-    while b.state() != a.state() || a.state().is_none_or(|(keys, _)| keys != 50) {
-        assert!(Instant::now() < end, "never equal");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    let peer = &peer_id(&b);
-    a.signal("TERM");
-    a.child.take().unwrap().wait().unwrap();
-    let data = a.dir.path().join("data");
+fn cli_reports_corruption_and_repairs_it_from_a_peer() {
+    let (mut a, mut b) = (harness::Node::demo(), harness::Node::demo());
+    a.start();
+    b.start_with(&[a.peer]);
+    a.import("/k", 0, 50);
+    wait_equal(&[&a, &b], |keys| keys == 50);
+    let peer = &b.peer_id();
+    a.stop();
+    let data = a.path("data");
     {
-        let store = RocksStore::open(&data.join("store"), &StoreOptions::default()).unwrap();
+        let store = open_store(&data);
         let record = store.databases().unwrap().remove(0);
         remove(&store, Family::Rows, &of_rows(&record, "/k/000007"));
         change(
@@ -631,40 +519,25 @@ fn d08_the_command_line_names_damage_and_repairs_it_from_a_peer() {
             record[12] ^= 1;
         });
     }
-    let (code, out, _) = run(&["verify", "--data-dir", data.to_str().unwrap()]);
+    let (code, out, _) = run(&a, &["verify", "--data-dir", data.to_str().unwrap()]);
     assert_eq!(code, Some(1));
     assert!(
         out.contains("DAMAGED") && out.contains("at /k/000011 does not have its check"),
         "{out}"
     );
-    a.start(&[b.peer]);
-    // Nobody asks: both notice that the same blocks have come to another digest, and look for the keys.
+    a.start_with(&[b.peer]);
+    // Both nodes notice by themselves that equal version vectors have different digests.
     for node in [&a, &b] {
-        let end = Instant::now() + PATIENCE;
-        let found = || {
-            let (_, body) = node.get("/v1/databases/demo/disagreements")?;
-            let found: serde_json::Value = serde_json::from_str(&body).ok()?;
-            found["disagreements"][0]["keys"]
-                .as_array()?
-                .iter()
-                .find(|found| found["key"] == "/k/000007")
-                .map(drop)
-        };
-        while found().is_none()
-            || !node
-                .get("/metrics")
-                .unwrap()
-                .1
-                .contains("kvdb_peers_disagreeing 1")
-        {
-            assert!(Instant::now() < end, "nobody has noticed:\n{}", node.log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        node.reports("diverged");
+        wait_for("the differing key", || {
+            let found = node.json("/v1/databases/demo/disagreements")?;
+            let mut keys = found["disagreements"][0]["keys"].as_array()?.iter();
+            keys.find(|found| found["key"] == "/k/000007").map(drop)
+        });
+        wait_for("the metric", || node.metric("kvdb_peers_disagreeing") == 1);
+        node.wait_condition("diverged");
     }
-    let server = format!("http://127.0.0.1:{}", a.http);
-    let once = |args: &[&str]| run(&[args, &["--server", &server, "--db", "demo"]].concat());
-    let on = |args: &[&str]| run_on(&[args, &["--server", &server, "--db", "demo"]].concat());
+    let once = |args: &[&str]| run(&a, &[args, &["--db", "demo"]].concat());
+    let on = |args: &[&str]| run_retrying(&a, &[args, &["--db", "demo"]].concat());
     let (code, out, err) = on(&["verify", "--from", peer]);
     assert_eq!(code, Some(1), "{err}");
     assert!(
@@ -678,7 +551,7 @@ fn d08_the_command_line_names_damage_and_repairs_it_from_a_peer() {
     assert_eq!(
         once(&["verify", "--repair", "--from", &stranger]).0,
         Some(3),
-        "somebody who is not there"
+        "an unknown peer"
     );
     let (code, out, err) = on(&["verify", "--repair", "--from", peer]);
     assert_eq!(code, Some(0), "{err}");
@@ -691,8 +564,7 @@ fn d08_the_command_line_names_damage_and_repairs_it_from_a_peer() {
     let (code, out, err) = on(&["verify", "--from", peer]);
     assert_eq!(code, Some(0), "{out} {err}");
     assert!(out.contains("sound") && out.contains(": equal"), "{out}");
-    let found: serde_json::Value =
-        serde_json::from_str(&a.get("/v1/databases/demo/disagreements").unwrap().1).unwrap();
+    let found = a.json("/v1/databases/demo/disagreements").unwrap();
     assert_eq!(found["disagreements"][0]["equal"], true);
     assert_eq!(a.state(), b.state());
 }

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use crdt::limits::MAX_VALUE_BYTES;
 use crdt::{Block, BlockHash, Change, View as _};
+use harness::embedded::{connect, eventually, key, network};
+use harness::{TIMEOUT, scale};
 use kvdb::net::limits::MAX_FEEDS_PER_DATABASE;
-use kvdb::store::RocksStore;
 use kvdb::{
-    Batch, Database, Dot, Durability, Key, Keypair, NetworkKey, NetworkOptions, Node, NodeOptions,
-    Op, OpOutcome, PeerId, RequestId, StoreOptions,
+    Batch, Database, Dot, Keypair, NetworkKey, NetworkOptions, Node, NodeOptions, Op, OpOutcome,
+    PeerId, RequestId,
 };
 use tempfile::TempDir;
 
-/// How long anything may take on a slow machine; nothing is measured by it.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::{buffered, open_db, open_demo, open_store, put, state};
 
 struct Peer {
     dir: TempDir,
@@ -22,16 +22,11 @@ struct Peer {
     db: Database,
 }
 
-fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
-}
-
-/// No rebroadcast comes to the rescue: what is not delivered by feed, gossip or the meeting itself stays away.
-fn network() -> NetworkOptions {
+/// Turns rebroadcasts off, so that only feeds, gossip and the first sync deliver blocks.
+fn quiet_network() -> NetworkOptions {
     NetworkOptions {
-        listen: vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()],
         rebroadcast_interval: Duration::from_secs(3_600),
-        ..NetworkOptions::default()
+        ..network()
     }
 }
 
@@ -40,28 +35,25 @@ async fn start(network: NetworkOptions) -> Peer {
 }
 
 async fn start_in(dir: TempDir, network: NetworkOptions) -> Peer {
-    let options = NodeOptions::new(dir.path())
-        .durability(Durability::Buffered)
-        .network(network);
+    let options = buffered(&dir).network(network);
     // These tests choose their topology.
     let options = options.discovery(kvdb::DiscoveryOptions::disabled());
     let node = Node::open_with(options).await.unwrap();
-    let db = node.database(&"demo".parse().unwrap()).await.unwrap();
+    let db = open_db(&node, "demo").await;
     Peer { dir, node, db }
 }
 
 impl Peer {
     async fn connect(&self, other: &Self) {
-        let address = other.node.listen_addresses().first().unwrap().clone();
-        self.node.dial(address).await.unwrap();
+        connect(&self.node, &other.node).await;
     }
 
     async fn put(&self, text: &str) -> Dot {
-        self.db.put(&key(text), "v").await.unwrap()
+        put(&self.db, text, "v").await
     }
 
-    async fn covers(&self, dot: Dot) {
-        self.db.wait_for(dot, PATIENCE).await.unwrap();
+    async fn receive(&self, dot: Dot) {
+        self.db.wait_for(dot, TIMEOUT).await.unwrap();
     }
 
     async fn close(self) -> TempDir {
@@ -71,38 +63,33 @@ impl Peer {
 }
 
 fn assert_equal(peers: &[Peer]) {
-    let first = peers[0].db.stats().unwrap();
     for peer in peers {
-        let stats = peer.db.stats().unwrap();
-        assert_eq!(
-            (stats.keys, stats.digest, stats.heads, stats.vv_hash),
-            (first.keys, first.digest, first.heads, first.vv_hash)
-        );
+        assert_eq!(state(&peer.db), state(&peers[0].db));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn g02_puts_without_a_peer_and_right_after_meeting_one_arrive() {
-    let a = start(network()).await;
+async fn writes_before_and_right_after_connecting_replicate() {
+    let a = start(quiet_network()).await;
     let mut last = a.put("/first").await;
     for n in 0..1_000 {
         last = a.put(&format!("/alone/{n}")).await;
     }
-    let b = start(network()).await;
+    let b = start(quiet_network()).await;
     b.connect(&a).await;
     let at_once = (a.put("/met/a").await, b.put("/met/b").await);
-    b.covers(last).await;
-    b.covers(at_once.0).await;
-    a.covers(at_once.1).await;
+    b.receive(last).await;
+    b.receive(at_once.0).await;
+    a.receive(at_once.1).await;
     assert_equal(&[a, b]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn g08_every_pair_hears_each_other_in_clusters_of_every_small_size() {
+async fn small_meshes_replicate_between_every_pair() {
     for size in [2, 3, 4, 7] {
         let mut peers: Vec<Peer> = Vec::new();
         for _ in 0..size {
-            let peer = start(network()).await;
+            let peer = start(quiet_network()).await;
             for other in &peers {
                 peer.connect(other).await;
             }
@@ -120,15 +107,11 @@ fn is_low(peer: &PeerId) -> bool {
     BlockHash::of(&peer.to_bytes()).0[0] < 128
 }
 
-/// Just more nodes than have room in each other's feeds are near each other, and the others are far from them: what the former
-/// write gets to the latter by gossip or not at all.
+/// The nodes of the lower half fill each other's feeds, so their writes reach the others only by
+/// gossip.
 #[tokio::test(flavor = "multi_thread")]
-async fn g08_in_larger_clusters_those_whom_nobody_feeds_hear_by_gossip() {
-    let sizes = if std::env::var_os("KVDB_TEST_FULL").is_some() {
-        &[13, 30][..]
-    } else {
-        &[13]
-    };
+async fn large_meshes_reach_peers_without_a_feed_by_gossip() {
+    let sizes = scale(&[13][..], &[13, 30]);
     for size in sizes {
         let mut peers: Vec<Peer> = Vec::new();
         for n in 0..*size {
@@ -143,15 +126,15 @@ async fn g08_in_larger_clusters_those_whom_nobody_feeds_hear_by_gossip() {
                 identity.to_protobuf_encoding().unwrap(),
             )
             .unwrap();
-            let peer = start_in(dir, network()).await;
+            let peer = start_in(dir, quiet_network()).await;
             for other in &peers {
                 peer.connect(other).await;
             }
             peers.push(peer);
         }
-        // What is written before each has compared with each may come by that.
+        // Otherwise the first anti-entropy round could deliver the writes.
         for peer in &peers {
-            compared(peer, size - 1).await;
+            wait_synced(peer, size - 1).await;
         }
         for peer in peers.iter().filter(|peer| is_low(&peer.node.peer_id())) {
             let fed = peer
@@ -171,39 +154,31 @@ async fn g08_in_larger_clusters_those_whom_nobody_feeds_hear_by_gossip() {
     }
 }
 
-/// Waits until a node has found itself equal to so many peers.
-async fn compared(peer: &Peer, count: usize) {
-    let end = tokio::time::Instant::now() + PATIENCE;
-    let is_equal = || {
+/// Waits until a node is in sync with this many peers.
+async fn wait_synced(peer: &Peer, count: usize) {
+    let synced = || {
         peer.node
             .peers()
             .iter()
             .filter(|other| other.databases.iter().any(|database| database.synced))
             .count()
     };
-    while is_equal() < count {
-        assert!(
-            tokio::time::Instant::now() < end,
-            "equal to {} of {count}",
-            is_equal()
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("anti-entropy with every peer", async || synced() >= count).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn g08_the_spokes_of_a_star_hear_each_other() {
-    let hub = start(network()).await;
+async fn star_replicates_between_its_spokes() {
+    let hub = start(quiet_network()).await;
     let mut peers = vec![hub];
     for _ in 0..14 {
-        let spoke = start(network()).await;
+        let spoke = start(quiet_network()).await;
         spoke.connect(&peers[0]).await;
         peers.push(spoke);
     }
     meet(&peers).await;
 }
 
-/// Each writes a key straight away, and each gets the keys of all.
+/// Writes a key on each node, and waits until every node has them all.
 async fn meet(peers: &[Peer]) {
     let mut dots = Vec::new();
     for (n, peer) in peers.iter().enumerate() {
@@ -211,113 +186,98 @@ async fn meet(peers: &[Peer]) {
     }
     for peer in peers {
         for dot in &dots {
-            peer.covers(*dot).await;
+            peer.receive(*dot).await;
         }
     }
     assert_equal(peers);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r22_a_write_that_nobody_hears_is_a_success_and_arrives_later() {
-    let (a, b) = (start(network()).await, start(network()).await);
+async fn write_without_peers_succeeds_and_replicates_later() {
+    let (a, b) = (start(quiet_network()).await, start(quiet_network()).await);
     b.connect(&a).await;
     let met = a.put("/met").await;
-    b.covers(met).await;
+    b.receive(met).await;
     let gone = b.node.peer_id();
     let dir = b.close().await;
     let mut dots = Vec::new();
     for n in 0..100 {
         dots.push(a.put(&format!("/unheard/{n}")).await);
     }
-    let options = NodeOptions::new(dir.path()).network(network());
+    let options = NodeOptions::new(dir.path()).network(quiet_network());
     let node = Node::open(options).await.unwrap();
     assert_eq!(node.peer_id(), gone);
-    let db = node.database(&"demo".parse().unwrap()).await.unwrap();
-    node.dial(a.node.listen_addresses().first().unwrap().clone())
-        .await
-        .unwrap();
+    let db = open_db(&node, "demo").await;
+    connect(&node, &a.node).await;
     for dot in dots {
-        db.wait_for(dot, PATIENCE).await.unwrap();
+        db.wait_for(dot, TIMEOUT).await.unwrap();
     }
     assert_eq!(db.stats().unwrap().digest, a.db.stats().unwrap().digest);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_opened_after_the_meeting_is_replicated_too() {
-    let (a, b) = (start(network()).await, start(network()).await);
+async fn database_opened_after_connecting_replicates() {
+    let (a, b) = (start(quiet_network()).await, start(quiet_network()).await);
     b.connect(&a).await;
-    let later = a.node.database(&"later".parse().unwrap()).await.unwrap();
-    let dot = later.put(&key("/k"), "v").await.unwrap();
-    let other = b.node.database(&"later".parse().unwrap()).await.unwrap();
-    other.wait_for(dot, PATIENCE).await.unwrap();
+    let later = open_db(&a.node, "later").await;
+    let dot = put(&later, "/k", "v").await;
+    let other = open_db(&b.node, "later").await;
+    other.wait_for(dot, TIMEOUT).await.unwrap();
     other.close().await.unwrap();
-    let unseen = later.put(&key("/k2"), "v").await.unwrap();
-    let again = b.node.database(&"later".parse().unwrap()).await.unwrap();
-    again.wait_for(unseen, PATIENCE).await.unwrap();
+    let unseen = put(&later, "/k2", "v").await;
+    let again = open_db(&b.node, "later").await;
+    again.wait_for(unseen, TIMEOUT).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bootstrap_peers_are_dialled_again_after_both_sides_were_away() {
-    let a = start(network()).await;
-    let address = a.node.listen_addresses().first().unwrap().clone();
+async fn seed_is_redialed_after_its_restart() {
+    let a = start(quiet_network()).await;
+    let address = a.node.listen_addresses().remove(0);
     let b = start(NetworkOptions {
         bootstrap: vec![address.clone()],
         ..network()
     })
     .await;
-    b.covers(a.put("/one").await).await;
+    b.receive(a.put("/one").await).await;
     let dir = a.close().await;
     let unheard = b.put("/two").await;
     let network = NetworkOptions {
         listen: vec![address],
         ..network()
     };
-    let node = Node::open(NodeOptions::new(dir.path()).network(network))
-        .await
-        .unwrap();
-    let db = node.database(&"demo".parse().unwrap()).await.unwrap();
-    db.wait_for(unheard, PATIENCE).await.unwrap();
+    let (_node, db) = open_demo(NodeOptions::new(dir.path()).network(network)).await;
+    db.wait_for(unheard, TIMEOUT).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c01_a_peer_that_is_not_allowed_any_more_is_gone_and_what_it_wrote_stays() {
-    let a = start(network()).await;
-    let address = a.node.listen_addresses().first().unwrap().clone();
+async fn disallowed_peer_is_refused_and_its_writes_stay() {
+    let a = start(quiet_network()).await;
+    let address = a.node.listen_addresses().remove(0);
     let b = start(NetworkOptions {
         bootstrap: vec![address.clone()],
         ..network()
     })
     .await;
     let kept = b.put("/before").await;
-    a.covers(kept).await;
+    a.receive(kept).await;
     let removed = b.node.peer_id();
     let dir = a.close().await;
-    let friend = start(network()).await;
+    let friend = start(quiet_network()).await;
     let allow = Some([friend.node.peer_id()].into());
     let options = NetworkOptions {
         listen: vec![address.clone()],
         allow,
         ..network()
     };
-    let node = Node::open(NodeOptions::new(dir.path()).network(options))
-        .await
-        .unwrap();
-    let db = node.database(&"demo".parse().unwrap()).await.unwrap();
-    // It dials again and again, and is not let in; others are.
-    let end = tokio::time::Instant::now() + PATIENCE;
-    while !node.network_counters().contains_key("incoming_failed") {
-        assert!(tokio::time::Instant::now() < end, "nobody was refused");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let (node, db) = open_demo(NodeOptions::new(dir.path()).network(options)).await;
+    // The removed peer keeps dialing.
+    eventually("a refused connection", async || {
+        node.network_counters().contains_key("incoming_failed")
+    })
+    .await;
     b.put("/after").await;
-    friend
-        .node
-        .dial(node.listen_addresses().first().unwrap().clone())
-        .await
-        .unwrap();
-    friend
-        .covers(db.put(&key("/friend"), "v").await.unwrap())
-        .await;
+    connect(&friend.node, &node).await;
+    friend.receive(put(&db, "/friend", "v").await).await;
     assert!(node.peers().iter().all(|peer| peer.peer != removed));
     assert_eq!(
         db.get(&key("/before")).unwrap().map(|entry| entry.dot),
@@ -328,7 +288,7 @@ async fn c01_a_peer_that_is_not_allowed_any_more_is_gone_and_what_it_wrote_stays
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn a_network_key_and_an_allow_list_let_in_whom_they_name_only() {
+async fn network_key_and_allow_list_admit_only_matching_peers() {
     let secret = || Some(NetworkKey::from_hex(&"ab".repeat(32)).unwrap());
     let a = start(NetworkOptions {
         network_key: secret(),
@@ -346,25 +306,25 @@ async fn a_network_key_and_an_allow_list_let_in_whom_they_name_only() {
         ..network()
     })
     .await;
-    let none = start(network()).await;
-    let address = a.node.listen_addresses().first().unwrap().clone();
+    let none = start(quiet_network()).await;
+    let address = a.node.listen_addresses().remove(0);
     same.connect(&a).await;
     assert!(wrong.node.dial(address.clone()).await.is_err());
     assert!(none.node.dial(address).await.is_err());
-    same.covers(a.put("/secret").await).await;
+    same.receive(a.put("/secret").await).await;
 
-    let friend = start(network()).await;
+    let friend = start(quiet_network()).await;
     let allow: BTreeSet<PeerId> = [friend.node.peer_id()].into();
     let guarded = start(NetworkOptions {
         allow: Some(allow),
         ..network()
     })
     .await;
-    let stranger = start(network()).await;
-    let address = guarded.node.listen_addresses().first().unwrap().clone();
+    let stranger = start(quiet_network()).await;
+    let address = guarded.node.listen_addresses().remove(0);
     friend.connect(&guarded).await;
     let dot = guarded.put("/guarded").await;
-    friend.covers(dot).await;
+    friend.receive(dot).await;
     drop(stranger.node.dial(address).await);
     let refused = stranger.db.wait_for(dot, Duration::from_millis(500)).await;
     assert!(refused.is_err(), "a stranger got what it must not see");
@@ -378,13 +338,13 @@ async fn a_network_key_and_an_allow_list_let_in_whom_they_name_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_retry_at_another_node_gets_the_first_outcome_and_a_read_there_sees_the_write() {
-    let (a, b) = (start(network()).await, start(network()).await);
+async fn retry_at_another_node_returns_the_first_outcome() {
+    let (a, b) = (start(quiet_network()).await, start(quiet_network()).await);
     b.connect(&a).await;
     let write = || Batch::from(Op::put(key("/k"), "1").if_absent()).request(RequestId([7; 16]));
     let dot = a.db.batch(write()).await.unwrap().dot.unwrap();
     assert_eq!(
-        b.db.get_at(&key("/k"), dot, PATIENCE)
+        b.db.get_at(&key("/k"), dot, TIMEOUT)
             .await
             .unwrap()
             .unwrap()
@@ -401,8 +361,8 @@ async fn a_retry_at_another_node_gets_the_first_outcome_and_a_read_there_sees_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a09_what_a_put_takes_every_inner_layer_carries() {
-    let (a, b) = (start(network()).await, start(network()).await);
+async fn values_of_every_size_replicate() {
+    let (a, b) = (start(quiet_network()).await, start(quiet_network()).await);
     b.connect(&a).await;
     let sizes = [
         0,
@@ -419,12 +379,9 @@ async fn a09_what_a_put_takes_every_inner_layer_carries() {
     let value = |size: usize| vec![u8::try_from(size % 251).unwrap(); size];
     let mut last = a.put("/first").await;
     for size in sizes {
-        last =
-            a.db.put(&key(&format!("/size/{size}")), value(size))
-                .await
-                .unwrap();
+        last = put(&a.db, &format!("/size/{size}"), value(size)).await;
     }
-    // As much as one batch may hold, and many small ones at once.
+    // A batch near the size limit, then many small writes.
     let whole = (0..3).fold(Batch::new(), |batch, n| {
         batch.put(key(&format!("/whole/{n}")), value(MAX_VALUE_BYTES))
     });
@@ -434,7 +391,7 @@ async fn a09_what_a_put_takes_every_inner_layer_carries() {
     for n in 0..5_000 {
         last = a.put(&format!("/small/{n}")).await.max(last);
     }
-    b.covers(last).await;
+    b.receive(last).await;
     for size in sizes {
         let there = b.db.get(&key(&format!("/size/{size}"))).unwrap().unwrap();
         assert_eq!(there.value, value(size), "{size}");
@@ -443,28 +400,27 @@ async fn a09_what_a_put_takes_every_inner_layer_carries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f02_what_has_expired_is_deleted_once_on_all_nodes() {
+async fn expired_values_are_deleted_by_exactly_one_node() {
     let mut peers = Vec::new();
     for _ in 0..3 {
         let dir = tempfile::tempdir().unwrap();
-        // The others wait ten times as long for the one whose turn it is.
+        // The others wait ten grace periods for the responsible node.
         let options = NodeOptions::new(dir.path())
             .expiry_grace(Duration::from_secs(4))
-            .network(network());
-        let node = Node::open(options).await.unwrap();
-        let db = node.database(&"demo".parse().unwrap()).await.unwrap();
+            .network(quiet_network());
+        let (node, db) = open_demo(options).await;
         peers.push(Peer { dir, node, db });
     }
     peers[1].connect(&peers[0]).await;
     peers[2].connect(&peers[0]).await;
-    // Whoever does not see all others may think that it is its turn as well.
+    // A node that does not see all others may also consider itself responsible.
     peers[2].connect(&peers[1]).await;
     for peer in &peers {
-        compared(peer, 2).await;
+        wait_synced(peer, 2).await;
     }
     let kept = peers[0].put("/kept").await;
     for (n, peer) in peers.iter().enumerate() {
-        peer.covers(kept).await;
+        peer.receive(kept).await;
         peer.db
             .batch(Op::put_for(
                 key(&format!("/{n}")),
@@ -475,19 +431,16 @@ async fn f02_what_has_expired_is_deleted_once_on_all_nodes() {
             .unwrap();
     }
     for peer in &peers {
-        for _ in 0..3_000 {
-            if peer.db.stats().unwrap().keys == 1 {
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        assert_eq!(peer.db.stats().unwrap().keys, 1);
+        eventually("the expired values to be deleted", async || {
+            peer.db.stats().unwrap().keys == 1
+        })
+        .await;
     }
-    // One tombstone for each, in the blocks that all have.
+    // One tombstone per key.
     let Peer { dir, node, db } = peers.swap_remove(0);
     let id = db.id();
     node.close().await.unwrap();
-    let store = RocksStore::open(&dir.path().join("store"), &StoreOptions::default()).unwrap();
+    let store = open_store(dir.path());
     let view = store.snapshot(&id).unwrap();
     let blocks = view.log(1).map(|entry| {
         Block::from_store(view.block(&entry.unwrap().dot).unwrap().unwrap().bytes).unwrap()

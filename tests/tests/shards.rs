@@ -2,72 +2,35 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
+use harness::embedded::{eventually, key, name};
+use harness::{env_or, resident};
 use kvdb::limits::MAX_SHARDS;
-use kvdb::{
-    Batch, Database, DatabaseName, DropError, Durability, Key, ListItem, ListOptions, Multiaddr,
-    NetworkOptions, Node, NodeOptions, OpenDatabaseError, OpenError, Prefix,
-};
+use kvdb::{Batch, DatabaseName, DropError, Node, NodeOptions, OpenDatabaseError, OpenError};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
 
-/// How long anything may take on a slow machine; nothing is measured by it.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::{buffered, open_db, put, rows, seeded, value_at};
 
-/// The directories of a node below one.
 pub(crate) fn directories(dir: &Path, count: usize) -> Vec<PathBuf> {
     (0..count).map(|at| dir.join(format!("disk{at}"))).collect()
 }
 
 pub(crate) fn options(dir: &Path, count: usize) -> NodeOptions {
     let mut all = directories(dir, count).into_iter();
-    NodeOptions::new(all.next().unwrap())
-        .directories(all)
-        .durability(Durability::Buffered)
+    buffered(all.next().unwrap()).directories(all)
 }
 
 async fn open(dir: &Path, count: usize) -> Node {
     Node::open(options(dir, count)).await.unwrap()
 }
 
-pub(crate) fn name(text: &str) -> DatabaseName {
-    text.parse().unwrap()
-}
-
-pub(crate) fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
-}
-
-/// Everything that is alive, with dots, stamps and values.
-pub(crate) fn rows(database: &Database) -> Vec<ListItem> {
-    let mut rows = Vec::new();
-    let mut options = ListOptions::new(Prefix::root());
-    loop {
-        let page = database.list(&options).unwrap();
-        rows.extend(page.items);
-        match page.next {
-            Some(next) => options.after = Some(next),
-            None => return rows,
-        }
-    }
-}
-
-/// Waits until it holds.
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = std::time::Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(std::time::Instant::now() < end, "{what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 /// A few databases have most of the data: puts, overwrites, deletes, values of all sizes.
 async fn write_skewed(node: &Node, names: &[DatabaseName], seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     for step in 0..300u64 {
-        // Thrice reduced: the first have most.
+        // Skews the choice toward the first databases.
         let at = (0..3).fold(names.len(), |below, _| random.random_range(1..=below)) - 1;
         let database = node.database(&names[at]).await.unwrap();
         let mut batch = Batch::new();
@@ -88,20 +51,11 @@ async fn write_skewed(node: &Node, names: &[DatabaseName], seed: u64) {
     }
 }
 
-fn network(bootstrap: &[Multiaddr]) -> NetworkOptions {
-    let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
-    NetworkOptions {
-        listen,
-        bootstrap: bootstrap.to_vec(),
-        ..NetworkOptions::default()
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_data_look_the_same_on_one_two_and_five_directories() {
+async fn contents_do_not_depend_on_the_number_of_directories() {
     let names: Vec<DatabaseName> = (0..20).map(|at| name(&format!("db-{at:02}"))).collect();
     let (source_dir, mut seen) = (TempDir::new().unwrap(), Vec::new());
-    let source = Node::open(options(source_dir.path(), 1).network(network(&[])))
+    let source = Node::open(options(source_dir.path(), 1).network(seeded(&[])))
         .await
         .unwrap();
     write_skewed(&source, &names, 7).await;
@@ -111,21 +65,21 @@ async fn the_same_data_look_the_same_on_one_two_and_five_directories() {
     for count in [1, 2, 5] {
         let dir = TempDir::new().unwrap();
         let node =
-            Node::open(options(dir.path(), count).network(network(&source.listen_addresses())))
+            Node::open(options(dir.path(), count).network(seeded(&source.listen_addresses())))
                 .await
                 .unwrap();
         for name in names.iter().rev() {
             node.database(name).await.unwrap();
         }
-        let figures = |node: &Node| -> Vec<_> {
+        let catalog = |node: &Node| -> Vec<_> {
             node.databases()
                 .unwrap()
                 .into_iter()
                 .map(|info| (info.name, info.id, info.keys, info.digest))
                 .collect()
         };
-        let expected = figures(&source);
-        until("the databases become equal", || figures(&node) == expected).await;
+        let expected = catalog(&source);
+        eventually("equal databases", async || catalog(&node) == expected).await;
         node.close().await.unwrap();
         let node = open(dir.path(), count).await;
         let infos = node.databases().unwrap();
@@ -145,7 +99,7 @@ async fn the_same_data_look_the_same_on_one_two_and_five_directories() {
                 rows(&database),
             ));
         }
-        // Pages of one make the same listing.
+        // Pages of one item give the same listing.
         let mut paged: Vec<DatabaseName> = Vec::new();
         while let Some(info) = node.databases_after(paged.last(), 1).unwrap().pop() {
             paged.push(info.name);
@@ -169,15 +123,10 @@ async fn the_same_data_look_the_same_on_one_two_and_five_directories() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_directory_keeps_its_layout_and_new_databases_go_to_the_least_loaded_one() {
+async fn new_databases_go_to_the_least_loaded_directory() {
     let dir = TempDir::new().unwrap();
     let node = open(dir.path(), 1).await;
-    node.database(&name("old"))
-        .await
-        .unwrap()
-        .put(&key("/a"), "1")
-        .await
-        .unwrap();
+    put(&open_db(&node, "old").await, "/a", "1").await;
     node.close().await.unwrap();
     let mut names: Vec<_> = std::fs::read_dir(dir.path().join("disk0"))
         .unwrap()
@@ -189,7 +138,7 @@ async fn one_directory_keeps_its_layout_and_new_databases_go_to_the_least_loaded
         ["identity.key", "store"],
         "nothing of several directories"
     );
-    // Another one is added: what is there stays, new ones go to the emptier one, then in turn.
+    // After adding a directory, old databases stay and new ones balance the load.
     let node = open(dir.path(), 2).await;
     for new in ["new-1", "new-2", "new-3"] {
         node.database(&name(new)).await.unwrap();
@@ -206,21 +155,12 @@ async fn one_directory_keeps_its_layout_and_new_databases_go_to_the_least_loaded
         places,
         expected.map(|(name, disk)| (name.to_owned(), disks[disk].clone()))
     );
-    assert_eq!(
-        node.database(&name("old"))
-            .await
-            .unwrap()
-            .get(&key("/a"))
-            .unwrap()
-            .unwrap()
-            .value,
-        "1"
-    );
+    assert_eq!(value_at(&open_db(&node, "old").await, "/a"), "1");
     node.close().await.unwrap();
 }
 
-/// What a failed disk looks like at the next start, and how it is taken back.
-fn break_it(disk: &Path, how: &str) {
+/// Simulates a failed disk.
+fn break_disk(disk: &Path, how: &str) {
     let store = disk.join("store");
     std::fs::rename(disk, disk.with_extension("away")).unwrap();
     match how {
@@ -241,22 +181,22 @@ fn break_it(disk: &Path, how: &str) {
     }
 }
 
-fn mend(disk: &Path) {
-    // What stood in its place, if anything.
+fn restore_disk(disk: &Path) {
+    // Removes the substitute, if any.
     drop(std::fs::remove_dir_all(disk));
     std::fs::rename(disk.with_extension("away"), disk).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_that_cannot_be_opened_takes_only_its_own_databases_away() {
+async fn failed_directory_affects_only_its_own_databases() {
     let dir = TempDir::new().unwrap();
     let disks = directories(dir.path(), 3);
     let node = open(dir.path(), 3).await;
     for at in 0..6 {
-        let database = node.database(&name(&format!("db-{at}"))).await.unwrap();
-        database.put(&key("/a"), format!("db-{at}")).await.unwrap();
+        let database = open_db(&node, &format!("db-{at}")).await;
+        put(&database, "/a", format!("db-{at}")).await;
     }
-    // A name that was dropped counts as well: its next generation is known there only.
+    // A dropped name is affected too, because its next generation is stored there.
     node.drop_database(&name("db-1")).await.unwrap();
     let before = node.databases().unwrap();
     assert_eq!(
@@ -269,7 +209,7 @@ async fn a_directory_that_cannot_be_opened_takes_only_its_own_databases_away() {
     );
     node.close().await.unwrap();
     for how in ["not mounted", "gone", "unreadable"] {
-        break_it(&disks[1], how);
+        break_disk(&disks[1], how);
         let node = open(dir.path(), 3).await;
         let status = node.status();
         assert!(
@@ -286,7 +226,7 @@ async fn a_directory_that_cannot_be_opened_takes_only_its_own_databases_away() {
                 .filter(|info| info.unavailable.is_some())
                 .count(),
             1,
-            "what is not to be had is listed, {how}"
+            "unavailable databases are listed, {how}"
         );
         for info in listed {
             let opened = node.database(&info.name).await;
@@ -300,7 +240,7 @@ async fn a_directory_that_cannot_be_opened_takes_only_its_own_databases_away() {
                 let error = node.drop_database(&info.name).await.unwrap_err();
                 assert!(matches!(error, DropError::Unavailable { .. }), "{error}");
             } else {
-                let value = opened.unwrap().get(&key("/a")).unwrap().unwrap().value;
+                let value = value_at(&opened.unwrap(), "/a");
                 assert_eq!(value, info.name.to_string());
             }
         }
@@ -309,21 +249,16 @@ async fn a_directory_that_cannot_be_opened_takes_only_its_own_databases_away() {
             matches!(dropped, OpenDatabaseError::Unavailable { .. }),
             "{dropped}"
         );
-        // New ones are made beside it.
+        // New databases go to the other directories.
         let new = format!("new-{}", how.len());
-        node.database(&name(&new))
-            .await
-            .unwrap()
-            .put(&key("/a"), new)
-            .await
-            .unwrap();
+        put(&open_db(&node, &new).await, "/a", new).await;
         node.close().await.unwrap();
         assert_eq!(
             disks[1].exists(),
             how != "gone",
-            "nothing is made in its place"
+            "no directory is created in its place"
         );
-        mend(&disks[1]);
+        restore_disk(&disks[1]);
         let node = open(dir.path(), 3).await;
         let after = node.databases().unwrap();
         assert!(
@@ -341,7 +276,7 @@ async fn a_directory_that_cannot_be_opened_takes_only_its_own_databases_away() {
         node.close().await.unwrap();
     }
     let node = open(dir.path(), 3).await;
-    node.database(&name("db-1")).await.unwrap();
+    open_db(&node, "db-1").await;
     assert_eq!(
         node.databases()
             .unwrap()
@@ -355,12 +290,12 @@ async fn a_directory_that_cannot_be_opened_takes_only_its_own_databases_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn directories_that_are_left_out_exchanged_or_given_twice_are_refused() {
+async fn missing_swapped_and_duplicate_directories_are_rejected() {
     let dir = TempDir::new().unwrap();
     let disks = directories(dir.path(), 3);
     let node = open(dir.path(), 2).await;
     for at in 0..4 {
-        node.database(&name(&format!("db-{at}"))).await.unwrap();
+        open_db(&node, &format!("db-{at}")).await;
     }
     node.close().await.unwrap();
     let error = Node::open(options(dir.path(), 1)).await.unwrap_err();
@@ -368,7 +303,7 @@ async fn directories_that_are_left_out_exchanged_or_given_twice_are_refused() {
         matches!(&error, OpenError::MissingDirectory { directory, .. } if *directory == disks[1]),
         "{error}"
     );
-    // Another disk in its place, with a store of its own.
+    // A different store at the same path.
     std::fs::rename(&disks[1], &disks[2]).unwrap();
     let other = Node::open(NodeOptions::new(&disks[1])).await.unwrap();
     other.close().await.unwrap();
@@ -377,7 +312,7 @@ async fn directories_that_are_left_out_exchanged_or_given_twice_are_refused() {
         matches!(&error, OpenError::MissingDirectory { .. }),
         "{error}"
     );
-    // The same store at another path is the same.
+    // The same store at another path is accepted.
     let node = Node::open(NodeOptions::new(&disks[0]).directories([disks[2].clone()]))
         .await
         .unwrap();
@@ -393,7 +328,7 @@ async fn directories_that_are_left_out_exchanged_or_given_twice_are_refused() {
         matches!(error, OpenError::TooManyDirectories { .. }) && error.to_string().contains("16"),
         "{error}"
     );
-    // Given up, as the message says.
+    // Deleting this file abandons the directory, as the error advises.
     std::fs::remove_file(disks[0].join("shards")).unwrap();
     let node = open(dir.path(), 1).await;
     assert_eq!(node.databases().unwrap().len(), 2);
@@ -404,26 +339,15 @@ async fn open_error(options: NodeOptions) -> OpenError {
     Node::open(options).await.unwrap_err()
 }
 
-/// Resident memory of this process in KiB.
-fn resident() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    line.and_then(|line| line.split_whitespace().next()?.parse().ok())
-        .unwrap_or(0)
-}
-
 /// `DATABASES=10000 cargo test --release --test tests many_databases -- --nocapture` measures.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_many_databases_opens_and_all_are_listed() {
-    let count: usize = std::env::var("DATABASES")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(200);
+async fn node_opens_and_lists_many_databases() {
+    let count = usize::try_from(env_or("DATABASES", 200)).unwrap();
     let dir = TempDir::new().unwrap();
     let node = open(dir.path(), 2).await;
     for at in 0..count {
-        let database = node.database(&name(&format!("db-{at:05}"))).await.unwrap();
-        database.put(&key("/a"), at.to_string()).await.unwrap();
+        let database = open_db(&node, &format!("db-{at:05}")).await;
+        put(&database, "/a", at.to_string()).await;
         database.close().await.unwrap();
     }
     node.close().await.unwrap();
@@ -435,12 +359,12 @@ async fn a_node_with_many_databases_opens_and_all_are_listed() {
     let listed = begun.elapsed();
     assert!(infos.len() == count && infos.iter().all(|info| info.keys == 1));
     assert!(infos.iter().map(|info| &info.name).is_sorted());
-    let before = resident();
+    let before = resident(std::process::id()) >> 10;
     let mut all = Vec::new();
     for info in infos.iter().take(kvdb::limits::MAX_OPEN_DATABASES) {
         all.push(node.database(&info.name).await.unwrap());
     }
-    let each = resident().saturating_sub(before) / all.len() as u64;
+    let each = (resident(std::process::id()) >> 10).saturating_sub(before) / all.len() as u64;
     println!(
         "{count} databases: opened in {opened:?}, listed in {listed:?}; {each} KiB for each of {} that are open",
         all.len()

@@ -1,9 +1,10 @@
 //! Disk use relative to the payload.
 
-use std::time::Duration;
-
-use kvdb::{Batch, CompactOptions, Durability, Key, Node, NodeOptions};
+use harness::embedded::eventually;
+use kvdb::{Batch, Key};
 use rand::{Rng as _, SeedableRng as _};
+
+use crate::support::{ALL_HISTORY, buffered, open_demo};
 
 const KEY_BYTES: usize = 32;
 const PAYLOAD_BYTES: usize = 64 << 20;
@@ -15,9 +16,7 @@ async fn compacted_store_is_at_most_130_percent_of_its_payload() {
     let mut random = rand::rngs::SmallRng::seed_from_u64(1);
     for value_bytes in [100, 4_096] {
         let dir = tempfile::tempdir().unwrap();
-        let options = NodeOptions::new(dir.path()).durability(Durability::Buffered);
-        let node = Node::open(options).await.unwrap();
-        let db = node.database(&"demo".parse().unwrap()).await.unwrap();
+        let (node, db) = open_demo(buffered(&dir)).await;
         for _ in 0..PAYLOAD_BYTES / (KEY_BYTES + value_bytes) / BATCH_KEYS {
             let batch = (0..BATCH_KEYS).fold(Batch::new(), |batch, _| {
                 let key = format!("/{:016x}/", random.next_u64());
@@ -34,16 +33,8 @@ async fn compacted_store_is_at_most_130_percent_of_its_payload() {
             percent
         };
         assert!(percent() > 130);
-        let options = CompactOptions {
-            alone: true,
-            min_age: Some(Duration::ZERO),
-            max_bytes: Some(0),
-        };
-        db.compact(&options, |_| {}).await.unwrap();
+        db.compact(&ALL_HISTORY, |_| {}).await.unwrap();
         // RocksDB deletes obsolete files in the background.
-        for attempt in (0..).take_while(|_| percent() > 130) {
-            assert!(attempt < 10);
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
+        eventually("the store to shrink", async || percent() <= 130).await;
     }
 }

@@ -4,42 +4,26 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use harness::embedded::{in_time, key};
+use harness::{TIMEOUT, resident};
 use kvdb::limits::{MAX_LIST_STREAMS, MAX_WATCHERS};
 use kvdb::{
-    Batch, Database, Dot, Durability, Key, ListItem, ListOptions, Node, NodeOptions, Prefix,
-    ReadError, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchStream,
-    WatchToken,
+    Batch, Database, Dot, Key, ListItem, ListOptions, NodeOptions, Prefix, ReadError, WatchChange,
+    WatchError, WatchEvent, WatchFrom, WatchOptions, WatchStream, WatchToken,
 };
 use tempfile::TempDir;
 
-/// Far longer than any of these waits takes.
-const BOUND: Duration = Duration::from_secs(60);
-
-fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
-}
+use crate::support::{buffered, open_db, open_demo, put};
 
 fn all() -> WatchOptions {
     WatchOptions::new(Prefix::root())
 }
 
-async fn open(dir: &TempDir) -> (Node, Database) {
-    let node = Node::open(NodeOptions::new(dir.path()).durability(Durability::Buffered))
-        .await
-        .unwrap();
-    let db = node.database(&"demo".parse().unwrap()).await.unwrap();
-    (node, db)
-}
-
 async fn next(watch: &mut WatchStream) -> WatchEvent {
-    tokio::time::timeout(BOUND, watch.next())
-        .await
-        .expect("an event")
-        .expect("no end")
-        .unwrap()
+    in_time(watch.next()).await.expect("no end").unwrap()
 }
 
-fn put(event: &WatchEvent) -> (&str, &[u8]) {
+fn as_put(event: &WatchEvent) -> (&str, &[u8]) {
     match &event.change {
         WatchChange::Put(put) => (put.key.as_str(), put.value.as_deref().unwrap()),
         other => panic!("{other:?}"),
@@ -62,7 +46,7 @@ fn list(db: &Database) -> BTreeMap<Key, Dot> {
     }
 }
 
-/// Applies events to the map until it equals the listing of a database that is not written any more.
+/// Applies events until the map equals the listing. The database must be idle.
 async fn follow(
     watch: &mut WatchStream,
     map: &mut BTreeMap<Key, Dot>,
@@ -84,32 +68,32 @@ async fn follow(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_resumes_across_a_restart_and_a_foreign_one_is_too_old() {
+async fn watch_token_resumes_after_a_restart_but_not_in_another_database() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     let mut watch = db.watch(all()).unwrap();
-    db.put(&key("/a"), "1").await.unwrap();
+    put(&db, "/a", "1").await;
     let event = next(&mut watch).await;
-    assert_eq!(put(&event), ("/a", &b"1"[..]));
+    assert_eq!(as_put(&event), ("/a", &b"1"[..]));
     let token = event.token.unwrap();
     assert_eq!(watch.token(), Some(token));
-    db.put(&key("/b"), "2").await.unwrap();
+    put(&db, "/b", "2").await;
     node.close().await.unwrap();
-    // Whether it has told of /b before the close or not: it ends with an error, never silently.
+    // With or without the event for /b, the watch ends with an error.
     loop {
-        match tokio::time::timeout(BOUND, watch.next()).await.unwrap() {
-            Some(Ok(event)) => assert_eq!(put(&event).0, "/b"),
+        match in_time(watch.next()).await {
+            Some(Ok(event)) => assert_eq!(as_put(&event).0, "/b"),
             Some(Err(WatchError::Read(ReadError::Closed))) => break,
             other => panic!("{other:?}"),
         }
     }
     assert!(watch.next().await.is_none());
 
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     let text: WatchToken = token.to_string().parse().unwrap();
     let mut watch = db.watch(all().from(WatchFrom::Token(text))).unwrap();
-    assert_eq!(put(&next(&mut watch).await), ("/b", &b"2"[..]));
-    let other = node.database(&"other".parse().unwrap()).await.unwrap();
+    assert_eq!(as_put(&next(&mut watch).await), ("/b", &b"2"[..]));
+    let other = open_db(&node, "other").await;
     let refused = other
         .watch(all().from(WatchFrom::Token(token)))
         .unwrap_err();
@@ -122,9 +106,9 @@ async fn a_token_resumes_across_a_restart_and_a_foreign_one_is_too_old() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a07_list_then_follow_has_no_gap_and_nothing_twice() {
+async fn list_then_watch_has_no_gap_or_duplicate() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     for chunk in 0..20 {
         let ops = (0..1_000).fold(Batch::new(), |batch, n| {
             batch.put(key(&format!("/s/{chunk:02}{n:03}")), "old")
@@ -144,7 +128,7 @@ async fn a07_list_then_follow_has_no_gap_and_nothing_twice() {
             }
         }
     });
-    // Given up at any point, and begun again.
+    // Watches that are dropped at any point release their slots.
     for n in 0..50 {
         let mut watch = db.watch(all().from(WatchFrom::List)).unwrap();
         for _ in 0..n {
@@ -155,7 +139,7 @@ async fn a07_list_then_follow_has_no_gap_and_nothing_twice() {
     let mut watch = db.watch(all().from(WatchFrom::List)).unwrap();
     let mut map = BTreeMap::new();
     let mut events = Vec::new();
-    // The listing goes on while there are writes; what follows it too.
+    // The writer runs during and after the listing.
     loop {
         let event = next(&mut watch).await;
         let listed = event.change == WatchChange::Listed;
@@ -189,26 +173,26 @@ async fn a07_list_then_follow_has_no_gap_and_nothing_twice() {
     let before: std::collections::BTreeSet<(Key, Dot)> = puts.clone().take(listed).collect();
     assert!(
         puts.skip(listed).all(|put| !before.contains(&put)),
-        "what was listed is not told again"
+        "a listed entry was repeated"
     );
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn g11_watchers_that_do_not_read_harm_nobody_and_find_everything_later() {
+async fn idle_watchers_use_bounded_memory_and_miss_nothing() {
     const PUTS: usize = 30_000;
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     let mut idle = Vec::new();
     for n in 0..500 {
         let mut watch = db.watch(all()).unwrap();
-        // Some have waited for an event when they stopped reading, some have never begun.
+        // Half of them have been polled once.
         if n % 2 == 0 {
             assert!(futures::poll!(watch.next()).is_pending());
         }
         idle.push(watch);
     }
-    let before = resident();
+    let before = resident(std::process::id());
     let value = vec![7; 1_000];
     for chunk in 0..PUTS / 100 {
         let ops = (0..100).fold(Batch::new(), |batch, n| {
@@ -219,8 +203,8 @@ async fn g11_watchers_that_do_not_read_harm_nobody_and_find_everything_later() {
         });
         db.batch(ops).await.unwrap();
     }
-    // A queue for each would hold 15 GB by now.
-    let grown = resident().saturating_sub(before);
+    // A queue per watcher would hold 15 GB by now.
+    let grown = resident(std::process::id()).saturating_sub(before);
     assert!(
         grown < 500 << 20,
         "500 idle watchers and {PUTS} puts took {} MiB",
@@ -235,10 +219,10 @@ async fn g11_watchers_that_do_not_read_harm_nobody_and_find_everything_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn g11_watches_that_do_not_read_their_listing_leave_listings_to_others() {
+async fn stalled_watch_listings_do_not_block_plain_listings() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
-    db.put(&key("/a"), "1").await.unwrap();
+    let (node, db) = open_demo(buffered(&dir)).await;
+    put(&db, "/a", "1").await;
     let mut unread: Vec<WatchStream> = (0..MAX_LIST_STREAMS)
         .map(|_| db.watch(all().from(WatchFrom::List)).unwrap())
         .collect();
@@ -259,26 +243,17 @@ async fn g11_watches_that_do_not_read_their_listing_leave_listings_to_others() {
             .await,
         1
     );
-    // One that has read its listing makes room for another.
+    // Finishing a listing frees its slot.
     let read = unread.last_mut().unwrap();
     while next(read).await.change != WatchChange::Listed {}
     drop(db.watch(all().from(WatchFrom::List)).unwrap());
     node.close().await.unwrap();
 }
 
-/// This process's memory.
-fn resident() -> usize {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<usize>().ok())
-        .unwrap_or(0)
-        << 10
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn watchers_are_limited_and_one_that_goes_makes_room() {
+async fn watcher_limit_is_exact_and_slots_are_reused() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     let mut open: Vec<WatchStream> = (0..MAX_WATCHERS)
         .map(|_| db.watch(all()).unwrap())
         .collect();
@@ -293,44 +268,40 @@ async fn watchers_are_limited_and_one_that_goes_makes_room() {
     assert!(refused.to_string().contains(&MAX_WATCHERS.to_string()));
     open.pop();
     let mut watch = db.watch(all()).unwrap();
-    db.put(&key("/a"), "1").await.unwrap();
-    assert_eq!(put(&next(&mut watch).await).0, "/a");
+    put(&db, "/a", "1").await;
+    assert_eq!(as_put(&next(&mut watch).await).0, "/a");
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r07_a_watcher_may_read_write_and_close_from_its_own_event() {
+async fn watcher_can_read_write_and_close_while_handling_an_event() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     let mut watch = db
         .watch(WatchOptions::new(Prefix::parse("/in").unwrap()))
         .unwrap();
-    db.put(&key("/in/0"), "0").await.unwrap();
+    put(&db, "/in/0", "0").await;
     for n in 0..100 {
         let event = next(&mut watch).await;
-        let WatchChange::Put(told) = &event.change else {
+        let WatchChange::Put(change) = &event.change else {
             panic!("{event:?}")
         };
         let entry = db
-            .get(&told.key)
+            .get(&change.key)
             .unwrap()
             .expect("at least the state of the event");
-        assert!(entry.stamp >= told.stamp);
-        db.put(&key("/out"), told.value.clone().unwrap())
-            .await
-            .unwrap();
-        db.delete(&told.key).await.unwrap();
+        assert!(entry.stamp >= change.stamp);
+        put(&db, "/out", change.value.clone().unwrap()).await;
+        db.delete(&change.key).await.unwrap();
         assert_eq!(
             next(&mut watch).await.change,
-            WatchChange::Deleted(told.key.clone())
+            WatchChange::Deleted(change.key.clone())
         );
-        db.put(&key(&format!("/in/{}", n + 1)), n.to_string())
-            .await
-            .unwrap();
+        put(&db, &format!("/in/{}", n + 1), n.to_string()).await;
     }
     next(&mut watch).await;
     db.close().await.unwrap();
-    let end = tokio::time::timeout(BOUND, watch.next()).await.unwrap();
+    let end = in_time(watch.next()).await;
     assert!(
         matches!(end, Some(Err(WatchError::Read(ReadError::Closed)))),
         "{end:?}"
@@ -343,46 +314,46 @@ async fn r07_a_watcher_may_read_write_and_close_from_its_own_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_and_token_move_on_only_below_the_prefix_and_everywhere() {
+async fn watch_filters_by_prefix_and_its_token_still_advances() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
+    let (node, db) = open_demo(buffered(&dir)).await;
     let options = WatchOptions::new(Prefix::parse("/a").unwrap()).keys_only();
     let mut watch = db.watch(options).unwrap();
-    db.put(&key("/b/1"), "x").await.unwrap();
-    db.put(&key("/a/1"), "longer").await.unwrap();
+    put(&db, "/b/1", "x").await;
+    put(&db, "/a/1", "longer").await;
     let event = next(&mut watch).await;
-    let WatchChange::Put(told) = &event.change else {
+    let WatchChange::Put(change) = &event.change else {
         panic!("{event:?}")
     };
     assert_eq!(
-        (told.key.as_str(), &told.value, told.len),
+        (change.key.as_str(), &change.value, change.len),
         ("/a/1", &None, 6)
     );
     let token = watch.token().unwrap();
-    db.put(&key("/b/2"), "x").await.unwrap();
-    // The token of a quiet prefix moves on all the same, so that it does not grow too old.
+    put(&db, "/b/2", "x").await;
+    // The token of an idle prefix still advances, so that it does not expire.
     let moved = async {
         while watch.token() == Some(token) {
             assert!(futures::poll!(watch.next()).is_pending());
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(BOUND, moved).await.unwrap();
+    in_time(moved).await;
     let resumed = WatchOptions::new(Prefix::root()).from(WatchFrom::Token(watch.token().unwrap()));
     let mut behind = db.watch(resumed).unwrap();
-    db.put(&key("/b/3"), "x").await.unwrap();
-    assert_eq!(put(&next(&mut behind).await).0, "/b/3");
+    put(&db, "/b/3", "x").await;
+    assert_eq!(as_put(&next(&mut behind).await).0, "/b/3");
     node.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r08_zero_and_absurd_values_of_reads_and_waits_have_a_meaning() {
+async fn zero_and_maximum_limits_and_timeouts_are_handled() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, db) = open(&dir).await;
-    let dot = db.put(&key("/a"), "1").await.unwrap();
-    db.put(&key("/b"), "1").await.unwrap();
+    let (node, db) = open_demo(buffered(&dir)).await;
+    let dot = put(&db, "/a", "1").await;
+    put(&db, "/b", "1").await;
     let options = ListOptions::new(Prefix::root());
-    // A page has one item at least, so that whoever asks for none goes on all the same.
+    // A page has at least one item, so that paging always makes progress.
     let page = db.list(&options.clone().limit(0)).unwrap();
     assert_eq!((page.items.len(), page.next.is_some()), (1, true));
     assert_eq!(
@@ -406,7 +377,7 @@ async fn r08_zero_and_absurd_values_of_reads_and_waits_have_a_meaning() {
         );
     }
     assert!(node.databases_after(None, 0).unwrap().is_empty());
-    // No time: an answer at once. All the time: an answer when there is one.
+    // A zero timeout fails at once, and the maximum does not overflow.
     let unknown = Dot {
         seq: u64::MAX,
         ..dot
@@ -428,7 +399,7 @@ async fn r08_zero_and_absurd_values_of_reads_and_waits_have_a_meaning() {
         db.wait_for_holders(dot, usize::MAX, Duration::MAX).await,
         Err(kvdb::HoldersError::NoNetwork)
     ));
-    // A token from the end of time.
+    // A token with the highest revision.
     let token: WatchToken = format!("{}-{dot}-0123456789abcdef", u64::MAX)
         .parse()
         .unwrap();
@@ -442,14 +413,13 @@ async fn r08_zero_and_absurd_values_of_reads_and_waits_have_a_meaning() {
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_report_expiry_without_a_tombstone() {
     let dir = TempDir::new().unwrap();
-    let options = NodeOptions::new(dir.path()).expiry_grace(100 * BOUND);
-    let node = Node::open(options).await.unwrap();
-    let db = node.database(&"demo".parse().unwrap()).await.unwrap();
+    let options = NodeOptions::new(dir.path()).expiry_grace(100 * TIMEOUT);
+    let (_node, db) = open_demo(options).await;
     let put_for = |at, ttl| db.batch(kvdb::Op::put_for(key(at), "v", ttl));
     let expiry = |at| db.get(&key(at)).unwrap().unwrap().expiry.unwrap();
-    put_for("/long", 100 * BOUND).await.unwrap();
+    put_for("/long", 100 * TIMEOUT).await.unwrap();
     let mut watch = db.watch(all().from(WatchFrom::List)).unwrap();
-    assert_eq!(put(&next(&mut watch).await).0, "/long");
+    assert_eq!(as_put(&next(&mut watch).await).0, "/long");
     assert_eq!(watch.expiry(), Some(expiry("/long")));
     assert_eq!(next(&mut watch).await.change, WatchChange::Listed);
     assert_eq!(watch.expiry(), None);

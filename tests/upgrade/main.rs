@@ -1,27 +1,20 @@
 //! Rolling upgrade: `upgrade OLD_BINARY` starts a fleet of a release and replaces one member at a time, under writes,
 //! with the `kvdb` built beside this program. `make compat` runs it.
 
-#![allow(clippy::expect_used, reason = "the check fails by panicking")]
-
-#[path = "../tests/cluster.rs"]
-#[allow(
-    dead_code,
-    unused_imports,
-    clippy::unwrap_used,
+#![allow(
+    clippy::expect_used,
     clippy::indexing_slicing,
-    reason = "shared with the tests"
+    reason = "the check fails by panicking"
 )]
-mod cluster;
-#[path = "../bench/daemons.rs"]
-#[expect(dead_code, reason = "shared with the benchmark")]
-mod daemons;
+
 mod workload;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use daemons::{Daemons, Settings, retry};
+use harness::{Fleet, program, wait_for};
+use tests::default_fleet;
 use workload::Workload;
 
 const MEMBERS: usize = 3;
@@ -34,31 +27,30 @@ fn main() -> ExitCode {
         eprintln!("usage: upgrade OLD_BINARY");
         return ExitCode::from(2);
     };
-    let mut fleet = Daemons::init(old, MEMBERS);
-    fleet.start(old);
+    let mut fleet = default_fleet(old, MEMBERS);
     let mut workloads = vec![
-        create(&fleet, "default", Settings::DEFAULT),
-        create(&fleet, "quorum", Settings::two_of(3)),
+        create(&fleet, "default", "{}"),
+        create(
+            &fleet,
+            "quorum",
+            r#"{"holders":3,"durability":"require(2)"}"#,
+        ),
     ];
-    let old_default = fleet.placement(0, "default").holders;
+    let old_default = fleet.placement(0, "default").expect("a placement")["holders"].take();
     check_stage(&fleet, &workloads, 0);
 
     for member in fleet.members() {
-        assert_eq!(
-            fleet.node(member).stop(),
-            Some(0),
-            "member {member} did not shut down cleanly"
-        );
-        fleet.spawn(member, &cluster::program());
-        fleet.node(member).wait_ready();
+        fleet[member].stop();
+        fleet[member].program = program();
+        fleet[member].start();
         if member == 0 {
-            workloads.push(create(&fleet, "mixed", Settings::DEFAULT));
+            workloads.push(create(&fleet, "mixed", "{}"));
         }
         std::thread::sleep(STAGE_TIME);
         check_stage(&fleet, &workloads, member + 1);
     }
 
-    workloads.push(create(&fleet, "upgraded", Settings::DEFAULT));
+    workloads.push(create(&fleet, "upgraded", "{}"));
     for workload in &mut workloads {
         workload.wait_for_progress();
         workload.stop();
@@ -69,19 +61,19 @@ fn main() -> ExitCode {
             .history()
             .check(&fleet, workload.database)
             .expect("no confirmed write is lost");
-        fleet.settle(workload.database);
+        fleet.wait_converged(workload.database);
     }
     // Existing databases keep their settings, and a new default applies only once all members support it.
     for (database, holders) in [
-        ("default", old_default),
-        ("quorum", 3),
-        ("mixed", old_default),
-        ("upgraded", 3),
+        ("default", &old_default),
+        ("quorum", &3.into()),
+        ("mixed", &old_default),
+        ("upgraded", &3.into()),
     ] {
-        let placement = fleet.placement(0, database);
+        let placement = fleet.placement(0, database).expect("a placement");
         assert_eq!(
-            (placement.holders, placement.durability.as_str()),
-            (holders, "require(2)"),
+            (&placement["holders"], placement["durability"].as_str()),
+            (holders, Some("require(2)")),
             "settings of {database}"
         );
     }
@@ -90,20 +82,20 @@ fn main() -> ExitCode {
 }
 
 /// Creates a database through the member that is upgraded first, and starts writing to it.
-fn create(fleet: &Daemons, database: &'static str, settings: Settings) -> Workload {
-    fleet.create(0, database, settings);
-    fleet.settle(database);
+fn create(fleet: &Fleet, database: &'static str, settings: &str) -> Workload {
+    fleet.create(database, settings);
+    fleet.wait_converged(database);
     Workload::start(fleet, database)
 }
 
 /// Every member confirms every kind of write, and serves everything that was confirmed so far.
-fn check_stage(fleet: &Daemons, workloads: &[Workload], upgraded: usize) {
+fn check_stage(fleet: &Fleet, workloads: &[Workload], upgraded: usize) {
     println!("upgrade: {upgraded} of {MEMBERS} members upgraded");
     for workload in workloads {
         workload.wait_for_progress();
         let history = workload.history();
         // A member of release 0.1.0 may serve a copy that lags.
-        retry("find all confirmed writes", || {
+        wait_for("all confirmed writes", || {
             history.check(fleet, workload.database)
         });
         println!("  {}: {history}", workload.database);

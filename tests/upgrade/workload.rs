@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use harness::{Fleet, wait_for};
 use kvdb_client::{ClientError, Condition, Database, Entry, Key, WriteOptions};
-
-use crate::daemons::{Daemons, retry};
+use tests::database_client;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(25);
 /// Rounds that each writer must complete to show that its member serves.
@@ -26,10 +26,10 @@ pub(crate) struct History {
 
 impl History {
     /// Compares the history with a listing through each member.
-    pub(crate) fn check(&self, fleet: &Daemons, database: &str) -> Result<(), String> {
+    pub(crate) fn check(&self, fleet: &Fleet, database: &str) -> Result<(), String> {
         for member in fleet.members() {
-            let client = fleet.database(member, database);
-            let listing = retry(&format!("list {database}"), || {
+            let client = database_client(&fleet[member], database);
+            let listing = wait_for(&format!("a listing of {database}"), || {
                 client.list("")?.collect::<Result<Vec<Entry>, _>>()
             });
             let entries: BTreeMap<&String, &Entry> =
@@ -137,9 +137,9 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    pub(crate) fn start(fleet: &Daemons, database: &'static str) -> Self {
+    pub(crate) fn start(fleet: &Fleet, database: &'static str) -> Self {
         let start = |member| {
-            let client = fleet.database(member, database);
+            let client = database_client(&fleet[member], database);
             let writer = Arc::new(Writer {
                 member,
                 client,
@@ -166,9 +166,9 @@ impl Workload {
             .map(|writer| writer.progress().rounds + PROGRESS_ROUNDS)
             .collect();
         for (writer, goal) in self.writers.iter().zip(goals) {
-            retry(
+            wait_for(
                 &format!(
-                    "write to {} through member {}",
+                    "writes to {} through member {}",
                     self.database, writer.member
                 ),
                 || {

@@ -1,15 +1,16 @@
 //! Compacting and dropping over HTTP and the command line.
 
+use harness::http::Response;
 use serde_json::Value;
 
-use crate::support::{Answer, Mode, TestNode, failed, in_both_modes};
+use crate::support::{Mode, TestNode, failed, in_both_modes};
 
-fn ask(node: &TestNode, method: &str, path: &str, body: &[u8]) -> Answer {
+fn ask(node: &TestNode, method: &str, path: &str, body: &[u8]) -> Response {
     node.send(method, path, &[], body)
 }
 
 #[test]
-fn a_compaction_says_how_far_it_is_and_what_it_did() {
+fn compaction_reports_progress_and_result() {
     let node = TestNode::start();
     for n in 0..300 {
         assert_eq!(
@@ -24,14 +25,14 @@ fn a_compaction_says_how_far_it_is_and_what_it_did() {
         );
     }
     let lines = |query: &str| -> Vec<Value> {
-        let answer = ask(
+        let response = ask(
             &node,
             "POST",
             &format!("/v1/databases/d/compact?{query}"),
             b"",
         );
-        assert_eq!(answer.status, 200);
-        answer
+        assert_eq!(response.status, 200);
+        response
             .body
             .split(|byte| *byte == b'\n')
             .filter(|line| !line.is_empty())
@@ -88,7 +89,7 @@ fn a_compaction_says_how_far_it_is_and_what_it_did() {
 }
 
 #[test]
-fn the_quarantine_and_the_known_peers_are_shown_and_forgotten() {
+fn quarantine_and_known_peers_can_be_listed_and_forgotten() {
     let node = TestNode::start();
     assert_eq!(
         ask(&node, "PUT", "/v1/databases/d/keys/k", b"value").status,
@@ -124,12 +125,12 @@ fn the_quarantine_and_the_known_peers_are_shown_and_forgotten() {
         ("DELETE", "known-peers?peer=x".to_owned(), 400, ""),
         ("DELETE", "known-peers".to_owned(), 400, ""),
     ] {
-        let answer = ask(&node, method, &format!("/v1/databases/d/{path}"), b"");
-        assert_eq!(answer.status, status, "{method} {path}");
+        let response = ask(&node, method, &format!("/v1/databases/d/{path}"), b"");
+        assert_eq!(response.status, status, "{method} {path}");
         assert!(
-            body.is_empty() || answer.body == body.as_bytes(),
+            body.is_empty() || response.body == body.as_bytes(),
             "{path}: {:?}",
-            answer.body
+            response.body
         );
     }
     assert_eq!(

@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::support::{TestNode, command, failed, kvdb};
 
 #[test]
-fn exit_codes_tell_absent_from_bad_from_unreachable() {
+fn exit_codes_distinguish_absent_invalid_and_unreachable() {
     let node = TestNode::start();
     assert_eq!(failed(&node.kvdb(&["get", "/none"], b"")).0, 1);
     assert_eq!(failed(&node.kvdb(&["rm", "/none"], b"")).0, 1);
@@ -83,32 +83,35 @@ fn exit_codes_tell_absent_from_bad_from_unreachable() {
     }
 }
 
-/// A port that nobody is ever given.
+/// A port that is never assigned.
 const NOBODY: &str = "http://127.0.0.1:1";
 
-/// Answers one connection with these bytes, after it has read a request.
-fn answer_once(answer: &'static [u8]) -> String {
+/// Reads one request and responds with these bytes.
+fn answer_once(response: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         let mut some = [0; 4_096];
         let _ = stream.read(&mut some).unwrap();
-        stream.write_all(answer).unwrap();
+        stream.write_all(response).unwrap();
     });
     url
 }
 
 #[test]
-fn a_write_without_an_answer_is_unknown_and_a_read_is_not() {
-    for answer in [
+fn lost_response_leaves_only_a_write_unknown() {
+    for response in [
         &b""[..],
         b"HTTP/1.1 200 OK\r\ncontent-le",
         b"HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\n{",
     ] {
-        assert_eq!(failed(&kvdb(&answer_once(answer), &["rm", "/a"], b"")).0, 4);
         assert_eq!(
-            failed(&kvdb(&answer_once(answer), &["get", "/a"], b"")).0,
+            failed(&kvdb(&answer_once(response), &["rm", "/a"], b"")).0,
+            4
+        );
+        assert_eq!(
+            failed(&kvdb(&answer_once(response), &["get", "/a"], b"")).0,
             3
         );
     }
@@ -128,11 +131,11 @@ fn a_write_without_an_answer_is_unknown_and_a_read_is_not() {
 }
 
 #[test]
-fn of_several_nodes_the_next_is_asked_when_one_fails_and_nothing_is_written_twice() {
+fn cli_fails_over_without_writing_twice() {
     let node = TestNode::start();
     let url = node.url();
     let gone = NOBODY.to_owned();
-    // One is not there, one takes the request and never answers.
+    // One server is down, and one never responds.
     for (number, first) in [gone.clone(), answer_once(b""), format!("{gone},{gone}")]
         .into_iter()
         .enumerate()
@@ -149,7 +152,7 @@ fn of_several_nodes_the_next_is_asked_when_one_fails_and_nothing_is_written_twic
         kvdb(&format!("{gone}, {url}/"), &["get", "/several/1"], b"").stdout,
         b"v"
     );
-    // An answer of the first is the answer, also when it says no.
+    // A response from the first server is final, even if it is an error.
     assert_eq!(
         failed(&kvdb(&format!("{url},{gone}"), &["get", "/none"], b"")).0,
         1
@@ -158,7 +161,7 @@ fn of_several_nodes_the_next_is_asked_when_one_fails_and_nothing_is_written_twic
         failed(&kvdb(&format!("{gone},{gone}"), &["put", "/a", "v"], b"")).0,
         3
     );
-    // What the first may have written is not taken back by the second, which was not reached.
+    // An unreachable second server does not make the first attempt "not written".
     let (code, line) = failed(&kvdb(
         &format!("{},{gone}", answer_once(b"")),
         &["put", "/a", "v"],
@@ -168,7 +171,7 @@ fn of_several_nodes_the_next_is_asked_when_one_fails_and_nothing_is_written_twic
         code == 4 && line.contains("may have been written") && line.contains("--request"),
         "{line}"
     );
-    // Nor by one that refuses: there is another value by now, or no such database.
+    // Nor does a second server that rejects the write.
     for more in [&["--if-absent"][..], &["--db", "none"]] {
         let args = [&["put", "/several/1", "v"], more].concat();
         let (code, line) = failed(&kvdb(&format!("{},{url}", answer_once(b"")), &args, b""));
@@ -181,7 +184,7 @@ fn of_several_nodes_the_next_is_asked_when_one_fails_and_nothing_is_written_twic
         failed(&kvdb(&format!("{url},localhost"), &["get", "/a"], b"")).0,
         2
     );
-    // What is meant for one node is not done on another.
+    // Commands for one node do not fail over.
     let peer = "12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA";
     for args in [
         &["compact"][..],
@@ -204,8 +207,8 @@ fn of_several_nodes_the_next_is_asked_when_one_fails_and_nothing_is_written_twic
 }
 
 #[test]
-fn a_write_that_may_exist_names_the_request_by_which_a_retry_is_safe() {
-    // As a node says it that is in no fleet.
+fn unknown_write_reports_the_request_id_for_a_retry() {
+    // The response of a standalone node.
     let problem = json!(Problem::new(Code::CommitFailed, "bad sector")).to_string();
     let url =
         serve(Router::new().fallback(move |_body: String| async move {
@@ -228,7 +231,7 @@ fn a_write_that_may_exist_names_the_request_by_which_a_retry_is_safe() {
             "{line}"
         );
     }
-    // An import has no such argument: it is repeated as it is.
+    // An import takes no request id and is simply repeated.
     let (code, line) = failed(&kvdb(
         &url,
         &["import"],
@@ -241,7 +244,7 @@ fn a_write_that_may_exist_names_the_request_by_which_a_retry_is_safe() {
 }
 
 #[test]
-fn a_closed_standard_error_stops_no_command() {
+fn closed_stderr_stops_no_command() {
     let node = TestNode::start();
     let records =
         b"{\"key\":\"/a\",\"encoding\":\"utf8\",\"value\":\"\"}\n{\"key\":\"/b\",\"encoding\":\"utf8\",\"value\":\"\"}\n";
@@ -265,7 +268,7 @@ fn a_closed_standard_error_stops_no_command() {
 }
 
 #[test]
-fn a05_a_listing_cut_short_is_told_from_a_whole_one() {
+fn truncated_listing_is_detected() {
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/x-ndjson\r\ntransfer-encoding: chunked\r\n\r\n";
     let record = "{\"key\":\"/a\",\"encoding\":\"utf8\",\"value\":\"v\"}\n";
     let chunk = |text: &str| format!("{:x}\r\n{text}\r\n", text.len());
@@ -281,9 +284,9 @@ fn a05_a_listing_cut_short_is_told_from_a_whole_one() {
             )
         ),
     ] {
-        let answer: &'static str = Box::leak(cut.into_boxed_str());
+        let response: &'static str = Box::leak(cut.into_boxed_str());
         for args in [&["ls"][..], &["ls", "--json"], &["export"]] {
-            let (code, line) = failed(&kvdb(&answer_once(answer.as_bytes()), args, b""));
+            let (code, line) = failed(&kvdb(&answer_once(response.as_bytes()), args, b""));
             assert!(
                 code == 3 && line.contains("is incomplete"),
                 "{args:?}: {line}"
@@ -293,7 +296,7 @@ fn a05_a_listing_cut_short_is_told_from_a_whole_one() {
 }
 
 #[test]
-fn databases_are_shown_whole_and_page_by_page_and_waits_name_the_holders() {
+fn cli_pages_databases_and_waits_name_the_holders() {
     let node = TestNode::start();
     let mut names = vec!["d".to_owned()];
     for n in 0..7 {
@@ -358,7 +361,7 @@ fn databases_are_shown_whole_and_page_by_page_and_waits_name_the_holders() {
         (Some(0), format!("{peer}\n"))
     );
     assert_eq!(node.kvdb(&["wait", dot], b"").status.code(), Some(0));
-    // This node has no network: nobody else will ever have it.
+    // Without a network, no other node can get the write.
     let refused = node.db("GET", &format!("wait?dot={dot}&holders=2"), b"");
     assert_eq!(
         (refused.status, refused.json()["code"].as_str()),
@@ -380,7 +383,7 @@ fn databases_are_shown_whole_and_page_by_page_and_waits_name_the_holders() {
     );
 }
 
-/// Answers all requests so, and tells where.
+/// Serves these responses and returns the URL.
 fn serve(router: Router) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
@@ -398,11 +401,11 @@ fn serve(router: Router) -> String {
     url
 }
 
-/// Imports a record into a node whose queue is full for so many requests. Tells the requests too.
+/// Imports a record into a node that rejects this many requests. Also returns the requests.
 fn import_into_full(times: usize) -> JoinHandle<(Output, Vec<Uri>)> {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let requests = Arc::clone(&seen);
-    let answer = move |uri: Uri, _body: String| async move {
+    let response = move |uri: Uri, _body: String| async move {
         let mut requests = requests.lock().unwrap();
         requests.push(uri);
         if requests.len() > times {
@@ -414,7 +417,7 @@ fn import_into_full(times: usize) -> JoinHandle<(Output, Vec<Uri>)> {
         });
         (StatusCode::TOO_MANY_REQUESTS, problem.to_string())
     };
-    let url = serve(Router::new().fallback(answer));
+    let url = serve(Router::new().fallback(response));
     std::thread::spawn(move || {
         let output = kvdb(
             &url,
@@ -427,8 +430,8 @@ fn import_into_full(times: usize) -> JoinHandle<(Output, Vec<Uri>)> {
 
 #[test]
 #[ignore = "slow"]
-fn an_import_asks_a_full_node_twenty_times_by_one_name_and_no_more() {
-    // Side by side: each waits between its attempts.
+fn import_retries_a_full_queue_twenty_times_with_one_request_id() {
+    // In parallel, because each import sleeps between attempts.
     let [in_time, too_late] = [19, 20].map(import_into_full);
     let (output, requests) = in_time.join().unwrap();
     assert!(output.status.success(), "{output:?}");

@@ -12,7 +12,7 @@ fn key(text: &str) -> Key {
 in_both_modes!(client_reads_writes_lists_and_watches);
 fn client_reads_writes_lists_and_watches(mode: Mode) {
     let node = mode.start();
-    // The first one is not there.
+    // The first server is down.
     let client = Client::new(["http://127.0.0.1:1".to_owned(), node.url()]).unwrap();
     let database = client.database(&"d".parse().unwrap());
     let (read, write) = (ReadOptions::default(), WriteOptions::default());
@@ -21,7 +21,7 @@ fn client_reads_writes_lists_and_watches(mode: Mode) {
     let bytes = [0, 0xff, b'x'];
     let told = std::thread::scope(|scope| {
         let told = scope.spawn(|| watch.next().unwrap());
-        // Until the watch has begun; it tells of the last one, or of one before.
+        // Writes until the watch has started and reports one of the puts.
         while !told.is_finished() {
             database.put(&key("/a/b"), &bytes, &write).unwrap();
             std::thread::sleep(std::time::Duration::from_millis(20));
@@ -42,7 +42,7 @@ fn client_reads_writes_lists_and_watches(mode: Mode) {
     let found = database.get(&key("/a/b"), &read).unwrap().unwrap();
     assert_eq!(found.bytes, bytes);
 
-    // A condition that does not hold is an error that says that nothing was written; the same write twice happens once.
+    // A failed condition reports that nothing was written, and a repeated request writes once.
     let absent = WriteOptions {
         condition: Some(Condition::IfAbsent),
         ..write.clone()
@@ -94,7 +94,7 @@ fn client_reads_writes_lists_and_watches(mode: Mode) {
 }
 
 #[test]
-fn a_node_that_is_not_reached_is_an_error_and_never_an_absence() {
+fn unreachable_node_is_an_error_not_a_missing_key() {
     let mut node = TestNode::start();
     let client = Client::new([node.url()]).unwrap();
     node.stop();

@@ -1,17 +1,18 @@
 //! Bad input over HTTP: each error is a problem document with its code.
 
+use harness::http::Response;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Mode, TestNode, failed, in_both_modes};
+use crate::support::{Mode, TestNode, failed, in_both_modes};
 
-fn check(answer: &Answer, status: u16, code: &str) -> Value {
-    assert_eq!(answer.status, status, "{code}: {}", answer.text());
+fn check(response: &Response, status: u16, code: &str) -> Value {
+    assert_eq!(response.status, status, "{code}: {}", response.text());
     assert_eq!(
-        answer.header("content-type"),
+        response.header("content-type"),
         Some("application/problem+json"),
         "{code}"
     );
-    let problem = answer.json();
+    let problem = response.json();
     assert_eq!(
         (problem["code"].as_str(), problem["status"].as_u64()),
         (Some(code), Some(u64::from(status))),
@@ -120,11 +121,11 @@ fn bad_requests_return_problems_and_change_nothing(mode: Mode) {
         if mode == Mode::Fleet && ["no_fleet", "dial_failed"].contains(&code) {
             continue;
         }
-        let answer = node.send(method, path, &[], body);
+        let response = node.send(method, path, &[], body);
         if method == "HEAD" {
-            assert_eq!((answer.status, answer.body.len()), (status, 0));
+            assert_eq!((response.status, response.body.len()), (status, 0));
         } else {
-            check(&answer, status, code);
+            check(&response, status, code);
         }
     }
     for (name, value) in [
@@ -133,8 +134,8 @@ fn bad_requests_return_problems_and_change_nothing(mode: Mode) {
         ("if-unmodified-since", "*"),
     ] {
         for method in ["PUT", "DELETE"] {
-            let answer = node.send(method, "/v1/databases/d/keys/a", &[(name, value)], b"");
-            check(&answer, 501, "condition_unsupported");
+            let response = node.send(method, "/v1/databases/d/keys/a", &[(name, value)], b"");
+            check(&response, 501, "condition_unsupported");
         }
     }
     let form = node.send(
@@ -217,7 +218,7 @@ fn error_reaches_a_client_sending_a_long_body(mode: Mode) {
 }
 
 #[test]
-fn x10_tokens_scopes_hosts_and_origins() {
+fn tokens_scopes_hosts_and_origins_are_enforced() {
     let open = TestNode::start();
     check(
         &open.send("GET", "/v1/status", &[("host", "evil.example")], b""),
@@ -290,7 +291,7 @@ fn x10_tokens_scopes_hosts_and_origins() {
 }
 
 #[test]
-fn metrics_status_and_health_tell_what_happened() {
+fn metrics_status_and_health_reflect_requests() {
     let node = TestNode::start();
     node.db("PUT", "keys/a", b"v");
     node.db("GET", "keys/none", b"");

@@ -2,14 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Answer, TestNode, holder_and_other, until};
+use harness::http::Response;
+
+use crate::support::{TestNode, holder_and_other, until};
 
 #[test]
-fn a_database_that_is_there_otherwise_is_not_taken_for_what_was_asked_for() {
+fn create_with_different_settings_is_a_conflict() {
     let fleet = TestNode::fleet(1);
     let make = |settings: &str| fleet[0].send("PUT", "/v1/databases/new", &[], settings.as_bytes());
     let local = r#"{"durability": "local"}"#;
-    until(|| make(local), |answer| answer.status < 300);
+    until(|| make(local), |response| response.status < 300);
     for (settings, status) in [
         (local, 200),
         ("", 200),
@@ -17,27 +19,26 @@ fn a_database_that_is_there_otherwise_is_not_taken_for_what_was_asked_for() {
         (r#"{"durability": "require(1)"}"#, 409),
         (r#"{"holders": 1, "durability": "prefer(1)"}"#, 409),
     ] {
-        let answer = make(settings);
-        assert_eq!(answer.status, status, "{settings}: {}", answer.text());
+        let response = make(settings);
+        assert_eq!(response.status, status, "{settings}: {}", response.text());
         if status == 409 {
-            assert_eq!(answer.json()["code"], "database_exists");
+            assert_eq!(response.json()["code"], "database_exists");
             assert!(
-                answer.text().contains("durability local, not "),
-                "{}",
-                answer.text()
+                response.text().contains("durability local, not "),
+                "{response:?}"
             );
         }
     }
 }
 
 #[test]
-fn the_durability_of_a_database_is_changed_while_it_is_in_use() {
+fn durability_can_be_changed_online() {
     let fleet = TestNode::fleet(1);
     let change = |word: &str| {
         let body = format!("{{\"durability\": \"{word}\"}}");
         fleet[0].send("PATCH", "/v1/databases/d", &[], body.as_bytes())
     };
-    until(|| change("local"), |answer| answer.status == 200);
+    until(|| change("local"), |response| response.status == 200);
     for (word, status) in [
         ("require(2)", 400),
         ("sync", 400),
@@ -79,7 +80,7 @@ fn the_durability_of_a_database_is_changed_while_it_is_in_use() {
 }
 
 #[test]
-fn a_read_waits_for_a_holder_as_long_as_it_says() {
+fn read_honors_its_deadline() {
     let [mut holder, node] = holder_and_other();
     assert_eq!(
         node.db("GET", "keys/a?deadline_ms=60001", b"").json()["code"],
@@ -95,7 +96,7 @@ fn a_read_waits_for_a_holder_as_long_as_it_says() {
             "{read}: {}",
             late.text()
         );
-        // The node's own is 30 s.
+        // The node's default deadline is 30 s.
         assert!(
             began.elapsed() < Duration::from_secs(15),
             "{read}: {:?}",
@@ -105,13 +106,13 @@ fn a_read_waits_for_a_holder_as_long_as_it_says() {
 }
 
 #[test]
-fn a_read_at_a_member_that_holds_nothing_waits_for_a_write_as_long_as_it_says() {
+fn forwarded_read_at_a_dot_honors_its_wait() {
     let [holder, node] = holder_and_other();
     let holder = holder.node().peer_id().to_string();
     let holder = holder.as_str();
     let put = until(
         || node.db("PUT", "keys/a", b"v"),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
     let dot = put.json()["dot"].as_str().unwrap().to_owned();
     let read = node.db("GET", &format!("keys/a?at={dot}"), b"");
@@ -133,10 +134,9 @@ fn a_read_at_a_member_that_holds_nothing_waits_for_a_write_as_long_as_it_says() 
     assert_eq!(
         (late.status, late.json()["code"].as_str()),
         (503, Some("not_covered")),
-        "{}",
-        late.text()
+        "{late:?}"
     );
-    // The 30 s of the fleet's deadline are for reaching a holder.
+    // The fleet's deadline of 30 s applies only to reaching a holder.
     assert!(
         began.elapsed() < Duration::from_secs(15),
         "{:?}",
@@ -145,11 +145,11 @@ fn a_read_at_a_member_that_holds_nothing_waits_for_a_write_as_long_as_it_says() 
 }
 
 #[test]
-fn metrics_tell_of_members_claims_and_writes() {
+fn metrics_count_members_claims_and_writes() {
     let fleet = TestNode::fleet(1);
     until(
         || fleet[0].db("PUT", "keys/a?durability=require(1)", b"v"),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
     let lines = [
         "kvdb_fleet_members 1",
@@ -163,10 +163,10 @@ fn metrics_tell_of_members_claims_and_writes() {
         "kvdb_fleet_refused_records_total 0",
         "kvdb_fleet_writes_total{outcome=\"confirmed\"} 1",
     ];
-    let has_all = |answer: &Answer| {
+    let has_all = |response: &Response| {
         lines
             .iter()
-            .all(|line| answer.text().lines().any(|other| other == *line))
+            .all(|line| response.text().lines().any(|other| other == *line))
     };
     until(|| fleet[0].send("GET", "/metrics", &[], b""), has_all);
 }
@@ -174,8 +174,8 @@ fn metrics_tell_of_members_claims_and_writes() {
 #[test]
 fn heartbeats_of_other_members_are_counted() {
     let fleet = TestNode::fleet(2);
-    let heard = |answer: &Answer| {
-        let text = answer.text();
+    let heard = |response: &Response| {
+        let text = response.text();
         let count = text
             .lines()
             .find_map(|line| line.strip_prefix("kvdb_fleet_heartbeats_total{worth=\"counted\"} "));
@@ -185,12 +185,12 @@ fn heartbeats_of_other_members_are_counted() {
 }
 
 #[test]
-fn the_placement_of_all_databases_is_told_page_by_page() {
+fn placement_list_is_paged() {
     let fleet = TestNode::fleet(1);
     for name in ["a", "d", "e"] {
         until(
             || fleet[0].send("PUT", &format!("/v1/databases/{name}"), &[], b""),
-            |answer| answer.status < 300,
+            |response| response.status < 300,
         );
     }
     for (query, names, next) in [
@@ -220,7 +220,7 @@ fn members_on_one_host_get_distinct_names_that_replace_peer_ids() {
     let fleet = TestNode::fleet(2);
     let get = |path| fleet[0].send("GET", path, &[], b"");
     let all_named =
-        |answer: &Answer| (0..2).all(|n| answer.json()["members"][n]["name"].is_string());
+        |response: &Response| (0..2).all(|n| response.json()["members"][n]["name"].is_string());
     let listed = until(|| get("/v1/fleet/members"), all_named).json();
     let drain = |name: &str| {
         let body = format!(r#"{{"peer_id": "{name}", "draining": false}}"#);
@@ -229,12 +229,12 @@ fn members_on_one_host_get_distinct_names_that_replace_peer_ids() {
     for member in listed["members"].as_array().unwrap() {
         let name = member["name"].as_str().unwrap();
         let peer = member["peer_id"].as_str().unwrap();
-        let drained = until(|| drain(name), |answer| answer.status != 503);
+        let drained = until(|| drain(name), |response| response.status != 503);
         assert_eq!(drained.json()["peer_id"], peer);
         let ambiguous = drain(name.split_once('~').unwrap().0);
         assert!(ambiguous.status == 400 && ambiguous.text().contains(name));
     }
-    let placed = |answer: &Answer| answer.json()["claims"][0].is_object();
+    let placed = |response: &Response| response.json()["claims"][0].is_object();
     let placement = until(|| get("/v1/fleet/placement/d"), placed).json();
     let claim = &placement["claims"][0];
     assert_eq!(
@@ -248,13 +248,13 @@ fn members_on_one_host_get_distinct_names_that_replace_peer_ids() {
 fn peers_name_the_fleet_databases_that_they_replicate() {
     let fleet = TestNode::fleet(2);
     let create = || fleet[0].send("PUT", "/v1/databases/both", &[], br#"{"holders": 2}"#);
-    let id = until(create, |answer| answer.status < 300).json()["id"].clone();
-    let shared = |answer: &Answer| {
-        let document = answer.json();
+    let id = until(create, |response| response.status < 300).json()["id"].clone();
+    let shared = |response: &Response| {
+        let document = response.json();
         let databases = document["peers"][0]["databases"].as_array()?;
         databases.iter().find(|one| one["id"] == id).cloned()
     };
     let peers = || fleet[0].send("GET", "/v1/peers", &[], b"");
-    let listed = until(peers, |answer| shared(answer).is_some());
+    let listed = until(peers, |response| shared(response).is_some());
     assert_eq!(shared(&listed).unwrap()["name"], "both");
 }

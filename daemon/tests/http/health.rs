@@ -9,7 +9,7 @@ const LISTEN: &str = "listen = ['/ip4/127.0.0.1/tcp/0']";
 
 fn health_when(url: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let ask = || send(url, "GET", "/v1/health", &[], b"");
-    until(ask, |answer| wanted(&answer.json())).json()
+    until(ask, |response| wanted(&response.json())).json()
 }
 
 /// Waits for a condition, checks that the metrics and the CLI report it, and returns its message.
@@ -84,10 +84,13 @@ fn buffered_write_of_the_peer_is_not_lag() {
     seed.db("PUT", "keys/a", b"v");
     until(
         || node.db("GET", "keys/a", b""),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
-    std::thread::sleep(2 * kvdb::limits::HEALTH_INTERVAL);
-    assert_eq!(node.node().health().peers[0].ahead_blocks, 0);
+    // A report that lists a later peer was sampled after the write.
+    let _later = seeded_by(&node, "");
+    let peers = until(|| node.node().health().peers, |peers| peers.len() == 2);
+    let author = peers.iter().find(|peer| peer.peer == seed.node().peer_id());
+    assert_eq!(author.unwrap().ahead_blocks, 0);
 }
 
 #[test]

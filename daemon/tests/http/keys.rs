@@ -1,11 +1,11 @@
-//! Keys and values, byte by byte, on every way in and out.
+//! Keys and values stay byte-exact through every interface.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
-use crate::support::{Mode, TestNode, failed, in_both_modes};
+use crate::support::{Mode, TestNode, failed, in_both_modes, written};
 
-/// Text and bytes that are easily damaged.
+/// Text and bytes that are easily mangled.
 const VALUES: [&[u8]; 5] = [
     b"",
     b"text \xc3\xa9 \"\\\n",
@@ -156,7 +156,7 @@ fn export_keeps_expiry_and_siblings(mode: Mode) {
     let node = mode.start();
     node.kvdb(&["put", "/soon", "1", "--ttl", "1ms"], b"");
     node.kvdb(&["put", "/later", "2", "--ttl", "7d"], b"");
-    // Two writers that had not seen each other: one names what it has seen, which is nothing.
+    // An empty `seen` list creates a sibling.
     node.kvdb(&["put", "/both", "a"], b"");
     let nothing = format!("{}-1", "0".repeat(32));
     node.kvdb(&["put", "/both", "b", "--seen", &nothing], b"");
@@ -184,7 +184,7 @@ fn export_keeps_expiry_and_siblings(mode: Mode) {
     assert!(later["siblings"][0]["expires_ms"].is_u64(), "{later}");
     let fresh = TestNode::start();
     for _ in 0..2 {
-        // Repeated, it replaces what the first time has made.
+        // A repeated import replaces the first.
         assert!(fresh.kvdb(&["import"], &siblings).status.success());
         let there = fresh.db("GET", "siblings?key=/both", b"").json();
         let there: Vec<_> = there["siblings"]
@@ -209,7 +209,7 @@ fn export_keeps_expiry_and_siblings(mode: Mode) {
             && !again.contains("\"/soon\""),
         "{again}"
     );
-    // What has expired since it was exported is not imported.
+    // Values that expired after the export are skipped.
     let expired = br#"{"key":"/gone","encoding":"utf8","value":"x","expires_ms":1}"#;
     assert!(other.kvdb(&["import"], expired).status.success());
     assert_eq!(other.kvdb(&["get", "/gone"], b"").status.code(), Some(1));
@@ -276,7 +276,7 @@ fn size_limits_are_enforced_and_named(mode: Mode) {
         );
         assert_eq!(node.db("GET", &format!("keys?key={key}"), b"").body, b"v");
     }
-    // The last is as long as the head of a request may nearly be.
+    // The last nearly reaches the size limit of a request head.
     for length in [1024, 4096, 65_000] {
         let key = "k".repeat(length);
         let long = node.db("PUT", &format!("keys/{key}"), b"v");
@@ -289,7 +289,7 @@ fn size_limits_are_enforced_and_named(mode: Mode) {
         let (code, line) = failed(&node.kvdb(&["put", &key, "v"], b""));
         assert!(code == 2 && line.contains("1024"), "{line}");
     }
-    // A request line of this length is refused before there is a request.
+    // The HTTP server rejects this request line before routing.
     assert!(matches!(
         node.db("PUT", &format!("keys/{}", "k".repeat(65_536)), b"v")
             .status,
@@ -417,7 +417,7 @@ fn special_characters_in_keys_round_trip(mode: Mode) {
         );
         assert_eq!(node.list("").0.len(), 0);
     }
-    // Sent as they are, these mean what they say: nothing is cleaned, collapsed or redirected.
+    // Raw paths are not cleaned, collapsed or redirected.
     for (sent, normal) in [
         ("a+b", "/a+b"),
         ("a;b", "/a;b"),
@@ -504,11 +504,11 @@ fn writes_and_waits_report_their_outcome(mode: Mode) {
         .json();
     assert_eq!(batch["ops"], json!(["put", "deleted"]));
     assert_eq!(
-        node.db("DELETE", "keys/b", b"").written(),
+        written(&node.db("DELETE", "keys/b", b"")),
         json!({ "dot": null, "op": "absent" })
     );
     assert_eq!(
-        node.db("POST", "batch", b"{\"ops\":[]}").written(),
+        written(&node.db("POST", "batch", b"{\"ops\":[]}")),
         json!({ "dot": null, "ops": [] })
     );
     let digest = node.send("GET", "/v1/databases/d", &[], b"").json()["digest"].clone();

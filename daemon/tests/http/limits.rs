@@ -1,15 +1,16 @@
-//! What a request may say: at each limit and one above.
+//! Request parameters at and above each limit.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use daemon::limits::BODY_TIMEOUT;
+use harness::http::Response;
 use serde_json::json;
 
-use crate::support::{Answer, Mode, TestNode, in_both_modes};
+use crate::support::{Mode, TestNode, in_both_modes};
 
-fn detail(answer: &Answer) -> String {
-    answer.json()["detail"]
+fn detail(response: &Response) -> String {
+    response.json()["detail"]
         .as_str()
         .unwrap_or_default()
         .to_owned()
@@ -20,7 +21,7 @@ fn numeric_parameters_have_exact_bounds(mode: Mode) {
     let node = mode.start();
     let put = node.db("PUT", "keys/k", b"v");
     let dot = put.json()["dot"].as_str().unwrap().to_owned();
-    // A wait that is over at once, since the dot is there.
+    // The dot exists, so the wait returns at once.
     let wait = |name: &str| format!("/v1/databases/d/wait?dot={dot}&{name}=");
     let read = format!("/v1/databases/d/keys/k?at={dot}&wait=");
     for (method, path, low, high) in [
@@ -42,51 +43,56 @@ fn numeric_parameters_have_exact_bounds(mode: Mode) {
     ] {
         let send = |number: i128| node.send(method, &format!("{path}{number}"), &[], b"v");
         for good in [low, high] {
-            let answer = send(good.into());
-            assert_eq!(answer.status, 200, "{path}{good}: {}", answer.text());
+            let response = send(good.into());
+            assert_eq!(response.status, 200, "{path}{good}: {}", response.text());
         }
         for bad in [i128::from(low) - 1, i128::from(high) + 1] {
-            let answer = send(bad);
+            let response = send(bad);
             assert_eq!(
-                (answer.status, answer.json()["code"].as_str()),
+                (response.status, response.json()["code"].as_str()),
                 (400, Some("bad_request")),
                 "{path}{bad}"
             );
             assert!(
-                detail(&answer).contains(&format!("from {low} to {high}")),
+                detail(&response).contains(&format!("from {low} to {high}")),
                 "{path}{bad}: {}",
-                detail(&answer)
+                detail(&response)
             );
         }
     }
-    // A node without others: nobody to wait for, but the number itself is judged first.
+    // The number is validated before the missing network matters.
     for (holders, good) in [(0, false), (1, true), (512, true), (513, false)] {
-        let answer = node.send(
+        let response = node.send(
             "GET",
             &format!("{}{holders}&timeout_ms=0", wait("holders")),
             &[],
             b"",
         );
         assert_eq!(
-            detail(&answer).contains("from 1 to 512"),
+            detail(&response).contains("from 1 to 512"),
             !good,
             "{holders}: {}",
-            answer.text()
+            response.text()
         );
-        assert_eq!(answer.status == 400, !good, "{holders}: {}", answer.text());
+        assert_eq!(
+            response.status == 400,
+            !good,
+            "{holders}: {}",
+            response.text()
+        );
     }
-    // Backups that are kept: nothing is backed up to a place that is not absolute, but the number is judged before it.
+    // `keep` is validated before the relative path is rejected.
     for (keep, good) in [(0, false), (1, true), (10_000, true), (10_001, false)] {
-        let answer = node.send("POST", &format!("/v1/backup?to=here&keep={keep}"), &[], b"");
+        let response = node.send("POST", &format!("/v1/backup?to=here&keep={keep}"), &[], b"");
         let says = if good {
             "absolute path"
         } else {
             "from 1 to 10000"
         };
         assert!(
-            answer.status == 400 && detail(&answer).contains(says),
+            response.status == 400 && detail(&response).contains(says),
             "{keep}: {}",
-            answer.text()
+            response.text()
         );
     }
 }
@@ -94,7 +100,7 @@ fn numeric_parameters_have_exact_bounds(mode: Mode) {
 in_both_modes!(request_lengths_have_exact_bounds);
 fn request_lengths_have_exact_bounds(mode: Mode) {
     let node = mode.start();
-    // The query: what is asked for does not matter, only how long it is said.
+    // Only the length of the query matters.
     let query = |bytes: usize| {
         let key = format!("key=%2F{}", "k".repeat(100));
         let rest = "+".repeat(bytes - key.len() - "&after=".len());
@@ -116,7 +122,7 @@ fn request_lengths_have_exact_bounds(mode: Mode) {
         "{}",
         detail(&long)
     );
-    // A batch, filled up with blanks.
+    // A batch padded with spaces.
     let batch = |bytes: usize| {
         let text = json!({ "ops": [{ "put": "/k", "value": "v" }] }).to_string();
         node.db(
@@ -158,10 +164,10 @@ fn request_lengths_have_exact_bounds(mode: Mode) {
 
 #[test]
 #[ignore = "slow"]
-fn a_client_that_does_not_finish_its_head_or_its_body_or_asks_nothing_more_is_cut_off() {
+fn incomplete_requests_and_idle_connections_time_out() {
     let node = TestNode::start();
     let url = node.url();
-    // All at once, since the server waits for half a minute, and for a whole one for a body.
+    // In parallel, because the timeouts are 30 s, and 60 s for a body.
     let clients = [
         ("GET /healthz HTTP/1.1\r\nhost: local", ""),
         (
@@ -173,18 +179,18 @@ fn a_client_that_does_not_finish_its_head_or_its_body_or_asks_nothing_more_is_cu
             "HTTP/1.1 408 ",
         ),
     ];
-    let clients = clients.map(|(said, answer)| {
+    let clients = clients.map(|(said, response)| {
         let mut client = TcpStream::connect(url.strip_prefix("http://").unwrap()).unwrap();
         client.set_read_timeout(Some(2 * BODY_TIMEOUT)).unwrap();
         client.write_all(said.as_bytes()).unwrap();
-        (client, answer)
+        (client, response)
     });
-    for (mut client, answer) in clients {
+    for (mut client, response) in clients {
         let mut heard = String::new();
         client
             .read_to_string(&mut heard)
             .expect("the server closes the connection");
-        assert!(heard.starts_with(answer), "{heard}");
+        assert!(heard.starts_with(response), "{heard}");
     }
     assert_eq!(
         node.db("GET", "keys/k", b"").status,

@@ -1,8 +1,9 @@
 //! Listings against a naive reference.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use harness::{Fleet, http, resident, scale, wait_for, wait_ok};
 use serde_json::{Value, json};
 
 use crate::support::{Mode, TestNode, in_both_modes};
@@ -25,7 +26,7 @@ fn fill(node: &TestNode, keys: &[String]) {
     }
 }
 
-/// What a record names: a key, or a prefix with a slash after it.
+/// A record's key, or its prefix with a trailing slash.
 fn name(record: &Value) -> String {
     let prefix = || format!("{}/", record["prefix"].as_str().unwrap());
     record["key"].as_str().map_or_else(prefix, str::to_owned)
@@ -226,7 +227,7 @@ fn disconnect_frees_the_listing_slot(mode: Mode) {
         .status,
         200
     );
-    // More clients than there are places for listings, each gone after the first bytes: their places come back.
+    // More clients than listing slots disconnect early. Their slots must be freed.
     for _ in 0..200 {
         let mut stream =
             std::net::TcpStream::connect(node.url().strip_prefix("http://").unwrap()).unwrap();
@@ -236,16 +237,13 @@ fn disconnect_frees_the_listing_slot(mode: Mode) {
         let mut some = [0; 16];
         stream.read_exact(&mut some).unwrap();
     }
-    let mut tries = 0;
-    while node.db("GET", "list?limit=1", b"").status == 429 {
-        tries += 1;
-        assert!(tries < 1_000, "the places never came back");
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
+    wait_for("a free slot", || {
+        node.db("GET", "list?limit=1", b"").status != 429
+    });
     assert_eq!(node.list("prefix=/big").0.len(), 64);
 }
 
-/// What the patterns of a case stand for.
+/// A naive matcher for a case's patterns.
 type Naive = fn(&str) -> bool;
 
 in_both_modes!(regular_expressions_match_a_reference);
@@ -310,10 +308,10 @@ fn regular_expressions_match_a_reference(mode: Mode) {
         );
     }
     let refused = |query: &str| {
-        let answer = node.db("GET", &format!("list?{query}"), b"");
-        let problem = answer.json();
+        let response = node.db("GET", &format!("list?{query}"), b"");
+        let problem = response.json();
         assert_eq!(
-            (answer.status, problem["code"].as_str()),
+            (response.status, problem["code"].as_str()),
             (400, Some("bad_pattern")),
             "{query}"
         );
@@ -333,29 +331,23 @@ fn regular_expressions_match_a_reference(mode: Mode) {
 }
 
 #[test]
-fn a01_r15_a_reader_of_one_key_at_a_time_gets_every_key_of_its_moment() {
-    use std::io::{BufRead as _, BufReader, Write as _};
+fn slow_listing_is_a_complete_snapshot() {
+    use std::io::{BufRead as _, BufReader};
     let node = TestNode::start();
     let keys: Vec<String> = (0..60_000).map(|n| format!("/slow/{n:06}")).collect();
     fill(&node, &keys);
-    let url = node.url();
-    let mut stream = std::net::TcpStream::connect(url.strip_prefix("http://").unwrap()).unwrap();
-    stream
-        .write_all(b"GET /v1/databases/d/list?prefix=/slow HTTP/1.0\r\nhost: localhost\r\n\r\n")
-        .unwrap();
+    let stream = http::stream(&node.url(), "/v1/databases/d/list?prefix=/slow", "").unwrap();
     let mut lines = BufReader::with_capacity(256, stream)
         .lines()
         .map(Result::unwrap)
         .skip_while(|line| !line.is_empty())
         .skip(1);
     let mut found = Vec::new();
-    // In full: one key a second for five minutes.
-    let full = std::env::var_os("KVDB_TEST_FULL").is_some();
-    let (slow, pause) = if full {
-        (300, Duration::from_secs(1))
-    } else {
-        (40, Duration::from_millis(20))
-    };
+    // A full run reads one key per second for five minutes.
+    let (slow, pause) = scale(
+        (40, Duration::from_millis(20)),
+        (300, Duration::from_secs(1)),
+    );
     for (round, gone) in keys.chunks(keys.len() / slow).enumerate() {
         let line = lines.next().unwrap();
         found.push(
@@ -364,7 +356,7 @@ fn a01_r15_a_reader_of_one_key_at_a_time_gets_every_key_of_its_moment() {
                 .unwrap()
                 .to_owned(),
         );
-        // The node writes, deletes and lists for others meanwhile.
+        // The node serves other requests meanwhile.
         let ops: Vec<Value> = gone.iter().map(|key| json!({ "delete": key })).collect();
         assert_eq!(
             node.db(
@@ -395,104 +387,64 @@ fn a01_r15_a_reader_of_one_key_at_a_time_gets_every_key_of_its_moment() {
 
 in_both_modes!(stalled_listings_block_no_writer_and_complete);
 fn stalled_listings_block_no_writer_and_complete(mode: Mode) {
-    use std::io::{Read as _, Write as _};
-    let node = mode.start();
-    // In full: two million keys of 1 KB.
-    let full = std::env::var_os("KVDB_TEST_FULL").is_some();
-    let parts = if full { 4_000 } else { 4 };
+    use std::io::Read as _;
+    // Separate processes, so that other tests do not count toward their memory.
+    let program = env!("CARGO_BIN_EXE_kvdb");
+    let mut nodes = vec![harness::Node::new(program)];
+    if mode == Mode::Fleet {
+        let mut fleet = Fleet::new(program, 2)
+            .with("KVDB_FLEET_HOLDERS", "1")
+            .with("KVDB_FLEET_DEAD_MS", "300000");
+        fleet.start();
+        let holder = fleet.wait_converged("default")[0];
+        nodes = fleet.nodes;
+        nodes.swap(1, holder);
+    } else {
+        nodes[0].start();
+    }
+    let (node, path) = (&nodes[0], "/v1/databases/default");
+    // 16 MB, or 2 GB in full.
+    let parts = scale(32, 4_000);
     for part in 0..parts {
         let put = |n| json!({"put": format!("/big/{part:04}/{n:03}"), "value": "x".repeat(1_000)});
-        let ops: Vec<Value> = (0..500).map(put).collect();
-        assert_eq!(
-            node.db(
-                "POST",
-                "batch?durability=buffered",
-                json!({ "ops": ops }).to_string().as_bytes()
-            )
-            .status,
-            200
-        );
+        let batch = json!({ "ops": (0..500).map(put).collect::<Vec<_>>() }).to_string();
+        wait_ok("a batch", || {
+            node.request("POST", &format!("{path}/batch?durability=buffered"), &batch)
+        });
     }
-    let times = |writes: usize| -> Vec<Duration> {
-        let write = |n: usize| {
-            let start = Instant::now();
-            assert_eq!(node.db("PUT", &format!("keys/new/{n}"), b"v").status, 200);
-            let time = start.elapsed();
-            if full {
-                // About a hundred a second.
-                std::thread::sleep(Duration::from_millis(10).saturating_sub(time));
-            }
-            time
-        };
-        let mut times: Vec<Duration> = (0..writes).map(write).collect();
-        times.sort();
-        times
+    let memory = || nodes.iter().map(|node| resident(node.pid())).sum::<u64>() >> 20;
+    let write = |count| {
+        for n in 0..count {
+            let put = node.request("PUT", &format!("{path}/keys/new/{n}"), "v");
+            assert_eq!(put.unwrap().status, 200);
+        }
     };
-    let calm = times(100);
-    let before = resident();
-    let address = node.url().strip_prefix("http://").unwrap().to_owned();
-    let mut readers: Vec<std::net::TcpStream> = (0..20)
-        .map(|n| {
-            let mut stream = std::net::TcpStream::connect(&address).unwrap();
-            let query = if n % 2 == 0 { "" } else { "&keys_only=true" };
-            let request =
-                format!("GET /v1/databases/d/list?prefix=/big{query} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
-            stream.write_all(request.as_bytes()).unwrap();
-            stream.read_exact(&mut [0; 16]).unwrap();
-            stream
-        })
-        .collect();
-    // Nobody reads.
-    let beside = times(100);
-    let wanted = format!("{{\"end\":{{\"count\":{},\"next\":null}}}}", parts * 500);
-    std::thread::scope(|scope| {
-        let drains: Vec<_> = readers
-            .iter_mut()
-            .map(|reader| scope.spawn(|| last_bytes(reader)))
-            .collect();
-        // All read at once.
-        let reading = times(if full { 1_000 } else { 10 });
-        let grown = resident().saturating_sub(before) >> 20;
-        let p99 = |times: &[Duration]| times[times.len() * 99 / 100];
-        println!(
-            "put p99 {:?} alone, {:?} beside 20 listings, {:?} while they are read; {grown} MiB more",
-            p99(&calm),
-            p99(&beside),
-            p99(&reading)
+    let before = memory();
+    let open = |n: usize| {
+        let list = format!("{path}/list?prefix=/big&keys_only={}", n % 2 == 1);
+        let mut stream = http::stream(&node.url(), &list, "").unwrap();
+        stream.read_exact(&mut [0; 16]).unwrap();
+        stream
+    };
+    let end = format!("{{\"end\":{{\"count\":{},\"next\":null}}}}", parts * 500);
+    let finish = |stream| {
+        assert!(
+            http::tail(stream).contains(&end),
+            "the listing is incomplete"
         );
-        // Other tests of this process take memory too, unless this one runs by itself.
-        assert!(!full || grown <= 256, "{grown} MiB");
-        for drain in drains {
-            let last = drain.join().unwrap();
-            assert!(last.contains(&wanted), "{last}");
+    };
+    let stalled: Vec<_> = (0..20).map(open).collect();
+    write(100);
+    // In the time that this listing takes, the stalled ones could have buffered their results.
+    finish(open(0));
+    let mut peak = memory();
+    std::thread::scope(|scope| {
+        for stream in stalled {
+            scope.spawn(|| finish(stream));
         }
+        write(scale(10, 1_000));
+        peak = peak.max(memory());
     });
-}
-
-/// Reads to the end and returns what was last.
-fn last_bytes(reader: &mut std::net::TcpStream) -> String {
-    use std::io::Read as _;
-    let (mut last, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
-    loop {
-        let read = reader.read(&mut buffer).unwrap();
-        if read == 0 {
-            return String::from_utf8_lossy(&last).into_owned();
-        }
-        last.extend_from_slice(&buffer[..read]);
-        last.drain(..last.len().saturating_sub(200));
-    }
-}
-
-/// Memory of this process, in bytes.
-fn resident() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))
-        .unwrap_or("0");
-    line.split_whitespace()
-        .next()
-        .and_then(|number| number.parse::<u64>().ok())
-        .unwrap_or(0)
-        << 10
+    let grown = peak.saturating_sub(before);
+    assert!(grown <= scale(80, 256), "20 listings took {grown} MiB");
 }

@@ -8,7 +8,7 @@ use crate::support::{Mode, TestNode, in_both_modes};
 
 fn results(node: &TestNode, route: &str, body: &Value) -> Value {
     let response = node.db("POST", route, body.to_string().as_bytes());
-    assert_eq!(response.status, 200, "{}", response.text());
+    assert_eq!(response.status, 200, "{response:?}");
     response.json()["results"].take()
 }
 

@@ -34,8 +34,8 @@ fn member_metrics() -> String {
         200
     );
     let scrape = || node.send("GET", "/metrics", &[], b"");
-    until(scrape, |answer| {
-        answer.text().contains("kvdb_peer_last_sync_seconds{")
+    until(scrape, |response| {
+        response.text().contains("kvdb_peer_last_sync_seconds{")
     })
     .text()
 }

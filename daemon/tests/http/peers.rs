@@ -1,4 +1,4 @@
-//! Two nodes: joining, and waiting until one has what the other has.
+//! Dialing a peer, and waiting until it has this node's writes.
 
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ fn address(node: &TestNode) -> String {
 }
 
 #[test]
-fn d15_joining_is_no_wait_for_data_and_a_wait_for_the_peer_is() {
+fn wait_for_a_peer_returns_once_it_has_the_data() {
     let (old, new) = (TestNode::with_network(), TestNode::with_network());
     let keys = 20_000;
     for part in 0..20 {
@@ -50,12 +50,12 @@ fn d15_joining_is_no_wait_for_data_and_a_wait_for_the_peer_is() {
         "{}",
         waited.text()
     );
-    // At once, without another look.
+    // No polling is needed after the wait.
     assert_eq!(new.list("keys_only=true").0.len(), keys);
 }
 
 #[test]
-fn a_wait_for_a_peer_ends_in_time_and_goes_with_nothing_else() {
+fn wait_for_a_peer_times_out_and_rejects_other_parameters() {
     let (node, other) = (TestNode::with_network(), TestNode::with_network());
     let (me, peer) = (id(&node), id(&other));
     let dot = node.db("PUT", "keys/a", b"1").json()["dot"]
@@ -70,10 +70,10 @@ fn a_wait_for_a_peer_ends_in_time_and_goes_with_nothing_else() {
         (format!("peer={peer}&timeout_ms=60001"), "from 0 to 60000"),
         (format!("peer={peer}&at={dot}"), "unknown parameter"),
     ] {
-        let answer = node.db("GET", &format!("wait?{query}"), b"");
-        let problem = answer.json();
+        let response = node.db("GET", &format!("wait?{query}"), b"");
+        let problem = response.json();
         assert_eq!(
-            (answer.status, problem["code"].as_str()),
+            (response.status, problem["code"].as_str()),
             (400, Some("bad_request")),
             "{query}"
         );
@@ -102,8 +102,7 @@ fn a_wait_for_a_peer_ends_in_time_and_goes_with_nothing_else() {
     assert_eq!(
         (late.status, late.json()["code"].as_str()),
         (503, Some("not_held")),
-        "{}",
-        late.text()
+        "{late:?}"
     );
     let (code, line) = failed(&node.kvdb(&["wait", "--peer", &peer, "--wait", "50ms"], b""));
     assert!(code == 3 && line.contains(&peer), "{line}");

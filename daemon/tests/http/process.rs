@@ -1,19 +1,19 @@
-//! The daemon as a process: init, run, stop, and what keeps it from starting.
+//! The daemon as a process: init, run, stop and startup failures.
 
-use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Stdio};
-use std::thread::JoinHandle;
+use std::process::Command;
+
+use harness::{Process, Signal};
+use tempfile::NamedTempFile;
 
 use crate::support::{command, failed, kvdb, send};
 
-/// A daemon process that is ready.
+/// A daemon process that has printed its URL.
 pub(crate) struct Running {
-    child: Child,
+    pub(crate) process: Process,
     pub(crate) url: String,
-    /// Reads what it logs, so that a long log does not stop it.
-    log: JoinHandle<String>,
+    log: NamedTempFile,
 }
 
 pub(crate) fn run(args: &[&str], env: &[(&str, &str)]) -> Running {
@@ -23,45 +23,33 @@ pub(crate) fn run(args: &[&str], env: &[(&str, &str)]) -> Running {
 /// Starts `kvdb run` or `kvdb up`.
 pub(crate) fn start(verb: &str, args: &[&str], env: &[(&str, &str)]) -> Running {
     let mut command = command(&[&[verb, "--http-listen", "127.0.0.1:0"], args].concat());
-    let mut child = command
-        .env("KVDB_P2P_LISTEN", "/ip4/127.0.0.1/tcp/0")
-        .envs(env.iter().copied())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut line = String::new();
-    BufReader::new(child.stdout.take().unwrap())
-        .read_line(&mut line)
-        .unwrap();
-    let url = line
-        .split(' ')
-        .nth(1)
-        .unwrap_or_else(|| panic!("not ready: {line:?}"))
-        .to_owned();
-    let mut stderr = child.stderr.take().unwrap();
-    let log = std::thread::spawn(move || {
-        let mut log = String::new();
-        stderr.read_to_string(&mut log).unwrap();
-        log
-    });
-    Running { child, url, log }
+    Running::spawn(
+        command
+            .env("KVDB_P2P_LISTEN", "/ip4/127.0.0.1/tcp/0")
+            .envs(env.iter().copied()),
+    )
 }
 
 impl Running {
-    /// Stops it gracefully and returns what it logged.
+    pub(crate) fn spawn(command: &mut Command) -> Self {
+        let log = NamedTempFile::new().unwrap();
+        let mut process = Process::piped(command.stderr(log.reopen().unwrap()));
+        let Some(ready) = process.read_line() else {
+            panic!("the daemon exited: {:?}", std::fs::read_to_string(log))
+        };
+        let url = ready.split(' ').nth(1).unwrap().to_owned();
+        Self { process, url, log }
+    }
+
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap()
+    }
+
+    /// Shuts it down cleanly and returns its log.
     pub(crate) fn stop(mut self) -> String {
-        let pid = self.child.id().to_string();
-        assert!(
-            std::process::Command::new("kill")
-                .args(["-TERM", &pid])
-                .status()
-                .unwrap()
-                .success()
-        );
-        let log = self.log.join().unwrap();
-        assert_eq!(self.child.wait().unwrap().code(), Some(0), "{log}");
-        log
+        self.process.signal(Signal::TERM);
+        assert_eq!(self.process.wait().code(), Some(0), "{}", self.log());
+        self.log()
     }
 }
 
@@ -94,7 +82,7 @@ fn init_run_stop_and_run_again() {
         std::fs::read_to_string(data.join("kvdb.toml")).unwrap(),
         config
     );
-    // The file names the database default, the environment wins over it, the flag over both.
+    // The environment overrides the file, and a flag overrides both.
     let node = run(&["--data-dir", text(&data)], &[]);
     assert!(
         kvdb(&node.url, &["put", "/a", "kept", "--db", "default"], b"")
@@ -267,7 +255,7 @@ fn bad_settings_fail_startup_and_change_nothing() {
 }
 
 #[test]
-fn r16_values_never_appear_in_logs() {
+fn values_never_appear_in_logs() {
     let dir = tempfile::tempdir().unwrap();
     let node = run(
         &[
@@ -302,7 +290,7 @@ fn r16_values_never_appear_in_logs() {
         ("GET", "keys/a", ""),
         ("GET", "siblings?key=/a", ""),
     ] {
-        let answer = send(
+        let response = send(
             &node.url,
             method,
             &format!("/v1/databases/d/{below}"),
@@ -310,27 +298,26 @@ fn r16_values_never_appear_in_logs() {
             body.as_bytes(),
         );
         assert!(
-            answer.status == 200 || !answer.text().contains(secret),
-            "{}",
-            answer.text()
+            response.status == 200 || !response.text().contains(secret),
+            "{response:?}"
         );
     }
     let log = node.stop();
-    // Nor as a list of numbers, as bytes are shown by default, nor in base64.
+    // Neither as text, nor as a list of bytes, nor in base64.
     for shape in [secret, "115, 119, 111", "c3dvcmRmaXNo"] {
         assert!(log.contains("started") && !log.contains(shape), "{shape}");
     }
 }
 
 #[test]
-fn a08_what_was_answered_survives_a_kill_and_a_stop() {
+fn acknowledged_writes_survive_a_kill_and_a_stop() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let mut written = Vec::new();
     for round in 0..3 {
         let mut node = run(&["--data-dir", text(&data), "--databases", "d"], &[]);
         for at in &written {
-            let answer = send(
+            let response = send(
                 &node.url,
                 "GET",
                 &format!("/v1/databases/d/keys/{at}"),
@@ -338,7 +325,7 @@ fn a08_what_was_answered_survives_a_kill_and_a_stop() {
                 b"",
             );
             assert_eq!(
-                (answer.status, answer.body.as_slice()),
+                (response.status, response.body.as_slice()),
                 (200, b"v".as_slice()),
                 "{at} in round {round}"
             );
@@ -354,14 +341,13 @@ fn a08_what_was_answered_survives_a_kill_and_a_stop() {
         if round == 1 {
             node.stop();
         } else {
-            node.child.kill().unwrap();
-            node.child.wait().unwrap();
+            node.process.kill();
         }
     }
 }
 
 #[test]
-fn s07_a_damaged_log_is_refused_with_a_number_and_what_is_lost_by_it_is_shown() {
+fn corrupt_wal_stops_startup_until_the_loss_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let args = ["--data-dir", text(&data), "--databases", "d"];
@@ -379,8 +365,7 @@ fn s07_a_damaged_log_is_refused_with_a_number_and_what_is_lost_by_it_is_shown() 
             200
         );
     }
-    node.child.kill().unwrap();
-    node.child.wait().unwrap();
+    node.process.kill();
     let files = std::fs::read_dir(data.join("store"))
         .unwrap()
         .map(|file| file.unwrap().path());

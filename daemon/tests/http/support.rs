@@ -1,12 +1,12 @@
-//! A daemon in this process, a plain HTTP client that sends paths as they are, and the binary.
+//! Daemons in this process, raw HTTP requests, and the CLI.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::fmt::Debug;
+use std::process::{Command, Output};
 
 use daemon::config::{Config, Raw};
 use daemon::run::Daemon;
+use harness::http::Response;
+use harness::{http, wait_for};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -56,8 +56,8 @@ pub(crate) fn holder_and_other() -> [TestNode; 2] {
     for node in [&holder, &other] {
         until(
             || node.send("GET", "/v1/fleet/placement/d", &[], b""),
-            |answer| {
-                let view = answer.json();
+            |response| {
+                let view = response.json();
                 view["ready"] == only_holder && view["claims"][1].is_null()
             },
         );
@@ -65,17 +65,13 @@ pub(crate) fn holder_and_other() -> [TestNode; 2] {
     [holder, other]
 }
 
-/// Repeats a request until the response is the wanted one.
-pub(crate) fn until(ask: impl Fn() -> Answer, wanted: impl Fn(&Answer) -> bool) -> Answer {
-    let end = Instant::now() + Duration::from_secs(120);
-    loop {
-        let answer = ask();
-        if wanted(&answer) {
-            return answer;
-        }
-        assert!(Instant::now() < end, "{}", answer.text());
-        std::thread::sleep(Duration::from_millis(50));
-    }
+/// Repeats a request until its result is accepted.
+#[track_caller]
+pub(crate) fn until<T: Debug>(request: impl Fn() -> T, accept: impl Fn(&T) -> bool) -> T {
+    wait_for("the expected response", || match request() {
+        result if accept(&result) => Ok(result),
+        other => Err(other),
+    })
 }
 
 /// A daemon with a database `d` on a free port.
@@ -89,29 +85,22 @@ pub(crate) struct TestNode {
     holder: Option<Box<TestNode>>,
 }
 
-/// An answer.
-pub(crate) struct Answer {
-    pub(crate) status: u16,
-    pub(crate) head: String,
-    pub(crate) body: Vec<u8>,
-}
-
 impl TestNode {
     pub(crate) fn start() -> Self {
         Self::with("")
     }
 
-    /// With more configuration.
+    /// With additional settings.
     pub(crate) fn with(more: &str) -> Self {
         Self::make(more, "enabled = false")
     }
 
-    /// One that other nodes can reach.
+    /// A node that listens for peers.
     pub(crate) fn with_network() -> Self {
         Self::make("", "listen = [\"/ip4/127.0.0.1/tcp/0\"]")
     }
 
-    /// Members of one fleet, in which a database has one holder and nobody is called dead.
+    /// A fleet with one holder per database, in which no member is declared dead.
     pub(crate) fn fleet(count: usize) -> Vec<Self> {
         let mut nodes: Vec<Self> = (0..count).map(|_| Self::closed("", "")).collect();
         let init = |node: &Self| {
@@ -167,7 +156,7 @@ impl TestNode {
             "data_dir = {data_dir:?}\ndatabases = [\"d\"]\ndurability = \"buffered\"\n{}\n[p2p]\n{}\n[http]\nlisten = \"127.0.0.1:0\"\n",
             self.more, self.p2p
         );
-        // What is asked for more comes first where it has tables of its own.
+        // `more` may start with top-level keys, so it precedes the tables.
         let raw: Raw = toml::from_str(&text).unwrap();
         let config = Config::resolve(raw).unwrap();
         self.daemon = Some(self.runtime.block_on(Daemon::start(config)).unwrap());
@@ -188,12 +177,12 @@ impl TestNode {
         self.daemon.as_ref().unwrap().url()
     }
 
-    /// The node by the library.
+    /// The node's library handle.
     pub(crate) fn node(&self) -> &kvdb::Node {
         self.daemon.as_ref().unwrap().node()
     }
 
-    /// The database `d` by the library.
+    /// The library handle of the database `d`.
     pub(crate) fn database(&self) -> kvdb::Database {
         self.runtime
             .block_on(self.holder().node().database(&"d".parse().unwrap()))
@@ -205,7 +194,7 @@ impl TestNode {
     }
 
     /// Sends a request below the database `d`.
-    pub(crate) fn db(&self, method: &str, below: &str, body: &[u8]) -> Answer {
+    pub(crate) fn db(&self, method: &str, below: &str, body: &[u8]) -> Response {
         self.send(method, &format!("/v1/databases/d/{below}"), &[], body)
     }
 
@@ -215,15 +204,15 @@ impl TestNode {
         path: &str,
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> Answer {
+    ) -> Response {
         send(&self.url(), method, path, headers, body)
     }
 
     /// The records of a listing, and its end.
     pub(crate) fn list(&self, query: &str) -> (Vec<Value>, Value) {
-        let answer = self.db("GET", &format!("list?{query}"), b"");
-        assert_eq!(answer.status, 200, "{query}: {}", answer.text());
-        let mut records: Vec<Value> = answer
+        let response = self.db("GET", &format!("list?{query}"), b"");
+        assert_eq!(response.status, 200, "{query}: {}", response.text());
+        let mut records: Vec<Value> = response
             .text()
             .lines()
             .map(|line| serde_json::from_str(line).unwrap())
@@ -245,125 +234,44 @@ impl Drop for TestNode {
     }
 }
 
-impl Answer {
-    /// The result of a write, without the fields that only a fleet adds.
-    pub(crate) fn written(&self) -> Value {
-        let mut written = self.json();
-        for field in [
-            "holders",
-            "confirmed",
-            "durability",
-            "served_by",
-            "request",
-            "took_ms",
-        ] {
-            written.as_object_mut().unwrap().remove(field);
-        }
-        written
+/// The result of a write, without the fields that only a fleet adds.
+pub(crate) fn written(response: &Response) -> Value {
+    let mut written = response.json();
+    for field in [
+        "holders",
+        "confirmed",
+        "durability",
+        "served_by",
+        "request",
+        "took_ms",
+    ] {
+        written.as_object_mut().unwrap().remove(field);
     }
-
-    pub(crate) fn text(&self) -> String {
-        String::from_utf8_lossy(&self.body).into_owned()
-    }
-
-    pub(crate) fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap()
-    }
-
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        let mut pairs = self.head.lines().filter_map(|line| line.split_once(": "));
-        pairs
-            .find(|(other, _)| other.eq_ignore_ascii_case(name))
-            .map(|(_, value)| value)
-    }
+    written
 }
 
-/// Sends one request with the path byte by byte as given.
+/// Sends one request with the path exactly as given.
 pub(crate) fn send(
     url: &str,
     method: &str,
     path: &str,
     headers: &[(&str, &str)],
     body: &[u8],
-) -> Answer {
-    let address = url.strip_prefix("http://").unwrap();
-    let given: String = headers
-        .iter()
-        .flat_map(|(name, value)| [name, ": ", value, "\r\n"])
-        .collect();
-    let host = if headers.iter().any(|(name, _)| *name == "host") {
-        String::new()
-    } else {
-        format!("host: {address}\r\n")
-    };
-    let chunked = headers.iter().any(|(name, _)| *name == "transfer-encoding");
-    let length = if chunked {
-        String::new()
-    } else {
-        format!("content-length: {}\r\n", body.len())
-    };
-    let head = format!("{method} {path} HTTP/1.1\r\nconnection: close\r\n{length}{host}{given}");
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.write_all(format!("{head}\r\n").as_bytes()).unwrap();
-    // The server may have answered and gone before it took all of a body that it refuses.
-    drop(stream.write_all(body));
-    let mut bytes = Vec::new();
-    drop(stream.read_to_end(&mut bytes));
-    let split = bytes
-        .windows(4)
-        .position(|four| four == b"\r\n\r\n")
-        .expect("a whole head");
-    let head = String::from_utf8(bytes[..split].to_vec()).unwrap();
-    let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    let mut answer = Answer {
-        status,
-        head,
-        body: bytes[split + 4..].to_vec(),
-    };
-    if answer.header("transfer-encoding") == Some("chunked") {
-        answer.body = unchunk(&answer.body);
-    }
-    answer
-}
-
-fn unchunk(mut bytes: &[u8]) -> Vec<u8> {
-    let mut body = Vec::new();
-    loop {
-        let line = bytes
-            .windows(2)
-            .position(|two| two == b"\r\n")
-            .expect("a chunk's length");
-        let length =
-            usize::from_str_radix(std::str::from_utf8(&bytes[..line]).unwrap(), 16).unwrap();
-        if length == 0 {
-            return body;
-        }
-        body.extend_from_slice(&bytes[line + 2..line + 2 + length]);
-        bytes = &bytes[line + 4 + length..];
-    }
+) -> Response {
+    let response = http::request(url, method, path, headers, body).expect("a complete response");
+    assert!(!response.truncated, "{response:?}");
+    response
 }
 
 /// A command of the binary with a clean environment and the database `d`.
 pub(crate) fn command(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvdb"));
-    command.args(args).env_clear().env("KVDB_DB", "d");
+    let mut command = harness::command(env!("CARGO_BIN_EXE_kvdb"));
+    command.args(args).env("KVDB_DB", "d");
     command
 }
 
 pub(crate) fn kvdb(url: &str, args: &[&str], input: &[u8]) -> Output {
-    let mut command = command(args);
-    command
-        .env("KVDB_SERVER", url)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap();
-    let mut stdin = child.stdin.take().unwrap();
-    let input = input.to_vec();
-    let writer = std::thread::spawn(move || drop(stdin.write_all(&input)));
-    let output = child.wait_with_output().unwrap();
-    writer.join().unwrap();
-    output
+    harness::output(command(args).env("KVDB_SERVER", url), input)
 }
 
 /// The exit code and the one line of an error.

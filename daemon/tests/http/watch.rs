@@ -6,6 +6,7 @@ use std::process::{Child, ChildStdout, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use harness::wait_for;
 use kvdb::limits::{MAX_WATCH_VALUE_BYTES, MAX_WATCHERS};
 use kvdb::{Prefix, WatchOptions};
 use serde_json::Value;
@@ -27,7 +28,7 @@ impl Watch {
         Self::ask(node, &format!("/v1/databases/d/watch?{query}"), headers)
     }
 
-    /// Sends a request, and reads the head of the answer, which must come within a minute.
+    /// Sends a request and reads the response head within a minute.
     fn ask(node: &TestNode, path: &str, headers: &str) -> Self {
         let url = node.url();
         let address = url.strip_prefix("http://").unwrap();
@@ -35,7 +36,7 @@ impl Watch {
         stream
             .set_read_timeout(Some(Duration::from_secs(60)))
             .unwrap();
-        // An answer to HTTP/1.0 has no chunks.
+        // A response to HTTP/1.0 is not chunked.
         let request = format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n{headers}\r\n");
         stream.write_all(request.as_bytes()).unwrap();
         let mut watch = Self {
@@ -53,7 +54,7 @@ impl Watch {
         watch
     }
 
-    /// The next event that is more than a comment; `None` at the end.
+    /// The next event that is not a comment, or `None` at the end.
     fn next(&mut self) -> Option<Event> {
         let (mut kind, mut data) = (String::new(), String::new());
         loop {
@@ -163,7 +164,7 @@ fn unusable_token_is_rejected_or_resets(mode: Mode) {
         (refused.status, refused.json()["code"].as_str()),
         (410, Some("too_old"))
     );
-    // Whoever connects again by itself gets a stream that says so.
+    // A client that reconnects automatically gets a reset event.
     let mut watch = Watch::open(&other, "", &format!("last-event-id: {token}\r\n"));
     assert_eq!(watch.next().unwrap().0, "reset");
     put(&other, "/c", "1");
@@ -229,7 +230,7 @@ fn watch_limit_is_enforced_and_named(mode: Mode) {
 }
 
 #[test]
-fn as_many_watches_over_http_as_there_can_be_shut_out_nobody_else() {
+fn stalled_watches_at_the_limit_block_no_other_request() {
     let node = TestNode::start();
     let is_open = |watch: &Watch| watch.head.starts_with("HTTP/1.0 200");
     let mut unread: Vec<Watch> = (0..MAX_WATCHERS)
@@ -245,7 +246,7 @@ fn as_many_watches_over_http_as_there_can_be_shut_out_nobody_else() {
         put(&node, "/a", &"x".repeat(10_000));
     };
     others();
-    // Now each of them has something to take, and takes nothing.
+    // Every watch now has an unread event.
     others();
     let refused = node.db("GET", "watch", b"");
     let problem = refused.json();
@@ -254,17 +255,12 @@ fn as_many_watches_over_http_as_there_can_be_shut_out_nobody_else() {
         (429, Some("too_many_watchers"))
     );
     assert_eq!(problem["limit"].as_u64(), Some(MAX_WATCHERS as u64));
-    // One that goes makes room for one.
+    // Closing a watch frees its slot.
     unread.pop();
-    let mut tries = 0;
-    while !is_open(&Watch::open(&node, "", "")) {
-        tries += 1;
-        assert!(tries < 1_000, "the place never came back");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    wait_for("a free slot", || is_open(&Watch::open(&node, "", "")));
 }
 
-/// Passes connections on to a node that can be exchanged, and breaks them.
+/// A proxy that can switch to another node and break its connections.
 struct Proxy {
     url: String,
     target: Arc<Mutex<String>>,

@@ -1,8 +1,8 @@
 //! The library calls for founding, joining and forming a fleet.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
+use harness::embedded::{in_time, network, open_node};
 use hoarder::join::{Bootstrap, Enrollment, Formation, InviteOptions, JoinError, Seed};
 use hoarder::{Fleet, Options};
 use kvdb::{NetworkOptions, Node, NodeOptions};
@@ -12,9 +12,8 @@ async fn private_node() -> (TempDir, Node) {
     let directory = tempfile::tempdir().unwrap();
     let mut options = NodeOptions::new(directory.path());
     options.network = Some(NetworkOptions {
-        listen: vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()],
         allow: Some(BTreeSet::new()),
-        ..NetworkOptions::default()
+        ..network()
     });
     (directory, Node::open(options).await.unwrap())
 }
@@ -60,10 +59,7 @@ async fn one_seed_is_enough_to_form_a_fleet() {
     let form =
         |(_, node): &(_, Node)| Fleet::form(node.clone(), formation.clone(), Options::default());
     let all = futures::future::try_join_all(nodes.iter().map(form));
-    let fleets = tokio::time::timeout(Duration::from_secs(120), all)
-        .await
-        .unwrap()
-        .unwrap();
+    let fleets = in_time(all).await.unwrap();
     let token = fleets[1].invite(InviteOptions::default()).await.unwrap();
     assert_eq!(fleets[2].invitations().await.unwrap()[0].id, token.id());
 }
@@ -71,7 +67,7 @@ async fn one_seed_is_enough_to_form_a_fleet() {
 #[tokio::test(flavor = "multi_thread")]
 async fn open_node_or_corrupt_roster_founds_no_fleet() {
     let directory = tempfile::tempdir().unwrap();
-    let open = crate::sockets::open(&directory, Vec::new()).await;
+    let open = open_node(&directory).await;
     let outcome = Fleet::up(open, Options::default()).await;
     assert!(matches!(outcome, Err(JoinError::NotPrivate)));
 

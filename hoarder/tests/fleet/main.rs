@@ -5,6 +5,6 @@
 mod api;
 mod join;
 mod names;
-mod readings;
+mod reads;
 mod replicas;
 mod sockets;

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use harness::embedded::close;
 use hoarder::controller::RegistryError;
 use hoarder::{FleetError, ReadOptions};
 use kvdb::{DatabaseName, Key};
 
-use crate::sockets::{close, create, fleet, three};
+use crate::sockets::three;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn a_name_is_denied_only_by_a_member_that_can_know() {
+async fn missing_database_is_reported_only_with_a_quorum() {
     let mut members = three().await;
     let key = Key::parse("/k").unwrap();
     let options = ReadOptions {
@@ -20,13 +21,13 @@ async fn a_name_is_denied_only_by_a_member_that_can_know() {
     for number in 0..10 {
         let name: DatabaseName = format!("d{number}").parse().unwrap();
         assert_eq!(
-            fleet(&members[1]).get(&name, &key, options).await,
+            members[1].fleet.get(&name, &key, options).await,
             Err(FleetError::NoDatabase)
         );
-        create(&members[0], &name, 2).await;
-        // Of the others one may not have heard of it yet.
+        members[0].create(&name, 2).await;
+        // Another member may not have replicated the registry entry yet.
         for member in &members {
-            fleet(member).placement(&name).await.unwrap();
+            member.fleet.placement(&name).await.unwrap();
         }
     }
     let alone = members.pop().unwrap();
@@ -37,14 +38,14 @@ async fn a_name_is_denied_only_by_a_member_that_can_know() {
         ..options
     };
     assert_eq!(
-        fleet(&alone).get(&nowhere, &key, options).await,
+        alone.fleet.get(&nowhere, &key, options).await,
         Err(FleetError::NotReady)
     );
     let not_ready = FleetError::Registry(RegistryError::NotReady);
     assert_eq!(
-        fleet(&alone).placement(&nowhere).await,
+        alone.fleet.placement(&nowhere).await,
         Err(not_ready.clone())
     );
-    assert_eq!(fleet(&alone).drop_database(&nowhere).await, Err(not_ready));
-    close(&[alone]).await;
+    assert_eq!(alone.fleet.drop_database(&nowhere).await, Err(not_ready));
+    alone.close().await;
 }

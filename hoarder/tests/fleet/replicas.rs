@@ -2,35 +2,19 @@
 
 use std::time::Duration;
 
-use hoarder::{DatabaseSettings, Fleet, FleetError, Replica, ReplicaGrant, WriteOptions};
+use harness::embedded::{Member, eventually, key, name, open_node};
+use hoarder::{FleetError, Replica, ReplicaGrant, WriteOptions};
 use kvdb::health::Reason;
-use kvdb::{
-    Batch, Database, DatabaseName, Key, NetworkOptions, Node, NodeOptions, PurgeState, WriteError,
-};
+use kvdb::{Batch, Database, NetworkOptions, Node, NodeOptions, PurgeState, WriteError};
 use tempfile::TempDir;
 
-use crate::sockets::{Member, fleet, open, options, until, write};
-
-fn name(text: &str) -> DatabaseName {
-    text.parse().unwrap()
-}
-
-fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
-}
+use crate::sockets::{options, write};
 
 /// A fleet of one that keeps only one of its databases `a` and `b` open.
 async fn member() -> Member {
-    let directory = tempfile::tempdir().unwrap();
-    let node = open(&directory, Vec::new()).await;
-    let mut options = options(&[node.peer_id()].into());
+    let mut options = options();
     options.max_open_databases = 1;
-    let started = Fleet::start(node.clone(), directory.path().into(), options).await;
-    let member = Member {
-        directory,
-        node,
-        fleet: Some(started.unwrap()),
-    };
+    let member = Member::fleet(1, options, open_node).await.remove(0);
     for database in ["a", "b"] {
         create(&member, database, "/first").await;
     }
@@ -38,14 +22,7 @@ async fn member() -> Member {
 }
 
 async fn create(member: &Member, database: &str, first: &str) {
-    let settings = DatabaseSettings {
-        holders: 1,
-        durability: None,
-    };
-    until("created", async || {
-        fleet(member).create(&name(database), settings).await
-    })
-    .await;
+    member.create(&name(database), 1).await;
     commit(member, database, Batch::new().put(key(first), "v")).await;
 }
 
@@ -70,7 +47,8 @@ async fn replica(member: &Member, read_only: bool) -> (TempDir, Node, Replica) {
         databases: [name("a")].into(),
         read_only,
     };
-    fleet(member)
+    member
+        .fleet
         .add_replica(node.peer_id(), grant, None)
         .await
         .unwrap();
@@ -82,8 +60,8 @@ async fn replica(member: &Member, read_only: bool) -> (TempDir, Node, Replica) {
 
 async fn with_key(replica: &Replica, text: &str) -> Database {
     let has_key = |database: &Database| matches!(database.get(&key(text)), Ok(Some(_)));
-    until(text, async || {
-        replica.database(&name("a")).ok().filter(has_key).ok_or(())
+    eventually(text, async || {
+        replica.database(&name("a")).ok().filter(has_key)
     })
     .await
 }
@@ -103,7 +81,7 @@ async fn replica_reopens_an_idle_database_and_follows_its_recreation() {
         .await
         .unwrap();
 
-    fleet(&member).drop_database(&name("a")).await.unwrap();
+    member.fleet.drop_database(&name("a")).await.unwrap();
     create(&member, "a", "/second").await;
     let new = with_key(&replica, "/second").await;
     assert!(new.get(&key("/edge")).unwrap().is_none());
@@ -127,7 +105,7 @@ async fn read_only_replica_receives_purges_but_cannot_start_them() {
     // The member refuses even if the replica lifts its own restriction.
     replica.close().await;
     node.set_access(kvdb::AccessRules::default()).await;
-    let held = fleet(&member).served(&name("a")).await.unwrap().unwrap();
+    let held = member.fleet.served(&name("a")).await.unwrap().unwrap();
     local.purge_deleted().await.unwrap();
     let wait = Duration::from_secs(60);
     assert!(!local.purge_status(&[], wait).await.unwrap().is_complete());
@@ -149,19 +127,34 @@ async fn read_only_replica_hides_expired_values_without_writing_deletes() {
     commit(
         &member,
         "a",
-        Batch::new().op(expiring).put(key("/kept"), "v"),
+        Batch::new().op(expiring.clone()).put(key("/kept"), "v"),
     )
     .await;
     let local = with_key(&replica, "/kept").await;
-    // Several cleanup rounds.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // A writable node with the same cleanup interval shows that several rounds have passed.
+    let directory = tempfile::tempdir().unwrap();
+    let options = NodeOptions::new(directory.path()).expiry_grace(Duration::ZERO);
+    let control = Node::open(options).await.unwrap();
+    let database = control.database(&name("a")).await.unwrap();
+    for _ in 0..5 {
+        database.batch(expiring.clone()).await.unwrap();
+        eventually("a cleanup round", async || {
+            database.stats().unwrap().keys == 0
+        })
+        .await;
+    }
+    assert_eq!(
+        local.stats().unwrap().keys,
+        3,
+        "the expired value is still stored"
+    );
     assert!(local.get(&key("/expiring")).unwrap().is_none());
-    let held = fleet(&member).served(&name("a")).await.unwrap().unwrap();
+    let held = member.fleet.served(&name("a")).await.unwrap().unwrap();
     assert!(held.merged().dominates(&local.merged()));
 }
 
-async fn until_reported(node: &Node, reasons: &[Reason]) {
-    until("the health report", async || {
+async fn wait_reasons(node: &Node, reasons: &[Reason]) {
+    eventually("the health report", async || {
         let health = node.health();
         health.counts.keys().eq(reasons).then_some(()).ok_or(health)
     })
@@ -174,9 +167,9 @@ async fn replica_reports_a_missing_database_and_its_removal() {
     let member = member().await;
     let (_directory, node, replica) = replica(&member, false).await;
     with_key(&replica, "/first").await;
-    until_reported(&node, &[]).await;
-    fleet(&member).drop_database(&name("a")).await.unwrap();
-    until_reported(&node, &[Reason::DatabaseUnshared]).await;
-    fleet(&member).remove_replica(node.peer_id()).await.unwrap();
-    until_reported(&node, &[Reason::Removed, Reason::Isolated]).await;
+    wait_reasons(&node, &[]).await;
+    member.fleet.drop_database(&name("a")).await.unwrap();
+    wait_reasons(&node, &[Reason::DatabaseUnshared]).await;
+    member.fleet.remove_replica(node.peer_id()).await.unwrap();
+    wait_reasons(&node, &[Reason::Removed, Reason::Isolated]).await;
 }

@@ -5,8 +5,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::http::Response;
-use crate::{Node, stdout, wait_for};
+use crate::{Node, stdout, wait_for, wait_ok};
 
 /// Members are addressed by index: `fleet[0].kill()`.
 pub struct Fleet {
@@ -18,7 +17,11 @@ pub struct Fleet {
 impl Fleet {
     /// Stopped members with default settings and a static member list.
     pub fn new(program: impl AsRef<Path>, size: usize) -> Self {
-        let mut nodes: Vec<_> = (0..size).map(|_| Node::new(program.as_ref())).collect();
+        Self::of((0..size).map(|_| Node::new(program.as_ref())).collect())
+    }
+
+    /// Makes a fleet of these stopped nodes.
+    pub fn of(mut nodes: Vec<Node>) -> Self {
         let ids: Vec<_> = nodes.iter().map(Node::init).collect();
         let ports: Vec<_> = nodes.iter().map(|node| node.peer).collect();
         for node in &mut nodes {
@@ -38,8 +41,8 @@ impl Fleet {
             let token = stdout(&mut founder.cli(&["invite"]));
             node.spawn_command(&mut node.server(&["up", "--join", &token]));
         }
-        let id = |node: &Node| wait_for("a peer id", || node.json("/v1/status"))["peer_id"].take();
-        let ids = strings(&nodes.iter().map(id).collect());
+        nodes.iter_mut().for_each(Node::wait_up);
+        let ids = nodes.iter().map(Node::peer_id).collect();
         Self { nodes, ids }
     }
 
@@ -74,13 +77,8 @@ impl Fleet {
     #[track_caller]
     pub fn create(&self, database: &str, settings: &str) {
         let path = format!("/v1/databases/{database}");
-        wait_for(&format!("{database} to be created"), || {
-            match self[0].request("PUT", &path, settings) {
-                Some(Response {
-                    status: 200 | 201, ..
-                }) => Ok(()),
-                other => Err(other),
-            }
+        wait_ok(&format!("{database} to be created"), || {
+            self[0].request("PUT", &path, settings)
         });
     }
 

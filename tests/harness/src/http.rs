@@ -1,7 +1,7 @@
 //! A minimal HTTP client that sends paths and headers exactly as given, and never retries.
 
 use std::fmt;
-use std::io::{Read as _, Write as _};
+use std::io::{self, Read, Write as _};
 use std::net::TcpStream;
 
 use serde_json::Value;
@@ -48,6 +48,29 @@ impl fmt::Debug for Response {
     }
 }
 
+/// Starts a GET and returns the socket, from which the head and the unchunked body can be read at any pace.
+///
+/// # Errors
+/// If the server does not accept the request.
+pub fn stream(url: &str, path: &str, headers: &str) -> io::Result<TcpStream> {
+    let address = url.strip_prefix("http://").expect("an http URL");
+    let mut socket = TcpStream::connect(address)?;
+    socket.set_read_timeout(Some(crate::TIMEOUT))?;
+    let head = format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n{headers}\r\n");
+    socket.write_all(head.as_bytes())?;
+    Ok(socket)
+}
+
+/// Reads a stream to its end and keeps only the last 200 bytes.
+pub fn tail(mut stream: impl Read) -> String {
+    let (mut last, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
+    while let length @ 1.. = stream.read(&mut buffer).unwrap() {
+        last.extend_from_slice(&buffer[..length]);
+        last.drain(..last.len().saturating_sub(200));
+    }
+    String::from_utf8_lossy(&last).into_owned()
+}
+
 /// Sends one request to `http://HOST:PORT`. Returns `None` if the connection fails or the response is cut short.
 pub fn request(
     url: &str,
@@ -75,8 +98,12 @@ pub fn request(
     drop(socket.write_all(&[head.as_bytes(), body].concat()));
     let mut bytes = Vec::new();
     drop(socket.read_to_end(&mut bytes));
+    parse(&bytes, method)
+}
 
-    let (head, body) = split(&bytes, b"\r\n\r\n")?;
+/// Parses the response to a request with this method. Returns `None` if it is cut short.
+pub fn parse(bytes: &[u8], method: &str) -> Option<Response> {
+    let (head, body) = split(bytes, b"\r\n\r\n")?;
     let mut response = Response {
         status: head.split(' ').nth(1)?.parse().ok()?,
         head: head.to_owned(),

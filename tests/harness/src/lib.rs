@@ -9,7 +9,10 @@
     reason = "a test fails by panicking"
 )]
 
+mod demo;
 pub mod disk;
+#[cfg(feature = "embedded")]
+pub mod embedded;
 mod fleet;
 pub mod http;
 mod node;
@@ -17,10 +20,22 @@ mod process;
 mod proxy;
 mod wait;
 
+pub use demo::{key_path, wait_equal};
 pub use fleet::{Fleet, strings};
 pub use node::{Node, program};
 pub use process::{
-    Process, Signal, command, compile_c, free_port, loopback, memory, output, stdout,
+    Process, Signal, command, compile_c, cpu_seconds, free_port, loopback, memory, output,
+    resident, stdout,
 };
 pub use proxy::Links;
-pub use wait::{Attempt, TIMEOUT, wait_for};
+pub use wait::{Attempt, TIMEOUT, wait_for, wait_ok};
+
+/// Chooses a test's size: `quick`, or `full` if `KVDB_TEST_FULL` is set.
+pub fn scale<T>(quick: T, full: T) -> T {
+    std::env::var_os("KVDB_TEST_FULL").map_or(quick, |_| full)
+}
+
+/// The number in an environment variable such as `CYCLES`, or else the default.
+pub fn env_or(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
+}

@@ -42,12 +42,17 @@ pub struct Node {
 impl Node {
     /// A stopped node with default settings.
     pub fn new(program: impl Into<PathBuf>) -> Self {
+        let mut program = program.into();
+        // Commands run in the node's directory. A bare name is looked up in `PATH`.
+        if program.components().count() > 1 {
+            program = std::path::absolute(program).unwrap();
+        }
         Self {
             process: None,
             dir: tempfile::tempdir().unwrap(),
             http: free_port(),
             peer: free_port(),
-            program: program.into(),
+            program,
             launcher: Vec::new(),
             env: BTreeMap::new(),
             args: Vec::new(),
@@ -120,6 +125,20 @@ impl Node {
     /// Starts `kvdb run` without waiting.
     pub fn spawn(&mut self) {
         self.spawn_command(&mut self.server(&["run"]));
+    }
+
+    /// As [`Self::spawn`], with other bootstrap peers for this run only.
+    pub fn spawn_with(&mut self, ports: &[u16]) {
+        let env = self.env.clone();
+        self.bootstrap(ports).spawn();
+        self.env = env;
+    }
+
+    /// As [`Self::start`], with other bootstrap peers for this run only.
+    #[track_caller]
+    pub fn start_with(&mut self, ports: &[u16]) {
+        self.spawn_with(ports);
+        self.wait_ready();
     }
 
     /// Starts any command as this node's process.
@@ -213,6 +232,51 @@ impl Node {
     /// The body of a successful GET.
     pub fn json(&self, path: &str) -> Option<Value> {
         Some(self.get(path)?.ok()?.json())
+    }
+
+    #[track_caller]
+    pub fn status(&self) -> Value {
+        self.json("/v1/status").expect("the node responds")
+    }
+
+    pub fn peer_id(&self) -> String {
+        self.status()["peer_id"].as_str().unwrap().to_owned()
+    }
+
+    /// The value of a series in `/metrics`, which must exist.
+    #[track_caller]
+    pub fn metric(&self, series: &str) -> u64 {
+        let text = self.get("/metrics").expect("the node responds").text();
+        let value = |line: &str| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok();
+        text.lines().find_map(value).expect(series)
+    }
+
+    /// A network counter. The node reports only those above 0, so a test that expects 0 must also see it rise.
+    #[track_caller]
+    pub fn counter(&self, name: &str) -> u64 {
+        let status = self.status();
+        let counters = status["network"].as_object().expect("network counters");
+        counters
+            .get(name)
+            .map_or(0, |count| count.as_u64().unwrap())
+    }
+
+    /// Waits until the health report has a condition with this reason, and checks that it was logged.
+    #[track_caller]
+    pub fn wait_condition(&self, reason: &str) {
+        let raised = |health: Value| health["counts"][reason].is_u64();
+        wait_for(reason, || self.json("/v1/health").is_some_and(raised));
+        assert!(self.log().contains(&format!("raised reason={reason:?}")));
+    }
+
+    /// Waits until the node has met the other and saved its address.
+    #[track_caller]
+    pub fn wait_saved(&self, other: &Self) {
+        let address = format!("/tcp/{}/", other.peer);
+        let saved = || std::fs::read_to_string(self.path("data/peers"));
+        wait_for("a saved address", || {
+            saved().is_ok_and(|text| text.contains(&address))
+        });
     }
 }
 

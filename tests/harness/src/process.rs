@@ -128,6 +128,26 @@ pub fn memory(pid: u32, field: &str) -> u64 {
     kib.unwrap_or_else(|| panic!("process {pid} has no {field}")) << 10
 }
 
+/// The resident memory in bytes.
+pub fn resident(pid: u32) -> u64 {
+    if cfg!(target_os = "linux") {
+        return memory(pid, "VmRSS");
+    }
+    let kib = stdout(Command::new("ps").args(["-o", "rss=", "-p", &pid.to_string()]));
+    kib.trim().parse::<u64>().unwrap() << 10
+}
+
+/// The user and system time of a process on Linux, which counts 100 ticks per second.
+pub fn cpu_seconds(pid: u32) -> f64 {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+    let fields = stat.rsplit(')').next().unwrap().split_whitespace();
+    fields
+        .skip(11)
+        .take(2)
+        .map(|ticks| ticks.parse::<f64>().unwrap() / 100.0)
+        .sum()
+}
+
 /// A free port that this process returns only once. It lies below the ephemeral range, so it stays free across restarts.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);

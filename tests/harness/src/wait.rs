@@ -3,9 +3,11 @@
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
+use crate::http::Response;
+
 /// Limits every wait. It is generous because test machines are often overloaded, and measures nothing.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The result of one poll. `true`, `Some` and `Ok` end the wait.
 pub trait Attempt {
@@ -51,4 +53,13 @@ pub fn wait_for<A: Attempt>(goal: &str, mut attempt: impl FnMut() -> A) -> A::Va
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Repeats a request until it gets a 2xx response.
+#[track_caller]
+pub fn wait_ok(goal: &str, mut request: impl FnMut() -> Option<Response>) -> Response {
+    wait_for(goal, || match request() {
+        Some(response) if (200..300).contains(&response.status) => Ok(response),
+        other => Err(other),
+    })
 }

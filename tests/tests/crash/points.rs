@@ -1,7 +1,7 @@
-//! A process that ends at any write, sync or send, with and without what it had not synced, and starts again.
+//! Crashes at any write, sync or send, with and without the loss of unsynced data.
 //!
-//! After each end: the store opens by itself; its rows, heads, vector and digest are what a fold over its blocks gives;
-//! everything confirmed is there; no dot names two blocks, here or at a peer; and both become equal again.
+//! After each crash the store opens, its state equals a fold over its blocks, every confirmed write
+//! exists, no dot names two blocks, and the node converges with its peer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,62 +9,57 @@ use std::time::{Duration, Instant};
 
 use crdt::testing::Reference;
 use crdt::{Block, BlockHash, Dot, KeyRange, LogEntry, Prefix, Projection, View as _};
-use kvdb::store::RocksStore;
-use kvdb::{
-    Database, DatabaseId, Durability, Key, NetworkOptions, Node as Library, NodeOptions, Order,
-    StoreOptions,
-};
+use harness::disk::{Call, Disk, Loss, When};
+use harness::embedded::{key, network};
+use harness::http::Response;
+use harness::{Node, env_or, free_port, http, key_path, loopback, wait_for};
+use kvdb::{Database, DatabaseId, Key, NetworkOptions, Node as Library, Order};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::injection::{At, Disk, When};
-use super::{ask, at, rounds};
-use crate::cluster::{Node, PATIENCE};
+use crate::support::{buffered, open_demo, open_store};
 
 const WRITERS: u64 = 3;
 const KEYS: u64 = 12;
-/// A new pair of nodes after so many ends, so that folding all blocks stays quick.
-const LIFE: u64 = 20;
+/// Each run uses new nodes, so that folding all blocks stays quick.
+const CRASHES_PER_RUN: u64 = 20;
 
-/// What each key may hold: the last value that must be there, if any, and what was tried after it. `None` is a delete.
+/// The values a key may have: the last durable one and later attempts. `None` is a delete.
 type Candidates = BTreeMap<String, Vec<Option<String>>>;
 
-/// Every block that was ever seen, by name.
+/// Every block seen so far.
 type Seen = BTreeMap<Dot, BlockHash>;
 
-/// The other node: never ends, never loses anything.
+/// The node that never crashes.
 struct Peer {
     node: Library,
     db: Database,
     dir: tempfile::TempDir,
+    port: u16,
 }
 
 impl Peer {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let listen = vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()];
+        let port = free_port();
         let network = NetworkOptions {
-            listen,
+            listen: vec![loopback(port).parse().unwrap()],
             rebroadcast_interval: Duration::from_secs(1),
-            ..NetworkOptions::default()
+            ..network()
         };
-        let options = NodeOptions::new(dir.path())
-            .durability(Durability::Buffered)
-            .network(network);
-        let node = Library::open(options).await.unwrap();
-        let db = node.database(&"demo".parse().unwrap()).await.unwrap();
-        Self { node, db, dir }
-    }
-
-    fn port(&self) -> u16 {
-        let address = self.node.listen_addresses().first().unwrap().to_string();
-        address.rsplit('/').next().unwrap().parse().unwrap()
+        let (node, db) = open_demo(buffered(&dir).network(network)).await;
+        Self {
+            node,
+            db,
+            dir,
+            port,
+        }
     }
 }
 
-/// Writes one after the other until the node is gone; what it must keep, and what it may have.
+/// Writes sequentially until the node is gone.
 fn write(
-    http: u16,
+    url: &str,
     writer: u64,
     round: u64,
     keeps_buffered: bool,
@@ -82,24 +77,28 @@ fn write(
         });
         let path = format!(
             "{}?durability={}",
-            at(&key),
+            key_path(&key),
             if sync { "sync" } else { "buffered" }
         );
         let tried = candidates.entry(key).or_default();
         tried.push(value.clone());
-        let answer = match &value {
-            Some(value) => ask(http, "PUT", &path, value.as_bytes()),
-            None => ask(http, "DELETE", &path, b""),
-        };
-        match answer {
-            Some((200, _)) if sync || keeps_buffered => {
-                // Marks what is certain: nothing before it counts any more.
+        let method = if value.is_some() { "PUT" } else { "DELETE" };
+        let response = http::request(
+            url,
+            method,
+            &path,
+            &[],
+            value.unwrap_or_default().as_bytes(),
+        );
+        match response.as_ref().map(|response| response.status) {
+            Some(200) if sync || keeps_buffered => {
+                // A durable write rules out all earlier candidates.
                 let last = tried.pop().unwrap_or_default();
                 tried.clear();
                 tried.extend([Some(CERTAIN.to_owned()), last]);
             }
-            Some((200, _)) => {}
-            Some((status, body)) => panic!("{status} {body}"),
+            Some(200) => {}
+            Some(_) => panic!("{response:?}"),
             None => return candidates,
         }
         if stop.load(Ordering::Relaxed) {
@@ -109,10 +108,10 @@ fn write(
     candidates
 }
 
-/// Stands before a value that replaces all earlier candidates.
+/// Precedes a value that replaces all earlier candidates.
 const CERTAIN: &str = "\0certain";
 
-fn take_in(all: &mut Candidates, new: Candidates) {
+fn merge(all: &mut Candidates, new: Candidates) {
     for (key, tried) in new {
         let values = all.entry(key).or_insert_with(|| vec![None]);
         for value in tried {
@@ -125,13 +124,12 @@ fn take_in(all: &mut Candidates, new: Candidates) {
     }
 }
 
-/// The blocks of a closed store, with everything that must hold of any store.
-fn inspect(path: &std::path::Path, seen: &mut Seen) -> (DatabaseId, Reference) {
-    let store = RocksStore::open(path, &StoreOptions::default())
-        .unwrap_or_else(|error| panic!("cannot be opened: {error}"));
+/// Checks the invariants of a closed store, and returns the fold of its blocks.
+fn inspect(dir: &std::path::Path, seen: &mut Seen) -> (DatabaseId, Reference) {
+    let store = open_store(dir);
     let id = DatabaseId::of(&"demo".parse().unwrap(), 0);
     let mut blocks: Vec<Block> = Vec::new();
-    // A store that ended before its database was made has none.
+    // The crash may precede the creation of the database.
     let Ok(view) = store.snapshot(&id) else {
         return (id, Reference::fold([]));
     };
@@ -196,221 +194,192 @@ fn check_candidates(candidates: &Candidates, reference: &Reference) {
     }
 }
 
-/// One life of two nodes: the first ends again and again.
-struct Life {
+/// A node that crashes repeatedly, and its peer.
+struct Run {
     node: Node,
     disk: Disk,
     peer: Peer,
     seen: Seen,
     candidates: Candidates,
     random: StdRng,
-    ends: BTreeMap<String, u64>,
+    crashes: BTreeMap<String, u64>,
 }
 
-impl Life {
-    /// Starts the node, lets it end at a place drawn at random while everybody writes, and looks at what is left.
+impl Run {
+    /// Starts the node, crashes it at a random point under load, and checks its store.
     fn round(&mut self, round: u64) {
         let points = [
-            (At::Write, When::Before),
-            (At::Sync, When::Before),
-            (At::Send, When::Before),
-            (At::Write, When::Torn),
-            (At::Sync, When::After),
-            (At::Send, When::Torn),
-            (At::Write, When::After),
-            (At::Send, When::After),
+            (Call::Write, When::Before),
+            (Call::Sync, When::Before),
+            (Call::Send, When::Before),
+            (Call::Write, When::Torn),
+            (Call::Sync, When::After),
+            (Call::Send, When::Torn),
+            (Call::Write, When::After),
+            (Call::Send, When::After),
         ];
         let drawn = points[self.random.random_range(0..points.len())];
-        // The first rounds take them in turn: so none is left to chance.
+        // The first rounds cover every point once.
         let (point, when) = points
             .get(usize::try_from(round).unwrap())
             .copied()
             .unwrap_or(drawn);
-        let power = self.random.random_range(0..3);
+        let loss = [Loss::None, Loss::All, Loss::Half][self.random.random_range(0..3)];
         let most = if self.random.random_range(0..3) == 0 {
             8
         } else {
             150
         };
         let count = self.random.random_range(1..most);
-        // Some end before they have begun.
+        // Some crashes happen during startup.
         let early = self.random.random_range(0..4) == 0;
-        let bootstrap = [self.peer.port()];
+        let bootstrap = [self.peer.port];
         self.disk.heal();
         if early {
-            self.disk.end_at(point, when, count, power);
+            self.disk.crash_at(point, when, count, loss);
         }
-        self.node.spawn(&bootstrap);
-        // What a power failure has taken comes back from the peer: a delete before that would not find it.
-        self.up_or_gone(if power == 0 { "/readyz" } else { "/healthz" });
+        self.node.spawn_with(&bootstrap);
+        // Writes lost earlier return from the peer. A delete before that would miss them.
+        let path = if loss == Loss::None {
+            "/readyz"
+        } else {
+            "/healthz"
+        };
+        wait_for("the node to be up or to crash", || {
+            self.node.exit_status().is_some()
+                || self.node.get(path).and_then(Response::ok).is_some()
+        });
         if !early {
-            self.disk.end_at(point, when, count, power);
+            self.disk.crash_at(point, when, count, loss);
         }
-        let ended = self.write_until_it_ends(round, power == 0);
+        let crashed = self.write_until_crash(round, loss == Loss::None);
         let label = format!(
-            "{point:?} {when:?} power {power}{}",
+            "{point:?} {when:?} loss {loss:?}{}",
             if early { " early" } else { "" }
         );
         *self
-            .ends
-            .entry(if ended {
+            .crashes
+            .entry(if crashed {
                 label
             } else {
                 "from outside".to_owned()
             })
             .or_default() += 1;
-        let (_, reference) = inspect(&self.node.dir.path().join("data/store"), &mut self.seen);
+        let (_, reference) = inspect(&self.node.path("data"), &mut self.seen);
         check_candidates(&self.candidates, &reference);
     }
 
-    fn up_or_gone(&mut self, path: &str) {
-        let end = Instant::now() + PATIENCE;
-        let is_up = |node: &Node| node.get(path).is_some_and(|(status, _)| status == 200);
-        while self
-            .node
-            .child
-            .as_mut()
-            .unwrap()
-            .try_wait()
-            .unwrap()
-            .is_none()
-            && !is_up(&self.node)
-        {
-            assert!(
-                Instant::now() < end,
-                "neither up nor gone:\n{}",
-                self.node.log()
-            );
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
-
-    /// Whether it ended by itself.
-    fn write_until_it_ends(&mut self, round: u64, keeps_buffered: bool) -> bool {
+    /// Returns whether the injected crash happened.
+    fn write_until_crash(&mut self, round: u64, keeps_buffered: bool) -> bool {
         let stop = AtomicBool::new(false);
-        let (http, stopped) = (self.node.http, &stop);
-        let child = self.node.child.as_mut().unwrap();
-        let mut ended = false;
+        let (url, stopped) = (&self.node.url(), &stop);
+        let mut crashed = false;
         let written = std::thread::scope(|scope| {
             let writer =
-                |writer| scope.spawn(move || write(http, writer, round, keeps_buffered, stopped));
+                |writer| scope.spawn(move || write(url, writer, round, keeps_buffered, stopped));
             let writers: Vec<_> = (0..WRITERS).map(writer).collect();
             let end = Instant::now() + Duration::from_secs(15);
             let mut n = 0;
-            while !ended && Instant::now() < end {
+            while !crashed && Instant::now() < end {
                 n += 1;
-                let key = Key::parse(&format!("/peer/{}", n % KEYS)).unwrap();
-                // By tokio itself: under another executor its budget runs out, and then nothing is ever ready.
+                let key = key(&format!("/peer/{}", n % KEYS));
+                // Needs tokio's executor: under another, the task's budget is never refilled.
                 let put = self.peer.db.put(&key, format!("{round} {n}"));
                 tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(put))
                     .unwrap();
                 std::thread::sleep(Duration::from_millis(5));
-                ended = child.try_wait().unwrap().is_some();
+                crashed = self.node.exit_status().is_some();
                 if writers
                     .iter()
                     .all(std::thread::ScopedJoinHandle::is_finished)
-                    && !ended
+                    && !crashed
                 {
-                    // Not up yet, or ending.
+                    // The node is starting or exiting.
                     std::thread::sleep(Duration::from_millis(100));
-                    ended = child.try_wait().unwrap().is_some();
+                    crashed = self.node.exit_status().is_some();
                     break;
                 }
             }
             stop.store(true, Ordering::Relaxed);
-            if !ended {
-                child.kill().unwrap();
-            }
-            child.wait().unwrap();
+            self.node.kill();
             writers
                 .into_iter()
                 .map(|writer| writer.join().unwrap())
                 .collect::<Vec<_>>()
         });
-        self.node.child = None;
+
         for new in written {
-            take_in(&mut self.candidates, new);
+            merge(&mut self.candidates, new);
         }
-        ended
+        crashed
     }
 
-    /// Healthy again, both become equal, and what the peer has is what the node has.
-    async fn heal(&mut self) {
+    /// Restarts the node without faults and waits until it converges with the peer.
+    fn heal(&mut self) {
         self.disk.heal();
-        self.node.spawn(&[self.peer.port()]);
-        let end = Instant::now() + PATIENCE;
-        loop {
+        self.node.spawn_with(&[self.peer.port]);
+        wait_for("equal copies", || {
             let stats = self.peer.db.stats().unwrap();
-            if self.node.state() == Some((stats.keys, stats.digest.to_string())) {
-                break;
-            }
-            assert!(
-                Instant::now() < end,
-                "not equal: {:?} and {stats:?}\n{}",
-                self.node.state(),
-                self.node.log()
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            self.node.state() == Some((stats.keys, stats.digest.to_string()))
+        });
         self.node.kill();
-        let (_, reference) = inspect(&self.node.dir.path().join("data/store"), &mut self.seen);
+        let (_, reference) = inspect(&self.node.path("data"), &mut self.seen);
         check_candidates(&self.candidates, &reference);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux for fault injection"]
-async fn s06_s07_ended_at_any_write_sync_or_send_nothing_confirmed_is_lost_and_no_dot_names_two_blocks()
- {
-    let cycles = rounds("CYCLES", 30);
-    let seed = rounds("SEED", 1);
+async fn crash_at_any_write_sync_or_send_loses_no_confirmed_write() {
+    let cycles = env_or("CYCLES", 30);
+    let seed = env_or("SEED", 1);
     let mut done = 0;
-    let mut ends: BTreeMap<String, u64> = BTreeMap::new();
+    let mut crashes: BTreeMap<String, u64> = BTreeMap::new();
     while done < cycles {
-        let mut node = Node::new();
+        let mut node = Node::demo();
         let disk = Disk::under(&mut node);
         let peer = Peer::start().await;
         let random = StdRng::seed_from_u64(seed * 1_000_003 + done);
-        let mut life = Life {
+        let mut run = Run {
             node,
             disk,
             peer,
             seen: Seen::new(),
             candidates: Candidates::new(),
             random,
-            ends: BTreeMap::new(),
+            crashes: BTreeMap::new(),
         };
-        let last = (done + LIFE).min(cycles);
+        let last = (done + CRASHES_PER_RUN).min(cycles);
         while done < last {
-            life.round(done);
+            run.round(done);
             done += 1;
             if done % 5 == 0 || done == last {
-                life.heal().await;
+                run.heal();
             }
         }
-        let Life {
-            peer: Peer { node, db, dir },
+        let Run {
+            peer: Peer { node, db, dir, .. },
             mut seen,
-            ends: new,
+            crashes: new,
             ..
-        } = life;
+        } = run;
         drop(db);
         node.close().await.unwrap();
-        inspect(&dir.path().join("store"), &mut seen);
+        inspect(dir.path(), &mut seen);
         for (label, count) in new {
-            *ends.entry(label).or_default() += count;
+            *crashes.entry(label).or_default() += count;
         }
     }
-    println!("{done} ends: {ends:?}");
-    let outside = ends.get("from outside").copied().unwrap_or(0);
+    println!("{done} ends: {crashes:?}");
+    let outside = crashes.get("from outside").copied().unwrap_or(0);
     assert!(
         outside * 2 < done,
-        "the disk ended too few of {done}: {ends:?}"
+        "too few of {done} crashes were injected: {crashes:?}"
     );
-    for point in [At::Write, At::Sync, At::Send] {
-        let ended = ends
+    for point in [Call::Write, Call::Sync, Call::Send] {
+        let hit = crashes
             .keys()
             .any(|label| label.starts_with(&format!("{point:?} ")));
-        assert!(ended, "it never ended at a {point:?}: {ends:?}");
+        assert!(hit, "no crash at a {point:?}: {crashes:?}");
     }
 }

@@ -1,45 +1,38 @@
 //! Fleets whose members are given one seed.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpStream;
+use std::io::{BufRead as _, BufReader};
 
-use super::{Fleet, QUICK, Times, wait_for};
-use crate::cluster::{PATIENCE, free_port};
-use crate::discovery::wait_saved;
+use harness::{Node, free_port, http};
 
-fn confirm(fleet: &Fleet, at: usize, key: &str) {
-    wait_for(key, || {
-        let response = fleet.put(at, key, "v", "?durability=require(2)")?;
-        (response.status == 200).then_some(())
-    });
-}
+use super::{DemoFleet, QUICK, times};
 
 #[test]
 fn members_connect_from_one_seed_follow_new_addresses_and_restart_without_it() {
-    let mut fleet = Fleet::new(3, QUICK);
-    let seed = [fleet.nodes[0].peer];
-    fleet.nodes.iter_mut().for_each(|node| node.spawn(&seed));
+    let mut fleet = DemoFleet::new(3, QUICK);
+    let seed = [fleet[0].peer];
+    fleet
+        .nodes
+        .iter_mut()
+        .for_each(|node| node.spawn_with(&seed));
     fleet.wait_holders(3);
-    let restart = |fleet: &mut Fleet, moving: bool| {
-        wait_saved(&fleet.nodes[1], &fleet.nodes[2]);
-        fleet.nodes[1..]
-            .iter_mut()
-            .for_each(crate::cluster::Node::kill);
+    let restart = |fleet: &mut DemoFleet, moving: bool| {
+        fleet[1].wait_saved(&fleet[2]);
+        fleet.nodes[1..].iter_mut().for_each(Node::kill);
         for node in &mut fleet.nodes[1..] {
             if moving {
                 node.peer = free_port();
             }
-            node.spawn(&seed);
+            node.spawn_with(&seed);
         }
-        wait_saved(&fleet.nodes[1], &fleet.nodes[2]);
+        fleet[1].wait_saved(&fleet[2]);
     };
     // Both move, so neither has a valid address of the other.
     restart(&mut fleet, true);
     fleet.wait_holders(3);
-    fleet.nodes[0].kill();
-    confirm(&fleet, 1, "/without/seed");
+    fleet[0].kill();
+    fleet[1].confirm("/without/seed", "v", "?durability=require(2)");
     restart(&mut fleet, false);
-    confirm(&fleet, 2, "/after/restart");
+    fleet[2].confirm("/after/restart", "v", "?durability=require(2)");
     assert_eq!(fleet.value(2, "/without/seed"), "v");
 }
 
@@ -47,41 +40,27 @@ fn members_connect_from_one_seed_follow_new_addresses_and_restart_without_it() {
 #[ignore = "slow"]
 fn all_512_forwarded_watches_fit_into_one_tcp_or_quic_connection() {
     for transport in ["tcp/PORT", "udp/PORT/quic-v1"] {
-        let times = Times {
-            dead: 20_000,
-            quiet: 200,
-        };
-        let mut fleet = Fleet::new(2, times).with_holders(1);
+        let mut fleet = DemoFleet::new(2, times(20_000, 200)).with("KVDB_FLEET_HOLDERS", 1);
         let address =
-            format!("/ip4/127.0.0.1/{transport}").replace("PORT", &fleet.nodes[0].peer.to_string());
-        fleet.nodes[0].listen = Some(address.clone());
-        fleet.nodes[1]
-            .env
-            .push(("KVDB_P2P_BOOTSTRAP", address.into()));
-        fleet.nodes.iter_mut().for_each(|node| node.spawn(&[]));
+            format!("/ip4/127.0.0.1/{transport}").replace("PORT", &fleet[0].peer.to_string());
+        fleet[0].bootstrap(&[]).set("KVDB_P2P_LISTEN", &address);
+        fleet[1].set("KVDB_P2P_BOOTSTRAP", address);
+        fleet.spawn_all();
         let other = 1 - fleet.wait_settled(1)[0];
         let watch = |status: &str| {
-            let mut socket = TcpStream::connect(("127.0.0.1", fleet.nodes[other].http)).unwrap();
-            socket.set_read_timeout(Some(PATIENCE)).unwrap();
-            socket
-                .write_all(b"GET /v1/databases/demo/watch HTTP/1.1\r\nHost: localhost\r\n\r\n")
-                .unwrap();
+            let socket = http::stream(&fleet[other].url(), "/v1/databases/demo/watch", "").unwrap();
             let mut lines = BufReader::new(socket).lines().map(Result::unwrap);
             let first = lines.next().unwrap();
-            assert!(
-                first.contains(status),
-                "{transport}: {first}\n{}",
-                fleet.logs()
-            );
+            assert!(first.contains(status), "{transport}: {first}");
             lines
         };
         let watches: Vec<_> = (0..512).map(|_| watch("200")).collect();
         drop(watch("429"));
-        assert_eq!(fleet.put(other, "/event", "v", "").unwrap().status, 200);
+        assert_eq!(fleet[other].put("/event", "v", "").unwrap().status, 200);
         for mut lines in watches {
             assert!(lines.any(|line| line.contains("/event")), "{transport}");
         }
-        let (_, metrics) = fleet.nodes[other].get("/metrics").unwrap();
+        let metrics = fleet[other].get("/metrics").unwrap().text();
         assert!(metrics.contains("\"connections\"} 1\n"), "{metrics}");
     }
 }

@@ -1,30 +1,26 @@
-//! What a node answers of databases that it does not hold.
+//! Requests to a member that does not hold the database.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
 
 use futures::{AsyncReadExt as _, AsyncWriteExt as _};
+use harness::embedded::{eventually, in_time};
+use harness::http::Response;
+use harness::{http, loopback, strings, wait_for, wait_ok};
 use kvdb::{NetworkOptions, NodeOptions, PeerId};
 
-use super::{Answer, Fleet, Times, request, strings, wait_for};
-use crate::cluster::PATIENCE;
+use super::{DemoFleet, STABLE};
 
-fn fill(fleet: &Fleet, at: usize, count: usize) {
+fn fill(fleet: &DemoFleet, at: usize, count: usize) {
     fleet.fill(
         at,
         (0..count).map(|n| (format!("/k/{n:04}"), format!("value {n}"))),
     );
 }
 
-/// Nobody is called dead, so that nothing moves but by what a test does.
-const STILL: Times = Times {
-    dead: 300_000,
-    quiet: 500,
-};
-
-/// A node that holds nothing, once the one that made the database has let go of it, and those that hold it.
-fn outsider(fleet: &Fleet) -> (usize, Vec<usize>) {
+/// Returns a member without a copy, and the holders.
+fn outsider(fleet: &DemoFleet) -> (usize, Vec<usize>) {
     let holders = fleet.wait_settled(2);
     (
         (0..fleet.nodes.len())
@@ -35,35 +31,35 @@ fn outsider(fleet: &Fleet) -> (usize, Vec<usize>) {
 }
 
 #[test]
-fn r24_every_operation_works_at_a_node_that_holds_nothing_and_names_who_served() {
-    let fleet = Fleet::start(3, 2, STILL);
+fn non_holder_forwards_every_read_and_names_the_holder() {
+    let fleet = DemoFleet::start(3, 2, STABLE);
     let (at, holders) = outsider(&fleet);
     fill(&fleet, at, 600);
     let ids: Vec<&String> = holders.iter().map(|at| &fleet.ids[*at]).collect();
     let ask = |method: &str, path: &str| {
-        let answer = fleet
-            .ask(at, method, &format!("/v1/databases/demo{path}"), &[])
+        let response = fleet[at]
+            .request(method, &format!("/v1/databases/demo{path}"), "")
             .unwrap();
-        let by = answer.header("kvdb-served-by").map(str::to_owned);
+        let by = response.header("kvdb-served-by").map(str::to_owned);
         assert!(
             by.as_ref().is_some_and(|by| ids.contains(&by)),
-            "{path}: {answer:?}"
+            "{path}: {response:?}"
         );
-        answer
+        response
     };
     let listed = ask("GET", "/list?keys_only=true");
-    assert_eq!(listed.body.lines().count(), 601, "600 keys and an end");
+    assert_eq!(listed.text().lines().count(), 601, "600 keys and an end");
     assert!(
         listed
-            .body
+            .text()
             .ends_with("{\"end\":{\"count\":600,\"next\":null}}\n")
     );
     let got = ask("GET", "/keys/k/0007");
-    assert_eq!((got.status, got.body.as_str()), (200, "value 7"));
-    // One write is one block, at whichever holder it is read: nothing is done over again at another.
+    assert_eq!((got.status, got.text().as_str()), (200, "value 7"));
+    // Forwarding did not duplicate the write.
     let dot = got.header("kvdb-dot").unwrap().to_owned();
     for holder in &holders {
-        let there = fleet.get(*holder, "/k/0007").unwrap();
+        let there = fleet[*holder].read("/k/0007").unwrap();
         assert_eq!(
             (there.header("kvdb-dot"), there.header("kvdb-siblings")),
             (Some(dot.as_str()), Some("1"))
@@ -78,20 +74,20 @@ fn r24_every_operation_works_at_a_node_that_holds_nothing_and_names_who_served()
         ask("GET", "/siblings?key=/k/0007").json()["siblings"][0]["dot"],
         dot.as_str()
     );
-    assert_eq!(ask("GET", "/conflicts").body.lines().count(), 1);
+    assert_eq!(ask("GET", "/conflicts").text().lines().count(), 1);
     assert_eq!(ask("GET", "").json()["keys"], 600);
     assert_eq!(
         ask("GET", &format!("/wait?dot={dot}")).json()["covered"],
         true
     );
     assert_eq!(
-        ask("GET", &format!("/keys/k/0007?at={dot}&confirmed=true")).body,
+        ask("GET", &format!("/keys/k/0007?at={dot}&confirmed=true")).text(),
         "value 7"
     );
-    let invalid = fleet.ask(at, "GET", "/v1/databases/demo/list?limit=x", &[]);
+    let invalid = fleet[at].get("/v1/databases/demo/list?limit=x");
     assert_eq!(invalid.unwrap().code(), "bad_request");
-    // The command line, and what is done on one node only.
-    let exported = fleet.nodes[at].client(&["export", "/k"], "");
+    // The CLI, and operations that are never forwarded.
+    let exported = fleet[at].client(&["export", "/k"]);
     assert_eq!(
         (
             exported.status.code(),
@@ -100,60 +96,41 @@ fn r24_every_operation_works_at_a_node_that_holds_nothing_and_names_who_served()
         (Some(0), 601)
     );
     assert_eq!(
-        fleet
-            .ask(at, "GET", "/v1/databases/demo/verify", &[])
-            .unwrap()
-            .code(),
+        fleet[at].get("/v1/databases/demo/verify").unwrap().code(),
         "not_held_here"
     );
     assert_eq!(
-        fleet
-            .ask(holders[0], "GET", "/v1/databases/demo/verify", &[])
-            .unwrap()
-            .json()["sound"],
+        fleet[holders[0]].json("/v1/databases/demo/verify").unwrap()["sound"],
         true
     );
     assert_eq!(
-        fleet
-            .ask(at, "GET", "/v1/databases/nothing/list", &[])
-            .unwrap()
-            .code(),
+        fleet[at].get("/v1/databases/nothing/list").unwrap().code(),
         "database_not_found"
     );
-    // Its own records are no database of anybody.
+    // The registry is not accessible as a database.
     assert_eq!(
-        fleet
-            .ask(at, "GET", "/v1/databases/_fleet/list", &[])
-            .unwrap()
-            .code(),
+        fleet[at].get("/v1/databases/_fleet/list").unwrap().code(),
         "database_not_found"
     );
     assert_eq!(
-        fleet
-            .ask(at, "PUT", "/v1/databases/_fleet/keys/a", b"x")
+        fleet[at]
+            .request("PUT", "/v1/databases/_fleet/keys/a", b"x")
             .unwrap()
             .code(),
         "database_not_found"
     );
 }
 
-/// A watch that is being read.
-struct Watching(BufReader<TcpStream>);
+/// A streaming response.
+struct Watch(BufReader<TcpStream>);
 
-impl Watching {
-    fn start(port: u16, path: &str, header: &str) -> Self {
-        let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
-        write!(
-            socket,
-            "GET {path} HTTP/1.0\r\nHost: 127.0.0.1:{port}\r\n{header}\r\n"
-        )
-        .unwrap();
-        Self(BufReader::new(socket))
+impl Watch {
+    fn start(url: &str, path: &str, header: &str) -> Self {
+        Self(BufReader::new(http::stream(url, path, header).unwrap()))
     }
 
-    /// Reads on to a line that begins so; `None` when the watch has ended before.
-    fn until(&mut self, start: &str) -> Option<String> {
+    /// Returns the rest of the next line with this prefix, or `None` if the stream ends.
+    fn read_to(&mut self, start: &str) -> Option<String> {
         loop {
             let mut line = String::new();
             if self.0.read_line(&mut line).ok()? == 0 {
@@ -168,69 +145,62 @@ impl Watching {
 
 #[test]
 fn forwarded_event_stream_and_its_tokens_survive_the_holder() {
-    let mut fleet = Fleet::start(3, 2, STILL);
+    let mut fleet = DemoFleet::start(3, 2, STABLE);
     let (at, holders) = outsider(&fleet);
     fill(&fleet, at, 3);
-    let port = fleet.nodes[at].http;
+    let url = &fleet[at].url();
     let path = "/v1/databases/demo/watch?from=list&keys_only=true";
-    let mut watch = Watching::start(port, path, "");
-    let served_by = fleet.at(&watch.until("kvdb-served-by: ").unwrap());
+    let mut watch = Watch::start(url, path, "");
+    let served_by = fleet.index_of(&watch.read_to("kvdb-served-by: ").unwrap());
     assert!(holders.contains(&served_by));
-    watch.until("event: listed").unwrap();
-    watch.until("data: ").unwrap();
-    // Not passed on: where one holder is slow the next one would put it too, and it would come twice.
-    let answer = fleet.put(served_by, "/live", "1", "").unwrap();
-    assert_eq!(answer.status, 200, "{answer:?}");
-    assert!(watch.until("data: ").unwrap().contains("/live"));
-    let token = watch.until("id: ").unwrap();
+    watch.read_to("event: listed").unwrap();
+    watch.read_to("data: ").unwrap();
+    // Written at the holder: a forwarded put could fail over and produce two events.
+    let response = fleet[served_by].put("/live", "1", "").unwrap();
+    assert_eq!(response.status, 200, "{response:?}");
+    assert!(watch.read_to("data: ").unwrap().contains("/live"));
+    let token = watch.read_to("id: ").unwrap();
     assert!(
         token.ends_with(&format!("@{}", fleet.ids[served_by])),
         "{token}"
     );
-    fleet.nodes[served_by].kill();
-    wait_for("a put", || {
-        fleet
-            .put(at, "/later", "2", "?durability=local")
-            .filter(|answer| answer.status == 200)
-    });
-    let resumed = |token: &str| Watching::start(port, path, &format!("Last-Event-ID: {token}\r\n"));
-    // The form of earlier releases, which names no writers.
+    fleet[served_by].kill();
+    fleet[at].confirm("/later", "2", "?durability=local");
+    let resumed = |token: &str| Watch::start(url, path, &format!("Last-Event-ID: {token}\r\n"));
+    // The token format of earlier releases, without writers.
     let bare = format!(
         "{}@{}",
         token.split('@').next().unwrap(),
         fleet.ids[served_by]
     );
     for mut watch in [watch, resumed(&token), resumed(&bare)] {
-        assert!(watch.until("data: ").unwrap().contains("/later"));
+        assert!(watch.read_to("data: ").unwrap().contains("/later"));
     }
     let token = format!(
         "1-{}-1-00000000000000ff@{}",
         "7".repeat(32),
         fleet.ids[served_by]
     );
-    assert_eq!(resumed(&token).until("event: ").as_deref(), Some("reset"));
+    assert_eq!(resumed(&token).read_to("event: ").as_deref(), Some("reset"));
     let query = format!(
         "/v1/databases/demo/watch?from={}",
         token.replace('@', "%40")
     );
-    let refused = wait_for("an answer", || {
-        request(port, "GET", &query, "", &[]).filter(|answer| answer.status != 503)
+    let refused = wait_for("a response", || {
+        fleet[at]
+            .get(&query)
+            .filter(|response| response.status != 503)
     });
     assert_eq!((refused.status, refused.code().as_str()), (410, "too_old"));
 }
 
-/// Sends a request as a member does that passes one on.
-async fn pass_on(node: &kvdb::Node, to: PeerId, text: &str) -> Answer {
+/// Sends a request over the protocol that members use for forwarding.
+async fn forward(node: &kvdb::Node, to: PeerId, text: &str) -> Response {
     let mut streams = node.streams().unwrap();
-    let mut stream = loop {
-        match tokio::time::timeout(PATIENCE, streams.open(to, "/kvdb/fleet-http/1"))
-            .await
-            .expect("no stream in time")
-        {
-            Ok(stream) => break stream,
-            Err(_) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
-        }
-    };
+    let mut stream = eventually("a stream", async || {
+        streams.open(to, "/kvdb/fleet-http/1").await
+    })
+    .await;
     stream
         .write_all(
             format!("{text} HTTP/1.1\r\nhost: member\r\ncontent-length: 0\r\n\r\n").as_bytes(),
@@ -238,31 +208,17 @@ async fn pass_on(node: &kvdb::Node, to: PeerId, text: &str) -> Answer {
         .await
         .unwrap();
     stream.flush().await.unwrap();
-    let mut answer = Vec::new();
-    tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer))
-        .await
-        .expect("no answer in time")
-        .unwrap();
-    let text = String::from_utf8(answer).unwrap();
-    let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
-    let status = head
-        .split(' ')
-        .nth(1)
-        .and_then(|status| status.parse().ok())
-        .unwrap_or(0);
-    Answer {
-        status,
-        head: head.to_owned(),
-        body: body.to_owned(),
-    }
+    let mut response = Vec::new();
+    in_time(stream.read_to_end(&mut response)).await.unwrap();
+    http::parse(&response, "GET").unwrap()
 }
 
-/// A member's identity in this process, connected to all others.
-async fn stand_in(fleet: &Fleet, at: usize) -> kvdb::Node {
+/// Opens a stopped member's identity in this process, connected to the others.
+async fn impersonate(fleet: &DemoFleet, at: usize) -> kvdb::Node {
     let addresses = fleet
         .nodes
         .iter()
-        .map(|node| format!("/ip4/127.0.0.1/tcp/{}", node.peer).parse().unwrap());
+        .map(|node| loopback(node.peer).parse().unwrap());
     let bootstrap = addresses
         .enumerate()
         .filter(|(other, _)| *other != at)
@@ -273,45 +229,42 @@ async fn stand_in(fleet: &Fleet, at: usize) -> kvdb::Node {
         bootstrap,
         ..NetworkOptions::default()
     };
-    let options = NodeOptions::new(fleet.nodes[at].dir.path().join("data")).network(network);
+    let options = NodeOptions::new(fleet[at].path("data")).network(network);
     kvdb::Node::open(options).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_old_view_is_answered_with_the_right_one_and_members_pass_on_reads_only() {
-    let mut fleet = Fleet::start(4, 2, STILL);
+async fn members_forward_only_reads_and_correct_a_stale_view() {
+    let mut fleet = DemoFleet::start(4, 2, STABLE);
     let (_, holders) = outsider(&fleet);
     let others: Vec<usize> = (0..4).filter(|at| !holders.contains(at)).collect();
     let (asked, played) = (others[0], others[1]);
     fill(&fleet, asked, 3);
-    assert_eq!(
-        fleet.nodes[played].stop(),
-        Some(0),
-        "{}",
-        fleet.nodes[played].log()
-    );
-    let member = stand_in(&fleet, played).await;
+    fleet[played].stop();
+    let member = impersonate(&fleet, played).await;
     let peer: PeerId = fleet.ids[asked].parse().unwrap();
     let list = "/v1/databases/demo/list";
-    let stale = pass_on(&member, peer, &format!("GET {list}")).await;
+    let stale = forward(&member, peer, &format!("GET {list}")).await;
     assert_eq!(
         (stale.status, stale.code().as_str()),
         (503, "stale_view"),
         "{stale:?}"
     );
-    // Whoever answered last is named first.
+    // The order depends on which holder responded last.
     let named: BTreeSet<&str> = stale.header("kvdb-holders").unwrap().split(',').collect();
     assert_eq!(
         named,
         holders.iter().map(|at| fleet.ids[*at].as_str()).collect()
     );
     let holder: PeerId = fleet.ids[holders[0]].parse().unwrap();
-    let listed = pass_on(&member, holder, &format!("GET {list}")).await;
+    let listed = forward(&member, holder, &format!("GET {list}")).await;
     assert!(
-        listed.status == 200 && listed.body.contains("/k/0002") && listed.body.contains("\"end\""),
+        listed.status == 200
+            && listed.text().contains("/k/0002")
+            && listed.text().contains("\"end\""),
         "{listed:?}"
     );
-    // No way around tokens, and none to write past the fleet's own calls.
+    // Forwarding bypasses neither tokens nor the write path.
     for wrong in [
         "PUT /v1/databases/demo/keys/x".to_owned(),
         "DELETE /v1/databases/demo".to_owned(),
@@ -319,64 +272,51 @@ async fn an_old_view_is_answered_with_the_right_one_and_members_pass_on_reads_on
         "POST /v1/databases/demo/batch".to_owned(),
         "POST /v1/fleet/members/x/forget".to_owned(),
     ] {
-        let refused = pass_on(&member, holder, &wrong).await;
+        let refused = forward(&member, holder, &wrong).await;
         assert!([400, 403].contains(&refused.status), "{wrong}: {refused:?}");
     }
     member.close().await.unwrap();
-    let metrics = fleet.nodes[asked].get("/metrics").unwrap().1;
-    assert!(
-        metrics.contains("kvdb_fleet_member_requests_total{outcome=\"member\"} 1"),
-        "{metrics}"
-    );
+    assert_eq!(counted(&fleet, asked, "member"), 1);
     assert!(strings(&fleet.placement(asked).unwrap()["ready"]).len() == 2);
 }
 
-/// How many requests of others a node has counted so.
-fn counted(fleet: &Fleet, at: usize, outcome: &str) -> usize {
-    let metrics = fleet.ask(at, "GET", "/metrics", &[]).unwrap().body;
-    let name = format!("kvdb_fleet_member_requests_total{{outcome=\"{outcome}\"}} ");
-    metrics
-        .lines()
-        .find_map(|line| line.strip_prefix(&name))
-        .unwrap()
-        .parse()
-        .unwrap()
+/// The number of forwarded requests with this outcome.
+fn counted(fleet: &DemoFleet, at: usize, outcome: &str) -> usize {
+    let series = format!("kvdb_fleet_member_requests_total{{outcome={outcome:?}}}");
+    usize::try_from(fleet[at].metric(&series)).unwrap()
 }
 
 #[test]
 #[ignore = "slow"]
-fn so_many_requests_of_members_are_served_at_once_and_the_next_finds_no_place() {
-    let fleet = Fleet::start(4, 1, STILL);
+fn forwarded_reads_beyond_the_limit_are_rejected() {
+    let fleet = DemoFleet::start(4, 1, STABLE);
     let holder = fleet.wait_settled(1)[0];
-    let others = [1, 2, 3].map(|step| fleet.nodes[(holder + step) % 4].http);
+    let others = [1, 2, 3].map(|step| &fleet[(holder + step) % 4]);
     // Each waits for a write that never comes.
     let path = format!(
         "/v1/databases/demo/wait?dot={}-1&timeout_ms=60000",
         "7".repeat(32)
     );
-    let wait = |n: usize| Watching::start(others[n % 3], &path, "");
+    let wait = |n: usize| Watch::start(&others[n % 3].url(), &path, "");
     // A wait is not resent before its own timeout, so each is counted once.
     let before = counted(&fleet, holder, "member");
-    let mut waiting: Vec<Watching> = Vec::new();
+    let mut waiting: Vec<Watch> = Vec::new();
     while waiting.len() < hoarder::limits::MAX_READERS {
         waiting.extend((0..64).map(wait));
-        wait_for("all have a slot", || {
-            (counted(&fleet, holder, "member") >= before + waiting.len()).then_some(())
+        wait_for("every request to get a slot", || {
+            counted(&fleet, holder, "member") >= before + waiting.len()
         });
     }
     assert_eq!(counted(&fleet, holder, "no_place"), 0);
     waiting.push(wait(0));
-    wait_for("the next has none", || {
-        (counted(&fleet, holder, "no_place") > 0).then_some(())
+    wait_for("a rejected request", || {
+        counted(&fleet, holder, "no_place") > 0
     });
     assert_eq!(
         counted(&fleet, holder, "member"),
         before + hoarder::limits::MAX_READERS
     );
-    // Whoever goes makes room.
+    // Disconnecting frees the slots.
     drop(waiting);
-    wait_for("a listing", || {
-        request(others[0], "GET", "/v1/databases/demo/list", "", &[])
-            .filter(|answer| answer.status == 200)
-    });
+    wait_ok("a listing", || others[0].get("/v1/databases/demo/list"));
 }

@@ -1,84 +1,72 @@
-//! A fleet that others join while it is in use, and that its first members leave.
+//! Adding and removing members of a running fleet.
 
-use std::path::PathBuf;
+use harness::wait_for;
 
-use super::{Fleet, QUICK, Times, Writers, assert_kept, drain, request, wait_for};
+use super::{DemoFleet, QUICK, Writers, assert_kept, drain, holders_of, times};
 
-/// Told to a member until it is done: those that are asked may not know enough of each other yet.
-fn until_done(fleet: &Fleet, at: usize, method: &str, path: &str) {
+/// Retries a membership change until the member has a quorum for it.
+fn change_member(fleet: &DemoFleet, at: usize, method: &str, path: &str) {
     wait_for(path, || {
-        fleet
-            .ask(at, method, path, &[])
-            .filter(|answer| answer.status == 200 || answer.code() == "no_member")
+        fleet[at]
+            .request(method, path, "")
+            .filter(|response| response.status == 200 || response.code() == "no_member")
     });
 }
 
-fn wait_live(fleet: &Fleet, live: usize, known: usize) {
+fn wait_live(fleet: &DemoFleet, live: usize, known: usize) {
     for at in fleet.running() {
-        wait_for(&format!("{at} sees {live} of {known} members"), || {
-            let members = fleet.ask(at, "GET", "/v1/fleet/members", &[])?.json();
-            let seen = members["members"].as_array()?.len();
-            (members["fleet"]["live"] == live && seen == known).then_some(())
-        });
+        wait_for(
+            &format!("member {at} to see {live} of {known} members"),
+            || {
+                let members = fleet[at].json("/v1/fleet/members")?;
+                let seen = members["members"].as_array()?.len();
+                (members["fleet"]["live"] == live && seen == known).then_some(())
+            },
+        );
     }
 }
 
 #[test]
-fn situation_06_three_join_a_fleet_of_three_and_replace_it_under_writes() {
-    let mut fleet = Fleet::new(
-        6,
-        Times {
-            dead: 5_000,
-            quiet: 500,
-        },
-    );
+fn replacing_all_members_under_load_loses_no_write() {
+    let mut fleet = DemoFleet::new(6, times(5_000, 500));
     for at in 0..6 {
-        // Who comes later is told of those who are there, and of itself.
+        // A later member lists the founders and itself.
         let members: Vec<_> = fleet.ids[..3]
             .iter()
             .chain(fleet.ids.get(at).filter(|_| at >= 3))
             .cloned()
             .collect();
-        fleet.nodes[at]
-            .env
-            .push(("KVDB_FLEET_MEMBERS", PathBuf::from(members.join(","))));
+        fleet[at].set("KVDB_FLEET_MEMBERS", members.join(","));
     }
     let ports: Vec<u16> = fleet.nodes.iter().map(|node| node.peer).collect();
     for node in &mut fleet.nodes[..3] {
-        node.spawn(&ports[..3]);
+        node.spawn_with(&ports[..3]);
     }
     fleet.wait_holders(3);
     let writers = Writers::start(&fleet);
     writers.wait_more(20);
     for at in 3..6 {
-        // Each by another member, and no matter how often.
+        // Adding works through any member and is idempotent.
         let path = format!("/v1/fleet/members/{}", fleet.ids[at]);
-        until_done(&fleet, at - 3, "PUT", &path);
-        until_done(&fleet, at - 3, "PUT", &path);
+        change_member(&fleet, at - 3, "PUT", &path);
+        change_member(&fleet, at - 3, "PUT", &path);
     }
     for node in &mut fleet.nodes[3..] {
-        node.spawn(&ports);
+        node.spawn_with(&ports);
     }
     wait_live(&fleet, 6, 6);
     writers.wait_more(20);
-    // One of the first knows them after a restart, though its settings do not name them.
-    assert_eq!(fleet.nodes[0].stop(), Some(0), "{}", fleet.nodes[0].log());
-    fleet.nodes[0].spawn(&ports[..3]);
+    // A restarted founder remembers the members that its settings do not list.
+    fleet[0].stop();
+    fleet[0].spawn_with(&ports[..3]);
     wait_live(&fleet, 6, 6);
     for at in 0..3 {
-        let answer = drain(&fleet, 5, &serde_json::json!({ "peer_id": fleet.ids[at] }));
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = drain(&fleet, 5, &serde_json::json!({ "peer_id": fleet.ids[at] }));
+        assert_eq!(response.status, 200, "{response:?}");
         fleet.wait_ready(|ready| ready.len() == 3 && !ready.contains(&at));
-        wait_for("its claim is gone", || {
-            let claims = fleet.ask(5, "GET", "/v1/fleet/claims", &[])?.json();
-            claims["claims"]
-                .as_array()?
-                .iter()
-                .all(|claim| claim["peer_id"] != fleet.ids[at].as_str())
-                .then_some(())
-        });
-        assert_eq!(fleet.nodes[at].stop(), Some(0), "{}", fleet.nodes[at].log());
-        until_done(
+        fleet.wait_no_claims(5, at);
+        fleet[at].stop();
+        change_member(
             &fleet,
             4,
             "POST",
@@ -89,73 +77,68 @@ fn situation_06_three_join_a_fleet_of_three_and_replace_it_under_writes() {
     writers.wait_more(20);
     let kept = writers.stop();
     assert_kept(&fleet, &kept);
-    // There is no way back under the same identity.
+    // A forgotten identity cannot return.
     for (peer, code) in [
         (fleet.ids[0].as_str(), "bad_request"),
         ("nobody", "bad_request"),
     ] {
-        let answer = request(
-            fleet.nodes[3].http,
-            "PUT",
-            &format!("/v1/fleet/members/{peer}"),
-            "",
-            &[],
-        )
-        .unwrap();
+        let response = fleet[3]
+            .request("PUT", &format!("/v1/fleet/members/{peer}"), "")
+            .unwrap();
         assert_eq!(
-            (answer.status, answer.code().as_str()),
+            (response.status, response.code().as_str()),
             (400, code),
-            "{answer:?}"
+            "{response:?}"
         );
     }
 }
 
 #[test]
 fn default_database_grows_from_one_member_and_survives_its_loss() {
-    let mut fleet = Fleet::new(3, QUICK);
-    for (at, node) in fleet.nodes.iter_mut().enumerate() {
-        node.env
-            .push(("KVDB_FLEET_MEMBERS", fleet.ids[..=at].join(",").into()));
-        node.env
-            .push(("KVDB_FLEET_ZONE", format!("rack-{at}").into()));
+    let mut fleet = DemoFleet::new(3, QUICK);
+    for at in 0..3 {
+        let members = fleet.ids[..=at].join(",");
+        fleet[at]
+            .set("KVDB_FLEET_MEMBERS", members)
+            .set("KVDB_FLEET_ZONE", format!("rack-{at}"));
     }
     for (at, quorum) in [1, 2, 2].into_iter().enumerate() {
         if at > 0 {
-            until_done(
+            change_member(
                 &fleet,
                 0,
                 "PUT",
                 &format!("/v1/fleet/members/{}", fleet.ids[at]),
             );
         }
-        fleet.spawn(at);
+        fleet[at].spawn();
         fleet.wait_holders(at + 1);
         let durability = format!("require({quorum})");
-        let placement = wait_for("the database has grown", || {
+        let placement = wait_for("the holder count to grow", || {
             fleet
                 .placement(0)
                 .filter(|it| it["holders"] == at + 1 && it["durability"] == durability)
         });
         assert_eq!(placement["automatic"], true);
-        let answer = fleet.put(0, &format!("/{at}"), "kept", "").unwrap();
-        assert_eq!(answer.json()["durability"], durability, "{answer:?}");
-        assert!(answer.holders().len() >= quorum, "{answer:?}");
+        let response = fleet[0].put(&format!("/{at}"), "kept", "").unwrap();
+        assert_eq!(response.json()["durability"], durability, "{response:?}");
+        assert!(holders_of(&response).len() >= quorum, "{response:?}");
     }
-    let members = fleet
-        .ask(0, "GET", "/v1/fleet/members", &[])
-        .unwrap()
-        .json();
+    let members = fleet[0].json("/v1/fleet/members").unwrap();
     for at in 0..3 {
         let member = &members["members"][at];
         assert_eq!(
             member["zone"],
-            format!("rack-{}", fleet.at(member["peer_id"].as_str().unwrap()))
+            format!(
+                "rack-{}",
+                fleet.index_of(member["peer_id"].as_str().unwrap())
+            )
         );
     }
-    fleet.nodes[0].kill();
+    fleet[0].kill();
     for at in 0..3 {
         assert_eq!(fleet.value(2, &format!("/{at}")), "kept");
     }
-    let answer = fleet.put(1, "/later", "kept", "").unwrap();
-    assert_eq!((answer.status, answer.holders().len()), (200, 2));
+    let response = fleet[1].put("/later", "kept", "").unwrap();
+    assert_eq!((response.status, holders_of(&response).len()), (200, 2));
 }

@@ -1,349 +1,203 @@
 //! Fleets of `kvdb run` processes on real sockets and disks.
 
+mod connectivity;
 mod discovery;
-mod few;
+mod disk_space;
+mod durability;
+mod faults;
 mod forward;
 mod growth;
-mod opening;
+mod handoff;
+mod open_limit;
 mod operator;
+mod outsiders;
+mod partitions;
 mod purge;
 mod quorums;
-mod reach;
 mod readers;
 mod recovery;
-mod releases;
 mod restarts;
-mod room;
-mod situations;
-mod strangers;
-mod wires;
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use harness::http::Response;
+use harness::{Fleet, Node, http, key_path, strings, wait_for, wait_ok};
 use serde_json::{Value, json};
 
-use crate::cluster::{Node, PATIENCE};
-
-/// Rounds of a test: `CYCLES` makes it go on for longer.
-fn cycles(usual: u64) -> u64 {
-    std::env::var("CYCLES")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(usual)
-}
-
-/// Times of the fleet's members, in milliseconds.
+/// The failure timeout, and the quiet time before a surplus copy is released, in milliseconds.
 #[derive(Clone, Copy)]
 struct Times {
     dead: u64,
     quiet: u64,
 }
 
-/// Quick enough for a test; a machine that is busy makes them no wrong ones, only a slower test.
-const QUICK: Times = Times {
-    dead: 2_000,
-    quiet: 3_600_000,
-};
-
-/// Several members. Each one's identity is made before any of them starts, since all must know all.
-struct Fleet {
-    nodes: Vec<Node>,
-    ids: Vec<String>,
+const fn times(dead: u64, quiet: u64) -> Times {
+    Times { dead, quiet }
 }
 
-/// An answer.
-#[derive(Debug, Clone)]
-struct Answer {
-    status: u16,
-    head: String,
-    body: String,
-}
+/// Detects failures quickly and never releases a copy.
+const QUICK: Times = times(2_000, 3_600_000);
+/// Declares no member dead, so that only the test moves databases.
+const STABLE: Times = times(300_000, 500);
 
-impl Answer {
-    fn json(&self) -> Value {
-        serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
-    }
+/// A fleet that serves the database `demo`.
+struct DemoFleet(Fleet);
 
-    fn code(&self) -> String {
-        self.json()["code"].as_str().unwrap_or_default().to_owned()
-    }
+impl Deref for DemoFleet {
+    type Target = Fleet;
 
-    fn header(&self, name: &str) -> Option<&str> {
-        let lines = self.head.lines().filter_map(|line| line.split_once(':'));
-        lines
-            .filter(|(found, _)| found.eq_ignore_ascii_case(name))
-            .map(|(_, value)| value.trim())
-            .next()
-    }
-
-    fn holders(&self) -> Vec<String> {
-        strings(&self.json()["holders"])
+    fn deref(&self) -> &Fleet {
+        &self.0
     }
 }
 
-fn strings(list: &Value) -> Vec<String> {
-    list.as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .map(str::to_owned)
-        .collect()
-}
-
-/// One request; `None` if there is no answer.
-fn request(port: u16, method: &str, path: &str, headers: &str, body: &[u8]) -> Option<Answer> {
-    let mut socket = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    socket.set_read_timeout(Some(PATIENCE)).ok()?;
-    let length = body.len();
-    let head = format!(
-        "{method} {path} HTTP/1.0\r\nHost: 127.0.0.1:{port}\r\nContent-Length: {length}\r\n{headers}\r\n"
-    );
-    socket.write_all(head.as_bytes()).ok()?;
-    socket.write_all(body).ok()?;
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer).ok()?;
-    let text = String::from_utf8_lossy(&answer);
-    let (head, body) = text.split_once("\r\n\r\n")?;
-    Some(Answer {
-        status: head.split(' ').nth(1)?.parse().ok()?,
-        head: head.to_owned(),
-        body: body.to_owned(),
-    })
-}
-
-/// Waits until the condition gives something.
-fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        if let Some(found) = condition() {
-            return found;
-        }
-        assert!(Instant::now() < end, "not in time: {what}");
-        std::thread::sleep(Duration::from_millis(25));
+impl DerefMut for DemoFleet {
+    fn deref_mut(&mut self) -> &mut Fleet {
+        &mut self.0
     }
 }
 
-impl Fleet {
-    /// Members that know each other, none of them started.
-    fn new(count: usize, times: Times) -> Self {
-        let mut nodes: Vec<Node> = (0..count).map(|_| Node::new()).collect();
-        let ids: Vec<String> = nodes.iter().map(Node::init).collect();
-        let members = ids.join(",");
-        for node in &mut nodes {
-            let mut set =
-                |name: &'static str, value: String| node.env.push((name, PathBuf::from(value)));
-            set("KVDB_FLEET_MEMBERS", members.clone());
-            set(
-                "KVDB_FLEET_BEAT_MS",
-                (times.dead / 10).clamp(50, 200).to_string(),
-            );
-            set(
-                "KVDB_FLEET_SUSPECT_MS",
-                (times.dead / 2).min(1_000).to_string(),
-            );
-            set("KVDB_FLEET_DEAD_MS", times.dead.to_string());
-            set(
-                "KVDB_FLEET_SETTLE_MS",
-                (times.dead / 2).min(1_000).to_string(),
-            );
-            set("KVDB_FLEET_QUIET_MS", times.quiet.to_string());
-        }
-        Self { nodes, ids }
+impl DemoFleet {
+    /// Stopped members with default settings.
+    fn with_defaults(size: usize) -> Self {
+        Self(Fleet::of((0..size).map(|_| Node::demo()).collect()))
     }
 
-    /// Sets `fleet.holders`, so that every holder must acknowledge a write.
-    fn with_holders(mut self, holders: usize) -> Self {
-        for node in &mut self.nodes {
-            node.env
-                .push(("KVDB_FLEET_HOLDERS", holders.to_string().into()));
-        }
-        self
+    /// Stopped members with short timeouts.
+    fn new(size: usize, times: Times) -> Self {
+        let suspect = (times.dead / 2).min(1_000);
+        Self::with_defaults(size)
+            .with("KVDB_FLEET_BEAT_MS", (times.dead / 10).clamp(50, 200))
+            .with("KVDB_FLEET_SUSPECT_MS", suspect)
+            .with("KVDB_FLEET_SETTLE_MS", suspect)
+            .with("KVDB_FLEET_DEAD_MS", times.dead)
+            .with("KVDB_FLEET_QUIET_MS", times.quiet)
     }
 
-    /// All of them running, with a database `demo` of so many holders, all of them ready.
-    fn start(count: usize, holders: usize, times: Times) -> Self {
-        let mut fleet = Self::new(count, times).with_holders(holders);
-        for at in 0..count {
-            fleet.spawn(at);
-        }
+    fn with(self, name: &'static str, value: impl Display) -> Self {
+        Self(self.0.with(name, value.to_string()))
+    }
+
+    /// Running members. `demo` has this many ready holders, and a write needs them all.
+    fn start(size: usize, holders: usize, times: Times) -> Self {
+        let mut fleet = Self::new(size, times).with("KVDB_FLEET_HOLDERS", holders);
+        fleet.spawn_all();
         fleet.wait_holders(holders);
         fleet
     }
 
-    fn spawn(&mut self, at: usize) {
-        let ports: Vec<u16> = self.nodes.iter().map(|node| node.peer).collect();
-        self.nodes[at].spawn(&ports);
+    fn spawn_all(&mut self) {
+        self.nodes.iter_mut().for_each(Node::spawn);
     }
 
-    fn at(&self, id: &str) -> usize {
-        self.ids.iter().position(|known| known == id).unwrap()
-    }
-
-    fn running(&self) -> impl Iterator<Item = usize> + '_ {
-        (0..self.nodes.len()).filter(|at| self.nodes[*at].child.is_some())
-    }
-
-    fn ask(&self, at: usize, method: &str, path: &str, body: &[u8]) -> Option<Answer> {
-        request(self.nodes[at].http, method, path, "", body)
-    }
-
-    /// A put of a key of `demo`.
-    fn put(&self, at: usize, key: &str, value: &str, query: &str) -> Option<Answer> {
-        put(self.nodes[at].http, key, value, query)
-    }
-
-    /// Puts keys of `demo` that are not there yet, all at once. However slow the answer is, there is one value of each: what has
-    /// a condition one holder only may put, and it knows the request again.
+    /// Creates keys in conditional batches, so that retries and failovers leave one value per key.
     fn fill(&self, at: usize, entries: impl Iterator<Item = (String, String)>) {
-        let ops: Vec<Value> = entries
-            .map(|(key, value)| json!({ "put": key, "value": value, "if_absent": true }))
-            .collect();
-        let (path, body) = (
-            format!("/v1/databases/demo/batch?request={}", "f".repeat(32)),
-            json!({ "ops": ops }).to_string(),
-        );
-        wait_for("it is filled", || {
-            self.ask(at, "POST", &path, body.as_bytes())
-                .filter(|answer| answer.status == 200)
-        });
+        let put = |(key, value)| json!({ "put": key, "value": value, "if_absent": true });
+        // A batch takes at most 4 MiB.
+        for (number, ops) in entries
+            .map(put)
+            .collect::<Vec<_>>()
+            .chunks(3_000)
+            .enumerate()
+        {
+            let path = format!("/v1/databases/demo/batch?request=f{number:031}");
+            let body = json!({ "ops": ops }).to_string();
+            wait_ok("a batch", || self[at].request("POST", &path, &body));
+        }
     }
 
-    fn get(&self, at: usize, key: &str) -> Option<Answer> {
-        self.ask(at, "GET", &format!("/v1/databases/demo/keys{key}"), &[])
-    }
-
-    /// The value at a key, from any holder that is ready by and by: an absent key is no answer to wait over.
+    /// Retries a read until a holder serves it. Fails at once if the key is absent.
+    #[track_caller]
     fn value(&self, at: usize, key: &str) -> String {
-        wait_for(&format!("{key} at node {at}"), || {
-            let answer = self.get(at, key)?;
-            assert_ne!(
-                answer.status,
-                404,
-                "{key} is lost: {answer:?}\n{}",
-                self.logs()
-            );
-            (answer.status == 200).then_some(answer.body)
-        })
+        let present = |response: &Response| assert_ne!(response.status, 404, "{key} is lost");
+        wait_ok(key, || self[at].read(key).inspect(present)).text()
     }
 
-    /// The placement of `demo` as a node sees it.
     fn placement(&self, at: usize) -> Option<Value> {
-        let answer = self.ask(at, "GET", "/v1/fleet/placement/demo", &[])?;
-        (answer.status == 200).then(|| answer.json())
+        self.0.placement(at, "demo")
     }
 
-    /// The ready and live holders of `demo`, once every running node sees at least so many.
+    /// The ready holders, once all running members agree on at least this many.
+    #[track_caller]
     fn wait_holders(&self, count: usize) -> Vec<usize> {
         self.wait_ready(|ready| ready.len() >= count)
     }
 
-    /// The ready and live holders of `demo`, in their order, once every running node sees the same, and these are right.
-    fn wait_ready(&self, right: impl Fn(&[usize]) -> bool) -> Vec<usize> {
-        let end = Instant::now() + PATIENCE;
-        loop {
-            let views: Vec<Option<Value>> = self.running().map(|at| self.placement(at)).collect();
-            let ready: Vec<Vec<String>> = views
-                .iter()
-                .map(|view| {
-                    view.as_ref()
-                        .map(|view| strings(&view["ready"]))
-                        .unwrap_or_default()
-                })
-                .collect();
-            let first: Vec<usize> = ready[0].iter().map(|id| self.at(id)).collect();
-            if ready.iter().all(|other| *other == ready[0]) && right(&first) {
-                return first;
-            }
-            assert!(
-                Instant::now() < end,
-                "these are never the ready holders: {views:?}\n{}",
-                self.logs()
-            );
-            std::thread::sleep(Duration::from_millis(50));
-        }
+    #[track_caller]
+    fn wait_ready(&self, accept: impl Fn(&[usize]) -> bool) -> Vec<usize> {
+        self.0.wait_holders("demo", accept)
     }
 
-    /// The holders of `demo` once nothing moves any more: all see all, and those hold it that should, and nobody else.
+    /// The holders, once all running members see each other and only the desired holders have claims.
+    #[track_caller]
     fn wait_settled(&self, count: usize) -> Vec<usize> {
-        let live = self.running().count();
-        wait_for("the fleet settles", || {
-            self.running()
-                .all(|at| self.is_settled(at, count, live) == Some(true))
-                .then_some(())
-        });
+        let is_settled = |at: usize| {
+            let members = self[at].json("/v1/fleet/members").unwrap_or_default();
+            members["fleet"]["live"] == self.running().count()
+                && self
+                    .placement(at)
+                    .is_some_and(|view| is_placed(&view, count))
+        };
+        wait_for("the fleet to settle", || self.running().all(is_settled));
         self.wait_holders(count)
     }
 
-    fn is_settled(&self, at: usize, count: usize, live: usize) -> Option<bool> {
-        let members = self.ask(at, "GET", "/v1/fleet/members", &[])?;
-        let view = self.placement(at)?;
-        let (mut desired, mut ready) = (strings(&view["desired"]), strings(&view["ready"]));
-        desired.sort();
-        ready.sort();
-        let claims = view["claims"].as_array()?.len();
-        Some(
-            members.json()["fleet"]["live"] == live
-                && desired == ready
-                && ready.len() == count
-                && claims == count,
-        )
+    /// Waits until member `at` sees no claim of member `of`.
+    fn wait_no_claims(&self, at: usize, of: usize) {
+        wait_for("the claims to be released", || {
+            let claims = self[at].json("/v1/fleet/claims")?;
+            let mut claims = claims["claims"].as_array()?.iter();
+            claims
+                .all(|claim| claim["peer_id"] != self.ids[of])
+                .then_some(())
+        });
     }
 
-    fn logs(&self) -> String {
-        let log = |node: &Node| {
-            node.log()
-                .lines()
-                .rev()
-                .take(20)
-                .collect::<Vec<_>>()
-                .join("\n")
-        };
-        self.nodes
-            .iter()
-            .map(log)
-            .collect::<Vec<_>>()
-            .join("\n---\n")
-    }
-
-    /// All keys of `demo` with their values, by a listing at a node.
-    fn all(&self, at: usize) -> std::collections::BTreeMap<String, String> {
-        wait_for("a whole listing", || {
-            let answer = self.ask(at, "GET", "/v1/databases/demo/list", &[])?;
-            let records: Vec<Value> = answer
-                .body
-                .lines()
-                .map(|line| serde_json::from_str(line).ok())
-                .collect::<Option<_>>()?;
-            records.last()?.get("end")?;
-            let text =
-                |record: &Value, field: &str| record[field].as_str().unwrap_or_default().to_owned();
-            let entries = records.iter().filter(|record| record.get("key").is_some());
+    /// All keys and values, from a complete listing through one member.
+    fn all(&self, at: usize) -> BTreeMap<String, String> {
+        wait_for("a complete listing", || {
+            let listing = self[at].get("/v1/databases/demo/list")?.text();
+            let records = listing.lines().map(|line| serde_json::from_str(line).ok());
+            let mut records: Vec<Value> = records.collect::<Option<_>>()?;
+            records.pop()?.get("end")?;
+            let text = |field: &Value| field.as_str().unwrap().to_owned();
             Some(
-                entries
-                    .map(|record| (text(record, "key"), text(record, "value")))
+                records
+                    .iter()
+                    .map(|record| (text(&record["key"]), text(&record["value"])))
                     .collect(),
             )
         })
     }
 }
 
-fn put(port: u16, key: &str, value: &str, query: &str) -> Option<Answer> {
-    request(
-        port,
-        "PUT",
-        &format!("/v1/databases/demo/keys{key}{query}"),
-        "",
-        value.as_bytes(),
-    )
+/// Whether exactly the `count` desired holders are ready, and no other member has a claim.
+fn is_placed(view: &Value, count: usize) -> bool {
+    let [desired, ready] =
+        ["desired", "ready"].map(|field| BTreeSet::from_iter(strings(&view[field])));
+    desired == ready && ready.len() == count && view["claims"].as_array().unwrap().len() == count
 }
 
-/// Writers at all nodes until told to stop. What was confirmed to them is remembered.
+/// The members that have a write on disk.
+fn holders_of(response: &Response) -> Vec<String> {
+    strings(&response.json()["holders"])
+}
+
+/// A node that is a fleet by itself.
+fn single() -> Node {
+    let mut node = Node::demo();
+    node.set("KVDB_FLEET_SINGLE", "true")
+        .set("KVDB_FLEET_SETTLE_MS", "0");
+    node
+}
+
+/// One writer per member, which records its confirmed keys.
 struct Writers {
     stop: Arc<AtomicBool>,
     confirmed: Arc<Mutex<Vec<String>>>,
@@ -351,21 +205,22 @@ struct Writers {
 }
 
 impl Writers {
-    fn start(fleet: &Fleet) -> Self {
+    fn start(fleet: &DemoFleet) -> Self {
         let (stop, confirmed) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(Mutex::new(Vec::new())),
         );
         let writer = |(number, node): (usize, &Node)| {
-            let (stop, confirmed, port) = (Arc::clone(&stop), Arc::clone(&confirmed), node.http);
+            let (stop, confirmed, url) = (Arc::clone(&stop), Arc::clone(&confirmed), node.url());
             std::thread::spawn(move || {
                 for n in 0.. {
                     if stop.load(Ordering::Relaxed) {
                         break;
                     }
                     let key = format!("/writer/{number}/{n:06}");
-                    let answer = put(port, &key, &key, "?durability=require(2)&deadline_ms=3000");
-                    if answer.is_some_and(|answer| answer.status == 200) {
+                    let path = key_path(&key) + "?durability=require(2)&deadline_ms=3000";
+                    let response = http::request(&url, "PUT", &path, &[], key.as_bytes());
+                    if response.is_some_and(|response| response.status == 200) {
                         confirmed.lock().unwrap().push(key);
                     }
                     std::thread::sleep(Duration::from_millis(10));
@@ -385,12 +240,10 @@ impl Writers {
         self.confirmed.lock().unwrap().clone()
     }
 
-    /// Waits until so many more writes are confirmed.
+    /// Waits for this many more confirmed writes.
     fn wait_more(&self, count: usize) {
         let enough = self.confirmed().len() + count;
-        wait_for("writes go on", || {
-            (self.confirmed().len() >= enough).then_some(())
-        });
+        wait_for("more confirmed writes", || self.confirmed().len() >= enough);
     }
 
     fn stop(mut self) -> Vec<String> {
@@ -402,60 +255,50 @@ impl Writers {
     }
 }
 
-/// Every key that was confirmed is listed at every running node, with its value. Another ready holder may be a moment behind
-/// those that have confirmed the last ones; what is lost does not come back.
-fn assert_kept(fleet: &Fleet, keys: &[String]) {
-    let end = Instant::now() + PATIENCE;
+/// Waits until every running member lists every key with itself as the value. A holder outside the write quorum may lag.
+fn assert_kept(fleet: &DemoFleet, keys: &[String]) {
     for at in fleet.running() {
-        loop {
-            let all = fleet.all(at);
-            let Some(key) = keys.iter().find(|key| all.get(*key) != Some(*key)) else {
-                break;
-            };
-            assert!(
-                Instant::now() < end,
-                "{key} is {:?} at node {at}\n{}",
-                all.get(key),
-                fleet.logs()
-            );
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait_for(
+            &format!("member {at} to list every confirmed write"),
+            || {
+                let all = fleet.all(at);
+                keys.iter()
+                    .find(|key| all.get(*key) != Some(*key))
+                    .map_or(Ok(()), Err)
+            },
+        );
     }
 }
 
-/// Asks until the member that is to do it was reached.
-fn drain(fleet: &Fleet, at: usize, body: &Value) -> Answer {
-    let asked = || fleet.ask(at, "POST", "/v1/fleet/drain", body.to_string().as_bytes());
-    wait_for("the drain is answered", || {
-        asked().filter(|answer| answer.status != 503)
+/// Retries a drain until it reaches its member.
+fn drain(fleet: &DemoFleet, at: usize, body: &Value) -> Response {
+    let asked = || fleet[at].request("POST", "/v1/fleet/drain", body.to_string());
+    wait_for("a response to the drain", || {
+        asked().filter(|response| response.status != 503)
     })
 }
 
 #[test]
-fn a_fleet_of_one_confirms_by_itself_if_it_is_told_to_and_only_then() {
-    let mut node = Node::new();
-    node.env.push(("KVDB_FLEET_SINGLE", "true".into()));
-    node.env.push(("KVDB_FLEET_SETTLE_MS", "0".into()));
-    node.start(&[]);
-    let port = node.http;
-    let answer = wait_for("a write", || {
-        put(port, "/a", "1", "").filter(|answer| answer.status == 200)
-    });
-    assert_eq!(answer.holders().len(), 1);
-    let answer = put(port, "/a", "1", "?durability=require(2)").unwrap();
+fn single_member_fleet_confirms_alone_and_enforces_limits() {
+    let mut node = single();
+    node.start();
+
+    let response = node.confirm("/a", "1", "");
+    assert_eq!(holders_of(&response).len(), 1);
+    let response = node.put("/a", "1", "?durability=require(2)").unwrap();
     assert_eq!(
-        (answer.status, answer.code().as_str()),
+        (response.status, response.code().as_str()),
         (400, "bad_request"),
-        "{answer:?}"
+        "{response:?}"
     );
-    // What the store refuses has the name that it has without a fleet.
-    let beside = |n: usize| put(port, "/many", &n.to_string(), "?seen=").unwrap();
-    assert!((0..64).map(beside).all(|answer| answer.status == 200));
-    let answer = beside(64);
+    // Store errors have the same codes as on a standalone node.
+    let beside = |n: usize| node.put("/many", n.to_string(), "?seen=").unwrap();
+    assert!((0..64).map(beside).all(|response| response.status == 200));
+    let response = beside(64);
     assert_eq!(
-        (answer.status, answer.code().as_str()),
+        (response.status, response.code().as_str()),
         (409, "too_many_siblings"),
-        "{answer:?}"
+        "{response:?}"
     );
     let dots: Vec<String> = (1..=4_097).map(|seq| format!("{:032x}-{seq}", 1)).collect();
     let put =
@@ -478,39 +321,30 @@ fn a_fleet_of_one_confirms_by_itself_if_it_is_told_to_and_only_then() {
             vec![json!({ "delete": "/a" }); 16_385].into(),
             "batch_too_large",
         ),
-        // Too much to be sent to a holder, and too much for the holder to write as one block.
+        // Too large to forward, then too large for one block.
         (four(1 << 20), "batch_too_large"),
         (four((1 << 20) - 256), "batch_too_large"),
     ] {
         let body = json!({ "ops": ops }).to_string();
-        let answer = request(
-            port,
-            "POST",
-            "/v1/databases/demo/batch",
-            "",
-            body.as_bytes(),
-        )
-        .unwrap();
+        let response = node
+            .request("POST", "/v1/databases/demo/batch", &body)
+            .unwrap();
         assert_eq!(
-            (answer.status, answer.code().as_str()),
+            (response.status, response.code().as_str()),
             (413, code),
-            "{answer:?}"
+            "{response:?}"
         );
     }
-    // It survives a restart.
-    assert_eq!(node.stop(), Some(0), "{}", node.log());
-    node.start(&[]);
-    let read = wait_for("a read", || {
-        request(port, "GET", "/v1/databases/demo/keys/a", "", &[]).filter(|a| a.status == 200)
-    });
-    assert_eq!(read.body, "1");
-    let made = request(
-        port,
-        "PUT",
-        "/v1/databases/two",
-        "",
-        json!({ "holders": 2 }).to_string().as_bytes(),
-    )
-    .unwrap();
+    node.stop();
+    node.start();
+    let read = wait_ok("a read", || node.get("/v1/databases/demo/keys/a"));
+    assert_eq!(read.text(), "1");
+    let made = node
+        .request(
+            "PUT",
+            "/v1/databases/two",
+            json!({ "holders": 2 }).to_string(),
+        )
+        .unwrap();
     assert_eq!(made.status, 400, "{made:?}");
 }

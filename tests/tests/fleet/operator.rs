@@ -1,87 +1,66 @@
-//! A fleet in the hands of its operator, by the commands of the manual.
+//! Fleet administration through the CLI.
 
-use std::process::Command;
-
+use harness::{strings, wait_for, wait_ok};
 use serde_json::{Value, json};
 
-use super::{Fleet, Times, strings, wait_for};
-use crate::cluster::program;
+use super::{DemoFleet, holders_of, is_placed, times};
 
-/// Gives a member a command: its exit code, and what it says.
-pub(super) fn say(fleet: &Fleet, at: usize, command: &[&str]) -> (Option<i32>, String) {
-    let server = format!("http://127.0.0.1:{}", fleet.nodes[at].http);
-    let done = Command::new(program())
-        .args(command)
-        .env("KVDB_SERVER", server)
-        .env("KVDB_DB", "stock")
-        .output()
-        .unwrap();
-    let said = if done.status.success() {
+/// Runs a command and returns its exit code with its output or its error.
+pub(super) fn run(fleet: &DemoFleet, at: usize, command: &[&str]) -> (Option<i32>, String) {
+    let done = harness::output(fleet[at].cli(command).env("KVDB_DB", "stock"), "");
+    let message = if done.status.success() {
         done.stdout
     } else {
         done.stderr
     };
-    (done.status.code(), String::from_utf8(said).unwrap())
+    (done.status.code(), String::from_utf8(message).unwrap())
 }
 
-/// Gives the same command until it succeeds: members may not know enough of each other yet.
-fn done(fleet: &Fleet, at: usize, command: &[&str]) -> String {
+/// Retries a command until it succeeds.
+fn succeed(fleet: &DemoFleet, at: usize, command: &[&str]) -> String {
     wait_for(&command.join(" "), || {
-        let (code, said) = say(fleet, at, command);
-        (code == Some(0)).then_some(said)
+        let (code, message) = run(fleet, at, command);
+        (code == Some(0)).then_some(message)
     })
 }
 
-/// Waits until `kvdb members` says this of a member; `None` for no word at all.
-fn wait_standing(fleet: &Fleet, at: usize, of: usize, wanted: Option<&str>) {
+/// Waits until `kvdb members` shows this state, or omits the member for `None`.
+fn wait_standing(fleet: &DemoFleet, at: usize, of: usize, wanted: Option<&str>) {
     let start = format!("member {} ", fleet.ids[of]);
-    wait_for(&format!("member {of} is {wanted:?}"), || {
-        let members = done(fleet, at, &["members"]);
+    wait_for(&format!("member {of} to be {wanted:?}"), || {
+        let members = succeed(fleet, at, &["members"]);
         (members.lines().find_map(|line| line.strip_prefix(&start)) == wanted).then_some(())
     });
 }
 
-/// The holders, once there are so many, all of them ready, and nobody else has a claim.
-fn holders(fleet: &Fleet, at: usize, count: usize) -> Vec<usize> {
+/// Waits until exactly this many holders are placed, and returns them.
+fn holders(fleet: &DemoFleet, at: usize, count: usize) -> Vec<usize> {
     wait_for(&format!("{count} holders"), || {
         let placement: Value =
-            serde_json::from_str(&done(fleet, at, &["placement", "stock", "--json"])).unwrap();
+            serde_json::from_str(&succeed(fleet, at, &["placement", "stock", "--json"])).unwrap();
         let view = &placement["databases"][0];
-        let [mut wanted, mut ready] = ["desired", "ready"].map(|field| strings(&view[field]));
-        wanted.sort();
-        ready.sort();
-        let settled =
-            ready.len() == count && ready == wanted && view["claims"].as_array()?.len() == count;
-        settled.then(|| ready.iter().map(|id| fleet.at(id)).collect())
+        is_placed(view, count).then(|| {
+            strings(&view["ready"])
+                .iter()
+                .map(|id| fleet.index_of(id))
+                .collect()
+        })
     })
 }
 
-/// Nothing that was ever written is missing.
-fn assert_whole(fleet: &Fleet, at: usize, keys: usize) {
-    let listed = done(fleet, at, &["ls", "/k"]);
-    assert_eq!(
-        listed.lines().count(),
-        keys,
-        "at {at}: {listed}\n{}",
-        fleet.logs()
-    );
+fn assert_complete(fleet: &DemoFleet, at: usize, keys: usize) {
+    let listed = succeed(fleet, at, &["ls", "/k"]);
+    assert_eq!(listed.lines().count(), keys, "at {at}: {listed}");
 }
 
 const KEYS: usize = 300;
 
 #[test]
 #[ignore = "slow"]
-fn an_operator_drains_a_member_changes_the_holders_and_forgets_who_is_gone() {
-    let mut fleet = Fleet::start(
-        4,
-        1,
-        Times {
-            dead: 5_000,
-            quiet: 500,
-        },
-    );
+fn operator_can_drain_change_holders_and_forget_a_member() {
+    let mut fleet = DemoFleet::start(4, 1, times(5_000, 500));
     fleet.wait_settled(1);
-    let made = done(
+    let made = succeed(
         &fleet,
         0,
         &["database", "create", "stock", "--holders", "1"],
@@ -92,7 +71,7 @@ fn an_operator_drains_a_member_changes_the_holders_and_forgets_who_is_gone() {
     );
     let first = holders(&fleet, 0, 1)[0];
     let id = fleet.ids[first].clone();
-    // Another one is asked from here on.
+    // All further commands go through another member.
     let asked = (first + 1) % 4;
     for of in 0..4 {
         wait_standing(
@@ -107,12 +86,12 @@ fn an_operator_drains_a_member_changes_the_holders_and_forgets_who_is_gone() {
         );
     }
     assert_eq!(holders(&fleet, asked, 1), [first]);
-    let placed = done(&fleet, asked, &["placement", "stock"]);
+    let placed = succeed(&fleet, asked, &["placement", "stock"]);
     assert!(
         placed.contains(" durability=require(1) ") && placed.contains(&format!("\n  ready {id}\n")),
         "{placed}"
     );
-    let claims = done(&fleet, asked, &["claims"]);
+    let claims = succeed(&fleet, asked, &["claims"]);
     assert!(
         claims.contains(&format!("claim stock {id} ready\n")),
         "{claims}"
@@ -121,40 +100,39 @@ fn an_operator_drains_a_member_changes_the_holders_and_forgets_who_is_gone() {
         .map(|n| json!({ "put": format!("/k/{n}"), "value": "x".repeat(5_000) }))
         .collect();
     let batch = json!({ "ops": ops }).to_string();
-    wait_for("it is filled", || {
-        fleet
-            .ask(asked, "POST", "/v1/databases/stock/batch", batch.as_bytes())
-            .filter(|answer| answer.status == 200)
+    wait_ok("a batch", || {
+        fleet[asked].request("POST", "/v1/databases/stock/batch", &batch)
     });
 
-    // The only copy moves before the command returns: the member may be taken away at once.
-    let drained = done(&fleet, asked, &["drain", &id, "--wait", "2m"]);
+    // The only copy moves before the command returns, so the member can be removed at once.
+    let drained = succeed(&fleet, asked, &["drain", &id, "--wait", "2m"]);
     assert!(drained.contains("holds nothing any more"), "{drained}");
-    fleet.nodes[first].kill();
-    let claims = done(&fleet, asked, &["claims"]);
+    fleet[first].kill();
+    let claims = succeed(&fleet, asked, &["claims"]);
     assert!(
         claims.contains("claim stock ") && !claims.contains(&id),
         "{claims}"
     );
-    assert_whole(&fleet, asked, KEYS);
-    // It comes back as it went, and holds the database again once it may.
-    fleet.spawn(first);
+    assert_complete(&fleet, asked, KEYS);
+    // The member is still draining after a restart, until that is undone.
+    fleet[first].spawn();
     wait_standing(&fleet, asked, first, Some("live capacity=100 draining"));
     assert_ne!(holders(&fleet, asked, 1), [first]);
-    done(&fleet, asked, &["drain", &id, "--undo"]);
-    wait_for("it holds it again", || {
-        (holders(&fleet, asked, 1) == [first]).then_some(())
+    succeed(&fleet, asked, &["drain", &id, "--undo"]);
+    wait_for("the database to move back", || {
+        holders(&fleet, asked, 1) == [first]
     });
-    assert_whole(&fleet, asked, KEYS);
+    assert_complete(&fleet, asked, KEYS);
 
-    done(&fleet, asked, &["database", "holders", "stock", "3"]);
+    succeed(&fleet, asked, &["database", "holders", "stock", "3"]);
     let three = holders(&fleet, asked, 3);
-    wait_for("three confirm", || {
+    wait_for("a write on three disks", || {
         let written: Value =
-            serde_json::from_str(&done(&fleet, asked, &["put", "/k/more", "1", "--json"])).unwrap();
+            serde_json::from_str(&succeed(&fleet, asked, &["put", "/k/more", "1", "--json"]))
+                .unwrap();
         (strings(&written["holders"]).len() == 3).then_some(())
     });
-    lose_for_good(
+    forget_holder(
         &mut fleet,
         asked,
         three.into_iter().find(|at| *at != asked).unwrap(),
@@ -162,59 +140,50 @@ fn an_operator_drains_a_member_changes_the_holders_and_forgets_who_is_gone() {
 }
 
 /// One of three holders stops and never comes back.
-fn lose_for_good(fleet: &mut Fleet, asked: usize, gone: usize) {
+fn forget_holder(fleet: &mut DemoFleet, asked: usize, gone: usize) {
     let id = fleet.ids[gone].clone();
-    assert_eq!(
-        fleet.nodes[gone].stop(),
-        Some(0),
-        "{}",
-        fleet.nodes[gone].log()
-    );
+    fleet[gone].stop();
     wait_standing(fleet, asked, gone, Some("dead capacity=-"));
-    // It might have what the others lack: until it is given up there cannot be fewer holders.
-    let (code, said) = say(fleet, asked, &["database", "holders", "stock", "2"]);
+    // The offline holder may have unique writes, so it must be forgotten first.
+    let (code, message) = run(fleet, asked, &["database", "holders", "stock", "2"]);
     assert!(
-        code == Some(3) && said.contains("forget"),
-        "{code:?} {said}"
+        code == Some(3) && message.contains("forget"),
+        "{code:?} {message}"
     );
-    let (code, said) = say(fleet, asked, &["members", "forget", &id]);
-    assert!(code == Some(2) && said.contains("--yes"), "{code:?} {said}");
-    wait_for("it is forgotten", || {
-        let (code, said) = say(fleet, asked, &["members", "forget", &id, "--yes"]);
-        // An attempt that came too late to be confirmed may have done it.
-        (code == Some(0) || said.contains("is not a fleet member")).then_some(())
+    let (code, message) = run(fleet, asked, &["members", "forget", &id]);
+    assert!(
+        code == Some(2) && message.contains("--yes"),
+        "{code:?} {message}"
+    );
+    wait_for("the member to be forgotten", || {
+        let (code, message) = run(fleet, asked, &["members", "forget", &id, "--yes"]);
+        // An earlier attempt may have succeeded without confirmation.
+        (code == Some(0) || message.contains("is not a fleet member")).then_some(())
     });
     wait_standing(fleet, asked, gone, None);
-    let (code, said) = say(fleet, asked, &["database", "holders", "stock", "4"]);
+    let (code, message) = run(fleet, asked, &["database", "holders", "stock", "4"]);
     assert!(
-        code == Some(2) && said.contains("holders in a fleet of 3"),
-        "{code:?} {said}"
+        code == Some(2) && message.contains("holders in a fleet of 3"),
+        "{code:?} {message}"
     );
-    done(fleet, asked, &["database", "holders", "stock", "2"]);
+    succeed(fleet, asked, &["database", "holders", "stock", "2"]);
     assert!(!holders(fleet, asked, 2).contains(&gone));
     for at in fleet.running() {
-        assert_whole(fleet, at, KEYS + 1);
+        assert_complete(fleet, at, KEYS + 1);
     }
 }
 
 #[test]
-fn a_put_waits_for_as_many_disks_as_it_is_told_to_and_says_which_and_how_long_that_took() {
-    // Nobody is called dead: one of the three holders hangs, so that it matters for how many a put waits.
-    let fleet = Fleet::start(
-        3,
-        3,
-        Times {
-            dead: 300_000,
-            quiet: 60_000,
-        },
-    );
+fn put_waits_for_the_requested_holders_and_reports_them() {
+    // One holder is frozen but not declared dead, so the requested count decides the outcome.
+    let fleet = DemoFleet::start(3, 3, times(300_000, 60_000));
     let ready = fleet.wait_holders(3);
     let (server, hung) = (ready[0], ready[2]);
     let put = |flags: &[&str]| -> Value {
         let command = [&["put", "/k", "1", "--db", "demo", "--json"], flags].concat();
-        serde_json::from_str(&done(&fleet, server, &command)).unwrap()
+        serde_json::from_str(&succeed(&fleet, server, &command)).unwrap()
     };
-    fleet.nodes[hung].signal("STOP");
+    fleet[hung].freeze();
     for (flags, confirmed, least) in [
         (&["--require", "2"][..], true, 2),
         (&["--prefer", "2", "--deadline", "1m"], true, 2),
@@ -233,14 +202,15 @@ fn a_put_waits_for_as_many_disks_as_it_is_told_to_and_says_which_and_how_long_th
             "{flags:?}: {written}"
         );
     }
-    // Without a word it is to be with all three.
-    let (code, said) = say(
-        &fleet,
-        server,
-        &["put", "/k", "1", "--db", "demo", "--deadline", "500ms"],
-    );
-    assert_eq!(code, Some(4), "{said}");
-    let (code, said) = say(
+    // The default needs all three.
+    // Without `--attempt` the put is rejected unwritten once the frozen holder has missed a probe.
+    wait_for("an unconfirmed put", || {
+        let line = "put /k 1 --db demo --deadline 500ms --attempt";
+        let (code, message) = run(&fleet, server, &line.split(' ').collect::<Vec<_>>());
+        assert!(matches!(code, Some(3 | 4)), "{code:?} {message}");
+        code == Some(4)
+    });
+    let (code, message) = run(
         &fleet,
         server,
         &[
@@ -254,32 +224,30 @@ fn a_put_waits_for_as_many_disks_as_it_is_told_to_and_says_which_and_how_long_th
             "--local",
         ],
     );
-    assert_eq!(code, Some(2), "{said}");
-    // The same for who reads, and for who asks by HTTP.
-    let said = done(
+    assert_eq!(code, Some(2), "{message}");
+    // The text output and the HTTP API report the same.
+    let message = succeed(
         &fleet,
         server,
         &["put", "/k", "1", "--db", "demo", "--require", "2"],
     );
-    let (_, said) = said
+    let (_, message) = message
         .split_once(" on disk at ")
-        .unwrap_or_else(|| panic!("{said}"));
+        .unwrap_or_else(|| panic!("{message}"));
     assert!(
-        said.contains(&fleet.ids[server]) && said.contains(" in ") && said.ends_with(" ms\n"),
-        "{said}"
+        message.contains(&fleet.ids[server])
+            && message.contains(" in ")
+            && message.ends_with(" ms\n"),
+        "{message}"
     );
-    let answer = wait_for("a write", || {
-        fleet
-            .put(server, "/k", "1", "?durability=require(2)")
-            .filter(|a| a.status == 200)
-    });
+    let response = fleet[server].confirm("/k", "1", "?durability=require(2)");
     assert!(
-        answer.holders().len() == 2
-            && answer.json()["took_ms"]
+        holders_of(&response).len() == 2
+            && response.json()["took_ms"]
                 .as_f64()
                 .is_some_and(|took| took > 0.0),
-        "{answer:?}"
+        "{response:?}"
     );
-    fleet.nodes[hung].signal("CONT");
+    fleet[hung].resume();
     assert_eq!(strings(&put(&[])["holders"]).len(), 3);
 }

@@ -3,51 +3,33 @@
 use std::collections::BTreeSet;
 use std::sync::mpsc::{self, Receiver};
 
-use kvdb_client::{Client, Database, Key, Op, ReadOptions, Told, WriteOptions};
+use harness::embedded::key;
+use harness::{Node, Signal, TIMEOUT, wait_ok};
+use kvdb_client::{Client, Database, Op, ReadOptions, Told, WriteOptions};
 
-use super::{Fleet, Times, Writers, wait_for};
-use crate::cluster::PATIENCE;
-
-/// No member is declared dead, so only the failover under test can restore service.
-const STILL: Times = Times {
-    dead: 300_000,
-    quiet: 500,
-};
+use super::{DemoFleet, STABLE, Times, Writers, times};
 
 /// A fleet whose database has three holders and `require(2)`, and those holders.
-fn start(members: usize, times: Times) -> (Fleet, Vec<usize>) {
-    let fleet = Fleet::start(members, 3, times);
+fn start(members: usize, times: Times) -> (DemoFleet, Vec<usize>) {
+    let fleet = DemoFleet::start(members, 3, times);
     fleet.wait_settled(3);
     let change = || {
-        fleet.ask(
-            0,
+        fleet[0].request(
             "PATCH",
             "/v1/databases/demo",
             br#"{"durability":"require(2)"}"#,
         )
     };
-    wait_for("a write quorum of two", || {
-        change().filter(|answer| answer.status == 200)
-    });
+    wait_ok("a write quorum of two", change);
     for at in 0..members {
-        put(&fleet, at, &format!("/before/{at}"));
+        fleet[at].confirm(&format!("/before/{at}"), "v", "");
     }
     let holders = fleet.wait_settled(3);
     (fleet, holders)
 }
 
-fn put(fleet: &Fleet, at: usize, key: &str) {
-    wait_for("a confirmed put", || {
-        fleet
-            .put(at, key, "v", "")
-            .filter(|answer| answer.status == 200)
-    });
-}
-
-fn database(fleet: &Fleet, servers: &[usize]) -> Database {
-    let servers = servers
-        .iter()
-        .map(|at| format!("http://127.0.0.1:{}", fleet.nodes[*at].http));
+fn database(fleet: &DemoFleet, servers: &[usize]) -> Database {
+    let servers = servers.iter().map(|at| fleet[*at].url());
     Client::new(servers)
         .unwrap()
         .database(&"demo".parse().unwrap())
@@ -55,7 +37,7 @@ fn database(fleet: &Fleet, servers: &[usize]) -> Database {
 
 /// A watch of the client library that must never relist.
 struct Mirror {
-    told: Receiver<Told>,
+    events: Receiver<Told>,
     keys: BTreeSet<String>,
     holder: String,
     reconnects: Vec<String>,
@@ -63,15 +45,15 @@ struct Mirror {
 
 impl Mirror {
     fn start(database: &Database, options: &ReadOptions) -> Self {
-        let (mut watch, (sender, told)) = (
+        let (mut watch, (sender, events)) = (
             database.watch_with("", "list", true, options),
             mpsc::channel(),
         );
         std::thread::spawn(
-            move || while watch.next().is_ok_and(|told| sender.send(told).is_ok()) {},
+            move || while watch.next().is_ok_and(|event| sender.send(event).is_ok()) {},
         );
         let mut mirror = Self {
-            told,
+            events,
             keys: BTreeSet::new(),
             holder: String::new(),
             reconnects: Vec::new(),
@@ -81,10 +63,10 @@ impl Mirror {
     }
 
     fn until(&mut self, done: impl Fn(&Self) -> bool) {
-        let end = std::time::Instant::now() + PATIENCE;
+        let end = std::time::Instant::now() + TIMEOUT;
         while !done(self) {
             match self
-                .told
+                .events
                 .recv_timeout(end.saturating_duration_since(std::time::Instant::now()))
                 .expect("the watch is silent")
             {
@@ -106,11 +88,11 @@ impl Mirror {
 #[test]
 #[ignore = "slow"]
 fn watches_resume_without_relisting_when_their_holder_fails() {
-    for signal in ["STOP", "KILL", "TERM"] {
-        let (fleet, holders) = start(4, STILL);
+    for signal in [Signal::STOP, Signal::KILL, Signal::TERM] {
+        let (fleet, holders) = start(4, STABLE);
         let outsider = (0..4).find(|at| !holders.contains(at)).unwrap();
         let mut forwarded = Mirror::start(&database(&fleet, &[outsider]), &ReadOptions::default());
-        let failed = fleet.at(&forwarded.holder);
+        let failed = fleet.index_of(&forwarded.holder);
         let other = *holders.iter().find(|at| **at != failed).unwrap();
         let mut direct =
             Mirror::start(&database(&fleet, &[failed, other]), &ReadOptions::default());
@@ -118,17 +100,17 @@ fn watches_resume_without_relisting_when_their_holder_fails() {
         let writers = Writers::start(&fleet);
         writers.wait_more(60);
         let mut keys = writers.stop();
-        fleet.nodes[failed].signal(signal);
+        fleet[failed].signal(signal);
         for at in [outsider, other] {
             keys.push(format!("/after/{at}"));
-            put(&fleet, at, keys.last().unwrap());
+            fleet[at].confirm(keys.last().unwrap(), "v", "");
         }
         for mirror in [&mut forwarded, &mut direct] {
             mirror.until(|mirror| keys.iter().all(|key| mirror.keys.contains(key)));
         }
         assert_eq!(
             forwarded.reconnects, [""; 0],
-            "{signal}: the event stream of a non-holder stays open"
+            "{signal:?}: the event stream of a non-holder stays open"
         );
     }
 }
@@ -136,7 +118,7 @@ fn watches_resume_without_relisting_when_their_holder_fails() {
 #[test]
 #[ignore = "slow"]
 fn cut_off_holder_serves_only_stale_reads_and_watches() {
-    let (fleet, _) = start(3, STILL);
+    let (fleet, _) = start(3, STABLE);
     let mut watch = Mirror::start(&database(&fleet, &[0]), &ReadOptions::default());
     let stale = ReadOptions {
         stale: true,
@@ -153,7 +135,7 @@ fn cut_off_holder_serves_only_stale_reads_and_watches() {
     ];
     let run_all = |flag: &str, code: i32| {
         for command in commands {
-            let output = fleet.nodes[0].client(&[command, &[flag]].concat(), "");
+            let output = fleet[0].client(&[command, &[flag]].concat());
             assert_eq!(
                 output.status.code(),
                 Some(code),
@@ -162,7 +144,7 @@ fn cut_off_holder_serves_only_stale_reads_and_watches() {
         }
     };
     run_all("--confirmed", 0);
-    fleet.nodes[1..].iter().for_each(|node| node.signal("STOP"));
+    fleet.nodes[1..].iter().for_each(Node::freeze);
     run_all("--deadline=200ms", 3);
     run_all("--stale", 0);
     assert_eq!(
@@ -179,8 +161,8 @@ fn cut_off_holder_serves_only_stale_reads_and_watches() {
             .iter()
             .any(|cause| cause.contains("no longer receives"))
     });
-    fleet.nodes[1..].iter().for_each(|node| node.signal("CONT"));
-    put(&fleet, 1, "/after");
+    fleet.nodes[1..].iter().for_each(Node::resume);
+    fleet[1].confirm("/after", "v", "");
     watch.until(|watch| watch.keys.contains("/after"));
     stale_watch.until(|watch| watch.keys.contains("/after"));
     assert_eq!(stale_watch.reconnects, [""; 0]);
@@ -190,49 +172,36 @@ fn cut_off_holder_serves_only_stale_reads_and_watches() {
 #[ignore = "slow"]
 fn watch_leaves_a_cut_off_holder_without_reporting_its_unreplicated_write() {
     // Restarted members serve only once the absent one counts as dead.
-    let (mut fleet, _) = start(
-        3,
-        Times {
-            dead: 6_000,
-            ..STILL
-        },
-    );
+    let (mut fleet, _) = start(3, times(6_000, 500));
     let mut watch = Mirror::start(&database(&fleet, &[0, 1]), &ReadOptions::default());
-    put(&fleet, 0, "/replicated");
+    fleet[0].confirm("/replicated", "v", "");
     watch.until(|watch| watch.keys.contains("/replicated"));
-    fleet.nodes[1..]
-        .iter_mut()
-        .for_each(crate::cluster::Node::kill);
+    fleet.nodes[1..].iter_mut().for_each(Node::kill);
     assert_eq!(
-        fleet
-            .put(0, "/unreplicated", "v", "?durability=local")
+        fleet[0]
+            .put("/unreplicated", "v", "?durability=local")
             .unwrap()
             .status,
         200
     );
     watch.until(|watch| !watch.reconnects.is_empty());
-    fleet.nodes[0].kill();
-    (1..3).for_each(|at| fleet.spawn(at));
-    put(&fleet, 1, "/after");
+    fleet[0].kill();
+    (1..3).for_each(|at| fleet[at].spawn());
+    fleet[1].confirm("/after", "v", "");
     watch.until(|watch| watch.keys.contains("/after"));
     assert!(!watch.keys.contains("/unreplicated"));
 }
 
 #[test]
 fn client_leaves_a_frozen_server_which_lists_the_writes_once_it_resumes() {
-    let (fleet, _) = start(3, STILL);
-    fleet.nodes[0].signal("STOP");
+    let (fleet, _) = start(3, STABLE);
+    fleet[0].freeze();
     // As base64, more than the socket buffers take.
     let ops: Vec<Op> = (0..4)
-        .map(|n| {
-            Op::Put(
-                Key::parse(&format!("/large/{n}")).unwrap(),
-                vec![0xff; 1_000_000],
-            )
-        })
+        .map(|n| Op::Put(key(&format!("/large/{n}")), vec![0xff; 1_000_000]))
         .collect();
     let options = WriteOptions {
-        deadline: Some(PATIENCE / 2),
+        deadline: Some(TIMEOUT / 2),
         ..WriteOptions::default()
     };
     assert_eq!(
@@ -242,48 +211,37 @@ fn client_leaves_a_frozen_server_which_lists_the_writes_once_it_resumes() {
             .confirmed,
         Some(true)
     );
-    fleet.nodes[0].signal("CONT");
-    let list = || {
-        fleet.ask(
-            0,
-            "GET",
-            "/v1/databases/demo/list?prefix=/large&keys_only=true",
-            &[],
-        )
-    };
-    let listed = wait_for("a listing", || list().filter(|answer| answer.status == 200));
-    assert_eq!(listed.body.lines().count(), ops.len() + 1, "{listed:?}");
+    fleet[0].resume();
+    let list = || fleet[0].get("/v1/databases/demo/list?prefix=/large&keys_only=true");
+    let listed = wait_ok("a listing", list);
+    assert_eq!(listed.text().lines().count(), ops.len() + 1, "{listed:?}");
 }
 
 #[test]
 #[ignore = "slow"]
 fn forwarded_listing_survives_a_pause_of_the_only_holder_and_fails_after_a_freeze() {
-    let fleet = Fleet::start(2, 1, STILL);
+    let fleet = DemoFleet::start(2, 1, STABLE);
     let at = fleet.wait_settled(1)[0];
-    let (holder, reader) = (&fleet.nodes[at], database(&fleet, &[1 - at]));
+    let (holder, reader) = (&fleet[at], database(&fleet, &[1 - at]));
     // More than all buffers on the way take.
     let (count, value) = (24, "v".repeat(1 << 20));
     for n in 0..count {
-        wait_for("a put", || {
-            fleet
-                .put(at, &format!("/{n}"), &value, "")
-                .filter(|answer| answer.status == 200)
-        });
+        fleet[at].confirm(&format!("/{n}"), &value, "");
     }
     let in_progress = reader.list("").unwrap();
-    holder.signal("STOP");
+    holder.freeze();
     std::thread::scope(|scope| {
         let begun_before = scope.spawn(|| in_progress.map(Result::unwrap).count());
         let begun_during =
             scope.spawn(|| reader.list("/none").unwrap().map(Result::unwrap).count());
         std::thread::sleep(std::time::Duration::from_secs(3));
-        holder.signal("CONT");
+        holder.resume();
         assert_eq!(
             (begun_before.join().unwrap(), begun_during.join().unwrap()),
             (count, 0)
         );
     });
     let mut listing = reader.list("").unwrap();
-    holder.signal("STOP");
+    holder.freeze();
     assert!(listing.find_map(Result::err).unwrap().retry);
 }

@@ -1,19 +1,15 @@
 //! Restoring fleets from backups, `kvdb fleet recover`, and standalone nodes that join a fleet.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use super::{Fleet, QUICK, put, wait_for};
-use crate::cluster::{Node, program};
+use harness::Node;
+
+use super::{DemoFleet, QUICK};
 use crate::lost_files::lose_log;
 
 /// Runs the command line against a node. Returns its exit code and all of its output.
 fn run(node: &Node, args: &[&str]) -> (i32, String) {
-    let output = Command::new(program())
-        .args(args)
-        .env("KVDB_SERVER", format!("http://127.0.0.1:{}", node.http))
-        .output()
-        .unwrap();
+    let output = node.cli(args).output().unwrap();
     (
         output.status.code().unwrap(),
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
@@ -22,25 +18,23 @@ fn run(node: &Node, args: &[&str]) -> (i32, String) {
 
 fn succeed(node: &Node, args: &[&str]) -> String {
     let (code, output) = run(node, args);
-    assert_eq!(code, 0, "{args:?}: {output}\n{}", node.log());
+    assert_eq!(code, 0, "{args:?}: {output}");
     output
 }
 
 /// Writes a key of `demo` with the key as its value.
 fn write(node: &Node, key: &str) {
-    wait_for("a confirmed write", || {
-        put(node.http, key, key, "").filter(|answer| answer.status == 200)
-    });
+    node.confirm(key, key, "");
 }
 
 fn back_up(node: &Node) -> PathBuf {
-    let backup = node.dir.path().join("backup");
+    let backup = node.path("backup");
     succeed(node, &["backup", backup.to_str().unwrap()]);
     backup
 }
 
 fn restore(node: &Node, backup: &Path, flags: &[&str]) {
-    let data = node.dir.path().join("data");
+    let data = node.path("data");
     std::fs::remove_dir_all(&data).unwrap();
     succeed(
         node,
@@ -55,7 +49,7 @@ fn restore(node: &Node, backup: &Path, flags: &[&str]) {
 /// Runs a future member standalone: drops `demo` so many times, then writes a key.
 fn fill_standalone(node: &mut Node, drops: usize, key: &str) {
     let env = std::mem::take(&mut node.env);
-    node.start(&[]);
+    node.start();
     for _ in 0..drops {
         recreate(node);
     }
@@ -76,7 +70,7 @@ fn fill_standalone(node: &mut Node, drops: usize, key: &str) {
         ],
     );
     assert!(!compacted.contains("log_floor=0"), "{compacted}");
-    assert_eq!(node.stop(), Some(0));
+    node.stop();
     node.env = env;
 }
 
@@ -86,47 +80,41 @@ fn recreate(node: &Node) {
 }
 
 /// Configures the first `count` nodes as a fleet; one node runs `--single`.
-fn configure(fleet: &mut Fleet, count: usize) {
+fn configure(fleet: &mut DemoFleet, count: usize) {
+    let members = fleet.ids[..count].join(",");
     for node in &mut fleet.nodes[..count] {
-        node.env.retain(|(name, _)| {
-            ![
-                "KVDB_FLEET_MEMBERS",
-                "KVDB_FLEET_HOLDERS",
-                "KVDB_FLEET_SINGLE",
-            ]
-            .contains(name)
-        });
-        let members = ("KVDB_FLEET_MEMBERS", fleet.ids[..count].join(",").into());
-        node.env.push(if count == 1 {
-            ("KVDB_FLEET_SINGLE", "true".into())
+        node.env
+            .retain(|name, _| !["KVDB_FLEET_MEMBERS", "KVDB_FLEET_SINGLE"].contains(name));
+        if count == 1 {
+            node.set("KVDB_FLEET_SINGLE", "true");
         } else {
-            members
-        });
+            node.set("KVDB_FLEET_MEMBERS", &members);
+        }
     }
 }
 
-fn start(fleet: &mut Fleet, count: usize) {
+fn start(fleet: &mut DemoFleet, count: usize) {
     configure(fleet, count);
-    (0..count).for_each(|at| fleet.spawn(at));
+    (0..count).for_each(|at| fleet[at].spawn());
 }
 
 /// A fleet with default settings in which every member has the key `/old`.
-fn filled(count: usize) -> Fleet {
-    let mut fleet = Fleet::new(count, QUICK);
+fn filled(count: usize) -> DemoFleet {
+    let mut fleet = DemoFleet::new(count, QUICK);
     start(&mut fleet, count);
     fleet.wait_settled(count);
-    write(&fleet.nodes[0], "/old");
+    write(&fleet[0], "/old");
     assert_serves(&fleet, &["/old"]);
     fleet
 }
 
 /// Every running member reads the keys, without ever reporting one absent, and confirms a write.
-fn assert_serves(fleet: &Fleet, keys: &[&str]) {
+fn assert_serves(fleet: &DemoFleet, keys: &[&str]) {
     for at in fleet.running() {
         for key in keys {
             assert_eq!(fleet.value(at, key), *key);
         }
-        write(&fleet.nodes[at], "/probe");
+        write(&fleet[at], "/probe");
     }
 }
 
@@ -153,19 +141,15 @@ fn restored_fleet_serves_with_old_and_with_new_identities() {
 #[test]
 fn restored_member_of_a_healthy_fleet_catches_up_before_it_serves() {
     let mut fleet = filled(3);
-    let backup = back_up(&fleet.nodes[0]);
-    write(&fleet.nodes[0], "/newer");
-    fleet.nodes[0].kill();
-    restore(&fleet.nodes[0], &backup, &["--keep-identity"]);
-    fleet.spawn(0);
+    let backup = back_up(&fleet[0]);
+    write(&fleet[0], "/newer");
+    fleet[0].kill();
+    restore(&fleet[0], &backup, &["--keep-identity"]);
+    fleet[0].spawn();
     assert_serves(&fleet, &["/newer", "/old"]);
     fleet.wait_settled(3);
-    assert!(
-        !fleet.nodes[0].log().contains("trusting"),
-        "{}",
-        fleet.logs()
-    );
-    assert!(succeed(&fleet.nodes[0], &["fleet", "recover", "--yes"]).contains("nothing to change"));
+    assert!(!fleet[0].log().contains("trusting"));
+    assert!(succeed(&fleet[0], &["fleet", "recover", "--yes"]).contains("nothing to change"));
 }
 
 #[test]
@@ -173,7 +157,7 @@ fn restored_member_of_a_healthy_fleet_catches_up_before_it_serves() {
 fn recover_shows_its_plan_and_revives_the_last_member_only_with_yes() {
     let mut fleet = filled(3);
     fleet.nodes[1..].iter_mut().for_each(Node::kill);
-    let plan = succeed(&fleet.nodes[0], &["fleet", "recover"]);
+    let plan = succeed(&fleet[0], &["fleet", "recover"]);
     for line in [
         &format!("forget member {}", fleet.ids[1]),
         &format!("trust {} intact", fleet.ids[0]),
@@ -184,19 +168,19 @@ fn recover_shows_its_plan_and_revives_the_last_member_only_with_yes() {
     }
     for body in ["", r#"{"forget": ["x"]}"#, r#"{"forget": []}"#] {
         assert_eq!(
-            fleet
-                .ask(0, "POST", "/v1/fleet/recovery", body.as_bytes())
+            fleet[0]
+                .request("POST", "/v1/fleet/recovery", body)
                 .unwrap()
                 .status,
             400,
             "{body}"
         );
     }
-    assert_eq!(fleet.get(0, "/old?deadline_ms=200").unwrap().status, 503);
-    assert!(succeed(&fleet.nodes[0], &["fleet", "recover", "--yes"]).contains("recovery applied"));
+    assert_eq!(fleet[0].read("/old?deadline_ms=200").unwrap().status, 503);
+    assert!(succeed(&fleet[0], &["fleet", "recover", "--yes"]).contains("recovery applied"));
     assert_serves(&fleet, &["/old"]);
-    fleet.nodes[0].kill();
-    fleet.spawn(0);
+    fleet[0].kill();
+    fleet[0].spawn();
     assert_serves(&fleet, &["/old"]);
 }
 
@@ -204,13 +188,13 @@ fn recover_shows_its_plan_and_revives_the_last_member_only_with_yes() {
 #[ignore = "slow"]
 fn one_backup_of_a_larger_fleet_serves_single_after_recover() {
     let mut fleet = filled(3);
-    let backup = back_up(&fleet.nodes[0]);
+    let backup = back_up(&fleet[0]);
     fleet.nodes.iter_mut().for_each(Node::kill);
-    restore(&fleet.nodes[0], &backup, &[]);
+    restore(&fleet[0], &backup, &[]);
     start(&mut fleet, 1);
-    fleet.nodes[0].wait_up();
-    assert_eq!(fleet.get(0, "/old?deadline_ms=2000").unwrap().status, 503);
-    let plan = succeed(&fleet.nodes[0], &["fleet", "recover", "--yes", "--json"]);
+    fleet[0].wait_up();
+    assert_eq!(fleet[0].read("/old?deadline_ms=2000").unwrap().status, 503);
+    let plan = succeed(&fleet[0], &["fleet", "recover", "--yes", "--json"]);
     let plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
     assert_eq!(
         [&plan["state"], &plan["databases"][0]["trusted"][0]["kind"]],
@@ -221,9 +205,9 @@ fn one_backup_of_a_larger_fleet_serves_single_after_recover() {
 
 #[test]
 fn standalone_nodes_bring_their_keys_into_a_new_fleet_whatever_their_generations() {
-    let mut fleet = Fleet::new(4, QUICK);
+    let mut fleet = DemoFleet::new(4, QUICK);
     for (at, drops, key) in [(1, 0, "/one"), (2, 1, "/two"), (3, 1, "/three")] {
-        fill_standalone(&mut fleet.nodes[at], drops, key);
+        fill_standalone(&mut fleet[at], drops, key);
     }
     start(&mut fleet, 4);
     assert_serves(&fleet, &["/one", "/two", "/three", "/shared"]);
@@ -237,39 +221,39 @@ fn standalone_nodes_bring_their_keys_into_a_new_fleet_whatever_their_generations
 #[test]
 #[ignore = "slow"]
 fn standalone_node_merges_into_an_existing_database_of_a_lower_equal_or_higher_generation() {
-    let mut fleet = Fleet::new(4, QUICK);
+    let mut fleet = DemoFleet::new(4, QUICK);
     start(&mut fleet, 1);
-    write(&fleet.nodes[0], "/dropped");
-    recreate(&fleet.nodes[0]);
-    write(&fleet.nodes[0], "/fleet");
+    write(&fleet[0], "/dropped");
+    recreate(&fleet[0]);
+    write(&fleet[0], "/fleet");
     for (at, key) in [(1, "/lower"), (2, "/equal"), (3, "/higher")] {
-        fill_standalone(&mut fleet.nodes[at], at - 1, key);
-        succeed(&fleet.nodes[0], &["members", "add", &fleet.ids[at]]);
+        fill_standalone(&mut fleet[at], at - 1, key);
+        succeed(&fleet[0], &["members", "add", &fleet.ids[at]]);
         configure(&mut fleet, at + 1);
-        fleet.spawn(at);
+        fleet[at].spawn();
         assert_eq!(fleet.value(at, key), key);
-        fleet.nodes[at].wait_ready();
+        fleet[at].wait_ready();
         assert_serves(&fleet, &[key, "/fleet"]);
     }
-    assert_eq!(fleet.get(3, "/dropped").unwrap().status, 404);
+    assert_eq!(fleet[3].read("/dropped").unwrap().status, 404);
 }
 
 #[test]
 fn database_that_a_member_created_while_standalone_is_imported_and_stays_dropped() {
     let mut fleet = filled(1);
-    let node = &mut fleet.nodes[0];
+    let node = &mut fleet[0];
     node.kill();
     let env = std::mem::take(&mut node.env);
-    node.start(&[]);
+    node.start();
     succeed(node, &["database", "create", "extra"]);
     succeed(node, &["put", "/x", "v", "--db", "extra"]);
     node.stop();
     node.env = env;
-    node.start(&[]);
+    node.start();
     assert_eq!(succeed(node, &["get", "/x", "--db", "extra"]), "v");
     succeed(node, &["drop", "extra", "--yes"]);
     node.kill();
-    node.start(&[]);
+    node.start();
     assert_eq!(succeed(node, &["database", "list"]), "demo\n");
 }
 
@@ -277,20 +261,20 @@ fn database_that_a_member_created_while_standalone_is_imported_and_stays_dropped
 #[ignore = "slow"]
 fn member_that_lost_its_log_does_not_count_toward_a_quorum() {
     let mut fleet = filled(3);
-    fleet.nodes[2].kill();
+    fleet[2].kill();
     // Keeps the open count in a table, where it survives the loss.
-    succeed(&fleet.nodes[0], &["compact", "--db", "demo"]);
-    write(&fleet.nodes[0], "/confirmed");
+    succeed(&fleet[0], &["compact", "--db", "demo"]);
+    write(&fleet[0], "/confirmed");
     fleet.nodes[..2].iter_mut().for_each(Node::kill);
-    lose_log(&mut fleet.nodes[0]);
+    lose_log(&mut fleet[0]);
     for at in [0, 2] {
-        fleet.spawn(at);
-        fleet.nodes[at].wait_up();
+        fleet[at].spawn();
+        fleet[at].wait_up();
     }
     // The only other copy of the write is offline.
-    let answer = fleet.get(2, "/confirmed?deadline_ms=6000").unwrap();
-    assert_eq!(answer.status, 503, "{answer:?}");
-    fleet.spawn(1);
+    let response = fleet[2].read("/confirmed?deadline_ms=6000").unwrap();
+    assert_eq!(response.status, 503, "{response:?}");
+    fleet[1].spawn();
     assert_serves(&fleet, &["/confirmed", "/old"]);
 }
 
@@ -298,20 +282,20 @@ fn member_that_lost_its_log_does_not_count_toward_a_quorum() {
 #[ignore = "slow"]
 fn only_holder_that_lost_its_log_serves_after_recover() {
     let mut fleet = filled(1);
-    succeed(&fleet.nodes[0], &["compact", "--db", "demo"]);
-    write(&fleet.nodes[0], "/lost");
-    let node = &mut fleet.nodes[0];
+    succeed(&fleet[0], &["compact", "--db", "demo"]);
+    write(&fleet[0], "/lost");
+    let node = &mut fleet[0];
     node.kill();
     lose_log(node);
     // Accepting the loss outside the fleet must not hide it.
     let env = node.env.clone();
-    node.env.retain(|(name, _)| !name.starts_with("KVDB_FLEET"));
-    node.start(&[]);
+    node.env.retain(|name, _| !name.starts_with("KVDB_FLEET"));
+    node.start();
     node.stop();
     node.env = env;
-    node.spawn(&[]);
+    node.spawn();
     node.wait_up();
-    assert_eq!(fleet.get(0, "/lost?deadline_ms=2000").unwrap().status, 503);
-    succeed(&fleet.nodes[0], &["fleet", "recover", "--yes"]);
+    assert_eq!(fleet[0].read("/lost?deadline_ms=2000").unwrap().status, 503);
+    succeed(&fleet[0], &["fleet", "recover", "--yes"]);
     assert_serves(&fleet, &["/old"]);
 }

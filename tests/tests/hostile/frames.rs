@@ -1,9 +1,11 @@
-//! Bytes that are no frames, frames that lie, and streams that say nothing.
+//! Malformed frames, protocol violations and silent streams.
 
 use std::time::{Duration, Instant};
 
 use crdt::{Digest, ReplicaId};
 use futures::{AsyncReadExt as _, AsyncWriteExt as _};
+use harness::embedded::eventually;
+use harness::{TIMEOUT, scale};
 use kvdb::DatabaseId;
 use kvdb::net::limits::{MAX_PEER_ADDRESSES, MIN_PENALTY};
 use kvdb::net::wire::{Frame, HaveEntry, HaveKind, Hello, Summary, header};
@@ -11,12 +13,12 @@ use libp2p::StreamProtocol;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::arena::{Arena, full};
+use super::arena::Arena;
 use super::peer::{
-    Adversary, GOSSIP, PATIENCE, PUSH, Pen, SYNC, SyncPeer, hello, keypair, smaller_than,
+    Adversary, BlockWriter, GOSSIP, PUSH, SYNC, SyncPeer, hello, keypair, smaller_than,
 };
 
-/// Bytes after a correct hello.
+/// Invalid bytes after a valid hello, with the expected error.
 fn garbage() -> Vec<(&'static str, Vec<u8>)> {
     let framed = |body: &[u8]| [&header(body).unwrap()[..], body].concat();
     let nested = vec![0x81; 100_000];
@@ -47,32 +49,32 @@ fn garbage() -> Vec<(&'static str, Vec<u8>)> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn r29_x07_garbage_and_lengths_that_lie_are_told_and_cost_the_connection() {
+async fn malformed_frames_get_an_error_and_a_disconnect() {
     let arena = Arena::new();
-    let before = arena.count("sync_misbehaviour");
+    let before = arena.victim.counter("sync_misbehaviour");
     let cases = garbage();
     let count = cases.len() as u64;
-    arena.endures("garbage", 64, async {
+    arena.withstand("garbage", 64, async {
         for (words, bytes) in cases {
-            let mut peer = SyncPeer::silent(&arena.address, arena.peer).await;
-            peer.say(&hello()).await;
+            let mut peer = SyncPeer::silent(&arena.target).await;
+            peer.send(&hello()).await;
             let begun = Instant::now();
             peer.raw(&bytes).await;
-            peer.is_told_and_cut_off(words).await;
-            // It is refused for a while, whatever it does.
-            let again = Adversary::connect(&arena.address, arena.peer, peer.adversary.seed).await;
+            peer.expect_error_and_disconnect(words).await;
+            // The peer is banned for a while.
+            let again = Adversary::connect(&arena.target, peer.adversary.seed).await;
             if let Some(again) = again
                 && begun.elapsed() < MIN_PENALTY / 2
             {
-                again.is_cut_off().await;
+                again.expect_disconnect().await;
             }
         }
     });
-    assert_eq!(arena.count("sync_misbehaviour") - before, count);
+    assert_eq!(arena.victim.counter("sync_misbehaviour") - before, count);
 }
 
-/// Frames that no correct peer sends, with what the victim answers.
-fn lies(database: DatabaseId) -> Vec<(&'static str, Vec<Frame>)> {
+/// Frames that violate the protocol, with the expected error.
+fn violations(database: DatabaseId) -> Vec<(&'static str, Vec<Frame>)> {
     let summary = Summary {
         vv_hash: [1; 32],
         count: 1,
@@ -163,34 +165,36 @@ fn lies(database: DatabaseId) -> Vec<(&'static str, Vec<Frame>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lying_vectors_and_acknowledgements_are_told_and_cut_off() {
+async fn protocol_violations_get_an_error() {
     let arena = Arena::new();
-    let before = arena.count("sync_misbehaviour") + arena.count("sync_incompatible");
-    let cases = lies(arena.database);
+    let before =
+        arena.victim.counter("sync_misbehaviour") + arena.victim.counter("sync_incompatible");
+    let cases = violations(arena.target.database);
     let count = cases.len() as u64;
-    arena.endures("lies", 64, async {
+    arena.withstand("lies", 64, async {
         for (words, frames) in cases {
-            let mut peer = SyncPeer::silent(&arena.address, arena.peer).await;
+            let mut peer = SyncPeer::silent(&arena.target).await;
             for frame in &frames {
-                if !peer.say(frame).await {
+                if !peer.send(frame).await {
                     break;
                 }
             }
-            peer.is_told(words).await;
+            peer.expect_error(words).await;
         }
     });
-    let after = arena.count("sync_misbehaviour") + arena.count("sync_incompatible");
+    let after =
+        arena.victim.counter("sync_misbehaviour") + arena.victim.counter("sync_incompatible");
     assert_eq!(after - before, count);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn a_have_with_a_million_entries_is_read_and_not_kept() {
+async fn version_vector_with_a_million_entries_is_not_kept() {
     let arena = Arena::new();
-    let database = arena.database;
-    let report = arena.endures("a million entries", 64, async {
+    let database = arena.target.database;
+    arena.withstand("a million entries", 64, async {
         let peers = (0..3).map(|_| async {
-            let mut peer = SyncPeer::polite(&arena.address, arena.peer, database).await;
+            let mut peer = SyncPeer::open(&arena.target).await;
             let summary = Summary {
                 vv_hash: [1; 32],
                 count: 1_000_000,
@@ -198,7 +202,7 @@ async fn a_have_with_a_million_entries_is_read_and_not_kept() {
                 digest: Digest(3),
             };
             assert!(
-                peer.say(&Frame::Have {
+                peer.send(&Frame::Have {
                     database,
                     kind: HaveKind::Question,
                     summary
@@ -213,7 +217,7 @@ async fn a_have_with_a_million_entries_is_read_and_not_kept() {
                 };
                 let entries = (part * 2_048 + 1..=(part + 1) * 2_048).map(entry).collect();
                 assert!(
-                    peer.say(&Frame::HaveList {
+                    peer.send(&Frame::HaveList {
                         database,
                         entries,
                         last: part == 499
@@ -221,42 +225,41 @@ async fn a_have_with_a_million_entries_is_read_and_not_kept() {
                     .await
                 );
             }
-            // It is still listened to.
-            let mut pen = Pen::new(peer.adversary.seed, database);
+            // The session still works.
+            let mut author = BlockWriter::new(peer.adversary.seed, database);
             assert!(
-                peer.blocks(database, &[pen.next("/after/a/million", b"1")])
+                peer.blocks(database, &[author.next("/after/a/million", b"1")])
                     .await
             );
-            assert!(peer.heard(|heard| heard.error.is_none()));
+            assert!(peer.received(|received| received.error.is_none()));
         });
         futures::future::join_all(peers).await;
     });
-    assert!(report.puts > 0);
-    assert!(arena.figure("replicas") < 100, "names alone are nobody");
+    assert!(arena.stat("replicas") < 100, "claimed writers were stored");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn x03_silence_and_drops_on_every_stream_hold_up_nobody() {
+async fn slow_and_silent_streams_time_out() {
     let arena = Arena::new();
-    let half_open = arena.count("incoming_failed");
-    arena.endures("slow loris", 64, async {
-        // A header and then silence, before and after the hello; a hello that drips; a length without its bytes.
-        let mut header_only = SyncPeer::silent(&arena.address, arena.peer).await;
+    let half_open = arena.victim.counter("incoming_failed");
+    arena.withstand("slow loris", 64, async {
+        // Only a header; a truncated frame; nothing at all; a hello sent one byte at a time.
+        let mut header_only = SyncPeer::silent(&arena.target).await;
         header_only.raw(&[0, 0, 1, 0]).await;
-        let mut cut_short = SyncPeer::silent(&arena.address, arena.peer).await;
-        cut_short.say(&hello()).await;
+        let mut cut_short = SyncPeer::silent(&arena.target).await;
+        cut_short.send(&hello()).await;
         cut_short.raw(&[0, 0x10, 0, 0, 1, 2, 3]).await;
-        let wordless = SyncPeer::silent(&arena.address, arena.peer).await;
-        let dripping = SyncPeer::silent(&arena.address, arena.peer).await;
-        let gossip = Adversary::new(&arena.address, arena.peer).await;
+        let wordless = SyncPeer::silent(&arena.target).await;
+        let dripping = SyncPeer::silent(&arena.target).await;
+        let gossip = Adversary::new(&arena.target).await;
         let mut gossip_stream = gossip.open(GOSSIP).await.unwrap();
         gossip_stream
             .write_all(&[0xff, 0xff, 0x3f, 0x0a])
             .await
             .unwrap();
         gossip_stream.flush().await.unwrap();
-        // Nor do those help that libp2p answers by itself.
+        // The same for the protocols that libp2p handles itself.
         let mut begun = Vec::new();
         for protocol in ["/ipfs/ping/1.0.0", "/ipfs/id/1.0.0", "/ipfs/id/push/1.0.0"].repeat(20) {
             if let Some(mut stream) = gossip.open(StreamProtocol::new(protocol)).await {
@@ -266,7 +269,7 @@ async fn x03_silence_and_drops_on_every_stream_hold_up_nobody() {
             }
         }
         assert!(begun.len() > 3, "{} of 60 streams were opened", begun.len());
-        // Connections without a word, and some that begin the negotiation: more than may be pending at once.
+        // More silent or half-negotiated connections than may be pending.
         let port = arena.victim.peer;
         let mut silent = Vec::new();
         for n in 0..150 {
@@ -281,39 +284,38 @@ async fn x03_silence_and_drops_on_every_stream_hold_up_nobody() {
             let mut dripping = dripping;
             let frame = hello().encode();
             for byte in [&header(&frame).unwrap()[..], &frame].concat() {
-                if !dripping.raw(&[byte]).await || dripping.heard(|heard| heard.ended) {
+                if !dripping.raw(&[byte]).await || dripping.received(|received| received.ended) {
                     return;
                 }
                 tokio::time::sleep(Duration::from_secs(2)).await;
             }
         };
         let ended = async {
-            header_only.hears(|heard| heard.ended).await;
-            cut_short.hears(|heard| heard.ended).await;
-            wordless.hears(|heard| heard.ended).await;
+            header_only.wait_until(|received| received.ended).await;
+            cut_short.wait_until(|received| received.ended).await;
+            wordless.wait_until(|received| received.ended).await;
         };
         futures::future::join(drip, ended).await;
-        // All silent connections were closed by the victim.
+        // The victim closed every silent connection.
         for mut socket in silent {
             let mut rest = Vec::new();
-            let closed = tokio::time::timeout(PATIENCE, socket.read_to_end(&mut rest)).await;
+            let closed = tokio::time::timeout(TIMEOUT, socket.read_to_end(&mut rest)).await;
             assert!(closed.is_ok(), "a silent connection stays");
         }
-        // And their places are free again.
-        SyncPeer::polite(&arena.address, arena.peer, arena.database).await;
+        // Their slots are free again.
+        SyncPeer::open(&arena.target).await;
     });
-    assert!(arena.count("incoming_failed") > half_open);
+    assert!(arena.victim.counter("incoming_failed") > half_open);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn x03_connections_that_say_nothing_keep_nobody_out() {
+async fn silent_connections_do_not_block_new_peers() {
     let arena = Arena::new();
     let port = arena.victim.peer;
     let mut silent = Vec::new();
-    arena.endures("silent connections", 64, async {
-        // In full: ten thousand.
-        for _ in 0..full(5, 50) {
-            // Three times as many as may be waited for.
+    arena.withstand("silent connections", 64, async {
+        for _ in 0..scale(5, 50) {
+            // Three times the limit of pending handshakes.
             for _ in 0..200 {
                 silent.push(
                     tokio::net::TcpStream::connect(("127.0.0.1", port))
@@ -321,32 +323,29 @@ async fn x03_connections_that_say_nothing_keep_nobody_out() {
                         .unwrap(),
                 );
             }
-            let honest = Adversary::connect(&arena.address, arena.peer, rand::random()).await;
+            let honest = Adversary::connect(&arena.target, rand::random()).await;
             assert!(
                 honest.is_some(),
-                "somebody who speaks was kept out by {} who do not",
+                "{} silent connections blocked a peer",
                 silent.len()
             );
         }
     });
     let words = "handshake evicted";
-    assert!(
-        arena.victim.log().contains(words),
-        "whoever had to make room is told of"
-    );
+    assert!(arena.victim.log().contains(words), "the eviction is logged");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn x03_six_hundred_streams_on_one_connection() {
+async fn stream_flood_on_one_connection_is_bounded() {
     let arena = Arena::new();
-    arena.endures("streams", 96, async {
-        let adversary = Adversary::new(&arena.address, arena.peer).await;
+    arena.withstand("streams", 96, async {
+        let adversary = Adversary::new(&arena.target).await;
         let mut streams = Vec::new();
-        for n in 0..full(600, 10_000) {
+        for n in 0..scale(600, 10_000) {
             let protocol = if n % 2 == 0 { SYNC } else { GOSSIP };
-            // The multiplexer's limit may end the connection, and gossip takes a few streams only; of sync each stream
-            // replaces the one before.
+            // The multiplexer may end the connection, gossip accepts only a few streams, and each
+            // sync stream replaces the last.
             let open = tokio::time::timeout(Duration::from_secs(2), adversary.open(protocol)).await;
             if let Ok(Some(mut stream)) = open {
                 let write =
@@ -355,7 +354,7 @@ async fn x03_six_hundred_streams_on_one_connection() {
                 streams.push(stream);
             }
         }
-        // At least 300 of sync are tried, and all of them taken up to that limit; a slow machine may be late with some.
+        // At least 300 sync streams were tried. A slow machine may time out on some.
         assert!(
             streams.len() > 250,
             "only {} streams were opened",
@@ -366,13 +365,13 @@ async fn x03_six_hundred_streams_on_one_connection() {
             drop(tokio::time::timeout(Duration::from_secs(1), stream.read(&mut last)).await);
         }
     });
-    // One stream for each peer is all that the victim keeps.
-    let mut polite = SyncPeer::polite(&arena.address, arena.peer, arena.database).await;
-    assert!(polite.say(&Frame::Close(arena.database)).await);
+    // The victim still accepts a sync stream.
+    let mut honest = SyncPeer::open(&arena.target).await;
+    assert!(honest.send(&Frame::Close(arena.target.database)).await);
 }
 
-/// A message of identify: a public key, if there is one, and 300 addresses.
-fn introduction(key: Option<&[u8]>, first: u32) -> Vec<u8> {
+/// An identify message with an optional public key and 300 addresses.
+fn identify_message(key: Option<&[u8]>, first: u32) -> Vec<u8> {
     let key = key
         .map(|key| [&[0x0a, u8::try_from(key.len()).unwrap()][..], key].concat())
         .unwrap_or_default();
@@ -394,10 +393,10 @@ fn introduction(key: Option<&[u8]>, first: u32) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn x03_addresses_without_end_are_not_kept() {
+async fn addresses_per_peer_are_bounded() {
     let arena = Arena::new();
     let kept = || {
-        let peers: Value = serde_json::from_str(&arena.victim.get("/v1/peers").unwrap().1).unwrap();
+        let peers = arena.victim.json("/v1/peers").unwrap();
         let ours = |peer: &Value| {
             peer["addresses"]
                 .as_array()
@@ -414,27 +413,23 @@ async fn x03_addresses_without_end_are_not_kept() {
             .max()
             .unwrap_or(0)
     };
-    arena.endures("addresses", 64, async {
-        let seed = smaller_than(&arena.peer);
+    arena.withstand("addresses", 64, async {
+        let seed = smaller_than(&arena.target.peer);
         let key = keypair(seed).public().encode_protobuf();
-        let words = introduction(Some(&key), 0);
-        let adversary = Adversary::introduced(&arena.address, arena.peer, seed, Some(words))
+        let words = identify_message(Some(&key), 0);
+        let adversary = Adversary::connect_with_identify(&arena.target, seed, Some(words))
             .await
             .expect("is let in");
-        let end = tokio::time::Instant::now() + PATIENCE;
-        // All three hundred have come by the time that one is seen.
-        let mut first = 0;
-        while first == 0 {
-            assert!(tokio::time::Instant::now() < end, "no address has come");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            first = kept();
-        }
+        // All 300 addresses have arrived once the first is visible.
+        let first = eventually("an address", async || {
+            Some(kept()).filter(|count| *count > 0)
+        })
+        .await;
         assert!(first <= MAX_PEER_ADDRESSES, "{first} addresses are kept");
-        // In full: a hundred thousand more.
-        for part in 1..=full(20, 340) {
+        for part in 1..=scale(20, 340) {
             let mut stream = adversary.open(PUSH).await.expect("a push is taken");
             stream
-                .write_all(&introduction(None, part * 300))
+                .write_all(&identify_message(None, part * 300))
                 .await
                 .unwrap();
             stream.close().await.unwrap();

@@ -1,19 +1,20 @@
-//! Gossip by hand: malformed control messages, storms of subscriptions and messages, announcements again and again.
+//! Raw gossip: malformed control messages, and floods of subscriptions and messages.
 
 use std::time::{Duration, Instant};
 
 use crdt::{Digest, Ed25519Signer, Signer as _};
 use futures::{AsyncReadExt as _, AsyncWriteExt as _};
+use harness::embedded::eventually;
+use harness::{TIMEOUT, scale};
 use kvdb::net::gossip::topic;
 use kvdb::net::limits::MAX_GOSSIP_FRAME_MESSAGES;
 use kvdb::net::wire::{Announce, Message};
-use kvdb::{DatabaseId, Multiaddr, PeerId};
 use libp2p::Stream;
 
-use super::arena::{Arena, full};
-use super::peer::{Adversary, GOSSIP, PATIENCE, Pen, SYNC, SyncPeer};
+use super::arena::{Arena, Target};
+use super::peer::{Adversary, BlockWriter, GOSSIP, SYNC, SyncPeer};
 
-/// A gossip stream to the victim; what the victim sends is not read.
+/// A gossip stream to the victim that ignores incoming messages.
 pub(super) struct GossipPeer {
     pub(super) adversary: Adversary,
     stream: Stream,
@@ -48,20 +49,20 @@ pub(super) fn message(block: &[u8]) -> Vec<u8> {
 
 impl GossipPeer {
     /// Connects and subscribes to the database's topic.
-    pub(super) async fn new(address: &Multiaddr, victim: PeerId, database: DatabaseId) -> Self {
-        let adversary = Adversary::new(address, victim).await;
+    pub(super) async fn new(target: &Target) -> Self {
+        let adversary = Adversary::new(target).await;
         let stream = adversary.open(GOSSIP).await.expect("a gossip stream");
         let mut this = Self {
             adversary,
             stream,
-            topic: topic(&database),
+            topic: topic(&target.database),
         };
         let name = this.topic.clone();
         this.rpc(&subscription(&name)).await;
         this
     }
 
-    /// Sends one RPC; whether the stream took it.
+    /// Sends one RPC. Returns whether the write succeeded.
     pub(super) async fn rpc(&mut self, rpc: &[u8]) -> bool {
         let bytes = [&varint(rpc.len() as u64)[..], rpc].concat();
         let write = async {
@@ -94,10 +95,10 @@ fn subscription(topic: &str) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn x01_prunes_of_any_back_off_and_control_messages_of_any_kind_stop_nobody() {
+async fn malformed_gossip_control_messages_do_not_stop_the_node() {
     let arena = Arena::new();
-    arena.endures("control messages", 64, async {
-        let mut peer = GossipPeer::new(&arena.address, arena.peer, arena.database).await;
+    arena.withstand("control messages", 64, async {
+        let mut peer = GossipPeer::new(&arena.target).await;
         let name = peer.topic.clone().into_bytes();
         let graft = field(3, &field(1, &name));
         for backoff in [0, 1, 1 << 32, 1 << 63, u64::MAX] {
@@ -122,14 +123,14 @@ async fn x01_prunes_of_any_back_off_and_control_messages_of_any_kind_stop_nobody
             peer.control(&field(2, &ids)).await;
             peer.control(&field(5, &ids)).await;
         }
-        // Not protobuf; a length that lies; one above the limit.
+        // Not protobuf; an impossible length; a length above the limit; an overlong varint.
         for bytes in [
             vec![0xff; 1_000],
             varint(u64::MAX),
             varint(2 << 20),
             vec![0x80; 11],
         ] {
-            let adversary = Adversary::new(&arena.address, arena.peer).await;
+            let adversary = Adversary::new(&arena.target).await;
             let mut stream = adversary.open(GOSSIP).await.unwrap();
             drop(stream.write_all(&bytes).await);
             drop(stream.flush().await);
@@ -140,16 +141,16 @@ async fn x01_prunes_of_any_back_off_and_control_messages_of_any_kind_stop_nobody
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn x02_subscriptions_without_end_fill_no_memory() {
+async fn subscription_flood_uses_bounded_memory() {
     let arena = Arena::new();
-    let report = arena.endures("subscriptions", 128, async {
-        // In full: ten identities with five million names each.
+    arena.withstand("subscriptions", 128, async {
+        // A full run has ten identities with five million topics each.
         let mut peers = Vec::new();
-        for _ in 0..full(3, 10) {
-            let mut peer = GossipPeer::new(&arena.address, arena.peer, arena.database).await;
-            for part in 0..full(60, 2_500) {
+        for _ in 0..scale(3, 10) {
+            let mut peer = GossipPeer::new(&arena.target).await;
+            for part in 0..scale(60, 2_500) {
                 let names = (0..2_000).map(|n| match n % 3 {
-                    // Of the right form, of the wrong one, and long.
+                    // A valid topic, a foreign one and an overlong one.
                     0 => format!("kvdb/1/{part:08x}{n:08x}{:016x}", rand::random::<u64>()),
                     1 => format!("other/{}{:032x}", "x".repeat(370), rand::random::<u128>()),
                     _ => format!("kvdb/1/{}{:032x}", "x".repeat(370), rand::random::<u128>()),
@@ -162,19 +163,18 @@ async fn x02_subscriptions_without_end_fill_no_memory() {
             peers.push(peer);
         }
     });
-    assert!(report.puts > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn x09_announcements_again_and_again_are_ignored_and_the_honest_are_not_banned() {
+async fn replayed_announcements_get_no_honest_peer_banned() {
     let arena = Arena::new();
-    arena.endures("announcements", 96, async {
-        let seed = super::peer::smaller_than(&arena.peer);
+    arena.withstand("announcements", 96, async {
+        let seed = super::peer::smaller_than(&arena.target.peer);
         let signer = Ed25519Signer::from_seed(seed);
         let announce = |counter: u64| {
             let announce = Announce {
-                database: arena.database,
+                database: arena.target.database,
                 publisher: signer.public_key(),
                 boot: 1,
                 counter,
@@ -186,29 +186,29 @@ async fn x09_announcements_again_and_again_are_ignored_and_the_honest_are_not_ba
             };
             Message::Announce(Box::new(announce.signed(&signer))).encode()
         };
-        // Each is new by its counter, and each claims another state.
-        let mut peer = GossipPeer::new(&arena.address, arena.peer, arena.database).await;
+        // Each has a new counter and claims a different state.
+        let mut peer = GossipPeer::new(&arena.target).await;
         for counter in 1..3_000 {
             assert!(
                 peer.publish(&announce(counter)).await,
-                "an announcement is no crime"
+                "a valid announcement was refused"
             );
         }
-        // Old ones under fresh wrappings: a longer encoding is refused, the same bytes are known.
+        // Replays of earlier announcements.
         for counter in 1..500 {
             peer.publish(&announce(counter)).await;
         }
-        // With a counter that another one signed.
-        let mut forger = GossipPeer::new(&arena.address, arena.peer, arena.database).await;
+        // An invalid signature.
+        let mut forger = GossipPeer::new(&arena.target).await;
         let mut changed = announce(1 << 40).to_vec();
         let at = changed.len() - 10;
         changed[at] ^= 1;
         forger.publish(&changed).await;
-        forger.adversary.is_cut_off().await;
+        forger.adversary.expect_disconnect().await;
     });
-    assert!(arena.count("gossip_rejected") >= 1);
+    assert!(arena.victim.counter("gossip_rejected") >= 1);
     assert_eq!(
-        arena.count("sync_misbehaviour"),
+        arena.victim.counter("sync_misbehaviour"),
         0,
         "the honest node did nothing wrong"
     );
@@ -217,115 +217,124 @@ async fn x09_announcements_again_and_again_are_ignored_and_the_honest_are_not_ba
             .victim
             .get("/v1/peers")
             .unwrap()
-            .1
+            .text()
             .contains("\"syncing\":true"),
         "the honest node is still there"
     );
+    // Shows that the counter works.
+    let mut violator = SyncPeer::silent(&arena.target).await;
+    violator
+        .send(&kvdb::net::wire::Frame::Open(arena.target.database))
+        .await;
+    eventually("a counted violation", async || {
+        arena.victim.counter("sync_misbehaviour") > 0
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn a_gossip_storm_of_blocks_and_rubbish() {
+async fn gossip_storm_of_valid_orphan_and_garbage_blocks_is_survived() {
     let arena = Arena::new();
-    let rejected = arena.count("gossip_rejected");
-    arena.endures("gossip storm", 160, async {
+    let rejected = arena.victim.counter("gossip_rejected");
+    arena.withstand("gossip storm", 160, async {
         let storm = |kind: u8| {
             let arena = &arena;
             async move {
-                let mut peer = GossipPeer::new(&arena.address, arena.peer, arena.database).await;
-                let mut pen = Pen::new(peer.adversary.seed, arena.database);
+                let mut peer = GossipPeer::new(&arena.target).await;
+                let mut author = BlockWriter::new(peer.adversary.seed, arena.target.database);
                 if kind == 1 {
-                    // By sync, since by gossip it may get lost in the storm, and then nothing that follows is looked at.
-                    let mut first =
-                        SyncPeer::polite(&arena.address, arena.peer, arena.database).await;
+                    // Sent by sync: gossip could drop it, and the victim would then ignore the
+                    // orphans.
+                    let mut first = SyncPeer::open(&arena.target).await;
                     assert!(
                         first
-                            .blocks(arena.database, &[pen.next("/storm", b"the first")])
+                            .blocks(
+                                arena.target.database,
+                                &[author.next("/storm", b"the first")]
+                            )
                             .await
                     );
                 }
-                for n in 0..full(1_000, 3_000) {
+                for n in 0..scale(1_000, 3_000) {
                     let data = match kind {
-                        0 => message(pen.next(&format!("/storm/{n}"), &[b's'; 1_000]).bytes()),
-                        1 => message(pen.orphan("/storm", &[b's'; 4_000]).bytes()),
+                        0 => message(author.next(&format!("/storm/{n}"), &[b's'; 1_000]).bytes()),
+                        1 => message(author.orphan("/storm", &[b's'; 4_000]).bytes()),
                         _ => rand::random::<[u8; 32]>().to_vec(),
                     };
                     if !peer.publish(&data).await {
                         break;
                     }
                 }
-                // All of it may wait on the way, and would be lost if this side hung up first.
+                // Disconnecting first could discard messages in flight.
                 if kind == 2 {
-                    peer.adversary.is_cut_off().await;
+                    peer.adversary.expect_disconnect().await;
                 }
             }
         };
         futures::future::join_all((0..3).map(storm)).await;
-        arena.has_orphans(100).await;
+        arena.wait_orphans(100).await;
     });
     assert!(
-        arena.count("gossip_rejected") > rejected,
-        "rubbish was not rejected"
+        arena.victim.counter("gossip_rejected") > rejected,
+        "garbage was not rejected"
     );
-    let polite = SyncPeer::polite(&arena.address, arena.peer, arena.database).await;
-    assert!(polite.heard(|heard| heard.error.is_none()));
+    let honest = SyncPeer::open(&arena.target).await;
+    assert!(honest.received(|received| received.error.is_none()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_of_gossip_waits_where_it_comes_from() {
+async fn gossip_flood_meets_backpressure() {
     let arena = Arena::new();
-    arena.endures("a flood of gossip", 96, async {
-        let mut peer = GossipPeer::new(&arena.address, arena.peer, arena.database).await;
-        let mut pen = Pen::new(peer.adversary.seed, arena.database);
+    arena.withstand("a flood of gossip", 96, async {
+        let mut peer = GossipPeer::new(&arena.target).await;
+        let mut author = BlockWriter::new(peer.adversary.seed, arena.target.database);
         let (began, mut taken) = (Instant::now(), 0);
         while began.elapsed() < Duration::from_secs(3) {
             taken += usize::from(
-                peer.publish(&message(pen.next("/flood", &[b'f'; 1_000]).bytes()))
+                peer.publish(&message(author.next("/flood", &[b'f'; 1_000]).bytes()))
                     .await,
             );
         }
-        // 100 at once, 200 a second, and a window full of them on the way.
+        // A burst of 100, then 200 per second, plus one flow-control window.
         assert!(
             taken < 2_000,
             "{taken} blocks were read within {:?}",
             began.elapsed()
         );
-        // Nothing else on the connection waits.
+        // Other streams of the connection are not blocked.
         let mut stream = peer.adversary.open(SYNC).await.expect("a sync stream");
         let hello =
             tokio::time::timeout(Duration::from_secs(2), stream.read_exact(&mut [0; 4])).await;
         assert!(matches!(hello, Ok(Ok(()))), "{hello:?}");
     });
-    assert!(arena.count("gossip_paused") > 0);
+    assert!(arena.victim.counter("gossip_paused") > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frame_of_gossip_has_so_many_messages_and_not_one_more() {
+async fn messages_per_gossip_frame_are_bounded() {
     let arena = Arena::new();
-    let mut peer = GossipPeer::new(&arena.address, arena.peer, arena.database).await;
-    let mut pen = Pen::new(peer.adversary.seed, arena.database);
+    let mut peer = GossipPeer::new(&arena.target).await;
+    let mut author = BlockWriter::new(peer.adversary.seed, arena.target.database);
     let mut frame = |messages| -> Vec<u8> {
         (0..messages)
-            .flat_map(|_| peer.published(&message(pen.next("/frame", b"1").bytes())))
+            .flat_map(|_| peer.published(&message(author.next("/frame", b"1").bytes())))
             .collect()
     };
     let (largest, too_large) = (
         frame(MAX_GOSSIP_FRAME_MESSAGES),
         frame(MAX_GOSSIP_FRAME_MESSAGES + 1),
     );
-    let (before, late) = (arena.count("gossip_accepted"), Instant::now() + PATIENCE);
+    let before = arena.victim.counter("gossip_accepted");
     assert!(peer.rpc(&largest).await);
-    while arena.count("gossip_accepted") < before + MAX_GOSSIP_FRAME_MESSAGES as u64 {
-        assert!(
-            Instant::now() < late,
-            "the messages of the largest frame were not all taken"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("all messages of the largest frame", async || {
+        arena.victim.counter("gossip_accepted") >= before + MAX_GOSSIP_FRAME_MESSAGES as u64
+    })
+    .await;
     peer.rpc(&too_large).await;
-    let ended = tokio::time::timeout(PATIENCE, peer.stream.read_to_end(&mut Vec::new())).await;
-    assert!(ended.is_ok(), "the stream goes on");
-    let taken = arena.count("gossip_accepted") - before;
+    let ended = tokio::time::timeout(TIMEOUT, peer.stream.read_to_end(&mut Vec::new())).await;
+    assert!(ended.is_ok(), "the stream stays open");
+    let taken = arena.victim.counter("gossip_accepted") - before;
     assert!(
         taken <= 2 * MAX_GOSSIP_FRAME_MESSAGES as u64,
         "{taken} messages were taken, those of the larger frame too"

@@ -1,7 +1,7 @@
-//! Peers that want to hurt, over real connections, against a node in a process of its own.
+//! Hostile peers against a real process.
 //!
-//! In each: the victim goes on serving, its memory stays within a bound, honest nodes end equal, and who breaks the
-//! protocol is told why and cut off.
+//! The victim must keep serving with bounded memory and converge with honest nodes. A peer that
+//! violates the protocol gets an error and is disconnected.
 
 pub(crate) mod arena;
 mod blocks;

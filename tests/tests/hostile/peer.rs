@@ -1,24 +1,26 @@
-//! A peer without manners: libp2p's encryption and streams, and nothing of ours above them.
+//! A raw peer with libp2p's encryption and streams, but none of kvdb's protocol logic.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crdt::{Author, Block, Change, Draft, Ed25519Signer, Op, Parent, Signer as _, Stamp};
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
+use harness::TIMEOUT;
+use harness::embedded::{eventually, in_time};
 use kvdb::net::wire::{ErrorCode, Frame, Hello, frame_len, header};
-use kvdb::{DatabaseId, Dot, Key, Keypair, Multiaddr, PeerId};
+use kvdb::{DatabaseId, Dot, Key, Keypair, PeerId};
 use libp2p::swarm::{NetworkBehaviour, SwarmEvent};
 use libp2p::{Stream, StreamProtocol, SwarmBuilder, noise, ping, tcp, yamux};
 use tokio::sync::watch;
 
-/// How long anything may take on a slow machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+use super::arena::Target;
+
 pub(super) const SYNC: StreamProtocol = StreamProtocol::new("/kvdb/sync/1");
 pub(super) const GOSSIP: StreamProtocol = StreamProtocol::new("/meshsub/1.1.0");
 
 pub(super) const PUSH: StreamProtocol = StreamProtocol::new("/ipfs/id/push/1.0.0");
 
-/// Answers pings, since whoever does not is taken for gone.
+/// Responds to pings, or the victim would disconnect.
 #[derive(NetworkBehaviour)]
 struct Behaviour {
     ping: ping::Behaviour,
@@ -55,19 +57,14 @@ pub(super) fn smaller_than(victim: &PeerId) -> [u8; 32] {
 }
 
 impl Adversary {
-    /// Connects with an identity; `None` when the victim wants no connection with it.
-    pub(super) async fn connect(
-        address: &Multiaddr,
-        victim: PeerId,
-        seed: [u8; 32],
-    ) -> Option<Self> {
-        Self::introduced(address, victim, seed, None).await
+    /// Connects with an identity. Returns `None` if the victim refuses it.
+    pub(super) async fn connect(target: &Target, seed: [u8; 32]) -> Option<Self> {
+        Self::connect_with_identify(target, seed, None).await
     }
 
-    /// As `connect`, and with these bytes for who asks who it is.
-    pub(super) async fn introduced(
-        address: &Multiaddr,
-        victim: PeerId,
+    /// As `connect`, with this response to identify requests.
+    pub(super) async fn connect_with_identify(
+        target: &Target,
         seed: [u8; 32],
         words: Option<Vec<u8>>,
     ) -> Option<Self> {
@@ -89,7 +86,7 @@ impl Adversary {
             })
             .build();
         let mut control = swarm.behaviour().stream.new_control();
-        // Who speaks no gossip at all is not listened to either.
+        // The victim ignores the gossip of a peer that accepts no gossip stream.
         let mut gossip = control.accept(GOSSIP).unwrap();
         tokio::spawn(async move {
             while let Some((_, mut stream)) = gossip.next().await {
@@ -109,8 +106,8 @@ impl Adversary {
                 }
             });
         }
-        swarm.dial(address.clone()).unwrap();
-        let (say, connected) = watch::channel(false);
+        swarm.dial(target.address.clone()).unwrap();
+        let (sender, connected) = watch::channel(false);
         let (first, begun) = tokio::sync::oneshot::channel();
         let task = tokio::spawn(async move {
             let mut first = Some(first);
@@ -121,7 +118,7 @@ impl Adversary {
                     | SwarmEvent::OutgoingConnectionError { .. } => false,
                     _ => continue,
                 };
-                say.send_replace(up);
+                sender.send_replace(up);
                 if let Some(first) = first.take() {
                     let _ = first.send(up);
                 }
@@ -129,44 +126,41 @@ impl Adversary {
         });
         let this = Self {
             seed,
-            victim,
+            victim: target.peer,
             control,
             connected,
             task,
         };
-        let up = tokio::time::timeout(PATIENCE, begun).await.ok()?.ok()?;
+        let up = tokio::time::timeout(TIMEOUT, begun).await.ok()?.ok()?;
         up.then_some(this)
     }
 
     /// Connects under a new identity.
-    pub(super) async fn new(address: &Multiaddr, victim: PeerId) -> Self {
-        Self::connect(address, victim, smaller_than(&victim))
+    pub(super) async fn new(target: &Target) -> Self {
+        Self::connect(target, smaller_than(&target.peer))
             .await
             .expect("a new identity is let in")
     }
 
     pub(super) async fn open(&self, protocol: StreamProtocol) -> Option<Stream> {
         let mut control = self.control.clone();
-        tokio::time::timeout(PATIENCE, control.open_stream(self.victim, protocol))
+        tokio::time::timeout(TIMEOUT, control.open_stream(self.victim, protocol))
             .await
             .ok()?
             .ok()
     }
 
     /// Waits until the victim has closed the connection.
-    pub(super) async fn is_cut_off(&self) {
+    pub(super) async fn expect_disconnect(&self) {
         let mut connected = self.connected.clone();
-        tokio::time::timeout(PATIENCE, connected.wait_for(|up| !up))
-            .await
-            .expect("the victim keeps the connection")
-            .unwrap();
+        in_time(connected.wait_for(|up| !up)).await.unwrap();
     }
 }
 
-/// What came over a sync stream.
+/// The frames received on a sync stream.
 #[derive(Debug, Default)]
-pub(super) struct Heard {
-    /// Bytes of blocks that the victim has taken.
+pub(super) struct Received {
+    /// The bytes of blocks that the victim has acknowledged.
     pub(super) consumed: u64,
     pub(super) opened: bool,
     pub(super) blocks: u64,
@@ -179,7 +173,7 @@ pub(super) struct Heard {
 pub(super) struct SyncPeer {
     pub(super) adversary: Adversary,
     writing: futures::io::WriteHalf<Stream>,
-    heard: Arc<Mutex<Heard>>,
+    received: Arc<Mutex<Received>>,
     sent: u64,
 }
 
@@ -193,84 +187,76 @@ pub(super) fn hello() -> Frame {
 }
 
 impl SyncPeer {
-    /// Opens the stream and says nothing yet. One that comes together with another peer's may be dropped before the victim
-    /// sees it, by libp2p: then it is opened again, as an honest peer would.
-    pub(super) async fn silent(address: &Multiaddr, victim: PeerId) -> Self {
-        let adversary = Adversary::new(address, victim).await;
-        let end = tokio::time::Instant::now() + PATIENCE;
-        loop {
+    /// Opens the stream without sending. Retries, because libp2p may drop simultaneous streams.
+    pub(super) async fn silent(target: &Target) -> Self {
+        let adversary = Adversary::new(target).await;
+        let (writing, received) = eventually("a stream with a hello", async || {
             let stream = adversary.open(SYNC).await.expect("a sync stream");
             let (reading, writing) = stream.split();
-            let heard: Arc<Mutex<Heard>> = Arc::default();
-            tokio::spawn(listen(reading, Arc::clone(&heard)));
+            let received: Arc<Mutex<Received>> = Arc::default();
+            tokio::spawn(listen(reading, Arc::clone(&received)));
             let state = || {
-                let heard = heard.lock().unwrap();
-                (heard.greeted, heard.ended)
+                let received = received.lock().unwrap();
+                (received.greeted, received.ended)
             };
-            while state() == (false, false) {
-                assert!(tokio::time::Instant::now() < end, "no hello");
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            if state().0 {
-                return Self {
-                    adversary,
-                    writing,
-                    heard,
-                    sent: 0,
-                };
-            }
-            assert!(
-                tokio::time::Instant::now() < end,
-                "every stream ends without a hello"
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            eventually("a hello or the end of the stream", async || {
+                state() != (false, false)
+            })
+            .await;
+            let greeted = state().0;
+            greeted.then_some((writing, received))
+        })
+        .await;
+        Self {
+            adversary,
+            writing,
+            received,
+            sent: 0,
         }
     }
 
     /// Opens the stream and the database, as an honest peer would.
-    pub(super) async fn polite(address: &Multiaddr, victim: PeerId, database: DatabaseId) -> Self {
-        let mut peer = Self::silent(address, victim).await;
-        peer.say(&hello()).await;
-        peer.say(&Frame::Open(database)).await;
-        peer.hears(|heard| heard.opened).await;
+    pub(super) async fn open(target: &Target) -> Self {
+        let mut peer = Self::silent(target).await;
+        peer.send(&hello()).await;
+        peer.send(&Frame::Open(target.database)).await;
+        peer.wait_until(|received| received.opened).await;
         peer
     }
 
-    /// Writes bytes as they are; whether the stream took them.
+    /// Writes raw bytes. Returns whether the write succeeded.
     pub(super) async fn raw(&mut self, bytes: &[u8]) -> bool {
         let write = async {
             self.writing.write_all(bytes).await.is_ok() && self.writing.flush().await.is_ok()
         };
-        // Whoever was cut off may find that nobody reads any more.
+        // After a disconnect, the write may block.
         tokio::time::timeout(Duration::from_secs(10), write)
             .await
             .unwrap_or(false)
     }
 
-    pub(super) async fn say(&mut self, frame: &Frame) -> bool {
+    pub(super) async fn send(&mut self, frame: &Frame) -> bool {
         let body = frame.encode();
         let bytes = [&header(&body).unwrap()[..], &body].concat();
         self.raw(&bytes).await
     }
 
-    /// Waits until something was heard.
-    pub(super) async fn hears(&self, what: impl Fn(&Heard) -> bool) {
-        let end = tokio::time::Instant::now() + PATIENCE;
-        while !what(&self.heard.lock().unwrap()) {
-            assert!(
-                tokio::time::Instant::now() < end,
-                "{:?}",
-                self.heard.lock().unwrap()
-            );
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+    pub(super) async fn wait_until(&self, what: impl Fn(&Received) -> bool) {
+        eventually("a frame from the victim", async || {
+            self.received(|received| {
+                what(received)
+                    .then_some(())
+                    .ok_or_else(|| format!("{received:?}"))
+            })
+        })
+        .await;
     }
 
-    pub(super) fn heard<T>(&self, read: impl FnOnce(&Heard) -> T) -> T {
-        read(&self.heard.lock().unwrap())
+    pub(super) fn received<T>(&self, read: impl FnOnce(&Received) -> T) -> T {
+        read(&self.received.lock().unwrap())
     }
 
-    /// Sends blocks within the credit; whether the victim took them all.
+    /// Sends blocks within the credit. Returns whether the victim acknowledged them all.
     pub(super) async fn blocks(&mut self, database: DatabaseId, blocks: &[Block]) -> bool {
         let mut left = blocks;
         while !left.is_empty() {
@@ -283,10 +269,11 @@ impl SyncPeer {
             let (part, rest) = left.split_at(count);
             left = rest;
             let bytes: u64 = part.iter().map(|block| block.bytes().len() as u64).sum();
-            let end = tokio::time::Instant::now() + PATIENCE;
-            while self.sent > 0 && self.sent + bytes > self.heard(|heard| heard.consumed) + 262_144
+            let end = tokio::time::Instant::now() + TIMEOUT;
+            while self.sent > 0
+                && self.sent + bytes > self.received(|received| received.consumed) + 262_144
             {
-                if self.heard(|heard| heard.ended || heard.error.is_some())
+                if self.received(|received| received.ended || received.error.is_some())
                     || tokio::time::Instant::now() > end
                 {
                     return false;
@@ -295,65 +282,59 @@ impl SyncPeer {
             }
             self.sent += bytes;
             let blocks = part.iter().map(|block| block.bytes().clone()).collect();
-            if !self.say(&Frame::Blocks { database, blocks }).await {
+            if !self.send(&Frame::Blocks { database, blocks }).await {
                 return false;
             }
         }
-        // Whoever goes at once takes along what was not read yet.
-        let end = tokio::time::Instant::now() + PATIENCE;
-        while self.heard(|heard| heard.consumed < self.sent && !heard.ended)
+        // Disconnecting now would discard unread blocks.
+        let end = tokio::time::Instant::now() + TIMEOUT;
+        while self.received(|received| received.consumed < self.sent && !received.ended)
             && tokio::time::Instant::now() < end
         {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        self.heard(|heard| heard.consumed >= self.sent)
+        self.received(|received| received.consumed >= self.sent)
     }
 
-    /// Sends what is claimed to be blocks.
-    pub(super) async fn claimed(&mut self, database: DatabaseId, blocks: Vec<Vec<u8>>) -> bool {
-        self.say(&Frame::Blocks {
+    /// Sends arbitrary bytes as blocks.
+    pub(super) async fn raw_blocks(&mut self, database: DatabaseId, blocks: Vec<Vec<u8>>) -> bool {
+        self.send(&Frame::Blocks {
             database,
             blocks: blocks.into_iter().map(Into::into).collect(),
         })
         .await
     }
 
-    /// Waits until the victim has said why and cut the connection.
-    pub(super) async fn is_told_and_cut_off(&self, words: &str) {
-        self.is_told(words).await;
-        self.adversary.is_cut_off().await;
+    /// Waits for an error with these words, and then for the disconnect.
+    pub(super) async fn expect_error_and_disconnect(&self, words: &str) {
+        self.expect_error(words).await;
+        self.adversary.expect_disconnect().await;
     }
 
-    /// Waits until the victim has ended the stream and said why.
-    pub(super) async fn is_told(&self, words: &str) {
-        let end = tokio::time::Instant::now() + PATIENCE;
-        while self.heard(|heard| heard.error.is_none() && !heard.ended) {
-            assert!(
-                tokio::time::Instant::now() < end,
-                "neither told nor ended, {words:?} was expected"
-            );
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        let error = self.heard(|heard| heard.error.clone());
+    /// Waits for an error with these words.
+    pub(super) async fn expect_error(&self, words: &str) {
+        self.wait_until(|received| received.error.is_some() || received.ended)
+            .await;
+        let error = self.received(|received| received.error.clone());
         let (_, text) =
-            error.unwrap_or_else(|| panic!("ended without a word, {words:?} was expected"));
+            error.unwrap_or_else(|| panic!("the stream ended without the error {words:?}"));
         assert!(text.contains(words), "{text:?} does not say {words:?}");
     }
 }
 
-async fn listen(mut reading: futures::io::ReadHalf<Stream>, ear: Arc<Mutex<Heard>>) {
+async fn listen(mut reading: futures::io::ReadHalf<Stream>, shared: Arc<Mutex<Received>>) {
     while let Some(frame) = read(&mut reading).await {
-        let mut heard = ear.lock().unwrap();
+        let mut received = shared.lock().unwrap();
         match frame {
-            Frame::Hello(_) => heard.greeted = true,
-            Frame::Ack { consumed, .. } => heard.consumed = heard.consumed.max(consumed),
-            Frame::Open(_) => heard.opened = true,
-            Frame::Blocks { blocks, .. } => heard.blocks += blocks.len() as u64,
-            Frame::Error { code, text } => heard.error = Some((code, text)),
+            Frame::Hello(_) => received.greeted = true,
+            Frame::Ack { consumed, .. } => received.consumed = received.consumed.max(consumed),
+            Frame::Open(_) => received.opened = true,
+            Frame::Blocks { blocks, .. } => received.blocks += blocks.len() as u64,
+            Frame::Error { code, text } => received.error = Some((code, text)),
             _ => {}
         }
     }
-    ear.lock().unwrap().ended = true;
+    shared.lock().unwrap().ended = true;
 }
 
 async fn read(stream: &mut (impl futures::AsyncRead + Unpin)) -> Option<Frame> {
@@ -364,12 +345,11 @@ async fn read(stream: &mut (impl futures::AsyncRead + Unpin)) -> Option<Frame> {
     Some(Frame::decode(body.into()).expect("the victim sends frames"))
 }
 
-/// From here on orphans are numbered. No honest writer gets so far: by that they are told from blocks that wait for one which was
-/// lost on its way.
+/// Orphans have higher sequence numbers, which distinguishes them from delayed honest blocks.
 pub(super) const ORPHANS: u64 = 1 << 40;
 
-/// Makes valid blocks, of whatever shape.
-pub(super) struct Pen {
+/// Signs blocks of any shape.
+pub(super) struct BlockWriter {
     signer: Ed25519Signer,
     pub(super) author: Author,
     database: DatabaseId,
@@ -377,7 +357,7 @@ pub(super) struct Pen {
     pub(super) last: Option<Parent>,
 }
 
-impl Pen {
+impl BlockWriter {
     pub(super) fn new(seed: [u8; 32], database: DatabaseId) -> Self {
         let signer = Ed25519Signer::from_seed(seed);
         let author = Author {
@@ -410,8 +390,8 @@ impl Pen {
         )
     }
 
-    /// A block that can never be merged, since the one before it never comes. It gets into the pool of those that wait only when the
-    /// first block of this pen is known: before, the victim does not even look at it.
+    /// A block whose predecessor never arrives. The victim ignores it unless it knows this writer's
+    /// first block.
     pub(super) fn orphan(&mut self, key: &str, value: &[u8]) -> Block {
         let seq = self.seq.max(ORPHANS) + 2;
         self.make(seq, seq, Vec::new(), key, value, Vec::new())

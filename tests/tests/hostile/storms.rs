@@ -1,10 +1,12 @@
-//! Many identities, readers that do not read, broken multiplexing, and several attacks at once.
+//! Connection floods, stalled readers, malformed multiplexing and combined attacks.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures::{AsyncWriteExt as _, FutureExt as _};
+use harness::embedded::eventually;
+use harness::{TIMEOUT, wait_equal};
 use kvdb::net::limits::{MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER};
 use kvdb::net::wire::Frame;
 use libp2p::core::muxing::{StreamMuxer, StreamMuxerEvent};
@@ -14,83 +16,66 @@ use libp2p::{Transport as _, core::transport::DialOpts, noise, tcp};
 
 use super::arena::{Arena, Target};
 use super::gossip::{GossipPeer, message};
-use super::peer::{Adversary, GOSSIP, PATIENCE, Pen, SyncPeer, keypair, smaller_than};
-use crate::cluster::wait_equal;
-use crate::crash::{ask, at};
+use super::peer::{Adversary, BlockWriter, GOSSIP, SyncPeer, keypair, smaller_than};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c04_five_hundred_identities_are_capped_and_a_configured_peer_gets_in() {
+async fn seed_can_connect_when_the_connection_limit_is_reached() {
     let mut arena = Arena::new();
-    // The configured one goes, and others take all places, its own too.
+    // The seed stops, and other peers take every slot.
     arena.honest.kill();
-    // Only the victim knows: whom it refuses may think for a moment that it is connected.
-    let connected = || {
-        let metrics = arena.victim.get("/metrics").unwrap().1;
-        metrics
-            .lines()
-            .find_map(|line| line.strip_prefix("kvdb_peers "))
-            .unwrap()
-            .parse::<u32>()
-            .unwrap()
-    };
+    // Asks the victim, because a refused peer may briefly consider itself connected.
+    let connected = |arena: &Arena| arena.victim.metric("kvdb_peers");
+    let limit = u64::from(MAX_CONNECTIONS);
     let refuses = || arena.victim.log().contains("connection limit reached");
     let mut others = Vec::new();
-    let late = Instant::now() + 2 * PATIENCE;
-    while connected() != MAX_CONNECTIONS || !refuses() {
-        let count = connected();
+    let late = Instant::now() + TIMEOUT;
+    while connected(&arena) != limit || !refuses() {
+        let count = connected(&arena);
         assert!(
-            count <= MAX_CONNECTIONS && Instant::now() < late,
+            count <= limit && Instant::now() < late,
             "{count} are connected"
         );
-        let batch = (0..60).map(|_| Adversary::connect(&arena.address, arena.peer, rand::random()));
+        let batch = (0..60).map(|_| Adversary::connect(&arena.target, rand::random()));
         others.extend(futures::future::join_all(batch).await.into_iter().flatten());
-        // It counts them a little later.
+        // The metric lags.
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    // The configured one comes back, though there is no place left.
+    // The seed reconnects although no slot is free.
     assert_eq!(
-        ask(arena.victim.http, "PUT", &at("/while/away"), b"1")
-            .unwrap()
-            .0,
+        arena.victim.put("/while/away", b"1", "").unwrap().status,
         200
     );
-    arena.honest.spawn(&[arena.victim.peer]);
+    arena.honest.spawn_with(&[arena.victim.peer]);
     wait_equal(&[&arena.victim, &arena.honest], |keys| keys == 3);
-    let late = Instant::now() + PATIENCE;
-    while connected() <= MAX_CONNECTIONS {
-        assert!(
-            Instant::now() < late,
-            "it took a place that was free: {} are connected",
-            connected()
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("a connection beyond the limit", async || {
+        connected(&arena) > limit
+    })
+    .await;
     drop(others);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_connection_too_many_of_an_identity_is_refused_and_the_others_live_on() {
+async fn connections_per_peer_are_bounded() {
     let arena = Arena::new();
-    let seed = smaller_than(&arena.peer);
+    let seed = smaller_than(&arena.target.peer);
     let mut kept = Vec::new();
     for _ in 0..MAX_CONNECTIONS_PER_PEER {
-        let connection = Adversary::connect(&arena.address, arena.peer, seed)
+        let connection = Adversary::connect(&arena.target, seed)
             .await
-            .expect("there is room for it");
-        // The victim has it too, and not only this side.
+            .expect("the limit is not reached yet");
+        // Shows that the victim accepted the connection.
         assert!(connection.open(GOSSIP).await.is_some());
         kept.push(connection);
     }
-    let refused = arena.count("incoming_failed");
-    // Only after the handshake does the victim know who it is: then this side may think for a moment that it is connected.
-    if let Some(connection) = Adversary::connect(&arena.address, arena.peer, seed).await {
-        connection.is_cut_off().await;
+    let refused = arena.victim.counter("incoming_failed");
+    // The victim learns the identity from the handshake, so the dial may succeed at first.
+    if let Some(connection) = Adversary::connect(&arena.target, seed).await {
+        connection.expect_disconnect().await;
     }
-    let late = Instant::now() + PATIENCE;
-    while arena.count("incoming_failed") == refused {
-        assert!(Instant::now() < late, "it was not the limit");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("the violation to be counted", async || {
+        arena.victim.counter("incoming_failed") > refused
+    })
+    .await;
     for connection in &kept {
         assert!(
             connection.open(GOSSIP).await.is_some(),
@@ -101,37 +86,39 @@ async fn one_connection_too_many_of_an_identity_is_refused_and_the_others_live_o
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn g06_a_peer_that_does_not_read_costs_no_more_than_its_queue() {
+async fn stalled_peer_uses_bounded_memory() {
     let arena = Arena::new();
     let value = vec![b'v'; 20_000];
-    arena.endures("a stopped reader", 200, async {
-        arena.honest.signal("STOP");
+    arena.withstand("a stopped reader", 200, async {
+        arena.honest.freeze();
         let stopped = Instant::now();
-        // And one that lets nothing in, after it has asked for everything.
-        let mut greedy = SyncPeer::polite(&arena.address, arena.peer, arena.database).await;
+        // A second peer keeps requesting all blocks and never returns credit.
+        let mut greedy = SyncPeer::open(&arena.target).await;
         for n in 0..200 {
-            // Its own clients wait 60 s for an answer.
+            // Resumes before the honest node's clients time out.
             if stopped.elapsed() > Duration::from_secs(30) {
-                arena.honest.signal("CONT");
+                arena.honest.resume();
             }
             greedy
-                .say(&Frame::HaveList {
-                    database: arena.database,
+                .send(&Frame::HaveList {
+                    database: arena.target.database,
                     entries: Vec::new(),
                     last: true,
                 })
                 .await;
-            let path = format!("{}?durability=buffered", at(&format!("/big/{n}")));
             for _ in 0..10 {
-                assert_eq!(ask(arena.victim.http, "PUT", &path, &value).unwrap().0, 200);
+                let put = arena
+                    .victim
+                    .put(&format!("/big/{n}"), &value, "?durability=buffered");
+                assert_eq!(put.unwrap().status, 200);
             }
         }
-        arena.honest.signal("CONT");
+        arena.honest.resume();
     });
     wait_equal(&[&arena.victim, &arena.honest], |keys| keys >= 202);
 }
 
-/// Speaks of yamux, and leaves the encrypted socket to whoever dialled.
+/// Negotiates yamux, then exposes the encrypted socket.
 #[derive(Clone)]
 struct RawYamux;
 
@@ -163,7 +150,7 @@ impl<C: Send + 'static> InboundConnectionUpgrade<C> for RawYamux {
     }
 }
 
-/// libp2p asks for a multiplexer; this one has no streams.
+/// libp2p requires a multiplexer. This one has no streams.
 impl<C> StreamMuxer for Raw<C> {
     type Substream = futures::io::Cursor<Vec<u8>>;
     type Error = std::io::Error;
@@ -202,7 +189,7 @@ fn yamux(version: u8, kind: u8, flags: u16, stream: u32, length: u32) -> Vec<u8>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn x01_malformed_multiplexing_ends_its_connection_only() {
+async fn malformed_yamux_frames_do_not_stop_the_node() {
     let arena = Arena::new();
     let (syn, ack, fin, rst) = (1, 2, 4, 8);
     let open = || yamux(0, 0, syn, 1, 4);
@@ -237,7 +224,7 @@ async fn x01_malformed_multiplexing_ends_its_connection_only() {
         yamux(0, 0, syn, 2, 0),
         vec![0xff; 4_096],
     ];
-    arena.endures("yamux", 96, async {
+    arena.withstand("yamux", 96, async {
         for bytes in cases {
             let key = keypair(rand::random());
             let mut transport = tcp::tokio::Transport::new(tcp::Config::default())
@@ -248,32 +235,34 @@ async fn x01_malformed_multiplexing_ends_its_connection_only() {
                 role: Endpoint::Dialer,
                 port_use: PortUse::New,
             };
-            let dial = transport.dial(arena.address.clone(), opts).unwrap();
+            let dial = transport.dial(arena.target.address.clone(), opts).unwrap();
             let (_, Raw(mut socket)) = tokio::time::timeout(Duration::from_secs(20), dial)
                 .await
                 .unwrap()
                 .unwrap();
             drop(socket.write_all(&bytes).await);
             drop(socket.flush().await);
-            // Nobody need answer; nothing may fall.
-            let mut answer = vec![0; 1_024];
-            let read = futures::AsyncReadExt::read(&mut socket, &mut answer);
+            // A response is optional.
+            let mut response = vec![0; 1_024];
+            let read = futures::AsyncReadExt::read(&mut socket, &mut response);
             drop(tokio::time::timeout(Duration::from_millis(100), read).await);
         }
     });
 }
 
-/// What an attack does, again and again until it is stopped.
+/// Sends orphans until cancelled.
 async fn orphans(target: &Target) {
     loop {
-        let mut peer = SyncPeer::polite(&target.address, target.peer, target.database).await;
-        let mut pen = Pen::new(peer.adversary.seed, target.database);
+        let mut peer = SyncPeer::open(target).await;
+        let mut author = BlockWriter::new(peer.adversary.seed, target.database);
         let mut taken = peer
-            .blocks(target.database, &[pen.next("/o", b"the first")])
+            .blocks(target.database, &[author.next("/o", b"the first")])
             .await;
         while taken {
-            let blocks: Vec<_> = (0..200).map(|_| pen.orphan("/o", &[b'o'; 500])).collect();
-            // Credit for so much that cannot be merged comes back late; a new identity has some at once.
+            let blocks: Vec<_> = (0..200)
+                .map(|_| author.orphan("/o", &[b'o'; 500]))
+                .collect();
+            // Credit for orphans returns slowly, but a new identity starts with some.
             let sending = peer.blocks(target.database, &blocks);
             taken = tokio::time::timeout(Duration::from_secs(1), sending)
                 .await
@@ -282,25 +271,27 @@ async fn orphans(target: &Target) {
     }
 }
 
-async fn rubbish(target: &Target) {
+async fn send_garbage(target: &Target) {
     loop {
-        let mut peer = SyncPeer::silent(&target.address, target.peer).await;
-        peer.say(&super::peer::hello()).await;
+        let mut peer = SyncPeer::silent(target).await;
+        peer.send(&super::peer::hello()).await;
         peer.raw(&[0, 0, 1, 0]).await;
         peer.raw(&rand::random::<[u8; 32]>().repeat(8)).await;
-        // Bytes drawn at random may as well read as a frame of an unknown kind.
-        peer.is_told_and_cut_off("violated the sync protocol").await;
+        // Random bytes may also decode as a frame of an unknown kind.
+        peer.expect_error_and_disconnect("violated the sync protocol")
+            .await;
     }
 }
 
 async fn storm(target: &Target) {
     loop {
-        let mut peer = GossipPeer::new(&target.address, target.peer, target.database).await;
-        let mut pen = Pen::new(peer.adversary.seed, target.database);
+        let mut peer = GossipPeer::new(target).await;
+        let mut author = BlockWriter::new(peer.adversary.seed, target.database);
         for n in 0..500 {
             if !peer
                 .publish(&message(
-                    pen.next(&format!("/storm/{}", n % 50), &[b's'; 500])
+                    author
+                        .next(&format!("/storm/{}", n % 50), &[b's'; 500])
                         .bytes(),
                 ))
                 .await
@@ -311,29 +302,27 @@ async fn storm(target: &Target) {
     }
 }
 
-/// Three attacks at once, until it is stopped.
+/// Runs three attacks until cancelled.
 pub(crate) async fn attack(target: &Target) {
-    futures::future::join3(orphans(target), rubbish(target), storm(target)).await;
+    futures::future::join3(orphans(target), send_garbage(target), storm(target)).await;
 }
 
-/// The ratio of the times is measured by the row `attack-p99` of the benchmark.
+/// The benchmark row `attack-p99` bounds the latency.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn three_attacks_at_once_while_two_honest_nodes_write() {
+async fn honest_nodes_converge_under_three_simultaneous_attacks() {
     let arena = Arena::new();
-    let calm = arena.endures("calm", 64, tokio::time::sleep(Duration::from_secs(3)));
-    // The store alone may take 192 MiB: its block cache and the memory for writes.
-    let attacked = arena.endures("three attacks", 320, async {
-        let target = arena.target();
-        let attacks = attack(&target);
+    let calm = arena.withstand("calm", 64, tokio::time::sleep(Duration::from_secs(3)));
+    // The block cache and the memtables alone may take 192 MiB.
+    let attacked = arena.withstand("three attacks", 320, async {
+        let attacks = attack(&arena.target);
         let end = async {
             tokio::time::sleep(Duration::from_secs(6)).await;
-            let late = Instant::now() + PATIENCE;
-            while arena.count("sync_misbehaviour") == 0 {
-                assert!(Instant::now() < late, "no rubbish was judged");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            arena.has_orphans(500).await;
+            eventually("the violation to be counted", async || {
+                arena.victim.counter("sync_misbehaviour") > 0
+            })
+            .await;
+            arena.wait_orphans(500).await;
         }
         .fuse();
         futures::pin_mut!(end);

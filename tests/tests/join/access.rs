@@ -1,20 +1,19 @@
 //! Uninvited nodes, removed nodes and edge replicas.
 
+use harness::{loopback, wait_for};
+
 use super::{Host, join};
 
 impl Host {
-    fn id(&self) -> String {
-        let client = kvdb_client::Client::new([self.url()]).unwrap();
-        client.status().unwrap().peer_id.clone()
-    }
-
     fn has(&self, key: &str) -> bool {
         self.output(&["get", key, "--stale"]).status.success()
     }
 
     #[track_caller]
-    fn put(&mut self, key: &str) {
-        self.until(|host| host.output(&["put", key, "v"]).status.success());
+    fn put(&self, key: &str) {
+        wait_for("a put to succeed", || {
+            self.output(&["put", key, "v"]).status.success()
+        });
     }
 
     #[track_caller]
@@ -29,7 +28,7 @@ impl Host {
 
     /// Runs a standalone node that admits anyone and opens the registry.
     fn spawn_standalone(&mut self, seed: &Self) {
-        let (data, seed) = (self.data(), format!("/ip4/127.0.0.1/tcp/{}", seed.0.peer));
+        let (data, seed) = (self.data(), loopback(seed.0.peer));
         let flags = [
             "run",
             "--databases",
@@ -51,7 +50,7 @@ fn uninvited_node_gets_nothing_and_a_listed_peer_gets_no_registry() {
     let mut other = Host::new();
     other.spawn_standalone(&member);
     other.put("/outside");
-    let (member_id, other_id) = (member.id(), other.id());
+    let (member_id, other_id) = (member.0.peer_id(), other.0.peer_id());
     other.run(&[
         "put",
         &format!("/forgotten/{member_id}"),
@@ -59,21 +58,17 @@ fn uninvited_node_gets_nothing_and_a_listed_peer_gets_no_registry() {
         "--db",
         "_fleet",
     ]);
-    other.until(|host| {
-        let client = kvdb_client::Client::new([host.url()]).unwrap();
-        client
-            .status()
-            .unwrap()
-            .peers
-            .iter()
-            .any(|peer| peer.connected_seconds >= 1)
+    wait_for("a lasting connection", || {
+        other.0.status()["peers"][0]["connected_seconds"].as_u64() >= Some(1)
     });
     assert!(!other.has("/private") && !member.has("/outside"));
     assert!(!member.run(&["peers"]).contains(&other_id));
 
     member.0.kill();
     member.start(&["up", "--p2p-allow", &other_id]);
-    member.until(|host| host.has("/outside") && other.has("/private"));
+    wait_for("the keys to replicate", || {
+        member.has("/outside") && other.has("/private")
+    });
     member.put("/still-a-member");
     assert_eq!(other.run(&["ls", "/", "--db", "_fleet"]).lines().count(), 1);
 }
@@ -82,13 +77,17 @@ fn uninvited_node_gets_nothing_and_a_listed_peer_gets_no_registry() {
 fn forgotten_member_is_disconnected_everywhere_and_after_restarts() {
     let mut first = Host::started(&["up"]);
     let [mut second, mut third] = [(); 2].map(|()| Host::started(&join(&first.run(&["invite"]))));
-    third.await_three_holders();
-    let id = third.id();
+    third.wait_three_holders();
+    let id = third.0.peer_id();
     first.run(&["members", "forget", &id, "--yes"]);
     for member in [&mut first, &mut second] {
-        member.until(|host| !host.run(&["peers"]).contains(&id));
+        wait_for("the peer list to change", || {
+            !member.run(&["peers"]).contains(&id)
+        });
     }
-    third.until(|host| host.0.log().contains("this node was forgotten"));
+    wait_for("a log message", || {
+        third.0.log().contains("this node was forgotten")
+    });
     first.put("/later");
 
     // Neither a stale allow list nor discarding the membership readmits it.
@@ -103,7 +102,9 @@ fn forgotten_member_is_disconnected_everywhere_and_after_restarts() {
     third.spawn_standalone(&first);
     third.put("/removed");
     first.start(&["up", "--p2p-allow", &id]);
-    third.until(|host| host.run(&["peers"]).contains(&first.id()));
+    wait_for("the peer list to change", || {
+        third.run(&["peers"]).contains(&first.0.peer_id())
+    });
     first.put("/latest");
     assert!(!first.run(&["peers"]).contains(&id));
     assert!(!third.has("/later") && !first.has("/removed"));
@@ -125,7 +126,7 @@ fn replicas_work_offline_sync_on_return_and_can_be_removed() {
             .contains("read-write name=shop databases=default")
     );
     for replica in [&mut writer, &mut reader] {
-        replica.until(|host| host.has("/before"));
+        wait_for("the keys to replicate", || replica.has("/before"));
         assert_eq!(replica.run(&["databases"]).lines().count(), 1);
         replica.assert_fails(&["db", "create", "secret"], "edge replica");
         replica.0.stop();
@@ -142,25 +143,23 @@ fn replicas_work_offline_sync_on_return_and_can_be_removed() {
     reader.assert_fails(&["put", "/refused", "v"], "read-only replica");
     member.start(&["up"]);
     for node in [&mut member, &mut writer, &mut reader] {
-        node.until(|host| host.has("/missed") && host.has("/offline"));
+        wait_for("the keys to replicate", || {
+            node.has("/missed") && node.has("/offline")
+        });
     }
 
     member.assert_fails(&["replicas", "remove", "shop"], "--yes");
     member.assert_fails(
-        &["replicas", "remove", &member.id(), "--yes"],
+        &["replicas", "remove", &member.0.peer_id(), "--yes"],
         "not a replica",
     );
     member.run(&["replicas", "remove", "shop", "--yes"]);
     member.put("/after");
-    reader.until(|host| host.has("/after"));
-    writer.until(|host| host.run(&["status"]).contains("was removed"));
-    writer.until(|host| {
-        host.0
-            .get("/v1/health")
-            .unwrap()
-            .1
-            .contains(r#""reason":"removed""#)
+    wait_for("the keys to replicate", || reader.has("/after"));
+    wait_for("the status to change", || {
+        writer.run(&["status"]).contains("was removed")
     });
+    writer.0.wait_condition("removed");
     assert!(writer.has("/offline") && !writer.has("/after"));
     writer.assert_fails(&["put", "/refused", "v"], "read-only replica");
     assert_eq!(member.run(&["replicas"]).lines().count(), 1);

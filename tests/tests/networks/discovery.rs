@@ -1,38 +1,21 @@
 //! Discovery across network namespaces: NAT, DNS, IPv6 and changing addresses.
 
+use harness::wait_for;
+
 use super::Host;
-use crate::cluster::program;
-use crate::discovery::until;
 
 const SEED: &str = "/ip4/10.78.0.1/tcp/7071";
 
 impl Host {
-    fn shell(&self, script: &str) -> String {
-        let done = self.inside("sh").args(["-ec", script]).output().unwrap();
-        assert!(done.status.success(), "{script}: {done:?}");
-        String::from_utf8(done.stdout).unwrap()
-    }
-
-    fn kvdb(&self, args: &[&str]) -> Option<String> {
-        let mut command = self.inside(program().to_str().unwrap());
-        let done = command.args(args).output().unwrap();
-        let text = String::from_utf8(done.stdout).unwrap();
-        done.status.success().then_some(text)
-    }
-
-    fn wait(&self, what: &str, condition: impl Fn() -> bool) {
-        until(condition, || format!("{what}:\n{}", self.log()));
-    }
-
     fn wait_peers(&self, count: usize) {
-        self.wait("wrong number of peers", || {
+        wait_for("the expected peers", || {
             let peers = self.kvdb(&["peers", "--json"]).unwrap();
             peers.matches("\"peer_id\"").count() == count
         });
     }
 
     fn wait_keys(&self, keys: u64) {
-        self.wait("keys are missing", || {
+        wait_for("the keys to replicate", || {
             self.state().is_some_and(|state| state.0 == keys)
         });
     }
@@ -61,7 +44,10 @@ impl Host {
                 add chain ip t self {{ type filter hook input priority 0; policy drop; }}'"
         ));
         host.shell("ip route add default via 192.168.1.1");
-        host.listen = "/ip4/0.0.0.0/tcp/7071,/ip4/0.0.0.0/udp/7071/quic-v1";
+        host.node.set(
+            "KVDB_P2P_LISTEN",
+            "/ip4/0.0.0.0/tcp/7071,/ip4/0.0.0.0/udp/7071/quic-v1",
+        );
         host
     }
 }
@@ -96,7 +82,7 @@ fn nodes_behind_symmetric_nat_replicate_megabytes_over_one_circuit() {
     hosts[0].import("/bulk", 40, 100_000);
     hosts[1].wait_keys(41);
     // Both nodes may have dialled at once.
-    let log = hosts[1].log();
+    let log = hosts[1].node.log();
     let circuits = log.matches("connected through a relay").count();
     assert!((1..=2).contains(&circuits), "{log}");
 }
@@ -106,14 +92,7 @@ fn nodes_behind_symmetric_nat_replicate_megabytes_over_one_circuit() {
 fn members_behind_nat_punch_a_hole_and_confirm_writes_without_the_relay() {
     let (_switch, [relay, routers @ ..]) = lan();
     let mut hosts = [relay, routers[0].nat(""), routers[1].nat("")];
-    let members = hosts.each_ref().map(|host| {
-        let data = host.dir.path().join("data");
-        let text = host
-            .kvdb(&["init", "--data-dir", data.to_str().unwrap()])
-            .unwrap();
-        let id = text.lines().find_map(|line| line.strip_prefix("peer "));
-        id.unwrap().to_owned()
-    });
+    let members = hosts.each_ref().map(|host| host.node.init());
     for host in &mut hosts {
         host.run(&[
             "--p2p-bootstrap",
@@ -124,14 +103,14 @@ fn members_behind_nat_punch_a_hole_and_confirm_writes_without_the_relay() {
     }
     let [relay, a, b] = &mut hosts;
     let confirm = |durability| {
-        let put = ["put", "/k", "v", "--db", "demo", "--require", durability];
-        a.wait("no confirmed write", || a.kvdb(&put).is_some());
+        let put = ["put", "/k", "v", "--require", durability];
+        wait_for("a confirmed write", || a.kvdb(&put).is_some());
     };
     confirm("3");
-    a.wait("no hole was punched", || {
-        (a.log() + &b.log()).contains("with a direct one")
+    wait_for("a direct connection", || {
+        (a.node.log() + &b.node.log()).contains("with a direct one")
     });
-    relay.kill();
+    relay.node.kill();
     confirm("2");
 }
 
@@ -141,12 +120,12 @@ fn dns_seed_leads_to_every_record_without_a_name_server() {
     let (_switch, [mut a, mut b, mut c]) = lan();
     b.run(&[]);
     c.run(&[]);
-    let hosts = a.dir.path().join("hosts");
-    std::fs::write(a.dir.path().join("resolv.conf"), "").unwrap();
+    let hosts = a.node.path("hosts");
+    std::fs::write(a.node.path("resolv.conf"), "").unwrap();
     std::fs::write(&hosts, "").unwrap();
     a.run(&["--p2p-bootstrap", "/dns4/seed.test/tcp/7071"]);
-    a.wait("no error", || {
-        a.log().contains("cannot resolve the host name")
+    wait_for("a DNS error", || {
+        a.node.log().contains("cannot resolve the host name")
     });
     let records = [&a, &b, &c].map(|host| format!("{} seed.test\n", host.address));
     std::fs::write(&hosts, records.concat()).unwrap();
@@ -161,10 +140,13 @@ fn ipv6_nodes_discover_each_other_over_tcp_and_quic() {
         host.shell(&format!(
             "ip -4 addr flush dev eth0; ip addr add fd78::{n}/64 dev eth0 nodad"
         ));
-        host.listen = match n {
-            1 => "/ip4/0.0.0.0/tcp/7071,/ip6/::/tcp/7071",
-            _ => "/ip6/::/udp/7071/quic-v1",
-        };
+        host.node.set(
+            "KVDB_P2P_LISTEN",
+            match n {
+                1 => "/ip4/0.0.0.0/tcp/7071,/ip6/::/tcp/7071",
+                _ => "/ip6/::/udp/7071/quic-v1",
+            },
+        );
         host.run(&[
             "--p2p-bootstrap",
             "/ip6/fd78::1/tcp/7071",
@@ -173,7 +155,7 @@ fn ipv6_nodes_discover_each_other_over_tcp_and_quic() {
         ]);
     }
     hosts[2].wait_peers(2);
-    hosts[0].kill();
+    hosts[0].node.kill();
     hosts[1].put("/over/quic");
     hosts[2].wait_keys(1);
 }
@@ -186,8 +168,8 @@ fn running_node_that_changes_its_ip_address_reconnects() {
     b.run(&["--p2p-bootstrap", SEED]);
     b.put("/before");
     a.wait_keys(1);
-    let saved = a.dir.path().join("data/peers");
-    a.wait("no saved peers", || saved.exists());
+    let saved = a.node.path("data/peers");
+    wait_for("saved peers", || saved.exists());
     a.shell("ip -4 addr flush dev eth0; ip addr add 10.78.0.9/24 dev eth0");
     b.put("/after");
     a.wait_keys(2);

@@ -65,14 +65,14 @@ fn every_route_refuses_requests_beyond_the_limits(mode: Mode) {
             // The body of a watch never ends.
             let method = method.to_uppercase().replace("GET", "HEAD");
             for user in &users {
-                let answer = user.send(&method, &target, body);
-                let status = match answer.status {
+                let response = user.send(&method, &target, body);
+                let status = match response.status {
                     200 if path.ends_with("-many") => {
-                        answer.json()["results"][0]["error"]["status"].take()
+                        response.json()["results"][0]["error"]["status"].take()
                     }
                     status => status.into(),
                 };
-                assert_eq!(status, 403, "{method} {target}: {}", answer.text());
+                assert_eq!(status, 403, "{method} {target}: {}", response.text());
             }
             checked += 1;
         }

@@ -8,10 +8,11 @@ mod tokens;
 
 use std::io::{BufRead as _, BufReader, Read};
 
+use harness::http::Response;
 use kvdb_client::{Client, Method};
 use serde_json::{Value, json};
 
-use crate::support::{Answer, send};
+use crate::support::send;
 
 const ALL_SCOPES: [&str; 3] = ["read", "write", "admin"];
 
@@ -42,7 +43,7 @@ impl User {
     }
 
     /// A path without a leading slash is below the database `d`.
-    fn send(&self, method: &str, path: &str, body: &str) -> Answer {
+    fn send(&self, method: &str, path: &str, body: &str) -> Response {
         let base = if path.starts_with('/') {
             ""
         } else {
@@ -59,20 +60,25 @@ impl User {
     }
 
     #[track_caller]
-    fn check(&self, method: &str, path: &str, status: u16) -> Answer {
-        let answer = self.send(method, path, "");
-        assert_eq!(answer.status, status, "{method} {path}: {}", answer.text());
-        answer
+    fn check(&self, method: &str, path: &str, status: u16) -> Response {
+        let response = self.send(method, path, "");
+        assert_eq!(
+            response.status,
+            status,
+            "{method} {path}: {}",
+            response.text()
+        );
+        response
     }
 
-    fn try_create(&self, name: &str, request: &Value) -> Answer {
+    fn try_create(&self, name: &str, request: &Value) -> Response {
         self.send("POST", &format!("/v1/tokens/{name}"), &request.to_string())
     }
 
     fn create(&self, name: &str, request: &Value) -> Self {
-        let answer = self.try_create(name, request);
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        Self::new(&self.url, answer.json()["secret"].as_str().unwrap())
+        let response = self.try_create(name, request);
+        assert_eq!(response.status, 200, "{response:?}");
+        Self::new(&self.url, response.json()["secret"].as_str().unwrap())
     }
 
     /// Creates a token with all scopes for `/a` in `d`.

@@ -63,7 +63,7 @@ fn restored_member_starts_only_in_its_fleet_or_offline() {
         let user = User::new(&node.url, "");
         until(
             || user.send("GET", "keys/a", ""),
-            |answer| answer.body == b"kept",
+            |response| response.body == b"kept",
         );
         node.stop();
     };
@@ -148,7 +148,10 @@ async fn joiner_refuses_anonymous_fleet_changes_before_its_first_sync() {
     let answers = [forget.as_str(), "/v1/fleet/drain", "/v1/fleet/recovery"]
         .map(|path| anonymous.send("POST", path, "").text());
     joiner.stop();
-    for answer in answers {
-        assert!(answer.contains("not in sync with the fleet"), "{answer}");
+    for response in answers {
+        assert!(
+            response.contains("not in sync with the fleet"),
+            "{response}"
+        );
     }
 }

@@ -9,7 +9,7 @@ use kvdb_client::{Client, ClientError, Method, TlsOptions, read_body, read_roots
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use tempfile::TempDir;
 
-use super::process::Process;
+use super::process::Reloadable;
 use super::{open_stream, read_until};
 use crate::support::{TestNode, command, failed};
 
@@ -67,7 +67,7 @@ fn assert_refused(client: &Client, hint: &str) {
 #[test]
 fn client_verifies_the_server_and_explains_mismatches() {
     let files = certificates();
-    let node = Process::start(files.path(), SERVER);
+    let node = Reloadable::start(files.path(), SERVER);
     let connect = |url: &str, ca| client(url, files.path(), ca, None);
     round_trip(&connect(&node.url, "a.ca")).unwrap();
     assert_refused(&connect(&node.url, "b.ca"), "--ca-cert");
@@ -90,7 +90,7 @@ fn client_verifies_the_server_and_explains_mismatches() {
 #[test]
 fn client_certificates_are_required_and_rechecked_on_reload() {
     let files = certificates();
-    let node = Process::start(files.path(), &format!("{SERVER}tls_client_ca = 'b.ca'"));
+    let node = Reloadable::start(files.path(), &format!("{SERVER}tls_client_ca = 'b.ca'"));
     let connect = |identity| client(&node.url, files.path(), "a.ca", identity);
     assert_refused(&connect(None), "--client-cert");
     assert_refused(&connect(Some("a")), "--client-cert");
@@ -119,7 +119,7 @@ fn client_certificates_are_required_and_rechecked_on_reload() {
 async fn async_client_uses_certificates_and_tokens() {
     let (files, secret) = (certificates(), "s".repeat(16));
     let token = format!("[[http.tokens]]\ntoken = '{secret}'\nscopes = ['write']");
-    let node = Process::start(
+    let node = Reloadable::start(
         files.path(),
         &format!("{SERVER}tls_client_ca = 'b.ca'\n{token}"),
     );
@@ -146,7 +146,7 @@ async fn async_client_uses_certificates_and_tokens() {
 #[test]
 fn reload_rotates_the_certificate_unless_it_is_invalid() {
     let files = certificates();
-    let node = Process::start(files.path(), SERVER);
+    let node = Reloadable::start(files.path(), SERVER);
     let connect = |ca| client(&node.url, files.path(), ca, None);
     let watch = open_stream(&connect("a.ca"), "watch?keys_only=true");
     let replace = |from, to| std::fs::copy(files.path().join(from), files.path().join(to)).unwrap();
@@ -198,7 +198,7 @@ fn incomplete_or_invalid_tls_settings_prevent_startup() {
 #[tokio::test]
 async fn alpn_selects_http2() {
     let files = certificates();
-    let node = Process::start(files.path(), SERVER);
+    let node = Reloadable::start(files.path(), SERVER);
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let mut config = rustls::ClientConfig::builder_with_provider(provider.into())
         .with_safe_default_protocol_versions()
@@ -227,7 +227,7 @@ async fn alpn_selects_http2() {
 #[tokio::test]
 async fn async_client_shares_the_tls_options() {
     let files = certificates();
-    let node = Process::start(files.path(), &format!("{SERVER}tls_client_ca = 'b.ca'"));
+    let node = Reloadable::start(files.path(), &format!("{SERVER}tls_client_ca = 'b.ca'"));
     let (key, options) = ("/k".parse().unwrap(), kvdb_client::ReadOptions::default());
     for (ca, identity, accepted) in [
         ("a.ca", Some("b"), true),

@@ -67,7 +67,7 @@ fn revocation_ends_watches_listings_and_uploads(mode: Mode) {
     root.check("DELETE", "/v1/tokens/tenant", 200);
     until(
         || tenant.send("GET", "/v1/token", ""),
-        |answer| answer.status == 401,
+        |response| response.status == 401,
     );
     root.check("PUT", "keys/a/after", 200);
     for stream in streams {
@@ -150,7 +150,7 @@ fn member_that_was_offline_learns_new_tokens_and_revocations() {
     let old = root.create_tenant();
     until(
         || old.at(&nodes[2].url()).send("GET", "/v1/token", ""),
-        |answer| answer.json()["name"] == "tenant",
+        |response| response.json()["name"] == "tenant",
     );
     // A new fleet needs all members until each has synced once, which this request waits for.
     for node in &nodes {
@@ -172,7 +172,7 @@ fn revocation_covers_tokens_created_concurrently_under_one_name() {
     let root = User::root(&nodes[0].url());
     until(
         || nodes[1].send("GET", "/v1/token", &[], b""),
-        |answer| answer.status == 401,
+        |response| response.status == 401,
     );
     let creations = [0, 1].map(|index| {
         let admin = root.at(&nodes[index].url());
@@ -215,7 +215,7 @@ fn interrupted_first_sync_does_not_open_the_api() {
     let path = "/v1/fleet/placement/d";
     until(
         || first.send("GET", path, &[], b""),
-        |answer| answer.status == 200,
+        |response| response.status == 200,
     );
     drop(nodes);
     first.restart();
@@ -227,8 +227,9 @@ fn interrupted_first_sync_does_not_open_the_api() {
         .put_local_record(record, b"pending", &[])
         .unwrap();
     first.restart();
-    let answer = User::new(&first.url(), "").check("GET", "keys/a?stale=true&deadline_ms=100", 503);
-    assert!(answer.text().contains("not in sync with the fleet"));
+    let response =
+        User::new(&first.url(), "").check("GET", "keys/a?stale=true&deadline_ms=100", 503);
+    assert!(response.text().contains("not in sync with the fleet"));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use harness::embedded::{Member, close, eventually, in_time, key, open_node};
 use hoarder::read::{FailureKind, Reader, StreamDemand, StreamKind};
 use hoarder::{Durability, FleetError, ReadOptions, Reading};
 use kvdb::{
@@ -11,21 +12,17 @@ use kvdb::{
     WatchEvent, WatchFrom, WatchOptions, WatchToken,
 };
 
-use crate::sockets::{Member, close, create, fleet, read, settled, three, until, write};
+use crate::sockets::{read, settled, three, write};
 
 const UNKNOWN: Dot = Dot {
     replica: ReplicaId([9; 16]),
     seq: 1,
 };
 const BOTH: Durability = Durability::Require(2);
-/// More than one page, and more than any buffer on the way takes.
+/// More than a page, and more than the buffers take.
 const KEYS: usize = 20_000;
 
-fn key(text: &str) -> Key {
-    Key::parse(text).unwrap()
-}
-
-/// Everything that a listing has, which must be complete.
+/// Collects a listing, which must be complete.
 async fn all(reading: Reading<ListItem>) -> Vec<String> {
     let text = |item| match item {
         Ok(ListItem::Entry(entry)) => {
@@ -38,14 +35,10 @@ async fn all(reading: Reading<ListItem>) -> Vec<String> {
 }
 
 async fn next(watch: &mut Reading<WatchEvent>) -> WatchEvent {
-    tokio::time::timeout(Duration::from_secs(120), watch.next())
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap()
+    in_time(watch.next()).await.unwrap().unwrap()
 }
 
-/// The next put that a watch tells of.
+/// The next event, which must be a put.
 async fn put(watch: &mut Reading<WatchEvent>) -> (Key, Option<Bytes>) {
     match next(watch).await.change {
         WatchChange::Put(put) => (put.key, put.value),
@@ -53,19 +46,19 @@ async fn put(watch: &mut Reading<WatchEvent>) -> (Key, Option<Bytes>) {
     }
 }
 
-/// A database with so many keys below `/k`, held by two, and the one who does not hold it.
+/// Fills a database with two holders, and returns the non-holder.
 async fn filled(members: &[Member], name: &DatabaseName) -> usize {
-    create(&members[0], name, 2).await;
+    members[0].create(name, 2).await;
     settled(members, name).await;
     for start in (0..KEYS).step_by(5_000) {
         let keys = start..start + 5_000;
         let batch = keys.fold(Batch::new(), |batch, number| {
-            // Of two holders that are asked after a pause only one writes.
+            // The condition keeps a failover from writing twice.
             batch.op(Op::put(key(&format!("/k/{number:05}")), format!("{number}")).if_absent())
         });
         write(&members[0], name, batch, BOTH).await.unwrap();
     }
-    let holders = fleet(&members[0]).placement(name).await.unwrap().ready;
+    let holders = members[0].fleet.placement(name).await.unwrap().ready;
     members
         .iter()
         .position(|member| !holders.contains(&member.node.peer_id()))
@@ -74,11 +67,11 @@ async fn filled(members: &[Member], name: &DatabaseName) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn a_member_lists_and_watches_what_only_others_hold() {
+async fn non_holder_forwards_listings_and_watches() {
     let members = three().await;
     let name: DatabaseName = "a".parse().unwrap();
     let outside = filled(&members, &name).await;
-    let (reader, me) = (fleet(&members[outside]), members[outside].node.peer_id());
+    let (reader, me) = (&members[outside].fleet, members[outside].node.peer_id());
     let wanted: Vec<String> = (0..KEYS)
         .map(|number| format!("/k/{number:05}={number}"))
         .collect();
@@ -87,7 +80,7 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
         ..ReadOptions::default()
     };
     let listing = async |list: &ListOptions| {
-        until("a listing", async || {
+        eventually("a listing", async || {
             reader.list(&name, list.clone(), confirmed).await
         })
         .await
@@ -104,10 +97,10 @@ async fn a_member_lists_and_watches_what_only_others_hold() {
         .keys_only();
     assert_eq!(all(listing(&after).await).await, ["/k/19998=", "/k/19999="]);
 
-    // One whose answer is not taken holds nobody up, and is complete all the same.
+    // A stalled listing blocks nothing, and completes later.
     let slow = listing(&ListOptions::new(Prefix::root())).await;
     let watch = WatchOptions::new(Prefix::parse("/w").unwrap()).from(WatchFrom::List);
-    let mut watch = until("a watch", async || {
+    let mut watch = eventually("a watch", async || {
         reader
             .watch(&name, watch.clone(), ReadOptions::default())
             .await
@@ -145,7 +138,7 @@ async fn check_siblings_and_waits(
     name: &DatabaseName,
     dot: Dot,
 ) {
-    let (reader, me) = (fleet(&members[outside]), members[outside].node.peer_id());
+    let (reader, me) = (&members[outside].fleet, members[outside].node.peer_id());
     let first = read(&members[1], name, &key("/k/00000"), ReadOptions::default())
         .await
         .unwrap()
@@ -162,14 +155,14 @@ async fn check_siblings_and_waits(
         at: Some(written),
         ..ReadOptions::default()
     };
-    let siblings = until("siblings", async || {
+    let siblings = eventually("siblings", async || {
         reader.siblings(name, &key("/k/00000"), at).await
     })
     .await;
     let mut values: Vec<&[u8]> = siblings.iter().map(|entry| entry.value.as_ref()).collect();
     values.sort_unstable();
     assert_eq!(values, [&b"0"[..], b"other"]);
-    let holder = until("a dot", async || {
+    let holder = eventually("a dot", async || {
         reader.wait_for(name, dot, Duration::from_secs(10)).await
     })
     .await;
@@ -179,12 +172,12 @@ async fn check_siblings_and_waits(
         deadline: Duration::from_secs(5),
         ..ReadOptions::default()
     };
-    let behind = until("an answer", async || {
+    let behind = eventually("a response", async || {
         match reader
             .list(name, ListOptions::new(Prefix::root()), at)
             .await
         {
-            // Nobody could say so in time, as after a pause of the machine.
+            // An overloaded machine may miss the deadline.
             Err(late @ FleetError::NotReady) => Err(late),
             outcome => Ok(outcome),
         }
@@ -210,7 +203,7 @@ async fn check_watch_resumption(
     name: &DatabaseName,
     token: WatchToken,
 ) {
-    let reader = fleet(&members[outside]);
+    let reader = &members[outside].fleet;
     let from = async |token: WatchToken| {
         let watch = WatchOptions::new(Prefix::parse("/w").unwrap()).from(WatchFrom::Token(token));
         match reader.watch(name, watch, ReadOptions::default()).await {
@@ -220,12 +213,14 @@ async fn check_watch_resumption(
     };
     let strange: WatchToken = format!("5-{UNKNOWN}-00000000000000ff").parse().unwrap();
     assert_eq!(
-        until("an answer", async || from(strange).await)
+        eventually("a response", async || from(strange).await)
             .await
             .unwrap_err(),
         FleetError::TooOld
     );
-    let mut watch = until("a watch", async || from(token).await).await.unwrap();
+    let mut watch = eventually("a watch", async || from(token).await)
+        .await
+        .unwrap();
     write(
         &members[0],
         name,
@@ -239,8 +234,7 @@ async fn check_watch_resumption(
         .iter()
         .find(|member| member.node.peer_id() == watch.served_by())
         .unwrap();
-    fleet(server).close().await;
-    server.node.close().await.unwrap();
+    server.close().await;
     write(
         &members[outside],
         name,
@@ -251,12 +245,12 @@ async fn check_watch_resumption(
     .unwrap();
     assert_eq!(put(&mut watch).await.0, key("/w/3"));
     assert_ne!(watch.served_by(), server.node.peer_id());
-    let mut resumed = until("a watch", async || from(token).await).await.unwrap();
-    assert_eq!(put(&mut resumed).await.0, key("/w/2"));
-    close(members).await;
-    let end = tokio::time::timeout(Duration::from_secs(120), watch.collect::<Vec<_>>())
+    let mut resumed = eventually("a watch", async || from(token).await)
         .await
         .unwrap();
+    assert_eq!(put(&mut resumed).await.0, key("/w/2"));
+    close(members).await;
+    let end = in_time(watch.collect::<Vec<_>>()).await;
     assert!(
         matches!(end.last(), Some(Err(FleetError::CutShort { .. }))),
         "{end:?}"
@@ -309,31 +303,32 @@ async fn check_queries(reader: &Reader, dot: Dot, author: kvdb::PeerId) {
 async fn reader_gives_the_same_results_locally_and_through_any_member() {
     let members = three().await;
     let name: DatabaseName = "a".parse().unwrap();
-    create(&members[0], &name, 2).await;
+    members[0].create(&name, 2).await;
     settled(&members, &name).await;
     let put = Op::put_for(key("/k"), "v", Duration::from_secs(3_600)).seen([]);
     write(&members[0], &name, put.clone(), BOTH).await.unwrap();
     let done = write(&members[0], &name, put, BOTH).await.unwrap();
     for member in &members {
-        let reader = fleet(member).reader(&name, ReadOptions::default());
+        let reader = member.fleet.reader(&name, ReadOptions::default());
         check_queries(&reader, done.dot.unwrap(), done.served_by).await;
-        if let Some(database) = fleet(member).served(&name).await.unwrap() {
-            assert_eq!(fleet(member).forwarding_stats().answered, 0);
+        if let Some(database) = member.fleet.served(&name).await.unwrap() {
+            assert_eq!(member.fleet.forwarding_stats().answered, 0);
             let reader =
                 Reader::standalone(member.node.peer_id(), database, StreamDemand::default());
             check_queries(&reader, done.dot.unwrap(), done.served_by).await;
         } else {
-            assert!(fleet(member).forwarding_stats().answered > 0);
+            assert!(member.fleet.forwarding_stats().answered > 0);
             let refused = reader.without_forwarding().stats().await.unwrap_err();
             assert!(matches!(refused.kind, FailureKind::NotHolder(holders) if holders.len() == 2));
         }
     }
 
-    let (first, peer) = (fleet(&members[0]), members[1].node.peer_id());
+    let (first, peer) = (&members[0].fleet, members[1].node.peer_id());
     let unknown = first.drain_member(kvdb::PeerId::random(), true).await;
     assert_eq!(unknown.unwrap_err().kind, FailureKind::NoMember);
     first.drain_member(peer, true).await.unwrap();
-    let views = fleet(&members[1])
+    let views = members[1]
+        .fleet
         .look(hoarder::Controller::members_view)
         .await
         .unwrap();
@@ -344,7 +339,7 @@ async fn reader_gives_the_same_results_locally_and_through_any_member() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_watch_takes_the_slot_that_a_server_frees_on_demand() {
     let directory = tempfile::tempdir().unwrap();
-    let node = crate::sockets::open(&directory, Vec::new()).await;
+    let node = open_node(&directory).await;
     let database = node.database(&"a".parse().unwrap()).await.unwrap();
     let options = WatchOptions::new(Prefix::root());
     let mut stalled: Vec<_> = std::iter::from_fn(|| database.watch(options.clone()).ok()).collect();

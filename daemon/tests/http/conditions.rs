@@ -1,31 +1,25 @@
-//! Conditions, dots seen, siblings, reads at a dot, expiry and request ids, over HTTP and by the command line.
+//! Conditions, siblings, reads at a dot, expiry and request ids, over HTTP and the CLI.
 
 use std::collections::BTreeSet;
 use std::thread;
-use std::time::Duration;
 
+use harness::http::Response;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Mode, TestNode, failed, in_both_modes};
+use crate::support::{Mode, TestNode, failed, in_both_modes, until, written};
 
-/// Asks until the answer is as wanted, for half a minute at most.
-fn until<T: std::fmt::Debug>(ask: impl Fn() -> T, wanted: impl Fn(&T) -> bool) -> T {
-    for _ in 0..1_500 {
-        let answer = ask();
-        if wanted(&answer) {
-            return answer;
-        }
-        thread::sleep(Duration::from_millis(20));
-    }
-    panic!("{:?}", ask());
+fn dot(response: &Response) -> String {
+    assert_eq!(response.status, 200, "{response:?}");
+    response.json()["dot"].as_str().unwrap().to_owned()
 }
 
-fn dot(answer: &Answer) -> String {
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    answer.json()["dot"].as_str().unwrap().to_owned()
-}
-
-fn write(node: &TestNode, method: &str, below: &str, header: (&str, &str), body: &[u8]) -> Answer {
+fn write(
+    node: &TestNode,
+    method: &str,
+    below: &str,
+    header: (&str, &str),
+    body: &[u8],
+) -> Response {
     node.send(method, &format!("/v1/databases/d/{below}"), &[header], body)
 }
 
@@ -33,11 +27,11 @@ fn tag(dot: &str) -> String {
     format!("\"{dot}\"")
 }
 
-/// A refusal by a condition: what is there by its word.
-fn refused(answer: &Answer) -> Value {
-    let problem = answer.json();
+/// Checks a failed condition and returns the current dot that it reports.
+fn refused(response: &Response) -> Value {
+    let problem = response.json();
     assert_eq!(
-        (answer.status, problem["code"].as_str()),
+        (response.status, problem["code"].as_str()),
         (412, Some("condition_failed")),
         "{problem}"
     );
@@ -46,7 +40,7 @@ fn refused(answer: &Answer) -> Value {
         (Some("not_written"), Some(false))
     );
     assert_eq!(
-        answer.header("etag"),
+        response.header("etag"),
         problem["current"].as_str().map(tag).as_deref()
     );
     problem["current"].clone()
@@ -130,11 +124,11 @@ fn failed_condition_returns_412_and_writes_nothing(mode: Mode) {
             "from 1 to",
         ),
     ] {
-        let answer = node.db("POST", "batch", ops.as_bytes());
+        let response = node.db("POST", "batch", ops.as_bytes());
         assert!(
-            answer.status == 400 && answer.text().contains(said),
+            response.status == 400 && response.text().contains(said),
             "{ops}: {}",
-            answer.text()
+            response.text()
         );
     }
 }
@@ -232,8 +226,7 @@ fn write_replaces_only_seen_siblings(mode: Mode) {
         .len();
     assert_eq!(left, 2);
     assert_eq!(
-        node.db("DELETE", &format!("keys/a?seen={first}"), b"")
-            .written(),
+        written(&node.db("DELETE", &format!("keys/a?seen={first}"), b"")),
         json!({ "dot": null, "op": "absent" })
     );
     assert!(
@@ -276,7 +269,7 @@ fn sibling_limit_is_enforced(mode: Mode) {
         ),
         (Some(64), Some("not_written"))
     );
-    // As many can be moved to another node, and no more.
+    // The limit is the number of siblings that can be replicated.
     let line = |count| {
         json!({"key": "/k", "siblings": vec![json!({"encoding": "utf8", "value": "x"}); count]})
             .to_string()
@@ -326,7 +319,7 @@ fn conflicts_list_only_keys_with_live_siblings(mode: Mode) {
             node.db("PUT", &format!("keys/c/{n:02}?seen="), b"2");
         }
     }
-    // The second value does not live long, and then it is no conflict.
+    // The second value expires, which ends the conflict.
     node.db("PUT", "keys/expired", b"1");
     node.db("PUT", "keys/expired?seen=&ttl_ms=1", b"2");
     let wanted: Vec<String> = (0..30).step_by(3).map(|n| format!("/c/{n:02}")).collect();
@@ -415,7 +408,7 @@ fn read_at_a_dot_waits_or_times_out(mode: Mode) {
     }
     let (code, line) = failed(&node.kvdb(&["get", "/a", "--at", &next, "--wait", "1ms"], b""));
     assert!(code == 3 && line.contains(&next), "{line}");
-    // It comes while the read waits.
+    // The write arrives while the read waits.
     thread::scope(|scope| {
         let reader = scope.spawn(|| node.db("GET", &format!("keys/a?at={next}&wait=30000"), b""));
         assert_eq!(dot(&node.db("PUT", "keys/a", b"2")), next);
@@ -450,7 +443,7 @@ fn expired_value_is_hidden_and_reveals_its_sibling(mode: Mode) {
     let stays = dot(&node.db("PUT", "keys/a", b"stays"));
     let goes = dot(&node.db("PUT", "keys/a?seen=&ttl_ms=1500", b"goes"));
     let lives = node.db("GET", "keys/a", b"");
-    // On a slow machine it may have gone by now.
+    // On a slow machine it may have expired already.
     if lives.body == b"goes" {
         assert_eq!(
             (lives.header("kvdb-dot"), lives.header("kvdb-siblings")),
@@ -498,7 +491,7 @@ fn expired_value_is_hidden_and_reveals_its_sibling(mode: Mode) {
         .header("kvdb-expires-ms")
         .map(str::to_owned);
     assert_eq!(header, Some(listed["expires_ms"].to_string()));
-    // The header does the same; both at once, or nonsense in it, are refused.
+    // The header works like the parameter. Both together, or an invalid id, are rejected.
     let put = |path: &str, ttl: &str| node.send("PUT", path, &[("kvdb-ttl-ms", ttl)], b"v").status;
     assert_eq!(put("/v1/databases/d/keys/header", "60000"), 200);
     assert!(
@@ -527,7 +520,7 @@ in_both_modes!(retried_request_is_written_once);
 fn retried_request_is_written_once(mode: Mode) {
     let mut node = mode.start();
     let id = "00112233445566778899aabbccddeeff";
-    // Attempts in flight at the same time join.
+    // Concurrent attempts share one outcome.
     let dots: BTreeSet<String> = thread::scope(|scope| {
         let tries: Vec<_> = (0..8)
             .map(|n| {
@@ -552,7 +545,7 @@ fn retried_request_is_written_once(mode: Mode) {
         "no tag for what may be gone"
     );
     assert_eq!(again.header("kvdb-dot"), dots.first().map(String::as_str));
-    // After a restart, and when a condition would not hold any more.
+    // The outcome survives a restart, even if the condition now fails.
     let ops = b"{\"put\":\"/b\",\"value\":\"1\",\"if_absent\":true}\n{\"delete\":\"/a\"}\n";
     let request = "ffeeddccbbaa99887766554433221100";
     let run = |node: &TestNode| -> Value {
