@@ -73,7 +73,12 @@ pub async fn measure(cluster: &mut Cluster, row: Row, args: &Args) -> Result<Sam
         clients.truncate(1);
     }
     let clients: Vec<_> = clients.into_iter().cycle().take(callers).collect();
-    let pids: Vec<_> = cluster.processes.pids().chain(args.pids.clone()).collect();
+    let pids: Vec<_> = cluster
+        .nodes
+        .iter()
+        .map(harness::Node::pid)
+        .chain(args.pids.clone())
+        .collect();
     throughput(&clients, mix, size, args.duration, &pids).await
 }
 
@@ -213,7 +218,9 @@ async fn failover(
 ) -> Result<Sample> {
     let before = rand::random();
     put(&**client, before, SMALL).await?;
-    cluster.processes.kill(leader)?;
+    let node = cluster.nodes.get(leader);
+    node.context("the failover row cannot be used with --fleet")?
+        .signal(harness::Signal::KILL);
     let killed = Instant::now();
     let mut ticks = tokio::time::interval(FAILOVER_INTERVAL);
     let mut puts = stream::FuturesUnordered::new();

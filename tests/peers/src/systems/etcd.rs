@@ -1,39 +1,36 @@
 //! etcd with default settings, through one multiplexed gRPC connection per node.
 
-use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use etcd_client::GetOptions;
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use harness::Node;
 
 use super::{Client, Consistency, Reply, Values, WATCHED_KEY};
-use crate::processes::{NODES, Processes, ports};
+use crate::processes::until;
 
-pub async fn start(processes: &mut Processes, program: &Path) -> Result<Vec<Arc<dyn Client>>> {
-    let [urls, peers] = ports()?.map(|ports| ports.map(|port| format!("http://127.0.0.1:{port}")));
-    let members: Vec<_> = (0..NODES)
-        .map(|node| format!("n{node}={}", peers[node]))
-        .collect();
-    for node in 0..NODES {
-        let mut command = Command::new(program);
-        command
-            .args(["--name", &format!("n{node}"), "--log-level", "error"])
-            .args(["--listen-client-urls", &urls[node]])
-            .args(["--advertise-client-urls", &urls[node]])
-            .args(["--listen-peer-urls", &peers[node]])
-            .args(["--initial-advertise-peer-urls", &peers[node]])
-            .args(["--initial-cluster", &members.join(",")])
-            .arg("--data-dir")
-            .arg(processes.path(node, "data"));
-        processes.spawn(&mut command)?;
+pub async fn start(nodes: &mut [Node]) -> Result<Vec<Arc<dyn Client>>> {
+    let peer_url = |node: &Node| format!("http://127.0.0.1:{}", node.peer);
+    let members = nodes
+        .iter()
+        .map(|node| format!("n{}={}", node.peer, peer_url(node)));
+    let members = members.collect::<Vec<_>>().join(",");
+    for node in nodes.iter_mut() {
+        let (name, url, peer) = (node.peer, node.url(), peer_url(node));
+        let flags = format!(
+            "--name n{name} --log-level error --data-dir data --initial-cluster {members} \
+         --listen-client-urls {url} --advertise-client-urls {url} \
+         --listen-peer-urls {peer} --initial-advertise-peer-urls {peer}"
+        );
+        node.spawn_command(&mut node.cli(&flags.split(' ').collect::<Vec<_>>()));
     }
+    let urls: Vec<_> = nodes.iter().map(Node::url).collect();
     let mut clients = Vec::<Arc<dyn Client>>::new();
     for url in urls {
         let connect = async || Ok(etcd_client::Client::connect([&url], None).await?);
-        clients.push(Arc::new(Etcd(processes.until(connect).await?)));
+        clients.push(Arc::new(Etcd(until(nodes, connect).await?)));
     }
     Ok(clients)
 }

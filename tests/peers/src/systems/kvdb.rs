@@ -1,35 +1,36 @@
 //! A kvdb fleet with default settings, through the async client.
 
-use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use harness::{Fleet, Node};
 use kvdb_client::api::DatabaseSettings;
 use kvdb_client::{AsyncClient, AsyncDatabase, ReadOptions, Record, WriteOptions};
 
 use super::http::Http;
 use super::{Client, Consistency, DATABASE, Reply, System, Values, WATCHED_PREFIX};
 use crate::Args;
-use crate::processes::{NODES, Processes, output, ports};
+use crate::processes::until;
 
 pub async fn start(
-    processes: &mut Processes,
+    nodes: &mut Vec<Node>,
     args: &Args,
     system: System,
 ) -> Result<Vec<Arc<dyn Client>>> {
-    let mut urls = match system.program(args) {
-        Some(program) => spawn(processes, program)?,
-        None => args.fleet.clone(),
-    };
+    let mut urls = args.fleet.clone();
+    if !nodes.is_empty() {
+        *nodes = Fleet::of(std::mem::take(nodes)).nodes;
+        nodes.iter_mut().for_each(Node::spawn);
+        urls = nodes.iter().map(Node::url).collect();
+    }
     let name = DATABASE.parse()?;
     let mut clients = Vec::<Arc<dyn Client>>::new();
     for _ in 0..urls.len() {
         let admin = kvdb_client::Client::new([&urls[0]])?;
         let create = async || Ok(admin.database(&name).create(&DatabaseSettings::default())?);
-        processes.until(create).await?;
+        until(nodes, create).await?;
         let ready = async || {
             let placement = admin.placement(&name)?;
             ensure!(
@@ -38,7 +39,7 @@ pub async fn start(
             );
             Ok(())
         };
-        processes.until(ready).await?;
+        until(nodes, ready).await?;
         let database = AsyncClient::new(&urls)?.database(&name);
         let client = Kvdb { admin, database };
         clients.push(match system {
@@ -48,33 +49,6 @@ pub async fn start(
         urls.rotate_left(1);
     }
     Ok(clients)
-}
-
-fn spawn(processes: &mut Processes, program: &Path) -> Result<Vec<String>> {
-    let mut members = Vec::new();
-    for node in 0..NODES {
-        let text = output(
-            Command::new(program)
-                .args(["init", "--data-dir"])
-                .arg(processes.path(node, "data")),
-        )?;
-        let id = text.lines().find_map(|line| line.strip_prefix("peer "));
-        members.push(id.context("kvdb init printed no peer id")?.to_owned());
-    }
-    let [http, peers] = ports()?;
-    let peers = peers.map(|port| format!("/ip4/127.0.0.1/tcp/{port}"));
-    for node in 0..NODES {
-        let mut command = Command::new(program);
-        command
-            .args(["run", "--fleet-members", &members.join(",")])
-            .args(["--http-listen", &format!("127.0.0.1:{}", http[node])])
-            .args(["--p2p-listen", &peers[node]])
-            .args(["--p2p-bootstrap", &peers.join(",")])
-            .arg("--data-dir")
-            .arg(processes.path(node, "data"));
-        processes.spawn(&mut command)?;
-    }
-    Ok(http.map(|port| format!("http://127.0.0.1:{port}")).into())
 }
 
 pub struct Kvdb {

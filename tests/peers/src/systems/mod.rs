@@ -13,9 +13,10 @@ use anyhow::{Result, bail};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use harness::Node;
 
 use crate::Args;
-use crate::processes::Processes;
+use crate::processes::{nodes, until};
 
 const DATABASE: &str = "bench-peers";
 const WATCHED_PREFIX: &str = "/watched";
@@ -62,14 +63,15 @@ pub trait Client: Send + Sync {
 pub struct Cluster {
     /// One per node.
     pub clients: Vec<Arc<dyn Client>>,
-    pub processes: Processes,
+    /// Empty for a fleet that was already running.
+    pub nodes: Vec<Node>,
     /// The value sizes whose keys have been loaded.
     pub preloaded: BTreeSet<usize>,
 }
 
 impl Cluster {
     pub async fn leader(&mut self) -> Result<usize> {
-        if self.processes.pids().next().is_none() {
+        if self.nodes.is_empty() {
             // The user has ordered the servers of a running fleet.
             return Ok(0);
         }
@@ -81,7 +83,7 @@ impl Cluster {
             }
             bail!("the cluster has no leader")
         };
-        self.processes.until(find).await
+        until(&mut self.nodes, find).await
     }
 }
 
@@ -110,21 +112,25 @@ impl System {
 
     /// Starts a cluster and waits until every node accepts writes.
     pub async fn start(self, args: &Args) -> Result<Cluster> {
-        let mut processes = Processes::new(&args.dir)?;
+        let mut nodes = match self.program(args) {
+            Some(program) => nodes(program, &args.dir)?,
+            None => Vec::new(),
+        };
         let clients = match self {
-            Self::Kvdb | Self::KvdbHttp => kvdb::start(&mut processes, args, self).await?,
+            Self::Kvdb | Self::KvdbHttp => kvdb::start(&mut nodes, args, self).await?,
             _ if !args.fleet.is_empty() => bail!("--fleet measures only kvdb"),
-            Self::Etcd => etcd::start(&mut processes, &args.etcd).await?,
-            Self::Nats => nats::start(&mut processes, &args.nats_server).await?,
+            Self::Etcd => etcd::start(&mut nodes).await?,
+            Self::Nats => nats::start(&mut nodes).await?,
         };
         for client in &clients {
-            processes
-                .until(async || client.put("/ready".to_owned(), "yes".into()).await)
-                .await?;
+            until(&mut nodes, async || {
+                client.put("/ready".to_owned(), "yes".into()).await
+            })
+            .await?;
         }
         Ok(Cluster {
             clients,
-            processes,
+            nodes,
             preloaded: BTreeSet::new(),
         })
     }

@@ -1,35 +1,37 @@
 //! NATS KV with three replicas that sync every write, through one multiplexed connection per node.
 
-use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use async_nats::jetstream::{self, kv};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use harness::Node;
 
 use super::{Client, Consistency, DATABASE, Reply, Values, WATCHED_KEY};
-use crate::processes::{NODES, Processes, ports};
+use crate::processes::{NODES, until};
 
-pub async fn start(processes: &mut Processes, program: &Path) -> Result<Vec<Arc<dyn Client>>> {
-    let [addresses, peers] = ports()?.map(|ports| ports.map(|port| format!("127.0.0.1:{port}")));
-    let routes = peers.each_ref().map(|peer| format!("nats://{peer}"));
-    for (node, (address, peer)) in addresses.iter().zip(&peers).enumerate() {
+pub async fn start(nodes: &mut [Node]) -> Result<Vec<Arc<dyn Client>>> {
+    let address = |port| format!("127.0.0.1:{port}");
+    let addresses: Vec<_> = nodes.iter().map(|node| address(node.http)).collect();
+    let routes: Vec<_> = nodes
+        .iter()
+        .map(|node| format!("nats://{}", address(node.peer)))
+        .collect();
+    for (number, node) in nodes.iter_mut().enumerate() {
+        let (listen, peer) = (address(node.http), address(node.peer));
         let config = format!(
-            "server_name: n{node}\nlisten: {address:?}\n\
-             jetstream {{ store_dir: '{}', sync_interval: always }}\n\
-             cluster {{ name: bench, listen: {peer:?}, routes: {routes:?} }}\n",
-            processes.path(node, "data").display()
+            "server_name: n{number}\nlisten: {listen:?}\n\
+             jetstream {{ store_dir: 'data', sync_interval: always }}\n\
+             cluster {{ name: bench, listen: {peer:?}, routes: {routes:?} }}\n"
         );
-        let path = processes.path(node, "conf");
-        std::fs::write(&path, config)?;
-        processes.spawn(Command::new(program).arg("--config").arg(path))?;
+        std::fs::write(node.path("conf"), config)?;
+        node.spawn_command(&mut node.cli(&["--config", "conf"]));
     }
     let mut clients = Vec::<Arc<dyn Client>>::new();
     for address in addresses {
         clients.push(Arc::new(
-            processes.until(async || connect(&address).await).await?,
+            until(nodes, async || connect(&address).await).await?,
         ));
     }
     Ok(clients)
