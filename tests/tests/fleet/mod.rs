@@ -4,6 +4,7 @@ mod connectivity;
 mod discovery;
 mod disk_space;
 mod durability;
+mod expiry;
 mod faults;
 mod forward;
 mod growth;
