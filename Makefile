@@ -11,10 +11,10 @@ ROWS ?=
 BINARY ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
 PEERS_TARGET := $(TARGET)/peers
-# Flags of `make bench-peers`.
-ARGS ?= --page docs/benchmarks.md
+# Flags of `make history` and `make bench-peers`.
+ARGS ?=
 
-.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim-build sim sim-fresh mutation-seeds check check-quick compat bench bench-peers
+.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim-build sim sim-fresh mutation-seeds history check check-quick compat bench bench-peers
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-14s %s\n", $$1, $$2}' Makefile
@@ -66,6 +66,10 @@ mutation-seeds: sim-build ## update the seeds that catch each mutation, in simul
 	$(SIM) mutations >$(TARGET)/mutations.md
 	mv $(TARGET)/mutations.md simulations/mutations.md
 
+history: setup ## run a real fleet under a random workload and faults, and check what its clients saw (see ARGS=--help)
+	scripts/build.sh kvdb history
+	$(TARGET)/release/history $(ARGS)
+
 check: check-quick test sim ## run all pre-commit checks: lints, tests, simulations and a quick benchmark
 	scripts/build.sh bench kvdb
 	$(TARGET)/release/bench --quick --out /dev/null
@@ -102,4 +106,4 @@ bench-peers: ## benchmark against etcd and NATS KV (needs Linux and Go; see ARGS
 	@scripts/setup.sh --peers
 	$(DIST) --bin kvdb
 	cargo build --release --locked $(PEERS) --target-dir $(PEERS_TARGET)
-	scripts/bench-peers.sh $(PEERS_TARGET)/release/bench-peers --kvdb $(TARGET)/dist/kvdb $(ARGS)
+	scripts/bench-peers.sh $(PEERS_TARGET)/release/bench-peers --kvdb $(TARGET)/dist/kvdb $(or $(ARGS),--page docs/benchmarks.md)
