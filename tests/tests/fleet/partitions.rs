@@ -27,8 +27,8 @@ fn two_members(dead: &str) -> Net {
 }
 
 /// A put that needs both members. Returns the exit code, the response and the error.
-fn put(host: &Host, key: &str, deadline: &str, request: &str) -> (Option<i32>, Value, String) {
-    let line = format!("put {key} v --json --require 2 --deadline {deadline} --request {request}");
+fn put(host: &Host, key: &str, flags: &str, request: &str) -> (Option<i32>, Value, String) {
+    let line = format!("put {key} v --json --require 2 {flags} --request {request}");
     let done = host.node.client(&line.split(' ').collect::<Vec<_>>());
     let response = serde_json::from_slice(&done.stdout).unwrap_or_default();
     (
@@ -49,7 +49,7 @@ fn confirm(net: &Net, key: &str) {
             let (code, response, message) = put(
                 host,
                 &format!("{key}/{side}"),
-                "20s",
+                "--deadline 20s",
                 &request(rand::random()),
             );
             assert!([Some(0), Some(3), Some(4)].contains(&code), "{message}");
@@ -73,7 +73,8 @@ fn write_during_a_one_way_partition_is_confirmed_on_retry() {
             );
             // An overloaded machine may miss the deadline before the local commit.
             let message = wait_for("the CLI to report the commit", || {
-                let (code, _, message) = put(&net.hosts[side], &key, "1s", &request);
+                let (code, _, message) =
+                    put(&net.hosts[side], &key, "--deadline 1s --attempt", &request);
                 assert_eq!(code, Some(4), "no acknowledgement can arrive: {message}");
                 message.contains("written as").then_some(message)
             });
@@ -82,7 +83,7 @@ fn write_during_a_one_way_partition_is_confirmed_on_retry() {
         net.wire.set(Faults::default());
         for (side, key, request, message) in writes {
             let response = wait_for("a confirmed retry", || {
-                let (code, response, _) = put(&net.hosts[side], &key, "20s", &request);
+                let (code, response, _) = put(&net.hosts[side], &key, "--deadline 20s", &request);
                 (code == Some(0)).then_some(response)
             });
             assert!(
@@ -107,7 +108,7 @@ fn members_reconnect_after_an_address_change() {
             let (code, _, message) = put(
                 host,
                 &format!("/away/{number}/{side}"),
-                "500ms",
+                "--deadline 500ms",
                 &request(rand::random()),
             );
             assert!(
