@@ -25,12 +25,12 @@ impl World {
     pub(crate) fn input(&mut self, id: NodeId, input: Input<Reservation>) {
         let now = self.now;
         let told = input.tells_durable();
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+        let Some(process) = self.process_mut(id) else {
             return;
         };
         let outputs = process
             .machine
-            .handle(input, now.since(process.started).duration());
+            .handle(input, process.uptime(now).duration());
         for output in outputs {
             self.output(id, output);
         }
@@ -65,7 +65,7 @@ impl World {
             return;
         }
         let now = self.now;
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+        let Some(process) = self.process_mut(id) else {
             return;
         };
         // One that was armed for later has been overtaken, unless the process was stopped meanwhile.
@@ -206,10 +206,10 @@ impl World {
     /// Somebody tells the process to dial an address, now and whenever it is lost.
     pub(crate) fn dial_also(&mut self, id: NodeId, address: Multiaddr) {
         let now = self.now;
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+        let Some(process) = self.process_mut(id) else {
             return;
         };
-        let moment = now.since(process.started).duration();
+        let moment = process.uptime(now).duration();
         let (_, outputs) = process.machine.dial(address, Ticket(0), moment);
         for output in outputs {
             self.output(id, output);
@@ -220,7 +220,7 @@ impl World {
     /// Views of snapshots: what is seen is of now, the answer comes a little later.
     fn snapshot_view(&mut self, id: NodeId, output: &Output<Reservation>) {
         let chunk_bytes = self.scenario.history.chunk_bytes;
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+        let Some(process) = self.process_mut(id) else {
             return;
         };
         let answer = match output {

@@ -52,7 +52,7 @@ impl World {
             self.submit(id, Work::Open(database), Sender::Nobody);
         }
         self.begin_member(id);
-        self.arm_upkeep(id);
+        self.start_maintenance(id);
         self.arm(id);
     }
 
@@ -71,7 +71,7 @@ impl World {
             return;
         };
         let deadline = self.now + Time::from_duration(INBOX_WAIT);
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+        let Some(process) = self.process_mut(id) else {
             return;
         };
         let bytes = work_bytes(&work);
@@ -193,7 +193,7 @@ impl World {
         if let Some(node) = self.nodes.get_mut(id) {
             node.disk_mut().faults.end_in_commit = false;
         }
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+        let Some(process) = self.process_mut(id) else {
             return;
         };
         process.events.turn(&process.engine, &outcome);
@@ -203,7 +203,7 @@ impl World {
         }
         let owes = outcome.owes_sync;
         for ((cost, sender), reply) in senders.into_iter().zip(outcome.replies) {
-            if let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) {
+            if let Some(process) = self.process_mut(id) {
                 process.inbox_used = process.inbox_used.saturating_sub(cost);
             }
             self.replied(id, sender, reply);
@@ -219,7 +219,7 @@ impl World {
     /// News to be looked at, a store to be opened anew.
     fn after_engine(&mut self, id: NodeId) {
         let incarnation = self.incarnation(id);
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+        let Some(process) = self.process_mut(id) else {
             return;
         };
         let news = !process.events.is_empty() && !std::mem::replace(&mut process.events_due, true);
@@ -281,7 +281,7 @@ impl World {
                     Input::Staged(database, snapshot, answer.is_ok().then_some(write)),
                 );
             }
-            (Sender::Compaction(compaction), reply) => self.compacted(id, compaction, &reply),
+            (Sender::Compaction(then), reply) => then.call(self, reply),
             (
                 Sender::Fleet(crate::fleet::FleetWork::Opened(_)) | Sender::Nobody,
                 Reply::Done(Err(_)),
@@ -330,7 +330,7 @@ impl World {
         }
         loop {
             let now = self.now;
-            let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+            let Some(process) = self.process_mut(id) else {
                 return;
             };
             let Some((deadline, _, bytes, _)) = process.lobby.front() else {
@@ -364,7 +364,7 @@ impl World {
 
     /// What was committed before is synced at once, beside later commits.
     pub(crate) fn sync_soon(&mut self, id: NodeId) {
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+        let Some(process) = self.process_mut(id) else {
             return;
         };
         if !std::mem::replace(&mut process.sync_due, true) && process.sync_began.is_none() {
@@ -374,12 +374,10 @@ impl World {
 
     fn owe_sync(&mut self, id: NodeId) {
         let (now, incarnation) = (self.now, self.incarnation(id));
-        let Some(process) = self.nodes.get(id).and_then(|node| node.process()) else {
+        let Some(process) = self.process(id) else {
             return;
         };
-        let wait = process
-            .sync_schedule
-            .wait(now.since(process.started).duration());
+        let wait = process.sync_schedule.wait(process.uptime(now).duration());
         self.after(Time::from_duration(wait), Event::BeginSync(id, incarnation));
     }
 
@@ -417,7 +415,7 @@ impl World {
             return;
         }
         let now = self.now;
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+        let Some(process) = self.process_mut(id) else {
             return;
         };
         let owes = process.sync_due;
@@ -466,7 +464,7 @@ impl World {
         if !self.lives(id, incarnation) {
             return;
         }
-        let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
+        let Some(process) = self.process_mut(id) else {
             return;
         };
         process.events_due = false;
@@ -479,7 +477,7 @@ impl World {
         if !self.lives(id, incarnation) {
             return;
         }
-        let Some(process) = self.nodes.get(id).and_then(|node| node.process()) else {
+        let Some(process) = self.process(id) else {
             return;
         };
         let logs = PlainLog(process.engine.store());

@@ -18,8 +18,6 @@ mod maintenance;
 pub mod net;
 pub mod node;
 pub mod observe;
-#[cfg(test)]
-mod purge_tests;
 pub mod random;
 pub mod runner;
 pub mod scenario;

@@ -8,7 +8,7 @@ use crdt::testing::{FakeSigner, FakeVerifier, MemoryStore};
 use crdt::{DatabaseId, Ed25519Signer, Signer as _, SnapshotId, SnapshotWrite};
 use kvdb_proto::engine::events::EventBuffer;
 use kvdb_proto::engine::history::Ages;
-use kvdb_proto::engine::machine::{Engine, Work};
+use kvdb_proto::engine::machine::{Engine, Reply, Work};
 use kvdb_proto::engine::queue::WorkQueue;
 use kvdb_proto::engine::sync_schedule::SyncSchedule;
 use kvdb_proto::identity::peer_of;
@@ -21,6 +21,7 @@ use kvdb_proto::{Multiaddr, PeerId};
 
 use crate::clock::NodeClock;
 use crate::disk::SimDisk;
+use crate::maintenance::Callback;
 use crate::net::{Side, StreamId};
 use crate::observe::{ClientId, End, NodeId};
 use crate::random::Random;
@@ -80,8 +81,8 @@ pub enum Sender {
     },
     /// A part of a snapshot.
     Stage(DatabaseId, SnapshotId, SnapshotWrite),
-    /// A compaction.
-    Compaction(crate::maintenance::Compaction),
+    /// A background job: compaction, cleanup or purge.
+    Compaction(Callback<Reply>),
     /// A block that came by gossip.
     Gossip(DatabaseId, PeerId, PeerId),
     /// A member of the fleet.
@@ -128,8 +129,16 @@ pub struct Process {
     /// What watchers are to look at, of each database that is watched.
     pub(crate) recent: BTreeMap<DatabaseId, Recent>,
     pub(crate) random: Random,
+    pub(crate) tasks: BTreeMap<u64, Callback<()>>,
     /// The fleet's part.
     pub(crate) member: Option<Box<crate::fleet::Member>>,
+}
+
+impl Process {
+    /// The monotonic clock.
+    pub(crate) fn uptime(&self, now: Time) -> Time {
+        now.since(self.started)
+    }
 }
 
 #[derive(Debug)]
@@ -305,6 +314,7 @@ impl Node {
             ages: BTreeMap::new(),
             recent: BTreeMap::new(),
             random: random.split(),
+            tasks: BTreeMap::new(),
             member: None,
         }));
     }

@@ -13,8 +13,9 @@ use kvdb_proto::replication::machine::Input;
 use kvdb_proto::replication::sync::{ReadFrom, SessionId};
 
 use crate::fleet::{Fleet, FleetEvent};
+use crate::maintenance::purge::Purges;
 use crate::net::{ConnId, Net, Side, StreamId};
-use crate::node::{Node, Reservation, Sender};
+use crate::node::{Node, Process, Reservation, Sender};
 use crate::observe::{Checker, ClientId, NodeId, Observation, Violation, WorldView};
 use crate::random::Random;
 use crate::scenario::Scenario;
@@ -66,7 +67,7 @@ pub enum Event {
     Fleet(FleetEvent),
     /// The node looks at its history.
     History(NodeId, u64),
-    /// The node looks for what goes with time.
+    /// The background task with this number is due.
     Upkeep(NodeId, u64),
     /// A watcher looks.
     Watch(usize),
@@ -216,6 +217,9 @@ pub struct World {
     /// The databases by topic.
     pub(crate) topics: BTreeMap<String, DatabaseId>,
     pub(crate) fleet: Fleet,
+    /// The number of the last background task.
+    pub(crate) tasks: u64,
+    pub(crate) purges: Purges,
 }
 
 impl std::fmt::Debug for World {
@@ -296,6 +300,8 @@ impl World {
             by_peer: BTreeMap::new(),
             topics: BTreeMap::new(),
             fleet,
+            tasks: 0,
+            purges: Purges::default(),
         };
         world.by_peer = world
             .nodes
@@ -452,6 +458,7 @@ impl World {
     }
 
     pub(crate) fn observe(&mut self, observation: &Observation<'_>) {
+        self.track_files(observation);
         let mut checkers = std::mem::take(&mut self.checkers);
         for checker in &mut checkers {
             let found = checker.observe(self.now, observation, &self.view());
@@ -487,6 +494,14 @@ impl World {
         self.nodes
             .get(node)
             .is_some_and(|node| node.incarnation == incarnation && node.process().is_some())
+    }
+
+    pub(crate) fn process(&self, node: NodeId) -> Option<&Process> {
+        self.nodes.get(node)?.process()
+    }
+
+    pub(crate) fn process_mut(&mut self, node: NodeId) -> Option<&mut Process> {
+        self.nodes.get_mut(node)?.process_mut()
     }
 
     pub(crate) fn incarnation(&self, node: NodeId) -> u64 {
@@ -561,7 +576,7 @@ impl World {
             Event::Script(index) => crate::script::act(self, index),
             Event::Fleet(event) => self.fleet_event(event),
             Event::History(node, incarnation) => self.check_history(node, incarnation),
-            Event::Upkeep(node, incarnation) => self.run_cleanup(node, incarnation),
+            Event::Upkeep(node, number) => self.run_task(node, number),
             Event::Watch(watcher) => self.watch(watcher),
             Event::Check => {}
         }
@@ -647,6 +662,7 @@ impl World {
     pub fn all_equal(&self) -> bool {
         let view = self.view();
         self.fleet_settled()
+            && self.purges_complete()
             && self.databases.iter().all(|database| {
                 let mut first = None;
                 self.nodes

@@ -82,14 +82,7 @@ impl Database {
             move || database.with_view(|view| view.state().map_err(|error| read_error(&error)));
         let heads = blocking(read).await?.heads;
         self.sync().await?;
-        let request = Request {
-            database: self.id(),
-            name: self.name().clone(),
-            horizon: heads
-                .iter()
-                .map(|(dot, _)| (dot.replica, dot.seq))
-                .collect(),
-        };
+        let request = Request::new(self.id(), self.name().clone(), &heads);
         Ok(self.node().purger.start(request).await?)
     }
 

@@ -10,7 +10,26 @@ pub(crate) mod purge;
 pub(crate) mod removal;
 pub(crate) mod reopen;
 
+use std::sync::Arc;
+
 use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::replication::access::Policy;
+use kvdb_proto::replication::status::{NetworkView, PeerStatus};
+
+use crate::transport::NetHandle;
+
+/// A node's network, if it has one.
+struct Network<'a>(Option<&'a NetHandle>);
+
+impl NetworkView for Network<'_> {
+    fn peers(&self) -> Vec<PeerStatus> {
+        self.0.map(NetHandle::peers).unwrap_or_default()
+    }
+
+    fn access(&self) -> Arc<Policy> {
+        self.0.map(|net| net.gate.policy()).unwrap_or_default()
+    }
+}
 
 /// Runs store work on the blocking pool.
 pub(crate) async fn blocking<T: Send + 'static>(

@@ -7,6 +7,7 @@
 //! expect plain 0.3        # plain reads and writes succeed within 0.3 s through every member that has not failed
 //! expect conditional 2    # the same for conditional writes
 //! readers                 # every member also lists, reads siblings and watches through the typed read path
+//! purge 3                 # a random node purges a database every 3 s on average, with or without a fleet
 //! expect watch 3          # those watches deliver each confirmed write within 3 s; implies `readers`
 //! expect no-copy          # no member claims a database after the clients have started
 //! expect stable           # no member changes its view or its readiness after the clients have started
@@ -57,6 +58,7 @@ pub(crate) struct Directives {
     pub(crate) quorum: Option<u8>,
     pub(crate) readers: bool,
     pub(crate) defaults: bool,
+    pub(crate) purge: Option<Time>,
     pub(crate) drill: Option<(Drill, Time)>,
     pub(crate) expect: Expectations,
     pub(crate) steps: Vec<(Time, Step)>,
@@ -83,6 +85,7 @@ impl Directives {
             ["expect", "plain", limit] => self.expect.plain = Some(time(limit)?),
             ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
             ["defaults"] => self.defaults = true,
+            ["purge", interval] => self.purge = Some(time(interval).filter(|it| it.0 > 0)?),
             ["readers"] => self.readers = true,
             ["expect", "watch", limit] => {
                 self.expect.watch = Some(time(limit)?);

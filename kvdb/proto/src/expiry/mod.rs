@@ -4,6 +4,8 @@
 //! until one node writes an ordinary tombstone. Tombstones name the values they delete and are idempotent, so concurrent
 //! deletion by two nodes is harmless.
 
+mod schedule;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -14,6 +16,8 @@ use libp2p_identity::PeerId;
 use sha2::{Digest as _, Sha256};
 
 use crate::limits::{EXPIRY_PATIENCE, UPKEEP_DOTS, UPKEEP_KEYS};
+
+pub use schedule::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned};
 
 /// Whether this node is responsible for deleting a database's expired values. One of the connected nodes that have it open
 /// is chosen per database, which spreads the work. Nodes with different peer sets may both be chosen.

@@ -6,21 +6,25 @@
 
 mod codec;
 mod deletion;
+mod job;
 mod machine;
 mod peers;
+mod schedule;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 use std::time::Duration;
 
-use crdt::{Backoff, DatabaseId, DatabaseName, VersionVector};
+use crdt::{Backoff, DatabaseId, DatabaseName, Heads, VersionVector};
 
 use crate::PeerId;
 
 pub use deletion::{Deletion, Selection};
+pub use job::{Step, StepResult};
 pub use machine::{Action, Job, PurgeMachine, Stored, StoredReplica, Target};
 pub use peers::Link;
+pub use schedule::{PurgeScheduler, PurgeStore};
 
 /// The stream protocol: one request and one response.
 pub const PROTOCOL: &str = "/kvdb/purge/1";
@@ -52,6 +56,21 @@ pub struct Request {
     pub name: DatabaseName,
     /// The blocks that the node must merge first.
     pub horizon: VersionVector,
+}
+
+impl Request {
+    /// Covers everything that a replica with these heads has merged.
+    pub fn new(database: DatabaseId, name: DatabaseName, heads: &Heads) -> Self {
+        let horizon = heads
+            .iter()
+            .map(|(dot, _)| (dot.replica, dot.seq))
+            .collect();
+        Self {
+            database,
+            name,
+            horizon,
+        }
+    }
 }
 
 /// One node's progress. Every state but `Done` is pending and is retried automatically.

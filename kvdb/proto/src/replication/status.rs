@@ -1,10 +1,22 @@
 //! Replication status reports.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::DatabaseId;
 use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
+
+use super::access::Policy;
+
+/// The current state of replication, for maintenance that runs beside it.
+pub trait NetworkView {
+    /// The connected peers.
+    fn peers(&self) -> Vec<PeerStatus>;
+
+    /// The access policy.
+    fn access(&self) -> Arc<Policy>;
+}
 
 /// One connected peer.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,25 +1,25 @@
 //! The storage side of a purge: inspects replicas and runs jobs, on open and closed databases.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::{DatabaseId, SnapshotWrite, VersionVector, View as _};
 use kvdb_proto::engine::machine::{Reply, Work};
-use kvdb_proto::purge::{Job, PurgeState, Request, Stored, StoredReplica};
+use kvdb_proto::purge::{
+    Job, PurgeState, PurgeStore, Request, Step, StepResult, Stored, StoredReplica,
+};
+use kvdb_proto::replication::access::Policy;
+use kvdb_proto::replication::status::{NetworkView, PeerStatus};
 use kvdb_proto::{ReadError, WriteError};
 use sha2::{Digest as _, Sha256};
 
-use crate::maintenance::blocking;
 use crate::maintenance::compaction::CompactError;
+use crate::maintenance::{Network, blocking};
 use crate::shards::markers::CHECKPOINT;
 use crate::shards::{PlaceError, Shard, Shards};
 use crate::store::{DatabaseRecord, RocksStore};
 use crate::transport::NetHandle;
-
-/// How long connected peers get to fetch the history, which spares them a snapshot.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Blocks discarded in one engine turn.
-const STEP_BLOCKS: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Disk {
@@ -28,13 +28,23 @@ pub(super) struct Disk {
     pub(super) lifecycle: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Disk {
-    /// Reads what is stored of a database, for the writers of both horizons. Blocks.
-    pub(super) fn inspect(
-        &self,
-        request: &Request,
-        accepted: Option<&Request>,
-    ) -> Result<Stored, ReadError> {
+impl NetworkView for Disk {
+    fn peers(&self) -> Vec<PeerStatus> {
+        Network(self.net.as_ref()).peers()
+    }
+
+    fn access(&self) -> Arc<Policy> {
+        Network(self.net.as_ref()).access()
+    }
+}
+
+/// These calls block.
+impl PurgeStore for Disk {
+    fn is_erasable(&self, database: DatabaseId) -> bool {
+        self.shards.check_erasable(Some(database)).is_ok()
+    }
+
+    fn inspect(&self, request: &Request, accepted: Option<&Request>) -> Result<Stored, ReadError> {
         loop {
             let Some((shard, record)) = self.find(accepted.unwrap_or(request))? else {
                 return self.removals().map(|removals| Stored::Absent { removals });
@@ -70,7 +80,9 @@ impl Disk {
             }
         }
     }
+}
 
+impl Disk {
     fn find(&self, request: &Request) -> Result<Option<(Arc<Shard>, DatabaseRecord)>, ReadError> {
         match self.shards.find(&request.name) {
             Ok(found) => Ok(found.filter(|(_, record)| record.id == request.database)),
@@ -93,53 +105,66 @@ impl Disk {
     }
 
     pub(super) async fn run(&self, job: Job) -> PurgeState {
-        let finished = match job {
-            Job::Erase(database, target) => self.erase(database, target.through).await,
-            Job::EraseRemoved(_) => self.erase_files(None).await,
-            Job::DiscardStaged(database) => self.discard_staged(database).await.map(|()| true),
-        };
-        match finished {
-            Ok(true) => PurgeState::Done,
-            Ok(false)
-            | Err(
-                CompactError::Read(ReadError::Closed) | CompactError::Write(WriteError::Closed),
-            ) => PurgeState::Blocked,
-            Err(error) => {
-                tracing::warn!(?job, %error, "cannot erase purged values; will retry");
-                PurgeState::Failed
+        let mut step = job.first_step();
+        loop {
+            let result = self
+                .perform(step)
+                .await
+                .unwrap_or_else(|error| match error {
+                    CompactError::Read(ReadError::Closed)
+                    | CompactError::Write(WriteError::Closed) => StepResult::Blocked,
+                    error => {
+                        tracing::warn!(?job, %error, "cannot erase purged values; will retry");
+                        StepResult::Failed
+                    }
+                });
+            match job.after(step, result) {
+                ControlFlow::Continue(next) => step = next,
+                ControlFlow::Break(state) => return state,
             }
         }
     }
 
-    async fn erase(&self, database: DatabaseId, through: u64) -> Result<bool, CompactError> {
-        let shard = self.shard_of(database).await?;
-        // Peers that run the same job wait for this node's acknowledgement.
-        shard.engine.sync().await?;
-        self.let_peers_catch_up(&shard, database).await;
-        let mut floor = 0;
-        while floor < through {
-            let work = Work::Truncate {
+    async fn perform(&self, step: Step) -> Result<StepResult, CompactError> {
+        match step {
+            Step::Spread(database, timeout) => {
+                let shard = self.shard_of(database).await?;
+                shard.engine.sync().await?;
+                self.await_peers(&shard, database, timeout).await;
+            }
+            Step::Truncate {
                 database,
                 through,
-                limit: STEP_BLOCKS,
-            };
-            let Reply::Truncated(step) = self.submit(&shard, database, work).await? else {
-                return Ok(false);
-            };
-            if std::mem::replace(&mut floor, step?.log_floor) == floor {
-                // A snapshot join needs the rest.
-                return Ok(false);
+                limit,
+                ..
+            } => {
+                let shard = self.shard_of(database).await?;
+                let work = Work::Truncate {
+                    database,
+                    through,
+                    limit,
+                };
+                let _lifecycle = self.lifecycle.lock().await;
+                return Ok(match shard.engine.maintain(database, work).await? {
+                    Reply::Truncated(step) => StepResult::Truncated(step?.log_floor),
+                    _ => StepResult::Blocked,
+                });
             }
+            Step::Sync(database) => self.shard_of(database).await?.engine.sync().await?,
+            Step::EraseFiles(database) => {
+                if !self.erase_files(database).await? {
+                    return Ok(StepResult::Blocked);
+                }
+                if let Some(database) = database {
+                    tracing::info!(%database, "erased purged values");
+                }
+            }
+            Step::DiscardStaged(database) => self.discard_staged(database).await?,
         }
-        shard.engine.sync().await?;
-        let erased = self.erase_files(Some(database)).await?;
-        if erased {
-            tracing::info!(%database, "erased purged values");
-        }
-        Ok(erased)
+        Ok(StepResult::Done)
     }
 
-    async fn let_peers_catch_up(&self, shard: &Shard, database: DatabaseId) {
+    async fn await_peers(&self, shard: &Shard, database: DatabaseId, timeout: Duration) {
         let (Some(net), Some(replica)) = (&self.net, shard.engine.shared(&database)) else {
             return;
         };
@@ -151,10 +176,7 @@ impl Disk {
                 }
             }
         };
-        if tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up)
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout(timeout, caught_up).await.is_err() {
             tracing::debug!(%database, "purging history that a connected peer may lack");
         }
     }
@@ -201,16 +223,6 @@ impl Disk {
             }
         }
         Ok(())
-    }
-
-    async fn submit(
-        &self,
-        shard: &Shard,
-        database: DatabaseId,
-        work: Work,
-    ) -> Result<Reply, WriteError> {
-        let _lifecycle = self.lifecycle.lock().await;
-        shard.engine.maintain(database, work).await
     }
 
     async fn shard_of(&self, database: DatabaseId) -> Result<Arc<Shard>, ReadError> {

@@ -1,0 +1,284 @@
+//! Schedules the deletion of expired values and old request outcomes, one database and one bounded batch at a time.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, View, WallTime};
+
+use super::{Due, Rest, cutoff, due, is_mine};
+use crate::limits::{
+    MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
+};
+use crate::replication::access::LocalRole;
+use crate::replication::status::NetworkView;
+use crate::{PeerId, WriteError};
+
+/// The timing and limits of cleanup.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct CleanupOptions {
+    /// Time between two passes over the open databases.
+    pub interval: Duration,
+    /// Minimum time between a value's expiry and its deletion.
+    pub grace: Duration,
+    /// How long request outcomes are retained.
+    pub retention: Duration,
+    /// Maximum request outcomes per database.
+    pub max_requests: u64,
+}
+
+impl CleanupOptions {
+    /// A node's options for this grace period.
+    pub fn new(grace: Duration) -> Self {
+        Self {
+            interval: (grace / 4).clamp(UPKEEP_PAUSE, UPKEEP_INTERVAL),
+            grace,
+            retention: REQUEST_RETENTION,
+            max_requests: MAX_REQUESTS,
+        }
+    }
+}
+
+/// An action for the driver, which completes it before asking for the next.
+#[derive(Debug)]
+pub enum CleanupAction {
+    /// Wait.
+    Sleep(Duration),
+    /// Run the scan, and pass its result to [`CleanupMachine::scanned`].
+    Scan(Scan),
+    /// Commit the deletes, and pass the result to [`CleanupMachine::deleted`].
+    Delete(DatabaseId, Vec<LocalOp>, Durability),
+    /// Submit `Work::Forget`, and pass the result to [`CleanupMachine::forgot`].
+    #[expect(missing_docs, reason = "the fields of `Work::Forget`")]
+    Forget {
+        database: DatabaseId,
+        before: Stamp,
+        keep: u64,
+        limit: usize,
+    },
+}
+
+/// A search for expired values and old request outcomes.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Scan {
+    /// The database.
+    pub database: DatabaseId,
+    /// Whether this node is responsible for the database, and not a fallback.
+    pub responsible: bool,
+    /// Request outcomes stamped earlier are due.
+    pub before: Stamp,
+    until: WallTime,
+    keep: u64,
+}
+
+/// The result of a [`Scan`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Scanned {
+    /// The deletes of expired values.
+    pub due: Due,
+    forget: Option<CleanupAction>,
+    first_expiry: Option<Expiry>,
+    oldest_request: Option<Stamp>,
+}
+
+impl Scan {
+    /// Scans a snapshot of the database, which retains this many request outcomes.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    pub fn run<V: View>(&self, view: &V, requests: u64) -> Result<Scanned, V::Error> {
+        let oldest = view.oldest_requests().next().transpose()?;
+        let oldest_request = oldest.map(|(stamp, _)| stamp);
+        let first = view.expired(WallTime(u64::MAX)).next().transpose()?;
+        let forget =
+            requests > self.keep || oldest_request.is_some_and(|stamp| stamp < self.before);
+        Ok(Scanned {
+            due: due(view, self.until)?,
+            forget: forget.then_some(CleanupAction::Forget {
+                database: self.database,
+                before: self.before,
+                keep: self.keep,
+                limit: UPKEEP_REQUESTS,
+            }),
+            first_expiry: first.map(|(expiry, _)| expiry),
+            oldest_request,
+        })
+    }
+}
+
+/// A database in the current pass.
+#[derive(Debug)]
+struct Visit {
+    database: DatabaseId,
+    revision: u64,
+    responsible: bool,
+    /// The unfinished work of the last scan.
+    scanned: Option<Scanned>,
+}
+
+/// The cleanup state of one node.
+#[derive(Debug)]
+pub struct CleanupMachine {
+    me: PeerId,
+    options: CleanupOptions,
+    /// The rest of the current pass, or `None` between passes.
+    pass: Option<VecDeque<Visit>>,
+    idle: BTreeMap<DatabaseId, Rest>,
+}
+
+impl CleanupMachine {
+    /// The first action is to sleep for one interval.
+    pub fn new(me: PeerId, options: CleanupOptions) -> Self {
+        Self {
+            me,
+            options,
+            pass: Some(VecDeque::new()),
+            idle: BTreeMap::new(),
+        }
+    }
+
+    /// The next action. `open` gives the open databases with their last revisions.
+    pub fn next(
+        &mut self,
+        open: impl FnOnce() -> BTreeMap<DatabaseId, u64>,
+        network: &impl NetworkView,
+        now: WallTime,
+    ) -> CleanupAction {
+        let mut pass = self.pass.take();
+        let visits = pass.get_or_insert_with(|| self.plan(open(), network, now));
+        while let Some(visit) = visits.front_mut() {
+            if let Some(action) = self.advance(visit, network, now) {
+                self.pass = pass;
+                return action;
+            }
+            visits.pop_front();
+        }
+        CleanupAction::Sleep(self.options.interval)
+    }
+
+    /// Handles the result of [`CleanupAction::Scan`].
+    pub fn scanned(&mut self, result: Result<Scanned, WriteError>) {
+        if let Some((visit, scanned)) = self.check(result) {
+            visit.scanned = Some(scanned);
+        }
+    }
+
+    /// Handles the result of [`CleanupAction::Delete`]: the number of keys.
+    pub fn deleted(&mut self, result: Result<usize, WriteError>) {
+        if let Some((Visit { database, .. }, keys)) = self.check(result) {
+            tracing::debug!(%database, keys, "deleted expired values");
+        }
+    }
+
+    /// Handles the result of [`CleanupAction::Forget`].
+    pub fn forgot(&mut self, result: Result<usize, WriteError>) {
+        if let Some((visit, UPKEEP_REQUESTS)) = self.check(result)
+            && let Some(scanned) = &mut visit.scanned
+        {
+            scanned.due.more = true;
+        }
+    }
+
+    /// After an error, the database waits for the next pass.
+    fn check<T>(&mut self, result: Result<T, WriteError>) -> Option<(&mut Visit, T)> {
+        let visits = self.pass.as_mut()?;
+        let error = match result {
+            Ok(value) => return Some((visits.front_mut()?, value)),
+            Err(error) => error,
+        };
+        let database = visits.pop_front()?.database;
+        // The engine reports these itself.
+        if !matches!(
+            error,
+            WriteError::Closed | WriteError::Poisoned { .. } | WriteError::HistoryFull { .. }
+        ) {
+            tracing::warn!(%database, %error, "cannot delete expired values; will retry");
+        }
+        None
+    }
+
+    fn plan(
+        &mut self,
+        mut open: BTreeMap<DatabaseId, u64>,
+        network: &impl NetworkView,
+        now: WallTime,
+    ) -> VecDeque<Visit> {
+        self.idle.retain(|database, rest| {
+            open.get(database)
+                .is_some_and(|revision| rest.goes_on(*revision, now))
+        });
+        open.retain(|database, _| !self.idle.contains_key(database));
+        if open.is_empty() {
+            return VecDeque::new();
+        }
+        let access = network.access();
+        let mut copies: BTreeMap<DatabaseId, Vec<PeerId>> = BTreeMap::new();
+        for peer in network.peers() {
+            if access.counts_as_copy(&peer.peer) {
+                for session in peer.databases {
+                    copies.entry(session.database).or_default().push(peer.peer);
+                }
+            }
+        }
+        let visit = |(database, revision)| Visit {
+            database,
+            revision,
+            responsible: access.rules.role == LocalRole::Full
+                && is_mine(
+                    &database,
+                    &self.me,
+                    copies.remove(&database).unwrap_or_default(),
+                ),
+            scanned: None,
+        };
+        open.into_iter().map(visit).collect()
+    }
+
+    /// Returns `None` when nothing more is due in the database.
+    fn advance(
+        &mut self,
+        visit: &mut Visit,
+        network: &impl NetworkView,
+        now: WallTime,
+    ) -> Option<CleanupAction> {
+        let CleanupOptions {
+            grace, retention, ..
+        } = self.options;
+        let Some(scanned) = &mut visit.scanned else {
+            let retention = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
+            return Some(CleanupAction::Scan(Scan {
+                database: visit.database,
+                responsible: visit.responsible,
+                before: Stamp(now.0.saturating_sub(retention) << 16),
+                until: if network.access().is_read_only() {
+                    // The members would refuse the deletes. Reads hide the values until theirs arrive.
+                    WallTime(0)
+                } else {
+                    cutoff(now, grace, visit.responsible)
+                },
+                keep: self.options.max_requests,
+            }));
+        };
+        if !scanned.due.ops.is_empty() {
+            let ops = std::mem::take(&mut scanned.due.ops);
+            return Some(CleanupAction::Delete(
+                visit.database,
+                ops,
+                Durability::Buffered,
+            ));
+        }
+        if scanned.forget.is_some() {
+            return scanned.forget.take();
+        }
+        if scanned.due.more {
+            visit.scanned = None;
+            return Some(CleanupAction::Sleep(UPKEEP_PAUSE));
+        }
+        let (expiry, request) = (scanned.first_expiry, scanned.oldest_request);
+        let rest = Rest::new(visit.revision, (expiry, grace), (request, retention));
+        self.idle.insert(visit.database, rest);
+        None
+    }
+}

@@ -1,0 +1,194 @@
+//! Decides when a node inspects its store, polls its [`PurgeMachine`] and saves the state.
+
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::{Backoff, DatabaseId};
+
+use super::{Action, Link, PurgeMachine, PurgeState, Request, Stored};
+use crate::replication::access::Policy;
+use crate::replication::status::{NetworkView, PeerStatus};
+use crate::{PeerId, ReadError};
+
+/// Polling starts at the first interval after any activity and slows to the second.
+const POLL: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(1));
+
+/// Read access to a node's data directories.
+pub trait PurgeStore {
+    /// What is stored of a database, for the writers of both horizons.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    fn inspect(&self, request: &Request, accepted: Option<&Request>) -> Result<Stored, ReadError>;
+
+    /// Whether the node can erase every directory that may have contained the database.
+    fn is_erasable(&self, database: DatabaseId) -> bool;
+}
+
+/// The purges of one node. After each call, the driver calls [`Self::save`], and polls at once if [`Self::needs_poll`].
+#[derive(Debug)]
+pub struct PurgeScheduler {
+    machine: PurgeMachine,
+    saved: Bytes,
+    pause: Backoff,
+    needs_poll: bool,
+}
+
+impl PurgeScheduler {
+    /// Continues from the saved state.
+    pub fn new(machine: PurgeMachine) -> Self {
+        Self {
+            saved: machine.encode(),
+            machine,
+            pause: POLL,
+            needs_poll: false,
+        }
+    }
+
+    /// The accepted horizon of each purged database.
+    pub fn requests(&self) -> impl Iterator<Item = &Request> {
+        self.machine.requests()
+    }
+
+    /// Starts a local purge. The blocks of its horizon must be durable.
+    ///
+    /// # Errors
+    /// The store cannot be read, or no longer has those blocks.
+    pub fn start(
+        &mut self,
+        request: &Request,
+        store: &impl PurgeStore,
+        now: Duration,
+    ) -> Result<(), ReadError> {
+        self.needs_poll = true;
+        let stored = store.inspect(request, self.machine.request(&request.database))?;
+        self.machine.start(request, &stored, now);
+        match self.machine.request(&request.database) {
+            Some(accepted) if accepted.horizon.dominates(&request.horizon) => Ok(()),
+            _ => Err(ReadError::Store {
+                cause: "the replica was replaced or removed meanwhile".to_owned(),
+            }),
+        }
+    }
+
+    /// Handles the request of a peer that may write to the database.
+    pub fn respond(
+        &mut self,
+        request: &Request,
+        store: &impl PurgeStore,
+        now: Duration,
+    ) -> PurgeState {
+        match self.accept(request, store, now) {
+            Ok(state) => {
+                self.needs_poll |= state == PurgeState::Erasing;
+                state
+            }
+            Err(ReadError::Closed) => PurgeState::Unreachable,
+            Err(error) => {
+                tracing::warn!(database = %request.database, %error, "cannot accept a peer's purge");
+                PurgeState::Failed
+            }
+        }
+    }
+
+    /// The progress of these nodes; empty if the database was never purged.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn status(
+        &mut self,
+        database: DatabaseId,
+        (me, nodes): (PeerId, &[PeerId]),
+        node: &(impl PurgeStore + NetworkView),
+        now: Duration,
+    ) -> Result<Vec<(PeerId, PurgeState)>, ReadError> {
+        let Some(request) = self.machine.request(&database).cloned() else {
+            return Ok(Vec::new());
+        };
+        let own = self.accept(&request, node, now)?;
+        let links = links(&node.peers(), &node.access(), &database);
+        let state = |id: &PeerId| {
+            let state = self
+                .machine
+                .peer_state(&database, id, links.contains_key(id))?;
+            Some((*id, if *id == me { own } else { state }))
+        };
+        Ok(nodes.iter().filter_map(state).collect())
+    }
+
+    /// Returns the due actions, which run concurrently, and the time until the next poll.
+    pub fn poll(
+        &mut self,
+        node: &(impl PurgeStore + NetworkView),
+        now: Duration,
+    ) -> (Vec<Action>, Duration) {
+        if std::mem::take(&mut self.needs_poll) {
+            self.pause.reset();
+        }
+        for request in self.requests().cloned().collect::<Vec<_>>() {
+            if let Err(error) = self.accept(&request, node, now) {
+                tracing::debug!(database = %request.name, %error, "cannot check a purged database");
+            }
+        }
+        let peers = LazyCell::new(|| node.peers());
+        let links = |database: &_| links(&peers, &node.access(), database);
+        (self.machine.poll(links, now), self.pause.next_delay())
+    }
+
+    /// Records the outcome of a job, or a peer's response.
+    pub fn completed(&mut self, action: &Action, state: PurgeState, now: Duration) {
+        self.needs_poll = true;
+        match action {
+            Action::Run(_) => self.machine.finished(state, now),
+            Action::Send(peer, request) => self.machine.responded(*peer, request, state, now),
+        }
+    }
+
+    /// Whether the next poll is due ahead of its time.
+    pub fn needs_poll(&self) -> bool {
+        self.needs_poll
+    }
+
+    /// Passes the state to `write`, which stores it durably, unless it is saved already.
+    ///
+    /// # Errors
+    /// The error of `write`. The next call tries again.
+    pub fn save<E>(&mut self, write: impl FnOnce(&Bytes) -> Result<(), E>) -> Result<(), E> {
+        let bytes = self.machine.encode();
+        if bytes != self.saved {
+            write(&bytes)?;
+            self.saved = bytes;
+        }
+        Ok(())
+    }
+
+    fn accept(
+        &mut self,
+        request: &Request,
+        store: &impl PurgeStore,
+        now: Duration,
+    ) -> Result<PurgeState, ReadError> {
+        let stored = store.inspect(request, self.machine.request(&request.database))?;
+        Ok(match self.machine.accept(request, &stored, now) {
+            // A node can be done without running a job, for example if it serves no replica.
+            PurgeState::Done if !store.is_erasable(request.database) => PurgeState::Failed,
+            state => state,
+        })
+    }
+}
+
+/// The peers to send a database's purge to.
+fn links(peers: &[PeerStatus], access: &Policy, database: &DatabaseId) -> BTreeMap<PeerId, Link> {
+    let permitted =
+        |it: &&PeerStatus| access.may_read(&it.peer, database) && !access.is_read_only();
+    let link = |status: &PeerStatus| {
+        if status.databases.iter().any(|it| it.database == *database) {
+            (status.peer, Link::Replicating)
+        } else {
+            (status.peer, Link::Connected)
+        }
+    };
+    peers.iter().filter(permitted).map(link).collect()
+}

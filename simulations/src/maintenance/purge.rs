@@ -1,0 +1,503 @@
+//! Drives [`PurgeScheduler`] on every node of a scenario with the `purge` directive, and starts purges at random.
+//!
+//! Files are modelled pessimistically: they contain what was stored at the last erasure, and everything committed since.
+//! A node that reports `Done` must have no purged value in them, and after the faults every replica must finish every
+//! purge that another one remembers.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use crdt::{
+    Block, Change, DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, SnapshotWrite,
+    Store as _, VersionVector, View, WriteSet,
+};
+use kvdb_proto::ReadError;
+use kvdb_proto::engine::machine::{Reply, Work};
+use kvdb_proto::purge::{
+    Action, Job, PurgeMachine, PurgeScheduler, PurgeState, PurgeStore, Request, Step, StepResult,
+    Stored, StoredReplica,
+};
+use kvdb_proto::replication::access::Policy;
+use kvdb_proto::replication::status::{NetworkView, PeerStatus};
+
+use super::Network;
+use crate::fleet::FleetObservation;
+use crate::node::Sender;
+use crate::observe::{End, NodeId, Observation};
+use crate::time::Time;
+use crate::world::World;
+
+/// The time limit of the real exchange.
+const EXCHANGE_TIMEOUT: Time = Time::secs(5);
+/// How often a waiting task checks its condition.
+const RECHECK: Time = Time::ms(20);
+
+type Values = BTreeSet<(Key, Dot)>;
+
+/// The purges of all nodes.
+#[derive(Debug, Default)]
+pub(crate) struct Purges {
+    hosts: BTreeMap<NodeId, Host>,
+    started: Vec<Started>,
+}
+
+/// A purge covers the values in `merged` that are not in `live`.
+#[derive(Debug)]
+struct Started {
+    request: Request,
+    merged: VersionVector,
+    live: Values,
+}
+
+#[derive(Debug, Default)]
+struct Host {
+    scheduler: Option<PurgeScheduler>,
+    saved: Bytes,
+    /// Only the timer of the latest poll counts.
+    polls: u64,
+    /// The databases that were done at that poll.
+    done: BTreeSet<DatabaseId>,
+    /// Counts replaced disks.
+    disk: u64,
+    files: BTreeMap<DatabaseId, Files>,
+}
+
+/// The files of one database, with the counters of [`Stored`].
+#[derive(Debug, Default)]
+struct Files {
+    values: Values,
+    /// Snapshot chunks count as containing every value.
+    chunks: bool,
+    last_chunk: u64,
+    rows: u64,
+    removals: u64,
+}
+
+impl Host {
+    fn committed(&mut self, set: &WriteSet) {
+        let files = self.files.entry(set.database).or_default();
+        files
+            .values
+            .extend(set.blocks.iter().flat_map(|(_, block)| puts(block)));
+        for write in &set.snapshot {
+            files.chunks |= matches!(write, SnapshotWrite::Chunk { .. });
+            files.last_chunk += u64::from(matches!(write, SnapshotWrite::Chunk { .. }));
+            files.rows += u64::from(matches!(write, SnapshotWrite::Switch { .. }));
+        }
+    }
+}
+
+fn puts(block: &Block) -> impl Iterator<Item = (Key, Dot)> {
+    let puts = block
+        .ops()
+        .iter()
+        .filter(|op| op.change != Change::Tombstone);
+    puts.map(|op| (op.key.clone(), block.dot()))
+}
+
+fn live(view: &impl View) -> Values {
+    let rows = view.scan(
+        KeyRange::of(&Prefix::root()),
+        Order::Ascending,
+        Projection::Keys,
+    );
+    let mut values = Values::new();
+    for (key, row) in rows.flatten() {
+        values.extend(row.dots().map(|dot| (key.clone(), dot)));
+    }
+    values
+}
+
+/// The values in the rows and the history.
+fn stored(view: &impl View) -> Values {
+    let mut values = live(view);
+    let block = |dot| Block::from_store(view.block(&dot).ok()??.bytes).ok();
+    for block in view.log(0).flatten().filter_map(|entry| block(entry.dot)) {
+        values.extend(puts(&block));
+    }
+    values
+}
+
+/// A node as its scheduler sees it.
+struct Inspector<'a>(Network<'a>, &'a Host);
+
+impl NetworkView for Inspector<'_> {
+    fn peers(&self) -> Vec<PeerStatus> {
+        self.0.peers()
+    }
+
+    fn access(&self) -> Arc<Policy> {
+        self.0.access()
+    }
+}
+
+impl PurgeStore for Inspector<'_> {
+    fn inspect(&self, request: &Request, _: Option<&Request>) -> Result<Stored, ReadError> {
+        let Self(Network(process, _), host) = self;
+        let Ok(view) = process.engine.store().contents().view(&request.database) else {
+            let removals = host.files.values().map(|files| files.removals).sum();
+            return Ok(Stored::Absent { removals });
+        };
+        let state = view.state().map_err(|_| ReadError::Closed)?;
+        let empty = Files::default();
+        let files = host.files.get(&request.database).unwrap_or(&empty);
+        Ok(Stored::Replica(StoredReplica {
+            copy: host.disk << 32 | files.removals,
+            rows: files.rows,
+            last_chunk: files.last_chunk,
+            revision: state.meta.revision,
+            merged: state.merged(),
+            staged: matches!(view.staged(), Ok(Some(_))),
+        }))
+    }
+
+    fn is_erasable(&self, _: DatabaseId) -> bool {
+        true
+    }
+}
+
+impl World {
+    /// Keeps the model of the files up to date.
+    pub(crate) fn track_files(&mut self, seen: &Observation<'_>) {
+        let hosts = &mut self.purges.hosts;
+        match seen {
+            _ if self.fleet.directives.purge.is_none() => {}
+            Observation::Committed { node, writes, .. } => {
+                let host = hosts.entry(*node).or_default();
+                writes.iter().for_each(|set| host.committed(set));
+            }
+            Observation::Fleet(FleetObservation::Released { node, database }) => {
+                let files = &mut hosts.entry(*node).or_default().files;
+                files.entry(*database).or_default().removals += 1;
+            }
+            Observation::Ended {
+                node,
+                how: End::Disk | End::Restored,
+                ..
+            } => {
+                let host = hosts.entry(*node).or_default();
+                *host = Host {
+                    disk: host.disk + 1,
+                    ..Host::default()
+                };
+                let batches = self.nodes.get(*node).map(|node| node.disk().history());
+                for set in batches.unwrap_or_default().iter().flat_map(|it| it.iter()) {
+                    host.committed(set);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether all replicas of each database have finished the same purges.
+    pub(crate) fn purges_complete(&self) -> bool {
+        self.databases.iter().all(|database| {
+            let hosts = self.purges.hosts.iter();
+            let mut hosts = hosts
+                .filter(|(id, _)| self.has(**id, database))
+                .map(|(_, host)| {
+                    let mut requests = host.scheduler.iter().flat_map(PurgeScheduler::requests);
+                    (
+                        requests.find(|it| it.database == *database),
+                        host.done.contains(database),
+                    )
+                });
+            hosts.next().is_none_or(|first| {
+                first.0.is_some() == first.1 && hosts.all(|other| other == first)
+            })
+        })
+    }
+
+    pub(super) fn start_purger(&mut self, id: NodeId) {
+        if self.fleet.directives.purge.is_some() {
+            let host = self.purges.hosts.entry(id).or_default();
+            let machine = PurgeMachine::decode(&host.saved).unwrap_or_default();
+            host.scheduler = Some(PurgeScheduler::new(machine));
+            host.files.values_mut().for_each(|it| it.last_chunk = 0);
+            self.poll_purges(id);
+            self.schedule_purge(id);
+        }
+    }
+
+    fn schedule_purge(&mut self, id: NodeId) {
+        let interval = self.fleet.directives.purge.unwrap_or_default();
+        let delay = Time(
+            self.random
+                .exponential(interval.0 * self.nodes.len() as u64),
+        );
+        self.spawn(id, delay, move |world| {
+            if !world.healed {
+                world.purge_deleted(id);
+                world.schedule_purge(id);
+            }
+        });
+    }
+
+    /// `Database::purge_deleted` on a random open database.
+    fn purge_deleted(&mut self, id: NodeId) -> Option<()> {
+        let registry = hoarder_proto::registry::registry_id();
+        let open = self.nodes.get(id)?.databases.iter().copied();
+        let open: Vec<_> = open.filter(|it| *it != registry).collect();
+        let database = *self.random.pick(&open)?;
+        let process = self
+            .process(id)
+            .filter(|it| !it.machine.access().is_read_only())?;
+        let view = process.engine.store().contents().view(&database).ok()?;
+        let state = view.state().ok()?;
+        let request = Request::new(database, "simulated".parse().ok()?, &state.heads);
+        let (merged, live) = (state.merged(), live(&view));
+        self.submit_then(id, Work::Sync, move |world, reply| {
+            if matches!(reply, Reply::Done(Ok(()))) {
+                world.count("purges_started");
+                world.update_purges(id, |scheduler, node, now| {
+                    scheduler.start(&request, node, now.duration())
+                });
+                world.purges.started.push(Started {
+                    request,
+                    merged,
+                    live,
+                });
+            }
+        });
+        Some(())
+    }
+
+    fn update_purges<T>(
+        &mut self,
+        id: NodeId,
+        call: impl FnOnce(&mut PurgeScheduler, &Inspector<'_>, Time) -> T,
+    ) -> Option<T> {
+        let process = self.nodes.get(id)?.process()?;
+        let host = self.purges.hosts.get_mut(&id)?;
+        let mut scheduler = host.scheduler.take()?;
+        let node = Inspector(Network(process, self.now), host);
+        let result = call(&mut scheduler, &node, process.uptime(self.now));
+        let Ok(()) = scheduler.save(|bytes| {
+            host.saved.clone_from(bytes);
+            Ok::<_, std::convert::Infallible>(())
+        });
+        if host.scheduler.insert(scheduler).needs_poll() {
+            self.poll_purges_after(id, Time::ZERO);
+        }
+        Some(result)
+    }
+
+    fn poll_purges_after(&mut self, id: NodeId, delay: Time) {
+        let host = self.purges.hosts.entry(id).or_default();
+        host.polls += 1;
+        let poll = host.polls;
+        self.spawn(id, delay, move |world| {
+            if world
+                .purges
+                .hosts
+                .get(&id)
+                .is_some_and(|it| it.polls == poll)
+            {
+                world.poll_purges(id);
+            }
+        });
+    }
+
+    fn poll_purges(&mut self, id: NodeId) -> Option<()> {
+        let me = self.peer_of(id)?;
+        let ((actions, pause), done) = self.update_purges(id, |scheduler, node, now| {
+            let polled = scheduler.poll(node, now.duration());
+            let mut done: Vec<_> = scheduler.requests().cloned().collect();
+            done.retain(|request| {
+                let status = scheduler.status(request.database, (me, &[me]), node, now.duration());
+                status.is_ok_and(|status| status == [(me, PurgeState::Done)])
+            });
+            (polled, done)
+        })?;
+        self.purges.hosts.get_mut(&id)?.done = done.iter().map(|it| it.database).collect();
+        for request in &done {
+            self.check_erased(id, request);
+        }
+        self.poll_purges_after(id, Time::from_duration(pause));
+        for action in actions {
+            match action {
+                Action::Run(job) => _ = self.run_step(id, job, job.first_step()),
+                Action::Send(peer, request) => {
+                    _ = self.send_purge(id, self.node_of(&peer)?, request)
+                }
+            }
+        }
+        Some(())
+    }
+
+    fn check_erased(&mut self, id: NodeId, request: &Request) -> Option<()> {
+        let files = self.purges.hosts.get(&id)?.files.get(&request.database)?;
+        let mut covered = self.purges.started.iter().filter(|it| {
+            it.request.database == request.database
+                && request.horizon.dominates(&it.request.horizon)
+        });
+        let left = covered.find_map(|purge| {
+            let mut values = files.values.difference(&purge.live);
+            let value = values.find(|(_, dot)| purge.merged.covers(dot));
+            let value = value.map(|(key, dot)| format!("{dot} at {key}"));
+            value.or_else(|| files.chunks.then(|| "snapshot chunks".to_owned()))
+        })?;
+        let what = format!("n{id} reports a purge as done, but its files contain {left}");
+        self.note_violation("purged values are erased", Err(what));
+        None
+    }
+
+    fn purge_completed(&mut self, id: NodeId, action: &Action, state: PurgeState) {
+        self.update_purges(id, |it, _, now| it.completed(action, state, now.duration()));
+    }
+
+    fn send_purge(&mut self, from: NodeId, to: NodeId, request: Request) -> Option<()> {
+        let (me, action) = (
+            self.peer_of(from)?,
+            Action::Send(self.peer_of(to)?, request.clone()),
+        );
+        let response = Rc::new(Cell::new(None));
+        let slot = Rc::clone(&response);
+        self.spawn(to, Time::ms(1), move |world| {
+            let permitted = world
+                .process(to)
+                .is_some_and(|it| it.machine.access().may_write(&me, &request.database));
+            if permitted && !world.net.is_cut(from, to) {
+                let state = world.update_purges(to, |it, node, now| {
+                    it.respond(&request, node, now.duration())
+                });
+                if state == Some(PurgeState::Done) {
+                    world.check_erased(to, &request);
+                }
+                slot.set(state.filter(|_| !world.net.is_cut(to, from)));
+            }
+        });
+        let deadline = self.now + EXCHANGE_TIMEOUT;
+        self.wait_for(
+            from,
+            deadline,
+            move |_| response.get(),
+            move |world, state| {
+                world.purge_completed(from, &action, state.unwrap_or(PurgeState::Unreachable));
+            },
+        );
+        Some(())
+    }
+
+    /// Calls `then` with the first result of `check`, or with `None` at the deadline.
+    fn wait_for<T>(
+        &mut self,
+        id: NodeId,
+        deadline: Time,
+        check: impl Fn(&Self) -> Option<T> + 'static,
+        then: impl FnOnce(&mut Self, Option<T>) + 'static,
+    ) {
+        self.spawn(id, RECHECK, move |world| match check(world) {
+            None if world.now < deadline => world.wait_for(id, deadline, check, then),
+            result => then(world, result),
+        });
+    }
+
+    fn run_step(&mut self, id: NodeId, job: Job, step: Step) -> Option<()> {
+        let next = move |world: &mut Self, result| match job.after(step, result) {
+            ControlFlow::Continue(step) => _ = world.run_step(id, job, step),
+            ControlFlow::Break(state) => world.purge_completed(id, &Action::Run(job), state),
+        };
+        let replied = move |world: &mut Self, reply| {
+            let result = match reply {
+                Reply::Done(Ok(())) => StepResult::Done,
+                Reply::Truncated(Ok(step)) => StepResult::Truncated(step.log_floor),
+                _ => StepResult::Failed,
+            };
+            next(world, result);
+        };
+        match step {
+            Step::Spread(database, timeout) => {
+                let merged = self
+                    .process(id)?
+                    .engine
+                    .replica(&database)
+                    .map(crdt::Replica::vv);
+                let spread = move |world: &Self| {
+                    let mut peers = world.process(id)?.machine.durable(&database).into_iter();
+                    peers
+                        .all(|(_, vv)| merged.iter().all(|it| vv.dominates(it)))
+                        .then_some(())
+                };
+                self.submit_then(id, Work::Sync, move |world, reply| {
+                    let deadline = world.now + Time::from_duration(timeout);
+                    world.wait_for(id, deadline, spread, move |world, _| replied(world, reply));
+                });
+            }
+            Step::Truncate {
+                database,
+                through,
+                limit,
+                ..
+            } => {
+                self.maintain(
+                    id,
+                    database,
+                    Work::Truncate {
+                        database,
+                        through,
+                        limit,
+                    },
+                    replied,
+                );
+            }
+            Step::Sync(_) => self.submit_then(id, Work::Sync, replied),
+            Step::EraseFiles(database) => {
+                let result = self.erase_files(id, database)?;
+                next(self, result);
+            }
+            Step::DiscardStaged(database) if self.view().replica(id, &database).is_none() => {
+                let write = SnapshotWrite::Discard;
+                self.maintain(id, database, Work::Stage { database, write }, replied);
+            }
+            Step::DiscardStaged(database) => {
+                for output in self.process_mut(id)?.machine.discard_staged(database) {
+                    self.output(id, output);
+                }
+                next(self, StepResult::Done);
+            }
+        }
+        Some(())
+    }
+
+    /// `EngineHandle::maintain`: a closed database is opened for one turn, which nothing else observes.
+    fn maintain(
+        &mut self,
+        id: NodeId,
+        database: DatabaseId,
+        work: Work,
+        then: impl FnOnce(&mut Self, Reply) + 'static,
+    ) {
+        if self.view().replica(id, &database).is_some() || !self.has(id, &database) {
+            return self.submit_then(id, work, then);
+        }
+        if self.process(id).is_some_and(|process| process.busy) {
+            return self.spawn(id, RECHECK, move |it| it.maintain(id, database, work, then));
+        }
+        self.count("purged_while_closed");
+        let then = Sender::Compaction(super::Callback(Box::new(then)));
+        let senders = [Sender::Nobody, then, Sender::Nobody].map(|sender| (0, sender));
+        let works = vec![Work::Open(database), work, Work::Close(database)];
+        self.turn(id, self.incarnation(id), works, senders.into());
+    }
+
+    fn erase_files(&mut self, id: NodeId, erased: Option<DatabaseId>) -> Option<StepResult> {
+        let process = self.nodes.get(id)?.process()?;
+        if !process.views.is_empty() {
+            return Some(StepResult::Blocked);
+        }
+        for (database, files) in &mut self.purges.hosts.get_mut(&id)?.files {
+            let view = process.engine.store().contents().view(database).ok();
+            if view.is_none() || erased == Some(*database) {
+                files.values = view.as_ref().map(stored).unwrap_or_default();
+                files.chunks = view.is_some_and(|view| matches!(view.staged(), Ok(Some(_))));
+            }
+        }
+        self.count("purges_erased");
+        Some(StepResult::Done)
+    }
+}
