@@ -21,6 +21,18 @@ const COMMIT: (u64, u64) = (20, 40);
 /// A commit that syncs, or a sync, beyond that on average.
 const SYNC: u64 = 1_500;
 
+/// Whether a turn with this work waits for an fsync.
+pub(crate) fn syncs(work: &Work) -> bool {
+    matches!(
+        work,
+        Work::Sync
+            | Work::Write {
+                durability: Durability::Sync,
+                ..
+            }
+    )
+}
+
 fn snapshot_mark(outcome: &SnapshotOutcome) -> &'static str {
     match outcome {
         SnapshotOutcome::Joined => "snapshots_joined",
@@ -102,16 +114,6 @@ impl World {
         }
         process.busy = true;
         let (works, senders) = process.queue.take();
-        let syncs = |work: &Work| {
-            matches!(
-                work,
-                Work::Sync
-                    | Work::Write {
-                        durability: Durability::Sync,
-                        ..
-                    }
-            )
-        };
         let mut takes = COMMIT.0 + self.random.exponential(COMMIT.1);
         if works.iter().any(syncs) {
             takes += self.random.exponential(SYNC) * factor;

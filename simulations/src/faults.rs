@@ -9,7 +9,9 @@ use crate::time::Time;
 use crate::world::{Event, World};
 
 mod kinds;
+mod stalls;
 pub use kinds::{FAULTS, Kind, number_of};
+pub(crate) use stalls::Stalls;
 
 /// One fault: what, when, whom.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,7 +149,8 @@ pub(crate) fn strike(world: &mut World, index: usize) {
     if world.healed || world.nodes.get(strike.node).is_none_or(|node| node.gone) {
         return;
     }
-    if kinds::strike(world, kind, &strike) {
+    let stall = world.strike_stall(&strike);
+    if stall.unwrap_or_else(|| kinds::strike(world, kind, &strike)) {
         *world.struck.entry(strike.number).or_default() += 1;
         world.mark(strike.number as u64);
         let text = FAULTS.get(strike.number).map_or("", |fault| fault.name);
@@ -228,6 +231,7 @@ impl World {
         node.end_in_commit = None;
         let hostile = node.hostile.take().is_some();
         node.sync_factor = 1;
+        node.stalls = Stalls::default();
         node.reads_blocked_until = now;
         let (thaw, rolled) = (
             node.frozen.is_some(),

@@ -21,6 +21,7 @@ use kvdb_proto::{Multiaddr, PeerId};
 
 use crate::clock::NodeClock;
 use crate::disk::SimDisk;
+use crate::faults::Stalls;
 use crate::maintenance::Callback;
 use crate::net::{Side, StreamId};
 use crate::observe::{ClientId, End, NodeId};
@@ -107,7 +108,12 @@ pub struct Process {
     pub(crate) lobby: VecDeque<(Time, Work, usize, Sender)>,
     pub(crate) inbox_used: usize,
     pub(crate) events: EventBuffer,
+    /// When the monotonic clock was zero. A suspend moves it.
     pub(crate) started: Time,
+    /// When the current suspend began.
+    pub(crate) suspended: Option<Time>,
+    /// When the last suspend ended.
+    pub(crate) resumed: Option<Time>,
     pub(crate) busy: bool,
     pub(crate) sync_due: bool,
     /// When the sync that is under way began, and after how many commits.
@@ -137,7 +143,7 @@ pub struct Process {
 impl Process {
     /// The monotonic clock.
     pub(crate) fn uptime(&self, now: Time) -> Time {
-        now.since(self.started)
+        self.suspended.unwrap_or(now).since(self.started)
     }
 }
 
@@ -176,6 +182,7 @@ pub struct Node {
     pub(crate) frozen: Option<Time>,
     /// What has come meanwhile.
     pub(crate) stalled: VecDeque<Event>,
+    pub(crate) stalls: Stalls,
     /// Nothing that crosses the network before this is read.
     pub(crate) reads_blocked_until: Time,
     /// How many times slower than usual its disk syncs.
@@ -221,6 +228,7 @@ impl Node {
             life: Life::Down(SimDisk::default()),
             frozen: None,
             stalled: VecDeque::new(),
+            stalls: Stalls::default(),
             reads_blocked_until: Time::ZERO,
             sync_factor: 1,
             wire_version: kvdb_proto::replication::wire::PROTOCOL_VERSION,
@@ -299,6 +307,8 @@ impl Node {
             inbox_used: 0,
             events: EventBuffer::default(),
             started: now,
+            suspended: None,
+            resumed: None,
             busy: false,
             sync_due: false,
             sync_began: None,

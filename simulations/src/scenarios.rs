@@ -16,7 +16,7 @@ built_in! {
     "chaos" "swarm" "swarm-fleet" "chaos-fleet" "fleet-calm" "fleet-fewer" "fleet-more" "fleet-half" "fleet-grows" "fleet-invitations" "fleet-split" "fleet-joiner" "fleet-late" "fleet-empty" "fleet-retry" "fleet-race" "situation_01" "situation_02" "situation_03" "situation_04" "situation_05" "situation_06" "situation_07" "situation_08" "situation_09" "situation_10" "situation_11" "situation_12" "situation_13" "situation_14" "situation_15" "calm" "wide" "announced" "scale" "compaction" "purge" "mutation-hunt" "crowd" "retries" "gossip" "conditions" "upkeep" "snapshots" "joins" "expiry" "hostile" "strangers" "reads" "broad" "c03" "c04" "c05" "c09" "r02" "r21"
     "failover-kill" "failover-freeze" "failover-cut" "failover-restart" "failover-wan" "failover-third" "failover-late-delete"
     "quorum-recency" "quorum-changes" "quorum-two-winners" "quorum-lease" "quorum-read-lease" "quorum-raise" "quorum-joiner" "failover-decider"
-    "growth" "growth-override"
+    "growth" "growth-override" "mixed" "mixed-calm"
     "c06" "c08" "c10" "d01" "d02" "d05" "d06" "d13"
     "d14" "d18" "d19" "d20" "d22" "g05" "g06" "m01"
     "m06" "m07" "m08" "m09" "m10" "r01" "r09" "r18"
@@ -99,9 +99,9 @@ fn parse(name: &str, text: &str) -> Result<Scenario, String> {
             "{name}: the write quorum is {quorum}; with {holders} holders it must be 1 to {holders}"
         ));
     }
-    if directives.drill.is_some() && !scenario.swarm {
+    if (directives.drill.is_some() || directives.mix) && !scenario.swarm {
         return Err(format!(
-            "{name}: each seed draws its own drill; set `swarm = true`"
+            "{name}: each seed draws its own drill or mix; set `swarm = true`"
         ));
     }
     for kind in scenario.faults.kinds.iter().chain(&scenario.faults.without) {
@@ -131,7 +131,12 @@ pub fn drawn(scenario: &Scenario, seed: u64) -> Scenario {
     }
     // Another stream than the run's own, which begins from the same seed.
     let mut random = Random::new(seed ^ 0x5eed_5a47);
-    if let Some((drill, earliest)) = Directives::of(&scenario.script).drill {
+    let directives = Directives::of(&scenario.script);
+    if directives.mix {
+        crate::fleet::mix::draw(&mut drawn, &mut random);
+        return drawn;
+    }
+    if let Some((drill, earliest)) = directives.drill {
         drill.draw(earliest, &mut drawn, &mut random);
         return drawn;
     }

@@ -313,6 +313,9 @@ impl World {
             .iter()
             .map(|database| (topic(database), *database))
             .collect();
+        if scenario.clock_skew_ms > 0 {
+            world.count("clocks_offset");
+        }
         let early = world.nodes.len().saturating_sub(scenario.late_nodes);
         for node in 0..world.nodes.len() {
             let within = if node < early {
@@ -525,14 +528,11 @@ impl World {
         self.trace.number(self.now.0);
         self.trace
             .number(number << 32 | node.map_or(0, |node| node as u64 + 1));
-        if let Some(target) = self.target(&event)
-            && self.stall(target, &event)
-        {
-            if let Some(node) = self.nodes.get_mut(target) {
-                node.stalled.push_back(event);
-            }
-            return;
-        }
+        let event = match self.target(&event) {
+            Some(target) => self.unless_stalled(target, event),
+            None => Some(event),
+        };
+        let Some(event) = event else { return };
         self.note(node, name, || brief(&event));
         match event {
             Event::Boot(node) => self.boot(node),
@@ -601,15 +601,6 @@ impl World {
         }
     }
 
-    /// Whether the process is stopped just now, and the event with it.
-    fn stall(&self, node: NodeId, event: &Event) -> bool {
-        // A sync that was begun goes on in the kernel, but nobody sees its end; all else waits as it is.
-        let _ = event;
-        self.nodes
-            .get(node)
-            .is_some_and(|node| node.frozen.is_some())
-    }
-
     fn thaw(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get_mut(id) else {
             return;
@@ -618,6 +609,12 @@ impl World {
             return;
         }
         node.frozen = None;
+        if let Some(process) = node.process_mut()
+            && let Some(since) = process.suspended.take()
+        {
+            process.started = process.started + self.now.since(since);
+            process.resumed = Some(self.now);
+        }
         for event in std::mem::take(&mut node.stalled) {
             // In the order in which they came, at this very moment.
             self.at(self.now, event);
@@ -662,6 +659,7 @@ impl World {
     pub fn all_equal(&self) -> bool {
         let view = self.view();
         self.fleet_settled()
+            && self.copies_settled()
             && self.purges_complete()
             && self.databases.iter().all(|database| {
                 let mut first = None;

@@ -9,6 +9,7 @@ fn invariants_hold_under_random_faults() {
         ("chaos", 0..1),
         ("swarm", 0..4),
         ("compaction", 0..1),
+        ("purge", 0..2),
         ("snapshots", 1..2),
         ("conditions", 0..1),
         ("upkeep", 0..1),

@@ -107,6 +107,10 @@ cases! {
     joiner_acknowledges_only_after_readers_know_it "quorum-joiner"
     databases_grow_with_the_fleet_under_faults "growth"
     settings_change_safely_during_growth "growth-override"
+    #[ignore = "slow"]
+    combined_features_are_safe_under_faults "mixed"
+    #[ignore = "slow"]
+    every_call_succeeds_without_faults "mixed-calm"
     wan_latency_causes_no_flapping "failover-wan"
     writes_resume_through_a_third_member "failover-third"
     confirmed_put_survives_loss_of_its_holder "situation_01"

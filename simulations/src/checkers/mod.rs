@@ -5,6 +5,7 @@
 
 mod acks;
 mod agreement;
+mod anomalies;
 mod bans;
 mod batches;
 mod closure;
@@ -164,6 +165,7 @@ pub struct Checkers {
     audited: usize,
     switches: u64,
     broken: Option<&'static str>,
+    anomalies: anomalies::Anomalies,
 }
 
 impl std::fmt::Debug for Checkers {
@@ -217,6 +219,7 @@ impl Checkers {
             audited: 0,
             switches: 0,
             broken: None,
+            anomalies: anomalies::Anomalies::default(),
         }
     }
 
@@ -382,7 +385,14 @@ impl Checker for Checkers {
             }
             _ => {}
         }
-        self.each(|check, model| check.seen(seen, model))
+        let mut anomalies = std::mem::take(&mut self.anomalies);
+        anomalies.record(seen, world, at);
+        let verdict = self.each(|check, model| match check.seen(seen, model) {
+            Err(what) if anomalies.excuses((check.name(), &what), seen, world, at) => Ok(()),
+            verdict => verdict,
+        });
+        self.anomalies = anomalies;
+        verdict
     }
 
     fn finish(&mut self, world: &WorldView<'_>) -> Verdict {
@@ -392,6 +402,7 @@ impl Checker for Checkers {
 
     fn marks(&self) -> Vec<(&'static str, u64)> {
         let mut marks = vec![("snapshot_switches", self.switches)];
+        marks.extend(self.anomalies.marks.clone());
         marks.extend(self.checks.iter().flat_map(|check| check.marks()));
         marks
     }

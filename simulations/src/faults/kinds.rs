@@ -88,12 +88,14 @@ const fn fault(name: &'static str, kind: Kind, about: &'static str) -> Fault {
 
 const fn of_fleet(name: &'static str, kind: Kind, about: &'static str) -> Fault {
     Fault {
-        name,
-        about,
-        kind: Some(kind),
-        only_named: false,
         of_fleet: true,
+        ..fault(name, kind, about)
     }
+}
+
+const fn only_named(mut fault: Fault) -> Fault {
+    fault.only_named = true;
+    fault
 }
 
 /// All kinds. Their places are their numbers, which plans keep: new ones come at the end.
@@ -206,7 +208,7 @@ pub const FAULTS: &[Fault] = &[
     fault(
         "pause",
         Kind::Pause,
-        "a process is suspended for at least 30 s, then resumed",
+        "a process is stopped for at least 30 s while its clocks run on",
     ),
     fault(
         "away-longer-than-history",
@@ -324,13 +326,26 @@ pub const FAULTS: &[Fault] = &[
         Kind::IdentityTwice,
         "a second process runs under a member's identity",
     ),
-    Fault {
-        name: "dropped",
-        about: "a database is dropped and recreated shortly afterwards",
-        kind: Some(Kind::DropDatabase),
-        only_named: true,
-        of_fleet: true,
-    },
+    only_named(of_fleet(
+        "dropped",
+        Kind::DropDatabase,
+        "a database is dropped and recreated shortly afterwards",
+    )),
+    only_named(fault(
+        "hung-sync",
+        Kind::SlowSync,
+        "no fsync returns for up to 26 s",
+    )),
+    only_named(fault(
+        "suspend",
+        Kind::Pause,
+        "a machine is suspended for up to 26 s, and its monotonic clock stops",
+    )),
+    only_named(of_fleet(
+        "pause-in-call",
+        Kind::Pause,
+        "a process pauses for up to 26 s before a chosen step of a call",
+    )),
 ];
 
 /// Where there is a fleet these do not strike: members trust what members say, and what their disks say; a loss that nobody
@@ -715,12 +730,7 @@ fn time_goes_wrong(world: &mut World, kind: Kind, strike: &Strike) -> bool {
             Time::ms(random.between(1, 5_000))
         }
     };
-    if node.process().is_none() || node.frozen.is_some() {
-        return false;
-    }
-    node.frozen = Some(now + freeze);
-    world.at(now + freeze, Event::Thaw(strike.node));
-    true
+    world.pause(strike.node, freeze)
 }
 
 /// Damages the record of a block or of a row, if there is any.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hoarder_proto::replicas::Standing;
+use hoarder_proto::replicas::{Poll, Standing};
 use kvdb_proto::replication::access::{AccessRules, Policy};
 
 use crate::observe::NodeId;
@@ -32,18 +32,25 @@ impl World {
     }
 
     /// An instantaneous exchange of `/kvdb/access/1`; `None` if the member is unreachable.
-    pub(super) fn poll_standing(&self, id: NodeId, member: NodeId) -> Option<Standing> {
+    pub(super) fn poll_standing(&mut self, id: NodeId, member: NodeId) -> Option<Standing> {
         self.net.conns_of(id, member).next()?;
         let paused = self.nodes.get(member)?.frozen.is_some();
         if paused || self.net.is_cut(id, member) || self.net.is_cut(member, id) {
             return None;
         }
-        Some(self.controller(member)?.standing_of(&self.peer_of(id)?))
+        let peer = self.peer_of(id)?;
+        if !self.is_edge(id) {
+            return Some(self.controller(member)?.standing_of(&peer));
+        }
+        let hash = |it: &_| Some((*it, self.view().replica(id, it)?.vv().hash()));
+        let poll = Poll(self.databases.iter().filter_map(hash).collect());
+        self.run_member(member, |it, _| it.replica_polled(&peer, &poll))
     }
 
     pub(super) fn detect_removal(&mut self, id: NodeId) {
+        let members = self.fleet.members.clone();
         let reports = |member: &NodeId| self.poll_standing(id, *member) == Some(Standing::Removed);
-        let reporter = self.fleet.members.iter().copied().find(reports);
+        let reporter = members.into_iter().find(reports);
         if let Some(peer) = reporter.and_then(|member| self.peer_of(member)) {
             self.run_controller(id, |controller, _| ((), controller.removed_by(&peer)));
         }

@@ -1,13 +1,14 @@
 //! Clients of the fleet: each asks a member, any member, and tries again under the same request id, there or elsewhere.
 
 use bytes::Bytes;
-use crdt::{Change, Condition, Key, LocalOp, RequestId, Terms};
+use crdt::{Change, Condition, Expiry, Key, LocalOp, RequestId, Terms};
 use hoarder_proto::controller::{RecordDone, RegistryError};
 use hoarder_proto::wire::{Answer, Code, Operation};
 use hoarder_proto::{Durability, Input};
 
 use super::listing::{self, Version};
-use super::{FleetEvent, FleetObservation, request};
+use super::mix::MAX_TTL_MS;
+use super::{Directives, FleetEvent, FleetObservation, request};
 use crate::observe::NodeId;
 use crate::random::Random;
 use crate::scenario::FleetSpec;
@@ -113,16 +114,36 @@ impl World {
         if !self.fleet.is_enabled() {
             return;
         }
-        let members = self.fleet.members.len();
-        let pin = self.fleet.directives.expect.limits_latency();
-        let clients = if pin { members * ROLES.len() } else { clients };
-        for id in 0..clients {
-            let share =
-                operations / clients as u64 + u64::from((id as u64) < operations % clients as u64);
-            let (left, pinned) = if pin {
-                (u64::MAX, ROLES.get(id / members).copied())
-            } else {
-                (share, None)
+        let Directives {
+            mix, edge, expect, ..
+        } = self.fleet.directives;
+        // In a mix, every node but the edge replica becomes a member, and roaming clients run beside the pinned ones.
+        let members = if mix {
+            self.nodes.len() - usize::from(edge.is_some())
+        } else {
+            self.fleet.members.len()
+        };
+        let mut roles = Vec::new();
+        if expect.limits_latency() {
+            let used = |role: &Role| {
+                !mix || *role != Role::ConditionalWriter
+                    || self.scenario.fleet.conditional_percent > 0
+            };
+            roles.extend(
+                ROLES
+                    .into_iter()
+                    .filter(used)
+                    .flat_map(|role| vec![Some(role); members]),
+            );
+        }
+        if mix || roles.is_empty() {
+            roles.extend(vec![None; clients]);
+        }
+        for (id, pinned) in roles.into_iter().enumerate() {
+            let clients = clients as u64;
+            let left = match pinned {
+                Some(_) => u64::MAX,
+                None => operations / clients + u64::from((id as u64) < operations % clients),
             };
             let node = id % members;
             let client = FleetClient {
@@ -166,22 +187,36 @@ impl World {
         if id == OPERATOR {
             return self.make_databases();
         }
-        let spec = self.scenario.fleet.clone();
+        let mut spec = self.scenario.fleet.clone();
+        if self.quiet_until().is_some() {
+            spec.read_percent = 100;
+            self.counters.insert("quiet_periods", 1);
+        }
         let now = self.now;
         let fresh = self.fleet.number();
+        let quiet_until = self.quiet_until();
+        let Directives {
+            mix, quiet_reads, ..
+        } = self.fleet.directives;
         let Some(client) = self.fleet.clients.get_mut(id) else {
             return;
         };
         if client.attempt.is_none() {
-            if client.pinned.is_some() && now >= Time::secs(self.scenario.faults.seconds) {
+            if (mix || client.pinned.is_some()) && now >= Time::secs(self.scenario.faults.seconds) {
                 client.left = 0;
             }
             if client.left == 0 {
                 return;
             }
+            if let Some(end) = quiet_until
+                .filter(|_| !quiet_reads || client.pinned.is_some_and(|role| role != Role::Reader))
+            {
+                let wait = Time(client.random.exponential(spec.think_ms * 1_000));
+                return self.at(end + wait, Event::Fleet(FleetEvent::Client(id)));
+            }
             client.left -= 1;
             client.made += 1;
-            let asked = client.next(id, fresh, &spec);
+            let mut asked = client.next(id, fresh, &spec);
             if self.skipped.contains(&(id, client.made - 1)) {
                 // Drawn, so that the ones after it are what they were.
                 let wait = Time(client.random.exponential(spec.think_ms * 1_000));
@@ -194,9 +229,32 @@ impl World {
                 tries: 0,
                 again: false,
             });
+            let node = client.node;
+            for op in &mut asked.ops {
+                if let Change::Put { expiry, .. } = &mut op.change
+                    && op.key.as_str().starts_with("/keys/")
+                {
+                    *expiry = self.draw_expiry(node);
+                }
+            }
             self.fleet.asked.insert(fresh, asked);
         }
         self.ask_fleet(id);
+    }
+
+    /// The end of the current period without writes.
+    pub(super) fn quiet_until(&self) -> Option<Time> {
+        let quiet = &self.fleet.directives.quiet;
+        quiet.contains(&self.now).then_some(quiet.end)
+    }
+
+    /// The expiry of a put through this node, by its clock.
+    pub(super) fn draw_expiry(&mut self, node: NodeId) -> Option<Expiry> {
+        let percent = self.fleet.directives.ttl_percent;
+        if percent == 0 || self.random.below(100) >= percent {
+            return None;
+        }
+        Expiry::at_unix_ms(self.view().wall(node, self.now).0 + self.random.between(1, MAX_TTL_MS))
     }
 
     fn ask_fleet(&mut self, id: usize) {
@@ -231,6 +289,13 @@ impl World {
         let Some(controller) = self.controller(node) else {
             return false;
         };
+        // A joiner is not ready for clients until it has heard from another member.
+        if self.fleet.directives.mix
+            && self.fleet.added.contains(&node)
+            && controller.membership().live().len() < 2
+        {
+            return false;
+        }
         let Some((database, _)) = controller.registry().current(name) else {
             return false;
         };
@@ -524,6 +589,11 @@ impl World {
 }
 
 impl FleetClient {
+    /// Whether a call is in progress.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.attempt.as_ref().is_some_and(|it| it.number > 0)
+    }
+
     fn move_on(&mut self, members: usize) {
         if self.pinned.is_none() {
             self.node = self.random.index(members);

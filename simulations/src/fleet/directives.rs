@@ -1,4 +1,4 @@
-//! Script lines about quorums and availability.
+//! Script lines about quorums, features and availability.
 //!
 //! ```text
 //! quorum 2                # databases are created with require(2); by default all holders are required
@@ -7,6 +7,11 @@
 //! expect plain 0.3        # plain reads and writes succeed within 0.3 s through every member that has not failed
 //! expect conditional 2    # the same for conditional writes
 //! readers                 # every member also lists, reads siblings and watches through the typed read path
+//! mix                     # in a swarm: each seed draws its features, including the next five lines
+//! ttl 30                  # this percentage of the puts below /keys expires
+//! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
+//! max-open 1              # members close idle databases beyond this number
+//! quiet 20 80 reads       # from 20 s to 80 s clients only read; or do nothing
 //! purge 3                 # a random node purges a database every 3 s on average, with or without a fleet
 //! expect watch 3          # those watches deliver each confirmed write within 3 s; implies `readers`
 //! expect no-copy          # no member claims a database after the clients have started
@@ -17,6 +22,8 @@
 //! 40  invite 0 3 4        # nodes 3 and 4 race for one invitation of member 0; the loser gets another
 //! 40  remove h0           # deletes the key of `write` and `read`
 //! ```
+
+use std::ops::Range;
 
 use super::drill::Drill;
 use super::who;
@@ -54,10 +61,18 @@ impl Expectations {
 
 /// The directives of one script.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub(crate) struct Directives {
     pub(crate) quorum: Option<u8>,
     pub(crate) readers: bool,
     pub(crate) defaults: bool,
+    pub(crate) mix: bool,
+    pub(crate) ttl_percent: u64,
+    /// The edge replica, and whether it is read-only.
+    pub(crate) edge: Option<(NodeId, bool)>,
+    pub(crate) max_open: Option<usize>,
+    pub(crate) quiet: Range<Time>,
+    pub(crate) quiet_reads: bool,
     pub(crate) purge: Option<Time>,
     pub(crate) drill: Option<(Drill, Time)>,
     pub(crate) expect: Expectations,
@@ -85,6 +100,15 @@ impl Directives {
             ["expect", "plain", limit] => self.expect.plain = Some(time(limit)?),
             ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
             ["defaults"] => self.defaults = true,
+            ["mix"] => self.mix = true,
+            ["ttl", percent] => self.ttl_percent = percent.parse().ok()?,
+            ["edge", node, access @ ("writable" | "read-only")] => {
+                self.edge = Some((node.parse().ok()?, *access == "read-only"));
+            }
+            ["max-open", databases] => self.max_open = Some(databases.parse().ok()?),
+            ["quiet", from, to, calls @ ("reads" | "nothing")] => {
+                (self.quiet, self.quiet_reads) = (time(from)?..time(to)?, *calls == "reads");
+            }
             ["purge", interval] => self.purge = Some(time(interval).filter(|it| it.0 > 0)?),
             ["readers"] => self.readers = true,
             ["expect", "watch", limit] => {

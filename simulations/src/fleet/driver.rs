@@ -123,6 +123,9 @@ impl World {
 
     /// The databases that a member's process opens at startup.
     pub(crate) fn databases_at_start(&self, id: NodeId) -> Vec<DatabaseId> {
+        if self.is_edge(id) {
+            return Vec::new();
+        }
         let loads = self.loads(id, self.fleet_options().max_open_databases);
         let opened = loads.into_iter().filter(|(_, load)| *load == Load::Open);
         let opened = opened.map(|(database, _)| database);
@@ -131,7 +134,9 @@ impl World {
 
     /// Starts the member once its databases are open.
     pub(crate) fn begin_member(&mut self, id: NodeId) {
-        if self.fleet.is_enabled() {
+        if self.is_edge(id) {
+            self.start_edge(id);
+        } else if self.fleet.is_enabled() {
             let incarnation = self.incarnation(id);
             self.after(
                 Time::ms(2),
@@ -251,18 +256,17 @@ impl World {
             .filter_map(|id| self.peer_of(*id));
         let mut options = self.fleet.options.clone();
         options.members.extend(members);
+        if let Some(limit) = self.fleet.directives.max_open {
+            options.max_open_databases = limit;
+        }
         options.claims.quiet_time = Time::ms(spec.quiet_ms).duration();
         options.claims.dead_claim_grace = Time::ms(spec.grace_ms).duration();
         options
     }
 
     pub(crate) fn since_start(&self, id: NodeId) -> Time {
-        let started = self
-            .nodes
-            .get(id)
-            .and_then(|node| node.process())
-            .map(|process| process.started);
-        started.map_or(Time::ZERO, |started| self.now.since(started))
+        self.process(id)
+            .map_or(Time::ZERO, |process| process.uptime(self.now))
     }
 
     fn tick_member(&mut self, id: NodeId, incarnation: u64) {
@@ -476,7 +480,15 @@ impl World {
                 }
             }
             Action::Open(database, ..) => self.open_database(id, database),
-            Action::Close(handle) => self.close_database(id, *handle),
+            Action::Close(handle) => {
+                if self
+                    .member(id)
+                    .is_some_and(|it| it.machine.open_databases().1 > 0)
+                {
+                    self.count("databases_closed_idle");
+                }
+                self.close_database(id, *handle);
+            }
             Action::Destroy {
                 database, dropped, ..
             } => {

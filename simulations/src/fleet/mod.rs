@@ -5,10 +5,12 @@ mod clients;
 mod directives;
 mod drill;
 mod driver;
+mod edge;
 mod faults;
 mod invitations;
 mod links;
 pub(crate) mod listing;
+pub(crate) mod mix;
 mod monitor;
 mod observation;
 mod reads;
@@ -24,6 +26,7 @@ use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Dot, Key, RequestId};
 use hoarder_proto::controller::Options;
 use hoarder_proto::registry::registry_id;
+use hoarder_proto::replicas::Standing;
 use hoarder_proto::{Durability, Input, member};
 
 use crate::net::ConnId;
@@ -169,6 +172,8 @@ pub(crate) struct Fleet {
     /// Members that were not there from the beginning.
     pub(crate) added: BTreeSet<NodeId>,
     joins: invitations::Joins,
+    /// The state that the edge replica has saved.
+    edge: Option<Standing>,
     /// Nodes that are told to hold nothing.
     pub(crate) draining: BTreeSet<NodeId>,
     /// Another start of a node's identity that is about, and until when.

@@ -240,7 +240,7 @@ impl World {
         );
     }
 
-    /// The siblings at and below `path`, each key's winner first. Fleet clients write no values that expire.
+    /// The unexpired siblings at and below `path`, each key's winner first.
     pub(super) fn versions(
         &self,
         id: NodeId,
@@ -259,7 +259,9 @@ impl World {
         let siblings = rows
             .iter()
             .flat_map(|(key, row)| row.siblings().iter().map(move |put| (key, put)));
+        let now = self.view().wall(id, self.now);
         siblings
+            .filter(|(_, put)| !put.is_expired(now))
             .map(|(key, put)| {
                 Some(Version {
                     key: key.clone(),

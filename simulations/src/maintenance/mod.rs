@@ -16,7 +16,9 @@ use crate::time::Time;
 use crate::world::{Event, World};
 
 /// The next step of a background job.
-pub struct Callback<T>(Box<dyn FnOnce(&mut World, T)>);
+pub struct Callback<T>(Box<Step<T>>);
+
+type Step<T> = dyn FnOnce(&mut World, T);
 
 impl<T> Callback<T> {
     pub(crate) fn call(self, world: &mut World, argument: T) {

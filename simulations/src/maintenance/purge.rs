@@ -322,7 +322,7 @@ impl World {
             match action {
                 Action::Run(job) => _ = self.run_step(id, job, job.first_step()),
                 Action::Send(peer, request) => {
-                    _ = self.send_purge(id, self.node_of(&peer)?, request)
+                    _ = self.send_purge(id, self.node_of(&peer)?, request);
                 }
             }
         }

@@ -200,7 +200,10 @@ impl WatchClient {
             let options = WatchOptions::new(Prefix::parse(path).ok()?).from(WatchFrom::List);
             Some(Self {
                 node,
-                name: node.checked_rem(world.fleet.names.len())?,
+                name: match world.fleet.directives.max_open {
+                    Some(_) => 0,
+                    None => node.checked_rem(world.fleet.names.len())?,
+                },
                 path: Key::parse(path).ok()?,
                 resume: WatchResume::new(options.clone(), None, true),
                 options,

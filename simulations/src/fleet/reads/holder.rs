@@ -214,7 +214,7 @@ impl Lookup {
             reads.locating.insert(token, Arc::downgrade(&lookup.0));
         }
         world.run_member(node, |member, now| {
-            member.locate(token, name, freshness, now)
+            member.locate(token, name, freshness, now);
         });
         lookup
     }

@@ -1,0 +1,125 @@
+//! Faults that stop a process or its disk without an error. They share the [`Kind`](super::Kind) of their closest relative.
+
+use crdt::Durability;
+use hoarder_proto::wire::Frame;
+use kvdb_proto::engine::machine::Work;
+
+use super::{FAULTS, Strike};
+use crate::fleet::{FleetClient, FleetEvent};
+use crate::observe::NodeId;
+use crate::time::Time;
+use crate::world::{Event, World};
+
+/// How often a hung fsync checks whether it may return.
+const RECHECK: Time = Time::ms(100);
+
+/// The steps of a call before which a process can pause, named by their coverage marks.
+const STEPS: [&str; 8] = [
+    "paused_before_call",
+    "paused_before_message",
+    "paused_before_read",
+    "paused_before_commit",
+    "paused_before_replication",
+    "paused_before_fsync",
+    "paused_after_fsync",
+    "paused_before_acknowledgement",
+];
+
+/// The stalls of one node.
+#[derive(Debug, Default)]
+pub(crate) struct Stalls {
+    fsync_hangs_until: Time,
+    /// The step before which the process pauses next, and for how long.
+    breakpoint: Option<(&'static str, Time)>,
+}
+
+fn step_of(event: &Event) -> Option<&'static str> {
+    let is_commit = |work: &Work| {
+        matches!(
+            work,
+            Work::Write {
+                request: Some(_),
+                durability: Durability::Buffered,
+                ..
+            }
+        )
+    };
+    let step = match event {
+        Event::Fleet(FleetEvent::Input(_, _, input))
+            if matches!(**input, hoarder_proto::Input::Call { .. }) =>
+        {
+            0
+        }
+        Event::Fleet(FleetEvent::Arrive { bytes, .. })
+            if !matches!(Frame::decode(bytes.clone()), Ok(Frame::Beat(_))) =>
+        {
+            1
+        }
+        Event::Fleet(FleetEvent::Read(..)) => 2,
+        Event::Turn(_, _, works, _) if works.iter().any(is_commit) => 3,
+        Event::News(..) => 4,
+        Event::BeginSync(..) => 5,
+        Event::EndSync(..) => 6,
+        Event::Frame(..) => 7,
+        _ => return None,
+    };
+    STEPS.get(step).copied()
+}
+
+fn waits_for_fsync(event: &Event) -> bool {
+    match event {
+        Event::Turn(_, _, works, _) => works.iter().any(crate::engine::syncs),
+        _ => matches!(event, Event::EndSync(..)),
+    }
+}
+
+impl World {
+    /// Injects the fault and returns whether it had an effect, or `None` if it is not a stall.
+    pub(super) fn strike_stall(&mut self, strike: &Strike) -> Option<bool> {
+        let (now, id) = (self.now, strike.node);
+        // From a hiccup to well beyond the failure detector's timeout.
+        let length = Time::ms(50 << (strike.size % 10));
+        let stalls = &mut self.nodes.get_mut(id)?.stalls;
+        match FAULTS.get(strike.number)?.name {
+            "hung-sync" => stalls.fsync_hangs_until = now + length,
+            "pause-in-call" => stalls.breakpoint = Some((self.random.pick(&STEPS)?, length)),
+            "suspend" if self.pause(id, length) => self.process_mut(id)?.suspended = Some(now),
+            "suspend" => return Some(false),
+            _ => return None,
+        }
+        Some(true)
+    }
+
+    /// Stops a running process for a time, and returns whether there was one.
+    pub(crate) fn pause(&mut self, id: NodeId, length: Time) -> bool {
+        let running = self.nodes.get_mut(id);
+        let Some(node) = running.filter(|it| it.process().is_some() && it.frozen.is_none()) else {
+            return false;
+        };
+        node.frozen = Some(self.now + length);
+        self.after(length, Event::Thaw(id));
+        true
+    }
+
+    /// Returns the event unless the node's process or disk holds it up.
+    pub(crate) fn unless_stalled(&mut self, id: NodeId, event: Event) -> Option<Event> {
+        let breakpoint = self.nodes.get(id).and_then(|node| node.stalls.breakpoint);
+        if let Some((step, length)) = breakpoint
+            && step_of(&event) == Some(step)
+            && self.fleet.clients.iter().any(FleetClient::is_waiting)
+            && self.pause(id, length)
+        {
+            self.count(step);
+            self.nodes.get_mut(id)?.stalls.breakpoint = None;
+        }
+        match self.nodes.get_mut(id) {
+            Some(node) if node.frozen.is_some() => node.stalled.push_back(event),
+            Some(node) if self.now < node.stalls.fsync_hangs_until && waits_for_fsync(&event) => {
+                self.count("fsyncs_hung");
+                self.after(RECHECK, event);
+            }
+            _ => return Some(event),
+        }
+        None
+    }
+}
