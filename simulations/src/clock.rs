@@ -1,24 +1,23 @@
-//! A node's wall clock, with skew, steps and drift. Its monotonic clock is virtual time, which advances during a pause.
+//! A node's wall clock, with offset, steps and drift. Its monotonic clock is virtual time, and stops only in a suspend.
 
 use crdt::WallTime;
 
 use crate::time::Time;
 
-/// When the world begins, in Unix milliseconds: an ordinary day, so that skews of hours stay in range.
+/// The start of the simulation in Unix milliseconds, late enough for negative offsets.
 const BEGINNING_MS: i128 = 1_767_225_600_000;
 
 /// One node's wall clock.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeClock {
     offset_us: i64,
-    /// Parts in a million too fast.
     drift_ppm: i64,
-    /// Since when that drift has been at work.
+    /// When the offset was last updated.
     since: Time,
 }
 
 impl NodeClock {
-    /// A clock that is so many milliseconds ahead and so many parts in a million too fast.
+    /// A clock with an offset in milliseconds and a drift in parts per million.
     #[must_use]
     pub fn new(ahead_ms: i64, drift_ppm: i64) -> Self {
         Self {
@@ -64,7 +63,6 @@ mod tests {
         let start = NodeClock::new(0, 0).read(Time::ZERO).0;
         let mut clock = NodeClock::new(3_600_000, 1_000);
         assert_eq!(clock.read(Time::ZERO).0 - start, 3_600_000);
-        // A thousand parts in a million: a second in a thousand.
         assert_eq!(
             clock.read(Time::secs(1_000)).0 - start,
             3_600_000 + 1_001_000

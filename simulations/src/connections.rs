@@ -11,9 +11,9 @@ use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 use crate::world::{Event, GossipMessage, World};
 
-/// How long gossipsub remembers a message.
+/// The lifetime of gossipsub's duplicate cache.
 const REMEMBERED: Time = Time::secs(120);
-/// To so many peers a message is passed on.
+/// The number of peers to which a message is forwarded.
 const MESH: usize = 6;
 
 impl World {
@@ -178,7 +178,7 @@ impl World {
         self.after(first, Event::Ping(id));
     }
 
-    /// Both ends ask whether the other is there; whoever has had no answer for too long closes.
+    /// Both ends ping, and each closes the connection after a timeout.
     pub(crate) fn ping(&mut self, id: ConnId) {
         let now = self.now;
         let Some(conn) = self.net.conns.get(&id) else {
@@ -220,7 +220,7 @@ impl World {
         }
     }
 
-    /// One end closes: it is gone there at once, and at the other when that hears of it.
+    /// Closes one end at once, and notifies the other.
     pub(crate) fn close_side(&mut self, id: ConnId, side: Side) {
         let Some(conn) = self.net.conns.get(&id).filter(|conn| *conn.up.get(side)) else {
             return;
@@ -230,7 +230,7 @@ impl World {
         self.conn_down(id, side);
     }
 
-    /// The other end learns by a packet, if that gets through.
+    /// The notification is lost if the path is cut.
     fn tell_down(&mut self, id: ConnId, side: Side, from: NodeId, to: NodeId) {
         let now = self.now;
         if let Some(path) = self.net.path(from, to).filter(|path| !path.cut) {
@@ -265,12 +265,12 @@ impl World {
         }
     }
 
-    /// All connections with a node.
+    /// Closes all connections to a node.
     pub(crate) fn disconnect(&mut self, from: NodeId, to: NodeId) {
         let conns: Vec<(ConnId, Side)> = self.net.conns_of(from, to).collect();
         for (conn, side) in conns {
             self.tell_down(conn, side.other(), from, to);
-            // The machine hears of it after what it is doing now.
+            // Delivered after the machine's current input.
             self.at(self.now, Event::ConnDown(conn, side));
         }
     }
@@ -293,7 +293,7 @@ impl World {
         self.at(self.now, Event::ConnDown(id, side));
     }
 
-    /// The process of a node ends: its ends of all connections are gone, and the others hear of it or not.
+    /// Closes the connections of a process that has ended, with or without notifying the peers.
     pub(crate) fn cut_connections(&mut self, id: NodeId, tell: bool) {
         let others: Vec<NodeId> = self.net.connected(id).collect();
         for other in others {
@@ -499,7 +499,7 @@ impl World {
         }
     }
 
-    /// Ends a stream at one end, and tells the machine there.
+    /// Ends one side of a stream and notifies its machine.
     pub(crate) fn stream_ended(
         &mut self,
         id: NodeId,

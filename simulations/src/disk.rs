@@ -14,10 +14,10 @@ use crdt::{
 use hoarder_proto::StoreId;
 use thiserror::Error;
 
-/// What the disk answers when it does not do what it should.
+/// An injected or real error of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DiskError {
-    /// Not a fault of the disk.
+    /// An error of the underlying store, not an injected one.
     #[error(transparent)]
     Memory(#[from] MemoryStoreError),
     /// A read failed.
@@ -40,17 +40,17 @@ pub enum DiskError {
 /// What goes wrong next.
 #[derive(Debug, Clone, Default)]
 pub struct DiskFaults {
-    /// So many reads are still good before those that fail.
+    /// The number of reads that succeed before `failing_reads` applies.
     pub good_reads: Cell<u32>,
     /// So many reads fail.
     pub failing_reads: Cell<u32>,
-    /// So many syncs fail, commits that sync included.
+    /// The number of fsyncs that fail, including those of commits.
     pub failing_syncs: u32,
-    /// Syncs say that they succeeded, and do nothing.
+    /// Fsyncs report success and do nothing.
     pub lying: bool,
     /// Nothing can be written.
     pub full: bool,
-    /// The next commit is written, not synced and not answered: the process ends in it.
+    /// The process ends during the next commit, which is written but not synced.
     pub end_in_commit: bool,
     damaged_rows: BTreeSet<(DatabaseId, Key)>,
     damaged_blocks: BTreeSet<(DatabaseId, Dot)>,
@@ -63,9 +63,9 @@ pub type Batch = Rc<[WriteSet]>;
 #[derive(Debug, Clone)]
 struct Deleted {
     database: DatabaseId,
-    /// When there were so many batches.
+    /// The number of batches before the deletion.
     at: usize,
-    /// What those before had of it.
+    /// Its write sets in those batches.
     had: Vec<(usize, Batch)>,
 }
 
@@ -76,13 +76,13 @@ pub struct SimDisk {
     databases: BTreeSet<DatabaseId>,
     /// Every batch of this disk since it was empty.
     history: Vec<Batch>,
-    /// So many of them survive a power failure.
+    /// The number of batches that survive a power loss.
     synced: usize,
-    /// So many the disk has said to have synced.
+    /// The number of batches reported as synced, which is higher if the disk lies.
     said: usize,
     /// Databases that were deleted, in order.
     deleted: Vec<Deleted>,
-    /// The file that names the store and counts its openings, each with the number of batches when it was written.
+    /// Each version of the store's id and opening count, after the number of batches before it.
     states: Vec<(usize, StoreId, u64)>,
     /// What goes wrong.
     pub faults: DiskFaults,
@@ -125,7 +125,7 @@ impl SimDisk {
         self.live = self.replayed();
     }
 
-    /// The store's name and the number of its openings, if it has one.
+    /// The store's id and opening count.
     #[must_use]
     pub fn state(&self) -> Option<(StoreId, u64)> {
         self.states
@@ -138,8 +138,7 @@ impl SimDisk {
         self.states.push((self.history.len(), store, opening));
     }
 
-    /// An image of an earlier opening is put back, some time before the last one; nothing happens when there is none.
-    /// Returns how many batches are lost.
+    /// Restores an image from before the last opening, if there is one. Returns the number of lost batches.
     pub fn restore_opening(&mut self, which: u64) -> usize {
         let last = self
             .states
@@ -175,13 +174,13 @@ impl SimDisk {
         &self.history
     }
 
-    /// So many batches survive a power failure.
+    /// The number of batches that survive a power loss.
     #[must_use]
     pub fn synced(&self) -> usize {
         self.synced
     }
 
-    /// So many batches the disk has said to have synced, which a lying one has not.
+    /// The number of batches reported as synced, which is higher if the disk lies.
     #[must_use]
     pub fn said_synced(&self) -> usize {
         self.said
@@ -199,13 +198,13 @@ impl SimDisk {
             .collect()
     }
 
-    /// What the process sees, without the faults of reading.
+    /// The contents, without injected read errors.
     #[must_use]
     pub fn contents(&self) -> &MemoryStore {
         &self.live
     }
 
-    /// Begins a sync beside the commits: the mark up to which it will have synced.
+    /// Begins a background fsync, and returns the number of batches that it covers.
     #[must_use]
     pub fn begin_sync(&self) -> usize {
         self.history.len()
@@ -227,14 +226,14 @@ impl SimDisk {
         Ok(())
     }
 
-    /// The power fails: of what was not synced the first batches are kept, so many in a thousand.
+    /// Loses power. The oldest unsynced batches survive, up to this many per thousand.
     pub fn lose_power(&mut self, kept_thousandths: u64) -> usize {
         let unsynced = self.history.len() - self.synced.min(self.history.len());
         let kept = usize::try_from(unsynced as u64 * kept_thousandths / 1_000).unwrap_or(0);
         self.cut(self.synced + kept)
     }
 
-    /// Back to the image of so many batches: a power failure, or an old copy. Returns how many are lost.
+    /// Keeps only the first batches, and returns the number of lost ones.
     pub fn cut(&mut self, batches: usize) -> usize {
         let lost = self.history.len().saturating_sub(batches);
         self.history.truncate(batches);
@@ -246,7 +245,7 @@ impl SimDisk {
         lost
     }
 
-    /// Everything that was written is on disk, as in a copy of the files.
+    /// Makes all writes durable.
     pub fn settle(&mut self) {
         self.synced = self.history.len();
         self.said = self.synced;
@@ -257,17 +256,17 @@ impl SimDisk {
         *self = Self::default();
     }
 
-    /// Damages a record of a row; rewriting it mends it.
+    /// Corrupts a row until it is rewritten.
     pub fn damage_row(&mut self, database: DatabaseId, key: Key) {
         self.faults.damaged_rows.insert((database, key));
     }
 
-    /// Damages a record of a block.
+    /// Corrupts a block.
     pub fn damage_block(&mut self, database: DatabaseId, dot: Dot) {
         self.faults.damaged_blocks.insert((database, dot));
     }
 
-    /// Whether any record is damaged.
+    /// Whether any record is corrupt.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         !self.faults.damaged_rows.is_empty() || !self.faults.damaged_blocks.is_empty()
@@ -285,7 +284,7 @@ impl SimDisk {
         store
     }
 
-    /// What it holds now, standing still: for a snapshot.
+    /// A copy of the contents, for a snapshot.
     pub(crate) fn copy(&self) -> MemoryStore {
         self.live.clone()
     }
@@ -365,7 +364,7 @@ impl SimView<'_> {
         }
     }
 
-    /// The items, or the failure of the read that they begin with.
+    /// The items, or an injected error of the first read.
     fn read_first<T>(
         &self,
         items: impl Iterator<Item = Result<T, MemoryStoreError>>,

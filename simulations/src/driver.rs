@@ -21,7 +21,7 @@ impl World {
         }
     }
 
-    /// Hands an input to the node's machine and does what comes out.
+    /// Passes an input to the replication machine and executes the outputs.
     pub(crate) fn input(&mut self, id: NodeId, input: Input<Reservation>) {
         let now = self.now;
         let told = input.tells_durable();
@@ -40,7 +40,7 @@ impl World {
         }
     }
 
-    /// Lets the machine's timer wake it.
+    /// Sets the timer for the machine's next deadline.
     pub(crate) fn arm(&mut self, id: NodeId) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(id) else {
@@ -68,7 +68,7 @@ impl World {
         let Some(process) = self.process_mut(id) else {
             return;
         };
-        // One that was armed for later has been overtaken, unless the process was stopped meanwhile.
+        // Ignores a timer that an earlier one has replaced.
         if process.wake_at.is_some_and(|armed| armed <= now) {
             process.wake_at = None;
             self.input(id, Input::Tick);
@@ -95,7 +95,7 @@ impl World {
                     self.count("dials_failed");
                 }
             }
-            // Gossip comes as it was sent, and the machine leaves out what is too much.
+            // Simulated gossip has no backpressure; the machine drops the excess.
             Output::DialDone(..) | Output::Repaired(..) | Output::PauseGossip(..) => {}
             Output::Disconnect(peer) => {
                 if let Some(other) = self.node_of(&peer) {
@@ -203,7 +203,7 @@ impl World {
         }
     }
 
-    /// Somebody tells the process to dial an address, now and whenever it is lost.
+    /// Adds an address that the process dials now and after each disconnect.
     pub(crate) fn dial_also(&mut self, id: NodeId, address: Multiaddr) {
         let now = self.now;
         let Some(process) = self.process_mut(id) else {
@@ -217,7 +217,7 @@ impl World {
         self.arm(id);
     }
 
-    /// Views of snapshots: what is seen is of now, the answer comes a little later.
+    /// Reads a snapshot view now, and delivers the result after a delay.
     fn snapshot_view(&mut self, id: NodeId, output: &Output<Reservation>) {
         let chunk_bytes = self.scenario.history.chunk_bytes;
         let Some(process) = self.process_mut(id) else {
@@ -260,7 +260,6 @@ impl World {
         self.after(delay, Event::Input(id, incarnation, Box::new(answer)));
     }
 
-    /// The node of a peer id.
     pub(crate) fn node_of(&self, peer: &PeerId) -> Option<NodeId> {
         self.by_peer.get(peer).copied()
     }

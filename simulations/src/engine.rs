@@ -16,9 +16,9 @@ use crate::observe::{End, NodeId, Observation};
 use crate::time::Time;
 use crate::world::{Event, ReadJob, World};
 
-/// A buffered commit, in microseconds: at least, and on average beyond that.
+/// The duration of a buffered commit in microseconds: the minimum, and the mean of the rest.
 const COMMIT: (u64, u64) = (20, 40);
-/// A commit that syncs, or a sync, beyond that on average.
+/// The mean duration of an fsync in microseconds.
 const SYNC: u64 = 1_500;
 
 /// Whether a turn with this work waits for an fsync.
@@ -68,7 +68,7 @@ impl World {
         self.arm(id);
     }
 
-    /// Whoever looks after the node starts it again, if it is that process still or none.
+    /// Restarts the node, unless that has happened since this incarnation.
     pub(crate) fn restart(&mut self, id: NodeId, incarnation: u64) {
         if self.incarnation(id) == incarnation {
             self.end_process(id, End::Process);
@@ -218,7 +218,7 @@ impl World {
         self.begin_turn(id);
     }
 
-    /// News to be looked at, a store to be opened anew.
+    /// Schedules the delivery of engine events, and a restart if the store is poisoned.
     fn after_engine(&mut self, id: NodeId) {
         let incarnation = self.incarnation(id);
         let Some(process) = self.process_mut(id) else {
@@ -288,7 +288,6 @@ impl World {
                 Sender::Fleet(crate::fleet::FleetWork::Opened(_)) | Sender::Nobody,
                 Reply::Done(Err(_)),
             ) => {
-                // A database that cannot be opened: started anew a little later.
                 let incarnation = self.incarnation(id);
                 self.count("opens_failed");
                 self.after(Time::ms(1_000), Event::Restart(id, incarnation));
@@ -325,7 +324,7 @@ impl World {
         }
     }
 
-    /// Lets in what waits for room, turns away what has waited too long.
+    /// Admits waiting work to the inbox, and rejects work that has timed out.
     pub(crate) fn lobby(&mut self, id: NodeId, incarnation: u64) {
         if !self.lives(id, incarnation) {
             return;
@@ -364,7 +363,7 @@ impl World {
         self.begin_turn(id);
     }
 
-    /// What was committed before is synced at once, beside later commits.
+    /// Schedules a background fsync of all commits so far.
     pub(crate) fn sync_soon(&mut self, id: NodeId) {
         let Some(process) = self.process_mut(id) else {
             return;
@@ -447,7 +446,7 @@ impl World {
         self.after_engine(id);
     }
 
-    /// Tells the checkers if the disk has said to have synced more than before.
+    /// Reports to the checkers that the disk has acknowledged more batches as synced.
     fn say_synced(&mut self, id: NodeId, before: usize) {
         let Some(disk) = self.nodes.get(id).map(crate::node::Node::disk) else {
             return;
@@ -491,7 +490,7 @@ impl World {
         self.after(delay, Event::HaveRead(id, incarnation, job.session, chunk));
     }
 
-    /// Ends the process, and brings it back later, unless it is gone for ever.
+    /// Ends the process and restarts it later, unless the node is gone.
     pub(crate) fn crash(&mut self, id: NodeId, how: End) {
         self.end_process(id, how);
         if how != End::Gone {
@@ -500,7 +499,7 @@ impl World {
         }
     }
 
-    /// Ends the process. What becomes of its disk depends on how.
+    /// Ends the process, and discards what `how` loses of its disk.
     pub(crate) fn end_process(&mut self, id: NodeId, how: End) {
         let kept = self.random.between(0, 1_000);
         let image = self.random.next();
@@ -543,7 +542,7 @@ impl World {
         });
     }
 
-    /// Whether the disk of a node has the database, so that a view can be had.
+    /// Whether the node's disk has the database, open or closed.
     pub(crate) fn has(&self, id: NodeId, database: &crdt::DatabaseId) -> bool {
         self.nodes
             .get(id)

@@ -13,7 +13,7 @@ mod stalls;
 pub use kinds::{FAULTS, Kind, number_of};
 pub(crate) use stalls::Stalls;
 
-/// One fault: what, when, whom.
+/// One planned fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Strike {
     /// When, in microseconds of virtual time.
@@ -22,9 +22,9 @@ pub struct Strike {
     pub number: usize,
     /// The node that it strikes.
     pub node: NodeId,
-    /// Another one, if it is about two.
+    /// The second node of a fault between two.
     pub other: NodeId,
-    /// How hard, at random; each kind makes of it what it needs.
+    /// A random parameter that each kind interprets in its own way.
     pub size: u64,
     /// How long, in microseconds.
     pub lasts_us: u64,
@@ -35,7 +35,7 @@ pub struct Strike {
 pub struct Plan {
     /// The faults.
     pub strikes: Vec<Strike>,
-    /// Which of them follow from others of a running world.
+    /// The indexes of faults that other faults have scheduled.
     #[serde(skip)]
     pub(crate) parts: Vec<usize>,
 }
@@ -51,7 +51,7 @@ impl Plan {
     }
 }
 
-/// Draws the plan of a world and enters it into its heap.
+/// Draws and schedules a world's faults.
 pub(crate) fn plan(world: &mut World, random: &mut Random) {
     let faults = world.scenario.faults.clone();
     let mut kinds: Vec<usize> = (0..FAULTS.len())
@@ -67,7 +67,7 @@ pub(crate) fn plan(world: &mut World, random: &mut Random) {
         .collect();
     let mut gap = faults.gap_ms;
     if faults.swarm {
-        // A few kinds that strike often find what all kinds that strike seldom do not.
+        // A few frequent kinds find bugs that many rare ones miss.
         let keep = random.between(1, 6);
         while kinds.len() as u64 > keep {
             kinds.remove(random.index(kinds.len()));
@@ -110,7 +110,7 @@ impl World {
         for (index, strike) in plan.strikes.iter().enumerate() {
             self.at(Time(strike.at_us), Event::Fault(first + index));
         }
-        // What was planned before finds an entry that does nothing.
+        // Their events stay scheduled, but do nothing.
         for strike in &mut self.faults.strikes {
             strike.number = usize::MAX;
         }
@@ -163,7 +163,7 @@ pub(crate) fn strike(world: &mut World, index: usize) {
     }
 }
 
-/// A fault that lasts is over.
+/// Ends a lasting fault.
 pub(crate) fn mend(world: &mut World, index: usize) {
     let Some(strike) = world.faults.strikes.get(index).cloned() else {
         return;
@@ -174,7 +174,7 @@ pub(crate) fn mend(world: &mut World, index: usize) {
 }
 
 impl World {
-    /// Everything is mended, every node that has not left for ever runs, and the clients have stopped.
+    /// Ends all faults, starts every node that is not gone, and stops the clients.
     pub fn heal(&mut self) {
         self.healed = true;
         self.stop_clients();
@@ -195,7 +195,7 @@ impl World {
         self.observe(&Observation::Healed);
     }
 
-    /// Those who left may have been all that held the others together: each that stayed is told of the next.
+    /// Connects the remaining nodes in a ring, since the lost ones may have been their only link.
     fn bridge_gaps(&mut self) {
         let here: Vec<NodeId> = self
             .nodes
@@ -251,7 +251,7 @@ impl World {
             self.at(now, Event::Thaw(id));
         }
         if damaged {
-            // Whoever looks after the node replaces a damaged disk.
+            // The operator replaces a corrupt disk.
             self.end_process(id, End::Disk);
             self.count("damaged_disks_replaced");
             self.at(now, Event::Boot(id));
@@ -269,7 +269,7 @@ impl World {
         }
     }
 
-    /// A path without faults again; what was held in it goes on.
+    /// Ends a path's faults and delivers its held traffic.
     pub(crate) fn restore_path(&mut self, from: NodeId, to: NodeId) {
         let fresh = self.scenario.path();
         let Some(path) = self.net.path(from, to) else {
@@ -279,7 +279,7 @@ impl World {
         self.release(from, to, held.into());
     }
 
-    /// Nothing passes from one to the other, or it does again.
+    /// Cuts or reconnects one direction.
     pub(crate) fn cut_path(&mut self, from: NodeId, to: NodeId, cut: bool) {
         let Some(path) = self.net.path(from, to) else {
             return;
@@ -296,7 +296,7 @@ impl World {
         let Some(path) = self.net.path(from, to) else {
             return;
         };
-        // In order: the streams' bytes were all in one sender's buffers.
+        // Streams keep their order.
         let first = now + path.delay(&mut self.random);
         for (place, event) in held.into_iter().enumerate() {
             let at = self.in_order(&event, first + Time(place as u64));

@@ -10,19 +10,19 @@ use crate::observe::NodeId;
 use crate::random::Random;
 use crate::world::World;
 
-/// What a misbehaving node does with its words.
+/// How a node tampers with its messages.
 #[derive(Debug, Clone)]
 pub(crate) struct Hostility {
     random: Random,
-    /// Frames changed, in a thousand.
+    /// Tampered frames per thousand.
     permille: u64,
-    /// Frames sent before, to be sent again.
+    /// Earlier frames, for replays.
     replays: Vec<Bytes>,
-    /// Databases that it has spoken of.
+    /// The databases in its earlier frames.
     others: BTreeSet<DatabaseId>,
 }
 
-/// So many frames are kept for replays.
+/// The number of frames retained for replays.
 const KEPT: usize = 32;
 
 impl Hostility {
@@ -37,7 +37,7 @@ impl Hostility {
         }
     }
 
-    /// What goes out instead of a frame.
+    /// The frames to send in place of this one.
     pub(crate) fn frames(&mut self, frame: Frame) -> Vec<Bytes> {
         let honest = frame.encode();
         if let Frame::Have { database, .. } | Frame::Blocks { database, .. } = &frame {
@@ -63,7 +63,7 @@ impl Hostility {
         }
     }
 
-    /// What goes out instead of a gossip message.
+    /// The gossip message to send in place of this one.
     pub(crate) fn message(&mut self, data: &Bytes) -> Bytes {
         if self.random.below(1_000) >= self.permille {
             return data.clone();
@@ -82,7 +82,7 @@ impl Hostility {
             .collect()
     }
 
-    /// A frame of the right form that is not true.
+    /// A well-formed frame with false contents.
     fn lie(&mut self, frame: Frame) -> Frame {
         let random = &mut self.random;
         match frame {
@@ -131,7 +131,7 @@ impl Hostility {
                     durable,
                 }
             }
-            // Of another database, by the name of this one.
+            // Blocks under the wrong database id.
             Frame::Blocks { database, blocks } if random.below(2) == 0 => {
                 let others: Vec<DatabaseId> = self
                     .others
@@ -170,7 +170,7 @@ fn flipped(bytes: &Bytes, random: &mut Random) -> Bytes {
 }
 
 impl World {
-    /// A node begins to misbehave, or is replaced by one that does not.
+    /// Makes a node hostile, or replaces it with an honest one.
     pub(crate) fn set_hostile(&mut self, id: NodeId, seed: Option<u64>) -> bool {
         let incarnation = self.incarnation(id);
         let Some(node) = self.nodes.get_mut(id) else {

@@ -19,16 +19,14 @@ pub type ConnId = usize;
 /// A sync stream.
 pub type StreamId = u64;
 
-/// Bytes that may be on their way in one stream before the reader has taken some: yamux' first window.
+/// The initial flow control window of yamux.
 pub const STREAM_WINDOW_BYTES: u64 = 256 << 10;
-/// Between two pings of a connection.
 pub const PING_INTERVAL: Time = Time::secs(15);
-/// A ping without an answer for this long closes the connection.
+/// The connection closes if a ping gets no response for this long.
 pub const PING_TIMEOUT: Time = Time::secs(20);
-/// A dial that meets silence.
 pub const DIAL_TIMEOUT: Time = Time::secs(10);
 
-/// One of the two ends of a connection or stream; the first is the one that began it.
+/// One end of a connection or stream; the first is the initiator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     /// Who dialled, or opened.
@@ -73,26 +71,26 @@ impl<T> Both<T> {
 /// One direction between two nodes.
 #[derive(Debug)]
 pub struct Path {
-    /// One-way time in microseconds at least, and on average beyond that.
+    /// One-way latency in microseconds: the minimum, and the mean of the rest.
     pub latency: (u64, u64),
     /// Bytes a second.
     pub bandwidth: u64,
-    /// Packets lost, in a million: in a stream a delay of a retransmission, else a loss.
+    /// Lost packets per million. Streams wait for a retransmission; gossip is dropped.
     pub loss: u32,
-    /// Gossip messages that come twice, in a million, the second one past the memory of the receiver's gossipsub.
+    /// Gossip messages per million that arrive again after the duplicate cache has expired.
     pub duplicate: u32,
-    /// Frames in which a bit flips, in a million.
+    /// Frames per million with a flipped bit.
     pub corrupt: u32,
-    /// Frames in whose middle the connection is reset, in a million.
+    /// Frames per million that a connection reset interrupts.
     pub reset: u32,
     /// Nothing passes.
     pub cut: bool,
-    /// No new connection comes about.
+    /// New connections fail.
     pub no_dial: bool,
-    /// No gossip passes: a mesh that has forgotten this peer.
+    /// Gossip is dropped, as if the mesh had pruned the peer.
     pub silent: bool,
     free_at: Time,
-    /// What waits in the senders' buffers while nothing passes.
+    /// Traffic in the send buffers while the path is cut.
     pub(crate) held: VecDeque<Event>,
 }
 
@@ -127,14 +125,14 @@ impl Path {
     pub(crate) fn delay(&mut self, random: &mut Random) -> Time {
         let mut delay = self.latency.0 + random.exponential(self.latency.1);
         while self.loss > 0 && delay < 5_000_000 && random.millionths(self.loss) {
-            // Sent again after a time-out.
+            // A retransmission timeout.
             delay += 200_000;
         }
         Time(delay)
     }
 }
 
-/// A connection, which each end sees in its own way.
+/// A connection. Its two ends can disagree about its state.
 #[derive(Debug)]
 pub(crate) struct Conn {
     pub(crate) nodes: Both<NodeId>,
@@ -144,7 +142,7 @@ pub(crate) struct Conn {
     pub(crate) up: Both<bool>,
     /// The processes at its ends.
     pub(crate) incarnations: Both<u64>,
-    /// Since when each end has had no answer.
+    /// Since when each end has had no response to its pings.
     pub(crate) silent_since: Both<Option<Time>>,
 }
 
@@ -167,10 +165,10 @@ pub(crate) struct Flow {
     pub(crate) last_arrival: Time,
     /// What has arrived and was not read.
     pub(crate) unread: VecDeque<Item>,
-    /// The writer's end was let go: once the queue is empty, so is the stream.
+    /// The writer was dropped, so the stream ends after the queue.
     pub(crate) closing: bool,
     pub(crate) ended: bool,
-    /// Since when the writer could write nothing.
+    /// Since when the window has been full.
     pub(crate) stuck_since: Option<Time>,
 }
 
@@ -180,13 +178,13 @@ pub(crate) struct Stream {
     pub(crate) conn: ConnId,
     pub(crate) nodes: Both<NodeId>,
     pub(crate) incarnations: Both<u64>,
-    /// Under which number each end's machine knows it.
+    /// The stream's number in each end's machine.
     pub(crate) epochs: Both<Option<u64>>,
     /// The opener waits for it.
     pub(crate) opening: bool,
     /// What each side sends.
     pub(crate) flows: Both<Flow>,
-    /// Room that each side's received blocks take.
+    /// The memory that each side's received blocks occupy.
     pub(crate) room: Both<Rc<Cell<u64>>>,
 }
 
@@ -234,7 +232,7 @@ impl Net {
         self.next
     }
 
-    /// The connections of a pair that one of them takes to be up.
+    /// The connections of a pair that the first node considers open.
     pub(crate) fn conns_of(
         &self,
         node: NodeId,
@@ -253,7 +251,7 @@ impl Net {
         })
     }
 
-    /// Whom a node takes to be connected.
+    /// The peers that a node considers connected.
     pub(crate) fn connected(&self, node: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         (0..self.nodes)
             .filter(move |other| *other != node && self.conns_of(node, *other).next().is_some())
@@ -278,7 +276,7 @@ impl Net {
     }
 }
 
-/// A hash by which gossipsub knows messages.
+/// The id for the duplicate cache.
 pub(crate) fn message_id(data: &Bytes) -> u64 {
     let mut hash = crate::trace::TraceHash::default();
     hash.bytes(data);

@@ -1,4 +1,4 @@
-//! A node: one process of the real engine and the real replication machine, its disk, its clock.
+//! A simulated node: its process, disk and clock.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -37,7 +37,7 @@ pub use crate::compat::Room;
 pub struct Reservation {
     used: Rc<Cell<u64>>,
     bytes: u64,
-    /// The stream that may read on once it is free.
+    /// The stream whose reader resumes after the release.
     pub stream: StreamId,
 }
 
@@ -60,12 +60,12 @@ impl Drop for Reservation {
     }
 }
 
-/// Who waits for the engine's answer.
+/// The receiver of the engine's reply.
 #[derive(Debug)]
 pub enum Sender {
     /// A client's attempt.
     Client(ClientId, u64),
-    /// One of a crowd: who, what, and the batch.
+    /// A write of an overload fault.
     Crowd(ClientId, DatabaseId, crdt::RequestId, Vec<crdt::LocalOp>),
     /// A session.
     Session {
@@ -104,7 +104,7 @@ pub struct Process {
     /// Replication.
     pub machine: NetMachine<Reservation>,
     pub(crate) queue: WorkQueue<(usize, Sender)>,
-    /// Writes and deliveries that wait for room in the inbox, with their deadlines.
+    /// Work that waits for inbox capacity, with its deadline.
     pub(crate) lobby: VecDeque<(Time, Work, usize, Sender)>,
     pub(crate) inbox_used: usize,
     pub(crate) events: EventBuffer,
@@ -116,7 +116,7 @@ pub struct Process {
     pub(crate) resumed: Option<Time>,
     pub(crate) busy: bool,
     pub(crate) sync_due: bool,
-    /// When the sync that is under way began, and after how many commits.
+    /// The start of the running fsync, and the number of commits before it.
     pub(crate) sync_began: Option<(Time, u64)>,
     pub(crate) sync_schedule: SyncSchedule,
     pub(crate) events_due: bool,
@@ -125,14 +125,14 @@ pub struct Process {
     pub(crate) topics: BTreeSet<String>,
     /// What the connected peers said they are subscribed to.
     pub(crate) subscribed: BTreeMap<NodeId, BTreeSet<String>>,
-    /// Gossip messages seen lately, by their hash.
+    /// The duplicate cache of gossip, by message hash.
     pub(crate) seen: BTreeMap<u64, Time>,
     pub(crate) poisoned: bool,
-    /// Views of snapshots on their way.
+    /// The store views of outgoing snapshots.
     pub(crate) views: BTreeMap<SnapshotId, PlainView<MemoryStore>>,
-    /// How old which revision is.
+    /// The age of each database's revisions.
     pub(crate) ages: BTreeMap<DatabaseId, Ages>,
-    /// What watchers are to look at, of each database that is watched.
+    /// The recent changes of each watched database.
     pub(crate) recent: BTreeMap<DatabaseId, Recent>,
     pub(crate) random: Random,
     pub(crate) tasks: BTreeMap<u64, Callback<()>>,
@@ -161,11 +161,11 @@ pub struct Node {
     /// Its identity.
     pub peer: PeerId,
     pub(crate) address: Multiaddr,
-    /// In whose name it writes: its own, or that of the node whose data directory was copied.
+    /// The key that it writes with: its own, or that of the node whose data directory was copied.
     pub(crate) author: FakeSigner,
     /// Signs its announcements.
     pub(crate) signer: FakeSigner,
-    /// What it does with its words, if it misbehaves.
+    /// Tampers with its outgoing messages.
     pub(crate) hostile: Option<crate::hostile::Hostility>,
     /// Its wall clock.
     pub clock: NodeClock,
@@ -173,9 +173,9 @@ pub struct Node {
     pub databases: BTreeSet<DatabaseId>,
     pub(crate) bootstrap: Vec<Multiaddr>,
     pub(crate) interval: Time,
-    /// It has left for ever.
+    /// It has left permanently.
     pub gone: bool,
-    /// Counts its processes: what was meant for an earlier one does not reach a later one.
+    /// Distinguishes its processes, so that an event for one never reaches the next.
     pub(crate) incarnation: u64,
     life: Life,
     /// Until when the process is stopped.
@@ -183,15 +183,15 @@ pub struct Node {
     /// What has come meanwhile.
     pub(crate) stalled: VecDeque<Event>,
     pub(crate) stalls: Stalls,
-    /// Nothing that crosses the network before this is read.
+    /// It reads nothing from the network until then.
     pub(crate) reads_blocked_until: Time,
     /// How many times slower than usual its disk syncs.
     pub(crate) sync_factor: u64,
     /// The version of the sync protocol that it speaks.
     pub(crate) wire_version: u64,
-    /// How the process is to end right after its next commit, before anybody hears of it.
+    /// A crash between the next commit and its effects.
     pub(crate) end_after_turn: Option<End>,
-    /// How it is to end in the middle of its next commit.
+    /// A crash during the next commit.
     pub(crate) end_in_commit: Option<End>,
 }
 
@@ -262,7 +262,7 @@ impl Node {
         }
     }
 
-    /// The disk, to break it.
+    /// The disk, for fault injection.
     pub fn disk_mut(&mut self) -> &mut SimDisk {
         match &mut self.life {
             Life::Up(process) => process.engine.store_mut(),
@@ -270,7 +270,7 @@ impl Node {
         }
     }
 
-    /// Starts the process; what its databases are is on its disk.
+    /// Starts a process on the node's disk.
     pub(crate) fn start(&mut self, now: Time, join_rows: usize, random: &mut Random) {
         let Life::Down(disk) = &mut self.life else {
             return;
@@ -280,7 +280,7 @@ impl Node {
             disk.create(*database);
         }
         if !disk.faults.lying {
-            // Opening a store writes what its log has into files, synced.
+            // Opening a store flushes and syncs its log.
             disk.settle();
         }
         self.incarnation += 1;

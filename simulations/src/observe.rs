@@ -21,13 +21,13 @@ pub type ClientId = usize;
 /// How a process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// The process alone: what was written stays.
+    /// The process only: all writes survive.
     Process,
-    /// The machine: only what was synced stays for sure.
+    /// A power loss: only synced writes are sure to survive.
     Power,
     /// The disk: nothing stays.
     Disk,
-    /// An older image of the disk was put back.
+    /// The disk is rolled back to an older image.
     Restored,
     /// It will not come back.
     Gone,
@@ -36,7 +36,7 @@ pub enum End {
 /// What a watcher sees.
 #[derive(Debug)]
 pub enum Watched<'a> {
-    /// It listed, and goes on from this revision.
+    /// It listed, and continues from this revision.
     Listed {
         /// Keys and winners.
         map: &'a BTreeMap<Key, Dot>,
@@ -45,17 +45,17 @@ pub enum Watched<'a> {
         /// The node's time then.
         wall: WallTime,
     },
-    /// It goes on from its token.
+    /// It resumes from its token.
     Resumed(WatchToken),
     /// Its token is refused.
     TooOld(WatchToken),
-    /// Something is ready to be told, read just now, at this time by the node's clock.
+    /// An event was read at this time by the node's clock.
     Ready(&'a WatchEvent, WallTime),
     /// It is told that.
     Event(&'a WatchEvent),
-    /// There is nothing more to tell it now.
+    /// No event is pending.
     CaughtUp {
-        /// What all it was told comes to.
+        /// The result of applying all its events.
         map: &'a BTreeMap<Key, Dot>,
     },
 }
@@ -82,7 +82,7 @@ pub enum Observation<'a> {
         node: NodeId,
         /// How.
         how: End,
-        /// Batches of its disk that are lost by it.
+        /// The number of batches that its disk lost.
         lost: usize,
     },
     /// A batch was committed.
@@ -94,18 +94,18 @@ pub enum Observation<'a> {
         /// Whether the commit synced.
         durability: Durability,
     },
-    /// A node has put the rows joined with a snapshot in the place of its own, and the turn is over.
+    /// A node has finished joining a snapshot and switched to the new rows.
     Switched {
         /// The node.
         node: NodeId,
         /// The database.
         database: DatabaseId,
     },
-    /// The node's disk says that it has synced.
+    /// The node's disk reports an fsync.
     Synced {
         /// The node.
         node: NodeId,
-        /// So many of its batches, from the first on.
+        /// The number of batches that it covers.
         batches: usize,
         /// Whether the disk lied.
         lied: bool,
@@ -142,7 +142,7 @@ pub enum Observation<'a> {
         /// The answer.
         answer: &'a Result<Written, WriteError>,
     },
-    /// A block went out to everybody.
+    /// A gossip message was published.
     Published {
         /// The node.
         node: NodeId,
@@ -191,7 +191,7 @@ pub enum Observation<'a> {
         /// What became of them.
         delivery: &'a Delivery,
     },
-    /// A node says that it and another disagree.
+    /// A node reports divergence from a peer.
     Disagreement {
         /// The node.
         node: NodeId,
@@ -202,11 +202,11 @@ pub enum Observation<'a> {
         /// The blocks, if it is about blocks.
         dots: &'a [Dot],
     },
-    /// A node gave up a peer that broke the protocol.
+    /// A node disconnected a peer for a protocol violation.
     CutOff {
         /// The node.
         node: NodeId,
-        /// What it says about it.
+        /// The reason.
         what: &'a str,
     },
     /// A node dials an address that leads nowhere.
@@ -227,7 +227,7 @@ pub enum Observation<'a> {
         /// The node, if it strikes one.
         node: Option<NodeId>,
     },
-    /// A node looks for what goes with time.
+    /// A node scans for expired values and old request outcomes.
     Tidies {
         /// The node.
         node: NodeId,
@@ -237,9 +237,9 @@ pub enum Observation<'a> {
         ops: &'a [LocalOp],
         /// Its time.
         now: WallTime,
-        /// Whether it is its turn; else it waits longer.
+        /// Whether it is responsible for the database; otherwise it waits longer.
         mine: bool,
-        /// Requests from this stamp on are kept, and so many.
+        /// The oldest stamp and the maximum number of request outcomes to retain.
         keep: (Stamp, u64),
     },
     /// A watcher sees something.
@@ -255,7 +255,7 @@ pub enum Observation<'a> {
         /// What it sees.
         what: Watched<'a>,
     },
-    /// The faults are over and everything is mended; the clients have stopped.
+    /// All faults have ended and the clients have stopped.
     Healed,
     /// All replicas are equal.
     Equal,
@@ -268,7 +268,7 @@ pub struct Violation {
     pub checker: &'static str,
     /// When.
     pub at: Time,
-    /// What is wrong, for a reader.
+    /// The message.
     pub what: String,
 }
 
@@ -297,13 +297,13 @@ pub trait Checker {
         Ok(())
     }
 
-    /// What it can say about the run besides: marks that were reached, with how often.
+    /// The coverage marks that it reached, with their counts.
     fn marks(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
 }
 
-/// The world, to look at.
+/// A read-only view of the world.
 #[derive(Debug, Clone, Copy)]
 pub struct WorldView<'a> {
     pub(crate) nodes: &'a [Node],
@@ -333,7 +333,7 @@ impl<'a> WorldView<'a> {
             .is_some_and(|node| node.process().is_some())
     }
 
-    /// Whether the node has left for ever.
+    /// Whether the node has left permanently.
     #[must_use]
     pub fn is_gone(&self, node: NodeId) -> bool {
         self.nodes.get(node).is_none_or(|node| node.gone)
@@ -351,7 +351,7 @@ impl<'a> WorldView<'a> {
             .is_some_and(|node| !node.gone && node.databases.contains(database))
     }
 
-    /// What the node's process reads, without faults of reading; while it is down, what the next start will find at most.
+    /// The node's store without injected read errors, including unsynced writes.
     #[must_use]
     pub fn store(&self, node: NodeId) -> Option<&'a MemoryStore> {
         self.nodes.get(node).map(|node| node.disk().contents())
@@ -377,7 +377,7 @@ impl<'a> WorldView<'a> {
         self.nodes.get(node).map_or([0; 32], |node| node.author.0)
     }
 
-    /// Whether the node's disk just now says that it syncs and does not.
+    /// Whether the node's disk currently lies about fsyncs.
     #[must_use]
     pub fn lies(&self, node: NodeId) -> bool {
         self.nodes

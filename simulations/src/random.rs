@@ -10,7 +10,7 @@ impl Random {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut random = Self(seed ^ 0x5851_f42d_4c95_7f2d);
-        // Neighbouring seeds begin far apart.
+        // Decorrelates neighbouring seeds.
         random.next();
         random
     }
@@ -28,14 +28,14 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A stream of its own, so that what one part draws does not change what another gets.
+    /// An independent stream, so that one part's draws do not affect another's.
     pub fn split(&mut self) -> Self {
         Self::new(self.next())
     }
 
     /// A number below `end`; 0 if that is 0.
     pub fn below(&mut self, end: u64) -> u64 {
-        // The high half of a product: without a division, and as good as even for ends far below 2^64.
+        // Lemire's multiply-shift, whose bias is negligible for ends far below 2^64.
         u64::try_from((u128::from(self.next()) * u128::from(end)) >> 64).unwrap_or(0)
     }
 
@@ -49,7 +49,7 @@ impl Random {
         low + self.below(high.saturating_sub(low).saturating_add(1))
     }
 
-    /// True so many times in a million.
+    /// True with this probability per million.
     pub fn millionths(&mut self, millionths: u32) -> bool {
         self.below(1_000_000) < u64::from(millionths)
     }

@@ -12,14 +12,14 @@ use crate::trace::TraceHash;
 use crate::workload::Application;
 use crate::world::{TraceSink, World};
 
-/// What became of a run.
+/// The result of a run.
 #[derive(Debug, Clone)]
 pub struct Outcome {
     /// The seed.
     pub seed: u64,
-    /// What is wrong, if anything.
+    /// The first violation.
     pub violation: Option<Violation>,
-    /// The hash over all that happened.
+    /// The hash of all events.
     pub trace: TraceHash,
     /// Events that happened.
     pub events: u64,
@@ -33,10 +33,10 @@ pub struct Outcome {
     pub plan: Plan,
 }
 
-/// What a run may have besides its scenario and its seed.
+/// Optional additions to a scenario.
 #[derive(Default)]
 pub struct Extras {
-    /// Checkers besides all of ours.
+    /// Additional checkers.
     pub checkers: Vec<Box<dyn Checker>>,
     /// Faults instead of those that the seed gives.
     pub plan: Option<Plan>,
@@ -93,12 +93,12 @@ pub fn run(scenario: &Scenario, seed: u64, extras: Extras) -> Outcome {
     }
 }
 
-/// Both phases; how long it took until all were equal.
+/// Runs both phases, and returns the time from healing to convergence.
 fn run_world(world: &mut World, scenario: &Scenario) -> Option<Time> {
     let safety = Time::secs(scenario.faults.seconds);
     let most = Time(safety.0 * 4);
     let mut until = safety;
-    // Longer if the clients have not come to their end, but not for ever: some never can.
+    // The fault phase is extended for unfinished clients, but some can never finish.
     while until <= most {
         while world.step(until) {}
         if world.violation().is_some() {
@@ -127,7 +127,7 @@ fn run_world(world: &mut World, scenario: &Scenario) -> Option<Time> {
             while world.step(rested) {}
             world.rest_until(rested);
             if !world.all_equal() {
-                // What goes with time is under way.
+                // Cleanup is still in progress.
                 next = rested;
                 continue;
             }
@@ -137,7 +137,7 @@ fn run_world(world: &mut World, scenario: &Scenario) -> Option<Time> {
             return Some(equal_after);
         }
     }
-    // The checker of convergence says what differs.
+    // The equality checker reports the difference.
     world.finish();
     world.must_be_equal();
     None

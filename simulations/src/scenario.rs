@@ -9,7 +9,7 @@ use crate::net::Path;
 use crate::node::Node;
 use crate::random::Random;
 
-/// A run, but for its seed. Everything has a default.
+/// Everything that defines a run except its seed. Every field has a default.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Scenario {
@@ -23,49 +23,49 @@ pub struct Scenario {
     pub databases: usize,
     /// Who dials whom.
     pub topology: Topology,
-    /// Each node is told besides to dial its own address, one at which another peer answers, and one where nobody does.
+    /// Each node also dials its own address, one where the wrong peer responds, and one where nothing listens.
     pub stray_addresses: bool,
-    /// Between two announcements of a database, in milliseconds.
+    /// The interval between announcements of a database, in milliseconds.
     pub rebroadcast_ms: u64,
-    /// One-way time of a packet at least, in microseconds.
+    /// The minimum one-way latency, in microseconds.
     pub latency_min_us: u64,
-    /// On average beyond that, exponentially distributed, in microseconds.
+    /// The mean of the exponentially distributed rest, in microseconds.
     pub latency_mean_us: u64,
     /// Bytes a second on each path.
     pub bandwidth: u64,
-    /// Clocks are wrong by up to so many milliseconds from the start.
+    /// The maximum initial clock offset, in milliseconds.
     pub clock_skew_ms: u64,
     /// What the clients do.
     pub workload: Workload,
-    /// How history is kept, and how snapshots are cut.
+    /// Compaction and snapshot settings.
     pub history: History,
     /// What goes with time.
     pub upkeep: Upkeep,
     /// Who watches.
     pub watch: Watch,
-    /// So many nodes are started later, at any moment while things go wrong.
+    /// The number of nodes that start at a random time during the faults.
     pub late_nodes: usize,
-    /// After all are equal the run goes on for so many seconds, and they must be so at its end too.
+    /// Seconds that the run continues after convergence; the replicas must then still be equal.
     pub rest_s: u64,
     /// What goes wrong.
     pub faults: Faults,
     /// The fleet, if there is one.
     pub fleet: FleetSpec,
-    /// After the last fault everything must be equal within so many seconds of virtual time.
+    /// The time limit for convergence after the last fault, in seconds.
     pub equal_within_s: u64,
-    /// Every block must be on every node within so many milliseconds, faults or not; 0 for whenever.
+    /// The time limit for a block to reach every node, even during faults, in milliseconds; 0 for none.
     pub visible_within_ms: u64,
-    /// What happens at given moments, and what must be there in the end; see [`crate::script`].
+    /// Timed actions and the expected final state; see [`crate::script`].
     pub script: String,
     /// Each seed draws its own nodes, topology, workload and faults; see [`crate::scenarios::drawn`].
     pub swarm: bool,
-    /// Marks, by name, that must be reached by some seed of a run: counters, faults and what checkers report.
+    /// Coverage marks that some seed must reach: counters, faults and the checkers' marks.
     pub reached: Vec<String>,
 }
 
 impl Scenario {
-    /// Those of its marks that are not among the ones that some seeds have reached together. Not each seed can be asked for
-    /// all: which ways one takes is drawn, and changes with whatever is sent.
+    /// The required marks that a set of seeds has not reached. No single seed has to reach all,
+    /// because its path changes with the protocol.
     pub fn missed<Mark: Borrow<str> + Ord>(&self, marks: &BTreeMap<Mark, u64>) -> Vec<&str> {
         self.reached
             .iter()
@@ -79,15 +79,15 @@ impl Scenario {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Topology {
-    /// Everybody everybody with a greater number.
+    /// Each node dials all nodes with a higher number.
     Mesh,
     /// Everybody the next.
     Line,
-    /// Everybody the next, the last the first.
+    /// Each node dials the next, and the last dials the first.
     Ring,
     /// Everybody the first.
     Star,
-    /// Everybody one that came before, at random, and a second one.
+    /// Each node dials two random earlier nodes.
     Random,
 }
 
@@ -95,41 +95,41 @@ pub enum Topology {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Workload {
-    /// Clients; each asks one node and waits for the answer before it goes on.
+    /// The number of clients. Each has one write in flight.
     pub clients: usize,
     /// Writes in all.
     pub operations: u64,
     /// Different keys of each database.
     pub keys: u64,
-    /// Writes in a hundred that go to the first tenth of the keys.
+    /// Percentage of writes that go to the first tenth of the keys.
     pub hot_percent: u32,
-    /// Ops in a hundred that are deletes.
+    /// Percentage of ops that are deletes.
     pub delete_percent: u32,
-    /// Puts in a hundred that expire, within ten seconds.
+    /// Percentage of puts that expire, within ten seconds.
     pub expiring_percent: u32,
-    /// Writes in a hundred that are batches.
+    /// Percentage of writes that are batches.
     pub batch_percent: u32,
-    /// Most ops of a batch.
+    /// Maximum ops in a batch.
     pub batch_max: u64,
-    /// Most bytes of an ordinary value.
+    /// Maximum bytes of an ordinary value.
     pub value_bytes: u64,
-    /// Values in a thousand that are large, up to [`Workload::large_bytes`].
+    /// Large values per thousand, of up to [`Workload::large_bytes`].
     pub large_permille: u32,
-    /// Most bytes of a large value.
+    /// Maximum bytes of a large value.
     pub large_bytes: u64,
-    /// Writes in a hundred that must be on disk before the answer.
+    /// Percentage of writes that wait for an fsync.
     pub sync_percent: u32,
-    /// Between an answer and the next write of a client, on average, in milliseconds.
+    /// Mean think time between a response and the next write, in milliseconds.
     pub think_ms: u64,
-    /// Waits of clients in a hundred that are none: bursts.
+    /// Percentage of writes without think time.
     pub burst_percent: u32,
-    /// How long a client waits for an answer before it tries again, in milliseconds.
+    /// The client's timeout before a retry, in milliseconds.
     pub timeout_ms: u64,
-    /// Retries in a hundred that go to another node.
+    /// Percentage of retries that go to another node.
     pub move_percent: u32,
-    /// Answers in a hundred that are lost on their way, so that the client asks again.
+    /// Percentage of responses that are lost.
     pub lost_answers_percent: u32,
-    /// Single writes in a hundred that have a condition or name what they have seen.
+    /// Percentage of single writes that have a condition or name the siblings to replace.
     pub conditional_percent: u32,
 }
 
@@ -137,15 +137,15 @@ pub struct Workload {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct History {
-    /// How often each node looks at its history, in milliseconds, with a jitter of a quarter; 0 for only when a fault says so.
+    /// The compaction interval in milliseconds, with 25 % jitter; 0 to compact only on a fault.
     pub interval_ms: u64,
     /// How many other nodes must have a block on disk before it is dropped.
     pub holders: usize,
-    /// Blocks younger than this are kept, unless there are too many bytes of them.
+    /// Younger blocks are retained, up to `max_bytes`.
     pub min_age_ms: u64,
-    /// Bytes of blocks that may be kept.
+    /// Maximum bytes of retained history.
     pub max_bytes: u64,
-    /// Bytes of a chunk of a snapshot, about.
+    /// Approximate bytes of a snapshot chunk.
     pub chunk_bytes: usize,
     /// Rows of a snapshot that are joined in one turn.
     pub join_rows: usize,
@@ -155,7 +155,7 @@ pub struct History {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Upkeep {
-    /// How often each node looks, in milliseconds; 0 for never.
+    /// The cleanup interval in milliseconds; 0 for no cleanup.
     pub interval_ms: u64,
     /// How long after its expiry a value is deleted, in milliseconds.
     pub grace_ms: u64,
@@ -171,18 +171,17 @@ pub struct Upkeep {
 pub struct Watch {
     /// Watchers, spread over nodes and databases.
     pub watchers: usize,
-    /// Between two looks of a watcher, on average, in milliseconds; each has its own pace, up to twenty times slower.
+    /// Mean polling interval in milliseconds; individual watchers are up to twenty times slower.
     pub pace_ms: u64,
-    /// Looks in a thousand at which a watcher goes away, and comes back later with its last token.
+    /// Disconnects per thousand polls. The watcher later resumes from its last token.
     pub leave_permille: u32,
 }
 
-/// A fleet: members with databases that they place among themselves, and clients who ask any of them. What
-/// [`Workload`] says is not done where there is one.
+/// A fleet and its clients, which replace the [`Workload`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FleetSpec {
-    /// The first so many nodes are members; 0 for no fleet. The others are strangers.
+    /// The number of founding members, from node 0; 0 for no fleet.
     pub members: usize,
     /// Databases.
     pub databases: usize,
@@ -196,29 +195,29 @@ pub struct FleetSpec {
     pub keys: u64,
     /// When clients begin, in milliseconds.
     pub start_ms: u64,
-    /// Between an answer and the next call of a client, on average, in milliseconds.
+    /// Mean think time between a response and the next call, in milliseconds.
     pub think_ms: u64,
-    /// How long a client waits for an answer before it asks another member, in milliseconds.
+    /// The client's timeout before it retries at another member, in milliseconds.
     pub timeout_ms: u64,
-    /// Calls in a hundred that read.
+    /// Percentage of calls that are reads.
     pub read_percent: u32,
-    /// Ops in a hundred that are deletes.
+    /// Percentage of ops that are deletes.
     pub delete_percent: u32,
-    /// Writes in a hundred that have a condition.
+    /// Percentage of writes that have a condition.
     pub conditional_percent: u32,
-    /// Writes in a hundred that are batches.
+    /// Percentage of writes that are batches.
     pub batch_percent: u32,
-    /// Writes in a hundred that are content with one disk.
+    /// Percentage of writes with local durability.
     pub local_percent: u32,
-    /// Writes in a hundred that prefer all holders.
+    /// Percentage of writes that prefer all holders.
     pub prefer_percent: u32,
-    /// Confirmed writes in a hundred that are asked for once more, elsewhere.
+    /// Percentage of confirmed writes that are repeated at another member.
     pub repeat_percent: u32,
-    /// Answers in a hundred that are lost.
+    /// Percentage of responses that are lost.
     pub lost_percent: u32,
-    /// Time after which an undesired holder lets go, in milliseconds.
+    /// Time after which an undesired holder hands off, in milliseconds.
     pub quiet_ms: u64,
-    /// Time after which the claim of a dead member is removed, in milliseconds.
+    /// Time after which a dead member's claim is evicted, in milliseconds.
     pub grace_ms: u64,
 }
 
@@ -252,9 +251,9 @@ impl Default for FleetSpec {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Faults {
-    /// How long things go wrong, in seconds of virtual time.
+    /// The length of the fault phase, in seconds.
     pub seconds: u64,
-    /// Between two faults, on average, in milliseconds; 0 for none.
+    /// Mean time between faults, in milliseconds; 0 for no faults.
     pub gap_ms: u64,
     /// How long a fault lasts, on average, in milliseconds.
     pub lasts_ms: u64,
@@ -262,7 +261,7 @@ pub struct Faults {
     pub kinds: Vec<String>,
     /// Kinds that are left out.
     pub without: Vec<String>,
-    /// Each seed draws its own few kinds of those, and its own gaps.
+    /// Each seed draws a few of those kinds, and its own fault rate.
     pub swarm: bool,
 }
 
@@ -379,7 +378,7 @@ impl Scenario {
 }
 
 impl Topology {
-    /// Tells each node whom to dial.
+    /// Sets each node's bootstrap addresses.
     pub(crate) fn connect(self, nodes: &mut [Node], random: &mut Random) {
         let count = nodes.len();
         let addresses: Vec<_> = nodes.iter().map(|node| node.address.clone()).collect();

@@ -1,4 +1,4 @@
-//! The scenarios that come with the program, and those in files.
+//! Loads built-in scenarios and scenario files.
 
 use crate::fleet::Directives;
 use crate::random::Random;
@@ -24,7 +24,7 @@ built_in! {
     "readers-recency" "readers-failover" "readers-kill" "readers-freeze" "readers-cut" "readers-swarm"
 }
 
-/// All that come with the program. Those that cannot be read are a fault of the build, which a test finds.
+/// All built-in scenarios. A test ensures that each parses.
 #[must_use]
 pub fn all() -> Vec<Scenario> {
     BUILT_IN
@@ -64,7 +64,7 @@ pub fn load(name: &str) -> Result<Scenario, String> {
     ))
 }
 
-/// Whether somebody who wrote one may have meant the other: one in the other, or the same beginning.
+/// Whether one name contains the other, or both share a prefix.
 fn is_like(known: &str, name: &str) -> bool {
     let begins = name
         .get(..3)
@@ -122,14 +122,14 @@ fn parse(name: &str, text: &str) -> Result<Scenario, String> {
 
 const MAX_NODES: usize = 1_000;
 
-/// The scenario that this seed runs: of a swarm another profile for each, else the scenario itself.
+/// The scenario that this seed runs: a random variant if it is a swarm.
 #[must_use]
 pub fn drawn(scenario: &Scenario, seed: u64) -> Scenario {
     let mut drawn = scenario.clone();
     if !scenario.swarm {
         return drawn;
     }
-    // Another stream than the run's own, which begins from the same seed.
+    // Independent of the run's own stream, which has the same seed.
     let mut random = Random::new(seed ^ 0x5eed_5a47);
     let directives = Directives::of(&scenario.script);
     if directives.mix {
@@ -180,7 +180,7 @@ pub fn drawn(scenario: &Scenario, seed: u64) -> Scenario {
     drawn
 }
 
-/// Another fleet for each seed: members, strangers, databases, holders, write quorum, clients, and a few kinds of faults.
+/// Draws members, non-members, databases, holders, write quorum, clients and a few kinds of faults.
 fn draw_fleet(drawn: &mut Scenario, random: &mut Random) {
     let members = random.index(6) + 3;
     drawn.nodes = members
@@ -224,7 +224,7 @@ fn draw_fleet(drawn: &mut Scenario, random: &mut Random) {
     fleet.think_ms = random.between(100, 1_500);
     fleet.quiet_ms = random.between(2_000, 15_000);
     fleet.grace_ms = random.between(20_000, 90_000);
-    // Some of the strangers become members.
+    // Some non-members join later.
     let latest = drawn.faults.seconds.max(21);
     let mut line = |stranger| {
         (random.below(2) == 0).then(|| format!("{} add {stranger}\n", random.between(20, latest)))

@@ -62,7 +62,7 @@ pub enum Act {
 }
 
 impl Act {
-    /// The kind of fault that it is: what is promised only where nothing goes wrong is not asked for any more.
+    /// The corresponding fault, which lifts the guarantees of fault-free runs.
     fn fault(&self) -> Option<usize> {
         crate::faults::number_of(match self {
             Self::Cut(..) => "partition",
@@ -94,18 +94,18 @@ impl Act {
             | Self::Freeze(at, _)
             | Self::Clock(at, _)
             | Self::Compact(at) => vec![*at],
-            // Members are asked by name, and who is meant is found out when it is due.
+            // Roles are resolved when the action runs.
             Self::Fleet(_) => Vec::new(),
         }
     }
 }
 
-/// A script that was read.
+/// A parsed script.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Script {
     /// What happens, and when.
     pub acts: Vec<(Time, Act)>,
-    /// What must be at a key in the end; nothing for `None`.
+    /// The expected final value of each key; `None` for absent.
     pub end: Vec<(Key, Option<String>)>,
 }
 
@@ -127,7 +127,7 @@ impl Script {
         Ok(script)
     }
 
-    /// A node that it names and that is not among so many.
+    /// A node number in the script that is out of range.
     #[must_use]
     pub fn stranger(&self, nodes: usize) -> Option<NodeId> {
         let named = self.acts.iter().flat_map(|(_, act)| act.nodes());
@@ -222,7 +222,7 @@ fn parse_act(words: &[&str]) -> Option<Act> {
     })
 }
 
-/// Enters the scenario's script into the heap. A script that cannot be read is empty: loading has refused it.
+/// Schedules the scenario's script. Loading has already rejected an invalid one.
 pub(crate) fn enter(world: &mut World) {
     let script = Script::parse(&world.scenario.script).unwrap_or_default();
     // The fleet's timed directives are numbered after the acts.
@@ -245,7 +245,6 @@ pub(crate) fn enter(world: &mut World) {
     world.script = script;
 }
 
-/// Does what a line says.
 pub(crate) fn act(world: &mut World, index: usize) {
     let Some((_, act)) = world.script.acts.get(index).cloned() else {
         return world.fleet_step(index - world.script.acts.len());
@@ -338,7 +337,7 @@ impl World {
         self.ops_scripted(node, vec![LocalOp::new(key, change)]);
     }
 
-    /// One batch of puts to keys anywhere below a path.
+    /// Writes one batch of puts to random keys below a path.
     fn scatter(&mut self, node: NodeId, below: &str, count: u64) {
         let mut keys = std::collections::BTreeSet::new();
         for _ in 0..count {

@@ -1,5 +1,5 @@
-//! Addresses that lead nowhere, as private ones do that spread through a network: a node's own, one where another peer
-//! answers, and one where nobody listens.
+//! Useless addresses, such as private ones that have spread: a node's own, one where the wrong peer
+//! responds, and one where nothing listens.
 
 use kvdb_proto::ConnectionId;
 use kvdb_proto::replication::machine::Input;
@@ -11,7 +11,7 @@ use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 use crate::world::{Event, World};
 
-/// Where a dial has led that did not lead to a node that was meant.
+/// The outcome of dialling a useless address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stray {
     /// To the node itself.
@@ -22,7 +22,7 @@ pub enum Stray {
     Nobody,
 }
 
-/// What comes before the peer's name.
+/// The address without its peer id.
 fn place(address: &Multiaddr) -> String {
     address
         .to_string()
@@ -36,7 +36,7 @@ fn named(place: &str, peer: &PeerId) -> Option<Multiaddr> {
     format!("{place}/p2p/{peer}").parse().ok()
 }
 
-/// Tells each node of three such addresses.
+/// Gives each node one address of each kind.
 pub(crate) fn add(nodes: &mut [Node]) {
     let known: Vec<(PeerId, String)> = nodes
         .iter()
@@ -51,7 +51,7 @@ pub(crate) fn add(nodes: &mut [Node]) {
         ) else {
             continue;
         };
-        // Its own without a name, as somebody who has heard of it would pass it on.
+        // Its own address without a peer id, as a peer would report it.
         let own = mine.parse().ok();
         let shared = if next == after {
             None
@@ -65,7 +65,7 @@ pub(crate) fn add(nodes: &mut [Node]) {
 }
 
 impl World {
-    /// A dial of an address that is no node's: it fails, after a while. `None` for one that is.
+    /// Fails the dial of a useless address after a delay; `None` for any other address.
     pub(crate) fn dial_stray(&mut self, from: NodeId, address: &Multiaddr) -> Option<ConnectionId> {
         if self.nodes.iter().any(|node| node.address == *address) {
             return None;

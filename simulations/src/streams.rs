@@ -1,4 +1,4 @@
-//! Sync streams: writers with a window, readers that stop when too much waits to be merged, ends of all kinds.
+//! Sync streams, with flow control, backpressure on the reader and timeouts.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -48,7 +48,7 @@ impl World {
         self.carry(stream, Side::First, 32, Event::StreamArrives(stream));
     }
 
-    /// Sends something in order along one direction of a stream; it waits while nothing passes.
+    /// Sends an event in order along a stream. A cut path holds it.
     fn carry(&mut self, id: StreamId, side: Side, bytes: usize, event: Event) -> Time {
         let now = self.now;
         let Some(stream) = self.net.streams.get(&id) else {
@@ -73,7 +73,7 @@ impl World {
         left
     }
 
-    /// When something of a stream arrives that was held back: after what went before it, and before what comes after it.
+    /// The arrival time of a held event that keeps the stream's order.
     pub(crate) fn in_order(&mut self, event: &Event, at: Time) -> Time {
         let (id, side) = match event {
             Event::StreamArrives(id) => (*id, Side::First),
@@ -120,7 +120,7 @@ impl World {
             .streams
             .get(&id)
             .is_some_and(|stream| stream.epochs.1.is_some());
-        // The answer that the opener waits for goes before whatever the acceptor says.
+        // The acceptance precedes the acceptor's first frame.
         self.carry(id, Side::Second, 32, Event::StreamReady(id));
         if !taken {
             self.carry(
@@ -194,7 +194,7 @@ impl World {
         }
     }
 
-    /// The reader ends at once, the writer once its queue is empty or its time is over.
+    /// Drops one side: the reader at once, and the writer when its queue is empty or it times out.
     fn let_go(&mut self, id: StreamId, side: Side) {
         let Some(stream) = self.net.streams.get_mut(&id) else {
             return;
@@ -232,7 +232,7 @@ impl World {
         self.end_flow(id, side);
     }
 
-    /// Forgets a stream of which nothing is left but what is on its way.
+    /// Forgets a stream that both sides have closed.
     fn forget_stream(&mut self, id: StreamId) {
         let over = |stream: &Stream| {
             let done =
@@ -297,7 +297,7 @@ impl World {
         self.write(stream, side);
     }
 
-    /// The writer writes as long as the window is open.
+    /// Writes while the window is open.
     fn write(&mut self, id: StreamId, side: Side) {
         let now = self.now;
         loop {
@@ -396,7 +396,7 @@ impl World {
         frames
     }
 
-    /// The connection breaks in the middle of a frame: both ends see it, what is on its way is lost.
+    /// Resets the connection in the middle of a frame. Data in flight is lost.
     fn reset(&mut self, id: StreamId) {
         let Some(conn) = self.net.streams.get(&id).map(|stream| stream.conn) else {
             return;
@@ -418,7 +418,7 @@ impl World {
             .is_some_and(|conn| *conn.up.get(side.other()));
         let reads = stream.epochs.get(side.other()).is_some() || stream.opening;
         if !conn_up {
-            // Nobody knows this connection there: a reset comes back, if anything does.
+            // The receiver does not know the connection, and responds with a reset.
             let (conn, from, to) = (
                 stream.conn,
                 *stream.nodes.get(side),
@@ -456,14 +456,14 @@ impl World {
         self.forget_stream(id);
     }
 
-    /// The stream of a node whose blocks were merged may be read on.
+    /// Resumes reading after a node has merged the stream's blocks.
     pub(crate) fn read_on_of(&mut self, id: StreamId, node: NodeId) {
         if let Some(side) = self.side_of(id, node) {
             self.read_on(id, side);
         }
     }
 
-    /// Reads what has come to a side, as long as its memory has room.
+    /// Reads the frames that have arrived, within the memory budget.
     pub(crate) fn read_on(&mut self, id: StreamId, side: Side) {
         loop {
             let Some(stream) = self.net.streams.get(&id) else {
@@ -520,7 +520,7 @@ impl World {
         }
     }
 
-    /// A connection is gone at one end, and with it that end of its streams; the machine there hears of it.
+    /// Ends one side of a closed connection's streams and notifies its machine.
     pub(crate) fn end_streams(&mut self, conn: ConnId, side: Side) {
         let Some(me) = self.net.conns.get(&conn).map(|conn| *conn.nodes.get(side)) else {
             return;
@@ -595,7 +595,7 @@ impl World {
             .collect()
     }
 
-    /// A peer that takes nothing for too long loses its stream.
+    /// Closes streams whose window has been full for too long.
     pub(crate) fn check_writers(&mut self, conn: ConnId) {
         let late = |flow: &Flow, now: Time| {
             flow.stuck_since
@@ -626,8 +626,7 @@ impl World {
     }
 }
 
-/// The valid blocks that any node has received, by their bytes. Nothing else decides whether a block is valid, so that the
-/// next node to receive it need not find out anew, nor keep bytes of its own.
+/// Verified blocks by their bytes. Validity depends on nothing else, so all nodes share this cache.
 #[derive(Debug, Default)]
 pub(crate) struct Verified(FxHashMap<Bytes, Block>);
 

@@ -29,13 +29,13 @@ impl Time {
         Self(self.0.saturating_sub(earlier.0))
     }
 
-    /// As the state machines count time.
+    /// Converts to the state machines' time.
     #[must_use]
     pub const fn duration(self) -> Duration {
         Duration::from_micros(self.0)
     }
 
-    /// From their time, rounded up, so that a timer is never early.
+    /// Rounds up, so that a timer is never early.
     #[must_use]
     pub fn from_duration(duration: Duration) -> Self {
         let rest = u64::from(!duration.subsec_nanos().is_multiple_of(1_000));

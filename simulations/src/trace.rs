@@ -1,6 +1,6 @@
 //! A running hash of all events, used to compare runs.
 
-/// A 128-bit hash, the same on every machine. Not against an adversary.
+/// A portable, non-cryptographic 128-bit hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceHash(u64, u64);
 

@@ -22,7 +22,7 @@ pub(crate) struct Follower {
     random: Random,
     pace: u64,
     slow_until: Time,
-    /// What it has been told: the winner of each key.
+    /// The winner of each key, according to the events.
     map: BTreeMap<Key, Dot>,
     token: Option<WatchToken>,
     watch: Option<Watch>,
@@ -33,7 +33,7 @@ pub(crate) struct Follower {
 struct Watch {
     incarnation: u64,
     watcher: Watcher,
-    /// Events that are made ready and not taken.
+    /// Events that were read but not yet delivered.
     ready: VecDeque<WatchEvent>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn end_position<V: View>(view: &V) -> Result<Position, V::Error> {
 }
 
 impl Process {
-    /// Tells those who watch what a turn has changed.
+    /// Records a turn's changes for watchers.
     pub(crate) fn notify_watchers(&mut self, outcome: &TurnOutcome) {
         for Advance {
             database,
@@ -79,7 +79,7 @@ impl Process {
         }
     }
 
-    /// The memory for watchers of an open database.
+    /// The recent changes of an open database.
     pub(crate) fn recent_of(&mut self, database: DatabaseId) -> Option<&Recent> {
         let replica = self.engine.replica(&database)?;
         if let Entry::Vacant(entry) = self.recent.entry(database) {
@@ -103,7 +103,7 @@ impl World {
             let Some(database) = random.pick(&self.databases).copied() else {
                 return;
             };
-            // Every other one sees a part.
+            // Every second watcher has a narrower prefix.
             let prefix = if id % 2 == 0 {
                 Ok(Prefix::root())
             } else {
@@ -138,7 +138,7 @@ impl World {
         true
     }
 
-    /// A watcher looks, and later again.
+    /// Polls a watcher and schedules its next poll.
     pub(crate) fn watch(&mut self, id: usize) {
         let Some(mut follower) = self.watchers.get_mut(id).and_then(Option::take) else {
             return;
@@ -162,7 +162,7 @@ impl World {
         self.at(next, Event::Watch(id));
     }
 
-    /// Every watcher reads all that there is for it.
+    /// Delivers all pending events.
     pub(crate) fn watchers_read_all(&mut self) {
         for id in 0..self.watchers.len() {
             let Some(mut follower) = self.watchers.get_mut(id).and_then(Option::take) else {
@@ -180,7 +180,7 @@ impl World {
         }
     }
 
-    /// Takes up to so many events. `true` when there are no more, `None` when the node cannot be watched.
+    /// Delivers a limited number of events. Returns whether none remain, or `None` if the node is unavailable.
     fn follow(&mut self, id: usize, follower: &mut Follower, most: u64) -> Option<bool> {
         let node = self
             .nodes
@@ -197,7 +197,7 @@ impl World {
             .as_ref()
             .is_some_and(|watch| watch.incarnation != incarnation)
         {
-            // The connection is gone with the process; what was made ready was not taken.
+            // The process has ended, and undelivered events are lost.
             follower.leave();
         }
         let process = process?;
@@ -238,7 +238,7 @@ impl World {
         Some(false)
     }
 
-    /// From the token if there is one and it is good, else from a listing.
+    /// Resumes from the token if it is valid, and lists otherwise.
     fn begin_watch(&mut self, id: usize, follower: &mut Follower, incarnation: u64) -> Option<()> {
         let node = self.nodes.get_mut(follower.node)?;
         let wall = node.clock.read(self.now);
@@ -319,13 +319,12 @@ impl Follower {
             WatchChange::Deleted(key) => _ = self.map.remove(key),
             WatchChange::Listed => {}
             WatchChange::Reset => {
-                // Lists again, as it is told to.
                 (self.token, self.watch) = (None, None);
             }
         }
     }
 
-    /// Goes away; comes back with the token of the last event, or a later one if nothing else was ready.
+    /// Disconnects, and keeps the last delivered token, or a later one if no event was pending.
     fn leave(&mut self) {
         let Some(watch) = self.watch.take() else {
             return;

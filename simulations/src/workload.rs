@@ -1,4 +1,4 @@
-//! Clients: each writes, waits for the answer, and tries again under the same request id when none comes.
+//! Clients without a fleet. Each writes, and retries with the same request id after a timeout.
 
 use bytes::Bytes;
 use crdt::testing::MemoryStore;
@@ -16,7 +16,7 @@ use crate::scenario::Workload;
 use crate::time::Time;
 use crate::world::{Event, World};
 
-/// A write that a client makes, until it has an answer.
+/// A write that has no response yet.
 #[derive(Debug, Clone)]
 struct Attempt {
     database: DatabaseId,
@@ -26,7 +26,7 @@ struct Attempt {
     number: u64,
 }
 
-/// What clients write, if the scenario's own workload is not what is wanted.
+/// A replacement for the scenario's workload.
 pub trait Application {
     /// A client's next batch. It reads at the node that it is going to write to; an empty batch writes nothing this time.
     fn next(
@@ -62,7 +62,7 @@ impl World {
             think_ms,
             ..
         } = self.scenario.workload;
-        // Where there is a fleet its own clients write.
+        // A fleet has its own clients.
         let clients = if self.fleet.is_enabled() { 0 } else { clients };
         for id in 0..clients {
             let share =
@@ -82,7 +82,7 @@ impl World {
         }
     }
 
-    /// Whether some client still waits for an answer or has something to write.
+    /// Whether any client has writes left or in flight.
     #[must_use]
     pub fn clients_busy(&self) -> bool {
         self.clients
@@ -91,7 +91,7 @@ impl World {
             || self.fleet_busy()
     }
 
-    /// Clients begin nothing new, and give up what they wait for.
+    /// Stops all clients and abandons their writes.
     pub(crate) fn stop_clients(&mut self) {
         self.stop_fleet_clients();
         for client in &mut self.clients {
@@ -100,7 +100,7 @@ impl World {
         }
     }
 
-    /// The client asks: for something new, or again.
+    /// Starts a new write or retries the current one.
     pub(crate) fn client(&mut self, id: ClientId) {
         let workload = self.scenario.workload.clone();
         let Some(client) = self.clients.get_mut(id) else {
@@ -217,7 +217,7 @@ impl World {
         self.client(id);
     }
 
-    /// Many write at once: more than one turn, one second of gossip or one share of memory takes.
+    /// Sends a burst of writes that exceeds a turn, the gossip rate or a memory budget.
     pub(crate) fn crowd(&mut self, node: NodeId, seed: u64) -> bool {
         let mut random = Random::new(seed);
         let Some(database) = random
@@ -242,7 +242,7 @@ impl World {
         let count = random.between(100, 1_500);
         for _ in 0..count {
             self.crowd += 1;
-            // Clients of their own, who ask once.
+            // Each write has its own client and no retry.
             let id = self.clients.len() + self.crowd;
             let mut client = Client {
                 node,
@@ -279,7 +279,7 @@ impl World {
         true
     }
 
-    /// The engine's answer to one of a crowd.
+    /// Handles the reply to a write of a burst.
     pub(crate) fn crowd_answered(
         &mut self,
         node: NodeId,
@@ -299,7 +299,6 @@ impl World {
         });
     }
 
-    /// The engine's answer to a client.
     pub(crate) fn answered(
         &mut self,
         id: ClientId,
@@ -310,7 +309,7 @@ impl World {
         let Some(client) = self.clients.get_mut(id) else {
             return;
         };
-        // An answer to an attempt that it has given up finds nobody.
+        // Ignores the reply to an abandoned attempt.
         let Some(attempt) = client.attempt.take_if(|attempt| attempt.number == number) else {
             return;
         };
@@ -335,7 +334,7 @@ impl World {
         if let Some(client) = self.clients.get_mut(id).filter(|_| lost > 0)
             && client.random.below(100) < u64::from(lost)
         {
-            // It asks again when its time is over.
+            // The timeout causes a retry.
             client.attempt = Some(attempt);
             return self.count("answers_lost");
         }
@@ -360,7 +359,7 @@ impl World {
                 }
             }
             _ => {
-                // It may exist or not: asked again under the same id.
+                // The outcome is unknown, so the client retries.
                 client.attempt = Some(attempt);
                 wait = wait + Time::ms(500);
                 if let Some(attempt) = &mut client.attempt {
@@ -374,7 +373,7 @@ impl World {
 }
 
 impl Attempt {
-    /// Gives the write a condition, or what it has seen, as a client does that has just read.
+    /// Adds a condition or the siblings to replace, from a fresh read.
     fn depend(&mut self, store: Option<&MemoryStore>, now: WallTime, random: &mut Random) {
         let [op] = self.ops.as_mut_slice() else {
             return;
@@ -460,7 +459,7 @@ impl Client {
                 workload.value_bytes
             };
             let len = usize::try_from(self.random.below(most + 1)).unwrap_or(0);
-            // Different for each write, so that a value tells where it comes from.
+            // Unique, so that a value identifies its write.
             let mut value = format!("{id}/{}/", self.written).into_bytes();
             value.resize(value.len().max(len), b'.');
             let expires = self.random.below(100) < u64::from(workload.expiring_percent);

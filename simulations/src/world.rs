@@ -23,7 +23,7 @@ use crate::time::Time;
 use crate::trace::TraceHash;
 use crate::workload::Client;
 
-/// Something that happens at its time. What names an incarnation is for that process only.
+/// A scheduled event. One that names an incarnation applies only to that process.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the names say it, and the handlers are near")]
 pub enum Event {
@@ -45,11 +45,11 @@ pub enum Event {
     StreamReady(StreamId),
     /// Bytes of a frame, from that side.
     Frame(StreamId, Side, Bytes),
-    /// The end of what that side sends.
+    /// That side closed its half of the stream.
     StreamEnd(StreamId, Side, &'static str),
-    /// That side's writer has had its time.
+    /// That side's writer timed out.
     Abort(StreamId, Side),
-    /// That side's reader may go on.
+    /// That side's reader may resume.
     ReadOn(StreamId, Side),
     Topic {
         from: NodeId,
@@ -65,7 +65,7 @@ pub enum Event {
     Restart(NodeId, u64),
     Script(usize),
     Fleet(FleetEvent),
-    /// The node looks at its history.
+    /// A periodic compaction is due.
     History(NodeId, u64),
     /// The background task with this number is due.
     Upkeep(NodeId, u64),
@@ -82,7 +82,7 @@ pub struct GossipMessage {
     pub(crate) topic: String,
     pub(crate) data: Bytes,
     pub(crate) id: u64,
-    /// The receiver's gossipsub has forgotten that it saw it.
+    /// The message has left the receiver's duplicate cache.
     pub(crate) again: bool,
 }
 
@@ -97,7 +97,7 @@ pub struct ReadJob {
 }
 
 impl Event {
-    /// A number for the trace, and the node that it is for, if only one.
+    /// The event's number and name in the trace, and its node if it has exactly one.
     fn kind(&self) -> (u64, &'static str, Option<NodeId>) {
         match self {
             Self::Boot(node) => (1, "boot", Some(*node)),
@@ -160,7 +160,7 @@ impl PartialOrd for Entry {
 
 impl Ord for Entry {
     fn cmp(&self, other: &Self) -> Ordering {
-        // The heap gives the greatest first.
+        // Reversed, because the heap is a max-heap.
         (other.at, other.seq).cmp(&(self.at, self.seq))
     }
 }
@@ -190,7 +190,7 @@ pub struct World {
     pub(crate) net: Net,
     pub(crate) clients: Vec<Client>,
     pub(crate) watchers: Vec<Option<crate::watchers::Follower>>,
-    /// Clients of crowds so far.
+    /// The number of clients that overload faults have created.
     pub(crate) crowd: usize,
     pub(crate) databases: Vec<DatabaseId>,
     pub(crate) scenario: Scenario,
@@ -199,13 +199,13 @@ pub struct World {
     violation: Option<Violation>,
     trace: TraceHash,
     sink: Option<TraceSink>,
-    /// What the nodes' machines counted, over all nodes, and what the world did.
+    /// Coverage marks, summed over all nodes.
     pub(crate) counters: BTreeMap<&'static str, u64>,
     /// How often each fault struck, by its number.
     pub(crate) struck: BTreeMap<usize, u64>,
     pub(crate) faults: crate::faults::Plan,
     events: u64,
-    /// The stream that a machine is being asked about.
+    /// The incoming stream that a machine is deciding on.
     pub(crate) arriving: Option<(StreamId, Side)>,
     pub(crate) verdict: Option<Verdict>,
     /// The faults are over.
@@ -229,7 +229,7 @@ impl std::fmt::Debug for World {
 }
 
 impl World {
-    /// The world of a scenario, as the seed makes it. Nothing has happened yet.
+    /// Builds the scenario's world for a seed, before its first event.
     #[must_use]
     pub fn new(scenario: &Scenario, seed: u64, checkers: Vec<Box<dyn Checker>>) -> Self {
         let mut random = Random::new(seed);
@@ -334,7 +334,7 @@ impl World {
         world
     }
 
-    /// Lets an application say what the clients write.
+    /// Replaces the scenario's workload with an application.
     pub fn run_application(&mut self, application: Box<dyn crate::workload::Application>) {
         self.application = Some(application);
     }
@@ -344,7 +344,7 @@ impl World {
         self.skipped = writes;
     }
 
-    /// Hands blocks to a node's engine, as if somebody had sent them.
+    /// Delivers blocks to a node's engine as if a peer had sent them.
     pub fn deliver(&mut self, node: NodeId, blocks: Vec<crdt::Block>) {
         let Some(database) = blocks.first().map(crdt::Block::database) else {
             return;
@@ -368,7 +368,7 @@ impl World {
         self.now
     }
 
-    /// The hash over all that happened.
+    /// The hash of all events so far.
     #[must_use]
     pub fn trace(&self) -> TraceHash {
         self.trace
@@ -380,7 +380,7 @@ impl World {
         self.events
     }
 
-    /// What was counted, by name.
+    /// The coverage marks.
     #[must_use]
     pub fn counters(&self) -> &BTreeMap<&'static str, u64> {
         &self.counters
@@ -414,7 +414,7 @@ impl World {
         }
     }
 
-    /// Lets the next thing happen, unless that is later than `until` or something is wrong.
+    /// Runs the next event, unless it is later than `until` or a checker has failed.
     pub fn step(&mut self, until: Time) -> bool {
         if self.violation.is_some() || self.heap.peek().is_none_or(|next| next.at > until) {
             return false;
@@ -428,7 +428,7 @@ impl World {
         true
     }
 
-    /// Lets the checkers look at the end.
+    /// Runs the final checks.
     pub fn finish(&mut self) {
         let mut checkers = std::mem::take(&mut self.checkers);
         for checker in &mut checkers {
@@ -470,7 +470,7 @@ impl World {
         self.checkers = checkers;
     }
 
-    /// A line for whoever reads along; the text is made only then.
+    /// Adds a line to the readable trace, if there is one.
     pub(crate) fn note(
         &mut self,
         node: Option<NodeId>,
@@ -487,7 +487,7 @@ impl World {
         }
     }
 
-    /// Takes a number into the hash of the run.
+    /// Adds a number to the trace hash.
     pub(crate) fn mark(&mut self, number: u64) {
         self.trace.number(number);
     }
@@ -616,13 +616,12 @@ impl World {
             process.resumed = Some(self.now);
         }
         for event in std::mem::take(&mut node.stalled) {
-            // In the order in which they came, at this very moment.
             self.at(self.now, event);
         }
     }
 }
 
-/// What an event says beyond its name.
+/// An event's details for the trace.
 fn brief(event: &Event) -> String {
     match event {
         Event::Input(_, _, input) => format!("{input:?}"),
@@ -649,12 +648,12 @@ fn brief(event: &Event) -> String {
 }
 
 impl World {
-    /// Time passes in which nothing happens.
+    /// Advances the time without running events.
     pub(crate) fn rest_until(&mut self, at: Time) {
         self.now = self.now.max(at);
     }
 
-    /// Whether all nodes that keep a database have the same of it. What still waits then waits for blocks that nobody has.
+    /// Whether the fleet has settled, purges have finished, and all replicas of each database are equal.
     #[must_use]
     pub fn all_equal(&self) -> bool {
         let view = self.view();
@@ -684,7 +683,7 @@ impl World {
             })
     }
 
-    /// The time for becoming equal is over.
+    /// Reports that the time limit for convergence has passed.
     pub(crate) fn must_be_equal(&mut self) {
         let picture = self.describe_fleet();
         let what =

@@ -61,16 +61,16 @@ pub enum Kind {
     SlowWatcher,
 }
 
-/// A row of the list.
+/// An entry of [`FAULTS`].
 #[derive(Debug)]
 pub struct Fault {
     /// Its name, in scenarios and reports.
     pub name: &'static str,
     /// What it does.
     pub about: &'static str,
-    /// How; `None` as long as there is nothing yet that it could strike.
+    /// Its implementation; `None` if it has none.
     pub kind: Option<Kind>,
-    /// Drawn only if a scenario names it, since it does not go together with all others.
+    /// Drawn only if a scenario names it.
     pub only_named: bool,
     /// Drawn only where there is a fleet.
     pub of_fleet: bool,
@@ -98,7 +98,7 @@ const fn only_named(mut fault: Fault) -> Fault {
     fault
 }
 
-/// All kinds. Their places are their numbers, which plans keep: new ones come at the end.
+/// All faults. Saved plans refer to them by index, so add new ones at the end.
 pub const FAULTS: &[Fault] = &[
     fault(
         "drop",
@@ -348,8 +348,7 @@ pub const FAULTS: &[Fault] = &[
     )),
 ];
 
-/// Where there is a fleet these do not strike: members trust what members say, and what their disks say; a loss that nobody
-/// may be asked to survive is none to be shown.
+/// Not drawn in fleets, which trust their members and disks and do not promise to survive these.
 const NOT_IN_FLEETS: &[&str] = &[
     "corrupt-frame",
     "hostile-peer",
@@ -362,7 +361,7 @@ const NOT_IN_FLEETS: &[&str] = &[
 ];
 
 impl Fault {
-    /// Whether it is drawn in a world with or without a fleet that names no kinds.
+    /// Whether it is drawn in a scenario that names no kinds.
     pub(super) fn is_drawn(&self, fleet: bool) -> bool {
         !self.only_named
             && if fleet {
@@ -379,7 +378,7 @@ pub fn number_of(name: &str) -> Option<usize> {
     FAULTS.iter().position(|fault| fault.name == name)
 }
 
-/// Strikes; `false` when there is nothing to strike.
+/// Injects a fault and returns whether it had an effect.
 pub(super) fn strike(world: &mut World, kind: Kind, strike: &Strike) -> bool {
     let Strike {
         node, other, size, ..
@@ -471,7 +470,7 @@ pub(super) fn mend(world: &mut World, kind: Kind, strike: &Strike) {
     }
 }
 
-/// The paths that a fault of the network strikes.
+/// The paths that a network fault affects.
 fn paths_of(world: &World, kind: Kind, strike: &Strike) -> Vec<(NodeId, NodeId)> {
     match kind {
         Kind::DelaySpike | Kind::Bandwidth => (0..world.nodes.len())
@@ -531,7 +530,7 @@ fn cut(world: &mut World, paths: &[(NodeId, NodeId)], cut: bool) -> bool {
     true
 }
 
-/// Which side each node is on: the bits of a number.
+/// The paths between two groups. Each bit of `sides` assigns one node.
 fn border(world: &World, sides: u64) -> Vec<(NodeId, NodeId)> {
     let nodes = world.nodes.len();
     let side = |node: NodeId| sides >> (node % 64) & 1;
@@ -546,7 +545,7 @@ fn partition(world: &mut World, sides: u64, on: bool) -> bool {
     cut(world, &paths, on) && !paths.is_empty()
 }
 
-/// One partition after another, as more faults of the plan.
+/// Schedules a series of partitions.
 fn move_partition(world: &mut World, strike: &Strike) -> bool {
     let mut random = Random::new(strike.size);
     let step = Time(strike.lasts_us / 4 + 1);
@@ -585,7 +584,6 @@ fn flap(world: &mut World, strike: &Strike) -> bool {
 
 fn later(world: &mut World, delay: Time, strike: Strike) {
     let index = world.faults.strikes.len();
-    // A part of another fault: it follows from that one, and is not in the plan by itself.
     world.faults.parts.push(index);
     world.faults.strikes.push(strike);
     world.after(delay, Event::Fault(index));
@@ -610,7 +608,7 @@ fn end(world: &mut World, node: NodeId, how: End) -> bool {
     up
 }
 
-/// A node is told to keep less history than it has.
+/// Compacts a node's history to a random fraction.
 fn compact(world: &mut World, id: NodeId, size: u64) -> bool {
     let databases = world.databases.len().max(1);
     let at = usize::try_from(size >> 32).unwrap_or(0) % databases;
@@ -621,7 +619,6 @@ fn compact(world: &mut World, id: NodeId, size: u64) -> bool {
     let Some(replica) = process.and_then(|process| process.engine.replica(&database)) else {
         return false;
     };
-    // Not always all of it, so that floors differ.
     let keep = replica.meta().history_bytes * (size % 4) / 4;
     world.compact(id, database, keep);
     true
@@ -636,7 +633,7 @@ fn compact_all(world: &mut World) -> bool {
     true
 }
 
-/// A node is away, and before it comes back the others drop what it lacks.
+/// Stops a node, and compacts the others just before it returns.
 fn away_longer(world: &mut World, strike: &Strike) -> bool {
     let up = world
         .nodes
@@ -672,7 +669,7 @@ fn long_away(world: &mut World, node: NodeId, size: u64) -> bool {
     up
 }
 
-/// The other node starts again on a copy of this one's disk, and writes in the name of the same author.
+/// Restarts the other node on a copy of this node's disk, with the same author key.
 fn copy_disk(world: &mut World, node: NodeId, other: NodeId) -> bool {
     if node == other || world.nodes.get(other).is_none_or(|other| other.gone) {
         return false;
@@ -682,7 +679,7 @@ fn copy_disk(world: &mut World, node: NodeId, other: NodeId) -> bool {
     };
     let (mut disk, signer) = (from.disk().clone(), from.author);
     disk.faults = crate::disk::DiskFaults::default();
-    // A copy of files has what was written, synced or not.
+    // A file copy includes unsynced writes.
     disk.settle();
     world.end_process(other, End::Restored);
     if let Some(other) = world.nodes.get_mut(other) {
@@ -733,7 +730,7 @@ fn time_goes_wrong(world: &mut World, kind: Kind, strike: &Strike) -> bool {
     world.pause(strike.node, freeze)
 }
 
-/// Damages the record of a block or of a row, if there is any.
+/// Corrupts a random block or row.
 fn damage(world: &mut World, id: NodeId, size: u64) -> bool {
     let Some(database) = world
         .databases
@@ -796,7 +793,7 @@ fn break_disk(world: &mut World, kind: Kind, strike: &Strike) -> bool {
         Kind::LyingSync => node.disk_mut().faults.lying = true,
         Kind::ReadFails => {
             let faults = &node.disk_mut().faults;
-            // In the middle of a turn, too, when a part of it is done in memory.
+            // Reads can then fail in the middle of a turn.
             faults
                 .good_reads
                 .set(u32::try_from((strike.size >> 8) % 12).unwrap_or(0));

@@ -1,4 +1,4 @@
-//! Clients of the fleet: each asks a member, any member, and tries again under the same request id, there or elsewhere.
+//! Fleet clients. Each calls any member, and retries with the same request id there or elsewhere.
 
 use bytes::Bytes;
 use crdt::{Change, Condition, Expiry, Key, LocalOp, RequestId, Terms};
@@ -15,15 +15,14 @@ use crate::scenario::FleetSpec;
 use crate::time::Time;
 use crate::world::{Event, World};
 
-/// The one that makes the databases.
+/// The client that creates the databases.
 pub(crate) const OPERATOR: usize = usize::MAX;
 /// The script.
 pub(crate) const SCRIPTED: usize = usize::MAX - 1;
 /// Tries after which a client gives up.
 const TRIES: u32 = 30;
-/// After this time a probe that is not confirmed is asked again.
+/// The retry interval of a probe.
 const PROBE_AGAIN: Time = Time::secs(2);
-/// How long a call is told to wait.
 const CALL_TIMEOUT: Time = Time::secs(8);
 /// The pause before a retry in the real driver, which pinned clients imitate.
 const RETRY_PAUSE: Time = Time::ms(100);
@@ -39,13 +38,13 @@ pub struct Asked {
     pub client: usize,
     /// The same for each retry.
     pub request: RequestId,
-    /// The database, by its place among the names.
+    /// The index of the database's name.
     pub name: usize,
     /// What to write; empty for a read.
     pub ops: Vec<LocalOp>,
-    /// As asked; the database's own if `None`.
+    /// The database's default if `None`.
     pub durability: Option<Durability>,
-    /// Only if nothing is there.
+    /// The write has a condition.
     pub conditional: bool,
     /// What to read.
     pub read: Option<Key>,
@@ -98,7 +97,7 @@ struct Attempt {
     number: u64,
     since: Time,
     tries: u32,
-    /// It has had its answer and asks once more, as another client with the same request id would.
+    /// The call was confirmed, and this is a duplicate of it.
     again: bool,
 }
 
@@ -166,7 +165,7 @@ impl World {
         );
     }
 
-    /// Whether some client still has something to ask.
+    /// Whether any client has calls left.
     pub(crate) fn fleet_busy(&self) -> bool {
         let stranded =
             |client: &FleetClient| client.pinned.is_some() && self.member(client.node).is_none();
@@ -218,7 +217,7 @@ impl World {
             client.made += 1;
             let mut asked = client.next(id, fresh, &spec);
             if self.skipped.contains(&(id, client.made - 1)) {
-                // Drawn, so that the ones after it are what they were.
+                // A skipped call is still drawn, so that later calls do not change.
                 let wait = Time(client.random.exponential(spec.think_ms * 1_000));
                 return self.at(now + wait, Event::Fleet(FleetEvent::Client(id)));
             }
@@ -278,7 +277,7 @@ impl World {
         }
     }
 
-    /// Hands a call to a member, if its process hears it.
+    /// Passes a call to a member, and returns whether the member runs and knows the database.
     pub(crate) fn call_fleet(&mut self, node: NodeId, token: u64, asked: u64) -> bool {
         let Some(asked) = self.fleet.asked.get(&asked).cloned() else {
             return false;
@@ -333,7 +332,7 @@ impl World {
         true
     }
 
-    /// No answer: another member is asked, with the same request id.
+    /// Retries at another member.
     pub(crate) fn fleet_timeout(&mut self, id: usize, number: u64) {
         let members = self.fleet.members.len();
         let Some(client) = self.fleet.clients.get_mut(id) else {
@@ -450,7 +449,7 @@ impl World {
         self.at(self.now + wait, Event::Fleet(FleetEvent::Client(id)));
     }
 
-    /// The operator makes what is not there yet, and looks again later.
+    /// Creates the missing databases, and checks again later.
     fn make_databases(&mut self) {
         let holders = self.scenario.fleet.holders;
         let missing: Vec<usize> = (0..self.fleet.names.len())
@@ -514,7 +513,7 @@ impl World {
         }
     }
 
-    /// After everything has healed and settled every member takes a write to every database, and it is confirmed.
+    /// After the fleet has settled, writes to every database through every member. Returns whether all are confirmed.
     pub(crate) fn probe_fleet(&mut self) -> bool {
         if self.fleet.probed || !self.fleet.is_enabled() {
             return self.fleet.probes.is_empty();
@@ -564,7 +563,7 @@ impl World {
         self.fleet.probes.is_empty()
     }
 
-    /// Asks for the write of a probe, unless it was confirmed: as any client would, until it is.
+    /// Repeats a probe until it is confirmed.
     pub(crate) fn ask_probe(&mut self, name: usize, node: NodeId) {
         let Some(number) = self.fleet.probes.get(&(name, node)).copied() else {
             return;
@@ -574,8 +573,7 @@ impl World {
             .tokens
             .insert(token, (OPERATOR, (name as u64) << 32 | node as u64));
         self.call_fleet(node, token, number);
-        // Whatever comes: the process that was asked may end before it answers, and connections that were cut in the last fault
-        // may take a while to be found out.
+        // The process may end before it responds, and broken connections take a while to be detected.
         self.after(PROBE_AGAIN, Event::Fleet(FleetEvent::Probe(name, node)));
     }
 
@@ -697,7 +695,7 @@ impl FleetClient {
 }
 
 impl Asked {
-    /// In short, for a reader.
+    /// A summary for messages.
     #[must_use]
     pub fn text(&self) -> String {
         let keys: Vec<&str> = self.ops.iter().map(|op| op.key.as_str()).collect();

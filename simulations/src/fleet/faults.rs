@@ -9,7 +9,7 @@ use crate::time::Time;
 use crate::world::{Event, World};
 
 impl World {
-    /// Strikes; `false` when there is nothing to strike.
+    /// Injects a fault and returns whether it had an effect.
     pub(crate) fn strike_fleet(&mut self, kind: Kind, strike: &Strike) -> bool {
         let Strike {
             node,
@@ -33,7 +33,7 @@ impl World {
             }
             Kind::PlacementChange => self.drain(node, true),
             Kind::Holders => {
-                // Not while a disk has just been lost: the others may not know yet. And no more than there are members.
+                // Not just after a disk loss, which the other members may not have noticed yet.
                 let most = self.fleet.members.len().clamp(1, 4) as u64;
                 let count = u8::try_from(1 + size % most).unwrap_or(1);
                 let change = if size >> 20 & 1 == 0 {
@@ -62,7 +62,7 @@ impl World {
         }
     }
 
-    /// Nobody is told to hold nothing any more, and nobody speaks in another's name.
+    /// Ends all drains and duplicate identities.
     pub(crate) fn heal_fleet(&mut self) {
         if !self.fleet.is_enabled() {
             return;
@@ -74,7 +74,7 @@ impl World {
         }
     }
 
-    /// A stranger becomes a member: said to one that is up, and again until everybody has heard of it.
+    /// Adds a node through a running member, and repeats that until all members know it.
     pub(crate) fn add_member(&mut self, id: NodeId) {
         let Some(peer) = self.peer_of(id) else { return };
         let has_heard = |other: &NodeId| {
@@ -118,7 +118,7 @@ impl World {
         changes
     }
 
-    /// Says good-bye, ends, and comes back.
+    /// Shuts a member down gracefully and restarts it later.
     pub(crate) fn farewell(&mut self, id: NodeId, back_after: Time) -> bool {
         if self.member(id).is_none() {
             return false;
@@ -132,7 +132,7 @@ impl World {
         true
     }
 
-    /// Another number of holders for a database, asked for at a node.
+    /// Requests another holder count for a database.
     pub(crate) fn set_holders(&mut self, id: NodeId, name: usize, holders: u8) -> bool {
         let Some(name) = self.fleet.names.get(name).cloned() else {
             return false;
@@ -184,7 +184,6 @@ impl World {
         true
     }
 
-    /// Drops a database by its name, and lets it be made anew.
     pub(crate) fn drop_fleet(&mut self, id: NodeId, name: usize) -> bool {
         let Some(text) = self.fleet.names.get(name).cloned() else {
             return false;
@@ -208,7 +207,7 @@ impl World {
         true
     }
 
-    /// Beats that a node did not make: unsigned ones that say it leaves, and signed ones of another start.
+    /// Sends unsigned heartbeats that announce a node's departure, and signed ones from another boot.
     pub(crate) fn forge_heartbeats(&mut self, of: NodeId, boot: u64) -> bool {
         let Some(key) = self.nodes.get(of).map(|node| node.signer.0) else {
             return false;
@@ -217,7 +216,7 @@ impl World {
         for to in members {
             let incarnation = self.incarnation(to);
             for (counter, signed) in [(1, true), (u64::MAX >> 1, false), (2, true)] {
-                // A start that nobody confirms: the first of them is a replay of long ago.
+                // These stand for replays, since no probe confirms their boot.
                 if signed && to == of {
                     continue;
                 }
@@ -233,7 +232,7 @@ impl World {
         true
     }
 
-    /// A second process under the identity of a node is about for a while: it beats, and answers half of the probes.
+    /// Simulates a second process with a node's identity, which sends heartbeats and responds to half of the probes.
     pub(crate) fn twin(&mut self, of: NodeId, boot: u64, lasts: Time) -> bool {
         let Some(key) = self.nodes.get(of).map(|node| node.signer.0) else {
             return false;
@@ -255,7 +254,7 @@ impl World {
         true
     }
 
-    /// Whether everything survives the loss of what is on this node's disk, and can be made good by the others.
+    /// Whether every database can survive and repair the loss of this node's disk.
     pub(crate) fn may_lose(&self, victim: NodeId) -> bool {
         let all_up = self.fleet.members.iter().all(|id| {
             self.member(*id).is_some()
@@ -313,7 +312,7 @@ impl World {
         })
     }
 
-    /// The power of all machines fails at once; they come back one by one.
+    /// All machines lose power at once, and restart one by one.
     pub(crate) fn all_power(&mut self) -> bool {
         for id in 0..self.nodes.len() {
             if self

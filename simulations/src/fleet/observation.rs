@@ -35,7 +35,7 @@ pub enum FleetObservation<'a> {
         /// At length.
         answer: &'a Answer,
     },
-    /// A holder lets the outcome of a write out.
+    /// A holder sends the outcome of a write.
     Served {
         /// The holder.
         node: NodeId,
@@ -45,15 +45,15 @@ pub enum FleetObservation<'a> {
         asked: &'a Asked,
         /// The write.
         dot: Dot,
-        /// What it was to wait for.
+        /// The durability that applied.
         durability: Durability,
         /// Whether it is confirmed.
         done: bool,
-        /// The holders that are said to have it.
+        /// The holders that the response lists.
         named: Vec<NodeId>,
-        /// The number of holders that this one acts on.
+        /// The holder count in effect at this holder.
         holders: u8,
-        /// The least number that anybody acts on or has read.
+        /// The lowest holder count that any member uses or has read.
         lowest: u8,
         /// The holder's view.
         epoch: Epoch,
@@ -68,7 +68,7 @@ pub enum FleetObservation<'a> {
         key: &'a Key,
         /// What was there.
         value: Option<&'a Bytes>,
-        /// The holder is ready, and has what was confirmed before this.
+        /// If the holder is ready: it has all writes confirmed before this time.
         since: Option<Time>,
     },
     /// A member has become a ready holder: what was confirmed before `since` must be there.
@@ -90,14 +90,14 @@ pub enum FleetObservation<'a> {
         joins: bool,
         /// How long its process has run.
         up_for: Time,
-        /// For how long fewer than half of the members could be reached.
+        /// How long it has reached fewer than half of the members.
         alone_for: Time,
         /// The database was dropped, as it sees the registry.
         dropped: bool,
-        /// Who sees all would have it hold the database; `None` while views may rightly differ.
+        /// Whether placement on a complete view assigns it the database; `None` while views may differ.
         wanted: Option<bool>,
     },
-    /// A member deletes what it has of a database.
+    /// A member deletes its copy of a database.
     Releases {
         /// The member.
         node: NodeId,
@@ -105,7 +105,7 @@ pub enum FleetObservation<'a> {
         database: DatabaseId,
         /// The database was dropped.
         dropped: bool,
-        /// The number of holders that it acts on.
+        /// The holder count in effect at the member.
         holders: u8,
     },
     /// The data are deleted.
@@ -115,14 +115,14 @@ pub enum FleetObservation<'a> {
         /// The database.
         database: DatabaseId,
     },
-    /// Somebody asked for another number of holders.
+    /// An operator requested another holder count.
     Holders {
         /// The database.
         database: DatabaseId,
         /// How many.
         holders: u8,
     },
-    /// Somebody asked for a drop.
+    /// An operator requested a drop.
     Drops {
         /// The database.
         database: DatabaseId,
@@ -144,7 +144,7 @@ pub enum FleetObservation<'a> {
 }
 
 impl FleetObservation<'_> {
-    /// The node that it is about, and what it is, for a reader.
+    /// The node and a description, for traces.
     #[must_use]
     pub fn described(&self) -> (Option<NodeId>, String) {
         match self {

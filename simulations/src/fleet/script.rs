@@ -34,7 +34,7 @@ use crate::script::Act;
 use crate::time::Time;
 use crate::world::{Event, World};
 
-/// The first number that means a holder, and another member, by place.
+/// Node numbers from these offsets stand for `h0`, `o0` and `u0`.
 const HOLDERS: NodeId = 1 << 20;
 const OTHERS: NodeId = 1 << 21;
 const UNUSED: NodeId = 1 << 22;
@@ -59,7 +59,7 @@ pub enum FleetAct {
     Again,
 }
 
-/// A node by its number, or as a holder or another member.
+/// Parses a node number, or a role such as `h0`.
 #[must_use]
 pub fn who(text: &str) -> Option<NodeId> {
     let place = |text: &str| text.parse::<NodeId>().ok().filter(|place| *place < HOLDERS);
@@ -71,14 +71,14 @@ pub fn who(text: &str) -> Option<NodeId> {
     }
 }
 
-/// Whether this is a node's number, and no name of a holder or another member.
+/// Whether this is a node number and not a role.
 #[must_use]
 pub fn is_number(node: NodeId) -> bool {
     node < HOLDERS
 }
 
 impl FleetAct {
-    /// Reads the words after the time; `None` if they are about something else.
+    /// Parses the words after the time; `None` if they are no fleet action.
     #[must_use]
     pub fn parse(words: &[&str]) -> Option<Self> {
         Some(match words {
@@ -105,7 +105,7 @@ impl FleetAct {
 }
 
 impl World {
-    /// The act with the nodes that are meant.
+    /// Replaces the roles in an action with nodes.
     pub(crate) fn resolved(&mut self, act: Act) -> Act {
         let mut node = |node| self.meant(node);
         match act {
@@ -124,7 +124,7 @@ impl World {
         }
     }
 
-    /// Who a name stands for: decided when it is first used.
+    /// The node that has a role. Roles are assigned at their first use.
     fn meant(&mut self, name: NodeId) -> NodeId {
         if name < HOLDERS {
             return name;
@@ -179,7 +179,7 @@ impl World {
                 .collect();
             self.fleet.meant.extend(meant);
         }
-        // Nobody: an act at a node that there is not does nothing.
+        // An action on an unassigned role does nothing.
         self.fleet.meant.get(&name).copied().unwrap_or(name)
     }
 
@@ -307,7 +307,7 @@ impl World {
         self.scripted_call(node, token, asked);
     }
 
-    /// One call of the script, asked once.
+    /// Makes one scripted call, without retries.
     pub(crate) fn scripted(&mut self, node: NodeId, k: Option<u8>, read: bool) {
         let (number, token) = (self.fleet.number(), self.fleet.number());
         let Ok(key) = Key::parse("/kept/script") else {
@@ -348,7 +348,7 @@ impl World {
         }
     }
 
-    /// One request that prefers so many holders, and again while the first attempt is under way, with as many required.
+    /// Sends one request twice concurrently: with `prefer(k)` and with `require(k)`.
     fn asked_twice(&mut self, node: NodeId, k: u8) {
         let first = self.fleet.number();
         let Ok(key) = Key::parse("/kept/twice") else {
