@@ -98,7 +98,7 @@ impl Daemon {
     /// # Errors
     /// See [`StartError`]; what was opened is closed again.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        Self::start_with(config.into()).await
+        Box::pin(Self::start_with(config.into())).await
     }
 
     /// As [`Self::start`], with the result of [`config::Settings::resolve`].
