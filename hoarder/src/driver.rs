@@ -441,7 +441,7 @@ impl Driver {
             }
             Action::Commit(handle, group) => store::commit(handle, group, events.clone()),
             Action::Read(handle, call, payload) => {
-                store::read(handle, call, payload, events.clone())
+                store::read(handle, call, payload, events.clone());
             }
             Action::Sync(handle) => handle.sync_soon(),
             Action::ForgetAbsentPeers(handle) => handle.forget_absent_peers().await,

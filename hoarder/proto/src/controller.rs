@@ -181,6 +181,7 @@ impl Controller {
         self.cx.last = self.cx.last.max(now);
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm per input")]
     fn dispatch(&mut self, input: Input, now: Moment) {
         let cx = &mut self.cx;
         match input {
@@ -208,13 +209,13 @@ impl Controller {
                     .call(origin, request, database, operation, deadline, now);
             }
             Input::Committed(call, dot, payload) => {
-                self.call_path().committed(call, dot, payload, now)
+                self.call_path().committed(call, dot, payload, now);
             }
             Input::Needless(call, merged, payload) => {
-                self.call_path().unchanged(call, &merged, payload, now)
+                self.call_path().unchanged(call, &merged, payload, now);
             }
             Input::Answered(call, code, payload) => {
-                self.call_path().answered(call, code, payload, now)
+                self.call_path().answered(call, code, payload, now);
             }
             Input::Create {
                 token,
@@ -280,10 +281,10 @@ impl Controller {
             }
             Input::Refuses(refuses) => {
                 cx.local
-                    .note_refusal(refuses, cx.options.claims.quiet_time, now)
+                    .note_refusal(refuses, cx.options.claims.quiet_time, now);
             }
             Input::Room(database, free) => {
-                disk_space::measured(cx, &mut self.databases, database, free, now)
+                disk_space::measured(cx, &mut self.databases, database, free, now);
             }
             Input::Leave => {
                 cx.local.leaving = true;
@@ -456,7 +457,7 @@ impl Controller {
                 }
             }
             Frame::Reply { call, code, body } => {
-                self.call_path().replied(from, call, code, body, now)
+                self.call_path().replied(from, call, code, body, now);
             }
         }
     }
@@ -514,7 +515,7 @@ impl Controller {
                 }
             }
             Rpc::Holding(asked, generation) if asked == database => {
-                self.holdings().report(database, generation, from, report)
+                self.holdings().report(database, generation, from, report);
             }
             Rpc::Eviction(asked, attempt) if asked == database => {
                 if let Some(eviction) = self.databases.eviction_mut(&database)

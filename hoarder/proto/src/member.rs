@@ -196,13 +196,11 @@ impl<H: Clone> Member<H> {
             Input::Frame(
                 _,
                 Frame::StateIs {
-                    database, report, ..
+                    database,
+                    report: Some(report),
+                    ..
                 },
-            ) => {
-                if let Some(report) = report {
-                    self.copies(now).sync_up_to(*database, &report.vv);
-                }
-            }
+            ) => self.copies(now).sync_up_to(*database, &report.vv),
             Input::Frame(_, Frame::Cover(cover)) => {
                 self.copies(now).sync_up_to(cover.database, &cover.vv);
             }

@@ -48,7 +48,7 @@ fn fleet_secret_proof_cannot_be_relayed_or_reflected() {
 #[test]
 fn messages_round_trip_and_truncated_ones_are_rejected() {
     let token = token();
-    let election = Election::new(member(2), 3, Vote::default(), 0, Duration::ZERO);
+    let election = Election::new(member(2), 3, Vote::default(), 0, std::time::Duration::ZERO);
     let hello = election.hello(token.addresses[0].clone());
     let proof = token.secret.prove(&member(2), &token.issuer);
     let roster = Roster::from([(token.issuer, token.addresses)]);

@@ -395,17 +395,17 @@ impl<H: Clone> Copies<'_, H> {
             handles.cancel(&database);
         }
         match ending.filter(|_| !handles.is_changing(&database)) {
-            None => {}
             Some(Ending::Destroy) => return self.delete(database),
             Some(Ending::Freeze(number, _)) if handles.get(&database).is_none() => {
                 self.state.local(database).ending = None;
                 self.queue.input(Input::Frozen(database, number));
             }
-            Some(Ending::Freeze(_, until)) => {
-                if self.now >= until || !self.state.has_readers(&database) {
-                    self.close(database);
-                }
+            Some(Ending::Freeze(_, until))
+                if self.now >= until || !self.state.has_readers(&database) =>
+            {
+                self.close(database);
             }
+            Some(Ending::Freeze(..)) | None => {}
         }
         // Work that is late fails, so that another holder is tried.
         let opens = ending.is_none() && self.state.handles.is_wanted(&database);

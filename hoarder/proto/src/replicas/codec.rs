@@ -146,8 +146,8 @@ impl Standing {
 pub fn read_any(data: &[u8]) -> usize {
     let bytes = Bytes::copy_from_slice(data);
     let checked = [
-        ReplicaGrant::decode(&bytes)
-            .map(|it| assert_eq!(ReplicaGrant::decode(&it.encode()), Ok(it))),
+        super::ReplicaGrant::decode(&bytes)
+            .map(|it| assert_eq!(super::ReplicaGrant::decode(&it.encode()), Ok(it))),
         Poll::decode(&bytes).map(|it| assert_eq!(Poll::decode(&it.encode()), Ok(it))),
         Standing::decode(&bytes)
             .map(|it| assert_eq!(Standing::decode_file(&it.encode_file()), Ok(it))),
