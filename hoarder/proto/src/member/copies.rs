@@ -48,8 +48,8 @@ struct Local {
     durable: BTreeMap<PeerId, VersionVector>,
     /// Another claimant lacks blocks of this copy.
     lagging: bool,
-    /// The database was opened because a member asked for it.
-    summoned: bool,
+    /// When the database was opened, if a member asked for that.
+    summoned: Option<Moment>,
     /// When each lagging member was last asked to open the database.
     woken: BTreeMap<PeerId, Moment>,
     /// The start of the oldest group commit that is not on disk, and its dot once committed.
@@ -65,10 +65,11 @@ enum Ending {
 }
 
 impl Local {
-    /// Whether a peer has blocks on disk that this node does not.
-    fn is_behind(&self, me: &PeerId) -> bool {
-        let lags = |own: &VersionVector| self.durable.values().any(|vv| !own.dominates(vv));
-        self.durable.get(me).is_some_and(lags)
+    /// Whether a copy that a member has just asked for still has to sync with a peer.
+    fn is_catching_up(&self, me: &PeerId, now: Moment) -> bool {
+        let has_all = |own: &VersionVector| self.durable.values().all(|vv| own.dominates(vv));
+        self.summoned.is_some_and(|at| now < at + WAKE_AGAIN)
+            && !(self.durable.len() > 1 && self.durable.get(me).is_some_and(has_all))
     }
 }
 
@@ -325,7 +326,7 @@ impl<H: Clone> Copies<'_, H> {
     /// Opens a closed copy for a member or a replica, and gives it time to sync.
     pub(super) fn summon(&mut self, database: DatabaseId) {
         if self.state.handles.get(&database).is_none() && self.may_open(&database) {
-            self.state.local(database).summoned = true;
+            self.state.local(database).summoned = Some(self.now);
             self.wake(database);
         }
     }
@@ -351,6 +352,9 @@ impl<H: Clone> Copies<'_, H> {
 
     pub(super) fn opened(&mut self, database: DatabaseId, handle: H) {
         self.state.handles.opened(database, handle, self.now);
+        if let Some(at) = &mut self.state.local(database).summoned {
+            *at = self.now;
+        }
         let steps = [Step::Poll(database), Step::Resume(database)];
         self.queue.steps.extend(steps);
     }
@@ -368,7 +372,7 @@ impl<H: Clone> Copies<'_, H> {
         self.state.handles.closed(&database);
         let local = self.state.local(database);
         local.unsynced = None;
-        local.summoned = false;
+        local.summoned = None;
         local.lagging = true;
         match vv {
             // Blocks may have arrived while the copy was closing.
@@ -483,15 +487,13 @@ impl<H: Clone> Copies<'_, H> {
             } else {
                 ROTATE_AFTER
             }
-        } else if local.is_some_and(|it| it.summoned) {
-            WAKE_AGAIN
         } else {
-            Duration::ZERO
+            return !local.is_some_and(|it| it.is_catching_up(&self.controller.me(), self.now));
         };
         quiet >= wait
     }
 
-    /// Polls the databases in which a member lags, and the next few others.
+    /// Syncs and polls the databases in which a member lags, and the next few others.
     pub(super) fn poll_some(&mut self) {
         let state = &mut *self.state;
         let mut due: BTreeSet<_> = state.handles.after(state.polled).take(POLL_SLICE).collect();
@@ -505,13 +507,14 @@ impl<H: Clone> Copies<'_, H> {
             if self.controller.is_sole_holder(&database) {
                 self.act(Action::ForgetAbsentPeers(handle.clone()));
             }
+            // Until an unsynced write is on disk, no member appears to lag behind it.
+            self.sync(&database);
             self.queue.steps.push_back(Step::Poll(database));
         }
     }
 
     /// Enforces deadlines, and opens the databases in which this node or a returning member must catch up.
     pub(super) fn maintain(&mut self) {
-        let me = self.controller.me();
         for database in std::mem::take(&mut self.state.active) {
             self.advance(database);
             let is_open = self.state.handles.get(&database).is_some();
@@ -519,14 +522,12 @@ impl<H: Clone> Copies<'_, H> {
                 continue;
             };
             local.lagging &= self.controller.lacking(&database).next().is_some();
-            let (lagging, behind) = (local.lagging, is_open && local.is_behind(&me));
+            let lagging = local.lagging;
             let waits = !local.waiting.is_empty() || local.ending.is_some();
-            if !(lagging || behind || waits || local.unsynced.is_some()) {
+            if !(lagging || waits || local.unsynced.is_some()) {
                 self.state.active.remove(&database);
             }
-            if behind {
-                self.sync(&database);
-            }
+
             if lagging && !is_open && self.has_live_laggard(&database) && self.may_open(&database) {
                 self.state.handles.want(database);
             }

@@ -163,3 +163,16 @@ fn members_that_wait_for_each_others_slots_catch_up() {
         it.members().all(has_both)
     });
 }
+
+#[test]
+fn unsynced_local_write_reaches_holders_that_closed_the_database() {
+    let (mut fleet, databases) = majority_fleet(2, 1);
+    fleet.run(2 * SECOND);
+    let token = fleet.read(0, databases[0], Read::Stale);
+    fleet.await_reply(token, 2);
+    assert!(!fleet.world.nodes[1].databases.contains(&databases[0]));
+    write_unsynced(&mut fleet, 0, databases[0]);
+    fleet.until(5, |it| {
+        it.members().all(|node| it.blocks(node, databases[0]) == 1)
+    });
+}
