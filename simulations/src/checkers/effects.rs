@@ -1,16 +1,19 @@
 //! Replies and blocks go out only after their commit. Each request gets one reply, and a failed commit never reports success.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::RequestId;
+use crdt::{DatabaseId, Dot, RequestId};
 
 use super::{Check, Model, Verdict};
-use crate::observe::{ClientId, Observation};
+use crate::fleet::FleetObservation;
+use crate::observe::{ClientId, NodeId, Observation};
 
 #[derive(Debug, Default)]
 pub(super) struct Effects {
     /// Attempts without a response.
     open: BTreeMap<(ClientId, RequestId), u32>,
+    /// The blocks of each copy when it was last deleted. Some may still be queued for sending.
+    deleted: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
 }
 
 impl Check for Effects {
@@ -51,15 +54,24 @@ impl Check for Effects {
                     ));
                 }
             }
+            Observation::Fleet(FleetObservation::Released { node, database }) => {
+                let blocks = model.copy(*node, *database).order.iter().copied();
+                self.deleted.insert((*node, *database), blocks.collect());
+            }
             Observation::Sent {
                 node,
                 database,
                 blocks,
                 ..
             } => {
+                let deleted = self.deleted.get(&(*node, *database));
+                let committed = |dot| {
+                    model.copy(*node, *database).covers(&dot)
+                        || deleted.is_some_and(|it| it.contains(&dot))
+                };
                 for bytes in *blocks {
                     let name = model.name(bytes);
-                    if !name.is_some_and(|dot| model.copy(*node, *database).covers(&dot)) {
+                    if !name.is_some_and(committed) {
                         return Err(format!("n{node} sends {name:?} before committing it"));
                     }
                 }
