@@ -205,16 +205,17 @@ impl RocksStore {
         Ok(stalls)
     }
 
-    /// RocksDB's estimate, which includes live blobs.
+    /// RocksDB's estimate, which includes live blobs, plus the memtables, whose data is in the write-ahead log.
     fn live_bytes(&self, families: &[Family]) -> Result<u64, StoreError> {
-        families
-            .iter()
-            .map(|family| {
-                self.0
-                    .inner
-                    .property(*family, "rocksdb.estimate-live-data-size")
-            })
-            .sum()
+        /// An almost empty memtable reports its first arena block and its filter.
+        const MEMTABLE_OVERHEAD: u64 = 3 << 19;
+        let bytes = |family: &Family| {
+            let property = |name| self.0.inner.property(*family, name);
+            let unflushed =
+                property("rocksdb.cur-size-all-mem-tables")?.saturating_sub(MEMTABLE_OVERHEAD);
+            Ok(property("rocksdb.estimate-live-data-size")? + unflushed)
+        };
+        families.iter().map(bytes).sum()
     }
 }
 
