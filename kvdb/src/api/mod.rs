@@ -2,6 +2,7 @@
 
 mod access;
 pub(crate) mod claims;
+mod conflicts;
 mod dag;
 pub(crate) mod database;
 mod discovery;

@@ -59,6 +59,8 @@ pub(crate) struct Inner {
     /// Held while a backup is made.
     pub(crate) backup: parking_lot::Mutex<()>,
     pub(crate) watchers: Arc<Semaphore>,
+    /// Held during a scan for conflicts.
+    pub(crate) counting: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Inner {
@@ -233,6 +235,7 @@ impl Node {
             watch_streams: Arc::new(Semaphore::new(MAX_LIST_STREAMS)),
             backup: parking_lot::Mutex::new(()),
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
+            counting: Arc::default(),
         });
         if let Some(net) = &node.net {
             net.dropped(node.shards.dropped().unwrap_or_default()).await;

@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use rocksdb::FlushOptions;
 use tokio::sync::watch;
 
+use super::conflicts::Conflicts;
 use super::directory::{Directory, Stage, unusable};
 use super::error::Locate as _;
 use super::migrate::{self, MIGRATIONS, Migration};
@@ -94,6 +95,7 @@ impl RocksStore {
             .map_err(damaged(path))?;
         moving::clean(&inner).map_err(damaged(path))?;
         let store = Self::new(inner, directory, id, lost).map_err(damaged(path))?;
+        store.load_conflicts();
         if stage != Stage::Ready {
             store.0.flush().map_err(damaged(path))?;
             store.0.directory.set_stage(Stage::Ready)?;
@@ -117,6 +119,7 @@ impl RocksStore {
             reclaiming: Mutex::new(()),
             stopping: AtomicBool::new(false),
             recall: watch::Sender::new(()),
+            conflicts: Conflicts::default(),
             id,
             lost,
             directory,
@@ -168,6 +171,7 @@ impl Shared {
         }
         let path = self.directory.path();
         let close = || {
+            self.save_conflicts()?;
             if self.inner.was_written() {
                 self.flush()?;
             }

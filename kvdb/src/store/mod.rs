@@ -6,6 +6,7 @@
 mod catalog;
 mod checkpoint;
 mod commit;
+mod conflicts;
 mod directory;
 mod erase;
 mod error;
@@ -83,6 +84,7 @@ struct Shared {
     stopping: AtomicBool,
     /// Tells long-running readers to release the store, so that it can be reopened.
     recall: watch::Sender<()>,
+    conflicts: conflicts::Conflicts,
     id: StoreId,
     lost: Option<String>,
     directory: Directory,
@@ -387,12 +389,16 @@ impl Store for RocksStore {
             }
             assembly.set(set, **numbers);
         }
+        let write = || {
+            let write = || inner.write(assembly.batch, durability);
+            self.0.conflicts.commit(writes.iter().zip(&numbers), write)
+        };
         if switches.is_empty() {
-            inner.write(assembly.batch, durability)?;
+            write()?;
         } else {
             // Whoever begins to read sees all of the old state or all of the new one.
             let mut current = self.0.numbers.write();
-            inner.write(assembly.batch, durability)?;
+            write()?;
             for (set, old) in writes.iter().zip(numbers) {
                 if let Some(&new) = switches.iter().find(|new| new.number == old.number) {
                     current.insert(set.database, Arc::new(new));

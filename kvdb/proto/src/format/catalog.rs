@@ -94,6 +94,7 @@ pub const GENERATION: u8 = 4;
 pub const UNUSED_ROWS: u8 = 5;
 pub const ARRIVAL: u8 = 6;
 pub const LOCAL_RECORD: u8 = 7;
+pub const CONFLICTS: u8 = 8;
 
 const LIVE: u8 = 1;
 
