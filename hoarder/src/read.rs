@@ -15,7 +15,7 @@ mod watch;
 
 use std::time::Duration;
 
-use crdt::{DatabaseName, Dot, Key};
+use crdt::{DatabaseName, Dot, Key, Prefix};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, WatchResume};
 
@@ -308,6 +308,28 @@ impl Reader {
         options: WatchOptions,
         resume: Option<WatchCursor>,
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
+        self.open_watch(options, resume, None).await
+    }
+
+    /// As [`Self::watch`], for exactly one key. `options.prefix` is ignored. On a member that does not hold the database, this
+    /// costs as much as a watch of the key's parent.
+    pub async fn watch_key(
+        &self,
+        key: &Key,
+        mut options: WatchOptions,
+        resume: Option<WatchCursor>,
+    ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
+        let (parent, _) = key.as_str().rsplit_once('/').unwrap_or_default();
+        options.prefix = Prefix::parse(parent).unwrap_or_default();
+        self.open_watch(options, resume, Some(key)).await
+    }
+
+    async fn open_watch(
+        &self,
+        options: WatchOptions,
+        resume: Option<WatchCursor>,
+        only: Option<&Key>,
+    ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
         if let Source::AnyHolder(fleet) = &self.source {
             let resume = WatchResume::new(options, resume, true);
             let request = self.request(resume.query());
@@ -317,10 +339,12 @@ impl Reader {
                 resume,
                 WATCH_FAILOVER_TIMEOUT,
                 MAX_FORWARDED_READS,
+                only.cloned(),
             )
             .await;
         }
-        let updates = self.open(Query::Watch(options, resume)).await?.updates();
+        let updates = self.open_narrowed(Query::Watch(options, resume), only);
+        let updates = updates.await?.updates();
         let source = updates.with(());
         Ok(updates.map(|updates| updates.map_ok(move |update| source.with(update)).boxed()))
     }
@@ -337,12 +361,17 @@ impl Reader {
     }
 
     async fn open(&self, query: Query) -> Opened {
+        self.open_narrowed(query, None).await
+    }
+
+    async fn open_narrowed(&self, query: Query, only: Option<&Key>) -> Opened {
         let request = self.request(query);
         match &self.source {
             Source::AnyHolder(fleet) => fleet.open_read(request, MAX_FORWARDED_READS).await,
-            Source::ThisMember(fleet) => fleet.open_here(&request).await,
+            Source::ThisMember(fleet) => fleet.open_here(&request, only).await,
             Source::Standalone(node, database, demand) => Ok(Served {
-                value: replica::open(database.clone(), &request, demand, None).await?,
+                value: replica::open(database.clone(), &request, demand, None, only.cloned())
+                    .await?,
                 served_by: *node,
                 stale: false,
             }),

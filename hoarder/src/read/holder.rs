@@ -13,7 +13,7 @@ use crate::{Fleet, FleetError, ReadOptions, Serving, driver};
 
 impl Fleet {
     /// Fails with [`FailureKind::NotHolder`] whenever the requester should try elsewhere.
-    pub(super) async fn open_here(&self, request: &Request) -> Opened {
+    pub(super) async fn open_here(&self, request: &Request, only: Option<&Key>) -> Opened {
         let served = |value, stale| Served {
             value,
             served_by: self.me,
@@ -31,7 +31,14 @@ impl Fleet {
         let located = driver::now();
         let is_watch = matches!(request.query, Query::Watch(..));
         let cursors = is_watch.then(|| cursors(&database, request));
-        let opened = replica::open(database, request, &self.reads.demand, cursors).await;
+        let opened = replica::open(
+            database,
+            request,
+            &self.reads.demand,
+            cursors,
+            only.cloned(),
+        )
+        .await;
         let mut records = opened.map_err(redirect_if_closed)?;
         self.recheck(request, stale, located).await?;
         if is_watch && !request.allows_stale() {

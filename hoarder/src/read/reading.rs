@@ -153,7 +153,8 @@ impl Fleet {
     ) -> Result<Reading<WatchEvent>, FleetError> {
         let resume = WatchResume::new(watch, None, false);
         let request = self.reader(database, options).request(resume.query());
-        let opened = Failover::open(self, request, resume, options.deadline, MAX_READINGS).await;
+        let opened =
+            Failover::open(self, request, resume, options.deadline, MAX_READINGS, None).await;
         let opened = opened.map_err(|failure| FleetError::of_read(failure, options.at))?;
         let mut state = WatchState::default();
         let source = opened.with(state);

@@ -54,6 +54,16 @@ impl Fleet {
 
     /// Opens a read on any holder. It is forwarded only while fewer than `limit` others are.
     pub(crate) async fn open_read(&self, request: Request, limit: usize) -> Opened {
+        self.open_narrowed(request, limit, None).await
+    }
+
+    /// As [`Self::open_read`]. A watch of the local replica reports `only` that key; another holder reports the whole prefix.
+    pub(super) async fn open_narrowed(
+        &self,
+        request: Request,
+        limit: usize,
+        only: Option<&kvdb::Key>,
+    ) -> Opened {
         let started = driver::now();
         let mut search = HolderSearch::new(self.me, request, Duration::ZERO);
         loop {
@@ -64,7 +74,7 @@ impl Fleet {
             }
             let attempt = match step {
                 Step::Local { request, timeout } => {
-                    time::timeout(timeout, Box::pin(self.open_here(&request)))
+                    time::timeout(timeout, Box::pin(self.open_here(&request, only)))
                         .await
                         .ok()
                 }

@@ -19,12 +19,13 @@ use crate::fleet::demand::blocking;
 use crate::limits::{MAX_DEADLINE, WATCH_CATCH_UP, WATCH_POSITION_INTERVAL};
 
 /// Waits for `request.at` and runs the query. With `cursors`, a watch accepts any replica's token
-/// and reports portable positions.
+/// and reports portable positions. With `only`, it reports that key instead of its prefix.
 pub(super) async fn open(
     database: Database,
     request: &Request,
     demand: &StreamDemand,
     cursors: Option<WatchCursors>,
+    only: Option<Key>,
 ) -> Result<ReadStream<Record>, ReadFailure> {
     if let Some(dot) = request.at {
         wait(&database, dot, None, request.wait).await?;
@@ -45,7 +46,10 @@ pub(super) async fn open(
                 let catch_up = WATCH_CATCH_UP.min(request.timeout);
                 options.from = WatchFrom::Token(database.translate(&cursor, catch_up).await?);
             }
-            let open = move || Ok(database.watch(options)?);
+            let open = move || match &only {
+                Some(key) => Ok(database.watch_key(key, options)?),
+                None => Ok(database.watch(options)?),
+            };
             let events = demand
                 .open(StreamKind::Watch, request.timeout, open)
                 .await?;

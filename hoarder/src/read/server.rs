@@ -90,7 +90,7 @@ async fn respond(
 ) -> io::Result<()> {
     let version = request.version;
     let demand = fleet.stream_demand();
-    let opened = fleet.open_here(request).await;
+    let opened = fleet.open_here(request, None).await;
     // A long read must not keep the member running after its last handle is dropped.
     drop(fleet);
     let (mut response, mut records) = match opened {

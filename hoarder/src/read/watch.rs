@@ -4,17 +4,19 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::read::{Request, WatchResume};
-use kvdb::WatchChange;
+use kvdb::{Key, WatchChange};
 
 use super::{FailureKind, ReadFailure, ReadStream, Served, WatchUpdate};
 use crate::fleet::WeakFleet;
-use crate::limits::RETRY_DELAY;
+use crate::limits::{RETRY_DELAY, WATCH_POSITION_INTERVAL};
 use crate::{Fleet, FleetError, driver};
 
 pub(crate) struct Failover {
     fleet: WeakFleet,
     request: Request,
     limit: usize,
+    /// The one key to report, which lies below the request's prefix.
+    only: Option<Key>,
     resume: WatchResume,
     current: Served<ReadStream<WatchUpdate>>,
 }
@@ -27,22 +29,47 @@ impl Failover {
         resume: WatchResume,
         timeout: Duration,
         limit: usize,
+        only: Option<Key>,
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
-        let current = fleet.open_read(request.clone(), limit).await?.updates();
+        let current = fleet.open_narrowed(request.clone(), limit, only.as_ref());
+        let current = current.await?.updates();
         let source = current.with(());
         let watch = Self {
             fleet: WeakFleet::new(fleet),
             request: Request { timeout, ..request },
             limit,
+            only,
             resume,
             current,
         };
         let updates = stream::try_unfold(watch, |mut watch| async {
-            let update = watch.next().await?;
-            watch.resume.delivered(&update);
+            let update = watch.next_selected().await?;
             Ok(Some((watch.current.with(update), watch)))
         });
         Ok(source.with(updates.boxed()))
+    }
+
+    /// Skips the events of other keys, but keeps reporting the position.
+    async fn next_selected(&mut self) -> Result<WatchUpdate, ReadFailure> {
+        let started = driver::now();
+        loop {
+            let update = self.next().await?;
+            self.resume.delivered(&update);
+            let key = match &update.change {
+                Some(WatchChange::Put(put)) => &put.key,
+                Some(WatchChange::Deleted(key)) => key,
+                _ => return Ok(update),
+            };
+            if self.only.as_ref().is_none_or(|only| only == key) {
+                return Ok(update);
+            }
+            if started.elapsed() >= WATCH_POSITION_INTERVAL {
+                return Ok(WatchUpdate {
+                    cursor: update.cursor,
+                    ..WatchUpdate::default()
+                });
+            }
+        }
     }
 
     async fn next(&mut self) -> Result<WatchUpdate, ReadFailure> {
@@ -77,7 +104,8 @@ impl Failover {
         let fleet = self.fleet.upgrade().ok_or(FleetError::Closed)?;
         loop {
             self.request.query = self.resume.query();
-            match fleet.open_read(self.request.clone(), self.limit).await {
+            let opened = fleet.open_narrowed(self.request.clone(), self.limit, self.only.as_ref());
+            match opened.await {
                 Err(failure)
                     if failure.kind == FailureKind::TooOld && self.resume.is_resumable() =>
                 {

@@ -112,7 +112,7 @@ impl ListStream {
 }
 
 /// Where the snapshot stands in the log.
-fn position(view: &RocksView<'_>) -> Result<Position, ReadError> {
+pub(super) fn position(view: &RocksView<'_>) -> Result<Position, ReadError> {
     let state = view.state().map_err(|error| read_error(&error))?;
     let revision = state.meta.revision;
     let entry = view

@@ -10,13 +10,23 @@ const BATCH_KEYS: usize = 1_024;
 /// Siblings after which a batch ends.
 const BATCH_DOTS: usize = 16_384;
 
-/// The keys to delete.
+/// One key, or the keys below a prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Selection {
     /// One key.
     Key(Key),
     /// All keys below a prefix. As in a listing, `/a` covers `/a/b`, but not `/a` or `/ab`.
     Prefix(Prefix),
+}
+
+impl Selection {
+    /// Whether the key is selected.
+    pub fn covers(&self, key: &Key) -> bool {
+        match self {
+            Self::Key(selected) => selected == key,
+            Self::Prefix(prefix) => prefix.covers(key),
+        }
+    }
 }
 
 impl From<Key> for Selection {

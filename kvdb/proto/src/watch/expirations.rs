@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use crdt::{Dot, Expiry, Key, Prefix, Row, View, WallTime};
+use crdt::{Dot, Expiry, Key, Row, View, WallTime};
 
 use crate::limits::{MAX_WATCH_EXPIRED_BYTES, MAX_WATCH_KEYS, WATCH_EXPIRY_INTERVAL_MS};
+use crate::purge::Selection;
 
 #[derive(Debug)]
 pub(super) struct Expirations {
@@ -46,7 +47,7 @@ impl Expirations {
     pub(super) fn scan<V: View>(
         &mut self,
         view: &V,
-        prefix: &Prefix,
+        scope: &Selection,
         now: WallTime,
     ) -> Result<Vec<Key>, V::Error> {
         let mut keys = Vec::new();
@@ -67,7 +68,7 @@ impl Expirations {
                 self.due = Some(time);
                 break;
             }
-            if prefix.covers(&key) {
+            if scope.covers(&key) {
                 let row = view.row(&key)?;
                 let winner = row.winner(WallTime(time.0.saturating_sub(1)));
                 if winner.is_some_and(|winner| winner.expiry == Some(expiry)) {

@@ -14,6 +14,7 @@ use crate::limits::{
     MAX_WATCH_VALUE_BYTES,
 };
 use crate::list;
+use crate::purge::Selection;
 
 /// A watcher's position and pending changes.
 ///
@@ -21,7 +22,7 @@ use crate::list;
 /// then [`Watcher::read`] builds events from a view *opened after that call*.
 #[derive(Debug)]
 pub struct Watcher {
-    prefix: Prefix,
+    scope: Selection,
     keys_only: bool,
     /// All changes up to here have been reported.
     at: Position,
@@ -50,7 +51,7 @@ impl Watcher {
         let resets = recent.resets();
         let latest = recent.latest();
         Self {
-            prefix,
+            scope: prefix.into(),
             keys_only,
             at,
             keys: BTreeSet::new(),
@@ -63,6 +64,13 @@ impl Watcher {
             in_round: false,
             expirations: None,
         }
+    }
+
+    /// Reports this key instead of the keys below the prefix.
+    #[must_use]
+    pub fn only(mut self, key: Key) -> Self {
+        self.scope = key.into();
+        self
     }
 
     /// Also reports values that expire after `time`. The driver must call [`Watcher::read`] at [`Watcher::deadline`].
@@ -192,7 +200,7 @@ impl Watcher {
         match recent.since(self.at.revision) {
             Some(keys) => {
                 self.keys
-                    .extend(keys.filter(|key| self.prefix.covers(key)).cloned());
+                    .extend(keys.filter(|key| self.scope.covers(key)).cloned());
                 self.to = latest;
                 if self.keys.is_empty() {
                     self.at = latest;
@@ -237,7 +245,7 @@ impl Watcher {
         if !self.in_round
             && let Some(expirations) = &mut self.expirations
         {
-            let expired = expirations.scan(view, &self.prefix, now);
+            let expired = expirations.scan(view, &self.scope, now);
             self.keys
                 .extend(expired.map_err(|error| read_error(&error))?);
         }
@@ -315,7 +323,7 @@ impl Watcher {
                 .ops()
                 .iter()
                 .map(|op| &op.key)
-                .filter(|key| self.prefix.covers(key));
+                .filter(|key| self.scope.covers(key));
             self.keys.extend(keys.cloned());
             self.to = Position {
                 revision,

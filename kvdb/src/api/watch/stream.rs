@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crdt::{Expiry, View as _, WallTime};
+use crdt::{Expiry, Key, View as _, WallTime};
 use futures::Stream;
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::{MAX_WATCH_SLEEP, MAX_WATCH_VALUE_BYTES, MAX_WATCHERS};
-use kvdb_proto::list::{Entry, ListItem, ListOptions};
+use kvdb_proto::list::{Entry, ListItem, ListOptions, visible};
 use kvdb_proto::watch::{
     Position, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken,
     Watcher,
@@ -19,7 +19,7 @@ use kvdb_proto::watch::{
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 use crate::api::database::Database;
-use crate::api::list_stream::ListStream;
+use crate::api::list_stream::{ListStream, position};
 use crate::clock::wall_time;
 use crate::engine::EngineHandle;
 use crate::engine::shared::Shared;
@@ -115,6 +115,22 @@ impl Database {
     /// [`WatchError::TooOld`] when the token is no longer good, [`WatchError::TooManyWatchers`] beyond
     /// [`MAX_WATCHERS`], and when the database is closed or cannot be read.
     pub fn watch(&self, options: WatchOptions) -> Result<WatchStream, WatchError> {
+        self.open_watch(options, None)
+    }
+
+    /// As [`Database::watch`], for exactly one key. [`WatchOptions::prefix`] is ignored.
+    ///
+    /// # Errors
+    /// As [`Database::watch`].
+    pub fn watch_key(&self, key: &Key, options: WatchOptions) -> Result<WatchStream, WatchError> {
+        self.open_watch(options, Some(key))
+    }
+
+    fn open_watch(
+        &self,
+        options: WatchOptions,
+        key: Option<&Key>,
+    ) -> Result<WatchStream, WatchError> {
         let (watching, place) = self.begin_watching()?;
         let WatchOptions {
             prefix,
@@ -132,7 +148,7 @@ impl Database {
             WatchFrom::Token(_) => WallTime(0),
             WatchFrom::Now | WatchFrom::List => wall_time(),
         };
-        let (watcher, phase) = match from {
+        let (mut watcher, phase) = match from {
             WatchFrom::Now => (new(self.named(latest)?), Phase::Look),
             WatchFrom::Token(token) => {
                 let good = self.with_view(|view| Watcher::can_resume(&token, latest, view))?;
@@ -142,6 +158,7 @@ impl Database {
                 let resume = |recent: &_| Watcher::resume(prefix.clone(), keys_only, token, recent);
                 (self.shared().recent(resume), Phase::Look)
             }
+            WatchFrom::List if key.is_some() => (new(latest), Phase::Look),
             WatchFrom::List => {
                 let mut list = ListOptions::new(prefix.clone());
                 list.keys_only = keys_only;
@@ -157,7 +174,10 @@ impl Database {
         } else {
             watcher.token()
         };
-        Ok(WatchStream {
+        if let Some(key) = key {
+            watcher = watcher.only(key.clone());
+        }
+        let mut stream = WatchStream {
             database: self.clone(),
             watcher: Some(watcher.expiring_after(since)),
             ready: VecDeque::new(),
@@ -166,7 +186,18 @@ impl Database {
             token,
             _watching: watching,
             _place: place,
-        })
+        };
+        if let (Some(key), WatchFrom::List) = (key, from) {
+            let (at, entries) = self.with_view(|view| {
+                let row = view.row(key).map_err(|error| read_error(&error))?;
+                Ok((position(view)?, visible(view, key, &row, wall_time())?))
+            })?;
+            if let Some(winner) = entries.into_iter().next() {
+                stream.listed(winner);
+            }
+            stream.end_listing(at);
+        }
+        Ok(stream)
     }
 
     /// From now on the engine remembers what changes.
@@ -248,6 +279,18 @@ impl WatchStream {
             token: None,
         };
         self.ready.push_back((event, entry.expiry));
+    }
+
+    fn end_listing(&mut self, at: Position) {
+        if let Some(watcher) = &mut self.watcher {
+            watcher.restart(at);
+        }
+        let event = WatchEvent {
+            change: WatchChange::Listed,
+            token: at.token(),
+        };
+        self.ready.push_back((event, None));
+        self.phase = Phase::Look;
     }
 
     fn look(&mut self) {
@@ -332,15 +375,7 @@ impl Stream for WatchStream {
                         Some(Err(error)) => return this.fail(error),
                         None => {
                             let at = *at;
-                            if let Some(watcher) = &mut this.watcher {
-                                watcher.restart(at);
-                            }
-                            let event = WatchEvent {
-                                change: WatchChange::Listed,
-                                token: at.token(),
-                            };
-                            this.ready.push_back((event, None));
-                            this.phase = Phase::Look;
+                            this.end_listing(at);
                         }
                     }
                 }
