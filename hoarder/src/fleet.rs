@@ -1,4 +1,11 @@
-//! The library API: a node as a member of a fleet.
+//! A node as a member of a fleet: database placement, quorum reads and writes, and failover.
+//!
+//! Each database has N holders and a write quorum W, set by its default [`Durability`](crate::Durability). A write is confirmed
+//! once W holders have it on disk. Before serving a default call, a holder catches up with a read quorum, normally N − W + 1
+//! holders including itself. The quorums intersect, so the call observes every write confirmed before it began, through any
+//! member. Stale reads and writes acknowledged by fewer than W holders are outside this guarantee.
+//!
+//! The protocol's state machines are in the `hoarder-proto` crate.
 
 mod access;
 mod admin;
@@ -20,27 +27,34 @@ use crdt::DatabaseName;
 
 use hoarder_proto::member::Freshness;
 use hoarder_proto::{Controller, Moment, Output};
-use kvdb::{Database, PeerId};
+use kvdb::Database;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::driver::{Command, Counters};
 
-use crate::RegistryError;
 use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_DEADLINE, RETRY_DELAY};
 use reads::Reads;
 
+pub use crate::driver::new_request;
 pub use crate::error::{FleetError, Unconfirmed};
 pub use crate::read::reading::Reading;
 pub use crate::types::{
     AccessRecords, Placement, ReadDone, ReadOptions, Serving, WriteDone, WriteOptions,
 };
-pub use hoarder_proto::DatabaseSettings;
+pub use hoarder_proto::claims::ClaimOptions;
+pub use hoarder_proto::controller::{
+    DatabaseView, FleetStats, MemberView, Options, OptionsError, RegistryError,
+};
+pub use hoarder_proto::membership::{MemberState, MembershipOptions};
+pub use hoarder_proto::names::{MemberName, MemberNames, NameError, Zone};
+pub use hoarder_proto::replicas::ReplicaGrant;
+pub use hoarder_proto::{DatabaseSettings, PeerId, Refusal, UnconfirmedReason, limits};
 
 /// A handle to a fleet member. Cloning is cheap. The member stops on [`Fleet::close`] or when the last handle is dropped.
 ///
 /// Any member accepts any call. It serves the call if it is a ready holder of the database, and otherwise forwards it, failing
-/// over when a holder stops responding. A call is retried with the same request id until its deadline. See the [crate
-/// documentation](crate) for the consistency guarantee.
+/// over when a holder stops responding. A call is retried with the same request id until its deadline. See the [module
+/// documentation](self) for the consistency guarantee.
 #[derive(Debug, Clone)]
 pub struct Fleet {
     pub(crate) commands: mpsc::Sender<Command>,

@@ -1,14 +1,30 @@
-//! Fleets of kvdb nodes: database placement, quorum reads and writes, and failover.
+//! Embeds kvdb in an application, as a standalone peer, a fleet member or an edge replica.
 //!
-//! Each database has N holders and a write quorum W, set by its default [`Durability`]. A write is confirmed once W holders have
-//! it on disk. Before serving a default call, a holder catches up with a read quorum, normally N − W + 1 holders including
-//! itself. The quorums intersect, so the call observes every write confirmed before it began, through any member. Stale reads and
-//! writes acknowledged by fewer than W holders are outside this guarantee.
+//! [`Kvdb::builder`] opens a node in any mode, and [`Kvdb::database`] gives the same async [`Database`] in each.
 //!
-//! Start with [`Fleet`]. The protocol's state machines are in the `hoarder-proto` crate.
+//! | Mode | [`Builder`] call | Reads and writes |
+//! | --- | --- | --- |
+//! | Standalone | None, or [`peers`](Builder::peers) to replicate | Local |
+//! | Fleet member | [`found`](Builder::found), [`join`](Builder::join) or [`form`](Builder::form) | By quorum |
+//! | Edge replica | [`join`](Builder::join) with a token from [`Kvdb::invite_replica`] | Local, synced with the fleet |
+//!
+//! ```no_run
+//! # async fn run() -> Result<(), hoarder::Error> {
+//! let kvdb = hoarder::Kvdb::builder("data").found().open().await?;
+//! let inventory = kvdb.database("inventory").await?;
+//! inventory.put("/rack/7", "up").await?;
+//! assert!(inventory.get("/rack/7").await?.is_some_and(|entry| entry.value == "up"));
+//! println!("on the next machine, join with {}", kvdb.invite().await?);
+//! kvdb.close().await
+//! # }
+//! ```
+//!
+//! The modules are the layer below: [`fleet`] for administration and the details of each call, [`join`] for invitations, and
+//! [`read`] for resumable watches and history.
 
 #![deny(missing_docs)]
 
+mod app;
 mod compat;
 mod driver;
 mod error;
@@ -18,20 +34,25 @@ pub mod read;
 mod replica;
 mod types;
 
+pub use app::{Builder, Change, Database, Error, ErrorKind, Kvdb, Stream};
+#[doc(inline)]
+pub use fleet::{ReadOptions, WriteOptions};
+#[doc(inline)]
+pub use hoarder_proto::Durability;
+#[doc(inline)]
+pub use kvdb::{Batch, Dot, Entry, Key, ListItem, ListOptions, NetworkKey, Op, Prefix, Written};
+pub use replica::{Replica, ReplicaStatus};
+
 #[doc(hidden)]
 pub use compat::*;
-pub use driver::new_request;
+// These are documented in their modules.
+#[doc(hidden)]
 pub use fleet::{
-    DatabaseSettings, Fleet, FleetError, Placement, ReadDone, ReadOptions, Reading, Serving,
-    Unconfirmed, WriteDone, WriteOptions,
+    ClaimOptions, DatabaseSettings, DatabaseView, Fleet, FleetError, FleetStats, MemberName,
+    MemberNames, MemberState, MemberView, MembershipOptions, NameError, Options, OptionsError,
+    PeerId, Placement, ReadDone, Reading, Refusal, RegistryError, ReplicaGrant, Serving,
+    Unconfirmed, UnconfirmedReason, WriteDone, Zone, limits, new_request,
 };
-pub use hoarder_proto::claims::ClaimOptions;
-pub use hoarder_proto::controller::{
-    DatabaseView, FleetStats, MemberView, Options, OptionsError, RegistryError,
-};
-pub use hoarder_proto::membership::{MemberState, MembershipOptions};
-pub use hoarder_proto::names::{MemberName, MemberNames, NameError, Zone};
-pub use hoarder_proto::replicas::ReplicaGrant;
-pub use hoarder_proto::{Durability, PeerId, Refusal, UnconfirmedReason, limits, recovery};
+pub use hoarder_proto::recovery;
+#[doc(hidden)]
 pub use read::DeleteFailure;
-pub use replica::{Replica, ReplicaStatus};

@@ -8,11 +8,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hoarder_proto::replicas::{Assignment, Standing};
+use futures::future::select_ok;
+use futures::stream::{self, Stream};
+use hoarder_proto::replicas::{Assignment, POLL_INTERVAL, Standing};
 use kvdb::{Database, DatabaseName, Multiaddr, Node, PeerId};
 use tokio::sync::{Notify, watch};
 
 use crate::FleetError;
+use crate::limits::RETRY_DELAY;
 use driver::{Driver, STATE_FILE};
 
 /// How long a replica's first start waits for its assignment.
@@ -26,6 +29,9 @@ const FIRST_CONTACT: Duration = Duration::from_secs(10);
 pub struct Replica {
     status: watch::Receiver<ReplicaStatus>,
     stop: Arc<Notify>,
+    node: Node,
+    /// Subscribed to by each call of [`Replica::synced`].
+    waiters: watch::Sender<()>,
 }
 
 /// The state of a [`Replica`].
@@ -40,6 +46,21 @@ pub struct ReplicaStatus {
     pub databases: BTreeMap<DatabaseName, Result<Database, FleetError>>,
     /// When a member last responded in this run.
     pub last_contact: Option<Instant>,
+    /// Whether a member is connected.
+    pub connected: bool,
+}
+
+impl ReplicaStatus {
+    /// Everything but the time of the last contact.
+    fn summary(&self) -> impl PartialEq + use<> {
+        let id = |database: &Result<Database, _>| database.as_ref().ok().map(Database::id);
+        let databases = self
+            .databases
+            .iter()
+            .map(|(name, it)| (name.clone(), id(it)));
+        let databases: Vec<_> = databases.collect();
+        (self.removed, self.read_only, self.connected, databases)
+    }
 }
 
 impl Replica {
@@ -73,7 +94,8 @@ impl Replica {
     /// [`FleetError::Start`] if the node has no network, or its state file is missing or corrupt.
     pub async fn start(node: Node, directory: PathBuf) -> Result<Self, FleetError> {
         let (sender, mut status) = watch::channel(ReplicaStatus::default());
-        let driver = Driver::load(node, directory.join(STATE_FILE), sender).await;
+        let (waiters, path) = (watch::Sender::new(()), directory.join(STATE_FILE));
+        let driver = Driver::load(node.clone(), path, sender, waiters.clone()).await;
         let driver = driver.map_err(|cause| FleetError::Start { cause })?;
         let stop = Arc::new(Notify::new());
         kvdb::task::spawn(driver.run(Arc::clone(&stop)));
@@ -83,7 +105,12 @@ impl Replica {
                 "no member has responded yet; this replica has no databases until one does"
             );
         }
-        Ok(Self { status, stop })
+        Ok(Self {
+            status,
+            stop,
+            node,
+            waiters,
+        })
     }
 
     /// The local copy of a granted database. If the fleet drops and re-creates it, call this again.
@@ -100,10 +127,58 @@ impl Replica {
         self.status.borrow().clone()
     }
 
+    /// Yields the current state, and again within a few seconds of each change other than `last_contact`. Ends when the replica
+    /// is closed.
+    pub fn changes(&self) -> impl Stream<Item = ReplicaStatus> + Send + Unpin + use<> {
+        let start = (self.status.clone(), None);
+        Box::pin(stream::unfold(start, |(mut receiver, last)| async move {
+            let is_new = |status: &ReplicaStatus| last != Some(status.summary());
+            let status = receiver.wait_for(is_new).await.ok()?.clone();
+            let summary = Some(status.summary());
+            Some((status, (receiver, summary)))
+        }))
+    }
+
+    /// Waits, without a timeout, until the local copy has caught up with the connected holders, and one of them has all its
+    /// earlier writes on disk.
+    ///
+    /// # Errors
+    /// As [`Replica::database`] once a member has responded, or [`FleetError::Closed`].
+    pub async fn synced(&self, name: &DatabaseName) -> Result<(), FleetError> {
+        let _waiting = self.waiters.subscribe();
+        while self.status.has_changed().is_ok() {
+            let status = self.status();
+            if (status.removed || status.last_contact.is_some())
+                && is_synced(&self.node, &self.database(name)?).await
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Err(FleetError::Closed)
+    }
+
     /// Stops following the fleet. Call it before closing the node.
     pub async fn close(&self) {
         self.stop.notify_one();
         let mut status = self.status.clone();
         while status.changed().await.is_ok() {}
     }
+}
+
+/// Whether a copy has caught up with all connected peers that share it, and one of them has it all on disk.
+pub(crate) async fn is_synced(node: &Node, database: &Database) -> bool {
+    let mut waits = Vec::new();
+    for peer in node.peers() {
+        match peer
+            .databases
+            .iter()
+            .find(|it| it.database == database.id())
+        {
+            Some(session) if !session.synced => return false,
+            Some(_) => waits.push(Box::pin(database.wait_for_peer(peer.peer, POLL_INTERVAL))),
+            None => {}
+        }
+    }
+    !waits.is_empty() && select_ok(waits).await.is_ok()
 }

@@ -3,6 +3,9 @@
 //! Every node keeps a full replica of each database it has open, accepts writes on its own, and exchanges signed,
 //! content-addressed deltas with the other nodes that have the same database open.
 //!
+//! Most applications should start with `hoarder::Kvdb`, which opens a standalone peer, a fleet member or an edge replica, and gives
+//! each the same async API. This crate is the layer below it, with blocking reads, backups and maintenance.
+//!
 //! ```no_run
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 //! use kvdb::{Key, Node, NodeOptions};

@@ -41,6 +41,7 @@ pub(super) struct Driver {
     targets: BTreeMap<PeerId, Vec<Multiaddr>>,
     started: Instant,
     status: watch::Sender<ReplicaStatus>,
+    waiters: watch::Sender<()>,
 }
 
 impl Driver {
@@ -48,6 +49,7 @@ impl Driver {
         node: Node,
         path: PathBuf,
         status: watch::Sender<ReplicaStatus>,
+        waiters: watch::Sender<()>,
     ) -> Result<Self, String> {
         node.streams().ok_or("a replica needs a network")?;
         let follower = Follower::new(read(&path).map_err(|error| {
@@ -64,6 +66,7 @@ impl Driver {
             targets: BTreeMap::new(),
             started: now(),
             status,
+            waiters,
         };
         driver.publish().await;
         Ok(driver)
@@ -107,7 +110,11 @@ impl Driver {
     }
 
     async fn poll(&self) -> Vec<(PeerId, Standing)> {
-        let hash = |database: &Database| (database.id(), database.merged().hash());
+        // A wait for a sync needs a session, and a holder reopens an idle database only if the hashes differ.
+        let hash = |database: &Database| match self.waiters.receiver_count() {
+            0 => (database.id(), database.merged().hash()),
+            _ => (database.id(), [0; 32]),
+        };
         let poll = &Poll(
             self.status
                 .borrow()
@@ -165,6 +172,7 @@ impl Driver {
             read_only: self.follower.rules().role == LocalRole::ReadOnlyReplica,
             databases,
             last_contact: self.follower.last_contact().map(|at| self.started + at),
+            connected: self.node.peers().iter().any(|peer| peer.syncing),
         });
     }
 

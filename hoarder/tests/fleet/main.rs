@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
 mod api;
+mod app;
 mod join;
 mod names;
 mod reads;

@@ -1,0 +1,132 @@
+//! The application API: one builder, one node and one database handle, whatever the mode.
+
+mod builder;
+mod database;
+mod error;
+
+use std::path::PathBuf;
+
+use kvdb::{DatabaseName, Node};
+
+use crate::join::InviteOptions;
+use crate::read::StreamDemand;
+use crate::{Fleet, FleetError, RegistryError, Replica, ReplicaGrant};
+pub use builder::Builder;
+use database::Backend;
+pub use database::{Change, Database, Stream};
+pub use error::{Error, ErrorKind};
+
+/// A running node: a standalone peer, a fleet member or an edge replica. Clones share the node.
+#[derive(Debug, Clone)]
+pub struct Kvdb {
+    node: Node,
+    mode: Mode,
+    demand: StreamDemand,
+}
+
+#[derive(Debug, Clone)]
+enum Mode {
+    Standalone,
+    Member(Fleet),
+    Replica(Replica),
+}
+
+impl Kvdb {
+    /// Configures a node that keeps its identity and data in this directory.
+    pub fn builder(directory: impl Into<PathBuf>) -> Builder {
+        Builder::new(directory.into())
+    }
+
+    fn new(node: Node, mode: Mode) -> Self {
+        let demand = StreamDemand::default();
+        Self { node, mode, demand }
+    }
+
+    /// Opens a database. A standalone peer or member creates it if necessary; in a fleet, it grows to three holders. A standalone
+    /// peer syncs only the databases that it has opened in this run.
+    ///
+    /// # Errors
+    /// The name is invalid, creating the database needs members that are unreachable, or a replica has no grant for it.
+    pub async fn database(&self, name: &str) -> Result<Database, Error> {
+        let name = DatabaseName::parse(name)?;
+        let backend = match &self.mode {
+            Mode::Standalone => Backend::Standalone(self.node.database(&name).await?),
+            Mode::Replica(replica) => Backend::Replica(replica.clone()),
+            Mode::Member(fleet) => {
+                let found = match fleet.placement(&name).await {
+                    Err(FleetError::NoDatabase) => fleet.create_default(&name).await.map(drop),
+                    found => found.map(drop),
+                };
+                match found {
+                    Ok(()) | Err(FleetError::Registry(RegistryError::Exists)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+                Backend::Member(fleet.clone())
+            }
+        };
+        Database::new(self, name, backend)
+    }
+
+    /// Creates a token that admits one new member within an hour. [`Fleet::invite`] has more options.
+    ///
+    /// # Errors
+    /// This node is not a member, or cannot reach a majority.
+    pub async fn invite(&self) -> Result<String, Error> {
+        self.token(None).await
+    }
+
+    /// As [`Self::invite`], for an edge replica that may read and write these databases.
+    ///
+    /// # Errors
+    /// As [`Self::invite`].
+    pub async fn invite_replica(&self, databases: &[&str]) -> Result<String, Error> {
+        let names = databases.iter().map(|name| DatabaseName::parse(name));
+        let grant = ReplicaGrant {
+            databases: names.collect::<Result<_, _>>()?,
+            read_only: false,
+        };
+        self.token(Some(grant)).await
+    }
+
+    async fn token(&self, replica: Option<ReplicaGrant>) -> Result<String, Error> {
+        let no_member = || ErrorKind::Invalid.because("only a fleet member can invite nodes");
+        let mut options = InviteOptions::default();
+        options.replica = replica;
+        let token = self.fleet().ok_or_else(no_member)?.invite(options);
+        Ok(token.await?.reveal())
+    }
+
+    /// The node below, for health, backups and maintenance.
+    pub fn node(&self) -> &Node {
+        &self.node
+    }
+
+    /// The fleet's administration, if this node is a member.
+    pub fn fleet(&self) -> Option<&Fleet> {
+        match &self.mode {
+            Mode::Member(fleet) => Some(fleet),
+            _ => None,
+        }
+    }
+
+    /// The replica's status, if this node is an edge replica.
+    pub fn replica(&self) -> Option<&Replica> {
+        match &self.mode {
+            Mode::Replica(replica) => Some(replica),
+            _ => None,
+        }
+    }
+
+    /// Stops the node and releases its directory. Its handles and streams then fail.
+    ///
+    /// # Errors
+    /// The last sync to disk failed.
+    pub async fn close(&self) -> Result<(), Error> {
+        match &self.mode {
+            Mode::Standalone => {}
+            Mode::Member(fleet) => fleet.close().await,
+            Mode::Replica(replica) => replica.close().await,
+        }
+        Ok(self.node.close().await?)
+    }
+}

@@ -1,0 +1,177 @@
+//! Opens a node in one of the three modes.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+
+use kvdb::{Multiaddr, NetworkKey, NetworkOptions, Node, NodeConfig, NodeOptions};
+use multiaddr::Protocol;
+
+use super::{Error, ErrorKind, Kvdb, Mode};
+use crate::join::{Bootstrap, Enrollment, Formation, Seed};
+use crate::{FleetError, MemberName, Options, Replica};
+
+const DEFAULT_PORT: u16 = 7071;
+
+/// Configures and opens a [`Kvdb`]. No mode admits a peer that lacks a key, a token or a secret.
+///
+/// Of [`peers`](Self::peers), [`found`](Self::found), [`join`](Self::join) and [`form`](Self::form), the last call applies. With
+/// none, a member or replica restarts in its fleet, and any other node has no network.
+#[derive(Debug)]
+#[must_use]
+pub struct Builder {
+    config: NodeConfig,
+    /// An invalid argument is reported by `open`.
+    bootstrap: Result<Option<Bootstrap>, Error>,
+    listen: Option<SocketAddr>,
+    name: Option<MemberName>,
+    options: Options,
+}
+
+impl Builder {
+    pub(super) fn new(directory: PathBuf) -> Self {
+        Self {
+            config: NodeOptions::new(directory).into(),
+            bootstrap: Ok(None),
+            listen: None,
+            name: None,
+            options: Options::default(),
+        }
+    }
+
+    /// Runs a standalone peer that syncs with the nodes that have the same key. One reachable seed, such as `host:7071`, is enough
+    /// to find the others.
+    pub fn peers(mut self, key: NetworkKey, seeds: &[&str]) -> Self {
+        let network = self.config.base.network.get_or_insert_default();
+        network.network_key = Some(key);
+        let seeds = seeds.iter().try_for_each(|text| {
+            let invalid = |error| ErrorKind::Invalid.because(format!("seed {text:?}: {error}"));
+            network
+                .bootstrap
+                .push(text.parse::<Seed>().map_err(invalid)?.0);
+            Ok(())
+        });
+        self.bootstrap = seeds.map(|()| None);
+        self
+    }
+
+    /// Founds a fleet, as `kvdb up` does. The directory's standalone databases become the fleet's.
+    pub fn found(mut self) -> Self {
+        self.bootstrap = Ok(Some(Bootstrap::Found));
+        self
+    }
+
+    /// Joins a fleet with a token from [`Kvdb::invite`], [`Kvdb::invite_replica`] or `kvdb invite`. The token decides whether this
+    /// node is a member or an edge replica, and is needed only for the first start.
+    pub fn join(mut self, token: &str) -> Self {
+        let token = token.trim().parse().map(Bootstrap::Join).map(Some);
+        self.bootstrap = token.map_err(|error| ErrorKind::Invalid.because(error));
+        self
+    }
+
+    /// Forms or joins the fleet that has a shared secret. [`open`](Self::open) waits until enough nodes are present.
+    pub fn form(mut self, formation: Formation) -> Self {
+        let network = self.config.base.network.get_or_insert_default();
+        network
+            .bootstrap
+            .extend(formation.seeds.iter().map(|seed| seed.0.clone()));
+        self.bootstrap = Ok(Some(Bootstrap::Form(formation)));
+        self
+    }
+
+    /// Sets the address for peers, over TCP and QUIC. The default is `0.0.0.0:7071`, except that an edge replica only dials.
+    pub fn listen(mut self, address: SocketAddr) -> Self {
+        self.listen = Some(address);
+        self
+    }
+
+    /// Names a member or a new replica, for `kvdb status` and the console.
+    pub fn name(mut self, name: MemberName) -> Self {
+        self.name = Some(name);
+        self
+    }
+
+    /// Changes the store, network and discovery options, or a member's options. The listen addresses follow from
+    /// [`listen`](Self::listen), and the members from the data directory.
+    pub fn configure(mut self, change: impl FnOnce(&mut NodeConfig, &mut Options)) -> Self {
+        change(&mut self.config, &mut self.options);
+        self
+    }
+
+    /// Opens the node. Only a first start needs other nodes to be reachable.
+    ///
+    /// # Errors
+    /// An argument is invalid, the directory or port is in use, or the fleet does not admit the node. Repeating the call is safe.
+    pub async fn open(mut self) -> Result<Kvdb, Error> {
+        let directory = &self.config.base.data_dir;
+        let was_replica = Replica::is_enrolled(directory);
+        let enrolled = was_replica || Enrollment::exists(directory);
+        let bootstrap = self.bootstrap?.or(enrolled.then_some(Bootstrap::Found));
+        let is_replica =
+            was_replica || matches!(&bootstrap, Some(Bootstrap::Join(token)) if token.replica);
+        // A node that has yet to join needs its network first.
+        self.config.await_access = enrolled;
+        let network = &mut self.config.base.network;
+        if bootstrap.is_some() || network.as_ref().is_some_and(|it| it.network_key.is_none()) {
+            network
+                .get_or_insert_default()
+                .allow
+                .get_or_insert_with(BTreeSet::new);
+        }
+        if let Some(network) = network {
+            let default = (!is_replica).then_some((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into());
+            listen_on(network, self.listen.or(default));
+        }
+        let node = Node::open_with(self.config).await?;
+        match Box::pin(start(&node, bootstrap, self.name, self.options)).await {
+            Ok(mode) => Ok(Kvdb::new(node, mode)),
+            Err(error) => {
+                drop(node.close().await);
+                Err(error)
+            }
+        }
+    }
+}
+
+fn listen_on(network: &mut NetworkOptions, address: Option<SocketAddr>) {
+    network.listen.clear();
+    let Some(address) = address else { return };
+    let (host, port) = (Multiaddr::from(address.ip()), address.port());
+    network.listen.push(host.clone().with(Protocol::Tcp(port)));
+    if network.network_key.is_none() {
+        network
+            .listen
+            .push(host.with(Protocol::Udp(port)).with(Protocol::QuicV1));
+    }
+}
+
+async fn start(
+    node: &Node,
+    bootstrap: Option<Bootstrap>,
+    name: Option<MemberName>,
+    mut options: Options,
+) -> Result<Mode, Error> {
+    let Some(bootstrap) = bootstrap else {
+        let is_private =
+            Enrollment::is_private(node).map_err(|it| ErrorKind::Failed.because(it))?;
+        if is_private && node.streams().is_some() {
+            let cause = "the directory has a private fleet's data; open it with `found` or `join`";
+            return Err(ErrorKind::Invalid.because(cause));
+        }
+        return Ok(Mode::Standalone);
+    };
+    // Invalid options must not use up a token.
+    options.members = [node.peer_id()].into();
+    options.check(node.peer_id()).map_err(FleetError::from)?;
+    let Some(enrollment) = Enrollment::obtain(node, bootstrap, name.clone()).await? else {
+        let replica = Replica::start(node.clone(), node.data_dir().to_owned());
+        return Ok(Mode::Replica(replica.await?));
+    };
+    let fleet = enrollment
+        .start_exclusive(node.clone(), options, None)
+        .await?;
+    if let Some(name) = name {
+        fleet.set_name(name).await?;
+    }
+    Ok(Mode::Member(fleet))
+}

@@ -1,0 +1,128 @@
+//! One error type for all modes.
+
+use std::error::Error as StdError;
+use std::fmt;
+
+use kvdb::{
+    CloseError, DatabaseNameError, KeyError, OpenDatabaseError, OpenError, WriteError, WriteRefusal,
+};
+
+use crate::join::JoinError;
+use crate::read::{FailureKind, ReadFailure};
+use crate::{FleetError, Refusal, RegistryError};
+
+/// A failed call. [`Error::kind`] says what to do about it.
+#[derive(Debug)]
+pub struct Error {
+    kind: ErrorKind,
+    cause: Box<dyn StdError + Send + Sync>,
+}
+
+/// The class of an [`Error`]. Only [`ErrorKind::MaybeWritten`] can leave a write behind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// An argument is malformed or exceeds a limit, or the node's mode does not allow the call.
+    Invalid,
+    /// The database was dropped, or is not granted to this replica.
+    NoDatabase,
+    /// A write's precondition does not hold.
+    ConditionFailed,
+    /// The call may succeed later.
+    Unavailable,
+    /// The write may exist. Repeat it under the same [request id](crate::Batch::request) to find out.
+    MaybeWritten,
+    /// The node is closed.
+    Closed,
+    /// The node cannot start, or its store has failed.
+    Failed,
+}
+
+impl ErrorKind {
+    pub(super) fn because(self, cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Error {
+        let cause = cause.into();
+        Error { kind: self, cause }
+    }
+}
+
+impl Error {
+    /// The class of the error.
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// The lower layer's error, such as a [`FleetError`], if it has this type.
+    pub fn downcast_ref<E: StdError + 'static>(&self) -> Option<&E> {
+        self.cause.downcast_ref()
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cause.fmt(f)
+    }
+}
+
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        self.cause.source()
+    }
+}
+
+/// Implements `From` for each type, with the kind that its `match` arms give.
+macro_rules! classify {
+    ($($source:ty { $($pattern:pat => $kind:ident,)+ })+) => {$(
+        impl From<$source> for Error {
+            fn from(error: $source) -> Self {
+                match &error { $($pattern => ErrorKind::$kind,)+ }.because(error)
+            }
+        }
+    )+};
+}
+
+classify! {
+    KeyError { _ => Invalid, }
+    DatabaseNameError { _ => Invalid, }
+    OpenError { _ => Failed, }
+    CloseError { _ => Failed, }
+    JoinError {
+        JoinError::Unavailable { .. } => Unavailable,
+        JoinError::Storage { .. } | JoinError::Fleet(_) => Failed,
+        _ => Invalid,
+    }
+    OpenDatabaseError {
+        OpenDatabaseError::Closed => Closed,
+        _ => Failed,
+    }
+    WriteError {
+        WriteError::Refused(WriteRefusal::Condition { .. }) => ConditionFailed,
+        WriteError::Refused(WriteRefusal::Arriving { .. }) | WriteError::Unknown { .. } => MaybeWritten,
+        WriteError::Refused(_) | WriteError::ReadOnly => Invalid,
+        WriteError::QueueFull { .. } | WriteError::HistoryFull { .. } | WriteError::Repairing => Unavailable,
+        WriteError::Dropped => NoDatabase,
+        WriteError::Closed => Closed,
+        _ => Failed,
+    }
+    FleetError {
+        FleetError::Refused(Refusal::Write(WriteRefusal::Condition { .. })) => ConditionFailed,
+        FleetError::Unconfirmed(_)
+        | FleetError::Unknown { .. }
+        | FleetError::Registry(RegistryError::Unknown | RegistryError::Unconfirmed) => MaybeWritten,
+        FleetError::NotReady
+        | FleetError::NotEnoughHolders { .. }
+        | FleetError::Behind { .. }
+        | FleetError::Refused(Refusal::Busy { .. } | Refusal::Full { .. })
+        | FleetError::Registry(RegistryError::NotReady) => Unavailable,
+        FleetError::NoDatabase => NoDatabase,
+        FleetError::Closed => Closed,
+        FleetError::Start { .. } => Failed,
+        _ => Invalid,
+    }
+    ReadFailure {
+        ReadFailure { kind: FailureKind::NoDatabase | FailureKind::Dropped, .. } => NoDatabase,
+        ReadFailure { kind: FailureKind::Closed, .. } => Closed,
+        ReadFailure { kind: FailureKind::NoTime, .. } => Invalid,
+        ReadFailure { kind: FailureKind::ReadFailed | FailureKind::Internal, .. } => Failed,
+        _ => Unavailable,
+    }
+}
