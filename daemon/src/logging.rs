@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal as _;
 
+use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
@@ -19,17 +20,26 @@ impl LogHandle {
     /// The filter is invalid, or the process uses another subscriber. The old filter stays.
     pub fn set_filter(&self, filter: &str) -> Result<(), String> {
         let failed = |cause| format!("cannot set the log filter {filter:?}: {cause}");
-        let parsed = EnvFilter::try_new(filter).map_err(|error| failed(error.to_string()))?;
+        let parsed = parse(filter).map_err(|error| failed(error.to_string()))?;
         self.0
             .reload(parsed)
             .map_err(|error| failed(error.to_string()))
     }
 }
 
+fn parse(filter: &str) -> Result<EnvFilter, ParseError> {
+    // That crate's only line at this level repeats the peer id.
+    EnvFilter::try_new(if filter == "info" {
+        "info,libp2p_swarm=warn"
+    } else {
+        filter
+    })
+}
+
 /// Installs the global subscriber, unless the process already has one.
 pub fn init(config: &DaemonConfig) -> LogHandle {
     // The filter was validated with the configuration.
-    let filter = EnvFilter::try_new(&config.base.log).unwrap_or_default();
+    let filter = parse(&config.base.log).unwrap_or_default();
     let (filter, handle) = reload::Layer::new(filter);
     // Reporting a failed write to standard error would panic.
     let output = fmt::layer()

@@ -189,6 +189,8 @@ fn log_changes(cx: &Context, new: &Topology, now: Moment) {
     }
     match new.problem {
         same if same == old.problem => {}
+        // Every start begins this way.
+        Some(reason) if old.live.is_empty() => tracing::debug!(reason, "this member cannot serve"),
         Some(reason) => tracing::info!(reason, "this member cannot serve"),
         None => tracing::info!("this member is in sync with the fleet"),
     }

@@ -123,6 +123,13 @@ impl Diagnosis<'_> {
                 ("holder is not ready", reason)
             }
         };
+        // A joining holder is expected not to be ready at first.
+        let is_joining = |claim: &Claim| claim.state == ClaimState::Joining;
+        if readiness == Readiness::Stale
+            && cx.registry.claims(&id).get(&cx.me).is_some_and(is_joining)
+        {
+            return tracing::debug!(database = cx.name(&id), reason, "{event}");
+        }
         tracing::info!(database = cx.name(&id), reason, "{event}");
     }
 
@@ -141,6 +148,10 @@ impl Diagnosis<'_> {
             }
             Some(_) => ("joining", "placement selected this node"),
         };
+        // These steps of a join pass within moments, and "holder is ready" follows them.
+        if claim.is_some_and(|it| it.state != ClaimState::Leaving && it.was_ready) {
+            return tracing::debug!(database = cx.name(id), state, reason, "changing claim");
+        }
         tracing::info!(database = cx.name(id), state, reason, "changing claim");
     }
 
