@@ -81,6 +81,16 @@ impl<'a> Collector<'a> {
         Ok(())
     }
 
+    /// Fails on input that is known to lack data, unless the options accept that.
+    pub(crate) fn incomplete(&mut self, position: &Position, cause: &str) -> Result<(), Stop> {
+        if !self.options.allow_incomplete {
+            let cause = format!("{cause}; pass --allow-incomplete to accept that");
+            return Err(position.error(cause).into());
+        }
+        self.report.incomplete = Some(cause.to_owned());
+        Ok(())
+    }
+
     fn check(&mut self, position: &Position, record: Record) -> Result<Entry, String> {
         let key = Key::parse(&record.key)
             .and_then(|key| Key::parse(&format!("{}{key}", self.options.prefix)))

@@ -14,6 +14,9 @@ use crate::collector::{Collector, Record, Stop, too_large};
 const MAX_OPEN_DIRECTORIES: usize = 128;
 
 pub(crate) fn read(root: &Path, out: &mut Collector<'_>) -> Result<(), Stop> {
+    if root.read_dir().is_ok_and(|mut all| all.next().is_none()) {
+        return out.incomplete(&Position::File(root.to_owned()), "the directory is empty");
+    }
     for entry in WalkDir::new(root)
         .min_depth(1)
         .max_open(MAX_OPEN_DIRECTORIES)

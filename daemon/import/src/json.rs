@@ -21,6 +21,7 @@ pub(crate) fn read(
         records: 0,
         ended: false,
         is_export: true,
+        remaining: None,
     };
     while let Some(byte) = scanner.peek()? {
         if responses {
@@ -32,6 +33,11 @@ pub(crate) fn read(
             reader.record(scanner.value(&position)?, &position)?;
             scanner.accept(b',')?;
         }
+    }
+    if let Some(count) = reader.remaining {
+        let cause =
+            format!("etcd has {count} more keys than the input, which was exported with a limit");
+        return out.incomplete(&scanner.position(), &cause);
     }
     if reader.is_export && !reader.ended && !responses {
         out.report.incomplete = Some("the input has no end record and may be incomplete".into());
@@ -57,6 +63,8 @@ struct Reader<'a, 'b> {
     ended: bool,
     /// Whether everything so far looks like `kvdb export`, which finishes with an end record.
     is_export: bool,
+    /// The keys after etcd's last response. Each page counts its own keys and all later ones.
+    remaining: Option<u64>,
 }
 
 impl Reader<'_, '_> {
@@ -73,7 +81,7 @@ impl Reader<'_, '_> {
 
     fn etcd_response(&mut self, scanner: &mut Scanner<'_>) -> Result<(), Stop> {
         let before = self.records;
-        let mut count = 0;
+        let (mut count, mut more) = (0_u64, false);
         scanner.each(*b"{}", |scanner| {
             let position = scanner.position();
             let name = scanner.name()?;
@@ -83,7 +91,8 @@ impl Reader<'_, '_> {
             let value = scanner.value(&position)?;
             match name.as_str() {
                 "count" => count = value.trim_matches('"').parse().unwrap_or(0),
-                "header" | "kvs" | "more" => {}
+                "more" => more = value == "true",
+                "header" | "kvs" => {}
                 _ => {
                     let cause = format!("field {}: not part of an etcd response", quote(&name));
                     return Err(position.error(cause).into());
@@ -91,12 +100,8 @@ impl Reader<'_, '_> {
             }
             Ok(())
         })?;
-        let found = self.records - before;
-        if found < count {
-            self.out.report.incomplete = Some(format!(
-                "the input has only {found} of etcd's {count} keys; export without --limit"
-            ));
-        }
+        let remaining = count.saturating_sub(self.records - before).max(more.into());
+        self.remaining = (remaining > 0).then_some(remaining);
         Ok(())
     }
 

@@ -1,16 +1,20 @@
-//! Streaming readers for `kvdb import`: JSON, Consul and etcd exports, CSV, TSV and directory trees.
+//! Streaming readers for `kvdb import`: JSON, Consul and etcd exports, tables, configuration files and directory trees.
 //!
 //! A reader passes each entry or error to a callback, and continues after an error that affects only one record.
-//! Memory use depends on the largest record, not on the size of the input. Messages never quote values.
+//! Memory use depends on the largest record, except that `.env`, `.properties` and YAML files are read whole. Messages never
+//! quote values.
 
 mod collector;
+mod detect;
 mod directory;
 mod index;
 mod json;
+mod nested;
 mod record;
 mod report;
 mod rows;
 mod scanner;
+mod settings;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -18,19 +22,17 @@ mod text;
 
 use std::io::Read;
 use std::ops::ControlFlow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::{Key, Prefix};
 
-use collector::{Collector, Stop};
+use collector::Collector;
 pub use report::{ImportError, Note, Position, Report};
 pub use text::Charset;
 
 /// The longest JSON record. Fits ten values of the maximum size with every byte escaped.
 pub const MAX_RECORD_BYTES: usize = 10 * (6 * (MAX_VALUE_BYTES + MAX_KEY_BYTES) + 4_096);
-/// How much of the input is used to detect its format.
-const SAMPLE_BYTES: u64 = 64 << 10;
 
 /// The format of a file or stream.
 #[derive(
@@ -51,11 +53,18 @@ pub enum Format {
     Csv,
     /// A table separated by tabs.
     Tsv,
+    /// `NAME=value` lines, as in a `.env` file.
+    Env,
+    /// A Java `.properties` file.
+    Properties,
+    /// Nested YAML, with one key per leaf.
+    Yaml,
 }
 
 /// How to read the input.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct Options {
     /// Overrides format detection.
     pub format: Option<Format>,
@@ -69,6 +78,14 @@ pub struct Options {
     pub value_column: Option<String>,
     /// Keep the later value when two spellings normalize to one key, instead of failing.
     pub allow_collisions: bool,
+    /// Accept empty input and a partial etcd export, and only report them in [`Report::incomplete`].
+    pub allow_incomplete: bool,
+    /// Read JSON or YAML as nested configuration, with one key per leaf.
+    pub flatten: bool,
+    /// Treat quotes in a table as ordinary characters.
+    pub keep_quotes: bool,
+    /// The input's name, whose extension identifies `.env`, `.properties` and YAML files.
+    pub file_name: Option<PathBuf>,
 }
 
 /// A validated key with its values.
@@ -98,31 +115,10 @@ pub type Sink<'a> = &'a mut dyn FnMut(Result<Entry, ImportError>) -> ControlFlow
 
 /// Reads a file or stream.
 pub fn read(input: &mut dyn Read, options: &Options, sink: Sink<'_>) -> Report {
-    Collector::run(options, sink, |out| detect_and_read(input, out))
+    Collector::run(options, sink, |out| detect::read(input, out))
 }
 
 /// Reads each regular file below `root` as one value, with its relative path as the key.
 pub fn read_directory(root: &Path, options: &Options, sink: Sink<'_>) -> Report {
     Collector::run(options, sink, |out| directory::read(root, out))
-}
-
-fn detect_and_read(input: &mut dyn Read, out: &mut Collector<'_>) -> Result<(), Stop> {
-    let start = Position::Line(1);
-    let mut input = text::decode(input, out.options.charset).map_err(|error| start.error(error))?;
-    let mut sample = Vec::new();
-    if let Err(error) = (&mut input).take(SAMPLE_BYTES).read_to_end(&mut sample) {
-        let mut lines = text::LineCounter::default();
-        lines.advance(&sample);
-        return Err(Position::Line(lines.line()).error(error).into());
-    }
-    let input = &mut sample.as_slice().chain(input);
-    match (out.options.format, sample.trim_ascii_start()) {
-        (Some(Format::Csv | Format::Tsv), _) => table::read(input, &sample, out),
-        (Some(_), _) | (None, [] | [b'{' | b'[', ..]) => json::read(input, &sample, out),
-        (None, [b'`', b'`', b'`', ..]) => Err(start.error("remove the Markdown code fence").into()),
-        (None, [b'/', b'/' | b'*', b' ', ..]) => Err(start
-            .error("comments are not supported; remove this one")
-            .into()),
-        (None, _) => table::read(input, &sample, out),
-    }
 }

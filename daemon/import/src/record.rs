@@ -61,6 +61,11 @@ impl<'a> Fields<'a> {
         self.find(name).is_some()
     }
 
+    fn has_number(&self, name: &str) -> bool {
+        let json = self.find(name).and_then(|at| self.0.get(at));
+        json.is_some_and(|(_, json)| json.trim_matches('"').parse::<f64>().is_ok())
+    }
+
     fn take(&mut self, name: &str) -> Result<Option<&'a str>, String> {
         let json = self.find(name).map(|at| self.0.remove(at).1);
         if self.has(name) {
@@ -106,7 +111,7 @@ impl<'a> Fields<'a> {
     pub(crate) fn format(&self) -> Format {
         if self.has("mod_revision") {
             Format::Etcd
-        } else if self.has("flags") && !self.has("encoding") {
+        } else if self.has_number("flags") && !self.has("encoding") {
             Format::Consul
         } else {
             Format::Json
@@ -114,7 +119,9 @@ impl<'a> Fields<'a> {
     }
 
     pub(crate) fn decode(mut self, format: Format, note: Notes<'_>) -> Parsed {
-        let key = self.text("key")?.ok_or_else(|| missing("key"))?;
+        let key = self.text("key")?;
+        let key =
+            key.ok_or_else(|| missing("key") + ", or pass --flatten for nested configuration")?;
         let hint = |cause| format!("{cause}; if this is not from {format}, pass --format json");
         let record = match format {
             Format::Consul => self.consul(key, note).map_err(hint)?,
@@ -172,7 +179,7 @@ impl<'a> Fields<'a> {
         if self.has("value") || !self.has("siblings") {
             return Ok(Record {
                 key,
-                values: vec![self.value()?],
+                values: vec![self.value(note)?],
             });
         }
         let siblings: Vec<&RawValue> = self
@@ -198,7 +205,7 @@ impl<'a> Fields<'a> {
 
     fn sibling(json: &'a str, note: Notes<'_>) -> Result<Value, String> {
         let mut fields = Self::parse(json)?;
-        let value = fields.value()?;
+        let value = fields.value(note)?;
         // An import is a new write, with its own identity.
         for name in ["dot", "stamp", "author"] {
             fields.take(name)?;
@@ -207,9 +214,10 @@ impl<'a> Fields<'a> {
         Ok(value)
     }
 
-    fn value(&mut self) -> Result<Value, String> {
+    fn value(&mut self, note: Notes<'_>) -> Result<Value, String> {
         let json = self.take("value")?.ok_or_else(|| missing("value"))?;
-        let encoded = is_base64(&self.text("encoding")?.unwrap_or_default())?;
+        let encoding = self.take("encoding")?.filter(|json| *json != "null");
+        let encoded = is_base64(encoding.unwrap_or_default().trim_matches('"'), note)?;
         let bytes = match serde_json::from_str::<String>(json) {
             Ok(text) if encoded => base64("value", &text)?,
             Ok(text) => text.into_bytes(),
@@ -228,11 +236,19 @@ fn missing(name: &str) -> String {
     format!("field {name:?}: missing; {EXPECTED}")
 }
 
-pub(crate) fn is_base64(encoding: &str) -> Result<bool, String> {
+/// Other programs use the name `encoding` for unrelated things, which are ignored.
+pub(crate) fn is_base64(encoding: &str, note: Notes<'_>) -> Result<bool, String> {
+    const UNDECODED: [&str; 6] = ["base", "b64", "hex", "zip", "percent", "url"];
     match encoding.trim().to_ascii_lowercase().as_str() {
         "" | "utf8" | "utf-8" => Ok(false),
         "base64" => Ok(true),
-        _ => Err("field \"encoding\": expected utf8 or base64".into()),
+        other if UNDECODED.iter().any(|name| other.contains(name)) => {
+            Err("field \"encoding\": expected utf8 or base64".into())
+        }
+        _ => {
+            note("field \"encoding\" is not utf8 or base64; the value is stored as written");
+            Ok(false)
+        }
     }
 }
 

@@ -36,15 +36,18 @@ pub(crate) struct Row {
     pub(crate) cells: ByteRecord,
     /// The number of the first column with invalid quoting.
     pub(crate) misquoted: Option<usize>,
+    /// Whether quotes were removed from a cell.
+    pub(crate) unquoted: bool,
 }
 
 pub(crate) struct Rows<'a> {
     reader: Reader<Recorder<'a>>,
     lines: LineCounter,
+    quoting: bool,
 }
 
 impl<'a> Rows<'a> {
-    pub(crate) fn new(input: &'a mut dyn Read, separator: u8) -> Self {
+    pub(crate) fn new(input: &'a mut dyn Read, separator: u8, quoting: bool) -> Self {
         let input = Recorder {
             input,
             pending: VecDeque::new(),
@@ -52,10 +55,12 @@ impl<'a> Rows<'a> {
         Self {
             reader: ReaderBuilder::new()
                 .delimiter(separator)
+                .quoting(quoting)
                 .has_headers(false)
                 .flexible(true)
                 .from_reader(input),
             lines: LineCounter::default(),
+            quoting,
         }
     }
 
@@ -76,11 +81,14 @@ impl<'a> Rows<'a> {
                 return Ok(None);
             }
             if !cells.as_slice().trim_ascii().is_empty() {
-                let misquoted = misquoted(source, &cells);
+                let misquoted = misquoted(source, &cells).filter(|_| self.quoting);
+                let quotes = |bytes: &[u8]| bytes.split(|byte| *byte == b'"').count();
+                let unquoted = quotes(source) > quotes(cells.as_slice());
                 return Ok(Some(Row {
                     line,
                     cells,
                     misquoted,
+                    unquoted,
                 }));
             }
         }

@@ -14,6 +14,11 @@ use crate::{Format, ImportError, Options, Position};
 /// Rows that are searched for the header.
 const HEADER_SEARCH_ROWS: usize = 20;
 
+/// Whether the sample has a header, or rows that need none.
+pub(crate) fn is_table(sample: &[u8], options: &Options) -> bool {
+    Layout::detect(sample, options).is_ok()
+}
+
 pub(crate) fn read(
     input: &mut dyn Read,
     sample: &[u8],
@@ -24,7 +29,7 @@ pub(crate) fn read(
         b'\t' => Format::Tsv,
         _ => Format::Csv,
     });
-    let mut rows = Rows::new(input, layout.separator);
+    let mut rows = Rows::new(input, layout.separator, !out.options.keep_quotes);
     while let Some(row) = rows.read()? {
         let position = Position::Line(row.line);
         if row.line > layout.header_line {
@@ -66,7 +71,7 @@ impl Layout {
         let mut headerless = Vec::new();
         for &separator in separators {
             let mut input = sample;
-            let mut rows = Rows::new(&mut input, separator);
+            let mut rows = Rows::new(&mut input, separator, !options.keep_quotes);
             let rows: Vec<Row> = std::iter::from_fn(|| rows.read().ok()?)
                 .take(HEADER_SEARCH_ROWS)
                 .collect();
@@ -85,7 +90,7 @@ impl Layout {
             (Some((_, layout)), _) => layout,
             (None, &[separator]) => Ok(Self { separator, names: vec![key.to_owned(), value.to_owned()], value: 1, ..Self::default() }),
             (None, _) => Err(Position::Line(1).error(format!(
-                "expected JSON, or a table with the columns {key:?} and {value:?}; add a header row, or pass --key-column and --value-column"
+                "the format is not recognized; pass --format, or for a table add a header row with {key:?} and {value:?}, or pass --key-column and --value-column"
             ))),
         }
     }
@@ -133,8 +138,11 @@ impl Layout {
     fn decode(&self, row: &Row, note: &mut dyn FnMut(&str)) -> Parsed {
         if let Some(column) = row.misquoted {
             return Err(format!(
-                "column {column}: unclosed or stray quote; enclose the cell in quotes and double the quotes inside it"
+                "column {column}: unclosed or stray quote; enclose the cell in quotes and double the quotes inside it, or pass --keep-quotes"
             ));
+        }
+        if row.unquoted && self.separator == b'\t' {
+            note("quotes around a cell removed; pass --keep-quotes if they belong to it");
         }
         if row.cells == self.header {
             note("repeated header skipped");
@@ -164,7 +172,7 @@ impl Layout {
             return Ok(None);
         }
         let bytes = match self.encoding {
-            Some(at) if is_base64(self.cell(row, at)?)? => base64("value", value)?,
+            Some(at) if is_base64(self.cell(row, at)?, note)? => base64("value", value)?,
             _ => value.into(),
         };
         Ok(Some(Record::new(key.to_owned(), bytes)))

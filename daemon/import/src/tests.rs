@@ -89,8 +89,8 @@ fn everything_left_out_is_reported() {
         ),
         [
             "/a=x",
-            "line 1, record 1: etcd lease not imported, so the key will not expire",
-            "the input has only 1 of etcd's 9 keys; export without --limit"
+            "error: line 1: etcd has 8 more keys than the input, which was exported with a limit; pass --allow-incomplete to accept that",
+            "line 1, record 1: etcd lease not imported, so the key will not expire"
         ]
     );
     assert_eq!(
@@ -171,7 +171,7 @@ fn errors_name_the_position_field_and_cause_but_not_the_value() {
             "line 2: column \"value\": the text is not UTF-8",
         ),
         (
-            br#"{"key":"a","value":"text","flags":"secret"}"#,
+            br#"{"key":"a","value":"secret!","flags":1}"#,
             "pass --format json",
         ),
         (br#"{"key":"a","value":1,}"#, "trailing comma"),
@@ -183,6 +183,20 @@ fn errors_name_the_position_field_and_cause_but_not_the_value() {
             "line 2: the text is not valid UTF-16LE",
         ),
         (b"PK\x03\x04", "save the sheet as CSV"),
+        (b" \n", "the input is empty"),
+        (
+            br#"{"key":"a","value":"secret","encoding":"hex"}"#,
+            "expected utf8 or base64",
+        ),
+        (br#"{"db":{"password":"secret"}}"#, "pass --flatten"),
+        (b"db:\n  password: secret\n", "YAML; pass --flatten"),
+        (b"[db]\npassword = secret\n", "TOML or INI"),
+        (b"a = 1\n[db]\npassword = secret\n", "TOML or INI"),
+        (b"<?xml secret", "XML"),
+        (
+            b"A=1\nB=\"secret\"\n",
+            "line 2: this line means different things",
+        ),
     ];
     for (input, expected) in cases {
         let lines = import(input);
@@ -259,4 +273,114 @@ fn truncated_json_is_never_taken_for_complete() {
             assert_eq!(flagged, length < input.len(), "{name} at {length}: {text}");
         }
     }
+}
+
+fn import_file(name: &str, input: &str) -> Vec<String> {
+    import_with(input, |options| options.file_name = Some(name.into()))
+}
+
+#[test]
+fn env_files_follow_shell_quoting_without_expansion() {
+    let input =
+        "# x\nexport A=1 # x\nB = a#b\nC='\\n #'\nD=\"1\\n\\\"\r\n2\" # x\nE=${A}\nF=\nG\nH='x";
+    let expected = [
+        "/A=1",
+        "/B=a#b",
+        "/C=\\n #",
+        "/D=1\n\"\n2",
+        "/E=${A}",
+        "/F=",
+        "error: line 9: expected NAME=value",
+        "error: line 10: the quote is never closed",
+        "line 7: ${...} is stored as written, not expanded",
+    ];
+    assert_eq!(import_file(".env.local", input), expected);
+    assert_eq!(import("A=1\nB=x y\n"), ["/A=1", "/B=x y"]);
+}
+
+#[test]
+fn properties_follow_java() {
+    let input =
+        "! x\na = \"1\" \nb/c: Z\\u00fc\\ud83d\\ude00\nd\\ e\\=  1, \\\n   #2\nf\ng=\\\\\nh=\\user";
+    let expected = [
+        "/a=\"1\" ",
+        "/b/c=Zü😀",
+        "/d e==1, #2",
+        "/f=",
+        "/g=\\",
+        "error: line 8: invalid \\u escape; write a backslash as \\\\",
+    ];
+    assert_eq!(import_file("x.properties", input), expected);
+    assert_eq!(import(input), expected);
+}
+
+#[test]
+fn nested_configuration_has_one_key_per_leaf() {
+    let flatten = |input: &str| import_with(input, |options| options.flatten = true);
+    let leaves = [
+        "/db/port=1.10",
+        "/db/hosts/0=a",
+        "/db/hosts/1=no",
+        "/x=null",
+    ];
+    assert_eq!(
+        flatten(r#"{"db": {"port": 1.10, "hosts": ["a", "no"]}, "x": null}"#),
+        leaves
+    );
+    assert_eq!(
+        flatten("db:\n  port: 1.10\n  hosts: [a, no]\nx: null\n"),
+        leaves
+    );
+    assert_eq!(
+        flatten("a: &a {x: 1, y: 2}\nb:\n  <<: *a\n  y:\n  z: ~\nc: []\n"),
+        [
+            "/a/x=1",
+            "/a/y=2",
+            "/b/y=",
+            "/b/z=~",
+            "/b/x=1",
+            "line 6: empty object or array skipped"
+        ]
+    );
+    let levels = (1..40).map(|n| format!("a{n}: &a{n} [*a{0}, *a{0}]", n - 1));
+    let bomb = format!("a0: &a0 x\n{}", levels.collect::<Vec<_>>().join("\n"));
+    for (input, cause) in [
+        (bomb.as_str(), "too large"),
+        (&"[".repeat(10_000), "nesting exceeds"),
+        (&"- ".repeat(10_000), "nesting exceeds"),
+        ("a: &a [*a]", "its own parent"),
+        ("a: [1", "invalid YAML"),
+    ] {
+        let lines = flatten(input);
+        assert!(lines.len() == 1 && lines[0].contains(cause), "{lines:?}");
+    }
+}
+
+#[test]
+fn foreign_fields_are_ignored_with_a_warning() {
+    for field in [
+        r#""encoding":"string""#,
+        r#""encoding":7"#,
+        r#""flags":["x"]"#,
+    ] {
+        let lines = import(format!(r#"[{{"key":"a",{field},"value":"x"}}]"#));
+        assert!(lines.len() == 2 && lines[0] == "/a=x", "{lines:?}");
+    }
+}
+
+#[test]
+fn paged_etcd_export_is_complete_and_empty_input_can_be_allowed() {
+    let pages = r#"{"kvs":[{"key":"YQ==","value":"eA=="}],"more":true,"count":2}
+        {"kvs":[{"key":"Yg==","value":"eA=="}],"count":1}"#;
+    assert_eq!(import(pages), ["/a=x", "/b=x"]);
+    let allowed = import_with("", |options| options.allow_incomplete = true);
+    assert_eq!(allowed, ["the input is empty"]);
+}
+
+#[test]
+fn tsv_quotes_are_kept_on_request() {
+    let input = "key\tvalue\na\t\"x\"\nb\t\"a\" and \"b\"\n";
+    let kept = import_with(input, |options| options.keep_quotes = true);
+    assert_eq!(kept, ["/a=\"x\"", "/b=\"a\" and \"b\""]);
+    assert!(import(input)[2].contains("line 2: quotes around a cell removed"));
 }

@@ -24,11 +24,12 @@ use writer::Writer;
 const MAX_DRY_RUN_ERRORS: usize = 100;
 
 #[derive(Args)]
+#[expect(clippy::struct_excessive_bools, reason = "flags of a command line")]
 pub(super) struct ImportArgs {
     /// A file or directory; `-` is standard input
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// The format of the file [default: detected from its content]
+    /// The format of the file [default: detected from its name and content]
     #[arg(long, value_parser = PossibleValuesParser::new(Format::VARIANTS).try_map(|name| name.parse::<Format>()))]
     format: Option<Format>,
     /// Put all keys below this prefix
@@ -40,6 +41,15 @@ pub(super) struct ImportArgs {
     /// Keep the later value when keys such as `app` and `app/` normalize to the same key
     #[arg(long)]
     allow_collisions: bool,
+    /// Accept empty input, or an etcd export that was cut off by a limit
+    #[arg(long)]
+    allow_incomplete: bool,
+    /// Read nested JSON or YAML, and store one key per leaf
+    #[arg(long)]
+    flatten: bool,
+    /// In CSV and TSV: treat quotes as ordinary characters
+    #[arg(long)]
+    keep_quotes: bool,
     /// The character set, such as windows-1252 [default: UTF-8 or UTF-16]
     #[arg(long, value_name = "NAME")]
     charset: Option<Charset>,
@@ -129,6 +139,10 @@ fn read(args: &ImportArgs, sink: Sink<'_>) -> Result<Report, Failure> {
     options.key_column.clone_from(&args.key_column);
     options.value_column.clone_from(&args.value_column);
     options.allow_collisions = args.allow_collisions;
+    options.allow_incomplete = args.allow_incomplete;
+    options.flatten = args.flatten;
+    options.keep_quotes = args.keep_quotes;
+    options.file_name = Some(args.file.clone());
     let mut expired = Report::default();
     let mut sink =
         |entry: Result<Entry, _>| match entry.and_then(|entry| unexpired(entry, &mut expired)) {
@@ -156,6 +170,8 @@ fn read(args: &ImportArgs, sink: Sink<'_>) -> Result<Report, Failure> {
         }
     } else if path.is_dir() {
         if args.format.is_some()
+            || args.flatten
+            || args.keep_quotes
             || args.charset.is_some()
             || args.key_column.is_some()
             || args.value_column.is_some()

@@ -1,0 +1,171 @@
+//! Reads `.env` and Java `.properties` files.
+//!
+//! The `dotenvy` crate would expand variables from the importer's own environment, and `java-properties` rejects surrogate pairs.
+
+use crate::collector::{Collector, Record, Stop};
+use crate::{Format, Position};
+
+/// A line number, and the name and value that start there.
+type Setting = (u64, Result<(String, String), &'static str>);
+
+const BLANK: [char; 3] = [' ', '\t', '\x0c'];
+
+/// `text` has only LF line ends. Without a format, both must give the same result, or only one may be valid.
+pub(crate) fn read(
+    text: &str,
+    format: Option<Format>,
+    out: &mut Collector<'_>,
+) -> Result<(), Stop> {
+    let format = match format {
+        Some(format) => format,
+        None if env(text).any(|(_, setting)| setting.is_err()) => Format::Properties,
+        None => {
+            if let Some(((line, _), _)) = env(text).zip(properties(text)).find(|(a, b)| a != b) {
+                let cause = "this line means different things in .env and .properties files; pass --format env or --format properties";
+                return Err(Position::Line(line).error(cause).into());
+            }
+            Format::Env
+        }
+    };
+    out.report.format = Some(format);
+    let settings: &mut dyn Iterator<Item = Setting> = match format {
+        Format::Env => &mut env(text),
+        _ => &mut properties(text),
+    };
+    for (line, setting) in settings {
+        let position = Position::Line(line);
+        if let Ok((name, value)) = &setting {
+            let is_quoted = value.len() > 1 && value.starts_with('"') && value.ends_with('"');
+            let doubts = [
+                (
+                    value.contains("${"),
+                    "${...} is stored as written, not expanded",
+                ),
+                (
+                    is_quoted && format == Format::Properties,
+                    "quotes are part of the value, as in Java",
+                ),
+                (
+                    name.contains('\u{a0}') || value.contains('\u{a0}'),
+                    "a no-break space is kept as text",
+                ),
+            ];
+            for (_, doubt) in doubts.iter().filter(|(applies, _)| *applies) {
+                out.report.note(&position, doubt);
+            }
+        }
+        let record = setting.map(|(key, value)| Some(Record::new(key, value.into())));
+        out.push(&position, record.map_err(str::to_owned))?;
+    }
+    Ok(())
+}
+
+fn env(text: &str) -> impl Iterator<Item = Setting> {
+    let mut lines = text.split('\n').zip(1..);
+    std::iter::from_fn(move || {
+        let is_setting = |line: &str| !line.is_empty() && !line.starts_with('#');
+        let (line, number) = lines.find(|(line, _)| is_setting(line.trim_start()))?;
+        Some((
+            number,
+            env_setting(line, &mut lines.by_ref().map(|(line, _)| line)),
+        ))
+    })
+}
+
+fn env_setting<'a>(
+    line: &'a str,
+    more: &mut dyn Iterator<Item = &'a str>,
+) -> Result<(String, String), &'static str> {
+    const EXPECTED: &str = "expected NAME=value";
+    let (name, rest) = line.split_once('=').ok_or(EXPECTED)?;
+    let name = match name.split_whitespace().take(3).collect::<Vec<_>>()[..] {
+        [name] | ["export", name] if !name.contains([':', '\\', '"', '\'', '!']) => name.to_owned(),
+        _ => return Err(EXPECTED),
+    };
+    let mut chars = rest.trim_start().chars();
+    let Some(quote @ ('"' | '\'')) = chars.next() else {
+        let mut comments = rest.match_indices('#').map(|(at, _)| rest.split_at(at).0);
+        let value = comments.find(|before| before.ends_with(BLANK));
+        return Ok((name, value.unwrap_or(rest).trim().to_owned()));
+    };
+    let mut value = String::new();
+    loop {
+        match chars.next() {
+            None => {
+                chars = more.next().ok_or("the quote is never closed")?.chars();
+                value.push('\n');
+            }
+            Some(c) if c == quote => break,
+            Some('\\') if quote == '"' => match chars.next() {
+                Some('n') => value.push('\n'),
+                Some('r') => value.push('\r'),
+                Some('t') => value.push('\t'),
+                Some(c @ ('"' | '\\' | '$')) => value.push(c),
+                other => value.extend(['\\'].into_iter().chain(other)),
+            },
+            Some(c) => value.push(c),
+        }
+    }
+    match chars.as_str().trim_start().chars().next() {
+        None | Some('#') => Ok((name, value)),
+        Some(_) => Err("unexpected text after the closing quote"),
+    }
+}
+
+/// Follows `java.util.Properties.load`.
+fn properties(text: &str) -> impl Iterator<Item = Setting> {
+    let mut lines = text
+        .split('\n')
+        .map(|line| line.trim_start_matches(BLANK))
+        .zip(1..);
+    std::iter::from_fn(move || {
+        let (mut part, number) =
+            lines.find(|(line, _)| !line.is_empty() && !line.starts_with(['#', '!']))?;
+        let mut line = part.to_owned();
+        while (part.len() - part.trim_end_matches('\\').len()) % 2 == 1 {
+            line.pop();
+            part = lines.next().map_or("", |(line, _)| line);
+            line.push_str(part);
+        }
+        let mut escaped = false;
+        let end = line.find(|c| {
+            let ends = !escaped && (c == '=' || c == ':' || BLANK.contains(&c));
+            escaped = !escaped && c == '\\';
+            ends
+        });
+        let (name, rest) = line.split_at(end.unwrap_or(line.len()));
+        let rest = rest.trim_start_matches(BLANK);
+        let value = rest
+            .strip_prefix(['=', ':'])
+            .unwrap_or(rest)
+            .trim_start_matches(BLANK);
+        let setting = unescape(name).zip(unescape(value));
+        Some((
+            number,
+            setting.ok_or("invalid \\u escape; write a backslash as \\\\"),
+        ))
+    })
+}
+
+fn unescape(text: &str) -> Option<String> {
+    let (mut chars, mut units) = (text.chars(), Vec::new());
+    while let Some(mut c) = chars.next() {
+        if c == '\\' {
+            c = match chars.next()? {
+                'n' => '\n',
+                'r' => '\r',
+                't' => '\t',
+                'f' => '\x0c',
+                'u' => {
+                    let unit =
+                        (0..4).try_fold(0, |sum, _| Some(sum * 16 + chars.next()?.to_digit(16)?));
+                    units.push(u16::try_from(unit?).ok()?);
+                    continue;
+                }
+                other => other,
+            };
+        }
+        units.extend_from_slice(c.encode_utf16(&mut [0; 2]));
+    }
+    String::from_utf16(&units).ok()
+}
