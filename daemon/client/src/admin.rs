@@ -66,6 +66,11 @@ impl Client {
         self.get_json("/v1/status")
     }
 
+    /// As [`Self::status`], with the number of conflicts in each database.
+    pub fn full_status(&self) -> Result<Document<api::StatusResponse>, ClientError> {
+        self.get_json("/v1/status")
+    }
+
     /// Returns the node's health conditions and its lag with each peer.
     pub fn health(&self) -> Result<Document<api::Health>, ClientError> {
         self.get_json("/v1/health")

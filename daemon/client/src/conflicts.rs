@@ -2,7 +2,7 @@
 
 use crdt::{Claims, Dot, Key};
 
-use crate::api::Sibling;
+use crate::api::{Sibling, Siblings};
 use crate::problem::{Code, Outcome};
 use crate::{ClientError, Database, ReadOptions, WriteOptions};
 
@@ -14,6 +14,27 @@ pub struct Version {
     pub dot: Dot,
     /// The value.
     pub value: Vec<u8>,
+    /// When the value expires, in Unix milliseconds.
+    pub expires_ms: Option<u64>,
+}
+
+impl Version {
+    /// Decodes the response to a read of siblings.
+    pub(crate) fn all(found: Result<&Siblings, &ClientError>) -> Result<Vec<Self>, ClientError> {
+        let found = match found {
+            Err(error) if error.code() == Some(Code::KeyNotFound) => return Ok(Vec::new()),
+            found => found.map_err(Clone::clone)?,
+        };
+        let decode = |sibling: &Sibling| {
+            Some(Self {
+                dot: sibling.dot.parse().ok()?,
+                value: sibling.encoding.decode(sibling.value.clone()).ok()?,
+                expires_ms: sibling.expires_ms,
+            })
+        };
+        let versions: Option<_> = found.siblings.iter().map(decode).collect();
+        versions.ok_or_else(|| ClientError::retry("the response contains an invalid sibling"))
+    }
 }
 
 impl Database {
@@ -22,18 +43,7 @@ impl Database {
     /// # Errors
     /// If no server completes the read.
     pub fn versions(&self, key: &Key, options: &ReadOptions) -> Result<Vec<Version>, ClientError> {
-        let found = match self.siblings(key, options) {
-            Err(error) if error.code() == Some(Code::KeyNotFound) => return Ok(Vec::new()),
-            found => found?,
-        };
-        let decode = |sibling: &Sibling| {
-            Some(Version {
-                dot: sibling.dot.parse().ok()?,
-                value: sibling.encoding.decode(sibling.value.clone()).ok()?,
-            })
-        };
-        let versions: Option<_> = found.siblings.iter().map(decode).collect();
-        versions.ok_or_else(|| ClientError::retry("the response contains an invalid sibling"))
+        Version::all(self.siblings(key, options).as_deref())
     }
 
     /// Claims a resource, then reads its claims. Claiming again keeps the claimant's place and renews a TTL.

@@ -573,7 +573,20 @@ impl Database {
         keys_only: bool,
         options: &ReadOptions,
     ) -> Watch {
-        let state = WatchState::new(prefix, from, keys_only, options);
+        let state = WatchState::new(("prefix", prefix), from, keys_only, options);
+        Watch::new(self.clone(), state)
+    }
+
+    /// As [`Self::watch_with`], for exactly one key.
+    #[must_use]
+    pub fn watch_key(
+        &self,
+        key: &Key,
+        from: &str,
+        keys_only: bool,
+        options: &ReadOptions,
+    ) -> Watch {
+        let state = WatchState::new(("key", key.as_str()), from, keys_only, options);
         Watch::new(self.clone(), state)
     }
 

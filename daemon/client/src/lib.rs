@@ -38,6 +38,7 @@ mod purge;
 mod records;
 mod retry;
 mod socket;
+mod swap;
 mod tls;
 mod tokens;
 mod transport;

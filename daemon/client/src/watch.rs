@@ -149,10 +149,16 @@ pub(crate) struct WatchState {
 }
 
 impl WatchState {
-    pub(crate) fn new(prefix: &str, from: &str, keys_only: bool, options: &ReadOptions) -> Self {
+    /// `scope` is the parameter `prefix` or `key`.
+    pub(crate) fn new(
+        (scope, path): (&str, &str),
+        from: &str,
+        keys_only: bool,
+        options: &ReadOptions,
+    ) -> Self {
         let values = if keys_only { "&keys_only=true" } else { "" };
         Self {
-            query: format!("watch?prefix={}{values}{}", encode(prefix), options.query()),
+            query: format!("watch?{scope}={}{values}{}", encode(path), options.query()),
             from: from.to_owned(),
             events: None,
             was_connected: false,

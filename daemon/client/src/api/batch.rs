@@ -16,6 +16,7 @@ use crate::problem::{Code, Problem};
 pub const MAX_TTL_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
 const SHAPE: &str = r#"a batch: {"ops": [{"put": key, "encoding": "utf8" or "base64", "value": text}, {"delete": key}]}"#;
+const OP_SHAPE: &str = r#"an op: {"put": key, "value": text} or {"delete": key}"#;
 
 /// Ops that are written atomically.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -59,6 +60,18 @@ impl BatchRequest {
         parse(json, "", SHAPE)
     }
 
+    /// Parses a JSON array of ops.
+    ///
+    /// # Errors
+    /// As [`BatchRequest::read`].
+    pub fn read_array(json: &[u8]) -> Result<Self, Problem> {
+        #[derive(Deserialize)]
+        struct Ops(#[serde(deserialize_with = "bounded::<_, _, MAX_BLOCK_OPS>")] Vec<BatchOp>);
+        let Ops(ops) = parse(json, "", "an array of ops")?;
+        let durability = None;
+        Ok(Self { ops, durability })
+    }
+
     /// Parses NDJSON.
     ///
     /// # Errors
@@ -69,7 +82,7 @@ impl BatchRequest {
             .zip(1..)
             .filter(|(line, _)| !line.trim_ascii().is_empty())
             .take(MAX_BLOCK_OPS + 1)
-            .map(|(line, number)| parse(line, &format!("line {number}: "), SHAPE))
+            .map(|(line, number)| parse(line, &format!("line {number}: "), OP_SHAPE))
             .collect::<Result<_, _>>()?;
         Ok(Self {
             ops,
@@ -191,17 +204,36 @@ pub(super) fn parse<T: for<'de> Deserialize<'de>>(
     shape: &str,
 ) -> Result<T, Problem> {
     serde_json::from_slice(json).map_err(|error| {
-        // The parser's message quotes a mistyped value, which may be a secret: say where, and the kind of error.
         let what = match error.classify() {
             serde_json::error::Category::Syntax => "is not JSON",
             serde_json::error::Category::Eof => "is truncated",
-            _ => &format!("is not {shape}"),
+            _ => &format!("is not {shape}{}", mismatch::<T>(json).unwrap_or_default()),
         };
         let (line, column) = (error.line(), error.column());
         bad(format!(
             "{place}the body {what} (line {line}, column {column})"
         ))
     })
+}
+
+/// Names the field that does not fit. The parser's own message quotes the value, which may be a secret.
+fn mismatch<T: for<'de> Deserialize<'de>>(json: &[u8]) -> Option<String> {
+    let mut json = serde_json::Deserializer::from_slice(json);
+    let error = serde_path_to_error::deserialize::<_, T>(&mut json).err()?;
+    error.path().iter().next()?;
+    let message = error.inner().to_string();
+    let (_, expected) = message
+        .rsplit_once(" at line ")?
+        .0
+        .rsplit_once(", expected ")?;
+    let expected = expected.replace("u64", "a whole number");
+    let unknown = if message.starts_with("unknown field") {
+        " is unknown"
+    } else {
+        ""
+    };
+    let field: String = error.path().to_string().chars().take(100).collect();
+    Some(format!("; field {field:?}{unknown}, expected {expected}"))
 }
 
 /// Fuzzing entry point: whether the body is a valid batch. Panics if the two formats disagree.

@@ -86,6 +86,17 @@ pub enum ListLine {
     Error { error: Problem },
 }
 
+/// Part of a listing, as one document.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ListPage {
+    pub keys: Vec<KeyRecord>,
+    /// Pass this as `after` to get the next page.
+    pub next: Option<String>,
+    /// The common prefixes of a listing with a delimiter.
+    pub prefixes: Vec<String>,
+}
+
 /// The data of a server-sent event. The event's type is the variant's name in lower case.
 #[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
 #[serde(untagged)]

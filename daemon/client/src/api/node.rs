@@ -34,6 +34,24 @@ pub struct Status {
     pub watchers: usize,
 }
 
+/// The response to `/v1/status`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct StatusResponse {
+    /// The number of keys with several siblings in each open database, except those that are still being counted.
+    #[serde(default)]
+    pub conflicts: BTreeMap<String, u64>,
+    #[serde(flatten)]
+    pub status: Status,
+}
+
+impl From<Status> for StatusResponse {
+    fn from(status: Status) -> Self {
+        let conflicts = BTreeMap::new();
+        Self { conflicts, status }
+    }
+}
+
 /// A data directory. The nullable strings give the cause of a fault.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Directory {

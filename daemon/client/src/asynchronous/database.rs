@@ -20,9 +20,12 @@ use crate::database::key_path;
 use crate::encoding::Encoding;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::problem::Code;
+use crate::swap::Swap;
+use crate::url::Url;
 use crate::watch::WatchState;
 use crate::{
-    ClientError, Condition, ListOptions, Op, ReadOptions, Value, WriteOptions, Written, new_request,
+    ClientError, Condition, ListOptions, Op, ReadOptions, Value, Version, WriteOptions, Written,
+    new_request,
 };
 
 /// An async handle to a database. Its methods have the results and errors of [`crate::Database`].
@@ -112,6 +115,69 @@ impl AsyncDatabase {
         self.router.retry(|| self.send_write(&call)).await
     }
 
+    /// Returns all values of a key, winner first, as [`crate::Database::versions`] does.
+    pub async fn siblings(
+        &self,
+        key: &Key,
+        options: &ReadOptions,
+    ) -> Result<Vec<Version>, ClientError> {
+        let url = Url::new("siblings")
+            .with("key", key)
+            .query(&options.query());
+        let call = Call::get(self.router.path(&url));
+        let found = self.router.retry(|| self.router.fetch(&call)).await;
+        Version::all(found.and_then(|(_, body)| parse_json(&body, true)).as_ref())
+    }
+
+    /// Changes a value by compare-and-swap: see [`crate::Database::update`].
+    pub async fn update<V: Into<Vec<u8>>>(
+        &self,
+        key: &Key,
+        options: &WriteOptions,
+        mut change: impl FnMut(Option<&[u8]>) -> Option<V>,
+    ) -> Result<Option<Vec<u8>>, ClientError> {
+        self.swap(key, options, 1, |old| {
+            change(old.first().map(|it| &it.value[..])).map(Into::into)
+        })
+        .await
+    }
+
+    /// Merges a key's siblings: see [`crate::Database::resolve`].
+    pub async fn resolve<V: Into<Vec<u8>>>(
+        &self,
+        key: &Key,
+        options: &WriteOptions,
+        mut merge: impl FnMut(&[Version]) -> V,
+    ) -> Result<Option<Vec<u8>>, ClientError> {
+        self.swap(key, options, usize::MAX, |old| {
+            (old.len() > 1).then(|| merge(old).into())
+        })
+        .await
+    }
+
+    /// Replaces the first `count` siblings.
+    async fn swap(
+        &self,
+        key: &Key,
+        options: &WriteOptions,
+        count: usize,
+        mut change: impl FnMut(&[Version]) -> Option<Vec<u8>>,
+    ) -> Result<Option<Vec<u8>>, ClientError> {
+        let mut swap = Swap::new(options)?;
+        loop {
+            let mut old = self.siblings(key, &swap.read()).await?;
+            old.truncate(count);
+            let Some(value) = change(&old) else {
+                return Ok(None);
+            };
+            let written = self.put(key, &value, &swap.write(&old)).await;
+            match swap.pause(written)? {
+                Some(pause) => tokio::time::sleep(pause).await,
+                None => return Ok(Some(value)),
+            }
+        }
+    }
+
     /// Lists the entries below a prefix from one snapshot. An empty prefix lists all entries.
     pub async fn list(&self, prefix: &str) -> Result<AsyncListing, ClientError> {
         let options = ListOptions {
@@ -143,7 +209,19 @@ impl AsyncDatabase {
         keys_only: bool,
         options: &ReadOptions,
     ) -> AsyncWatch {
-        let state = WatchState::new(prefix, from, keys_only, options);
+        let state = WatchState::new(("prefix", prefix), from, keys_only, options);
+        AsyncWatch::new(Arc::clone(&self.router), state)
+    }
+
+    /// As [`Self::watch_with`], for exactly one key.
+    pub fn watch_key(
+        &self,
+        key: &Key,
+        from: &str,
+        keys_only: bool,
+        options: &ReadOptions,
+    ) -> AsyncWatch {
+        let state = WatchState::new(("key", key.as_str()), from, keys_only, options);
         AsyncWatch::new(Arc::clone(&self.router), state)
     }
 

@@ -9,7 +9,8 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use kvdb_client::problem::Code;
 use kvdb_client::{
-    AsyncDatabase, AsyncWatch, Client, Condition, Key, Op, ReadOptions, WatchEvent, WriteOptions,
+    AsyncDatabase, AsyncWatch, Client, Condition, Key, Op, ReadOptions, Version, WatchEvent,
+    WriteOptions,
 };
 
 use crate::support::{Mode, TestNode, holder_and_other, in_both_modes};
@@ -43,6 +44,58 @@ async fn event(watch: &mut AsyncWatch) -> String {
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
+}
+
+in_both_modes!(update_resolve_and_key_watch_work_in_both_clients);
+fn update_resolve_and_key_watch_work_in_both_clients(mode: Mode) {
+    let node = mode.start();
+    let client = Client::new([node.url()]).unwrap();
+    let (database, blocking) = (open(&client), client.database(&"d".parse().unwrap()));
+    let (k, read, write) = (key("/a/k"), ReadOptions::default(), WriteOptions::default());
+    let increment = |old: Option<&[u8]>| Some([old.map_or(0, |old| old[0]) + 1]);
+    let concat = |all: &[Version]| all.iter().map(|it| it.value[0]).collect::<Vec<_>>();
+    let add_sibling = || node.db("PUT", "keys/a/k?seen=", &[100]);
+    let expiring = WriteOptions {
+        ttl: Some(TIMEOUT * 60),
+        ..WriteOptions::default()
+    };
+    assert_eq!(
+        blocking.update(&k, &expiring, increment).unwrap(),
+        Some(vec![1])
+    );
+    run(async {
+        let updates = join_all((0..8).map(|_| database.update(&k, &write, increment))).await;
+        assert!(updates.iter().all(Result::is_ok), "{updates:?}");
+        let counted = database.siblings(&k, &read).await.unwrap();
+        assert!(
+            counted[0].value == [9] && counted[0].expires_ms.is_some(),
+            "{counted:?}"
+        );
+        add_sibling();
+        assert_eq!(
+            database.resolve(&k, &write, concat).await.unwrap(),
+            Some(vec![100, 9])
+        );
+
+        node.db("PUT", "keys/a/before", b"");
+        let mut watch = database.watch_key(&k, "list", true, &read);
+        assert_eq!(
+            [event(&mut watch).await, event(&mut watch).await],
+            ["put/a/k", "listed"]
+        );
+        for other in ["keys/a/k/child", "keys/a/after"] {
+            node.db("PUT", other, b"");
+        }
+        node.db("DELETE", "keys/a/k", b"");
+        assert_eq!(event(&mut watch).await, "delete/a/k");
+    });
+    assert_eq!(blocking.resolve(&k, &write, concat).unwrap(), None);
+    add_sibling();
+    add_sibling();
+    assert_eq!(
+        blocking.resolve(&k, &write, concat).unwrap(),
+        Some(vec![100, 100])
+    );
 }
 
 in_both_modes!(every_call_works);
