@@ -17,6 +17,19 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'kvdb_conflicts{instance="good",database="d"}', values: "0x40" }
+      - { series: 'kvdb_conflicts{instance="bad",database="d"}', values: "2x40" }
+    alert_rule_test:
+      - { alertname: KvdbConflicts, eval_time: 29m }
+      - alertname: KvdbConflicts
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning, database: d }
+            exp_annotations:
+              summary: "d has conflicting values on bad; run `kvdb conflicts`."
+
+  - interval: 1m
+    input_series:
       - { series: 'kvdb_health_conditions{instance="good",reason="isolated",severity="critical"}', values: "0x40" }
       - { series: 'kvdb_health_conditions{instance="bad",reason="isolated",severity="critical"}', values: "1x40" }
     alert_rule_test:

@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} and {{ $labels.peer }} are over a minute apart; check their disks and network."
 
+      - alert: KvdbConflicts
+        expr: kvdb_conflicts > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.database }} has conflicting values on {{ $labels.instance }}; run `kvdb conflicts`."
+
       - alert: KvdbWritesFailing
         expr: sum without (outcome) (rate(kvdb_fleet_writes_total{outcome!~"confirmed|refused"}[2m])) > 0
         for: 5m

@@ -20,6 +20,7 @@ pub(crate) mod maintenance;
 mod many;
 mod metrics;
 pub(crate) mod node;
+pub(crate) mod page;
 mod peer_text;
 pub(crate) mod purge;
 pub(crate) mod read;

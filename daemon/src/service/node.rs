@@ -1,6 +1,7 @@
 //! Readiness, status and peers of this node.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use hoarder::Controller;
 use hoarder::read::Reader;
@@ -13,6 +14,8 @@ use super::read::describe_stats;
 use super::{fleet, strings};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
+
+const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Succeeds if the store accepts writes and the node has caught up.
 pub(crate) async fn check_ready(caller: &Caller) -> Result<(), Problem> {
@@ -85,6 +88,26 @@ pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
         waiting_bytes: status.waiting_bytes,
         watchers: status.watchers,
     })
+}
+
+/// As [`status`], with the conflict counts.
+pub(crate) async fn full_status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
+    let mut response = api::StatusResponse::from(status(caller).await?);
+    response.conflicts = conflicts(caller.authorize(Scope::Read)?).await?;
+    Ok(response)
+}
+
+/// The conflict count of each local replica. A count that needs a long scan is left to a later call.
+pub(super) async fn conflicts(service: &Service) -> Result<BTreeMap<String, u64>, Problem> {
+    let databases = service.open_replicas().await?;
+    let deadline = tokio::time::Instant::now() + COUNT_TIMEOUT;
+    let mut counts = BTreeMap::new();
+    for database in databases {
+        if let Ok(Ok(count)) = tokio::time::timeout_at(deadline, database.count_conflicts()).await {
+            counts.insert(database.name().to_string(), count);
+        }
+    }
+    Ok(counts)
 }
 
 /// The stats of the local replicas. An unreadable replica does not hide the others.

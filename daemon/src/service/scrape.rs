@@ -16,7 +16,7 @@ use super::backend::{Member, Service};
 use super::exposition::{Scrape, Seconds};
 use super::fleet::claim_state;
 use super::metrics::{Metrics, RouteMetrics, Series};
-use super::node::open_databases;
+use super::node::{conflicts, open_databases};
 use crate::config::Scope;
 use crate::limits::MAX_PEER_LABELS;
 use crate::problem::Problem;
@@ -167,6 +167,13 @@ async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
         }
         sums
     };
+    let mut conflicted = BTreeMap::<&str, u64>::new();
+    for (name, count) in conflicts(service).await? {
+        let label = labelled.get(name.as_str()).unwrap_or(&OTHER_DATABASES);
+        *conflicted.entry(label).or_default() += count;
+    }
+    out.metric("conflicts", "Keys with several siblings")
+        .by("database", conflicted);
     out.metric("disk_use_bytes", "Estimated disk usage, by kind")
         .by("kind", disk);
     out.metric("write_stalls_total", "Write stalls caused by a slow disk")

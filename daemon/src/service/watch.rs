@@ -2,7 +2,7 @@
 
 use futures::stream::{self, BoxStream, StreamExt as _};
 use hoarder::read::{FailureKind, ReadStream, Served, WatchUpdate};
-use kvdb::{Expiry, Prefix, WatchChange, WatchCursor, WatchFrom, WatchOptions};
+use kvdb::{Expiry, Prefix, Selection, WatchChange, WatchCursor, WatchFrom, WatchOptions};
 use kvdb_client::api::{DeletedKey, KeyRecord, Reason, WatchData};
 use tokio::sync::watch;
 
@@ -12,7 +12,7 @@ use super::read::{Read, ReadResult, Values};
 use crate::problem::Problem;
 
 pub(crate) struct Watch {
-    pub(crate) prefix: Prefix,
+    pub(crate) selection: Selection,
     pub(crate) values: Values,
     /// Where to start without `resume`.
     pub(crate) from: WatchFrom,
@@ -50,10 +50,18 @@ impl EventId {
 }
 
 pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<'static, Event>> {
-    let (service, reader) = read.open_for(Target::Prefix(&watch.prefix)).await?;
+    let (target, prefix) = match &watch.selection {
+        Selection::Key(key) => (Target::Key(key), Prefix::root()),
+        Selection::Prefix(prefix) => (Target::Prefix(prefix), prefix.clone()),
+    };
+    let (service, reader) = read.open_for(target).await?;
+    let open = async |options, cursor| match &watch.selection {
+        Selection::Key(key) => reader.watch_key(key, options, cursor).await,
+        Selection::Prefix(_) => reader.watch(options, cursor).await,
+    };
     let in_fleet = service.member().is_some();
     let options = WatchOptions {
-        prefix: watch.prefix,
+        prefix,
         from: watch.from,
         keys_only: watch.values == Values::Omitted,
     };
@@ -62,11 +70,11 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
         Some(id) if !in_fleet && !id.from_fleet => (WatchFrom::Token(id.cursor.token()), None),
         id => (watch.from, id.map(|id| id.cursor)),
     };
-    let mut opened = reader.watch(options.clone().from(from), cursor).await;
+    let mut opened = open(options.clone().from(from), cursor).await;
     let too_old = matches!(&opened, Err(failure) if failure.kind == FailureKind::TooOld);
     let reset = too_old && watch.reset_if_too_old;
     if reset {
-        opened = reader.watch(options, None).await;
+        opened = open(options, None).await;
     }
     Ok(read.served(service, opened)?.map(|updates| {
         let events = Events {

@@ -30,7 +30,6 @@ fn check(response: &Response, status: u16, code: &str) -> Value {
 
 /// Status, code, method, path and body. `…` is the path of the database.
 const BAD_REQUESTS: &str = r#"
-404 route_not_found GET /
 404 route_not_found GET /v1/nothing
 404 route_not_found GET //v1/status
 404 route_not_found GET …/

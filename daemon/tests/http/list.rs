@@ -69,6 +69,23 @@ fn reference(
     names
 }
 
+in_both_modes!(pages_are_bounded_and_cover_the_listing);
+fn pages_are_bounded_and_cover_the_listing(mode: Mode) {
+    let node = mode.start();
+    for key in ["a", "b", "c", "d/e", "f"] {
+        node.db("PUT", &format!("keys/{key}"), &vec![b'x'; 600_000]);
+    }
+    let page = |query: &str| {
+        let page = node.db("GET", &format!("list-page?{query}"), b"").json();
+        let keys = page["keys"].as_array().unwrap().iter();
+        let keys: String = keys.map(|it| it["key"].as_str().unwrap()).collect();
+        format!("{keys} {} {}", page["prefixes"], page["next"])
+    };
+    assert_eq!(page(""), r#"/a/b [] "/b""#);
+    assert_eq!(page("after=/b&delimiter=/"), r#"/c/f ["/d"] null"#);
+    assert_eq!(page("after=/b&delimiter=/&limit=2"), r#"/c ["/d"] "/d/""#);
+}
+
 in_both_modes!(listing_options_match_a_reference);
 fn listing_options_match_a_reference(mode: Mode) {
     let node = mode.start();

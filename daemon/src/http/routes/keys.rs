@@ -34,6 +34,12 @@ const DOT: HeaderName = HeaderName::from_static("kvdb-dot");
 const STAMP: HeaderName = HeaderName::from_static("kvdb-stamp");
 const SIBLINGS: HeaderName = HeaderName::from_static("kvdb-siblings");
 
+/// A value's bytes.
+#[derive(utoipa::ToSchema)]
+#[schema(value_type = String, format = Binary)]
+#[expect(dead_code, reason = "it only describes a body")]
+struct Binary(Vec<u8>);
+
 pub(super) fn all() -> Vec<Route> {
     vec![
         route("get", Read, routes!(get))
@@ -65,7 +71,7 @@ pub(super) fn all() -> Vec<Route> {
 
 /// Reads the winning value of a key.
 #[utoipa::path(get, path = "/v1/databases/{db}/keys/{key}", responses(
-    (status = 200, content_type = "application/octet-stream", headers(
+    (status = 200, body = inline(Binary), content_type = "application/octet-stream", headers(
         ("etag"), ("kvdb-dot"), ("kvdb-stamp"), ("kvdb-siblings" = u64), ("kvdb-expires-ms" = u64),
         ("kvdb-served-by"), ("kvdb-stale" = bool))),
     (status = 304, description = "The value matches `If-None-Match`")))]
@@ -100,7 +106,7 @@ fn value(entry: Entry, request: &HeaderMap) -> Response {
 
 /// Writes the body as the value of a key.
 #[utoipa::path(put, path = "/v1/databases/{db}/keys/{key}",
-    request_body(content(("application/octet-stream"))),
+    request_body(content((inline(Binary) = "application/octet-stream"))),
     responses((status = 200, body = api::WriteResponse, headers(("etag"), ("kvdb-dot")))))]
 async fn put(call: Call) -> Result<Response, Problem> {
     // A resumed upload (`curl -C`) would replace the value with its last part.

@@ -45,9 +45,9 @@ async fn metrics(call: Call) -> Result<Response, Problem> {
 }
 
 /// Reports the state of this node.
-#[utoipa::path(get, path = "/v1/status", responses((status = 200, body = api::Status)))]
-async fn status(call: Call) -> Reply<api::Status> {
-    node::status(&call.caller).await.map(Json)
+#[utoipa::path(get, path = "/v1/status", responses((status = 200, body = api::StatusResponse)))]
+async fn status(call: Call) -> Reply<api::StatusResponse> {
+    node::full_status(&call.caller).await.map(Json)
 }
 
 /// Reports what needs attention, and the lag with each peer.

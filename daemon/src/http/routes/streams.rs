@@ -1,10 +1,11 @@
-//! Listings as NDJSON, and watches as server-sent events.
+//! Listings as NDJSON or in pages, and watches as server-sent events.
 
+use axum::Json;
 use axum::response::sse::{self, Sse};
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
-use kvdb::{ListOptions, Order, Patterns, Prefix, WatchFrom};
-use kvdb_client::api::{ListLine, WatchData};
+use kvdb::{Key, ListOptions, Order, Patterns, Prefix, WatchFrom};
+use kvdb_client::api::{ListLine, ListPage, WatchData};
 use utoipa_axum::routes;
 
 use super::options::{AFTER, READ, read};
@@ -15,13 +16,21 @@ use crate::http::params::{Param, Params, param};
 use crate::http::response::{UNBUFFERED, ndjson};
 use crate::http::route::{Route, route};
 use crate::limits::STREAM_REST;
+use crate::problem::Problem;
+use crate::service::page::{self, MAX_PAGE_RECORDS};
 use crate::service::read::{ReadResult, Values};
 use crate::service::watch::{self, Event, EventId, Watch};
 
-const PREFIX: Param = param("prefix", Text, "Only keys at or below this path");
+const PREFIX: Param = param("prefix", Text, "Only keys below this path");
+const KEY: Param = param("key", Text, "Only this key, instead of a prefix");
 const VALUES: Param = param("values", OneOf(&["auto", "base64"]), "Value encoding");
 const KEYS_ONLY: Param = param("keys_only", Flag, "Omit values");
 const LIMIT: Param = param("limit", Number(1, u32::MAX as u64), "Records per page");
+const PAGE_LIMIT: Param = param(
+    "limit",
+    Number(1, MAX_PAGE_RECORDS as u64),
+    "Records per page",
+);
 const REVERSE: Param = param("reverse", Flag, "Descending order");
 const DELIMITER: Param = param("delimiter", OneOf(&["/"]), "Group deeper keys by prefix");
 const REGEX: Param = param("regex", RepeatedText, "Filter keys by regular expression");
@@ -32,18 +41,30 @@ pub(super) fn all() -> Vec<Route> {
     let listing = [AFTER, LIMIT, REVERSE, DELIMITER, REGEX];
     let routes = [
         route("list", Read, routes!(list)).with(&listing),
+        route("list_page", Read, routes!(list_page))
+            .with(&[AFTER, PAGE_LIMIT, REVERSE, DELIMITER, REGEX]),
         route("conflicts", Read, routes!(conflicts)).with(&listing),
-        route("watch", Read, routes!(watch)).with(&[FROM, LAST_EVENT]),
+        route("watch", Read, routes!(watch)).with(&[KEY, FROM, LAST_EVENT]),
     ];
     let shared = [READ, &[PREFIX, VALUES, KEYS_ONLY]].concat();
     routes.map(|route| route.with(&shared).forwarded()).into()
 }
 
-/// Lists keys in order, from one snapshot.
+/// Streams keys in order from one snapshot, as NDJSON. Generated clients should use `list_page`.
 #[utoipa::path(get, path = "/v1/databases/{db}/list",
     responses((status = 200, body = ListLine, content_type = "application/x-ndjson")))]
 async fn list(call: Call) -> ReadResult<Response> {
     listing(&call, ListOptions::new(prefix(&call.params)?)).await
+}
+
+/// Lists keys in order, one JSON document at a time. Each page has its own snapshot.
+#[utoipa::path(get, path = "/v1/databases/{db}/list-page",
+    responses((status = 200, body = ListPage)))]
+async fn list_page(call: Call) -> ReadResult<Json<ListPage>> {
+    let options = filtered(&call.params, ListOptions::new(prefix(&call.params)?))?;
+    Ok(page::list(&read(&call)?, options, values(&call.params))
+        .await?
+        .map(Json))
 }
 
 /// Lists the keys that have several siblings.
@@ -53,8 +74,13 @@ async fn conflicts(call: Call) -> ReadResult<Response> {
     listing(&call, ListOptions::new(prefix(&call.params)?).conflicts()).await
 }
 
-async fn listing(call: &Call, mut options: ListOptions) -> ReadResult<Response> {
-    let params = &call.params;
+async fn listing(call: &Call, options: ListOptions) -> ReadResult<Response> {
+    let options = filtered(&call.params, options)?;
+    let lines = read(call)?.list(options, values(&call.params)).await?;
+    Ok(lines.map(|lines| ndjson(lines, STREAM_REST)))
+}
+
+fn filtered(params: &Params, mut options: ListOptions) -> Result<ListOptions, Problem> {
     options.after = params.text(AFTER).map(str::parse).transpose()?;
     options.limit = params.number(LIMIT);
     options.delimiter = params.text(DELIMITER).is_some();
@@ -64,8 +90,7 @@ async fn listing(call: &Call, mut options: ListOptions) -> ReadResult<Response> 
     if params.text(REGEX).is_some() {
         options.patterns = Some(Patterns::new(params.all(REGEX))?);
     }
-    let lines = read(call)?.list(options, values(params)).await?;
-    Ok(lines.map(|lines| ndjson(lines, STREAM_REST)))
+    Ok(options)
 }
 
 /// Streams changes. The id of an event is the token to resume from.
@@ -82,8 +107,15 @@ async fn watch(call: Call) -> ReadResult<Response> {
         Some("list") => (WatchFrom::List, None),
         Some(id) => (WatchFrom::Now, Some(EventId::parse(FROM.name, id)?)),
     };
+    let selection = match (call.params.text(KEY), call.params.text(PREFIX)) {
+        (None, _) => prefix(&call.params)?.into(),
+        (Some(key), None) => Key::parse(key)?.into(),
+        (Some(_), Some(_)) => {
+            return Err(Problem::bad_request("give key= or prefix=, not both").into());
+        }
+    };
     let watch = Watch {
-        prefix: prefix(&call.params)?,
+        selection,
         values: values(&call.params),
         from,
         // A browser reconnects by itself, but gives up for good on an error status.
